@@ -4,7 +4,7 @@ set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 dir=${CAIRN_CLIENTS_DIR:-$HOME/.cache/cairn/clients}
-cairn=${CAIRN_BIN:-$here/../../target/release/cairn}
+cairn=${CAIRN_BIN:-$here/../../target/quick/cairn}
 [ -f "$dir/ready" ] || { echo "SKIPPED: real clients: run tests/clients/setup.sh first" >&2; exit 0; }
 
 work=$(mktemp -d)

@@ -14,7 +14,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
-CAIRN = os.environ.get("CAIRN_BIN", str(TARGET / "release" / "cairn"))
+CAIRN = os.environ.get("CAIRN_BIN", str(TARGET / "quick" / "cairn"))
 TIMEOUT_S = 60
 LOG = '[telemetry]\nlog = "warn"\n'
 

@@ -23,5 +23,5 @@ exec unshare --mount bash -c '
     exec chroot "$system" env -i PATH=/usr/bin HOME=/tmp CARGO_HOME=/cargo CARGO_NET_OFFLINE=true CARGO_TARGET_DIR=/target \
         CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
         CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -L /usr/aarch64-linux-gnu" \
-        cargo test --manifest-path /source/Cargo.toml --locked --release --target aarch64-unknown-linux-gnu --no-fail-fast --lib \
+        cargo test --manifest-path /source/Cargo.toml --locked --profile quick --target aarch64-unknown-linux-gnu --no-fail-fast --lib \
         --tests -p cairn-blocks -p cairn-index -p cairn-ingest -- --skip a_million_random_changes'

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Installs each package into an empty environment, runs `cairn up` there and sends a request; also runs the services of the Compose file.
 
-    tests/deploy/packages.py [--program target/release/cairn] [wheel] [deb] [image] [compose]
+    tests/deploy/packages.py [--program target/quick/cairn] [wheel] [deb] [image] [compose]
 
 Without --program, each package compiles Cairn, the image without optimisation. The last three need root, and the Debian packages mmdebstrap,
 systemd-container, buildah and iproute2. Instead of published base images, the image gets ones that are made from Debian's packages. It compiles

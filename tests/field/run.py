@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs scenarios of real fleets: each starts the program in front of engines, and checks what a client gets.
 
-CAIRN_BIN           the program under test; by default target/release/cairn
+CAIRN_BIN           the program under test; by default target/quick/cairn
 CAIRN_PREVIOUS_BIN  the first release (4ebd320). Each scenario is about a fault that it has, so all must fail with it
 
 Arguments select the scenarios whose name contains one of them.
@@ -26,9 +26,9 @@ DETAIL_WIDTH = 110
 def program() -> pathlib.Path:
     """The program under test."""
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target")
-    path = pathlib.Path(os.environ.get("CAIRN_BIN") or target / "release" / "cairn")
+    path = pathlib.Path(os.environ.get("CAIRN_BIN") or target / "quick" / "cairn")
     if not path.exists():
-        sys.exit(f"{path} is missing: build it with cargo build --release, or set CAIRN_BIN")
+        sys.exit(f"{path} is missing: build it with cargo build --profile quick, or set CAIRN_BIN")
     return path.resolve()
 
 

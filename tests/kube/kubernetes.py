@@ -60,7 +60,7 @@ class Cluster:
         # the API that exist by then.
         self.run("nft", f"table ip {PREFIX}_tracking {{ chain tracking {{ type filter hook output priority 0; ct state established accept; }}; }}")
         target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target")
-        program = os.environ.get("CAIRN_BIN") or str(target / "release" / "cairn")
+        program = os.environ.get("CAIRN_BIN") or str(target / "quick" / "cairn")
         subprocess.run([self.up, f"{self.dir}/kube", PORT, BRIDGE, SERVICES], env=self.env, check=True, timeout=START_SECONDS)
         log = open(f"{self.dir}/podrun.log", "wb")
         self.nodes = subprocess.Popen(

@@ -58,9 +58,9 @@ def cairn_binary():
     """Path of the cairn binary: CAIRN_BIN or the release build."""
     given = os.environ.get("CAIRN_BIN")
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target")
-    path = pathlib.Path(given) if given else target / "release" / "cairn"
+    path = pathlib.Path(given) if given else target / "quick" / "cairn"
     if not path.exists():
-        sys.exit(f"{path} is missing: build it with cargo build --release, or set CAIRN_BIN")
+        sys.exit(f"{path} is missing: build it with cargo build --profile quick, or set CAIRN_BIN")
     return path
 
 

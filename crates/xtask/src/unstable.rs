@@ -23,7 +23,7 @@ pub fn script(steps: &mut Steps, name: &str, command: &mut Command) -> anyhow::R
 
 /// Runs all tests of the workspace, and the failed test programs a second time.
 pub fn tests(steps: &mut Steps, root: &Path) -> anyhow::Result<()> {
-    const ALL: [&str; 3] = ["test", "--release", "--workspace"];
+    const ALL: [&str; 3] = ["test", "--profile=quick", "--workspace"];
     let mut failed = Vec::new();
     steps.time("tests", || {
         let mut command = cargo(root, &ALL);

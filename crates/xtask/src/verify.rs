@@ -27,7 +27,7 @@ pub fn run(root: &Path, args: &VerifyArgs) -> anyhow::Result<()> {
     steps.run("Helm chart", &mut python(root, "tests/kube/chart.py"))?;
     let lints = [
         "clippy",
-        "--release",
+        "--profile=quick",
         "--workspace",
         "--all-targets",
         "--",
@@ -35,7 +35,7 @@ pub fn run(root: &Path, args: &VerifyArgs) -> anyhow::Result<()> {
         "warnings",
     ];
     steps.run("lints", &mut cargo(root, &lints))?;
-    steps.run("build", &mut cargo(root, &["build", "--release", "--workspace"]))?;
+    steps.run("build", &mut cargo(root, &["build", "--profile=quick", "--workspace"]))?;
     unstable::script(
         &mut steps,
         "scenarios of real fleets",
@@ -49,7 +49,7 @@ pub fn run(root: &Path, args: &VerifyArgs) -> anyhow::Result<()> {
         steps.install("set up the console's test", &mut script(root, "tests/console/setup.sh"))?;
     }
     unstable::tests(&mut steps, root)?;
-    let mut docs = cargo(root, &["doc", "--release", "--workspace", "--no-deps", "--quiet"]);
+    let mut docs = cargo(root, &["doc", "--profile=quick", "--workspace", "--no-deps", "--quiet"]);
     steps.run("docs", docs.env("RUSTDOCFLAGS", "-D warnings"))?;
     if args.no_python {
         say("SKIPPED: licences of dependencies, the console, real clients and real engines (--no-python)");
@@ -79,7 +79,7 @@ pub fn kube(root: &Path, args: &KubeArgs) -> anyhow::Result<()> {
     let mut steps = Steps::default();
     steps.run("Helm chart", &mut python(root, "tests/kube/chart.py"))?;
     if std::env::var_os("CAIRN_BIN").is_none() {
-        steps.run("build", &mut cargo(root, &["build", "--release", "--workspace"]))?;
+        steps.run("build", &mut cargo(root, &["build", "--profile=quick", "--workspace"]))?;
     }
     steps.run("cluster", python(root, "tests/kube/cluster.py").args(&args.steps))?;
     steps.summary();
@@ -91,7 +91,7 @@ pub fn fix(root: &Path) -> anyhow::Result<()> {
     let mut steps = Steps::default();
     let lints = [
         "clippy",
-        "--release",
+        "--profile=quick",
         "--workspace",
         "--all-targets",
         "--fix",
@@ -107,7 +107,7 @@ pub fn soak(root: &Path) -> anyhow::Result<()> {
     let mut steps = Steps::default();
     // `--workspace` keeps the features of dependencies as in other builds. Testing one package would recompile them.
     let test = |target: &str, filter: &str| {
-        let mut command = cargo(root, &["test", "--release", "--workspace", "--test", target]);
+        let mut command = cargo(root, &["test", "--profile=quick", "--workspace", "--test", target]);
         command.args(["--", "--nocapture", "--test-threads", "1", filter]);
         command
     };
@@ -147,7 +147,7 @@ pub fn soak(root: &Path) -> anyhow::Result<()> {
         "faults under load, full length",
         test("faults", "").env("CAIRN_SOAK", "1"),
     )?;
-    steps.run("build", &mut cargo(root, &["build", "--release", "--workspace"]))?;
+    steps.run("build", &mut cargo(root, &["build", "--profile=quick", "--workspace"]))?;
     match std::env::var("CAIRN_DATA") {
         Ok(data) => steps.run(
             "ten minutes of the Mooncake conversation trace, live compared with replay",
@@ -163,7 +163,7 @@ pub fn soak(root: &Path) -> anyhow::Result<()> {
 /// `random` can deviate by two percentage points.
 fn live(root: &Path, data: &str) -> Command {
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
-    let mut command = Command::new(target.join("release").join("cairn"));
+    let mut command = Command::new(target.join("quick").join("cairn"));
     command.current_dir(root).args([
         "bench", "live", "--speed", "10", "--runs", "2", "--within", "2", "--trace",
     ]);

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Draws the pictures of the dashboard in docs/images: the data is that of a Prometheus that scrapes `cairn up` under load.
 
-    tests/deploy/pictures/draw.py [--program target/release/cairn] [--seconds 600]
+    tests/deploy/pictures/draw.py [--program target/quick/cairn] [--seconds 600]
 
 After half of the time, one engine stops for a while. Needs Node.js, Chromium, pngquant, and the Prometheus of tests/deploy/setup.sh or in
 PROMETHEUS_BIN."""
@@ -128,7 +128,7 @@ def screenshots(folder, prometheus, end, seconds):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--program", type=pathlib.Path, default=ROOT / "target/release/cairn")
+    parser.add_argument("--program", type=pathlib.Path, default=ROOT / "target/quick/cairn")
     parser.add_argument("--seconds", type=int, default=600)
     arguments = parser.parse_args()
     for tool in ("npm", "chromium", "pngquant"):
