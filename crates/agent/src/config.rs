@@ -8,7 +8,7 @@ mod store;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use cairn_proto::security::{Security, SecurityError};
+use cairn_net::security::{Security, SecurityError};
 use cairn_telemetry::TelemetryConfig;
 use serde::{Deserialize, Serialize};
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_index::EngineType;
-use cairn_proto::security::is_link_local;
+use cairn_net::security::is_link_local;
 use cairn_proto::v1;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;

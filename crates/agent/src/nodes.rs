@@ -1,7 +1,7 @@
 //! The index nodes known to the agent. It uses one at a time and switches to another one after a failure.
 
+use cairn_net::security::{AuthChannel, Credentials, SecurityError};
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
-use cairn_proto::security::{AuthChannel, Credentials, SecurityError};
 use cairn_proto::v1::ingest_client::IngestClient;
 use cairn_proto::v1::soft_client::SoftClient;
 use parking_lot::RwLock;

@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use cairn_proto::security::{Caller, Credentials, SecurityError};
-use cairn_proto::why_not_listening;
+use cairn_net::security::{Caller, Credentials, SecurityError};
+use cairn_net::why_not_listening;
 use cairn_telemetry::{OpsGuard, OpsServer, OpsState, SharedRegistry, credential_metrics, serve_ops};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

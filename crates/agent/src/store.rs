@@ -18,7 +18,7 @@ mod session;
 use std::time::Duration;
 
 use cairn_ingest::ChunkSource;
-use cairn_proto::security::Reloaded;
+use cairn_net::security::Reloaded;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 

@@ -10,7 +10,7 @@ use cairn_cli::http::{self, HttpClient};
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::progress::Progress;
 use cairn_cli::{RandomPrompts, output};
-use cairn_proto::security::read_text_file;
+use cairn_net::security::read_text_file;
 use cairn_replay::engine_model::Timing;
 use cairn_replay::{Sample, fit};
 use clap::Args;

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use cairn_cli::output;
-use cairn_proto::security::{AuthChannel, Caller, Credentials};
+use cairn_net::security::{AuthChannel, Caller, Credentials};
+use cairn_net::{cause_of, is_from_http_server};
 use cairn_proto::v1::admin_client::AdminClient;
-use cairn_proto::{cause_of, is_from_http_server};
 use clap::Args;
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;

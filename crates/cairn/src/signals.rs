@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 const STDIN_CLOSED: &str = "end of standard input";
 
 /// Keeps SIGHUP from ending this process, even before it has read its credentials. They are read again at each SIGHUP by
-/// [`cairn_proto::security::Credentials::watch`].
+/// [`cairn_net::security::Credentials::watch`].
 pub fn survive_hangup() -> std::io::Result<()> {
     // The handler stays installed after this receiver is dropped.
     signal(SignalKind::hangup()).map(drop)

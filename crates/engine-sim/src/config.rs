@@ -5,7 +5,7 @@ mod default;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use cairn_proto::security::{Security, SecurityError};
+use cairn_net::security::{Security, SecurityError};
 use cairn_replay::engine_model::{CpuStorePolicy, CpuTierConfig, InvalidModel, ModelConfig, Timing};
 use cairn_telemetry::TelemetryConfig;
 use serde::{Deserialize, Serialize};

@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_proto::security::SecurityError;
-use cairn_proto::why_not_listening;
+use cairn_net::security::SecurityError;
+use cairn_net::why_not_listening;
 use cairn_tokens::{EncodeError, LoadError, LoadOptions, ModelTokens};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use cairn_blocks::ClusterSeed;
 use cairn_index::Command;
-use cairn_proto::{cause_of, v1};
+use cairn_net::cause_of;
+use cairn_proto::v1;
 use cairn_raft_store::Peer;
 use tokio::net::TcpStream;
 

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use cairn_blocks::ChunkRule;
-use cairn_proto::security::{Security, SecurityError};
+use cairn_net::security::{Security, SecurityError};
 use cairn_telemetry::TelemetryConfig;
 use serde::{Deserialize, Serialize};
 

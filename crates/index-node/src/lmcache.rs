@@ -18,7 +18,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use cairn_blocks::ChunkRule;
-use cairn_proto::security::Credentials;
+use cairn_net::security::Credentials;
 use tokio::net::TcpListener;
 
 use crate::node::Node;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_net::security::{AuthChannel, Credentials, SecurityError};
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
-use cairn_proto::security::{AuthChannel, Credentials, SecurityError};
 use cairn_proto::v1;
 use cairn_raft_store::{ChunkReceiver, Peer, PeerFuture, PeerTransport, TransportError};
 use dashmap::DashMap;

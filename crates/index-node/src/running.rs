@@ -6,8 +6,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use cairn_index::IndexState;
-use cairn_proto::security::{Credentials, SecurityError};
-use cairn_proto::{v1, why_not_listening};
+use cairn_net::security::{Credentials, SecurityError};
+use cairn_net::why_not_listening;
+use cairn_proto::v1;
 use cairn_raft_store::{Consensus, DiskLimits, OpenError, Options, Retention};
 use cairn_telemetry::{OpsGuard, OpsServer, OpsState, SharedRegistry, credential_metrics, serve_ops};
 use parking_lot::Mutex;

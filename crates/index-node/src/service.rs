@@ -13,8 +13,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use cairn_index::IndexState;
+use cairn_net::security::Credentials;
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
-use cairn_proto::security::Credentials;
 use cairn_proto::v1;
 use tokio_stream::Stream;
 use tonic::Status;

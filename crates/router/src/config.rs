@@ -82,7 +82,7 @@ pub struct Config {
     /// Maximum time in ms for running requests to finish when the router is stopped.
     pub drain_grace_ms: u64,
     /// Cluster token and TLS certificates.
-    pub security: cairn_proto::security::Security,
+    pub security: cairn_net::security::Security,
     /// Logs and traces.
     pub telemetry: TelemetryConfig,
 }
@@ -221,7 +221,7 @@ impl Default for Config {
             tokenize_budget_us_per_kib: 400,
             disaggregation: true,
             drain_grace_ms: 30_000,
-            security: cairn_proto::security::Security::default(),
+            security: cairn_net::security::Security::default(),
             telemetry: TelemetryConfig::default(),
         }
     }
@@ -300,7 +300,7 @@ impl Config {
             check_url(&format!("engine[{i}].url"), &engine.url)?;
             let host = url::Url::parse(&engine.url).ok();
             let host = host.as_ref().and_then(url::Url::host_str);
-            if !engine.allow_link_local && host.is_some_and(cairn_proto::security::names_link_local) {
+            if !engine.allow_link_local && host.is_some_and(cairn_net::security::names_link_local) {
                 let problem =
                     "is a link-local or metadata address; if an engine has this address, set allow_link_local = true";
                 return wrong(&format!("engine[{i}].url"), problem.into());

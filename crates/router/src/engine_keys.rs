@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-use cairn_proto::security::{CredentialFiles, Credentials, Reloaded};
+use cairn_net::security::{CredentialFiles, Credentials, Reloaded};
 use http::HeaderValue;
 
 use crate::config::Config;

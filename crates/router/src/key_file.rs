@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use cairn_proto::security::read_text_file;
+use cairn_net::security::read_text_file;
 
 /// Largest key file in bytes.
 const KEY_BYTES_MAX: u64 = 4_096;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
+use cairn_net::security::Credentials;
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
-use cairn_proto::security::Credentials;
 use cairn_proto::v1;
 use cairn_proto::v1::soft_client::SoftClient;
 use cairn_routing::{LoadReport, Micros, RemoteReservation, RouterFrame, RouterName, SpeculativePrefix, ViewState};

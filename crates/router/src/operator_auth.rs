@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 
-use cairn_proto::security::Credentials;
+use cairn_net::security::Credentials;
 use http::{HeaderMap, HeaderName, header};
 
 use crate::headers::bearer_token;

@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use cairn_proto::security::{Caller, Credentials, SecurityError};
-use cairn_proto::why_not_listening;
+use cairn_net::security::{Caller, Credentials, SecurityError};
+use cairn_net::why_not_listening;
 use cairn_routing::{PolicyConfig, RouterName, Routing, RoutingConfig, ViewState};
 use cairn_telemetry::{OpsGuard, OpsServer, OpsState, credential_metrics, serve_ops};
 use tokio::net::TcpListener;

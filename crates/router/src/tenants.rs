@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use cairn_proto::security::{CredentialFiles, Credentials, Reloaded, equals_secret};
+use cairn_net::security::{CredentialFiles, Credentials, Reloaded, equals_secret};
 use hmac::{Hmac, Mac};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};

@@ -16,7 +16,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_proto::security::Credentials;
+use cairn_net::security::Credentials;
 use http::uri::PathAndQuery;
 use http::{Request, Response, Uri, header};
 use hyper::service::Service;

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use cairn_index::{FeatureLevel, IndexState, LogIndex, Registry, codec};
-use cairn_proto::cause_of;
+use cairn_net::cause_of;
+use cairn_net::security::{AuthChannel, Credentials};
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
-use cairn_proto::security::{AuthChannel, Credentials};
 use cairn_proto::v1;
 use cairn_proto::v1::feed_client::FeedClient;
 use cairn_routing::ViewState;

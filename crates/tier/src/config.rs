@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use cairn_proto::security::{Security, SecurityError, names_link_local};
+use cairn_net::security::{Security, SecurityError, names_link_local};
 use cairn_telemetry::TelemetryConfig;
 use serde::{Deserialize, Serialize};
 

@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_proto::security::{Caller, Credentials, SecurityError};
-use cairn_proto::why_not_listening;
+use cairn_net::security::{Caller, Credentials, SecurityError};
+use cairn_net::why_not_listening;
 use cairn_telemetry::{OpsGuard, OpsServer, OpsState, SharedRegistry, credential_metrics, serve_ops};
 use serde_json::json;
 use socket2::{SockRef, TcpKeepalive};

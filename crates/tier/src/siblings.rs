@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_proto::security::{Credentials, is_link_local};
+use cairn_net::security::{Credentials, is_link_local};
 use parking_lot::RwLock;
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;

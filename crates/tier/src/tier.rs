@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use cairn_proto::security::Credentials;
+use cairn_net::security::Credentials;
 
 use crate::filter::PublishedFilter;
 use crate::memory::Value;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use cairn_proto::security::{CredentialFiles, Credentials, Reloaded, equals_secret, read_text_file};
+use cairn_net::security::{CredentialFiles, Credentials, Reloaded, equals_secret, read_text_file};
 
 use crate::config::{ConfigError, UserConfig, field};
 use crate::partition::UserId;

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 /// Cairn crates that each crate may depend on. `*`: any. The test fails for crates that aren't listed, so that new
 /// crates get a layer.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 20] = [
     ("cairn-blocks", &[]),
     ("cairn-index", &["cairn-blocks"]),
     ("cairn-ingest", &["cairn-blocks", "cairn-index"]),
@@ -29,7 +29,8 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
         ],
     ),
     ("cairn-proto", &["cairn-blocks", "cairn-index"]),
-    ("cairn-telemetry", &[]),
+    ("cairn-net", &[]),
+    ("cairn-telemetry", &["cairn-net"]),
     ("cairn-tokens", &[]),
     ("cairn-raft-store", &["cairn-blocks", "cairn-index"]),
     (
@@ -37,6 +38,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
         &[
             "cairn-blocks",
             "cairn-index",
+            "cairn-net",
             "cairn-proto",
             "cairn-raft-store",
             "cairn-telemetry",
@@ -48,6 +50,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
             "cairn-blocks",
             "cairn-index",
             "cairn-ingest",
+            "cairn-net",
             "cairn-proto",
             "cairn-telemetry",
         ],
@@ -59,6 +62,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
             "cairn-index",
             "cairn-routing",
             "cairn-tokens",
+            "cairn-net",
             "cairn-proto",
             "cairn-telemetry",
         ],
@@ -69,12 +73,13 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
             "cairn-blocks",
             "cairn-replay",
             "cairn-tokens",
+            "cairn-net",
             "cairn-proto",
             "cairn-telemetry",
         ],
     ),
-    ("cairn-tier", &["cairn-proto", "cairn-telemetry"]),
-    ("cairn-cli", &["cairn-replay", "cairn-tokens"]),
+    ("cairn-tier", &["cairn-net", "cairn-proto", "cairn-telemetry"]),
+    ("cairn-cli", &["cairn-net", "cairn-replay", "cairn-tokens"]),
     (
         "cairn-bench",
         &[
@@ -83,6 +88,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
             "cairn-ingest",
             "cairn-routing",
             "cairn-replay",
+            "cairn-net",
             "cairn-proto",
             "cairn-tokens",
             "cairn-cli",

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use cairn_blocks::BlockSize;
 use cairn_index::{EngineType, Role};
-use cairn_proto::security::names_link_local;
+use cairn_net::security::names_link_local;
 use serde::{Deserialize, Serialize};
 
 use super::{ConfigError, field, is_host};

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use cairn_blocks::{BlockSize, ChunkRule};
-use cairn_proto::security::names_link_local;
+use cairn_net::security::names_link_local;
 use serde::{Deserialize, Serialize};
 use url::Url;
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_proto::security::{CredentialFiles, Reloaded, read_text_file};
+use cairn_net::security::{CredentialFiles, Reloaded, read_text_file};
 use http::HeaderValue;
 use http_body_util::Full;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};

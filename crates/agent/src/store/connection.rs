@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use cairn_proto::cause_text;
-use cairn_proto::security::{CredentialFiles, is_link_local, read_text_file};
+use cairn_net::cause_text;
+use cairn_net::security::{CredentialFiles, is_link_local, read_text_file};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
@@ -296,7 +296,7 @@ async fn connect(access: &Access, host: &str, port: u16) -> io::Result<Box<dyn S
 
 #[cfg(test)]
 mod tests {
-    use cairn_proto::security::Reloaded;
+    use cairn_net::security::Reloaded;
 
     use super::*;
 

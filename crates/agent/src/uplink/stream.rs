@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use cairn_blocks::BlockKey;
 use cairn_index::{Incarnation, SourceId};
-use cairn_proto::{BatchAnswer, cause_of, check_reused, limits, v1};
+use cairn_net::cause_of;
+use cairn_proto::{BatchAnswer, check_reused, limits, v1};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;

@@ -118,7 +118,7 @@ impl FakeIndex {
     }
 
     /// Starts a node that requires TLS and the cluster token.
-    pub async fn start_secured(security: &cairn_proto::security::Security) -> Self {
+    pub async fn start_secured(security: &cairn_net::security::Security) -> Self {
         let mut world = World {
             lease_ms: 1000,
             ..World::default()
@@ -131,10 +131,10 @@ impl FakeIndex {
     }
 
     async fn serve(world: Arc<Mutex<World>>) -> Self {
-        Self::serve_with(world, cairn_proto::security::Credentials::default()).await
+        Self::serve_with(world, cairn_net::security::Credentials::default()).await
     }
 
-    async fn serve_with(world: Arc<Mutex<World>>, credentials: cairn_proto::security::Credentials) -> Self {
+    async fn serve_with(world: Arc<Mutex<World>>, credentials: cairn_net::security::Credentials) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let (close, closing) = watch::channel(0);

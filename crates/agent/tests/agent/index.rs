@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cairn_agent::EngineConfig;
 use cairn_index::Op;
-use cairn_proto::HeldPort;
+use cairn_net::HeldPort;
 
 use crate::fake_engine::{FakeEngine, Options};
 use crate::fake_index::{FakeIndex, count_ops};

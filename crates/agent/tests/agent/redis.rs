@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use cairn_proto::HeldPort;
+use cairn_net::HeldPort;
 
 use crate::TIMEOUT;
 

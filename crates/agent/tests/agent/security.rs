@@ -1,7 +1,7 @@
 //! TLS and the cluster token on the connection to the index.
 
 use cairn_agent::EngineConfig;
-use cairn_proto::security::Security;
+use cairn_net::security::Security;
 
 use crate::fake_engine::{FakeEngine, Options};
 use crate::fake_index::FakeIndex;

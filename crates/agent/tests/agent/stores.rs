@@ -3,7 +3,7 @@
 use cairn_agent::{Config, Running, StoreConfig, StoreStatus};
 use cairn_blocks::chunk_key;
 use cairn_index::{Command, FeatureLevel, Reach, Role, Tier};
-use cairn_proto::HeldPort;
+use cairn_net::HeldPort;
 
 use crate::fake_engine::{FakeEngine, Options};
 use crate::fake_index::{FakeIndex, SEED};

@@ -2,7 +2,7 @@
 
 use cairn_agent::{EngineConfig, EventsAt, EventsConfig};
 use cairn_index::{DegradedReason, SyncState};
-use cairn_proto::HeldPort;
+use cairn_net::HeldPort;
 
 use crate::fake_engine::{FakeEngine, Format, Options};
 use crate::fake_index::FakeIndex;

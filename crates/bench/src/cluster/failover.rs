@@ -8,7 +8,7 @@ use anyhow::Context;
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::output;
 use cairn_cli::progress::Progress;
-use cairn_proto::security::{AuthChannel, Credentials};
+use cairn_net::security::{AuthChannel, Credentials};
 use cairn_proto::v1;
 use clap::Args;
 use serde_json::json;

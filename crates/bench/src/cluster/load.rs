@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use cairn_proto::security::Credentials;
+use cairn_net::security::Credentials;
 
 use super::measure::{Options, Shared, SourceBatches};
 use super::process_stats;

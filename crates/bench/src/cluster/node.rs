@@ -7,8 +7,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use cairn_proto::security::{AuthChannel, Credentials};
-use cairn_proto::{HeldPort, v1};
+use cairn_net::HeldPort;
+use cairn_net::security::{AuthChannel, Credentials};
+use cairn_proto::v1;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use cairn_proto::HeldPort;
+use cairn_net::HeldPort;
 
 use super::measure::{Options, POLL_INTERVAL, STEP_TIMEOUT, Shared};
 use super::node::Node;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use cairn_index::{HolderId, Op, RegisterOutcome};
-use cairn_proto::security::AuthChannel;
+use cairn_net::security::AuthChannel;
 use cairn_proto::{RegisterAnswer, v1};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use anyhow::Context;
 use cairn_index::{Command, FeatureLevel, IndexState, LogIndex, Op, codec};
-use cairn_proto::security::Credentials;
+use cairn_net::security::Credentials;
 use cairn_proto::{limits, v1};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use v1::feed_frame::Frame;

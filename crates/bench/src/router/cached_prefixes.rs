@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use cairn_blocks::{BlockKey, BlockSize, Chain, ClusterSeed, Namespace};
 use cairn_cli::http::{Access, request_json};
-use cairn_proto::security::{AuthChannel, Security};
+use cairn_net::security::{AuthChannel, Security};
 use cairn_proto::v1::ingest_client::IngestClient;
 use cairn_proto::v1::{self, register_reply::Outcome};
 use cairn_tokens::{ChatRequest, ModelTokens};

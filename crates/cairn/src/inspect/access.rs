@@ -7,7 +7,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use cairn_cli::config_file;
 use cairn_cli::http::{self, base_url, request_dated_json};
-use cairn_proto::security::{Security, SecurityError, read_text_file};
+use cairn_net::security::{Security, SecurityError, read_text_file};
 use clap::Args;
 use serde_json::Value;
 

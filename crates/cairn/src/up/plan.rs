@@ -10,8 +10,8 @@ use anyhow::{Context, bail};
 use cairn_cli::http::base_url;
 use cairn_cli::output;
 use cairn_cli::role_process::RoleSpec;
-use cairn_proto::HeldPort;
-use cairn_proto::security::read_text_file;
+use cairn_net::HeldPort;
+use cairn_net::security::read_text_file;
 
 use super::{EngineSource, UpArgs};
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use cairn_proto::security::{AuthChannel, Caller, Security};
+use cairn_net::security::{AuthChannel, Caller, Security};
 use cairn_proto::v1;
 
 use crate::support::RoleProcess;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use cairn_proto::security::Security;
+use cairn_net::security::Security;
 
 use crate::cluster::{ALL_ROLES, Authority, Host, section};
 use crate::support::{CAIRN, RoleProcess, eventually, free_port, get};

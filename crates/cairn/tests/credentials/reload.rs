@@ -1,6 +1,6 @@
 //! Broken files and SIGHUP don't disturb a running process.
 
-use cairn_proto::security::Security;
+use cairn_net::security::Security;
 use rustix::process::Signal;
 
 use crate::cluster::{ALL_ROLES, Authority, Host, agent, engine, index_node, log, router, section, token};

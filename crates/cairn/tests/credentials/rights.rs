@@ -1,6 +1,6 @@
 //! The tokens of agents and routers admit only what these roles need.
 
-use cairn_proto::security::{Caller, Security};
+use cairn_net::security::{Caller, Security};
 use cairn_proto::v1;
 
 use crate::cluster::{ALL_ROLES, Authority, Host, admin, agent, engine, index_node, log};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use cairn_proto::security::{Caller, Security};
+use cairn_net::security::{Caller, Security};
 use cairn_proto::v1;
 use rustix::process::Signal;
 

@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use cairn_proto::HeldPort;
+use cairn_net::HeldPort;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 

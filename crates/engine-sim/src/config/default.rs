@@ -27,7 +27,7 @@ impl Default for Config {
             events: EventsConfig::default(),
             transfer: TransferConfig::default(),
             adapters: Vec::new(),
-            security: cairn_proto::security::Security::default(),
+            security: cairn_net::security::Security::default(),
             telemetry: TelemetryConfig::default(),
         }
     }

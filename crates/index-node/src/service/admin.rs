@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use cairn_index::{Command, DegradedReason, FeatureLevel, LeaseState, Reach, Source, Tier, WorkerId};
-use cairn_proto::{cause_of, limits, v1};
+use cairn_net::cause_of;
+use cairn_proto::{limits, v1};
 use cairn_raft_store::MemberView;
 use tonic::{Request, Response, Status};
 

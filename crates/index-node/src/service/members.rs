@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use cairn_proto::{cause_of, v1};
+use cairn_net::cause_of;
+use cairn_proto::v1;
 use cairn_raft_store::{ChangeError, Peer};
 use tonic::{Response, Status};
 

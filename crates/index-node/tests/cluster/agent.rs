@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_index::{BatchOutcome, RegisterOutcome};
-use cairn_proto::security::AuthChannel;
+use cairn_net::security::AuthChannel;
 use cairn_proto::{BatchAnswer, RegisterAnswer, v1};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -5,7 +5,8 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use cairn_index_node::Config;
-use cairn_proto::{HeldPort, v1};
+use cairn_net::HeldPort;
+use cairn_proto::v1;
 
 use crate::harness::{admin, eventually, initial_members, node_config};
 use crate::process;

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use cairn_index_node::{Config, InitialMember, Running, start, start_on};
-use cairn_proto::security::{AuthChannel, Security};
-use cairn_proto::{HeldPort, v1};
+use cairn_net::HeldPort;
+use cairn_net::security::{AuthChannel, Security};
+use cairn_proto::v1;
 use tokio::net::TcpListener;
 
 /// Time limit of each condition; generous, for slow machines.

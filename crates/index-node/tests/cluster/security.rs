@@ -1,6 +1,6 @@
 //! A cluster with token and TLS works, and rejects other callers.
 
-use cairn_proto::security::Security;
+use cairn_net::security::Security;
 use cairn_proto::v1;
 
 use crate::harness::{Cluster, TIMEOUT, token_and_certificate};

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use cairn_index_node::{Config, Running, start, start_on};
-use cairn_proto::{HeldPort, v1};
+use cairn_net::HeldPort;
+use cairn_proto::v1;
 use tokio::net::TcpListener;
 
 use crate::agent::Agent;

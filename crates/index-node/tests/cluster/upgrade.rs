@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cairn_proto::{HeldPort, v1};
+use cairn_net::HeldPort;
+use cairn_proto::v1;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::agent::Agent;

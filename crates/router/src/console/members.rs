@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use cairn_proto::security::AuthChannel;
+use cairn_net::security::AuthChannel;
 use cairn_proto::v1;
 use cairn_proto::v1::feed_client::FeedClient;
 use serde_json::{Value, json};

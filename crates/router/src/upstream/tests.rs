@@ -95,7 +95,7 @@ async fn serve(mut stream: TcpStream, script: &[Reply], next: &AtomicUsize) {
 }
 
 fn upstream() -> Upstream {
-    Upstream::new(1, Duration::from_secs(1), cairn_proto::security::Credentials::default())
+    Upstream::new(1, Duration::from_secs(1), cairn_net::security::Credentials::default())
 }
 
 async fn send(upstream: &Upstream, addr: SocketAddr) -> Result<Response<EngineBody>, UpstreamError> {
@@ -197,7 +197,7 @@ async fn truncated_response_is_an_error_and_drops_the_connection() {
 
 #[tokio::test]
 async fn refused_connection_is_a_connect_error() {
-    let unused = cairn_proto::HeldPort::hold(0).unwrap();
+    let unused = cairn_net::HeldPort::hold(0).unwrap();
     let refused = send(&upstream(), unused.address()).await.err().unwrap();
     assert_eq!(refused.label(), "connect", "{refused:?}");
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use cairn_proto::cause_text;
+use cairn_net::cause_text;
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 

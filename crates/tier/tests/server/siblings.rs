@@ -74,7 +74,7 @@ fn sibling_with_a_value_that_is_too_large_here_stays_up() {
 #[test]
 fn tier_is_not_its_own_sibling() {
     let other = tier(&[]);
-    let port = cairn_proto::HeldPort::hold(0).unwrap();
+    let port = cairn_net::HeldPort::hold(0).unwrap();
     let address = port.address();
     let siblings = format!("siblings = [\"{address}\", \"{}\"]", other.address);
     let server = Server::start(&format!(

@@ -6,8 +6,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cairn_proto::innermost;
-use cairn_proto::security::Reloaded;
+use cairn_net::innermost;
+use cairn_net::security::Reloaded;
 use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cairn_proto::security::{Caller, Credentials, Security, SecurityError};
+use cairn_net::security::{Caller, Credentials, Security, SecurityError};
 use cairn_proto::v1;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::StreamExt;
@@ -104,7 +104,7 @@ async fn serve(credentials: &Credentials) -> String {
     format!("localhost:{port}")
 }
 
-fn client(credentials: &Credentials, address: &str) -> v1::raft_client::RaftClient<cairn_proto::security::AuthChannel> {
+fn client(credentials: &Credentials, address: &str) -> v1::raft_client::RaftClient<cairn_net::security::AuthChannel> {
     v1::raft_client::RaftClient::new(credentials.client_channel(address).unwrap())
 }
 
