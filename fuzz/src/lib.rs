@@ -1,9 +1,6 @@
 //! What the fuzz targets share: a limit on memory, and the division of an input into parts.
 
-#[path = "../../tests/heap.rs"]
-mod heap;
-
-pub use heap::within;
+pub use cairn_testkit::heap::within;
 
 /// Memory in bytes that each parser may need for an input of this size. The factor covers values of one byte, such as an
 /// element of a list, that become a structure.

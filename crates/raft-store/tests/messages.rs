@@ -2,10 +2,8 @@
 //! limited memory.
 #![allow(clippy::unwrap_used, missing_docs)]
 
-#[path = "../../../tests/damage.rs"]
-mod damage;
-#[path = "../../../tests/heap.rs"]
-mod heap;
+use cairn_testkit::damage;
+use cairn_testkit::heap;
 
 use bytes::Bytes;
 use cairn_raft_store::testing::{Encoded, recode};

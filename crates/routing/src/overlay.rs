@@ -541,5 +541,4 @@ impl Overlay {
 }
 
 #[cfg(test)]
-#[path = "overlay/tests.rs"]
 mod tests;

@@ -157,5 +157,4 @@ impl Reading<'_> {
 }
 
 #[cfg(test)]
-#[path = "read/tests.rs"]
 mod tests;

@@ -1,0 +1,10 @@
+//! Credentials of running processes: rotation under load, rights of each token, client certificates, and SIGHUP.
+
+mod client_certificates;
+mod cluster;
+mod expiry;
+use crate::support::load;
+mod reload;
+mod rights;
+mod rotation;
+use crate::support;

@@ -1,0 +1,153 @@
+//! Tokens and certificates are replaced in a cluster under load.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use cairn_net::security::{Caller, Security};
+use cairn_proto::v1;
+use rustix::process::Signal;
+
+use crate::credentials::cluster::{ALL_ROLES, Authority, Host, admin, agent, engine, index_node, log, router};
+use crate::credentials::load::Load;
+use crate::support::{RoleProcess, eventually, free_port, get, metric, run_error, signal};
+
+/// Written to a log by each process after it has read changed files.
+const READ_AGAIN: &str = "read changed tokens and certificates";
+
+/// Calls every node as an operator does, until it is stopped. Returns the Raft terms that it saw.
+struct Operator {
+    stop: Arc<AtomicBool>,
+    replies: Arc<AtomicU64>,
+    thread: std::thread::JoinHandle<BTreeSet<u64>>,
+}
+
+impl Operator {
+    fn start(security: Security, ports: Vec<u16>) -> Self {
+        let (stop, replies) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (until, count) = (stop.clone(), replies.clone());
+        let work = async move {
+            let mut nodes: Vec<_> = ports
+                .iter()
+                .map(|port| admin(&security, Caller::Operator, *port))
+                .collect();
+            let mut seen = BTreeSet::new();
+            while !until.load(Ordering::Relaxed) {
+                for node in &mut nodes {
+                    let status = node.status(v1::StatusRequest {}).await.unwrap().into_inner();
+                    assert_ne!(status.leader, 0, "the index has no leader");
+                    let terms = status.members.iter().map(|member| member.term);
+                    seen.extend(terms.max());
+                    count.fetch_add(1, Ordering::Relaxed);
+                }
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            seen
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        Self {
+            stop,
+            replies,
+            thread: std::thread::spawn(move || runtime.block_on(work)),
+        }
+    }
+
+    fn stop(self) -> BTreeSet<u64> {
+        self.stop.store(true, Ordering::Relaxed);
+        self.thread.join().unwrap()
+    }
+}
+
+#[test]
+fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
+    let folder = tempfile::tempdir().unwrap();
+    let at = folder.path();
+    let authority = Authority::new();
+    let ports = [free_port(), free_port(), free_port()];
+    let host = |name: &str, roles: &'static [&'static str]| Host::new(at, name, &authority, roles);
+    let nodes = [host("a", ALL_ROLES), host("b", ALL_ROLES), host("c", ALL_ROLES)];
+    let (agents, routers, operators) = (host("g", &["agent"]), host("r", &["router"]), host("o", &["operator"]));
+
+    let mut processes: Vec<RoleProcess> = std::thread::scope(|scope| {
+        let start = |(id, host): (usize, &Host)| {
+            let security = host.security_with_certificate();
+            scope.spawn(move || index_node(at, id, &ports, &security))
+        };
+        let starting: Vec<_> = (1..).zip(&nodes).map(start).collect();
+        starting.into_iter().map(|node| node.join().unwrap()).collect()
+    });
+    let (_engine, engine) = engine(at);
+    processes.push(agent(at, &ports, &engine, &agents.security()));
+    processes.push(router(at, &ports, &routers.security()));
+    let agent_metrics = format!("http://{}/metrics", processes[3].ready["ops"].as_str().unwrap());
+    let router = processes[4].ready["http"].as_str().unwrap().to_owned();
+    let router_metrics = format!("{router}/metrics");
+    eventually("the worker is exact and the router has it", || {
+        let exact = metric(&get(&agent_metrics).1, "cairn_agent_exact") > 0.0;
+        (exact && get(&format!("{router}/ready")).0 == 200).then_some(())
+    });
+    let disconnections = || {
+        (
+            metric(&get(&agent_metrics).1, "cairn_agent_index_losses_total"),
+            metric(&get(&router_metrics).1, "cairn_router_view_switches_total"),
+        )
+    };
+    let (before, load) = (disconnections(), Load::start(vec![router.clone()], 20));
+    let operator = Operator::start(operators.security(), ports.to_vec());
+    eventually("operators get replies", || {
+        (operator.replies.load(Ordering::Relaxed) > 6).then_some(())
+    });
+
+    let hosts: Vec<&Host> = nodes.iter().chain([&agents, &routers]).collect();
+    for (step, ages) in [&["old", "new"][..], &["new", "old"], &["new"]].into_iter().enumerate() {
+        operators.write_tokens(ages);
+        for (process, host) in processes.iter().zip(&hosts) {
+            host.write_tokens(ages);
+            if step == 1 {
+                authority.certify(&host.path);
+            }
+            // Without the signal, the process finds the change itself.
+            if step != 1 {
+                signal(process.pid(), Signal::HUP);
+            }
+        }
+        for process in &processes {
+            eventually("the process has read its files again", || {
+                (log(process).matches(READ_AGAIN).count() > step).then_some(())
+            });
+        }
+        let (requests, replies) = (load.succeeded(), operator.replies.load(Ordering::Relaxed));
+        eventually("requests and calls succeed after this step", || {
+            let replied = operator.replies.load(Ordering::Relaxed) > replies + 10;
+            (replied && load.succeeded() > requests + 10).then_some(())
+        });
+    }
+    assert_eq!(disconnections(), before, "the agent or the router lost its index node");
+    let summary = load.stop();
+    assert!(summary.failures.is_empty() && summary.retried == 0, "{summary:?}");
+    let terms = operator.stop();
+    assert_eq!(terms.len(), 1, "there was an election: {terms:?}");
+
+    operators.write_tokens(&["old"]);
+    let error = run_error(&[
+        "status",
+        "--index",
+        &format!("127.0.0.1:{}", ports[0]),
+        "--operator-token-file",
+        operators.path.join("operator").to_str().unwrap(),
+        "--tls-ca-file",
+        operators.path.join("ca.pem").to_str().unwrap(),
+    ]);
+    assert!(error.contains("wrong token"), "{error}");
+    for process in &processes {
+        assert!(
+            !log(process).contains("-token-of-the-"),
+            "{:?} contains a token",
+            process.log
+        );
+    }
+}

@@ -1,0 +1,358 @@
+//! Processes crash and KV events are lost under load. No request to a running router may fail, and the index must become exact
+//! again.
+//!
+//! `CAIRN_SOAK=1` runs longer phases.
+
+use crate::support;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use crate::support::load::{Load, PREFIXES};
+use crate::support::watch::Watch;
+use crate::support::{Cluster, chat, eventually, eventually_within, get, metric, post, prose, run_json};
+use serde_json::{Value, json};
+
+/// Requests per second.
+const RATE: u64 = 50;
+
+fn soak() -> bool {
+    std::env::var_os("CAIRN_SOAK").is_some()
+}
+
+fn load_phase() -> Duration {
+    if soak() {
+        Duration::from_secs(15)
+    } else {
+        Duration::from_secs(3)
+    }
+}
+
+/// Waits for a while under load, and checks that requests succeed meanwhile.
+fn keep_running(load: &Load) {
+    let before = load.succeeded();
+    std::thread::sleep(load_phase());
+    assert!(load.succeeded() > before, "no request succeeded meanwhile");
+}
+
+fn leader(cluster: &Cluster) -> u64 {
+    eventually("a leader is known", || {
+        let status = std::panic::catch_unwind(|| cluster.status()).ok()?;
+        status["leader"].as_u64().filter(|id| *id != 0)
+    })
+}
+
+/// Waits until all members have the same contents at the same log index.
+fn wait_for_equal_digests(cluster: &Cluster) -> Value {
+    eventually("all members have one digest at one applied index", || {
+        let status = std::panic::catch_unwind(|| cluster.status()).ok()?;
+        let members = status["members"].as_array()?;
+        let first = &members[0];
+        let same = members.iter().all(|m| {
+            m["role"] != "unreachable" && m["digest"] == first["digest"] && m["applied_index"] == first["applied_index"]
+        });
+        (same && members.len() == 3).then_some(status.clone())
+    })
+}
+
+/// Waits until the index has the exact cache contents of every worker.
+fn wait_until_exact(cluster: &Cluster) {
+    eventually("every worker is exact", || {
+        let status = std::panic::catch_unwind(|| cluster.status()).ok()?;
+        let workers = status["workers"].as_array()?;
+        (workers.len() == 4 && workers.iter().all(|w| w["exact"] == true && w["lease_live"] == true)).then_some(())
+    });
+}
+
+/// For each shared prefix, the cached tokens that a router knows of on the best worker.
+fn cached_tokens(router: &str) -> Vec<u64> {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("body.json");
+    (0..PREFIXES)
+        .map(|s| {
+            std::fs::write(
+                &file,
+                chat(&prose(s + 1_000, 320), "another question", false).to_string(),
+            )
+            .unwrap();
+            let decision = run_json(&[
+                "explain",
+                "--router",
+                router,
+                "--json",
+                "--body",
+                file.to_str().unwrap(),
+            ]);
+            decision["candidates"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .filter_map(|c| c["gpu_tokens"].as_u64())
+                .max()
+                .unwrap_or(0)
+        })
+        .collect()
+}
+
+#[test]
+fn requests_survive_crash_of_every_role() {
+    let cluster = Cluster::up(&["--sim-speed", "20"]);
+    let routers = vec![cluster.router(0), cluster.router(1)];
+    let load = Load::start(routers.clone(), RATE);
+    keep_running(&load);
+
+    let old_leader = leader(&cluster);
+    cluster.crash(&format!("index-{old_leader}"));
+    keep_running(&load);
+    let new_leader = leader(&cluster);
+    let follower = (1..=3).find(|id| *id != new_leader && *id != old_leader).unwrap();
+    wait_for_all_members(&cluster);
+    crash(&cluster, &format!("index-{follower}"));
+    keep_running(&load);
+    crash(&cluster, "router-1");
+    keep_running(&load);
+    crash(&cluster, "agent-1");
+    keep_running(&load);
+    wait_until_exact(&cluster);
+    for name in ["agent-1", "agent-2", "index-1", "index-2", "index-3"] {
+        crash(&cluster, name);
+    }
+    keep_running(&load);
+    wait_until_exact(&cluster);
+
+    let summary = load.stop();
+    assert!(
+        summary.failures.is_empty(),
+        "{} of {} failed: {:?}",
+        summary.failures.len(),
+        summary.sent,
+        &summary.failures[..summary.failures.len().min(5)]
+    );
+    crash_an_engine(&cluster, routers);
+    wait_for_equal_digests(&cluster);
+    cluster.stop();
+}
+
+/// Crashes an engine under load. Requests without a response so far must succeed on another engine; only streams that had begun
+/// may fail, with `upstream_cut`.
+fn crash_an_engine(cluster: &Cluster, routers: Vec<String>) {
+    let load = Load::start(routers, RATE);
+    keep_running(&load);
+    crash(cluster, "engine-1");
+    keep_running(&load);
+    let summary = load.stop();
+    let failed: Vec<&String> = summary
+        .failures
+        .iter()
+        .filter(|f| !f.contains("upstream_cut"))
+        .collect();
+    assert!(
+        failed.is_empty(),
+        "{} of {} failed: {failed:?}",
+        failed.len(),
+        summary.sent
+    );
+    let health = format!("{}/health", cluster.engine(0));
+    eventually("the engine is restarted", || {
+        let response = support::agent().get(&health).call().ok()?;
+        (response.status() == 200).then_some(())
+    });
+    wait_until_exact(cluster);
+}
+
+/// Waits until all members are reachable. Digests can't be compared under load, since members apply entries at different times.
+fn wait_for_all_members(cluster: &Cluster) {
+    eventually("three members are reachable", || {
+        let status = std::panic::catch_unwind(|| cluster.status()).ok()?;
+        status["members"]
+            .as_array()?
+            .iter()
+            .all(|m| m["role"] != "unreachable")
+            .then_some(())
+    });
+}
+
+/// Kills a process of the cluster, found by its configuration file, since it may have been restarted with another pid.
+fn crash(cluster: &Cluster, name: &str) {
+    let data = cluster.ready["data"].as_str().unwrap();
+    let config = format!("{data}/config/{name}.toml");
+    let running = || -> Vec<u64> {
+        let found = std::fs::read_dir("/proc").unwrap().filter_map(|entry| {
+            let pid: u64 = entry.ok()?.file_name().to_str()?.parse().ok()?;
+            let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+            String::from_utf8_lossy(&line).contains(&config).then_some(pid)
+        });
+        found.collect()
+    };
+    let pid = eventually("exactly one such process runs", || <[u64; 1]>::try_from(running()).ok())[0];
+    support::signal(pid, rustix::process::Signal::KILL);
+}
+
+#[test]
+fn restarted_router_recovers_its_view_from_the_index() {
+    let cluster = Cluster::up(&["--sim-speed", "0"]);
+    for s in 0..PREFIXES {
+        let (status, response) = post(
+            &format!("{}/v1/chat/completions", cluster.router(0)),
+            &chat(&prose(s + 1_000, 320), "first", false),
+        );
+        assert_eq!(status, 200, "{response}");
+    }
+    // The events of one prompt arrive in several batches: wait until two polls in a row give the same result.
+    let mut last = Vec::new();
+    let before = eventually("all prefixes are known", || {
+        let tokens = cached_tokens(&cluster.router(0));
+        let settled = tokens == last && tokens.iter().all(|t| *t > 0);
+        last.clone_from(&tokens);
+        settled.then_some(tokens)
+    });
+    let engines_before: Vec<String> = (0..4)
+        .map(|e| get(&format!("{}/sim/state", cluster.engine(e))).1)
+        .collect();
+    crash(&cluster, "router-1");
+    eventually("the router is restarted", || {
+        support::agent()
+            .get(format!("{}/ready", cluster.router(0)))
+            .call()
+            .ok()
+            .filter(|r| r.status() == 200)
+    });
+    let ready = Watch::start();
+    eventually("the router knows the same cached tokens as before", || {
+        (cached_tokens(&cluster.router(0)) == before).then_some(())
+    });
+    ready.within(Duration::from_secs(2), "a restarted router has its view");
+    let engines_after: Vec<String> = (0..4)
+        .map(|e| get(&format!("{}/sim/state", cluster.engine(e))).1)
+        .collect();
+    assert_eq!(
+        seqs(&engines_before),
+        seqs(&engines_after),
+        "an engine published events meanwhile"
+    );
+    cluster.stop();
+}
+
+fn seqs(states: &[String]) -> Vec<Value> {
+    let seq = |s: &String| serde_json::from_str::<Value>(s).unwrap()["ranks"][0]["next_seq"].clone();
+    states.iter().map(seq).collect()
+}
+
+/// Event batches that the engine has dropped so far.
+fn dropped(engine: &str) -> Option<u64> {
+    let state: Value = serde_json::from_str(&get(&format!("{engine}/sim/state")).1).unwrap();
+    state["ranks"][0]["dropped_batches"].as_u64()
+}
+
+/// Number of the next new prompt.
+static NEXT_PROMPT: AtomicU64 = AtomicU64::new(0);
+
+/// Makes an engine drop `batches` event batches; with `from_replay` it can't replay them either.
+fn lose_batches(engine: &str, batches: u64, from_replay: bool) {
+    let before = dropped(engine).unwrap();
+    let (status, body) = post(
+        &format!("{engine}/sim/drop_events"),
+        &json!({"batches": batches, "from_replay": from_replay}),
+    );
+    assert_eq!(status, 200, "{body}");
+    eventually_within("the batches are dropped", Duration::from_secs(600), || {
+        let senders: Vec<_> = (0..16)
+            .map(|_| {
+                let url = format!("{engine}/v1/completions");
+                let from = NEXT_PROMPT.fetch_add(64, Ordering::Relaxed);
+                std::thread::spawn(move || {
+                    let agent = support::agent();
+                    for i in from..from + 64 {
+                        let tokens: Vec<u64> = (0..33)
+                            .map(|t| (i * 7_919 + t * 104_729 + t * t * i + i / 3_900 * (t + 1)) % 3_900 + 10)
+                            .collect();
+                        let body = json!({"model": "cairn-demo", "prompt": tokens, "max_tokens": 1});
+                        let mut response = agent.post(&url).send_json(&body).unwrap();
+                        assert_eq!(response.status(), 200);
+                        response.body_mut().read_to_string().unwrap();
+                    }
+                })
+            })
+            .collect();
+        senders.into_iter().for_each(|s| s.join().unwrap());
+        (dropped(engine)? >= before + batches).then_some(())
+    });
+}
+
+#[test]
+fn lost_events_are_replayed_or_reported_as_degraded() {
+    let cluster = Cluster::up(&["--sim-speed", "0"]);
+    let engine = cluster.engine(0);
+    let load = Load::start(vec![cluster.router(0), cluster.router(1)], RATE);
+    keep_running(&load);
+    for batches in [5, 500] {
+        lose_batches(&engine, batches, false);
+        wait_until_exact(&cluster);
+    }
+    lose_batches(&engine, if soak() { 50_000 } else { 2_000 }, true);
+    std::thread::sleep(load_phase());
+    let summary = load.stop();
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+
+    // While some blocks are unverified, predictions may exceed the reused tokens by at most 1 %.
+    let before = predicted_and_cached(&cluster);
+    let load = Load::start(vec![cluster.router(0), cluster.router(1)], RATE);
+    std::thread::sleep(load_phase());
+    load.stop();
+    let after = predicted_and_cached(&cluster);
+    let (predicted, cached) = (after.0 - before.0, after.1 - before.1);
+    assert!(cached > 0.0, "no tokens were cached");
+    assert!(
+        predicted <= cached * 1.01,
+        "predicted {predicted} cached tokens, engines reported {cached}"
+    );
+    // The cached tokens that engines report verify blocks, long before the whole cache is replaced.
+    eventually("an unverified block is confirmed or removed", || {
+        let pages = agent_metrics(&cluster);
+        let verified = pages.iter().map(|page| {
+            metric(page, "cairn_agent_suspects_confirmed_total") + metric(page, "cairn_agent_suspects_cut_total")
+        });
+        (verified.sum::<f64>() > 0.0).then_some(())
+    });
+    replace_cache_until_exact(&cluster, &engine);
+    wait_for_equal_digests(&cluster);
+    cluster.stop();
+}
+
+fn agent_metrics(cluster: &Cluster) -> Vec<String> {
+    let agents = cluster.ready["agents"].as_array().unwrap();
+    agents
+        .iter()
+        .map(|ops| get(&format!("http://{}/metrics", ops.as_str().unwrap())).1)
+        .collect()
+}
+
+/// Sends new prompts until they have replaced the whole cache of the engine; then every worker must be exact again.
+fn replace_cache_until_exact(cluster: &Cluster, engine: &str) {
+    let mut n = 0u64;
+    eventually("the worker is exact after its cache was replaced", || {
+        for _ in 0..16 {
+            n += 1;
+            let tokens: Vec<u64> = (0..4_000)
+                .map(|t| (n * 6_271 + t * 7_907 + t * t * n) % 3_900 + 10)
+                .collect();
+            let body = json!({"model": "cairn-demo", "prompt": tokens, "max_tokens": 1});
+            assert_eq!(post(&format!("{engine}/v1/completions"), &body).0, 200);
+        }
+        let status = std::panic::catch_unwind(|| cluster.status()).ok()?;
+        let workers = status["workers"].as_array()?;
+        (workers.len() == 4 && workers.iter().all(|w| w["exact"] == true)).then_some(())
+    });
+}
+
+/// Cached tokens that both routers predicted, and that the engines reported.
+fn predicted_and_cached(cluster: &Cluster) -> (f64, f64) {
+    let pages: Vec<String> = (0..2)
+        .map(|r| get(&format!("{}/metrics", cluster.router(r))).1)
+        .collect();
+    let sum = |name: &str| pages.iter().map(|p| metric(p, name)).sum();
+    (
+        sum("cairn_router_predicted_tokens_total"),
+        sum("cairn_router_cached_tokens_total"),
+    )
+}

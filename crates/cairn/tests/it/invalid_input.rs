@@ -1,0 +1,561 @@
+//! Invalid input: arguments, configurations, data directories and recorded files must give an error that names the fault and the
+//! remedy.
+
+use std::path::Path;
+
+use crate::support::{CAIRN, RoleProcess, eventually, free_port, run_error, run_json};
+
+fn assert_contains(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "expected {part:?} in: {text}");
+    }
+    assert!(!text.contains("panicked"), "{text}");
+}
+
+/// Starts a role with an invalid configuration, and checks the error.
+fn assert_rejected(role: &str, config: &str, parts: &[&str]) {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("config.toml");
+    std::fs::write(&path, config).unwrap();
+    assert_contains(&run_error(&[role, "--config", path.to_str().unwrap()]), parts);
+}
+
+fn index_config(folder: &Path, cluster: &str, id: u64, port: u16) -> String {
+    format!(
+        "cluster = \"{cluster}\"\nnode_id = {id}\nlisten = \"127.0.0.1:{port}\"\ndata_dir = \"{}\"\n",
+        folder.join("data").display()
+    )
+}
+
+#[test]
+fn invalid_config_error_names_the_key() {
+    assert_rejected(
+        "index",
+        "clutser = \"x\"\n",
+        &["line 1", "clutser", "did you mean `cluster`", "--print-config"],
+    );
+    assert_rejected(
+        "router",
+        "cluster_token_file = \"/t\"\n",
+        &["line 1", "cluster_token_file", "under [security]"],
+    );
+    assert_rejected(
+        "agent",
+        "[telemetry]\ndata_dir = \"x\"\n",
+        &["line 2", "data_dir", "above the first [section]"],
+    );
+    assert_rejected("agent", "data_dir = 7\n", &["data_dir", "--print-config"]);
+    assert_rejected("router", "listen = \"here\"\n", &["listen", "here"]);
+    assert_rejected("engine", "[cache]\nblock_size = 0\n", &["block_size"]);
+    assert_rejected("tier", "memory_mib = 1\n", &["memory_mib"]);
+    assert_rejected("router", "this is not toml", &["--print-config"]);
+}
+
+#[test]
+fn duplicate_node_id_error_names_both_addresses() {
+    let config = "node_id = 1\n[[initial_members]]\nid = 1\naddress = \"127.0.0.1:7401\"\n[[initial_members]]\nid = 1\naddress = \"127.0.0.1:7402\"\n";
+    assert_rejected("index", config, &["id 1", "twice", "7401", "7402"]);
+}
+
+#[test]
+fn non_loopback_listen_requires_token_and_tls() {
+    for (role, config) in [
+        ("index", "listen = \"0.0.0.0:0\"\n"),
+        ("router", "listen = \"0.0.0.0:0\"\n"),
+        ("agent", "[metrics]\nlisten = \"0.0.0.0:0\"\n"),
+        ("engine", "listen = \"0.0.0.0:0\"\n"),
+    ] {
+        assert_rejected(role, config, &["127.0.0.1", "cluster_token_file", "tls_cert_file"]);
+    }
+    assert_rejected("tier", "listen = \"0.0.0.0:0\"\n", &["127.0.0.1", "password_file"]);
+}
+
+#[test]
+fn settings_that_would_silently_do_something_else_are_rejected() {
+    let index = "listen = \"127.0.0.1:0\"\n";
+    // `verbose` would be taken for the name of a module, and every message be switched off.
+    assert_rejected(
+        "index",
+        &format!("{index}[telemetry]\nlog = \"verbose\"\n"),
+        &["verbose", "debug"],
+    );
+    // A directory with the name `~` would be made.
+    assert_rejected(
+        "index",
+        &format!("{index}data_dir = \"~/data\"\n"),
+        &["line 2", "~", "whole path"],
+    );
+    assert_contains(
+        &run_error(&["up", "--port", "0", "--data", "~/cairn"]),
+        &["~/cairn", "whole path"],
+    );
+    assert_contains(
+        &run_error(&["index", "snapshot", "save", "-", "--index", "127.0.0.1:1"]),
+        &["name"],
+    );
+}
+
+#[test]
+fn router_with_an_unusable_index_address_doesnt_start() {
+    for (address, remedy) in [
+        ("http://127.0.0.1", "port"),
+        ("http://127.0.0.1:7400/v1", "host:port"),
+        ("https://10.99.0.1:7400", "cluster_token_file"),
+    ] {
+        let config = format!("listen = \"127.0.0.1:0\"\nindex = [\"{address}\"]\n");
+        assert_rejected("router", &config, &[remedy]);
+    }
+}
+
+#[test]
+fn configuration_and_trace_can_come_from_standard_input() {
+    use std::io::Write;
+    use std::process::{Command, Stdio};
+    let piped = |args: &[&str], input: &[u8]| {
+        let mut child = Command::new(CAIRN)
+            .args(args)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        child.stdin.take().unwrap().write_all(input).unwrap();
+        let output = child.wait_with_output().unwrap();
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+    };
+    // As Windows PowerShell writes it.
+    let config: Vec<u8> = "\u{feff}memory_mib = 1\r\n"
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes)
+        .collect();
+    assert_contains(&piped(&["tier", "--config", "-"], &config), &["memory_mib: is 1"]);
+    let trace = b"time_ms,prompt_tokens,completion_tokens\n0,100,5\n40,200,5\n";
+    let replay = ["replay", "--trace", "-", "--policies", "kv", "--seeds", "1"];
+    assert_contains(
+        &piped(&replay, trace),
+        &["standard input (table): 2 requests", "300 prompt tokens"],
+    );
+}
+
+#[test]
+fn result_that_cant_be_written_is_an_error() {
+    for args in [["router", "--print-config"], ["completions", "bash"]] {
+        let full = std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
+        let output = std::process::Command::new(CAIRN)
+            .args(args)
+            .stdout(full)
+            .output()
+            .unwrap();
+        assert_eq!(output.status.code(), Some(1), "{args:?}");
+        assert_contains(
+            &String::from_utf8_lossy(&output.stderr),
+            &["standard output", "incomplete", "No space left"],
+        );
+    }
+}
+
+#[test]
+fn invalid_argument_errors_name_the_remedy() {
+    assert_contains(&run_error(&["explain"]), &["--body", "--request", "--last"]);
+    assert_contains(
+        &run_error(&["up", "--policy", "fastest"]),
+        &["fastest", "least-requests"],
+    );
+    assert_contains(
+        &run_error(&["up", "--tokenizer", "/nonexistent"]),
+        &["/nonexistent", "tokenizer.json"],
+    );
+    assert_contains(
+        &run_error(&["policy", "pool", "prefix:prefix_length=8192"]),
+        &["parameters", "[[pool]]", "options"],
+    );
+    assert_contains(
+        &run_error(&["index", "--config", "/nonexistent/cairn.toml"]),
+        &["/nonexistent/cairn.toml"],
+    );
+    assert_contains(&run_error(&["up", "--engines", "four"]), &["sim:N", "--engine URL"]);
+    assert_contains(
+        &run_error(&["up", "--engine", "not a url", "--port", "0"]),
+        &["not a url", "http://host:port"],
+    );
+    assert_contains(&run_error(&["up", "--index-nodes", "2"]), &["majority"]);
+    assert_contains(
+        &run_error(&["status", "--index", "127.0.0.1:1"]),
+        &["127.0.0.1:1", "--index"],
+    );
+    assert_contains(
+        &run_error(&["explain", "--router", "http://127.0.0.1:1", "--last"]),
+        &["127.0.0.1:1"],
+    );
+}
+
+/// An engine without models that requires the API key `the-key`.
+fn engine_with_key() -> String {
+    use std::io::{Read, Write};
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for stream in listener.incoming() {
+            let mut stream = stream.unwrap();
+            let mut request = [0; 4096];
+            let length = stream.read(&mut request).unwrap_or(0);
+            let (status, body) = match String::from_utf8_lossy(&request[..length]).contains("Bearer the-key") {
+                true => ("200 OK", r#"{"data":[]}"#),
+                // vLLM's response to a request without its key.
+                false => ("401 Unauthorized", r#"{"error":"Unauthorized"}"#),
+            };
+            let head = format!("HTTP/1.1 {status}\r\ncontent-type: application/json\r\nconnection: close\r\n");
+            let _ = write!(stream, "{head}content-length: {}\r\n\r\n{body}", body.len());
+        }
+    });
+    url
+}
+
+#[test]
+fn calibrate_sends_the_key_of_an_engine() {
+    let url = engine_with_key();
+    assert_contains(&run_error(&["calibrate", "--engine", &url]), &["--engine-api-key-file"]);
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("key");
+    std::fs::write(&file, "the-key\n").unwrap();
+    let with_key = [
+        "calibrate",
+        "--engine",
+        &url,
+        "--engine-api-key-file",
+        file.to_str().unwrap(),
+    ];
+    assert_contains(&run_error(&with_key), &["lists no model"]);
+}
+
+#[test]
+fn up_names_the_missing_key_of_an_engine() {
+    let url = engine_with_key();
+    let error = run_error(&[
+        "up",
+        "--engine",
+        &url,
+        "--port",
+        "0",
+        "--index-nodes",
+        "1",
+        "--routers",
+        "1",
+    ]);
+    assert_contains(&error, &[&url, "API key", "--engine-api-key-file"]);
+}
+
+#[test]
+fn printed_default_configs_are_valid() {
+    for role in ["index", "agent", "router", "tier", "engine"] {
+        let output = std::process::Command::new(CAIRN)
+            .args([role, "--print-config"])
+            .output()
+            .unwrap();
+        assert!(output.status.success());
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert!(text.contains('#') && text.contains('='), "{role}: {text}");
+        let value: toml::Table = toml::from_str(&text).unwrap_or_else(|e| panic!("{role}: {e}"));
+        assert!(value.contains_key("telemetry"), "{role}");
+        validated(role, &text).unwrap_or_else(|e| panic!("{role}: {e}"));
+    }
+}
+
+/// Parses and validates a configuration as its role does.
+fn validated(role: &str, text: &str) -> Result<(), String> {
+    fn read<C: serde::de::DeserializeOwned>(text: &str) -> Result<C, String> {
+        toml::from_str(text).map_err(|e| e.to_string())
+    }
+    match role {
+        "index" => read::<cairn_index_node::Config>(text)?
+            .validate()
+            .map_err(|e| e.to_string()),
+        "agent" => read::<cairn_agent::Config>(text)?.validate().map_err(|e| e.to_string()),
+        "router" => read::<cairn_router::Config>(text)?
+            .validate()
+            .map_err(|e| e.to_string()),
+        "tier" => read::<cairn_tier::Config>(text)?.validate().map_err(|e| e.to_string()),
+        "engine" => read::<cairn_engine_sim::Config>(text)?
+            .validate()
+            .map_err(|e| e.to_string()),
+        other => Err(format!("there is no role {other}")),
+    }
+}
+
+#[test]
+fn port_in_use_error_names_the_remedy() {
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = taken.local_addr().unwrap().port().to_string();
+    assert_contains(&run_error(&["up", "--port", &port]), &[&port, "--port"]);
+    assert_rejected(
+        "router",
+        &format!("listen = \"127.0.0.1:{port}\"\n"),
+        &[&port, "in use"],
+    );
+}
+
+#[test]
+fn data_of_another_cluster_or_node_is_rejected() {
+    let folder = tempfile::tempdir().unwrap();
+    let (port, other) = (free_port(), free_port());
+    let node = RoleProcess::start(
+        folder.path(),
+        "first",
+        "index",
+        &index_config(folder.path(), "one", 1, port),
+    );
+    assert!(node.stop().success());
+    let error = RoleProcess::try_start(
+        folder.path(),
+        "second",
+        "index",
+        &index_config(folder.path(), "two", 1, other),
+    );
+    assert_contains(&error.err().unwrap(), &["one", "two"]);
+    let error = RoleProcess::try_start(
+        folder.path(),
+        "third",
+        "index",
+        &index_config(folder.path(), "one", 9, other),
+    );
+    assert_contains(&error.err().unwrap(), &["9", "1"]);
+    let again = RoleProcess::start(
+        folder.path(),
+        "fourth",
+        "index",
+        &index_config(folder.path(), "one", 1, port),
+    );
+    assert!(again.stop().success(), "the node itself can't open its data any more");
+}
+
+#[test]
+fn locked_or_unusable_data_directory_is_rejected() {
+    let folder = tempfile::tempdir().unwrap();
+    let (port, other) = (free_port(), free_port());
+    let node = RoleProcess::start(
+        folder.path(),
+        "first",
+        "index",
+        &index_config(folder.path(), "one", 1, port),
+    );
+    let error = RoleProcess::try_start(
+        folder.path(),
+        "second",
+        "index",
+        &index_config(folder.path(), "one", 1, other),
+    );
+    assert_contains(&error.err().unwrap(), &["data"]);
+    assert!(node.stop().success());
+    let file = folder.path().join("a-file");
+    std::fs::write(&file, "not a directory").unwrap();
+    let config = format!(
+        "listen = \"127.0.0.1:{other}\"\ndata_dir = \"{}\"\n",
+        file.join("data").display()
+    );
+    assert_contains(
+        &RoleProcess::try_start(folder.path(), "third", "index", &config)
+            .err()
+            .unwrap(),
+        &["a-file"],
+    );
+}
+
+#[test]
+fn requests_without_cluster_token_are_rejected() {
+    let folder = tempfile::tempdir().unwrap();
+    let token = folder.path().join("token");
+    std::fs::write(&token, "a-cluster-token-of-some-length\n").unwrap();
+    let port = free_port();
+    let config = format!(
+        "{}\n[security]\ncluster_token_file = \"{}\"\n",
+        index_config(folder.path(), "one", 1, port),
+        token.display()
+    );
+    let node = RoleProcess::start(folder.path(), "node", "index", &config);
+    let address = format!("127.0.0.1:{port}");
+    let error = run_error(&["status", "--index", &address]);
+    assert_contains(&error, &["token"]);
+    let status = eventually("the node replies to a request with the token", || {
+        let status = run_json(&[
+            "status",
+            "--json",
+            "--index",
+            &address,
+            "--cluster-token-file",
+            token.to_str().unwrap(),
+        ]);
+        (status["leader"] == 1).then_some(status)
+    });
+    assert_eq!(status["cluster"], "one");
+    assert!(
+        !std::fs::read_to_string(&node.log).unwrap().contains("a-cluster-token"),
+        "the log contains the token"
+    );
+    assert!(node.stop().success());
+}
+
+/// Decision records of a router with three workers, as `/cairn/decisions` returns them.
+fn decisions(number: u64) -> Vec<serde_json::Value> {
+    use cairn_routing::{Micros, RequestFacts, Reuse, RouterName, Routing, RoutingConfig, WorkerFacts};
+    let mut routing = Routing::new(RoutingConfig {
+        router: RouterName("r".into()),
+        boot: 1,
+        seed: 7,
+        identity_seed: 7,
+    })
+    .unwrap();
+    for id in 0..3 {
+        routing.set_worker(Micros(0), WorkerFacts::new(cairn_index::WorkerId(id), "p"));
+    }
+    let request = RequestFacts {
+        pool: "p",
+        prompt_tokens: 4_000,
+        block_tokens: 16,
+        ..RequestFacts::default()
+    };
+    let reuse = |worker: cairn_index::WorkerId| Reuse {
+        gpu: 800 * worker.0,
+        ..Reuse::default()
+    };
+    let mut made = Vec::new();
+    for at in 0..number {
+        let now = Micros::from_ms(at);
+        let choice = routing.decide(now, &request, &reuse).unwrap();
+        // The reservations are never released, so that the records contain every term of the cost model.
+        let _reservation = routing.reserve(now, &choice, &request).unwrap();
+        made.push(serde_json::to_value(routing.record(now, &choice, &request)).unwrap());
+    }
+    made
+}
+
+#[test]
+fn replay_verify_reports_a_changed_decision() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("decisions.jsonl");
+    let mut records = decisions(40);
+    let lines = |records: &[serde_json::Value]| records.iter().map(|r| format!("{r}\n")).collect::<String>();
+    // As PowerShell saves a page.
+    let saved = format!("\u{feff}{}", lines(&records));
+    std::fs::write(
+        &file,
+        saved.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>(),
+    )
+    .unwrap();
+    let output = std::process::Command::new(CAIRN)
+        .args(["replay", "--verify", file.to_str().unwrap()])
+        .output()
+        .unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success() && printed.contains("40 decisions"), "{printed}");
+    let chosen = records[31]["chosen"].as_u64().unwrap();
+    records[31]["chosen"] = ((chosen + 1) % 3).into();
+    std::fs::write(&file, lines(&records)).unwrap();
+    let error = run_error(&["replay", "--verify", file.to_str().unwrap()]);
+    assert_contains(&error, &["1 of 40", "decision 32"]);
+    std::fs::write(&file, "{\"record\":{\"version\":3}}\n").unwrap();
+    assert_contains(
+        &run_error(&["replay", "--verify", file.to_str().unwrap()]),
+        &["decision 1"],
+    );
+}
+
+#[test]
+fn replay_advise_reports_limits_and_best_parameters() {
+    let output = std::process::Command::new(CAIRN)
+        .args([
+            "replay",
+            "--trace",
+            "synthetic:sagemaker-8k",
+            "--requests",
+            "150",
+            "--engines",
+            "3",
+        ])
+        .args(["--model", "reference", "--threads", "1", "--advise", "--json"])
+        .output()
+        .unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    let advice: serde_json::Value = serde_json::from_str(&printed).unwrap();
+    assert_eq!(
+        (advice["requests"].as_u64(), advice["advice"].as_array().unwrap().len()),
+        (Some(150), 5)
+    );
+    let of = |name: &str| advice["prefix"][name].as_u64().unwrap();
+    assert!((1_024..=65_536).contains(&of("prefix_length")) && (1..=1_024).contains(&of("concurrency_threshold")));
+    assert!(advice["now"]["hit"].as_f64().unwrap() <= advice["oracle_hit"].as_f64().unwrap() + 1e-9);
+    assert_contains(&printed, &["for the first time", "PrefixLength", "one more engine"]);
+}
+
+/// Measures an engine whose steps take `slower` times as long as a GPU's, and writes the fitted costs to `file`. Returns the
+/// costs that are far from the engine's own.
+fn calibrate(folder: &Path, file: &Path, slower: f64) -> Vec<String> {
+    let costs = [
+        ("step_base_s", 0.01, 0.5),
+        ("prefill_token_s", 8e-5, 0.2),
+        ("prefill_pair_s", 2e-8, 0.4),
+        ("decode_sequence_s", 2e-3, 0.5),
+        ("decode_context_s", 2e-6, f64::INFINITY),
+    ]
+    .map(|(name, seconds, within)| (name, seconds * slower, within));
+    let own = costs
+        .map(|(name, seconds, _)| format!("{name} = {seconds:e}"))
+        .join(", ");
+    let config = format!(
+        "listen = \"127.0.0.1:0\"\n[timing]\ncustom = {{ {own}, host_load_base_s = 0.001, host_load_token_s = 6.6e-6, \
+         transfer_base_s = 0.003, transfer_token_s = 3.3e-6 }}\n[events]\nenabled = false\n"
+    );
+    let engine = RoleProcess::start(folder, "engine", "engine", &config);
+    let url = engine.ready["http"].as_str().unwrap();
+    let output = std::process::Command::new(CAIRN)
+        .args(["calibrate", "--engine", url, "--repeat", "1", "--json", "--output"])
+        .arg(file)
+        .output()
+        .unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    if !output.status.success() {
+        return vec![errors.into_owned()];
+    }
+    let fitted: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let wrong = costs.into_iter().filter_map(|(name, known, within)| {
+        let found = fitted["timing"][name].as_f64().unwrap();
+        let is_near = (found / known - 1.0).abs() < within;
+        (!is_near).then(|| format!("{name} is {found} instead of {known}"))
+    });
+    wrong.collect()
+}
+
+#[test]
+fn replay_accepts_the_costs_that_calibrate_fitted() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("timing.json");
+    // A busy machine adds to all measured times. That matters less for a slower engine.
+    let mut wrong = Vec::new();
+    for slower in [1.0, 4.0] {
+        wrong = calibrate(folder.path(), &file, slower);
+        if wrong.is_empty() {
+            break;
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:?}");
+    let mut args = vec![
+        "replay",
+        "--trace",
+        "synthetic:sagemaker-8k",
+        "--requests",
+        "20",
+        "--seeds",
+        "1",
+        "--json",
+    ];
+    args.extend(["--timing", file.to_str().unwrap()]);
+    assert!(
+        std::process::Command::new(CAIRN)
+            .args(&args)
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+    std::fs::write(&file, "{\"step_base_s\": 1}").unwrap();
+    assert_contains(&run_error(&args), &["--timing", "cairn calibrate --output"]);
+}

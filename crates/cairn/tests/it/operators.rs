@@ -1,0 +1,44 @@
+//! `cairn doctor` and the other commands of operators, on running clusters.
+
+mod commands;
+mod doctor;
+mod fake_engine;
+mod fake_index;
+mod faulty_events;
+mod recovery;
+use crate::support;
+
+use serde_json::Value;
+
+/// What `cairn doctor` found.
+pub struct Report {
+    pub code: i32,
+    pub json: Value,
+}
+
+impl Report {
+    /// Runs `cairn doctor --json ARGS`.
+    pub fn of(args: &[&str]) -> Self {
+        let output = std::process::Command::new(support::CAIRN)
+            .args(["doctor", "--json"])
+            .args(args)
+            .output()
+            .unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        Self {
+            code: output.status.code().unwrap(),
+            json: serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {errors}")),
+        }
+    }
+
+    /// The faults at a place, each with the name of its check and what to change.
+    pub fn at(&self, place: &str) -> Vec<(&str, &str)> {
+        let findings = self.json["findings"].as_array().unwrap().iter();
+        let here = findings.filter(|finding| {
+            let places = finding["where"].as_array().unwrap();
+            places.iter().any(|known| known.as_str().unwrap().starts_with(place))
+        });
+        here.map(|finding| (finding["check"].as_str().unwrap(), finding["change"].as_str().unwrap()))
+            .collect()
+    }
+}

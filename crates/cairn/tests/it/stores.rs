@@ -1,0 +1,203 @@
+//! A store of KV chunks sends requests to the workers that can read it.
+
+use crate::support::{RoleProcess, eventually, free_port, get, post, run_json};
+use cairn_blocks::{BlockSize, ChunkRule, Depth, chunk_keys, chunk_root};
+use cairn_index::{
+    Batch, HolderSpec, Op, PoolSpec, Reach, RegisterOutcome, Role, Seq, SourceSpec, SyncState, Tier, WorkerSpec,
+};
+use cairn_proto::{RegisterAnswer, v1};
+use serde_json::{Value, json};
+use tokio_stream::StreamExt;
+use tonic::transport::Endpoint;
+
+const POOL: &str = "cairn-tiny";
+const RULE: &str = "chunk=256; hash=builtin";
+
+/// Token ids that differ for each `seed`.
+fn tokens(seed: u32, count: u32) -> Vec<u32> {
+    (0..count)
+        .map(|i| (seed * 7_919 + i * 131 + i * i * seed) % 3_900 + 10)
+        .collect()
+}
+
+/// A store on a host, which all workers there can read.
+fn store(host: &str) -> SourceSpec {
+    let url = format!("redis://{host}:6379");
+    SourceSpec {
+        name: url.clone(),
+        agent: format!("agent of {host}'s store"),
+        pool: PoolSpec {
+            name: POOL.into(),
+            models: vec![POOL.into()],
+            block_size: BlockSize::DEFAULT,
+            max_model_len: None,
+            model_root: None,
+        },
+        worker: WorkerSpec {
+            engine_url: url,
+            rank: 0,
+            ranks: 1,
+            host: host.into(),
+            role: Role::Store,
+            engine_kind: format!("lmcache; {RULE}"),
+            engine_block_size: 256,
+            capacity_blocks: 0,
+            max_num_seqs: 0,
+            max_batched_tokens: 0,
+            adapters: vec![],
+            bootstrap: None,
+        },
+        holders: vec![HolderSpec {
+            tier: Tier::Cpu,
+            fetch_unit: 256,
+            reach: Reach::Host(host.into()),
+        }],
+    }
+}
+
+/// Registers a store over gRPC, and reports all chunks of a prompt.
+async fn report(index: &str, spec: SourceSpec, prompt: &[u32]) -> RegisterAnswer {
+    let channel = Endpoint::from_shared(format!("http://{index}"))
+        .unwrap()
+        .connect()
+        .await
+        .unwrap();
+    let mut ingest = v1::ingest_client::IngestClient::new(channel);
+    let request = v1::RegisterRequest {
+        spec: Some(spec.into()),
+        resume_incarnation: 0,
+    };
+    let reply = ingest.register(request).await.unwrap().into_inner();
+    let answer = RegisterAnswer::try_from(reply).unwrap();
+    let RegisterOutcome::Registered {
+        source,
+        incarnation,
+        holders,
+        ..
+    } = &answer.outcome
+    else {
+        return answer;
+    };
+    let rule: ChunkRule = RULE.parse().unwrap();
+    let keys = chunk_keys(answer.seed, POOL, None, &rule.hashes(prompt));
+    let chunk = |key| Op::Store {
+        holder: holders[0],
+        anchor: chunk_root(answer.seed, POOL),
+        anchor_depth: Depth(0),
+        skip: 0,
+        keys: vec![key],
+    };
+    let batch = Batch {
+        source: *source,
+        incarnation: *incarnation,
+        seq: Seq(1),
+        ops: keys
+            .into_iter()
+            .map(chunk)
+            .chain([Op::SyncState(SyncState::Exact)])
+            .collect(),
+    };
+    let push = v1::PushRequest {
+        batches: vec![batch.into()],
+        renew: vec![],
+    };
+    let requests = tokio_stream::once(push).chain(tokio_stream::pending());
+    let mut replies = ingest.push(requests).await.unwrap().into_inner();
+    while replies.message().await.unwrap().unwrap().acks.is_empty() {}
+    answer
+}
+
+#[test]
+fn request_goes_to_a_worker_that_can_read_its_chunks() {
+    let folder = tempfile::tempdir().unwrap();
+    let at = folder.path();
+    let index = format!("127.0.0.1:{}", free_port());
+    let data = at.join("index");
+    let _index = RoleProcess::start(
+        at,
+        "index",
+        "index",
+        &format!(
+            "cluster = \"stores\"\nlisten = \"{index}\"\nadvertise = \"{index}\"\ndata_dir = {data:?}\n\
+             lease_ms = 60000\nfeature_level_delay_s = 0\n"
+        ),
+    );
+    let hosts = ["a", "b"];
+    let engines = hosts.map(|host| {
+        let url = format!("127.0.0.1:{}", free_port());
+        let config = format!("listen = \"{url}\"\n[timing]\nspeed = 0.0\n");
+        let engine = RoleProcess::start(at, &format!("engine-{host}"), "engine", &config);
+        let data = at.join(host);
+        let config = format!(
+            "data_dir = {data:?}\nindex = [\"http://{index}\"]\n[agent]\nhost = \"{host}\"\n\
+             [[engine]]\nurl = \"http://{url}\"\n"
+        );
+        (
+            url,
+            engine,
+            RoleProcess::start(at, &format!("agent-{host}"), "agent", &config),
+        )
+    });
+    let router = format!("http://127.0.0.1:{}", free_port());
+    let listen = router.trim_start_matches("http://");
+    let config = format!("listen = \"{listen}\"\nindex = [\"http://{index}\"]\n");
+    let _router = RoleProcess::start(at, "router", "router", &config);
+
+    let status = || run_json(&["status", "--json", "--index", &index]);
+    eventually("the feature level is on", || {
+        (status()["feature_level"].as_u64() >= Some(2)).then_some(())
+    });
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let prompts = [tokens(1, 2_000), tokens(2, 2_000)];
+    for (host, prompt) in hosts.iter().zip(&prompts) {
+        let answer = runtime.block_on(report(&index, store(host), prompt));
+        assert!(
+            matches!(answer.outcome, RegisterOutcome::Registered { .. }),
+            "{answer:?}"
+        );
+    }
+
+    let router_status = || -> Value { serde_json::from_str(&get(&format!("{router}/cairn/status")).1).unwrap() };
+    eventually("the router knows both engines and both stores", || {
+        let status = router_status();
+        let eligible = status["workers"]
+            .as_array()?
+            .iter()
+            .filter(|worker| worker["eligible"] == true);
+        let stores = status["stores"].as_array()?.iter().filter(|store| store["chunks"] == 7);
+        (eligible.count() == 2 && stores.count() == 2).then_some(())
+    });
+    assert_eq!(
+        router_status()["workers"].as_array().unwrap().len(),
+        2,
+        "stores aren't workers"
+    );
+    let status = status();
+    assert_eq!(status["workers"].as_array().unwrap().len(), 2, "{status}");
+    assert_eq!(
+        (&status["stores"][0]["host"], &status["stores"][0]["chunks"]),
+        (&json!("a"), &json!(7)),
+        "{status}"
+    );
+
+    // Each prompt is in the store of one host.
+    for ((url, ..), prompt) in engines.iter().zip(&prompts) {
+        let body = json!({"model": POOL, "prompt": prompt, "max_tokens": 1});
+        let (code, explained) = post(&format!("{router}/cairn/explain"), &body);
+        assert_eq!(code, 200, "{explained}");
+        assert_eq!(explained["chosen"], format!("http://{url}#0"), "{explained}");
+        // The same tokens under a salt or for an adapter are other chunks.
+        let salted = json!({"model": POOL, "prompt": prompt, "max_tokens": 1, "cache_salt": "tenant"});
+        let explained = post(&format!("{router}/cairn/explain"), &salted).1;
+        let cached = explained["candidates"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|c| c["why_zero"].is_null());
+        assert_eq!(cached.count(), 0, "INV-14: {explained}");
+        assert_eq!(post(&format!("{router}/v1/completions"), &body).0, 200);
+    }
+    let page = get(&format!("{router}/metrics")).1;
+    let counted = format!("cairn_router_overlap_tier_tokens_total{{tier=\"cpu\"}} {}", 2 * 7 * 256);
+    assert!(page.lines().any(|line| line == counted), "{page}");
+}

@@ -1,0 +1,136 @@
+//! Access logs as input of `cairn replay`, and `cairn report`.
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::support::{self, agent, eventually, prose, run_error, run_json};
+use crate::telemetry::{chat, engine, router};
+
+#[test]
+fn replay_reads_access_logs_and_report_shows_savings() {
+    let folder = tempfile::tempdir().unwrap();
+    let at = folder.path();
+    let more = "[timing]\nspeed = 0.0\n[responses]\nprompt_tokens_details = true\n";
+    let (_engine, engine) = engine(at, "engine", more);
+    let key = at.join("team.key");
+    std::fs::write(&key, "key-of-the-team").unwrap();
+    for format in ["text", "json"] {
+        let config = format!(
+            "access_log = true\n[[engine]]\nurl = \"{engine}\"\n[[tenant]]\nname = \"team\"\napi_key_file = {key:?}\n\
+             [telemetry]\nlog = \"error\"\nlog_format = \"{format}\"\n"
+        );
+        let (process, router) = router(at, 1, &config);
+        let log = process.log.clone();
+        let send = |id: &str, body: &Value| {
+            let request = agent().post(format!("{router}/v1/chat/completions"));
+            let request = request
+                .header("authorization", "Bearer key-of-the-team")
+                .header("x-request-id", id);
+            request.send_json(body).unwrap()
+        };
+        for i in 0..5 {
+            assert_eq!(
+                send(&format!("request-{i}"), &chat(&prose(1, 500), i % 2 == 0)).status(),
+                200
+            );
+        }
+        let refused = send("refused", &json!({"model": "unknown", "messages": []}));
+        assert_eq!(refused.status(), 404);
+        assert_eq!(refused.headers()["x-request-id"], "refused");
+        let text = eventually("all access log lines", || {
+            let text = std::fs::read_to_string(&log).ok()?;
+            (text.matches("prompt_tokens").count() >= 5 && text.contains("refused")).then_some(text)
+        });
+        for field in [
+            "request-3",
+            "team",
+            "cairn-demo",
+            &engine,
+            "cached_tokens",
+            "duration_ms",
+            "first_token_ms",
+        ] {
+            assert!(text.contains(field), "{field} is missing: {text}");
+        }
+        let own_log = at.join(format!("access-{format}.log"));
+        std::fs::write(&own_log, &text).unwrap();
+        let trace = ["replay", "--json", "--trace", own_log.to_str().unwrap()];
+        let replayed = run_json(&[&trace[..], &["--policies", "kv", "--seeds", "1"]].concat());
+        assert_eq!(replayed["summary"]["requests"], 5, "{replayed}");
+
+        // The last request may be counted shortly after its line was written.
+        let report = eventually("all requests are counted", || {
+            let report = run_json(&["report", "--json", "--router", &router]);
+            (report["accounts"][0]["requests"] == 5.0).then_some(report)
+        });
+        let account = &report["accounts"][0];
+        assert_eq!(
+            (&account["pool"], &account["tenant"]),
+            (&json!("cairn-demo"), &json!("team"))
+        );
+        let (prompt, saved) = (
+            account["prompt_tokens"].as_f64().unwrap(),
+            account["saved_tokens"].as_f64().unwrap(),
+        );
+        assert!(saved > 0.6 * prompt && saved < prompt, "{report}");
+        assert!(account["saved_seconds"].as_f64().unwrap() > 0.0, "{report}");
+        let today = run_json(&["report", "--json", "--router", &router, "--since", "24h"]);
+        assert_eq!(today["accounts"], report["accounts"]);
+        process.stop();
+        std::fs::remove_file(&log).unwrap();
+    }
+}
+
+/// A server that answers Prometheus queries about the routers' counters with fixed values.
+fn prometheus() -> String {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for stream in listener.incoming() {
+            let mut stream = BufReader::new(stream.unwrap());
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).unwrap() > 0 {}
+            assert!(
+                head.starts_with("GET /api/v1/query?query=") && head.contains("%5B3600s%5D"),
+                "{head}"
+            );
+            let values = [
+                ("served_requests", "20"),
+                ("served_prompt_tokens", "10000"),
+                ("assumed_saved_tokens", "0"),
+                ("saved_tokens", "6000"),
+                ("saved_prefill_seconds", "90.5"),
+                ("spent_prefill_seconds", "60"),
+                ("engine_queried_tokens", "10100"),
+                ("engine_cached_tokens", "6300"),
+            ];
+            let (_, value) = values.iter().find(|(name, _)| head.contains(name)).unwrap();
+            let row = json!({"metric": {"pool": "llama"}, "value": [1.5, value]});
+            let body = json!({"status": "success", "data": {"resultType": "vector", "result": [row]}}).to_string();
+            let response = format!(
+                "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+                body.len()
+            );
+            stream.get_mut().write_all(response.as_bytes()).unwrap();
+        }
+    });
+    url
+}
+
+#[test]
+fn report_compares_prometheus_data_of_routers_and_engines() {
+    let url = prometheus();
+    let args = ["report", "--since", "1h", "--prometheus", &url];
+    let report = run_json(&[&args[..], &["--json"]].concat());
+    assert_eq!(report["accounts"][0]["saved_tokens"], 6_000.0, "{report}");
+    assert_eq!(report["comparison"][0]["difference"], 300.0, "{report}");
+    let printed = Command::new(support::CAIRN).args(args).output().unwrap();
+    let printed = String::from_utf8(printed.stdout).unwrap();
+    for expected in ["1 h 0 min", "llama", "6,000", "60.0 %", "1 min 30 s", "300 (4.8 %)"] {
+        assert!(printed.contains(expected), "{expected} is missing:\n{printed}");
+    }
+    let error = run_error(&["report", "--since", "soon"]);
+    assert!(error.contains("such as 24h"), "{error}");
+}

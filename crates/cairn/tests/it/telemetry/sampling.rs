@@ -1,0 +1,78 @@
+//! Which requests a real Jaeger gets if a tenth of them is sampled.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use crate::support::{self, agent, eventually, post, prose};
+use crate::telemetry::jaeger::Jaeger;
+use crate::telemetry::{chat, engine, router};
+
+/// The fields of all access log lines in JSON.
+fn access_lines(log: &Path) -> Vec<Value> {
+    let text = std::fs::read_to_string(log).unwrap();
+    let lines = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let access = lines.filter(|line| line["target"] == "cairn_router::access");
+    access.map(|mut line| line["fields"].take()).collect()
+}
+
+#[test]
+fn failed_and_slowest_requests_are_traced_at_ten_percent_sampling() {
+    let Some(jaeger) = Jaeger::start() else {
+        support::skipped("sampled requests in Jaeger", "JAEGER_BIN to a Jaeger v2 binary");
+        return;
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let at = folder.path();
+    let (_engine, engine) = engine(at, "engine", "[timing]\nspeed = 0.0\n");
+    let config = format!(
+        "access_log = true\n[[engine]]\nurl = \"{engine}\"\n\
+         [telemetry]\notlp_endpoint = \"{}\"\nsample_ratio = 0.1\nlog_format = \"json\"\n",
+        jaeger.otlp
+    );
+    let (process, router) = router(at, 1, &config);
+    let client = agent();
+    for i in 0..1_000_u64 {
+        let fails = i % 25 == 7;
+        if fails {
+            post(
+                &format!("{engine}/sim/cut_streams"),
+                &json!({"streams": 1, "after_chunks": 2}),
+            );
+        }
+        let mut response = client
+            .post(format!("{router}/v1/chat/completions"))
+            .send_json(chat(&prose(i, 6), true))
+            .unwrap();
+        let text = response.body_mut().read_to_string().unwrap();
+        assert_eq!(text.contains("\"error\""), fails, "{text}");
+    }
+    let lines = eventually("every request has an access log line", || {
+        Some(access_lines(&process.log)).filter(|lines| lines.len() == 1_000)
+    });
+    let trace_of = |line: &Value| line["trace_id"].as_str().unwrap().to_owned();
+    let failed = lines.iter().filter(|line| line["code"].is_string());
+    let mut wanted: BTreeSet<String> = failed.map(trace_of).collect();
+    assert_eq!(wanted.len(), 40);
+    let mut by_duration: Vec<&Value> = lines.iter().collect();
+    by_duration.sort_by(|a, b| {
+        b["duration_ms"]
+            .as_f64()
+            .unwrap()
+            .total_cmp(&a["duration_ms"].as_f64().unwrap())
+    });
+    wanted.extend(by_duration[..10].iter().map(|line| trace_of(line)));
+    let traces = eventually("Jaeger has all notable traces", || {
+        let traces = jaeger.traces("/traces?service=cairn-router&operation=router.request&limit=1500");
+        let found: BTreeSet<String> = traces.iter().map(|spans| spans[0].trace.clone()).collect();
+        wanted.is_subset(&found).then_some(traces)
+    });
+    // A tenth, the failed ones, and the slowest of the first requests, of which little is known.
+    assert!((100..450).contains(&traces.len()), "{}", traces.len());
+    for spans in &traces {
+        for name in ["router.request", "tokenize", "select_worker", "forward"] {
+            assert!(spans.iter().any(|span| span.name == name), "no {name} in {spans:?}");
+        }
+    }
+}

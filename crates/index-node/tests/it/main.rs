@@ -1,0 +1,20 @@
+//! Clusters of index nodes with real sockets and disks: replication, crashes, members, feed, load reports.
+#![allow(clippy::unwrap_used, clippy::print_stderr, missing_docs)]
+
+mod agent;
+mod child;
+mod faults;
+mod feed;
+mod harness;
+mod ingest;
+mod lmcache;
+mod lmcache_bodies;
+mod load_sync;
+mod members;
+mod process;
+mod released_data;
+mod security;
+mod start_order;
+mod stores;
+mod upgrade;
+use cairn_testkit::watch;

@@ -1,0 +1,114 @@
+//! Golden files of the stored formats. `CAIRN_BLESS=1` writes them; a released file never changes.
+
+use crate::support;
+
+use std::path::Path;
+
+use crate::support::{spec, store_spec};
+use cairn_blocks::{BlockKey, ClusterSeed, Depth};
+use cairn_index::codec::{check_supported, decode_command, decode_snapshot, encode_command, encode_snapshot};
+use cairn_index::{
+    Batch, Command, FeatureLevel, HolderId, Incarnation, IndexState, LogIndex, Op, Reach, Reply, Seq, SourceId, Tier,
+};
+
+/// A state with one source that holds a chain of blocks, and with a store if the level allows it.
+fn state(level: FeatureLevel) -> IndexState {
+    let mut state = IndexState::new();
+    let store = Op::Store {
+        holder: HolderId(0),
+        anchor: BlockKey(7),
+        anchor_depth: Depth(0),
+        skip: 0,
+        keys: (100..140).map(BlockKey).collect(),
+    };
+    let batch = Batch {
+        source: SourceId(0),
+        incarnation: Incarnation(2),
+        seq: Seq(1),
+        ops: vec![store],
+    };
+    let commands = [
+        Command::InitCluster {
+            cluster: "golden".to_owned(),
+            seed: ClusterSeed(5),
+        },
+        Command::RegisterSource {
+            spec: spec(1),
+            resume: None,
+        },
+        Command::Batches(vec![batch]),
+        Command::SetFeatureLevel { level },
+    ];
+    for (at, command) in (1..).zip(&commands) {
+        assert_ne!(state.apply(LogIndex(at), command), Reply::Unknown);
+    }
+    if level >= FeatureLevel::STORES {
+        let spec = store_spec(2, 256, Tier::Cpu, Reach::Host("host-1".into()));
+        support::register(&mut state, spec);
+    }
+    state
+}
+
+fn encoded(state: &IndexState) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode_snapshot(state, &mut bytes).unwrap();
+    bytes
+}
+
+#[test]
+fn snapshots_of_all_versions_are_read_and_written_unchanged() {
+    for (version, level) in [
+        (1, FeatureLevel::FIRST),
+        (2, FeatureLevel(1)),
+        (3, FeatureLevel::STORES),
+    ] {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/snapshot_v{version}.bin"));
+        let (state, written) = (state(level), encoded(&state(level)));
+        if std::env::var_os("CAIRN_BLESS").is_some() {
+            std::fs::write(&path, &written).unwrap();
+        }
+        let golden = std::fs::read(&path).unwrap();
+        assert_eq!(golden[8], version);
+        assert!(golden == written, "the encoding of version {version} changed");
+        let read = decode_snapshot(&golden[..]).unwrap();
+        assert_eq!(read.digest(), state.digest());
+        assert_eq!(read.registry().feature_level, level);
+    }
+}
+
+#[test]
+fn formats_of_newer_versions_are_named() {
+    let known = encode_command(&Command::SetFeatureLevel {
+        level: FeatureLevel::LATEST,
+    });
+    check_supported(&known).unwrap();
+    let next = encode_command(&Command::SetFeatureLevel {
+        level: FeatureLevel(FeatureLevel::LATEST.0 + 1),
+    });
+    let message = check_supported(&next).unwrap_err().to_string();
+    assert!(
+        message.contains("feature level") && message.contains("supports"),
+        "{message}"
+    );
+    for newer in [[known[0] + 1, known[1]], [known[0], 200]] {
+        check_supported(&newer).unwrap_err();
+    }
+    let mut snapshot = encoded(&state(FeatureLevel::FIRST));
+    snapshot[8] = 9;
+    let message = decode_snapshot(&snapshot[..]).unwrap_err().to_string();
+    assert!(message.contains("version 9"), "{message}");
+}
+
+#[test]
+fn registration_of_a_store_is_written_unchanged() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/register_store.bin");
+    let spec = store_spec(2, 256, Tier::Cpu, Reach::Host("host-1".into()));
+    let command = Command::RegisterSource { spec, resume: None };
+    let written = encode_command(&command);
+    if std::env::var_os("CAIRN_BLESS").is_some() {
+        std::fs::write(&path, &written).unwrap();
+    }
+    let golden = std::fs::read(&path).unwrap();
+    assert!(golden == written, "the encoding changed");
+    assert_eq!(decode_command(&golden).unwrap(), command);
+}

@@ -1,0 +1,12 @@
+//! The integration tests of the crate, in one program.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+mod bounds;
+mod codec;
+mod formats;
+mod hostile;
+mod overlap;
+mod overlap_model;
+mod residency;
+mod state;
+mod support;

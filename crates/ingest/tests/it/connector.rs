@@ -1,0 +1,120 @@
+//! Blocks that KV connectors store outside of the GPU: chunks with hashes of their own, and removals that nobody reports.
+
+use crate::rig::{Options, Rig, batch, hashes, keys, offload, remove, remove_from, store, tokens};
+use cairn_blocks::{ChunkRule, Token};
+use cairn_ingest::{AuditOutcome, EngineEvent, Medium, RefusalReason, Stored};
+
+/// An event as LMCache's in-process connector sends it for each chunk.
+fn chunk(hash: u64, parent: Option<u64>, tokens: &[Token]) -> EngineEvent {
+    EngineEvent::Stored(Stored {
+        hashes: hashes(&[hash]),
+        parent: parent.map(cairn_ingest::EngineHash),
+        tokens: tokens.to_vec(),
+        block_size: tokens.len() as u32,
+        medium: Medium::Cpu,
+        ..Stored::default()
+    })
+}
+
+/// An engine that had a prompt of 1,000 tokens on its GPU, and whose connector stored the three complete chunks.
+fn rig_with_chunks() -> (Rig, Vec<Token>) {
+    let mut rig = Rig::with_defaults();
+    let prompt = tokens(0, 1_000);
+    let rule: ChunkRule = "chunk=256; hash=builtin; seed=5".parse().unwrap();
+    let names = rule.hashes(&prompt);
+    let blocks: Vec<u64> = (1..=62).collect();
+    rig.live(0, batch(0, vec![store(&blocks, None, &prompt[..62 * 16], 16)]));
+    let first = chunk(names[0], None, &prompt[..256]);
+    let second = chunk(names[1], Some(names[0]), &prompt[256..512]);
+    rig.live(0, batch(1, vec![first, second]));
+    // The third chunk belongs to a later prompt. Then LMCache sends 0 instead of the parent.
+    rig.live(0, batch(2, vec![chunk(names[2], Some(0), &prompt[512..768])]));
+    rig.live(0, batch(3, vec![remove(&blocks[1..])]));
+    (rig, prompt)
+}
+
+#[test]
+fn chunks_of_lmcache_count_as_blocks_of_the_cpu_tier() {
+    let (mut rig, prompt) = rig_with_chunks();
+    assert_eq!(rig.hit(&prompt), (16, 768 - 16));
+    assert_eq!(rig.members[0].source.reuse().cpu_chunk, Some(256));
+    assert_eq!(rig.audit(0), AuditOutcome::Equal);
+    // A chunk below an unknown one can't be placed.
+    rig.live(0, batch(4, vec![chunk(99, Some(98), &tokens(5_000, 256))]));
+    assert_eq!(rig.refused(RefusalReason::UnknownParent), 1);
+}
+
+#[test]
+fn missed_block_is_dropped_where_removals_are_not_reported() {
+    let (mut rig, prompt) = rig_with_chunks();
+    rig.members[0].source.missed_block(keys(&prompt)[20]);
+    rig.settle();
+    assert_eq!(rig.hit(&prompt), (16, 256 - 16));
+    // It is stored again.
+    let rule: ChunkRule = "chunk=256; hash=builtin; seed=5".parse().unwrap();
+    let names = rule.hashes(&prompt);
+    rig.live(0, batch(4, vec![chunk(names[1], Some(0), &prompt[256..512])]));
+    assert_eq!(rig.hit(&prompt), (16, 768 - 16));
+    assert_eq!(rig.audit(0), AuditOutcome::Equal);
+}
+
+#[test]
+fn missed_block_stays_where_removals_are_reported() {
+    let mut rig = Rig::with_defaults();
+    let prompt = tokens(0, 64);
+    rig.live(
+        0,
+        batch(0, vec![store(&[1, 2, 3, 4], None, &prompt, 16), offload(&[1, 2, 3, 4])]),
+    );
+    rig.live(0, batch(1, vec![remove(&[1, 2, 3, 4]), remove_from(&[4], Medium::Cpu)]));
+    rig.members[0].source.missed_block(keys(&prompt)[1]);
+    rig.settle();
+    assert_eq!(rig.hit(&prompt), (0, 48));
+}
+
+#[test]
+fn restarted_agent_tells_chunks_from_blocks_with_the_same_key() {
+    for restart in [false, true] {
+        let mut rig = Rig::new(&Options {
+            replay: false,
+            ..Options::default()
+        });
+        rig.fresh(0);
+        let prompt = tokens(0, 512);
+        let blocks: Vec<u64> = (1..=32).collect();
+        rig.live(0, batch(0, vec![store(&blocks, None, &prompt, 16)]));
+        rig.live(0, batch(1, vec![chunk(99, None, &prompt[..256])]));
+        if restart {
+            let checkpoint = rig.members[0].source.checkpoint();
+            rig.restart_agent(&checkpoint);
+        }
+        // After a lost event, a router reports what the engine still has on its GPU.
+        rig.live(0, batch(3, Vec::new()));
+        rig.members[0].source.cached_tokens(None, &keys(&prompt), 240);
+        rig.settle();
+        assert_eq!(rig.hit(&prompt), (240, 16), "restart: {restart}");
+    }
+}
+
+#[test]
+fn tier_without_removals_keeps_a_multiple_of_the_gpu_cache() {
+    let mut rig = Rig::new(&Options {
+        capacity: 4,
+        replay: false,
+        ..Options::default()
+    });
+    rig.fresh(0);
+    let block = |n: u32| tokens(n * 16, 16);
+    for n in 0..200 {
+        let hash = u64::from(n) + 1;
+        let events = vec![store(&[hash], None, &block(n), 16), offload(&[hash]), remove(&[hash])];
+        rig.live(0, batch(u64::from(n), events));
+        if n == 100 {
+            let checkpoint = rig.members[0].source.checkpoint();
+            rig.restart_agent(&checkpoint);
+        }
+    }
+    let held: Vec<u32> = (0..200).filter(|n| rig.hit(&block(*n)).1 > 0).collect();
+    assert_eq!(held, (200 - 4 * 32..200).collect::<Vec<u32>>());
+    assert_eq!(rig.audit(0), AuditOutcome::Equal);
+}

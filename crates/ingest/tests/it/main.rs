@@ -1,0 +1,15 @@
+//! The integration tests of the crate, in one program.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+mod checkpoint_format;
+mod chunks;
+mod connector;
+mod copies;
+mod damaged_checkpoints;
+mod delivery;
+mod engine;
+mod engine_events;
+mod histories;
+mod late_start;
+mod rig;
+mod stream;

@@ -1,0 +1,10 @@
+//! The integration tests of the crate, in one program.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+mod engine_model;
+mod full_cache;
+mod replay;
+mod reuse;
+mod splits;
+mod targets;
+mod trace_files;

@@ -1,0 +1,81 @@
+//! Fleets with prefill and decode engines: the router's choice of requests to split, compared with fixed thresholds and
+//! with no splits.
+#![allow(clippy::print_stderr)]
+
+use cairn_replay::trace::{ReadOptions, Trace, read, synthetic};
+use cairn_replay::{Options, SplitRule};
+use cairn_routing::PolicyConfig;
+
+/// Mean time to first token with 2 prefill and 6 decode engines.
+fn mean_ttft(trace: &Trace, split: SplitRule) -> f64 {
+    let options = Options {
+        prefill: 2,
+        split,
+        ..Options::default()
+    };
+    let run = cairn_replay::run(trace, &PolicyConfig::default(), 1, &options, &mut |_| {}).unwrap();
+    assert!(run.simulated >= 1.0 && run.refused == 0);
+    assert_eq!(run.split_share > 0.0, split != SplitRule::Never, "{split:?}");
+    eprintln!(
+        "{} {split:?}: {:.0} ms, {:.1} % split",
+        trace.name,
+        run.ttft_ms.mean,
+        run.split_share * 100.0
+    );
+    run.ttft_ms.mean
+}
+
+#[test]
+fn router_beats_the_best_threshold_by_a_fifth_on_mixed_load() {
+    let mut trace = synthetic("mixed", 0).unwrap();
+    trace.rows.truncate(4_000);
+    let mut lengths: Vec<u32> = trace.rows.iter().map(|row| row.input).collect();
+    lengths.sort_unstable();
+    // No prompt is cached, so the thresholds that matter are the lengths. Long ones are searched more closely: splitting a
+    // part of them is best.
+    let shares = [0, 50, 80, 88, 90, 92, 93, 94, 95, 96, 97, 98, 99];
+    let thresholds = shares.map(|percent| lengths[lengths.len() * percent / 100]);
+    let best = thresholds
+        .map(|tokens| mean_ttft(&trace, SplitRule::Above(tokens)))
+        .into_iter()
+        .fold(f64::INFINITY, f64::min);
+    let (router, never) = (mean_ttft(&trace, SplitRule::Auto), mean_ttft(&trace, SplitRule::Never));
+    assert!(router <= 0.8 * best, "{router:.0} ms, best threshold {best:.0} ms");
+    assert!(router <= 1.03 * never, "{router:.0} ms, without splits {never:.0} ms");
+}
+
+#[test]
+fn splits_cost_at_most_three_percent_on_public_traces() {
+    let Ok(folder) = std::env::var("CAIRN_DATA") else {
+        use std::io::Write as _;
+        // Writes to stderr directly, because `eprintln!` is captured in passing tests.
+        let _ = writeln!(
+            std::io::stderr(),
+            "SKIPPED: splits_cost_at_most_three_percent_on_public_traces: set CAIRN_DATA=<folder of traces>"
+        );
+        return;
+    };
+    for (file, speed) in [
+        ("mooncake_conversation_10min.jsonl.gz", 1.0),
+        ("mooncake_synthetic.jsonl.gz", 1.0),
+        ("claudecode_60min_b512.jsonl.gz", 1.0),
+        ("taubench_airline_b16.jsonl.gz", 20.0),
+    ] {
+        let opened = std::fs::File::open(format!("{folder}/{file}")).unwrap();
+        let trace = read(file, opened, &ReadOptions::default()).unwrap().faster(speed);
+        let run = |split| {
+            let options = Options {
+                prefill: 2,
+                split,
+                ..Options::default()
+            };
+            let run = cairn_replay::run(&trace, &PolicyConfig::default(), 1, &options, &mut |_| {}).unwrap();
+            run.ttft_ms.mean
+        };
+        let (router, never) = (run(SplitRule::Auto), run(SplitRule::Never));
+        assert!(
+            router <= 1.03 * never,
+            "{file}: {router:.0} ms, without splits {never:.0} ms"
+        );
+    }
+}

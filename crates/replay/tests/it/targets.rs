@@ -1,0 +1,175 @@
+//! Performance targets of the `kv` policy on public traces, in quick form. The full measurements are in docs/replay.md.
+#![allow(clippy::print_stderr)]
+
+use cairn_replay::trace::{ReadOptions, Trace, read, synthetic};
+use cairn_replay::{Model, Options, Run, Scenario};
+use cairn_routing::PolicyConfig;
+use cairn_routing::policy::{Prefix, Sticky};
+
+fn data(test: &str, file: &str) -> Option<Trace> {
+    let Ok(folder) = std::env::var("CAIRN_DATA") else {
+        use std::io::Write as _;
+        // Writes to stderr directly, because `eprintln!` is captured in passing tests.
+        let _ = writeln!(std::io::stderr(), "SKIPPED: {test}: set CAIRN_DATA=<folder of traces>");
+        return None;
+    };
+    let opened = std::fs::File::open(format!("{folder}/{file}")).unwrap();
+    Some(read(file, opened, &ReadOptions::default()).unwrap())
+}
+
+fn one(trace: &Trace, policy: &PolicyConfig, options: &Options) -> Run {
+    let run = cairn_replay::run(trace, policy, 1, options, &mut |_| {}).unwrap();
+    eprintln!(
+        "{} {policy:?}: hit {:.3}, P50 {:.0}, P90 {:.0}, P99 {:.0}, busy {:.2}, work {:.2}",
+        trace.name, run.hit, run.ttft_ms.p50, run.ttft_ms.p90, run.ttft_ms.p99, run.utilisation, run.work_max_over_mean
+    );
+    run
+}
+
+fn named(name: &str) -> PolicyConfig {
+    PolicyConfig::by_name(name).unwrap()
+}
+
+fn reference() -> Options {
+    Options {
+        model: Model::Reference,
+        ..Options::default()
+    }
+}
+
+#[test]
+fn prefix_policy_reproduces_published_results() {
+    let trace = synthetic("sagemaker-8k", 0).unwrap();
+    let options = Options {
+        engines: 7,
+        ..Options::default()
+    };
+    let (random, prefix) = (
+        one(&trace, &named("random"), &options),
+        one(&trace, &named("prefix"), &options),
+    );
+    assert!((0.25..0.30).contains(&random.hit), "{}", random.hit);
+    assert!((0.80..0.83).contains(&prefix.hit), "{}", prefix.hit);
+    let falls = |of: fn(&Run) -> f64| 1.0 - of(&prefix) / of(&random);
+    let (p50, p90) = (falls(|run| run.ttft_ms.p50), falls(|run| run.ttft_ms.p90));
+    assert!((0.71..0.78).contains(&p50), "{p50}");
+    assert!((0.33..0.39).contains(&p90), "{p90}");
+}
+
+#[test]
+fn kv_beats_tuned_policies_on_conversation_trace() {
+    let test = "kv_beats_tuned_policies_on_conversation_trace";
+    let Some(trace) = data(test, "mooncake_conversation.jsonl.gz") else {
+        return;
+    };
+    let (trace, options) = (trace.faster(2.0), reference());
+    let kv = one(&trace, &named("kv"), &options);
+    // Best parameters found by `cairn replay --tune` on this trace.
+    let prefix = PolicyConfig::Prefix(Prefix {
+        prefix_length: 16_384,
+        concurrency_threshold: 1,
+    });
+    let sticky = PolicyConfig::Sticky(Sticky {
+        cached_percent: 50,
+        tau_tokens: 131_072,
+    });
+    let prefix = one(&trace, &prefix, &options);
+    assert!(kv.ttft_ms.p90 < 0.5 * prefix.ttft_ms.p90 && kv.ttft_ms.p99 < 0.7 * prefix.ttft_ms.p99);
+    let mut best_p90 = f64::INFINITY;
+    for other in [named("lmetric"), named("least-tokens"), sticky] {
+        let other = one(&trace, &other, &options).ttft_ms;
+        best_p90 = best_p90.min(other.p90);
+        for (ours, theirs) in [
+            (kv.ttft_ms.p50, other.p50),
+            (kv.ttft_ms.p90, other.p90),
+            (kv.ttft_ms.p99, other.p99),
+        ] {
+            assert!(ours <= 1.02 * theirs, "{ours} {theirs}");
+        }
+    }
+    let late = Options {
+        index_lag: cairn_replay::engine_model::Micros(5_000_000),
+        ..options.clone()
+    };
+    assert!(one(&trace, &named("kv"), &late).hit > kv.hit - 0.005);
+    let eight = Options {
+        routers: 8,
+        ..options.clone()
+    };
+    // How soon each of eight routers learns of the others' choices is random, so this takes the mean of five seeds.
+    let hits = (1..=5).map(|seed| {
+        cairn_replay::run(&trace, &named("kv"), seed, &eight, &mut |_| {})
+            .unwrap()
+            .hit
+    });
+    assert!(hits.sum::<f64>() / 5.0 > kv.hit - 0.01);
+    let peers = Options {
+        peer_fetch: true,
+        ..options.clone()
+    };
+    let shared = Options {
+        shared_tokens: 24_000_000,
+        ..options
+    };
+    for fetching in [peers, shared] {
+        let run = one(&trace, &named("kv"), &fetching);
+        assert!(run.oracle_fraction >= 0.95 && run.ttft_ms.p90 < 0.75 * best_p90);
+    }
+}
+
+#[test]
+fn kv_beats_other_policies_on_half_idle_shared_prefix_trace() {
+    let test = "kv_beats_other_policies_on_half_idle_shared_prefix_trace";
+    let Some(tau) = data(test, "taubench_airline_b16.jsonl.gz") else {
+        return;
+    };
+    // (speed, maximum P90 relative to lmetric). With idle engines, policies differ little.
+    for (speed, margin) in [(20.0, 0.97), (40.0, 0.9), (90.0, 0.9)] {
+        for options in [reference(), Options::default()] {
+            let tau = tau.clone().faster(speed);
+            let kv = one(&tau, &named("kv"), &options).ttft_ms;
+            for other in ["lmetric", "sticky", "least-tokens"] {
+                let theirs = one(&tau, &named(other), &options).ttft_ms;
+                assert!(kv.p50 <= 1.02 * theirs.p50 && kv.p90 <= 1.02 * theirs.p90 && kv.p99 <= 1.02 * theirs.p99);
+                assert!(other != "lmetric" || kv.p90 <= margin * theirs.p90);
+            }
+        }
+    }
+}
+
+#[test]
+fn kv_spreads_hot_prefix_while_max_hit_overloads_one_engine() {
+    let test = "kv_spreads_hot_prefix_while_max_hit_overloads_one_engine";
+    let Some(tau) = data(test, "taubench_airline_b16.jsonl.gz") else {
+        return;
+    };
+    let (tau, options) = (tau.faster(90.0), reference());
+    let batched = one(&tau, &named("kv"), &Options::default());
+    assert!(batched.utilisation > 0.4 && batched.work_max_over_mean <= 1.06);
+    let (kv, greedy) = (
+        one(&tau, &named("kv"), &options),
+        one(&tau, &named("max-hit"), &options),
+    );
+    assert!(kv.utilisation > 0.4 && kv.work_max_over_mean <= 1.06);
+    assert!(greedy.work_max_over_mean > 7.0 && greedy.ttft_ms.p90 > 20.0 * kv.ttft_ms.p90);
+    let Some(conversation) = data(test, "mooncake_conversation.jsonl.gz") else {
+        return;
+    };
+    let hot = Scenario::HotPrefix.shape(conversation.faster(2.0));
+    let run = one(&hot, &named("kv"), &options);
+    assert!(run.utilisation > 0.4 && run.work_max_over_mean <= 1.06);
+}
+
+#[test]
+fn hit_rate_reaches_oracle_with_enough_capacity() {
+    let test = "hit_rate_reaches_oracle_with_enough_capacity";
+    let mut traces: Vec<Trace> = ["longctx", "rag", "agent"]
+        .iter()
+        .filter_map(|name| synthetic(name, 0))
+        .collect();
+    traces.extend(data(test, "claudecode_60min_b512.jsonl.gz"));
+    for trace in traces {
+        let run = one(&trace, &named("kv"), &reference());
+        assert!(run.oracle_fraction >= 0.98, "{}", trace.name);
+    }
+}

@@ -1,0 +1,57 @@
+//! Engines, agents and other routers may report any number. Decisions must still be made.
+
+use crate::fixtures::{POOL, core, keys, request, workers};
+use cairn_index::WorkerId;
+use cairn_routing::{
+    FrameOutcome, LoadReport, Micros, PolicyConfig, RemoteReservation, RequestFacts, Reuse, RouterFrame, RouterName,
+};
+
+#[test]
+fn largest_numbers_of_all_reports_allow_decisions() {
+    for policy in PolicyConfig::NAMES {
+        let mut fleet = workers(3);
+        for facts in &mut fleet {
+            (facts.capacity_tokens, facts.max_num_seqs) = (u64::MAX, 1);
+        }
+        let mut routing = core(1, &fleet);
+        let policy_config = PolicyConfig::by_name(policy).unwrap();
+        routing.set_pool_policy(POOL, Some(policy_config)).unwrap();
+        let report = LoadReport {
+            running: u32::MAX,
+            waiting: u32::MAX,
+            kv_usage: 1.0,
+            age: Micros(0),
+        };
+        let reservation = |worker: u32| RemoteReservation {
+            worker: WorkerId(worker % 3),
+            requests: u32::MAX,
+            prefill_tokens: u64::MAX,
+            decode_tokens: u64::MAX,
+        };
+        for router in 0..5 {
+            let frame = RouterFrame {
+                router: RouterName(format!("router-{router}")),
+                boot: 1,
+                n: 1,
+                workers: (0..8_000).map(reservation).collect(),
+                prefixes: Vec::new(),
+            };
+            assert_eq!(routing.on_router_frame(Micros(1), &frame), FrameOutcome::Applied);
+        }
+        (0..3).for_each(|worker| routing.on_load_report(Micros(2), WorkerId(worker), &report));
+        let prompt = keys(1, 120);
+        let facts = RequestFacts {
+            keys: &prompt,
+            affinity: b"session-1",
+            ..request(u32::MAX)
+        };
+        let reuse = |_: WorkerId| Reuse {
+            gpu: u32::MAX,
+            cpu: u32::MAX,
+            peer: u32::MAX,
+            shared: u32::MAX,
+        };
+        let choice = routing.decide(Micros(3), &facts, &reuse).unwrap();
+        assert_eq!(routing.record(Micros(3), &choice, &facts).verify(), Ok(()), "{policy}");
+    }
+}

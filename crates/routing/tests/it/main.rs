@@ -1,0 +1,13 @@
+//! The integration tests of the crate, in one program.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+mod cost_model;
+mod decision_cost;
+mod faults;
+mod fixtures;
+mod herd;
+mod hostile_numbers;
+mod policies;
+mod prefix_replication;
+mod record_format;
+mod simulated_engines;

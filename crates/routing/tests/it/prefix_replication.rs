@@ -1,0 +1,94 @@
+//! Replication of hot prefixes to idle workers.
+
+use crate::fixtures::{core, keys, request, whole, workers};
+use cairn_blocks::BlockKey;
+use cairn_index::{Role, WorkerId};
+use cairn_routing::{Ending, Micros, RequestFacts, Reuse, Routing, Ticket, WorkerFacts};
+
+const PREFIX_BLOCKS: u64 = 80;
+const PROMPT: u32 = 1_320;
+
+/// A prompt of 1,280 shared tokens and a different ending.
+fn prompt(own: u64) -> Vec<BlockKey> {
+    let mut all = keys(7, PREFIX_BLOCKS);
+    all.extend(keys(own + 1_000, 2));
+    all
+}
+
+/// Sends requests with one prefix, `gap` apart. At first only worker 0 has it cached, later all workers that computed
+/// it. Returns the chosen workers with their replication credits.
+fn run_burst(facts: &[WorkerFacts], gap: Micros, requests: u64) -> (Vec<(WorkerId, u64)>, Routing) {
+    let mut routing = core(1, facts);
+    let mut holders = vec![WorkerId(0)];
+    let mut chosen = Vec::new();
+    let mut running: Vec<(Micros, Ticket)> = Vec::new();
+    let mut free = [Micros(0); 8];
+    for i in 0..requests {
+        let now = Micros(1_000_000 + i * gap.0);
+        while let Some(at) = running.iter().position(|(end, _)| *end <= now) {
+            let (end, mut ticket) = running.remove(at);
+            routing.first_token(end, &mut ticket);
+            routing.finish(end, ticket, Ending::Done { cached_tokens: None }, None);
+        }
+        let prompt = prompt(i);
+        let facts = RequestFacts {
+            keys: &prompt,
+            ..request(PROMPT)
+        };
+        let held = holders.clone();
+        let reuse = |w: WorkerId| Reuse {
+            gpu: if held.contains(&w) { 1_280 } else { 0 },
+            ..Reuse::default()
+        };
+        let choice = routing.decide(now, &facts, &reuse).unwrap();
+        routing.record(now, &choice, &facts).verify().unwrap();
+        let ticket = routing.reserve(now, &choice, &facts).unwrap();
+        let worker = whole(&choice);
+        let end = free[worker.0 as usize].max(now).plus(Micros(choice.terms.prefill_us));
+        free[worker.0 as usize] = end;
+        if !holders.contains(&worker) {
+            holders.push(worker);
+        }
+        running.push((end, ticket));
+        running.sort_by_key(|(end, _)| *end);
+        chosen.push((worker, choice.terms.replication_credit_us));
+    }
+    (chosen, routing)
+}
+
+#[test]
+fn prefix_is_copied_once_waits_reach_its_price() {
+    // A prefill takes 22 ms and a request arrives every 20 ms, so each one waits a little longer than the one before.
+    let (chosen, _) = run_burst(&workers(2), Micros::from_ms(20), 60);
+    let first = chosen.iter().position(|(w, _)| w.0 == 1).unwrap();
+    assert!((4..40).contains(&first), "{chosen:?}");
+    assert!(
+        chosen[first].1 > 0,
+        "the copy was made because of its credit: {chosen:?}"
+    );
+    let credit = chosen.iter().filter(|(_, credit)| *credit > 0).count();
+    assert_eq!(credit, 1, "both workers have the prefix after one copy: {chosen:?}");
+}
+
+#[test]
+fn no_copies_are_made_without_waiting() {
+    let (chosen, _) = run_burst(&workers(4), Micros::from_ms(100), 200);
+    assert!(chosen.iter().all(|(w, credit)| w.0 == 0 && *credit == 0), "{chosen:?}");
+}
+
+#[test]
+fn busy_prefix_is_copied_to_all_workers() {
+    let (chosen, _) = run_burst(&workers(4), Micros::from_ms(6), 300);
+    let copies: Vec<usize> = (1..4)
+        .map(|w| chosen.iter().position(|(worker, _)| worker.0 == w).unwrap())
+        .collect();
+    assert!(copies.iter().max().unwrap() < &150, "{copies:?}");
+}
+
+#[test]
+fn prefill_and_decode_workers_get_no_copies() {
+    let mut facts = workers(2);
+    facts[1].role = Role::Decode;
+    let (chosen, _) = run_burst(&facts, Micros::from_ms(20), 60);
+    assert!(chosen.iter().all(|(_, credit)| *credit == 0), "{chosen:?}");
+}

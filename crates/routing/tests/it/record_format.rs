@@ -1,0 +1,224 @@
+//! Holds the JSON form of decision records against records written by earlier builds of the same version.
+
+use crate::fixtures;
+
+use std::path::Path;
+
+use crate::fixtures::{POOL, core, keys, request, workers};
+use cairn_index::{DegradedReason, Role, SyncState, WorkerId};
+use cairn_routing::{
+    CandidateTerms, DecisionRecord, Ending, IneligibleReason, KeySource, LoadReport, Micros, PolicyConfig,
+    RequestFacts, Reuse, Routing, WorkerFacts,
+};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use serde_json::{Value, json};
+
+fn ms(ms: u64) -> Micros {
+    Micros::from_ms(ms)
+}
+
+/// One record and the table of candidates that operators see.
+fn entry(routing: &mut Routing, now: Micros, request: &RequestFacts<'_>) -> Value {
+    let reuse = |worker: WorkerId| Reuse {
+        gpu: 160 * worker.0,
+        cpu: 64,
+        peer: 32,
+        shared: 16,
+    };
+    let choice = routing.decide(now, request, &reuse).unwrap();
+    let record = routing.record(now, &choice, request);
+    let candidates: Vec<CandidateTerms> = record.candidates.iter().map(CandidateTerms::from).collect();
+    fixtures::keep(routing.reserve(now, &choice, request).unwrap());
+    json!({ "record": record, "candidates": candidates })
+}
+
+/// Workers that are ineligible for every reason that can be set up, and one that can serve.
+fn ineligible_workers() -> Routing {
+    let mut fleet = workers(10);
+    fleet[0].healthy = false;
+    fleet[1].asleep = true;
+    fleet[2].draining = true;
+    fleet[3].max_model_len = 100;
+    fleet[4].role = Role::Prefill;
+    fleet[5].max_in_flight = 1;
+    fleet[8].sync_state = SyncState::Degraded(DegradedReason::NoEvents);
+    for facts in &mut fleet {
+        facts.adapters = vec!["adapter".to_owned()];
+    }
+    fleet[9].adapters.clear();
+    let mut routing = core(7, &fleet);
+    let outcomes = [
+        (5, None),
+        (6, Some(Ending::Fault)),
+        (7, Some(Ending::PushedBack { after: Some(ms(5_000)) })),
+    ];
+    for (worker, ending) in outcomes {
+        let excluded: Vec<WorkerId> = (0..10).filter(|w| *w != worker).map(WorkerId).collect();
+        let only = RequestFacts {
+            excluded: &excluded,
+            ..request(50)
+        };
+        for _ in 0..3 {
+            let choice = routing.decide(ms(1), &only, &|_: WorkerId| Reuse::default()).unwrap();
+            let ticket = routing.reserve(ms(1), &choice, &only).unwrap();
+            match ending {
+                Some(ending) => routing.finish(ms(2), ticket, ending, None),
+                None => fixtures::keep(ticket),
+            }
+        }
+    }
+    let report = LoadReport {
+        running: 3,
+        waiting: 2,
+        kv_usage: 0.25,
+        age: ms(10),
+    };
+    routing.on_load_report(ms(3), WorkerId(8), &report);
+    routing
+}
+
+/// Prefill and decode workers that all stream responses, so that a long prompt is split.
+fn prefill_and_decode_workers() -> Routing {
+    let mut fleet: Vec<WorkerFacts> = workers(4);
+    for facts in &mut fleet {
+        facts.role = if facts.worker.0 < 2 {
+            Role::Prefill
+        } else {
+            Role::Decode
+        };
+    }
+    let mut routing = core(3, &fleet);
+    for _ in 0..40 {
+        let choice = routing
+            .decide(ms(0), &request(200), &|_: WorkerId| Reuse::default())
+            .unwrap();
+        let mut ticket = routing.reserve(ms(0), &choice, &request(200)).unwrap();
+        routing.first_token(ms(1), &mut ticket);
+        fixtures::keep(ticket);
+    }
+    routing
+}
+
+/// Fails two transfers of the pair that the next split would use.
+fn fail_transfers(routing: &mut Routing, request: &RequestFacts<'_>) {
+    for i in 0..2 {
+        let choice = routing
+            .decide(ms(2 + i), request, &|_: WorkerId| Reuse::default())
+            .unwrap();
+        let ticket = routing.reserve(ms(2 + i), &choice, request).unwrap();
+        routing.transfer_failed(ms(2 + i), &ticket);
+        routing.transfer_failed(ms(2 + i), &ticket);
+        routing.finish(ms(2 + i), ticket, Ending::Cancelled, None);
+    }
+}
+
+fn records() -> Vec<Value> {
+    let mut all = Vec::new();
+    let prompt = keys(1, 120);
+    for policy in PolicyConfig::NAMES {
+        let mut routing = core(5, &workers(3));
+        routing
+            .set_pool_policy(POOL, Some(PolicyConfig::by_name(policy).unwrap()))
+            .unwrap();
+        let facts = RequestFacts {
+            keys: &prompt,
+            affinity: b"session-1",
+            prefix: b"You are a helpful assistant.",
+            ..request(2_000)
+        };
+        all.push(entry(&mut routing, ms(10), &facts));
+        all.push(entry(&mut routing, ms(20), &facts));
+    }
+    let mut routing = ineligible_workers();
+    let facts = RequestFacts {
+        adapter: "adapter",
+        key_source: KeySource::PartialTokens,
+        priority: -2,
+        ..request(500)
+    };
+    all.push(entry(&mut routing, ms(5), &facts));
+    let facts = RequestFacts {
+        key_source: KeySource::Text,
+        excluded: &[WorkerId(8)],
+        ..facts
+    };
+    all.push(entry(&mut routing, ms(6), &facts));
+    let mut routing = prefill_and_decode_workers();
+    let facts = RequestFacts {
+        may_split: true,
+        ..request(16_000)
+    };
+    fail_transfers(&mut routing, &facts);
+    all.push(entry(&mut routing, ms(10), &facts));
+    all
+}
+
+#[test]
+fn records_keep_their_json_form() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
+    let path = folder.join("decision_records_v5.jsonl");
+    let written: String = records().iter().map(|record| format!("{record}\n")).collect();
+    if std::env::var_os("CAIRN_BLESS").is_some_and(|v| v == "1") {
+        std::fs::write(&path, &written).unwrap();
+    }
+    let golden = std::fs::read_to_string(&path).unwrap();
+    for (line, (now, before)) in written.lines().zip(golden.lines()).enumerate() {
+        assert_eq!(now, before, "line {} of {}", line + 1, path.display());
+    }
+    assert_eq!(written.lines().count(), golden.lines().count());
+    // Written by the first release.
+    let older = std::fs::read_to_string(folder.join("decision_records_v4.jsonl")).unwrap();
+    for line in golden.lines().chain(older.lines()) {
+        let entry: Value = serde_json::from_str(line).unwrap();
+        let record: DecisionRecord = serde_json::from_value(entry["record"].clone()).unwrap();
+        assert_eq!(record.verify(), Ok(()), "{line}");
+        // Labels in logs and metrics are the JSON names.
+        assert_eq!(entry["record"]["reason"], record.reason.as_str());
+        for (json, candidate) in entry["candidates"].as_array().unwrap().iter().zip(&record.candidates) {
+            assert_eq!(
+                json["why_not"].as_str(),
+                candidate.ineligible_reason.map(IneligibleReason::as_str)
+            );
+        }
+    }
+}
+
+/// Replaces a random value by another one of the same type.
+fn change(value: &mut Value, random: &mut SmallRng) {
+    let children: Vec<&mut Value> = match value {
+        Value::Array(items) => items.iter_mut().collect(),
+        Value::Object(members) => members.values_mut().collect(),
+        Value::Number(number) => {
+            let values = [0, 1, u64::from(u32::MAX), u64::MAX, number.as_u64().unwrap_or(0) / 2];
+            *value = json!(values[random.random_range(0..values.len())]);
+            return;
+        }
+        Value::Bool(flag) => {
+            *flag = !*flag;
+            return;
+        }
+        Value::Null | Value::String(_) => return,
+    };
+    let count = children.len();
+    if count > 0 {
+        change(children.into_iter().nth(random.random_range(0..count)).unwrap(), random);
+    }
+}
+
+#[test]
+fn changed_records_are_verified_without_a_panic() {
+    let (mut read, mut differ) = (0, 0);
+    for (number, entry) in records().into_iter().enumerate() {
+        for seed in 0..500 {
+            let mut random = SmallRng::seed_from_u64(seed << 8 | number as u64);
+            let mut record = entry["record"].clone();
+            (0..random.random_range(1..5)).for_each(|_| change(&mut record, &mut random));
+            if let Ok(record) = serde_json::from_value::<DecisionRecord>(record) {
+                read += 1;
+                differ += u32::from(record.verify().is_err());
+            }
+        }
+    }
+    assert!(read > 1_000 && differ > 500, "{read} read, {differ} differ");
+}

@@ -1,0 +1,104 @@
+//! Injects deliberate bugs and tests that the simulation detects each of them.
+
+use cairn_sim::{Bug, Plan, run};
+
+/// Number of seeds within which a bug must be detected.
+const SEEDS_MAX: u64 = 400;
+
+/// Invariants that a bug may violate first: its own, or that of a consequence.
+fn expected(bug: Bug) -> &'static [&'static str] {
+    match bug {
+        Bug::NodeSkipsCommand => &["INV-01"],
+        Bug::ViewSkipsEntry => &["INV-02"],
+        Bug::SnapshotClaimsMore => &["INV-03"],
+        Bug::AckBeforeCommit => &["INV-04"],
+        Bug::NoFencing => &["INV-05", "INV-04"],
+        Bug::RemovalForgotten => &["INV-06"],
+        Bug::OverlapExceedsPrompt => &["INV-07"],
+        Bug::RestartUnnoticed => &["INV-08"],
+        Bug::StaleViewRefuses => &["INV-10"],
+        Bug::AbortLeaks | Bug::DoubleRelease => &["INV-13"],
+        Bug::SaltIgnored => &["INV-14", "INV-08"],
+    }
+}
+
+fn assert_detected(bug: Bug) {
+    for seed in 1..=SEEDS_MAX {
+        if let Some(violation) = run(Plan::from_seed(seed).with_bug(bug)).violation {
+            assert!(
+                expected(bug).contains(&violation.invariant),
+                "{bug:?} at seed {seed}: {violation}"
+            );
+            return;
+        }
+    }
+    panic!("{bug:?} was not detected in {SEEDS_MAX} seeds");
+}
+
+#[test]
+fn node_that_skips_a_command_is_detected() {
+    assert_detected(Bug::NodeSkipsCommand);
+}
+
+#[test]
+fn view_that_skips_an_entry_is_detected() {
+    assert_detected(Bug::ViewSkipsEntry);
+}
+
+#[test]
+fn snapshot_with_too_high_applied_index_is_detected() {
+    assert_detected(Bug::SnapshotClaimsMore);
+}
+
+#[test]
+fn acknowledgement_before_commit_is_detected() {
+    assert_detected(Bug::AckBeforeCommit);
+}
+
+#[test]
+fn missing_fencing_is_detected() {
+    assert_detected(Bug::NoFencing);
+}
+
+#[test]
+fn removal_that_keeps_blocks_is_detected() {
+    assert_detected(Bug::RemovalForgotten);
+}
+
+#[test]
+fn overlap_of_the_whole_prompt_is_detected() {
+    assert_detected(Bug::OverlapExceedsPrompt);
+}
+
+#[test]
+fn unnoticed_engine_restart_is_detected() {
+    assert_detected(Bug::RestartUnnoticed);
+}
+
+#[test]
+fn routing_failure_with_eligible_workers_is_detected() {
+    assert_detected(Bug::StaleViewRefuses);
+}
+
+#[test]
+fn reservation_leak_on_abort_is_detected() {
+    assert_detected(Bug::AbortLeaks);
+}
+
+#[test]
+fn double_release_of_reservations_is_detected() {
+    assert_detected(Bug::DoubleRelease);
+}
+
+#[test]
+fn ignored_cache_salt_is_detected() {
+    assert_detected(Bug::SaltIgnored);
+}
+
+#[test]
+fn every_bug_has_a_test() {
+    let here = include_str!("injected_bugs.rs");
+    for bug in Bug::ALL {
+        assert!(here.contains(&format!("assert_detected(Bug::{bug:?})")), "{bug:?}");
+    }
+}

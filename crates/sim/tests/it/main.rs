@@ -1,0 +1,7 @@
+//! The integration tests of the crate, in one program.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+mod determinism;
+mod injected_bugs;
+mod instructions;
+mod seeds;

@@ -1,0 +1,138 @@
+//! Tests that chats follow the rules of SGLang 0.5.23, which are in its `protocol.py` and `serving_chat.py`.
+
+use cairn_testkit::computation;
+
+use cairn_tokens::{ChatRequest, ChatRules, LoadOptions, ModelTokens};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// What SGLang makes of a chat with this template.
+fn sglang(template: &str, body: &Value) -> Result<String, String> {
+    let options = LoadOptions {
+        chat_template: Some(template.to_owned()),
+        ..LoadOptions::default()
+    };
+    let tokens = ModelTokens::embedded_with(options).unwrap();
+    let request = ChatRequest::from_body(body).unwrap().with_rules(ChatRules::Sglang);
+    let rendered = tokens.render_chat(&request).map_err(|error| error.to_string())?;
+    Ok(rendered.text + "+" + &rendered.appended)
+}
+
+#[test]
+fn sglang_messages_have_declared_fields_in_order() {
+    const TEXT: &str = "{{ messages | tojson }}";
+    const PARTS: &str =
+        "{% for m in messages %}{% for c in m.content %}{% endfor %}{% endfor %}{{ messages | tojson }}";
+    let user = json!({"role": "user", "content": "a", "name": "dropped"});
+    let call = json!({"type": "function", "id": "c", "more": 1,
+        "function": {"arguments": "{\"b\": 1, \"a\": 2.0}", "name": "f"}});
+    let called = json!([
+        {"tool_calls": [call], "reasoning_content": "r", "content": null, "role": "Assistant", "other": 1},
+        {"tool_call_id": "c", "role": "tool", "content": [{"type": "text", "text": "x"}, {"type": "text", "text": "y"}]},
+    ]);
+    let assistant = r#"{"role": "assistant", "content": "", "reasoning_content": "r", "tool_calls": [{"id": "c", "index": null, "type": "function", "function": {"name": "f", "arguments": {"b": 1, "a": 2.0}}}]}"#;
+    let check = |template: &str, body: Value, expected: &str| {
+        assert_eq!(sglang(template, &body).as_deref(), Ok(expected), "{template}: {body}");
+    };
+    check(
+        TEXT,
+        json!({"messages": [user]}),
+        r#"[{"role": "user", "content": "a"}]+"#,
+    );
+    check(
+        TEXT,
+        json!({"messages": called}),
+        &format!(r#"[{assistant}, {{"role": "tool", "content": "x y", "tool_call_id": "c"}}]+"#),
+    );
+    check(
+        PARTS,
+        json!({"messages": called}),
+        &format!(r#"[{assistant}, {{"role": "tool", "tool_call_id": "c", "content": "x y"}}]+"#),
+    );
+    let parts = json!([{"role": "developer", "content": [{"type": "text", "text": "a"}], "name": "n"}, user]);
+    check(
+        PARTS,
+        json!({"messages": parts}),
+        r#"[{"role": "developer", "name": "n", "content": [{"type": "text", "text": "a"}]}, {"role": "user", "content": "a"}]+"#,
+    );
+    // An assistant message at the end becomes a user message, or is appended to the prompt.
+    let open = json!([user, {"role": "assistant", "content": "It is "}]);
+    check(
+        TEXT,
+        json!({"messages": open}),
+        r#"[{"role": "user", "content": "a"}, {"role": "user", "content": "It is "}]+"#,
+    );
+    check(
+        TEXT,
+        json!({"messages": open, "continue_final_message": true}),
+        r#"[{"role": "user", "content": "a"}]+It is "#,
+    );
+    let mut broken = called;
+    broken[0]["tool_calls"][0]["function"]["arguments"] = "no JSON".into();
+    assert!(sglang(TEXT, &json!({"messages": broken})).is_err());
+}
+
+#[test]
+fn sglang_tools_keep_the_clients_order_and_follow_tool_choice() {
+    let tools = json!([
+        {"function": {"parameters": {"type": "object", "properties": {"a": {"type": "varchar(255)"}, "b": {"type": ["int32", "long", "null"]}}},
+            "other": 1, "name": "f", "strict": null}, "type": "function", "more": 2},
+        {"type": "function", "function": {"name": "g"}, "defer_loading": true},
+    ]);
+    let f = r#"{"type": "function", "function": {"parameters": {"type": "object", "properties": {"a": {"type": "string"}, "b": {"type": ["integer", "null"]}}}, "name": "f", "description": null}, "defer_loading": null}"#;
+    let g = r#"{"type": "function", "function": {"name": "g", "description": null, "parameters": null, "defer_loading": true}, "defer_loading": true}"#;
+    let messages = json!([{"role": "user", "content": "a"}]);
+    for (choice, expected) in [
+        (json!(null), format!("[{f}, {g}]+")),
+        (json!("auto"), format!("[{f}, {g}]+")),
+        (json!("required"), format!("[{f}, {g}]+")),
+        (json!("none"), "null+".to_owned()),
+        (
+            json!({"type": "function", "function": {"name": "g"}}),
+            format!("[{g}]+"),
+        ),
+    ] {
+        let body = json!({"messages": messages, "tools": tools, "tool_choice": choice});
+        assert_eq!(sglang("{{ tools | tojson }}", &body), Ok(expected), "{choice}");
+    }
+    // A template that fails gets bare functions instead.
+    let flat = "{% for tool in tools %}{% if tool.function %}{{ raise_exception('flat') }}{% endif %}{{ tool.name }}{% endfor %}";
+    assert_eq!(
+        sglang(flat, &json!({"messages": messages, "tools": tools})).as_deref(),
+        Ok("fg+")
+    );
+}
+
+#[test]
+fn sglang_passes_reasoning_options_and_only_documents_among_the_arguments() {
+    let template = "{{ reasoning_effort }}|{{ thinking }}|{{ enable_thinking }}|{{ documents }}";
+    for (options, expected) in [
+        (json!({}), "|||None+"),
+        (json!({"reasoning_effort": "low"}), "low|True|True|None+"),
+        (json!({"reasoning_effort": "none"}), "none|False|False|None+"),
+        (json!({"reasoning": {"effort": "high"}}), "high|True|True|None+"),
+        (
+            json!({"reasoning_effort": "high", "chat_template_kwargs": {"enable_thinking": false, "reasoning_effort": "low"}}),
+            "low|True|False|None+",
+        ),
+        (json!({"documents": [{"text": "d"}]}), "|||None+"),
+        (
+            json!({"chat_template_kwargs": {"documents": [{"text": "d"}]}}),
+            "|||[{'text': 'd'}]+",
+        ),
+    ] {
+        let mut body = options.clone();
+        body["messages"] = json!([{"role": "user", "content": "a"}]);
+        assert_eq!(sglang(template, &body).as_deref(), Ok(expected), "{options}");
+    }
+}
+
+#[test]
+fn time_grows_linearly_with_types_in_a_schema() {
+    let names: Vec<String> = (0..60_000).map(|at| format!("t{at}")).collect();
+    let tool = json!({"type": "function", "function": {"name": "f", "parameters": {"type": names}}});
+    let body = json!({"messages": [{"role": "user", "content": "a"}], "tools": [tool]});
+    computation::computed_within(Duration::from_secs(3), "reading the types", || {
+        sglang("a", &body).unwrap()
+    });
+}

@@ -1,0 +1,221 @@
+//! Tests the dependencies between crates. Services depend on adapters and core libraries, adapters only on core
+//! libraries. Also tests that programs and tests use the same features of each library.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
+
+use serde_json::Value;
+
+/// Cairn crates that each crate may depend on. `*`: any. The test fails for crates that aren't listed, so that new
+/// crates get a layer.
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 21] = [
+    ("cairn-blocks", &[]),
+    ("cairn-index", &["cairn-blocks"]),
+    ("cairn-ingest", &["cairn-blocks", "cairn-index"]),
+    ("cairn-routing", &["cairn-blocks", "cairn-index"]),
+    (
+        "cairn-replay",
+        &["cairn-blocks", "cairn-index", "cairn-ingest", "cairn-routing"],
+    ),
+    (
+        "cairn-sim",
+        &[
+            "cairn-blocks",
+            "cairn-index",
+            "cairn-ingest",
+            "cairn-routing",
+            "cairn-replay",
+        ],
+    ),
+    ("cairn-proto", &["cairn-blocks", "cairn-index"]),
+    ("cairn-net", &[]),
+    ("cairn-telemetry", &["cairn-net"]),
+    ("cairn-tokens", &[]),
+    ("cairn-raft-store", &["cairn-blocks", "cairn-index"]),
+    (
+        "cairn-index-node",
+        &[
+            "cairn-blocks",
+            "cairn-index",
+            "cairn-net",
+            "cairn-proto",
+            "cairn-raft-store",
+            "cairn-telemetry",
+        ],
+    ),
+    (
+        "cairn-agent",
+        &[
+            "cairn-blocks",
+            "cairn-index",
+            "cairn-ingest",
+            "cairn-net",
+            "cairn-proto",
+            "cairn-telemetry",
+        ],
+    ),
+    (
+        "cairn-router",
+        &[
+            "cairn-blocks",
+            "cairn-index",
+            "cairn-routing",
+            "cairn-tokens",
+            "cairn-net",
+            "cairn-proto",
+            "cairn-telemetry",
+        ],
+    ),
+    (
+        "cairn-engine-sim",
+        &[
+            "cairn-blocks",
+            "cairn-replay",
+            "cairn-tokens",
+            "cairn-net",
+            "cairn-proto",
+            "cairn-telemetry",
+        ],
+    ),
+    ("cairn-tier", &["cairn-net", "cairn-proto", "cairn-telemetry"]),
+    ("cairn-cli", &["cairn-net", "cairn-replay", "cairn-tokens"]),
+    (
+        "cairn-bench",
+        &[
+            "cairn-blocks",
+            "cairn-index",
+            "cairn-ingest",
+            "cairn-routing",
+            "cairn-replay",
+            "cairn-net",
+            "cairn-proto",
+            "cairn-tokens",
+            "cairn-cli",
+        ],
+    ),
+    ("cairn", &["*"]),
+    ("cairn-testkit", &[]),
+    ("xtask", &[]),
+];
+
+/// Core libraries. They are sans-IO.
+const CORES: [&str; 6] = [
+    "cairn-blocks",
+    "cairn-index",
+    "cairn-ingest",
+    "cairn-routing",
+    "cairn-replay",
+    "cairn-sim",
+];
+/// Libraries for I/O, clocks and telemetry, which core libraries must not depend on.
+const IO_LIBRARIES: [&str; 12] = [
+    "tokio",
+    "tonic",
+    "hyper",
+    "axum",
+    "tracing",
+    "tracing-subscriber",
+    "prometheus-client",
+    "opentelemetry",
+    "sled",
+    "openraft",
+    "zeromq",
+    "chrono",
+];
+
+/// Runs `cargo` and returns its standard output.
+fn cargo(args: &[&str]) -> String {
+    let output = Command::new(env!("CARGO")).args(args).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// The dependencies of each crate, without dev-dependencies.
+fn crates() -> BTreeMap<String, Vec<String>> {
+    let metadata: Value = serde_json::from_str(&cargo(&["metadata", "--no-deps", "--format-version", "1"])).unwrap();
+    let text = |value: &Value| value.as_str().unwrap().to_owned();
+    let packages = metadata["packages"].as_array().unwrap().iter();
+    packages
+        .map(|package| {
+            let dependencies = package["dependencies"].as_array().unwrap().iter();
+            let normal = dependencies.filter(|dependency| dependency["kind"].is_null());
+            (text(&package["name"]), normal.map(|d| text(&d["name"])).collect())
+        })
+        .collect()
+}
+
+#[test]
+fn crates_depend_only_on_lower_layers() {
+    let allowed: BTreeMap<&str, &[&str]> = ALLOWED_DEPENDENCIES.into_iter().collect();
+    let mut wrong = Vec::new();
+    for (name, dependencies) in crates() {
+        let Some(allowed_dependencies) = allowed.get(name.as_str()) else {
+            wrong.push(format!("{name} is missing in ALLOWED_DEPENDENCIES"));
+            continue;
+        };
+        for dependency in dependencies.iter().map(String::as_str) {
+            if dependency.starts_with("cairn")
+                && !allowed_dependencies.contains(&"*")
+                && !allowed_dependencies.contains(&dependency)
+            {
+                wrong.push(format!("{name} must not depend on {dependency}"));
+            }
+            if CORES.contains(&name.as_str()) && IO_LIBRARIES.contains(&dependency) {
+                wrong.push(format!("{name} is a core library and must not depend on {dependency}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn openraft_and_sled_are_confined_to_raft_crates() {
+    let crates = crates();
+    let dependents_of = |library: &str| -> Vec<&str> {
+        let dependents = crates
+            .iter()
+            .filter(|(_, dependencies)| dependencies.iter().any(|name| name == library));
+        dependents.map(|(dependency, _)| dependency.as_str()).collect()
+    };
+    assert_eq!(dependents_of("sled"), ["cairn-raft-store"]);
+    let raft = dependents_of("openraft");
+    assert!(
+        raft.iter()
+            .all(|p| ["cairn-raft-store", "cairn-index-node"].contains(p)),
+        "{raft:?}"
+    );
+}
+
+/// If tests enable more features of a library than programs do, cargo compiles it and its dependents twice.
+#[test]
+fn tests_and_programs_use_equal_library_features() {
+    let built = |edges: &str| -> BTreeSet<String> {
+        let tree = cargo(&[
+            "tree",
+            "--workspace",
+            "--locked",
+            "--edges",
+            edges,
+            "--prefix",
+            "none",
+            "--format",
+            "{p} {f}",
+        ]);
+        tree.lines()
+            .map(|line| line.trim_end_matches(" (*)").to_owned())
+            .collect()
+    };
+    let program = built("normal,build");
+    let tests = built("normal,build,dev");
+    // Ignore libraries that only tests use: they are compiled once.
+    let name = |line: &str| line.split(' ').take(2).collect::<Vec<_>>().join(" ");
+    let used: BTreeSet<String> = program.iter().map(|line| name(line)).collect();
+    let twice: Vec<&String> = tests
+        .difference(&program)
+        .filter(|line| used.contains(&name(line)))
+        .collect();
+    assert!(
+        twice.is_empty(),
+        "enable these features in [workspace.dependencies]: {twice:#?}"
+    );
+}
