@@ -4,6 +4,7 @@ mod convert;
 mod edit;
 mod endpoint;
 mod fields;
+pub(crate) mod form;
 mod json;
 mod lax;
 mod read;

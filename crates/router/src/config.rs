@@ -9,7 +9,7 @@ use cairn_telemetry::TelemetryConfig;
 use cairn_tokens::ContentFormatOption;
 use serde::{Deserialize, Serialize};
 
-use crate::io_threads::IO_THREADS_MAX;
+use crate::runtime::io_threads::IO_THREADS_MAX;
 
 /// The configuration of a router.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

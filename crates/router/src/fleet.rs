@@ -4,6 +4,16 @@
 //! A fleet is immutable, so that requests read it without a lock. It is rebuilt when the registry, an engine's health
 //! or an engine's models change.
 
+pub(crate) mod cluster;
+pub(crate) mod engines;
+pub(crate) mod health_checks;
+pub(crate) mod load_sync;
+pub(crate) mod pool;
+pub(crate) mod readiness;
+pub(crate) mod registry;
+pub(crate) mod target;
+pub(crate) mod view;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -11,9 +21,9 @@ use cairn_blocks::{BlockSize, ClusterSeed};
 use cairn_index::{ByWorker, DegradedReason, Registry, Role, Source, SyncState, WorkerId, WorkerSpec};
 
 use crate::config::{Config, EngineConfig};
-use crate::engines::{Engine, Engines};
-use crate::pool::{Pool, UNKNOWN_POOL, Worker};
-use crate::target::Target;
+use crate::fleet::engines::{Engine, Engines};
+use crate::fleet::pool::{Pool, UNKNOWN_POOL, Worker};
+use crate::fleet::target::Target;
 
 /// First worker id of configured engines that aren't in the registry. The registry's own ids count up from 0.
 const STATIC_IDS_FROM: u32 = 1 << 31;

@@ -1,5 +1,7 @@
 //! The router's metrics: names, units, label values and bucket borders. All label sets are closed.
 
+pub(crate) mod savings;
+
 use std::hash::Hash;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
@@ -13,7 +15,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Metric, Registry};
 
-use crate::savings::Savings;
+use crate::metrics::savings::Savings;
 
 /// Label of metrics by cache tier.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]

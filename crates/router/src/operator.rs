@@ -1,5 +1,9 @@
 //! The operator endpoints: metrics, status, recent decisions and explanations.
 
+pub(crate) mod adapters;
+pub(crate) mod console;
+pub(crate) mod recent;
+
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -10,16 +14,16 @@ use hyper::body::Incoming;
 use serde_json::{Value, json};
 
 use crate::body::Endpoint;
-use crate::console;
-use crate::decisions::DecisionFilter;
-use crate::engines::Health;
 use crate::error::ApiError;
-use crate::explain::{KeySummary, explain};
-use crate::kv_source::KvSource;
-use crate::policies::pool_policy;
-use crate::prepare::{ExplainOptions, RequestHead, parse, policy_by_name, prepare, scan, target_of};
-use crate::readiness::ready;
-use crate::response::{self, ResponseBody};
+use crate::fleet::engines::Health;
+use crate::fleet::readiness::ready;
+use crate::front::response::{self, ResponseBody};
+use crate::operator::console;
+use crate::pipeline::choose::decisions::DecisionFilter;
+use crate::pipeline::choose::explain::{KeySummary, explain};
+use crate::pipeline::choose::kv_source::KvSource;
+use crate::pipeline::choose::policies::pool_policy;
+use crate::pipeline::prepare::{ExplainOptions, RequestHead, parse, policy_by_name, prepare, scan, target_of};
 use crate::state::Router;
 use crate::tokenize::Degraded;
 

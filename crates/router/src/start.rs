@@ -12,18 +12,21 @@ use cairn_telemetry::{OpsGuard, OpsServer, OpsState, credential_metrics, serve_o
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
+use crate::access::engine_keys::EngineKeys;
+use crate::access::operator_auth::OperatorAuth;
+use crate::access::tenants::Tenants;
 use crate::config::{Config, ConfigError};
-use crate::engine_keys::EngineKeys;
-use crate::io_threads::{self, IoThreads};
-use crate::operator_auth::OperatorAuth;
-use crate::readiness::ready;
-use crate::routing_core::RoutingCore;
-use crate::server::{self, Shutdown};
+use crate::fleet::readiness::ready;
+use crate::fleet::registry;
+use crate::fleet::view::{FeedSubscriber, LoadSink};
+use crate::front::listener::{self, Shutdown};
+use crate::operator;
+use crate::operator::console;
+use crate::pipeline::choose::routing_core::RoutingCore;
+use crate::proxy::upstream::Upstream;
+use crate::runtime::io_threads::{self, IoThreads};
 use crate::state::Router;
-use crate::tenants::Tenants;
-use crate::upstream::Upstream;
-use crate::view::{FeedSubscriber, LoadSink};
-use crate::{console, operator, registry, samples};
+use crate::tokenize::samples;
 
 /// Maximum time for connections to close after the drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

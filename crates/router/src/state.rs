@@ -4,24 +4,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::access::engine_keys::EngineKeys;
+use crate::access::operator_auth::OperatorAuth;
+use crate::access::tenants::Tenants;
 use crate::body::{BodyLimits, BodyReader};
-use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::decisions::RecentDecisions;
-use crate::engine_keys::EngineKeys;
-use crate::engine_tokenizer::EngineTokenizer;
-use crate::in_flight::InFlight;
-use crate::journal::Slow;
-use crate::load_sync::LoadSync;
+use crate::fleet::cluster::Cluster;
+use crate::fleet::load_sync::LoadSync;
 use crate::metrics::Metrics;
-use crate::operator_auth::OperatorAuth;
-use crate::recent::Recent;
-use crate::routing_core::RoutingCore;
-use crate::tenants::Tenants;
-use crate::timers::CoarseTimers;
+use crate::operator::recent::Recent;
+use crate::pipeline::admit::in_flight::InFlight;
+use crate::pipeline::choose::decisions::RecentDecisions;
+use crate::pipeline::choose::routing_core::RoutingCore;
+use crate::pipeline::track::journal::Slow;
+use crate::proxy::upstream::Upstream;
+use crate::runtime::timers::CoarseTimers;
 use crate::tokenize::Budget;
-use crate::tokenizers::Tokenizers;
-use crate::upstream::Upstream;
+use crate::tokenize::from_engine::EngineTokenizer;
+use crate::tokenize::pools::Tokenizers;
 
 /// A router.
 pub(crate) struct Router {

@@ -4,9 +4,10 @@ use bytes::Bytes;
 use cairn_index::IndexState;
 use http::{HeaderMap, HeaderValue, header};
 
+use crate::body::form;
 use crate::body::{Chat, EditPlan, Endpoint, Fields, PromptInput, ScannedBody, edit};
-use crate::sse::{SseReader, StreamFormat};
-use crate::{form, registry};
+use crate::fleet::registry;
+use crate::pipeline::track::sse::{SseReader, StreamFormat};
 
 /// What routing reads from a request body.
 #[derive(Clone, Debug, Default, PartialEq)]

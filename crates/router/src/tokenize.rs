@@ -1,9 +1,13 @@
 //! A pool's tokenizer: encodes prompts within a time budget, long ones on a blocking thread.
 
+pub(crate) mod engine_check;
 mod find;
+pub(crate) mod from_engine;
 mod input;
 mod kinds;
+pub(crate) mod pools;
 mod run;
+pub(crate) mod samples;
 mod tokens;
 mod verification;
 

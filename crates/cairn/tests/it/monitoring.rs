@@ -37,7 +37,7 @@ const NOT_ALWAYS: [(&str, &str, &str); 3] = [
 /// The sources that register metrics, with the prefix that their names get.
 const REGISTERED: [(&str, &str); 6] = [
     ("cairn_router_", include_str!("../../../router/src/metrics.rs")),
-    ("cairn_router_", include_str!("../../../router/src/savings.rs")),
+    ("cairn_router_", include_str!("../../../router/src/metrics/savings.rs")),
     ("", include_str!("../../../agent/src/metrics.rs")),
     ("", include_str!("../../../index-node/src/metrics.rs")),
     ("", include_str!("../../../tier/src/metrics.rs")),

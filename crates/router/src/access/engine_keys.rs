@@ -1,0 +1,113 @@
+//! API keys of engines, for requests that the router sends on its own account or for its tenants.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+
+use cairn_net::security::{CredentialFiles, Credentials, Reloaded};
+use http::HeaderValue;
+
+use crate::access::key_file;
+use crate::config::Config;
+
+/// The keys of all engines.
+#[derive(Default)]
+pub(crate) struct EngineKeys {
+    by_url: HashMap<String, EngineKey>,
+    /// For engines without a key of their own.
+    default: EngineKey,
+}
+
+/// The key of one engine, as the `authorization` header of a request. It follows changes of its file.
+#[derive(Clone, Default)]
+pub(crate) struct EngineKey(Option<Reloaded<KeyFile>>);
+
+/// A file with the key of one or all engines.
+struct KeyFile {
+    /// The field that names it.
+    field: String,
+    path: PathBuf,
+}
+
+/// A key file can't be used.
+#[derive(Debug, thiserror::Error)]
+#[error("{field}: {problem}")]
+pub(crate) struct EngineKeyError {
+    /// The field that names the file.
+    pub field: String,
+    /// The file, what is wrong with it, and what to do.
+    pub problem: String,
+}
+
+impl EngineKeys {
+    /// Reads the configured files, and again when they change, as long as `credentials` are watched.
+    ///
+    /// # Errors
+    /// A file can't be used.
+    pub(crate) fn load(config: &Config, credentials: &Credentials) -> Result<Self, EngineKeyError> {
+        let load = |field: String, path: &str| {
+            if path.is_empty() {
+                return Ok(EngineKey::default());
+            }
+            let key = Reloaded::load(KeyFile {
+                field,
+                path: path.into(),
+            })?;
+            credentials.watch_files(&key);
+            Ok(EngineKey(Some(key)))
+        };
+        let mut by_url = HashMap::new();
+        for (i, engine) in config.engine.iter().enumerate() {
+            let key = load(format!("engine[{i}].api_key_file"), &engine.api_key_file)?;
+            if key.0.is_some() {
+                by_url.insert(engine.url.trim_end_matches('/').to_string(), key);
+            }
+        }
+        Ok(Self {
+            by_url,
+            default: load("engine_api_key_file".into(), &config.engine_api_key_file)?,
+        })
+    }
+
+    /// The key of the engine at `url`.
+    pub(crate) fn of(&self, url: &str) -> EngineKey {
+        self.by_url.get(url).unwrap_or(&self.default).clone()
+    }
+}
+
+impl EngineKey {
+    /// The header for the next request; `None` if no key is configured.
+    pub(crate) fn header(&self) -> Option<HeaderValue> {
+        self.0.as_ref().map(|key| HeaderValue::clone(&key.current()))
+    }
+}
+
+impl KeyFile {
+    fn invalid(&self, problem: &str) -> EngineKeyError {
+        EngineKeyError {
+            field: self.field.clone(),
+            problem: format!("{}: {problem}", self.path.display()),
+        }
+    }
+}
+
+impl CredentialFiles for KeyFile {
+    type Content = Vec<u8>;
+    type Value = HeaderValue;
+    type Error = EngineKeyError;
+
+    fn read(&self) -> Result<Vec<u8>, EngineKeyError> {
+        key_file::read(&self.path).map_err(|problem| self.invalid(&problem))
+    }
+
+    fn parse(&self, key: &Vec<u8>) -> Result<HeaderValue, EngineKeyError> {
+        let mut value = HeaderValue::from_bytes(&[&b"Bearer "[..], key].concat())
+            .map_err(|_| self.invalid("has control characters; write the key on one line"))?;
+        // Keeps the key out of logs.
+        value.set_sensitive(true);
+        Ok(value)
+    }
+
+    fn describe(&self, _key: &HeaderValue) -> String {
+        format!("API key of engines ({})", self.field)
+    }
+}

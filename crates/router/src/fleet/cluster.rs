@@ -1,0 +1,79 @@
+//! What this router knows of the cluster: its view of the index, the health of the engines, and the fleet built from
+//! both.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use cairn_index::Registry;
+use tokio::sync::Notify;
+
+use crate::access::engine_keys::EngineKeys;
+use crate::config::Config;
+use crate::fleet::Fleet;
+use crate::fleet::engines::{Engine, Engines};
+use crate::fleet::health_checks;
+use crate::fleet::view::View;
+use crate::proxy::upstream::Upstream;
+
+/// The view, the engines and the fleet.
+pub(crate) struct Cluster {
+    view: Arc<View>,
+    engines: Arc<Engines>,
+    fleet: ArcSwap<Fleet>,
+    /// Notified when the fleet has to be rebuilt.
+    changed: Arc<Notify>,
+}
+
+impl Cluster {
+    /// An empty view and fleet.
+    pub(crate) fn new(keys: EngineKeys) -> Self {
+        let changed = Arc::new(Notify::new());
+        Self {
+            view: Arc::new(View::new(Arc::clone(&changed))),
+            engines: Arc::new(Engines::new(keys)),
+            fleet: ArcSwap::from_pointee(Fleet::default()),
+            changed,
+        }
+    }
+
+    /// The view of the index.
+    pub(crate) fn view(&self) -> &Arc<View> {
+        &self.view
+    }
+
+    /// The current fleet.
+    pub(crate) fn fleet(&self) -> Arc<Fleet> {
+        self.fleet.load_full()
+    }
+
+    /// Builds a new fleet, and forgets engines that aren't part of it. Returns the fleet and the engines that are new
+    /// in it. Requests use the fleet after [`Cluster::set_fleet`].
+    pub(crate) fn build_fleet(&self, registry: &Registry, config: &Config) -> (Fleet, Vec<Arc<Engine>>) {
+        let (fleet, added) = Fleet::build(registry, config, &self.engines);
+        self.engines
+            .retain(|url| fleet.workers().any(|(_, worker)| worker.engine.url == url));
+        (fleet, added)
+    }
+
+    /// Replaces the fleet.
+    pub(crate) fn set_fleet(&self, fleet: Fleet) {
+        self.fleet.store(Arc::new(fleet));
+    }
+
+    /// Waits until the fleet has to be rebuilt.
+    pub(crate) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    /// The health checks of one engine, a future that ends once the engine is forgotten.
+    pub(crate) fn check_engine(
+        &self,
+        engine: Arc<Engine>,
+        upstream: Upstream,
+        interval: Duration,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        let (engines, changed) = (Arc::clone(&self.engines), Arc::clone(&self.changed));
+        health_checks::check_loop(engines, engine, upstream, interval, changed)
+    }
+}

@@ -1,0 +1,283 @@
+//! The known engines: their health, whether they are paused, and the models that they serve.
+//!
+//! A worker's eligibility depends on the router's own checks and not on the index: an engine may be healthy while its
+//! agent is down, and the reverse. Circuit breakers and back-pressure belong to `cairn-routing`. A refused connection
+//! counts as a failed check.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicUsize, Ordering};
+
+use cairn_index::EngineType;
+use dashmap::DashMap;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::access::engine_keys::{EngineKey, EngineKeys};
+use crate::proxy::upstream::Origin;
+
+/// Number of consecutive failed checks that make an engine unhealthy.
+const FAILED_CHECKS_MAX: u32 = 2;
+
+/// Result of an engine's health checks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub(crate) enum Health {
+    /// Not checked yet; it gets requests.
+    Unknown = 0,
+    /// Its health checks pass.
+    Healthy = 1,
+    /// It failed several consecutive checks or refused a connection.
+    Unhealthy = 2,
+}
+
+/// One engine process.
+pub(crate) struct Engine {
+    /// Base URL without a trailing slash.
+    pub url: String,
+    /// Scheme, host and port of the URL.
+    pub origin: Origin,
+    /// The key of requests that the router sends with a key of its own.
+    pub key: EngineKey,
+    health: AtomicU8,
+    failed_checks: AtomicU32,
+    /// The engine is paused or asleep, by the router's own checks.
+    paused: AtomicBool,
+    /// The same by its agent's load reports.
+    reported_asleep: AtomicBool,
+    /// The scheduler doesn't respond, although the HTTP server does.
+    stuck: AtomicBool,
+    /// Position of its type in [`EngineType::ALL`].
+    engine_type: AtomicUsize,
+    refuses_key: AtomicBool,
+    /// Wakes the check loop after a failed request.
+    recheck: Notify,
+    /// The engine may have restarted with another model since the last `/v1/models`.
+    models_outdated: AtomicBool,
+    models: Mutex<Option<Arc<Served>>>,
+}
+
+/// What an engine serves, from its `/v1/models`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Served {
+    /// Names of the base model; the first is the engine's own.
+    pub models: Vec<String>,
+    /// Names of loaded adapters.
+    pub adapters: Vec<String>,
+    /// Directory or repository of the model.
+    pub root: Option<String>,
+    /// Longest prompt plus output in tokens.
+    pub max_model_len: Option<u32>,
+}
+
+impl Served {
+    /// Whether requests may use this name, of the base model or of an adapter.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.models.iter().chain(&self.adapters).any(|served| served == name)
+    }
+}
+
+impl Engine {
+    /// An engine that wasn't checked yet; `None` if `url` isn't a base URL.
+    pub(crate) fn new(url: &str, key: EngineKey) -> Option<Self> {
+        let trimmed = url.trim_end_matches('/');
+        let uri: http::Uri = trimmed.parse().ok()?;
+        let parts = uri.into_parts();
+        Some(Self {
+            url: trimmed.to_string(),
+            origin: Origin::new(parts.scheme?, parts.authority?)?,
+            key,
+            health: AtomicU8::new(Health::Unknown as u8),
+            failed_checks: AtomicU32::new(0),
+            paused: AtomicBool::new(false),
+            reported_asleep: AtomicBool::new(false),
+            stuck: AtomicBool::new(false),
+            engine_type: AtomicUsize::new(EngineType::Vllm as usize),
+            refuses_key: AtomicBool::new(false),
+            recheck: Notify::new(),
+            models_outdated: AtomicBool::new(true),
+            models: Mutex::new(None),
+        })
+    }
+
+    /// Result of the checks.
+    pub(crate) fn health(&self) -> Health {
+        match self.health.load(Ordering::Acquire) {
+            1 if self.stuck.load(Ordering::Relaxed) => Health::Unhealthy,
+            1 => Health::Healthy,
+            2 => Health::Unhealthy,
+            _ => Health::Unknown,
+        }
+    }
+
+    /// Marks the engine unhealthy until a check passes, because it refused a request's connection.
+    pub(crate) fn mark_unreachable(&self) {
+        self.health.store(Health::Unhealthy as u8, Ordering::Release);
+        self.check_now();
+    }
+
+    /// Checks the engine immediately, because a request failed in a way that a restart explains.
+    pub(crate) fn check_now(&self) {
+        self.models_outdated.store(true, Ordering::Release);
+        self.recheck.notify_one();
+    }
+
+    /// Waits for [`Engine::check_now`].
+    pub(crate) async fn wait_for_recheck(&self) {
+        self.recheck.notified().await;
+    }
+
+    /// Whether the engine is paused or asleep. It accepts requests then, and doesn't respond before it is woken.
+    pub(crate) fn is_asleep(&self) -> bool {
+        self.paused.load(Ordering::Relaxed) || self.reported_asleep.load(Ordering::Relaxed)
+    }
+
+    /// Records what the engine's agent reports.
+    pub(crate) fn report_asleep(&self, asleep: bool) {
+        self.reported_asleep.store(asleep, Ordering::Relaxed);
+    }
+
+    /// Records the result of the router's own check. Returns whether [`Engine::is_asleep`] changed.
+    pub(crate) fn set_paused(&self, paused: bool) -> bool {
+        let before = self.is_asleep();
+        self.paused.store(paused, Ordering::Relaxed);
+        before != self.is_asleep()
+    }
+
+    /// Records whether the scheduler responds. Returns whether the engine's health changed.
+    pub(crate) fn set_stuck(&self, stuck: bool) -> bool {
+        let before = self.health();
+        self.stuck.store(stuck, Ordering::Relaxed);
+        before != self.health()
+    }
+
+    /// The type, vLLM unless something else is known.
+    pub(crate) fn engine_type(&self) -> EngineType {
+        EngineType::ALL[self.engine_type.load(Ordering::Relaxed)]
+    }
+
+    /// Records the type from the registration or from `/v1/models`.
+    pub(crate) fn set_type(&self, engine_type: EngineType) {
+        self.engine_type.store(engine_type as usize, Ordering::Relaxed);
+    }
+
+    /// Whether the engine rejected the router's own requests for lack of a valid API key.
+    pub(crate) fn refuses_key(&self) -> bool {
+        self.refuses_key.load(Ordering::Relaxed)
+    }
+
+    /// Records whether the engine rejected the router's key. Returns whether that is new.
+    pub(crate) fn set_refuses_key(&self, refuses: bool) -> bool {
+        !self.refuses_key.swap(refuses, Ordering::Relaxed) && refuses
+    }
+
+    /// What the engine serves; `None` before its first `/v1/models`.
+    pub(crate) fn served(&self) -> Option<Arc<Served>> {
+        self.models.lock().clone()
+    }
+
+    /// Whether the models have to be read again.
+    pub(crate) fn models_are_outdated(&self) -> bool {
+        self.models_outdated.load(Ordering::Acquire)
+    }
+
+    /// Records what the engine serves. Returns whether that changed.
+    pub(crate) fn set_served(&self, served: Served) -> bool {
+        self.models_outdated.store(false, Ordering::Release);
+        let mut known = self.models.lock();
+        let has_changed = known.as_deref() != Some(&served);
+        if has_changed {
+            *known = Some(Arc::new(served));
+        }
+        has_changed
+    }
+
+    /// Records the result of a check. Returns whether the engine's health changed.
+    pub(crate) fn record_check(&self, passed: bool) -> bool {
+        let before = self.health();
+        if passed {
+            self.failed_checks.store(0, Ordering::Relaxed);
+            self.health.store(Health::Healthy as u8, Ordering::Release);
+        } else {
+            self.models_outdated.store(true, Ordering::Release);
+            if self.failed_checks.fetch_add(1, Ordering::Relaxed) + 1 >= FAILED_CHECKS_MAX {
+                self.health.store(Health::Unhealthy as u8, Ordering::Release);
+            }
+        }
+        before != self.health()
+    }
+}
+
+/// All known engines by URL. Their state survives a rebuild of the fleet.
+#[derive(Default)]
+pub(crate) struct Engines {
+    by_url: DashMap<String, Arc<Engine>>,
+    keys: EngineKeys,
+}
+
+impl Engines {
+    /// No engine is known yet.
+    pub(crate) fn new(keys: EngineKeys) -> Self {
+        Self {
+            by_url: DashMap::new(),
+            keys,
+        }
+    }
+
+    /// The engine at `url`, and whether it was added by this call. `None` if `url` isn't a base URL.
+    pub(crate) fn get_or_add(&self, url: &str) -> Option<(Arc<Engine>, bool)> {
+        let url = url.trim_end_matches('/');
+        if let Some(found) = self.by_url.get(url) {
+            return Some((Arc::clone(&found), false));
+        }
+        let added = Arc::new(Engine::new(url, self.keys.of(url))?);
+        self.by_url.insert(url.to_string(), Arc::clone(&added));
+        Some((added, true))
+    }
+
+    /// Removes the engines for which `keep` returns `false`. Their check loops end.
+    pub(crate) fn retain(&self, keep: impl Fn(&str) -> bool) {
+        self.by_url.retain(|url, _| keep(url));
+    }
+
+    /// Whether this engine is still known.
+    pub(crate) fn contains(&self, engine: &Arc<Engine>) -> bool {
+        self.by_url
+            .get(&engine.url)
+            .is_some_and(|found| Arc::ptr_eq(&found, engine))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refused_connection_makes_engine_unhealthy_until_a_check() {
+        let engine = Engine::new("http://127.0.0.1:1/", EngineKey::default()).unwrap();
+        assert_eq!(engine.health(), Health::Unknown);
+        engine.mark_unreachable();
+        assert_eq!(engine.health(), Health::Unhealthy);
+        engine.record_check(true);
+        assert_eq!(engine.health(), Health::Healthy);
+    }
+
+    #[test]
+    fn second_failed_check_makes_engine_unhealthy() {
+        let engine = Engine::new("http://127.0.0.1:1", EngineKey::default()).unwrap();
+        engine.record_check(true);
+        engine.record_check(false);
+        assert_eq!(engine.health(), Health::Healthy);
+        engine.record_check(false);
+        assert_eq!(engine.health(), Health::Unhealthy);
+    }
+
+    #[test]
+    fn failed_check_makes_the_models_outdated() {
+        let engine = Engine::new("http://127.0.0.1:1", EngineKey::default()).unwrap();
+        assert!(engine.set_served(Served::default()));
+        assert!(!engine.models_are_outdated());
+        engine.record_check(false);
+        assert!(engine.models_are_outdated());
+        assert!(!engine.set_served(Served::default()), "nothing changed");
+    }
+}

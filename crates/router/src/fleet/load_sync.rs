@@ -1,0 +1,234 @@
+//! Exchanges load with the rest of the cluster, outside the replicated log.
+//!
+//! Load reports of agents and reservations of other routers arrive through the feed. This router's own reservations are
+//! sent to one index node, which relays them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_blocks::BlockKey;
+use cairn_index::WorkerId;
+use cairn_net::security::Credentials;
+use cairn_proto::limits::MESSAGE_BYTES_MAX;
+use cairn_proto::v1;
+use cairn_proto::v1::soft_client::SoftClient;
+use cairn_routing::{LoadReport, Micros, RemoteReservation, RouterFrame, RouterName, SpeculativePrefix, ViewState};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::fleet::cluster::Cluster;
+use crate::fleet::view::LoadSink;
+use crate::metrics::{Metrics, Reason};
+use crate::pipeline::choose::routing_core::RoutingCore;
+
+/// Shortest time between two frames.
+const FRAME_INTERVAL: Duration = Duration::from_millis(50);
+/// Time after which an unchanged frame is repeated while there are reservations. Other routers drop them a second after
+/// the last frame.
+const FRAME_REPEAT: Duration = Duration::from_millis(300);
+/// Longest wait for a change while there are no reservations.
+const IDLE_WAIT: Duration = Duration::from_secs(3_600);
+/// Maximum number of frames that wait for a slow index node. More would be outdated when they arrive.
+const FRAMES_QUEUED_MAX: usize = 4;
+/// Maximum number of reuse reports between two frames; further ones are dropped.
+const REUSE_REPORTS_MAX: usize = 64;
+/// Maximum number of block keys in these reports: 2 MiB, a quarter of a message.
+const REUSE_KEYS_MAX: usize = 256 << 10;
+/// Longest time to live of a speculative prefix that the protocol allows.
+const TTL_MS_MAX: u64 = 60_000;
+
+/// The exchange of load.
+pub(crate) struct LoadSync {
+    cluster: Arc<Cluster>,
+    routing: Arc<RoutingCore>,
+    metrics: Metrics,
+    /// Sent with the next frame.
+    reuse_reports: Mutex<Vec<v1::Reused>>,
+}
+
+impl LoadSync {
+    /// Connects the feed's load with the routing core.
+    pub(crate) fn new(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, metrics: Metrics) -> Self {
+        Self {
+            cluster,
+            routing,
+            metrics,
+            reuse_reports: Mutex::default(),
+        }
+    }
+
+    /// Reports which blocks an engine reused, so that its agent can verify blocks after lost events.
+    pub(crate) fn report_reuse(&self, report: v1::Reused) {
+        let mut reports = self.reuse_reports.lock();
+        if reports.contains(&report) {
+            return;
+        }
+        let keys = reports.iter().map(|r| r.keys.len()).sum::<usize>() + report.keys.len();
+        if reports.len() < REUSE_REPORTS_MAX && keys <= REUSE_KEYS_MAX {
+            reports.push(report);
+        } else {
+            self.count_limit("reused");
+        }
+    }
+
+    fn count_limit(&self, reason: &'static str) {
+        self.metrics.bounded.get_or_create(&Reason { reason }).inc();
+    }
+
+    /// Sends this router's reservations to one of `nodes` at a time, for as long as the router runs.
+    pub(crate) async fn publish(self: Arc<Self>, nodes: Vec<String>, credentials: Credentials) {
+        let mut at = usize::try_from(rand::random::<u32>()).unwrap_or(0) % nodes.len().max(1);
+        loop {
+            if let Ok(channel) = credentials.client_channel(&nodes[at]) {
+                let mut client = SoftClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
+                let (frames, queue) = mpsc::channel(FRAMES_QUEUED_MAX);
+                let call = client.publish(ReceiverStream::new(queue));
+                tokio::select! {
+                    ended = call => {
+                        if let Err(status) = ended {
+                            tracing::debug!(
+                                node = nodes[at],
+                                reason = status.message(),
+                                "publishing reservations failed; trying the next index node"
+                            );
+                        }
+                    }
+                    () = self.make_frames(frames) => {}
+                }
+            }
+            at = (at + 1) % nodes.len();
+            tokio::time::sleep(FRAME_REPEAT).await;
+        }
+    }
+
+    /// Makes a frame after each change, at most one per [`FRAME_INTERVAL`]. Returns when the receiver is closed.
+    async fn make_frames(&self, frames: mpsc::Sender<v1::SoftFrames>) {
+        let mut repeat = true;
+        loop {
+            let wait = if repeat { FRAME_REPEAT } else { IDLE_WAIT };
+            let _ = tokio::time::timeout(wait, self.routing.reservations_changed()).await;
+            let frame = {
+                let mut routing = self.routing.lock();
+                // After the last reservation has ended, one frame without reservations informs the others.
+                repeat = routing.reservations() > 0;
+                routing.frame(self.routing.now())
+            };
+            repeat |= !frame.prefixes.is_empty();
+            let reuse_reports = std::mem::take(&mut *self.reuse_reports.lock());
+            let message = v1::SoftFrames {
+                frames: std::iter::once(v1::soft_frame::Frame::Router(to_proto(frame)))
+                    .chain(reuse_reports.into_iter().map(v1::soft_frame::Frame::Reused))
+                    .map(|frame| v1::SoftFrame { frame: Some(frame) })
+                    .collect(),
+                relayed: false,
+            };
+            match frames.try_send(message) {
+                Ok(()) => {}
+                Err(mpsc::error::TrySendError::Full(_)) => self.count_limit("soft"),
+                Err(mpsc::error::TrySendError::Closed(_)) => return,
+            }
+            tokio::time::sleep(FRAME_INTERVAL).await;
+        }
+    }
+}
+
+impl LoadSink for LoadSync {
+    fn on_frames(&self, frames: v1::SoftFrames) {
+        let now = self.routing.now();
+        let mut routing = self.routing.lock();
+        for frame in frames.frames {
+            match frame.frame {
+                Some(v1::soft_frame::Frame::Load(load)) => {
+                    let fleet = self.cluster.fleet();
+                    let worker = fleet.by_source(&load.source);
+                    let known = worker.and_then(|id| Some((id, fleet.worker(id)?)));
+                    let Some((worker, (pool, rank))) = known else { continue };
+                    let engine = &rank.engine;
+                    self.metrics.savings.on_load_report(worker, &pool.name, &load);
+                    engine.report_asleep(load.asleep);
+                    if load.asleep {
+                        routing.forget_cache(worker);
+                    }
+                    routing.update_worker(worker, |facts| facts.asleep = engine.is_asleep());
+                    let report = LoadReport {
+                        running: load.running,
+                        waiting: load.waiting,
+                        kv_usage: load.kv_usage,
+                        age: Micros::from_ms(u64::from(load.age_ms)),
+                    };
+                    routing.on_load_report(now, worker, &report);
+                }
+                Some(v1::soft_frame::Frame::Router(frame)) => {
+                    routing.on_router_frame(now, &from_proto(frame));
+                }
+                Some(v1::soft_frame::Frame::Reused(_)) | None => {}
+            }
+        }
+    }
+
+    fn on_view_state(&self, state: ViewState) {
+        tracing::info!(?state, "the state of the view changed");
+        self.routing.lock().set_view(state);
+    }
+}
+
+fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
+    RouterFrame {
+        router: RouterName(frame.router),
+        boot: frame.boot,
+        n: frame.n,
+        workers: frame
+            .workers
+            .into_iter()
+            .map(|w| RemoteReservation {
+                worker: WorkerId(w.worker),
+                requests: w.requests,
+                prefill_tokens: w.prefill_tokens,
+                decode_tokens: w.decode_tokens,
+            })
+            .collect(),
+        prefixes: frame
+            .prefixes
+            .into_iter()
+            .map(|p| SpeculativePrefix {
+                worker: WorkerId(p.worker),
+                keys: p.keys.into_iter().map(BlockKey).collect(),
+                stride: p.stride,
+                first: p.first,
+                ttl: Micros::from_ms(u64::from(p.ttl_ms)),
+                ready: p.ready,
+            })
+            .collect(),
+    }
+}
+
+fn to_proto(frame: RouterFrame) -> v1::RouterFrame {
+    v1::RouterFrame {
+        router: frame.router.0,
+        boot: frame.boot,
+        n: frame.n,
+        workers: frame
+            .workers
+            .into_iter()
+            .map(|w| v1::WorkerReservation {
+                worker: w.worker.0,
+                requests: w.requests,
+                prefill_tokens: w.prefill_tokens,
+                decode_tokens: w.decode_tokens,
+            })
+            .collect(),
+        prefixes: frame
+            .prefixes
+            .into_iter()
+            .map(|p| v1::SpeculativePrefix {
+                worker: p.worker.0,
+                keys: p.keys.into_iter().map(|key| key.0).collect(),
+                stride: p.stride,
+                ttl_ms: u32::try_from((p.ttl.0 / 1_000).min(TTL_MS_MAX)).unwrap_or(u32::MAX),
+                first: p.first,
+                ready: p.ready,
+            })
+            .collect(),
+    }
+}

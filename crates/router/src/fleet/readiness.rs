@@ -1,0 +1,32 @@
+//! Whether a router can serve requests.
+
+use std::sync::Arc;
+
+use crate::fleet::engines::Health;
+use crate::fleet::pool::{Pool, Worker};
+use crate::state::Router;
+
+/// Whether the router can serve requests. The error says why not.
+pub(crate) fn ready(router: &Router) -> Result<(), String> {
+    if router.is_draining() {
+        return Err("draining".into());
+    }
+    let fleet = router.cluster().fleet();
+    if fleet.workers().next().is_none() {
+        return Err("no engine is known yet".into());
+    }
+    let serves = |(pool, worker): (&Arc<Pool>, &Worker)| pool.is_known() && worker.engine.health() == Health::Healthy;
+    if !fleet.workers().any(serves) {
+        if fleet.workers().any(|(_, worker)| worker.engine.refuses_key()) {
+            return Err("the engines require an API key; set `engine_api_key_file`".into());
+        }
+        if fleet
+            .workers()
+            .all(|(_, worker)| worker.engine.health() == Health::Unhealthy)
+        {
+            return Err("no engine passes its health checks; the router's log names them".into());
+        }
+        return Err("no engine is healthy and has a known model".into());
+    }
+    Ok(())
+}

@@ -1,0 +1,361 @@
+//! Keeps the fleet, the routing core and the tokenizers in sync with the registry, and saves the registry to disk.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cairn_index::{Command, IndexState, LogIndex, Registry, SourceSpec, WorkerId, codec};
+use cairn_routing::WorkerFacts;
+use tokio::task::JoinSet;
+
+use crate::fleet::Fleet;
+use crate::fleet::engines::Health;
+use crate::fleet::pool::{Pool, Worker};
+use crate::pipeline::choose::policies::pool_policy;
+use crate::proxy::split::decode_serves_whole;
+use crate::state::Router;
+
+/// Shortest time between two rebuilds of the fleet.
+const REBUILD_INTERVAL: Duration = Duration::from_millis(20);
+/// Shortest time between two writes of the registry file.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest time between two rebuilds. Bounds the delay until a missing tokenizer is searched again.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Name of the registry file in the data directory.
+const FILE: &str = "engines.commands";
+/// Largest accepted registry file; 10,000 workers take a few MB.
+const FILE_BYTES_MAX: u64 = 256 << 20;
+
+/// The incarnation of each worker's event source at the last rebuild.
+type Incarnations = BTreeMap<WorkerId, u64>;
+
+/// Applies changes of the registry for as long as the router runs. `last_registry` is that of the previous run.
+pub(crate) async fn sync(router: Arc<Router>, last_registry: Registry) {
+    let mut incarnations = Incarnations::new();
+    let mut tasks = JoinSet::new();
+    let mut saved: Option<(u64, Instant)> = None;
+    loop {
+        while tasks.try_join_next().is_some() {}
+        let view = router.cluster().view();
+        let current = view.registry();
+        // The previous run's registry is used until the first snapshot arrives.
+        let registry = if view.applied() == 0 && current.workers.is_empty() {
+            &last_registry
+        } else {
+            &current
+        };
+        rebuild(&router, registry, &mut incarnations, &mut tasks);
+        load_tokenizers(&router, &mut tasks);
+        verify_tokenizers(&router, &mut tasks);
+        if view.applied() > 0
+            && saved.is_none_or(|(version, at)| version != current.version && at.elapsed() >= SAVE_INTERVAL)
+        {
+            save(&router, &current);
+            saved = Some((current.version, Instant::now()));
+        }
+        tokio::time::sleep(REBUILD_INTERVAL).await;
+        let _ = tokio::time::timeout(IDLE_INTERVAL, router.cluster().changed()).await;
+    }
+}
+
+/// Rebuilds the fleet, updates the routing core, and starts the health checks of new engines.
+fn rebuild(router: &Router, registry: &Registry, incarnations: &mut Incarnations, tasks: &mut JoinSet<()>) {
+    let (config, cluster) = (router.config(), router.cluster());
+    let (fleet, added) = cluster.build_fleet(registry, config);
+    // Updated first: the routing core must know every worker of the fleet that requests use.
+    update_routing(router, &fleet, incarnations);
+    cluster.set_fleet(fleet);
+    let interval = Duration::from_millis(config.health_check_interval_ms);
+    for engine in added {
+        tasks.spawn(cluster.check_engine(engine, router.upstream().clone(), interval));
+    }
+}
+
+fn update_routing(router: &Router, fleet: &Fleet, incarnations: &mut Incarnations) {
+    let now = router.routing().now();
+    let mut routing = router.routing().lock();
+    let removed: Vec<WorkerId> = routing
+        .workers()
+        .map(|facts| facts.worker)
+        .filter(|id| fleet.worker(*id).is_none())
+        .collect();
+    for id in removed {
+        routing.remove_worker(now, id);
+        incarnations.remove(&id);
+    }
+    for (pool, worker) in fleet.workers() {
+        if worker.engine.is_asleep() {
+            // Engines clear their caches when they are paused or put to sleep.
+            routing.forget_cache(worker.id);
+        }
+        routing.set_worker(now, facts(pool, worker));
+        let before = incarnations.insert(worker.id, worker.incarnation);
+        if before.is_some_and(|before| before != worker.incarnation) {
+            routing.forget_cache(worker.id);
+        }
+    }
+    for pool in &fleet.pools {
+        let set = pool_policy(router.config(), pool).and_then(|policy| {
+            routing
+                .set_pool_policy(&pool.name, Some(policy))
+                .map_err(|e| e.to_string())
+        });
+        if let Err(reason) = set {
+            tracing::warn!(
+                pool = pool.name,
+                reason,
+                "the pool's new policy is invalid; keeping the previous one"
+            );
+        }
+    }
+}
+
+fn facts(pool: &Pool, worker: &Worker) -> WorkerFacts {
+    let spec = &worker.spec;
+    WorkerFacts {
+        role: spec.role,
+        decode_serves_whole: decode_serves_whole(spec.engine_type()),
+        healthy: worker.engine.health() != Health::Unhealthy,
+        asleep: worker.engine.is_asleep(),
+        draining: worker.draining,
+        sync_state: worker.sync_state,
+        adapters: worker.adapters.clone(),
+        max_num_seqs: spec.max_num_seqs,
+        capacity_tokens: spec.capacity_blocks.saturating_mul(u64::from(spec.engine_block_size)),
+        max_model_len: pool.max_model_len.unwrap_or(0),
+        max_in_flight: 0,
+        engine_block_tokens: spec.engine_block_size,
+        ..WorkerFacts::new(worker.id, &pool.name)
+    }
+}
+
+/// Starts loading the tokenizers of pools that have none yet, on blocking threads.
+fn load_tokenizers(router: &Router, tasks: &mut JoinSet<()>) {
+    let config = router.config();
+    let fleet = router.cluster().fleet();
+    for pool in fleet.pools.iter().filter(|pool| pool.is_known()) {
+        let tokenizer = router.tokenizers().of(&pool.name);
+        let pool_config = config.pool.iter().find(|own| own.name == pool.name);
+        let own = pool_config
+            .map(|own| own.tokenizer.as_str())
+            .filter(|directory| !directory.is_empty());
+        let configured = own.unwrap_or(&config.tokenizer).to_owned();
+        let sources = (configured, pool.model_root.clone(), pool.models.clone());
+        if !tokenizer.load_is_due(&sources) {
+            continue;
+        }
+        let pool_config = pool_config.cloned().unwrap_or_default();
+        tasks.spawn(async move {
+            let (directory, root, models) = sources;
+            let load = move || tokenizer.load(&directory, root.as_deref(), &models, &pool_config);
+            if tokio::task::spawn_blocking(load).await.is_err() {
+                tracing::error!("loading a tokenizer panicked");
+            }
+        });
+    }
+}
+
+/// Starts comparing tokenizers with their engines, once for each tokenizer.
+fn verify_tokenizers(router: &Arc<Router>, tasks: &mut JoinSet<()>) {
+    let fleet = router.cluster().fleet();
+    for pool in fleet.pools.iter().filter(|pool| pool.is_known()) {
+        let tokenizer = router.tokenizers().of(&pool.name);
+        if tokenizer.get().is_none() || !tokenizer.verification_is_due(&pool.engine_types) {
+            continue;
+        }
+        let (router, pool) = (Arc::clone(router), Arc::clone(pool));
+        tasks.spawn(async move { router.tokenizers().verify(&pool).await });
+    }
+}
+
+fn path_in(data_dir: &str) -> Option<PathBuf> {
+    (!data_dir.is_empty()).then(|| Path::new(data_dir).join(FILE))
+}
+
+/// Writes the registry to disk, so that the router can start when no index node is reachable. The file contains the
+/// commands that create the registry.
+fn save(router: &Router, registry: &Registry) {
+    let Some(path) = path_in(&router.config().data_dir) else {
+        return;
+    };
+    let mut bytes = Vec::new();
+    for command in commands(registry) {
+        let encoded = codec::encode_command(&command);
+        let length = u32::try_from(encoded.len()).unwrap_or(u32::MAX);
+        bytes.extend_from_slice(&length.to_le_bytes());
+        bytes.extend_from_slice(&encoded);
+    }
+    let temporary = path.with_extension("new");
+    let written = std::fs::write(&temporary, &bytes).and_then(|()| std::fs::rename(&temporary, &path));
+    if let Err(error) = written {
+        tracing::warn!(%error, path = %path.display(), "can't save the known engines");
+    }
+}
+
+/// The commands that create a registry with the same pools and engines. The workers get new ids. Stores are left out: without
+/// the index, nobody knows what they have.
+fn commands(registry: &Registry) -> Vec<Command> {
+    let mut all = Vec::new();
+    if let Some(seed) = registry.seed {
+        all.push(Command::InitCluster {
+            cluster: registry.cluster.clone(),
+            seed,
+        });
+    }
+    for source in registry.sources.values() {
+        let Some(worker) = registry
+            .workers
+            .get(&source.worker)
+            .filter(|worker| !worker.draining && !worker.is_store())
+        else {
+            continue;
+        };
+        let Some(pool) = registry.pools.get(&worker.pool) else {
+            continue;
+        };
+        let holders = source
+            .holders
+            .iter()
+            .filter_map(|id| registry.holders.get(id))
+            .map(|holder| holder.spec.clone());
+        let spec = SourceSpec {
+            name: source.name.clone(),
+            agent: source.agent.clone(),
+            pool: pool.spec.clone(),
+            worker: worker.spec.clone(),
+            holders: holders.collect(),
+        };
+        all.push(Command::RegisterSource { spec, resume: None });
+    }
+    for (name, pool) in registry.pools.iter().filter(|(_, pool)| !pool.policy.is_empty()) {
+        all.push(Command::SetPolicy {
+            pool: name.clone(),
+            policy: pool.policy.clone(),
+        });
+    }
+    all
+}
+
+/// The registry that the previous run saved; empty if there is none.
+///
+/// # Errors
+/// The directory can't be created, or the file can't be read or is too large.
+pub(crate) fn load(data_dir: &str) -> Result<Registry, String> {
+    let Some(path) = path_in(data_dir) else {
+        return Ok(Registry::default());
+    };
+    std::fs::create_dir_all(data_dir)
+        .map_err(|e| format!("can't create {data_dir}: {e}; write a directory that the router may create"))?;
+    let size = match std::fs::metadata(&path) {
+        Ok(meta) => meta.len(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Registry::default()),
+        Err(error) => return Err(format!("can't read {}: {error}", path.display())),
+    };
+    if size > FILE_BYTES_MAX {
+        return Err(format!(
+            "{} has {size} bytes, more than {FILE_BYTES_MAX}; remove the file",
+            path.display()
+        ));
+    }
+    let bytes = std::fs::read(&path).map_err(|e| format!("can't read {}: {e}", path.display()))?;
+    let mut state = IndexState::new();
+    if let Err(problem) = replay(&bytes, &mut state) {
+        tracing::warn!(problem, path = %path.display(), "the file of known engines is damaged; using its valid part");
+    }
+    Ok(state.registry().clone())
+}
+
+/// Applies the commands of a registry file to `state`, up to the first one that is damaged.
+pub(crate) fn replay(mut bytes: &[u8], state: &mut IndexState) -> Result<(), String> {
+    let mut at = 0;
+    while let Some((length, rest)) = bytes.split_first_chunk::<4>() {
+        let length = u32::from_le_bytes(*length) as usize;
+        let Some((command, rest)) = rest.split_at_checked(length) else {
+            return Err("the last command is incomplete".into());
+        };
+        let command = codec::decode_command(command).map_err(|e| e.to_string())?;
+        at += 1;
+        state.apply(LogIndex(at), &command);
+        bytes = rest;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_blocks::{BlockSize, ClusterSeed};
+    use cairn_index::{HolderSpec, PoolSpec, Reach, Role, Tier, WorkerSpec};
+
+    use super::*;
+
+    #[test]
+    fn saved_registry_has_the_same_engines() {
+        let spec = |n: u32| SourceSpec {
+            name: format!("http://127.0.0.1:{n}#0"),
+            agent: "a".into(),
+            pool: PoolSpec {
+                name: "m".into(),
+                models: vec!["m".into()],
+                block_size: BlockSize::DEFAULT,
+                max_model_len: Some(4096),
+                model_root: None,
+            },
+            worker: WorkerSpec {
+                engine_url: format!("http://127.0.0.1:{n}"),
+                rank: 0,
+                ranks: 1,
+                host: "h".into(),
+                role: Role::Both,
+                engine_kind: "vllm".into(),
+                engine_block_size: 16,
+                capacity_blocks: 100,
+                max_num_seqs: 8,
+                max_batched_tokens: 2048,
+                adapters: vec![],
+                bootstrap: None,
+            },
+            holders: vec![HolderSpec {
+                tier: Tier::Gpu,
+                fetch_unit: 16,
+                reach: Reach::Worker,
+            }],
+        };
+        let mut state = IndexState::new();
+        state.apply(
+            LogIndex(1),
+            &Command::InitCluster {
+                cluster: "c".into(),
+                seed: ClusterSeed(7),
+            },
+        );
+        for n in 1..4 {
+            state.apply(
+                LogIndex(u64::from(n) + 1),
+                &Command::RegisterSource {
+                    spec: spec(n),
+                    resume: None,
+                },
+            );
+        }
+        let mut restored = IndexState::new();
+        let mut bytes = Vec::new();
+        for command in commands(state.registry()) {
+            let encoded = codec::encode_command(&command);
+            bytes.extend_from_slice(&u32::try_from(encoded.len()).unwrap().to_le_bytes());
+            bytes.extend_from_slice(&encoded);
+        }
+        replay(&bytes, &mut restored).unwrap();
+        let urls = |state: &IndexState| {
+            state
+                .registry()
+                .workers
+                .values()
+                .map(|w| w.spec.engine_url.clone())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(urls(&restored), urls(&state));
+        assert_eq!(restored.registry().seed, Some(ClusterSeed(7)));
+        assert!(replay(&bytes[..bytes.len() - 1], &mut IndexState::new()).is_err());
+    }
+}

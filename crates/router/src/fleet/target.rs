@@ -1,0 +1,57 @@
+//! What a request's model name refers to, and the name by which each engine knows it.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use cairn_index::{EngineType, WorkerId};
+
+use crate::fleet::pool::{Pool, Worker};
+
+/// The pool and the adapter for a request.
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    /// The workers that serve the model.
+    pub pool: &'a Arc<Pool>,
+    /// The adapter; `None` for the base model.
+    pub adapter: Option<&'a str>,
+    /// Workers of the pool whose engines don't know the name.
+    pub unsuitable: &'a [WorkerId],
+    /// Whether no engine knows the name: it is that of the pool, or stands for any model.
+    pub is_pool_name: bool,
+}
+
+impl<'a> Target<'a> {
+    /// The base model of a pool.
+    pub(crate) fn base(pool: &'a Arc<Pool>) -> Self {
+        Self {
+            pool,
+            adapter: None,
+            unsuitable: &[],
+            is_pool_name: false,
+        }
+    }
+
+    /// The base model of a pool, for a request with a name that no engine knows.
+    pub(crate) fn pool(pool: &'a Arc<Pool>) -> Self {
+        Self {
+            is_pool_name: true,
+            ..Self::base(pool)
+        }
+    }
+
+    /// The name for the engine of `worker`. `None`: the one in the request.
+    pub(crate) fn name_at(&self, worker: &Worker) -> Option<Cow<'a, str>> {
+        match (self.adapter, worker.engine.engine_type()) {
+            (Some(adapter), EngineType::Vllm) => Some(Cow::Borrowed(adapter)),
+            // SGLang takes any other name for that of the base model.
+            (Some(adapter), EngineType::Sglang) => Some(Cow::Owned(format!("{}:{adapter}", self.base_name(worker)))),
+            (None, _) => self.is_pool_name.then(|| Cow::Owned(self.base_name(worker))),
+        }
+    }
+
+    fn base_name(&self, worker: &Worker) -> String {
+        let served = worker.engine.served();
+        let own = served.as_ref().and_then(|served| served.models.first());
+        own.or(self.pool.models.first()).unwrap_or(&self.pool.name).clone()
+    }
+}

@@ -1,0 +1,210 @@
+//! Client connections: HTTP/1 and HTTP/2, with and without TLS.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
+
+use crate::error::ApiError;
+use crate::front::dispatch::serve as serve_request;
+use crate::runtime::ready_flag::ReadyFlag;
+use crate::state::Router;
+
+/// Maximum time for a TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for the response to a client without TLS.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// First bytes of an HTTP/2 connection (RFC 9113, section 3.4). No HTTP/1 method starts with them.
+const HTTP2_PREFACE: &[u8; 4] = b"PRI ";
+/// Pause before an incomplete preface is read again.
+const PREFACE_PAUSE: Duration = Duration::from_millis(10);
+/// Time between two pings on an HTTP/2 connection. They find clients that have vanished.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum number of requests at once on one HTTP/2 connection.
+const STREAMS_MAX: u32 = 1_024;
+
+/// Serves a connection without TLS. Clients may start with HTTP/2 (prior knowledge).
+pub(crate) async fn serve(router: Arc<Router>, stream: TcpStream, peer: SocketAddr, close: CancellationToken) {
+    let started = tokio::select! {
+        started = tokio::time::timeout(idle_timeout(&router), starts_with_http2(&stream)) => started,
+        () = close.cancelled() => return,
+    };
+    match started {
+        Ok(true) => serve_http2(router, stream, peer, close).await,
+        Ok(false) => serve_http1(router, stream, peer, close).await,
+        Err(_) => tracing::trace!("a client sent nothing"),
+    }
+}
+
+/// Serves a connection with TLS. The handshake selects the protocol (ALPN).
+pub(crate) async fn serve_tls(
+    router: Arc<Router>,
+    tls: tokio_rustls::TlsAcceptor,
+    stream: TcpStream,
+    peer: SocketAddr,
+    close: CancellationToken,
+) {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, starts_without_tls(&stream)).await {
+        Ok(true) => return refuse_without_tls(stream).await,
+        Ok(false) => {}
+        Err(_) => return tracing::trace!("a client sent nothing"),
+    }
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
+        Ok(Ok(stream)) if stream.get_ref().1.alpn_protocol() == Some(b"h2") => {
+            serve_http2(router, stream, peer, close).await;
+        }
+        Ok(Ok(stream)) => serve_http1(router, stream, peer, close).await,
+        Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
+        Err(_) => tracing::debug!("TLS handshake timed out"),
+    }
+}
+
+/// Whether a client sends a request without TLS, as for an `http://` URL.
+async fn starts_without_tls(stream: &TcpStream) -> bool {
+    // A request starts with a letter, and TLS with the byte 22.
+    let mut start = [0];
+    matches!(stream.peek(&mut start).await, Ok(1)) && start[0].is_ascii_alphabetic()
+}
+
+/// Says that the port needs `https://`. The end of the handshake alone wouldn't tell the client.
+async fn refuse_without_tls(mut stream: TcpStream) {
+    let body = ApiError::invalid("tls_required", "this port uses TLS; write https:// instead of http://").json();
+    let response = format!(
+        "HTTP/1.1 400 Bad Request\r\ncontent-type: application/json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}",
+        body.len()
+    );
+    let sending = async {
+        stream.write_all(response.as_bytes()).await?;
+        stream.shutdown().await?;
+        // If a part of the request stayed unread, the connection would be reset, and the response could be lost.
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+    };
+    let _ = tokio::time::timeout(REFUSAL_TIMEOUT, sending).await;
+}
+
+fn idle_timeout(router: &Router) -> Duration {
+    Duration::from_millis(router.config().idle_timeout_ms)
+}
+
+/// Waits for the first bytes, and leaves them in the socket.
+async fn starts_with_http2(stream: &TcpStream) -> bool {
+    let mut start = [0; HTTP2_PREFACE.len()];
+    loop {
+        match stream.peek(&mut start).await {
+            Ok(length) if length > 0 && HTTP2_PREFACE.starts_with(&start[..length]) => {
+                if length == start.len() {
+                    return true;
+                }
+                tokio::time::sleep(PREFACE_PAUSE).await;
+            }
+            // A closed connection is noticed by the next read.
+            Ok(_) | Err(_) => return false,
+        }
+    }
+}
+
+async fn serve_http1<S>(router: Arc<Router>, stream: S, peer: SocketAddr, close: CancellationToken)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let idle_timeout = idle_timeout(&router);
+    let service = service_fn(move |request| {
+        let router = Arc::clone(&router);
+        async move { Ok::<_, Infallible>(serve_request(router, request, peer).await) }
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        // Also limits the time between two requests. A client that sends a head slowly holds no more than an idle one.
+        .header_read_timeout(idle_timeout)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut connection = pin!(connection);
+    // All connections share the token, and polling it takes its lock. So it is polled only after it was signaled.
+    let mut closed = pin!(close.cancelled());
+    let ready = ReadyFlag::new();
+    let waker = ready.waker();
+    let served = poll_fn(|cx| match connection.as_mut().poll(cx) {
+        Poll::Ready(served) => Poll::Ready(Some(served)),
+        Poll::Pending => ready.poll(&waker, cx, |cx| closed.as_mut().poll(cx)).map(|()| None),
+    })
+    .await;
+    let served = match served {
+        Some(served) => served,
+        None => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = served {
+        tracing::trace!(%error, "a client's connection failed");
+    }
+}
+
+async fn serve_http2<S>(router: Arc<Router>, stream: S, peer: SocketAddr, close: CancellationToken)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let service = service_fn(move |request| {
+        let router = Arc::clone(&router);
+        async move { Ok::<_, Infallible>(serve_request(router, request, peer).await) }
+    });
+    // Requests are tasks of the connection's I/O thread.
+    let connection = http2::Builder::new(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .keep_alive_interval(PING_INTERVAL)
+        .max_concurrent_streams(STREAMS_MAX)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut connection = pin!(connection);
+    let served = tokio::select! {
+        served = connection.as_mut() => served,
+        () = close.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = served {
+        tracing::trace!(%error, "a client's connection failed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn request_without_tls_is_told_to_use_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for (sent, is_refused) in [
+            (&b"GET /v1/models HTTP/1.1\r\n\r\n"[..], true),
+            (b"\x16\x03\x01", false),
+        ] {
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let (stream, _) = listener.accept().await.unwrap();
+            client.write_all(sent).await.unwrap();
+            assert_eq!(starts_without_tls(&stream).await, is_refused);
+            if is_refused {
+                let refusing = tokio::spawn(refuse_without_tls(stream));
+                let mut response = String::new();
+                client.read_to_string(&mut response).await.unwrap();
+                assert!(
+                    response.starts_with("HTTP/1.1 400") && response.contains("https://"),
+                    "{response}"
+                );
+                drop(client);
+                refusing.await.unwrap();
+            }
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! The HTTP server: accepts client connections and assigns them to I/O threads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_net::security::Credentials;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::front::connection;
+use crate::runtime::io_threads::IoThreads;
+use crate::state::Router;
+
+/// Pause after a failed accept, for example without free file descriptors, so that the loop doesn't spin.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// The two steps of a shutdown.
+#[derive(Clone, Default)]
+pub(crate) struct Shutdown {
+    /// Closes idle connections, and the others after their current request.
+    pub drain: CancellationToken,
+    /// Stops accepting, and closes connections that were accepted during the drain.
+    pub stop: CancellationToken,
+    /// All open connections.
+    pub connections: TaskTracker,
+}
+
+/// Accepts connections until `shutdown.stop`.
+pub(crate) async fn accept(
+    router: Arc<Router>,
+    listener: TcpListener,
+    credentials: Credentials,
+    io_threads: Arc<IoThreads>,
+    shutdown: Shutdown,
+) {
+    let permits = Arc::new(Semaphore::new(router.config().max_connections));
+    loop {
+        let permit = tokio::select! {
+            permit = Arc::clone(&permits).acquire_owned() => permit,
+            () = shutdown.stop.cancelled() => return,
+        };
+        let Ok(permit) = permit else { return };
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            () = shutdown.stop.cancelled() => return,
+        };
+        let (stream, peer) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(%error, "accepting a connection failed");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        // With Nagle's algorithm, every second small write of a stream would wait for the client's delayed
+        // acknowledgement, up to 40 ms.
+        let _ = stream.set_nodelay(true);
+        let router = Arc::clone(&router);
+        let tls = credentials.http2_server_tls().map(tokio_rustls::TlsAcceptor::from);
+        let close = if router.is_draining() {
+            shutdown.stop.clone()
+        } else {
+            shutdown.drain.clone()
+        };
+        let Ok(stream) = stream.into_std() else { continue };
+        let (io_thread, slot) = io_threads.assign();
+        let work = async move {
+            // Registers the socket with the I/O thread's own reactor.
+            if let Ok(stream) = TcpStream::from_std(stream) {
+                match tls {
+                    None => connection::serve(router, stream, peer, close).await,
+                    Some(tls) => connection::serve_tls(router, tls, stream, peer, close).await,
+                }
+            }
+            drop((permit, slot));
+        };
+        shutdown.connections.spawn_on(work, io_thread);
+    }
+}

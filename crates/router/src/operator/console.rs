@@ -1,0 +1,148 @@
+//! The console in the browser, and the operator routes that it and `cairn top` read.
+//!
+//! The routes cost little however many consoles are open: the page of workers is made at most once per [`FLEET_MAX_AGE`], and
+//! the index's members are requested at most once per [`members::MAX_AGE`].
+
+mod assets;
+mod fleet_page;
+mod members;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+pub(crate) use assets::serve as serve_asset;
+
+use crate::error::ApiError;
+use crate::operator::recent::{self, now_ms};
+use crate::pipeline::choose::explain::worker_name;
+use crate::state::Router;
+
+/// Largest age of the page of workers.
+const FLEET_MAX_AGE: Duration = Duration::from_millis(500);
+/// Interval at which changes of the fleet are noticed.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of reused prefixes in a response.
+const PREFIXES_DEFAULT: usize = 50;
+/// Maximum number of reused prefixes in a response.
+const PREFIXES_MAX: usize = 1_000;
+
+/// The paths of the routes that this module serves with `GET`.
+const PATHS: [&str; 5] = [
+    "/cairn/fleet",
+    "/cairn/history",
+    "/cairn/events",
+    "/cairn/prefixes",
+    "/cairn/members",
+];
+
+/// Takes samples and notices events for as long as the router runs.
+pub(crate) async fn watch(router: Arc<Router>) {
+    let mut sampled = Instant::now();
+    let mut ticks = tokio::time::interval(WATCH_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let recent = router.recent();
+        recent.events.observe(now_ms(), &router.cluster().fleet());
+        router.metrics().savings.remember(Instant::now());
+        if sampled.elapsed() >= recent::STEP {
+            sampled = Instant::now();
+            let in_flight = router.in_flight().count();
+            recent.history.sample(now_ms(), router.metrics(), in_flight);
+        }
+    }
+}
+
+/// Whether [`serve`] knows the path.
+pub(crate) fn has(path: &str) -> bool {
+    PATHS.contains(&path)
+}
+
+/// The JSON of one of the [`PATHS`].
+pub(crate) async fn serve(router: &Router, path: &str, query: &str) -> Result<Bytes, ApiError> {
+    let recent = router.recent();
+    let value = match path {
+        "/cairn/fleet" => {
+            no_parameters(query)?;
+            return Ok(fleet(router));
+        }
+        "/cairn/history" => recent.history.to_json(number(query, "after")?.unwrap_or(0)),
+        "/cairn/events" => {
+            no_parameters(query)?;
+            recent.events.to_json()
+        }
+        "/cairn/prefixes" => {
+            let limit = number(query, "limit")?.map_or(PREFIXES_DEFAULT, |n| usize::try_from(n).unwrap_or(usize::MAX));
+            if !(1..=PREFIXES_MAX).contains(&limit) {
+                let message = format!("limit must be 1 to {PREFIXES_MAX}");
+                return Err(ApiError::invalid("invalid_value", message).at("limit"));
+            }
+            prefixes(router, limit)
+        }
+        _ => {
+            no_parameters(query)?;
+            members::to_json(router).await
+        }
+    };
+    Ok(value.to_string().into())
+}
+
+fn fleet(router: &Router) -> Bytes {
+    // The lock is held while the page is made, so that simultaneous requests don't make it several times.
+    let mut page = router.recent().fleet_page.lock();
+    match &*page {
+        Some((made, bytes)) if made.elapsed() < FLEET_MAX_AGE => bytes.clone(),
+        Some(_) | None => {
+            let bytes = fleet_page::make(router, now_ms());
+            *page = Some((Instant::now(), bytes.clone()));
+            bytes
+        }
+    }
+}
+
+/// The most reused prefixes. Keys are derived from prompts, so only as much of a key is shown as distinguishes prefixes.
+fn prefixes(router: &Router, limit: usize) -> Value {
+    let fleet = router.cluster().fleet();
+    let reused = router.routing().lock().most_reused_prefixes(limit);
+    let rows: Vec<Value> = reused
+        .iter()
+        .map(|prefix| {
+            json!({
+                "key": format!("{:08x}", prefix.key.0 & 0xffff_ffff),
+                "tokens": prefix.tokens,
+                "reuses": prefix.reuses,
+                "saved_tokens": u64::from(prefix.tokens) * u64::from(prefix.reuses),
+                "worker": worker_name(&fleet, prefix.worker),
+                "pool": fleet.worker(prefix.worker).map(|(pool, _)| &pool.name),
+            })
+        })
+        .collect();
+    json!({ "prefixes": rows })
+}
+
+fn no_parameters(query: &str) -> Result<(), ApiError> {
+    number(query, "").map(|_| ())
+}
+
+/// The value of the only parameter that a route has.
+pub(crate) fn number(query: &str, name: &'static str) -> Result<Option<u64>, ApiError> {
+    let mut found = None;
+    for (key, value) in url::form_urlencoded::parse(query.as_bytes()) {
+        if name.is_empty() || key != name {
+            let message = match name {
+                "" => "this path takes no query parameters".to_owned(),
+                _ => format!("unknown query parameter; use {name}"),
+            };
+            return Err(ApiError::invalid("unknown_parameter", message));
+        }
+        let number = value.parse::<u64>();
+        found = Some(
+            number
+                .map_err(|_| ApiError::invalid("invalid_value", format!("{name} must be a whole number")).at(name))?,
+        );
+    }
+    Ok(found)
+}

@@ -1,0 +1,189 @@
+//! The page of workers: state, load, and what their caches hold by tier.
+
+use bytes::Bytes;
+use cairn_index::{IndexState, Role, Tier};
+use cairn_routing::{BreakerState, Load, ViewState};
+use serde::Serialize;
+
+use crate::fleet::engines::Health;
+use crate::fleet::pool::{Pool, Worker};
+use crate::state::Router;
+
+/// Maximum number of workers on the page.
+const WORKERS_MAX: usize = 10_000;
+/// Unit of [`Load::kv_usage`].
+const KV_USAGE_FULL: f32 = 1_024.0;
+
+#[derive(Serialize)]
+struct Page<'a> {
+    router: &'a str,
+    version: &'static str,
+    at_ms: u64,
+    draining: bool,
+    in_flight: usize,
+    view: ViewRow,
+    pools: Vec<PoolRow<'a>>,
+    /// Number of all workers, listed or not.
+    workers_total: usize,
+    workers: Vec<WorkerRow<'a>>,
+}
+
+#[derive(Serialize)]
+struct ViewRow {
+    state: &'static str,
+    node: String,
+    applied_index: u64,
+    age_ms: u64,
+}
+
+#[derive(Serialize)]
+struct PoolRow<'a> {
+    pool: &'a str,
+    models: &'a [String],
+    workers: usize,
+    ready: usize,
+}
+
+#[derive(Serialize)]
+struct WorkerRow<'a> {
+    worker: String,
+    id: u32,
+    pool: &'a str,
+    host: &'a str,
+    engine: &'static str,
+    role: &'static str,
+    state: &'static str,
+    /// Whether an operator drains it, whatever its state.
+    draining: bool,
+    /// `exact`, or why the index doesn't know the caches exactly.
+    sync_state: &'static str,
+    in_flight: u32,
+    waiting: u32,
+    /// Share of the KV cache that running requests use, by the engine's report.
+    kv_usage: Option<f32>,
+    #[serde(flatten)]
+    cached: Option<Cached>,
+}
+
+/// Cached tokens by tier.
+#[derive(Clone, Copy, Default, Serialize)]
+struct Cached {
+    gpu_tokens: u64,
+    /// 0: unknown.
+    gpu_capacity_tokens: u64,
+    cpu_tokens: u64,
+    shared_tokens: u64,
+}
+
+/// Makes the page.
+pub(super) fn make(router: &Router, at_ms: u64) -> Bytes {
+    let (fleet, view) = (router.cluster().fleet(), router.cluster().view());
+    let listed: Vec<_> = fleet.workers().take(WORKERS_MAX).collect();
+    let now = router.routing().now();
+    // Each lock is held as briefly as possible, because every request needs them.
+    let loads: Vec<(Load, Option<BreakerState>)> = {
+        let routing = router.routing().lock();
+        let of = |id| (routing.load(now, id), routing.breaker(now, id));
+        listed.iter().map(|(_, worker)| of(worker.id)).collect()
+    };
+    let caches: Vec<Option<Cached>> = {
+        let index = view.index();
+        listed
+            .iter()
+            .map(|(pool, worker)| cached(&index, pool, worker))
+            .collect()
+    };
+    let rows = listed.iter().zip(loads).zip(caches);
+    let workers: Vec<WorkerRow<'_>> = rows
+        .map(|(((pool, worker), (load, breaker)), cached)| WorkerRow {
+            worker: worker.name(),
+            id: worker.id.0,
+            pool: &pool.name,
+            host: &worker.spec.host,
+            engine: worker.spec.engine_type().as_str(),
+            role: match worker.spec.role {
+                Role::Prefill => "prefill",
+                Role::Decode => "decode",
+                Role::Both => "both",
+                Role::Store => "store",
+            },
+            state: state(worker, breaker),
+            draining: worker.draining,
+            sync_state: worker.sync_state.as_str(),
+            in_flight: load.in_flight(),
+            waiting: load.waiting(),
+            kv_usage: load.report_age.map(|_| load.kv_usage as f32 / KV_USAGE_FULL),
+            cached,
+        })
+        .collect();
+    let pools = fleet.pools.iter().map(|pool| PoolRow {
+        pool: &pool.name,
+        models: &pool.models,
+        workers: pool.workers.len(),
+        ready: workers
+            .iter()
+            .filter(|row| row.pool == pool.name && row.state == "ready")
+            .count(),
+    });
+    let page = Page {
+        router: router.name(),
+        version: env!("CARGO_PKG_VERSION"),
+        at_ms,
+        draining: router.is_draining(),
+        in_flight: router.in_flight().count(),
+        view: ViewRow {
+            state: match view.state() {
+                ViewState::Absent => "absent",
+                ViewState::Last => "last",
+                ViewState::Current => "current",
+            },
+            node: view.node(),
+            applied_index: view.applied(),
+            age_ms: view.age_ms(),
+        },
+        pools: pools.collect(),
+        workers_total: fleet.workers().count(),
+        workers,
+    };
+    // Strings and numbers can always be written as JSON.
+    serde_json::to_vec(&page).unwrap_or_default().into()
+}
+
+/// Whether a worker takes requests, and if not, why.
+fn state(worker: &Worker, breaker: Option<BreakerState>) -> &'static str {
+    let engine = &worker.engine;
+    match engine.health() {
+        _ if engine.refuses_key() => "key_refused",
+        Health::Unhealthy => "failing",
+        Health::Unknown => "unchecked",
+        Health::Healthy if worker.draining => "draining",
+        Health::Healthy if engine.is_asleep() => "asleep",
+        Health::Healthy => match breaker {
+            Some(BreakerState::Open) => "breaker_open",
+            Some(BreakerState::Paused) => "overloaded",
+            Some(BreakerState::Closed | BreakerState::Trial) | None => "ready",
+        },
+    }
+}
+
+/// What the index knows of a worker's caches; `None` if the worker isn't in the index.
+fn cached(index: &IndexState, pool: &Pool, worker: &Worker) -> Option<Cached> {
+    let registry = index.registry();
+    let source = registry.sources.get(&registry.workers.get(&worker.id)?.source)?;
+    let spec = &worker.spec;
+    let mut cached = Cached {
+        gpu_capacity_tokens: spec.capacity_blocks.saturating_mul(spec.engine_block_size.into()),
+        ..Cached::default()
+    };
+    for holder in &source.holders {
+        let blocks = index.residency().holder_blocks(*holder);
+        let tokens = blocks.saturating_mul(pool.block_size.tokens().into());
+        match registry.holders.get(holder).map(|holder| holder.spec.tier) {
+            Some(Tier::Gpu) => cached.gpu_tokens += tokens,
+            Some(Tier::Cpu) => cached.cpu_tokens += tokens,
+            Some(Tier::Shared) => cached.shared_tokens += tokens,
+            None => {}
+        }
+    }
+    Some(cached)
+}

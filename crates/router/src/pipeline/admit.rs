@@ -1,0 +1,3 @@
+//! Whether the router takes a request.
+
+pub(crate) mod in_flight;

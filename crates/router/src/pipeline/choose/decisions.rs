@@ -1,0 +1,149 @@
+//! The last routing decisions, kept in memory for operators.
+
+use std::collections::VecDeque;
+
+use cairn_index::WorkerId;
+use cairn_routing::{CandidateTerms, DecisionRecord};
+use cairn_telemetry::TraceContext;
+use http::HeaderValue;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use crate::fleet::Fleet;
+use crate::fleet::view::View;
+use crate::pipeline::choose::explain::{KeySummary, explain, worker_name};
+
+/// Maximum number of decisions kept: a few seconds of a busy router, minutes of a quiet one.
+const DECISIONS_MAX: usize = 1_024;
+/// Maximum number of candidates of all decisions together, about 200 bytes each. Bounds the memory for large pools.
+const CANDIDATES_MAX: usize = 65_536;
+
+/// A past decision.
+pub(crate) struct PastDecision {
+    /// The request's id.
+    pub request_id: HeaderValue,
+    /// The request's trace.
+    pub trace: TraceContext,
+    /// Time of the decision in ms since the Unix epoch.
+    pub at_ms: u64,
+    /// The request's endpoint.
+    pub endpoint: &'static str,
+    /// Why token ids were missing or incomplete.
+    pub degraded: Option<&'static str>,
+    /// Log index of the view at the decision.
+    pub applied: u64,
+    /// Duration of the decision in µs.
+    pub took_us: u64,
+    /// The worker that the shadow policy would have chosen.
+    pub shadow: Option<WorkerId>,
+    /// How the prompt's block keys were made.
+    pub keys: KeySummary,
+    /// All inputs of the decision.
+    pub record: DecisionRecord,
+}
+
+/// Selects past decisions. Fields that are `None` match all.
+#[derive(Default)]
+pub(crate) struct DecisionFilter {
+    /// Id of the request.
+    pub request_id: Option<String>,
+    /// Trace id as hexadecimal text.
+    pub trace_id: Option<String>,
+    /// Request id or trace id.
+    pub any_id: Option<String>,
+}
+
+impl DecisionFilter {
+    fn matches(&self, decision: &PastDecision) -> bool {
+        let has_request_id = |id: &String| decision.request_id.as_bytes() == id.as_bytes();
+        let has_trace_id = |id: &String| decision.trace.trace_id_hex() == *id;
+        self.request_id.as_ref().is_none_or(has_request_id)
+            && self.trace_id.as_ref().is_none_or(has_trace_id)
+            && self
+                .any_id
+                .as_ref()
+                .is_none_or(|id| has_request_id(id) || has_trace_id(id))
+    }
+}
+
+fn summary(fleet: &Fleet, decision: &PastDecision) -> Value {
+    let record = &decision.record;
+    let chosen = record.candidates.iter().find(|c| c.worker == record.chosen);
+    let terms = chosen.map(CandidateTerms::from);
+    json!({
+        "request_id": decision.request_id.to_str().unwrap_or_default(),
+        "trace_id": decision.trace.trace_id_hex(),
+        "at_ms": decision.at_ms,
+        "endpoint": decision.endpoint,
+        "degraded": decision.degraded,
+        "took_us": decision.took_us,
+        "pool": record.pool,
+        "tokens": record.prompt_tokens,
+        "new_tokens": terms.as_ref().map(|terms| terms.new_tokens),
+        "cost_ms": terms.as_ref().map(|terms| terms.cost_ms),
+        "chosen": worker_name(fleet, record.chosen),
+        "decode": record.decode.map(|id| worker_name(fleet, id)),
+        "reason": record.reason.as_str(),
+        "candidates": record.candidates.len(),
+    })
+}
+
+/// A ring buffer of past decisions.
+#[derive(Default)]
+pub(crate) struct RecentDecisions {
+    ring: Mutex<Ring>,
+}
+
+#[derive(Default)]
+struct Ring {
+    decisions: VecDeque<PastDecision>,
+    /// Number of candidates of all decisions.
+    candidates: usize,
+}
+
+impl RecentDecisions {
+    /// Adds a decision and drops the oldest ones above the limits.
+    pub(crate) fn push(&self, decision: PastDecision) {
+        let mut ring = self.ring.lock();
+        ring.candidates += decision.record.candidates.len();
+        ring.decisions.push_back(decision);
+        while ring.decisions.len() > DECISIONS_MAX || (ring.candidates > CANDIDATES_MAX && ring.decisions.len() > 1) {
+            if let Some(old) = ring.decisions.pop_front() {
+                ring.candidates -= old.record.candidates.len();
+            }
+        }
+    }
+
+    /// Up to `limit` decisions that match, newest first, without their candidates.
+    pub(crate) fn summaries(&self, fleet: &Fleet, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
+        let ring = self.ring.lock();
+        let found = ring.decisions.iter().rev().filter(|decision| filter.matches(decision));
+        found.take(limit).map(|decision| summary(fleet, decision)).collect()
+    }
+
+    /// Explains up to `limit` decisions that match, newest first.
+    pub(crate) fn find(&self, view: &View, fleet: &Fleet, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
+        let ring = self.ring.lock();
+        ring.decisions
+            .iter()
+            .rev()
+            .filter(|decision| filter.matches(decision))
+            .take(limit)
+            .map(|decision| {
+                let mut value = explain(view, fleet, &decision.keys, &decision.record);
+                value["request_id"] = json!(decision.request_id.to_str().unwrap_or_default());
+                value["trace_id"] = json!(decision.trace.trace_id_hex());
+                value["at_ms"] = json!(decision.at_ms);
+                value["endpoint"] = json!(decision.endpoint);
+                value["degraded"] = json!(decision.degraded);
+                value["applied_index"] = json!(decision.applied);
+                value["took_us"] = json!(decision.took_us);
+                if let Some(shadow) = decision.shadow {
+                    value["shadow"] = json!(worker_name(fleet, shadow));
+                }
+                value["record"] = json!(decision.record);
+                value
+            })
+            .collect()
+    }
+}

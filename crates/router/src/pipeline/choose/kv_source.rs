@@ -1,0 +1,74 @@
+//! Blocks that an engine fetches from another engine's CPU memory instead of computing them.
+//!
+//! vLLM's offloading connector does this if it has a `p2p` tier and the request names the engine to read from. That engine
+//! sends what it has of the prompt, and the rest is computed. So an outdated choice only costs a lookup.
+
+use cairn_index::{Role, WorkerId, WorkerOverlap};
+use cairn_routing::{Choice, Plan, Reuse, ReuseByWorker};
+use serde_json::json;
+
+use crate::body::Endpoint;
+use crate::fleet::engines::Health;
+use crate::fleet::pool::{Pool, Worker};
+
+/// The worker that others of its pool can fetch a prompt's blocks from: the one with the longest cached prefix.
+pub(crate) struct KvSource<'a> {
+    pool: &'a Pool,
+    worker: &'a Worker,
+    /// Leading tokens that it has cached. Engines copy the blocks of each prompt to CPU memory at once, so those that the
+    /// index lists for the GPU count.
+    tokens: u32,
+}
+
+impl<'a> KvSource<'a> {
+    /// `None` if the pool's engines can't read from each other, or if none has blocks of the prompt.
+    pub(crate) fn find(pool: &'a Pool, endpoint: Endpoint, overlaps: &[WorkerOverlap]) -> Option<Self> {
+        if !pool.shares_blocks || !matches!(endpoint, Endpoint::Chat | Endpoint::Completions) {
+            return None;
+        }
+        let cached = overlaps.iter().filter_map(|found| {
+            let worker = worker_of(pool, found.worker)?;
+            let tokens = found.overlap.gpu.saturating_add(found.overlap.cpu);
+            // An engine waits up to 30 s for one that doesn't respond.
+            let usable = tokens > 0 && worker.is_readable() && worker.engine.health() == Health::Healthy;
+            usable.then_some((tokens, worker))
+        });
+        let (tokens, worker) = cached.max_by_key(|(tokens, _)| *tokens)?;
+        Some(Self { pool, worker, tokens })
+    }
+
+    /// The cached tokens of each worker, with those that it can fetch.
+    pub(crate) fn reuse(&self, overlaps: &[WorkerOverlap]) -> Vec<(WorkerId, Reuse)> {
+        let with_fetched = |found: &WorkerOverlap| {
+            let mut reuse = overlaps.reuse(found.worker);
+            let worker = worker_of(self.pool, found.worker);
+            if worker.is_some_and(|worker| worker.is_readable() && worker.spec.role != Role::Prefill) {
+                reuse.peer = self.tokens.saturating_sub(reuse.gpu.saturating_add(reuse.cpu));
+                reuse.shared = reuse.shared.saturating_sub(reuse.peer);
+            }
+            (found.worker, reuse)
+        };
+        overlaps.iter().map(with_fetched).collect()
+    }
+
+    /// `kv_transfer_params` that name the engine to read from, if the choice includes a fetch from it.
+    pub(crate) fn params(&self, choice: &Choice) -> Option<String> {
+        if choice.predicted.peer == 0 || matches!(choice.plan, Plan::Split { .. }) {
+            return None;
+        }
+        let (host, port) = self.worker.spec.bootstrap.as_deref()?.rsplit_once(':')?;
+        // Each rank has its own port.
+        let port = port.parse::<u32>().ok()?.checked_add(self.worker.spec.rank)?;
+        let source = json!({
+            "kv_request_id": format!("{:032x}", rand::random::<u128>()),
+            "remote_host": host,
+            "remote_port": port,
+        });
+        Some(json!({ "remote_kv_source": source }).to_string())
+    }
+}
+
+fn worker_of(pool: &Pool, id: WorkerId) -> Option<&Worker> {
+    let at = pool.workers.binary_search_by_key(&id, |worker| worker.id).ok()?;
+    pool.workers.get(at)
+}

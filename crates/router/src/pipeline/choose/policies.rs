@@ -1,0 +1,38 @@
+//! Which policy routes a pool's requests, and what the policies that evaluate a request read of it.
+
+use cairn_routing::PolicyConfig;
+
+use crate::config::Config;
+use crate::fleet::pool::Pool;
+
+/// Name of the policy that routes a pool's requests: the one under `[[pool]]`, else the cluster's, else the router's
+/// default.
+pub(crate) fn pool_policy_name<'a>(config: &'a Config, pool: &'a Pool) -> &'a str {
+    let own = config.pool.iter().find(|own| own.name == pool.name);
+    [own.map_or("", |own| &own.policy), &pool.policy]
+        .into_iter()
+        .find(|name| !name.is_empty())
+        .unwrap_or(&config.policy)
+}
+
+/// The policy that routes a pool's requests, with its configured parameters.
+///
+/// # Errors
+/// The cluster's policy is unknown to this router, or a parameter is invalid.
+pub(crate) fn pool_policy(config: &Config, pool: &Pool) -> Result<PolicyConfig, String> {
+    let name = pool_policy_name(config, pool);
+    match config.pool.iter().find(|own| own.name == pool.name) {
+        Some(own) => own.with_options(name),
+        None => PolicyConfig::by_name(name).map_err(|e| e.to_string()),
+    }
+}
+
+/// Whether a policy that evaluates a request reads its prompt's text. A request is evaluated by `selected`, the policy
+/// that was selected for it alone, or else by the pool's policy; and by the shadow policy.
+pub(crate) fn read_text(config: &Config, pool: &Pool, selected: Option<&str>) -> bool {
+    let live = selected.unwrap_or_else(|| pool_policy_name(config, pool));
+    // If the cluster's policy is unknown to this router, the pool's previous one stays in use, which may read the text.
+    let reads_text = |name: &str| PolicyConfig::by_name(name).map_or(true, |policy| policy.reads_text());
+    let shadow = config.shadow_policy.split(':').next().unwrap_or_default();
+    reads_text(live) || reads_text(shadow)
+}

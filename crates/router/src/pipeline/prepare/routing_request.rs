@@ -1,0 +1,186 @@
+//! A request as routing sees it: its pool, the block keys of its prompts, and what policies read of it.
+
+use cairn_blocks::{BlockKey, Chain, Namespace, chunk_keys};
+use cairn_index::{Query, WorkerId, WorkerOverlap};
+use cairn_routing::{KeySource, RequestFacts, text_keys};
+
+use crate::fleet::Fleet;
+use crate::fleet::pool::Pool;
+use crate::fleet::view::View;
+use crate::tokenize::{Degraded, Tokens};
+
+/// Expected output length in tokens. A request with a lower `max_tokens` is expected to use all of them.
+const EXPECTED_OUTPUT: u32 = 256;
+/// Assumed number of tokens per block key that was made from text.
+const TEXT_BLOCK_TOKENS: u32 = 16;
+
+/// A request for the routing core. Owns what [`RequestFacts`] borrows.
+pub(crate) struct RoutingRequest<'a> {
+    /// The pool of the requested model.
+    pub pool: &'a Pool,
+    /// The requested adapter; empty for the base model.
+    pub adapter: &'a str,
+    /// Key above the first block of each prompt.
+    pub root: BlockKey,
+    /// Block keys of the first prompt.
+    pub keys: Vec<BlockKey>,
+    /// Block keys and length in tokens of each further prompt. All prompts of a request are sent to one worker.
+    pub more_prompts: Vec<(Vec<BlockKey>, u32)>,
+    /// Keys of the chunks of each prompt, for each rule of the pool's stores. Empty if no store can have them.
+    pub chunks: Vec<Vec<Vec<BlockKey>>>,
+    /// Length of the first prompt in tokens.
+    pub first_prompt_tokens: u32,
+    /// Length of all prompts in tokens.
+    pub prompt_tokens: u32,
+    /// Length of the longest prompt in tokens, if there are several; else 0.
+    longest_prompt: u32,
+    /// What the keys were made from.
+    pub key_source: KeySource,
+    /// Why token ids are missing or incomplete.
+    pub degraded: Option<Degraded>,
+    /// Token ids of each prompt; only set for operators who request them.
+    pub token_ids: Option<Vec<Vec<u32>>>,
+    /// The client's affinity id; empty if there is none.
+    pub affinity: Vec<u8>,
+    /// Start of the prompt's text, for policies that read it; empty if none does.
+    pub text: Vec<u8>,
+    /// The client's limit of the output length in tokens.
+    pub max_tokens: Option<u32>,
+    /// Policy that was selected for this request only.
+    pub policy: Option<&'static str>,
+    /// Whether prefill and decode may run on different workers.
+    pub may_split: bool,
+    /// Workers that can't be chosen, because their engines don't know the model's name.
+    pub unsuitable: &'a [WorkerId],
+}
+
+impl<'a> RoutingRequest<'a> {
+    /// Computes the block keys of a request's tokens, or of its text if the tokens aren't known.
+    pub(crate) fn new(fleet: &Fleet, pool: &'a Pool, adapter: &'a str, salt: &str, tokens: Tokens) -> Self {
+        let namespace = Namespace {
+            seed: fleet.seed,
+            pool: &pool.name,
+            block_size: pool.block_size,
+            adapter,
+            salt,
+        };
+        let root = namespace.root();
+        let mut prompt_tokens = tokens.total();
+        if tokens.estimated_rest > 0 {
+            // An estimate above the model's limit must not make all workers ineligible.
+            prompt_tokens = prompt_tokens.min(pool.max_model_len.map_or(u32::MAX, |max| max.saturating_sub(1)));
+        }
+        let mut keys = Vec::new();
+        let mut more_prompts = Vec::new();
+        let mut first_prompt_tokens = prompt_tokens;
+        let key_source = match tokens.degraded {
+            _ if tokens.prompts.is_empty() => {
+                text_keys(root.0, tokens.text.as_bytes(), &mut keys);
+                KeySource::Text
+            }
+            Some(_) => KeySource::PartialTokens,
+            None => KeySource::Exact,
+        };
+        for (position, prompt) in tokens.prompts.iter().enumerate() {
+            let chain = Chain::new(root, pool.block_size, prompt, &[]);
+            let length = u32::try_from(prompt.len()).unwrap_or(u32::MAX);
+            if position == 0 {
+                keys = chain.keys;
+                first_prompt_tokens = if tokens.prompts.len() == 1 {
+                    prompt_tokens
+                } else {
+                    length
+                };
+            } else {
+                more_prompts.push((chain.keys, length));
+            }
+        }
+        let mut chunks = Vec::new();
+        // Connectors store the blocks of adapters under the same names as those of the base model.
+        if !pool.chunk_rules.is_empty() && adapter.is_empty() {
+            let salt = Some(salt).filter(|salt| !salt.is_empty());
+            let of_prompt = |prompt: &Vec<u32>| {
+                let rules = pool.chunk_rules.iter();
+                rules
+                    .map(|rule| chunk_keys(fleet.seed, &pool.name, salt, &rule.hashes(prompt)))
+                    .collect()
+            };
+            chunks = tokens.prompts.iter().map(of_prompt).collect();
+        }
+        let longest_prompt = match more_prompts.iter().map(|(_, length)| *length).max() {
+            Some(longest) => longest.max(first_prompt_tokens),
+            None => 0,
+        };
+        Self {
+            pool,
+            adapter,
+            root,
+            keys,
+            more_prompts,
+            chunks,
+            first_prompt_tokens,
+            prompt_tokens,
+            longest_prompt,
+            key_source,
+            degraded: tokens.degraded,
+            token_ids: None,
+            affinity: Vec::new(),
+            text: tokens.text.into_bytes(),
+            max_tokens: None,
+            policy: None,
+            may_split: false,
+            unsuitable: &[],
+        }
+    }
+
+    /// The request for the routing core, which won't choose a worker in `excluded`.
+    pub(crate) fn facts<'b>(&'b self, excluded: &'b [WorkerId]) -> RequestFacts<'b> {
+        RequestFacts {
+            pool: &self.pool.name,
+            adapter: self.adapter,
+            prompt_tokens: self.prompt_tokens,
+            longest_prompt: self.longest_prompt,
+            block_tokens: match self.key_source {
+                KeySource::Text => TEXT_BLOCK_TOKENS,
+                KeySource::Exact | KeySource::PartialTokens => self.pool.block_size.tokens(),
+            },
+            keys: &self.keys,
+            key_source: self.key_source,
+            affinity: &self.affinity,
+            prefix: &self.text,
+            expected_output: self.max_tokens.unwrap_or(EXPECTED_OUTPUT).min(EXPECTED_OUTPUT),
+            priority: 0,
+            excluded,
+            policy: self.policy,
+            may_split: self.may_split,
+        }
+    }
+
+    /// How much of the prompts each worker of the pool has cached, according to the view.
+    pub(crate) fn overlap(&self, view: &View) -> Vec<WorkerOverlap> {
+        let mut total = Vec::new();
+        if self.key_source == KeySource::Text {
+            return total;
+        }
+        let index = view.index();
+        let query = |position: usize, keys, prompt_tokens| Query {
+            pool: &self.pool.name,
+            keys,
+            prompt_tokens,
+            block_size: self.pool.block_size,
+            chunks: self.chunks.get(position).map_or(&[], Vec::as_slice),
+        };
+        index.overlap(&query(0, &self.keys, self.first_prompt_tokens), &mut total);
+        let mut further = Vec::new();
+        for (position, (keys, tokens)) in (1..).zip(&self.more_prompts) {
+            index.overlap(&query(position, keys, *tokens), &mut further);
+            // Both lists contain every worker of the pool, sorted by id.
+            for (sum, one) in total.iter_mut().zip(&further) {
+                sum.overlap.gpu += one.overlap.gpu;
+                sum.overlap.cpu += one.overlap.cpu;
+                sum.overlap.shared += one.overlap.shared;
+            }
+        }
+        total
+    }
+}

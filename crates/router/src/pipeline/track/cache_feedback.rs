@@ -1,0 +1,97 @@
+//! Reports to agents what an engine's number of cached tokens says about caches whose events are missing.
+
+use cairn_blocks::{BlockKey, Depth};
+use cairn_index::{DegradedReason, IndexState, Reach, SyncState, Tier, WorkerId};
+use cairn_proto::limits::REUSED_KEYS_MAX;
+use cairn_proto::v1;
+use cairn_routing::{Choice, KeySource, Plan};
+
+use crate::fleet::pool::Worker;
+use crate::pipeline::prepare::routing_request::RoutingRequest;
+use crate::state::Router;
+
+/// What to report once the engine has said how many tokens it had cached.
+#[derive(Default)]
+pub(crate) struct CacheFeedback {
+    /// Report of what a worker reuses of the request, without the number of tokens. Only needed after events of the worker were
+    /// lost: its agent learns from the report which blocks exist.
+    reuse: Option<v1::Reused>,
+    /// Keys of the prompt's blocks, if the worker should have loaded some of them from a cache outside of its GPU. Not every
+    /// such cache reports what it removes.
+    outer: Vec<BlockKey>,
+    block_tokens: u32,
+}
+
+impl CacheFeedback {
+    /// The feedback for a request that was sent to `worker`.
+    pub(crate) fn new(request: &RoutingRequest<'_>, choice: &Choice, worker: &Worker) -> Self {
+        let whole = matches!(choice.plan, Plan::Whole { .. });
+        let has_keys = request.key_source != KeySource::Text && request.more_prompts.is_empty();
+        if !whole || !has_keys || worker.source.is_empty() {
+            return Self::default();
+        }
+        let keys = || request.keys.iter().take(REUSED_KEYS_MAX);
+        let lost_events = matches!(worker.sync_state, SyncState::Degraded(DegradedReason::Gap));
+        let loads = choice.predicted.cpu + choice.predicted.shared > 0;
+        Self {
+            reuse: lost_events.then(|| v1::Reused {
+                worker: worker.id.0,
+                root: request.root.0,
+                keys: keys().map(|key| key.0).collect(),
+                ..v1::Reused::default()
+            }),
+            outer: if loads { keys().copied().collect() } else { Vec::new() },
+            block_tokens: request.pool.block_size.tokens(),
+        }
+    }
+
+    /// Sends the reports. `predicted` and `cached` are numbers of tokens.
+    pub(crate) fn send(self, router: &Router, worker: WorkerId, predicted: u32, cached: u32) {
+        if let Some(report) = self.reuse {
+            let tokens = cached;
+            router.load_sync().report_reuse(v1::Reused { tokens, ..report });
+        }
+        let blocks = cached.checked_div(self.block_tokens).unwrap_or(0);
+        let Some(missed) = self.outer.get(blocks as usize) else {
+            return;
+        };
+        if predicted < cached.saturating_add(self.block_tokens) {
+            return;
+        }
+        let owners = owners(&router.cluster().view().index(), worker, &self.outer, Depth(blocks));
+        for owner in owners {
+            router.load_sync().report_reuse(v1::Reused {
+                worker: owner.0,
+                missed: missed.0,
+                ..v1::Reused::default()
+            });
+        }
+    }
+}
+
+/// The workers whose agents reported the block after depth `at` in a cache outside of a GPU that `reader` can read.
+fn owners(index: &IndexState, reader: WorkerId, keys: &[BlockKey], at: Depth) -> Vec<WorkerId> {
+    let registry = index.registry();
+    let Some(reader_spec) = registry.workers.get(&reader) else {
+        return Vec::new();
+    };
+    let outer = registry
+        .holders
+        .iter()
+        .filter(|(_, holder)| holder.spec.tier != Tier::Gpu);
+    let mut owners: Vec<WorkerId> = outer
+        .filter_map(|(id, holder)| {
+            let owner = registry.sources.get(&holder.source)?.worker;
+            let can_read = match &holder.spec.reach {
+                Reach::Worker => owner == reader,
+                Reach::Host(host) => *host == reader_spec.spec.host,
+                Reach::Pool => true,
+            };
+            let has_block = || index.residency().match_from(*id, keys, at) > at;
+            (can_read && has_block()).then_some(owner)
+        })
+        .collect();
+    owners.sort_unstable();
+    owners.dedup();
+    owners
+}

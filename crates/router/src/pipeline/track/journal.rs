@@ -1,0 +1,356 @@
+//! Collects what happens to a request, for its root span and its access log line. Costs nothing if neither is wanted.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use cairn_routing::{Choice, Reason};
+use cairn_telemetry::{ACCESS_LOG, KeyValue, NOTABLE, TraceContext, propagation};
+use chrono::{DateTime, SecondsFormat, Utc};
+use http::uri::Authority;
+use http::{HeaderMap, HeaderValue, Method, Uri, header};
+
+use crate::body::Endpoint;
+use crate::metrics::savings::Account;
+use crate::pipeline::track::slow_requests::SlowRequests;
+
+/// A prediction is wrong if it differs from the engine's number of cached tokens by this share of the prompt ...
+const MISPREDICTED_SHARE: f64 = 0.1;
+/// ... and by this number of tokens.
+const MISPREDICTED_TOKENS: u64 = 64;
+
+/// Status in traces and logs of a request whose client disconnected before the response.
+const CLIENT_GONE: u16 = 499;
+
+/// The journal of one request. Dropping it records that the client disconnected.
+#[derive(Default)]
+pub(crate) struct Journal(Option<Box<Entries>>);
+
+struct Entries {
+    span: tracing::Span,
+    /// Whether the root span is recorded.
+    is_recorded: bool,
+    /// Whether to write an access log line.
+    logs: bool,
+    slow: Arc<Slow>,
+    trace: Option<TraceContext>,
+    received: Instant,
+    arrived_at: SystemTime,
+    request_id: HeaderValue,
+    method: Method,
+    uri: Uri,
+    scheme: &'static str,
+    host: Option<HeaderValue>,
+    endpoint: Option<Endpoint>,
+    engine_type: Option<&'static str>,
+    model: Option<String>,
+    account: Option<Arc<Account>>,
+    prompt_tokens: Option<u32>,
+    worker: Option<String>,
+    predicted: u32,
+    queue_us: u64,
+    overflowed: bool,
+    retries: Vec<&'static str>,
+    first_token: Option<Duration>,
+}
+
+/// The head of a request.
+pub(crate) struct Arrival<'a> {
+    /// When it arrived.
+    pub received: Instant,
+    /// Its method.
+    pub method: &'a Method,
+    /// Its path and query.
+    pub uri: &'a Uri,
+    /// `http` or `https`.
+    pub scheme: &'static str,
+    /// Its headers.
+    pub headers: &'a HeaderMap,
+    /// Its id.
+    pub request_id: &'a HeaderValue,
+}
+
+/// How a request ended.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Ended {
+    /// Status of the response.
+    pub status: u16,
+    /// Code of the router's own error, or how the response broke.
+    pub error: Option<&'static str>,
+    /// Whether the router or an engine is at fault.
+    pub failed: bool,
+    /// Output length in tokens, as the engine reported it.
+    pub output_tokens: Option<u64>,
+    /// Cached prompt tokens, as the engine reported them.
+    pub cached_tokens: Option<u64>,
+    /// Whether the prediction can be compared with them.
+    pub comparable: bool,
+}
+
+impl Journal {
+    /// Starts a journal if the root span is recorded or an access log line is wanted.
+    pub(crate) fn new(
+        arrival: &Arrival<'_>,
+        span: &tracing::Span,
+        trace: Option<TraceContext>,
+        wanted: Wanted,
+        slow: &Arc<Slow>,
+    ) -> Self {
+        if !wanted.span && !wanted.log_line {
+            return Self(None);
+        }
+        Self(Some(Box::new(Entries {
+            span: span.clone(),
+            is_recorded: wanted.span,
+            logs: wanted.log_line,
+            slow: Arc::clone(slow),
+            trace,
+            received: arrival.received,
+            arrived_at: SystemTime::now() - arrival.received.elapsed(),
+            request_id: arrival.request_id.clone(),
+            method: arrival.method.clone(),
+            uri: arrival.uri.clone(),
+            scheme: arrival.scheme,
+            host: arrival.headers.get(header::HOST).cloned(),
+            endpoint: None,
+            engine_type: None,
+            model: None,
+            account: None,
+            prompt_tokens: None,
+            worker: None,
+            predicted: 0,
+            queue_us: 0,
+            overflowed: false,
+            retries: Vec::new(),
+            first_token: None,
+        })))
+    }
+
+    /// The endpoint is known.
+    pub(crate) fn endpoint(&mut self, endpoint: Endpoint) {
+        if let Some(entries) = &mut self.0 {
+            entries.endpoint = Some(endpoint);
+        }
+    }
+
+    /// The request's model is known. Only names that engines serve are written, since others are content.
+    pub(crate) fn target(&mut self, model: Option<&str>, account: &Arc<Account>, engine_type: Option<&'static str>) {
+        if let Some(entries) = &mut self.0 {
+            entries.model = model.map(str::to_owned);
+            entries.account = Some(Arc::clone(account));
+            entries.engine_type = engine_type;
+        }
+    }
+
+    /// The prompts were tokenized.
+    pub(crate) fn prompt_tokens(&mut self, tokens: u32) {
+        if let Some(entries) = &mut self.0 {
+            entries.prompt_tokens = Some(tokens);
+        }
+    }
+
+    /// A worker was chosen. `name` returns its name.
+    pub(crate) fn chosen(&mut self, choice: &Choice, name: impl FnOnce() -> String) {
+        if let Some(entries) = &mut self.0 {
+            entries.worker = Some(name());
+            entries.predicted = choice.predicted.tokens();
+            entries.queue_us = choice.terms.queue_us;
+            entries.overflowed |= matches!(choice.reason, Reason::Overflow | Reason::LastResort);
+        }
+    }
+
+    /// The request is sent to another engine because of `reason`.
+    pub(crate) fn retry(&mut self, reason: &'static str) {
+        if let Some(entries) = &mut self.0 {
+            entries.retries.push(reason);
+        }
+    }
+
+    /// The first output of a streamed response arrived.
+    pub(crate) fn first_token(&mut self) {
+        if let Some(entries) = &mut self.0 {
+            entries.first_token = Some(entries.received.elapsed());
+        }
+    }
+
+    /// Completes the root span and writes the access log line.
+    pub(crate) fn end(&mut self, ended: Ended) {
+        let Some(entries) = self.0.take() else { return };
+        let duration = entries.received.elapsed();
+        if entries.is_recorded {
+            let notable = entries.notable(duration, ended);
+            // A span ends when it was last entered.
+            let _entered = entries.span.enter();
+            propagation::annotate(&entries.span, ended.has_failed(), || entries.attributes(ended, notable));
+        }
+        if entries.logs {
+            entries.log(duration, ended);
+        }
+    }
+}
+
+impl Drop for Journal {
+    fn drop(&mut self) {
+        self.end(Ended {
+            status: CLIENT_GONE,
+            error: Some("client_gone"),
+            ..Ended::default()
+        });
+    }
+}
+
+impl Ended {
+    fn has_failed(&self) -> bool {
+        self.failed || self.status >= 500
+    }
+}
+
+/// Who reads a journal.
+#[derive(Clone, Copy)]
+pub(crate) struct Wanted {
+    /// The root span is recorded.
+    pub span: bool,
+    /// The configuration wants access log lines.
+    pub log_line: bool,
+}
+
+/// Recognizes slow requests by their duration, and by their time to first token.
+#[derive(Default)]
+pub(crate) struct Slow {
+    duration: SlowRequests,
+    first_token: SlowRequests,
+}
+
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+fn rounded_ms(duration: Duration) -> f64 {
+    micros(duration) as f64 / 1_000.0
+}
+
+fn integer(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}
+
+impl Entries {
+    /// Why the trace is exported in any case.
+    fn notable(&self, duration: Duration, ended: Ended) -> Option<&'static str> {
+        // Both windows get every request, whatever its other reasons.
+        let takes_long = self.slow.duration.add(micros(duration));
+        let starts_late = self
+            .first_token
+            .is_some_and(|time| self.slow.first_token.add(micros(time)));
+        let error = ended
+            .cached_tokens
+            .filter(|_| ended.comparable)
+            .map(|cached| cached.abs_diff(u64::from(self.predicted)));
+        let tolerated = MISPREDICTED_SHARE * f64::from(self.prompt_tokens.unwrap_or(0));
+        let is_mispredicted = error.is_some_and(|error| error >= MISPREDICTED_TOKENS && error as f64 >= tolerated);
+        let was_refused = ended.status == 429 || self.retries.contains(&"back_pressure");
+        let reasons = [
+            (ended.has_failed(), "failed"),
+            (self.overflowed || was_refused, "overflowed"),
+            (!self.retries.is_empty(), "retried"),
+            (takes_long || starts_late, "slow"),
+            (is_mispredicted, "mispredicted"),
+        ];
+        reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason))
+    }
+
+    /// The root span's attributes: those of Cairn, and those of OpenTelemetry's conventions for HTTP servers and for
+    /// generative AI.
+    fn attributes(&self, ended: Ended, notable: Option<&'static str>) -> Vec<KeyValue> {
+        let text = |key: &'static str, value: Option<&str>| value.map(|value| KeyValue::new(key, value.to_owned()));
+        let label = |key: &'static str, value: Option<&'static str>| value.map(|value| KeyValue::new(key, value));
+        let number = |key: &'static str, value: Option<u64>| value.map(|value| KeyValue::new(key, integer(value)));
+        let account = self.account.as_ref();
+        let model = self.model.as_deref();
+        let prompt_tokens = self.prompt_tokens.map(u64::from);
+        let status = u64::from(ended.status);
+        let of_header = || self.host.as_ref()?.to_str().ok()?.parse::<Authority>().ok();
+        let server = self.uri.authority().cloned().or_else(of_header);
+        let retries = Some(self.retries.join(",")).filter(|reasons| !reasons.is_empty());
+        let status_text = ended.has_failed().then(|| ended.status.to_string());
+        let error_type = status_text.as_deref().map(|status| ended.error.unwrap_or(status));
+        let all = [
+            label("endpoint", self.endpoint.map(Endpoint::label)),
+            text("pool", account.map(|account| account.pool())),
+            text("worker", self.worker.as_deref()),
+            // Released as texts.
+            text("tokens", prompt_tokens.map(|tokens| tokens.to_string()).as_deref()),
+            text("status", Some(&status.to_string())),
+            label("code", ended.error),
+            text("cairn.request_id", self.request_id.to_str().ok()),
+            text(
+                "cairn.tenant",
+                account.map(|account| account.tenant()).filter(|name| !name.is_empty()),
+            ),
+            number(
+                "cairn.predicted_cached_tokens",
+                self.worker.is_some().then_some(self.predicted.into()),
+            ),
+            (self.worker.is_some()).then(|| KeyValue::new("cairn.queue_ms", self.queue_us as f64 / 1_000.0)),
+            number("cairn.retries", Some(self.retries.len() as u64)),
+            text("cairn.retry_reasons", retries.as_deref()),
+            label(NOTABLE, notable),
+            text("http.request.method", Some(self.method.as_str())),
+            number("http.response.status_code", Some(status)),
+            label("url.scheme", Some(self.scheme)),
+            text("url.path", Some(self.uri.path())),
+            text("server.address", server.as_ref().map(Authority::host)),
+            number(
+                "server.port",
+                server.as_ref().and_then(|server| server.port_u16()).map(u64::from),
+            ),
+            text("error.type", error_type),
+            label("gen_ai.operation.name", self.endpoint.and_then(operation)),
+            label("gen_ai.provider.name", self.engine_type),
+            text("gen_ai.request.model", model),
+            number("gen_ai.usage.input_tokens", prompt_tokens),
+            number("gen_ai.usage.output_tokens", ended.output_tokens),
+            number("gen_ai.usage.cache_read.input_tokens", ended.cached_tokens),
+            self.first_token
+                .map(|time| KeyValue::new("gen_ai.response.time_to_first_chunk", time.as_secs_f64())),
+        ];
+        all.into_iter().flatten().collect()
+    }
+
+    /// Writes the access log line. `cairn replay` reads its times and token counts.
+    fn log(&self, duration: Duration, ended: Ended) {
+        let arrived_at = DateTime::<Utc>::from(self.arrived_at).to_rfc3339_opts(SecondsFormat::Micros, true);
+        let account = self.account.as_ref();
+        let retries = Some(self.retries.join(",")).filter(|reasons| !reasons.is_empty());
+        tracing::info!(
+            target: ACCESS_LOG,
+            arrived_at,
+            request_id = self.request_id.to_str().unwrap_or_default(),
+            trace_id = self.trace.map(TraceContext::trace_id_hex),
+            tenant = account.map(|account| account.tenant()).filter(|name| !name.is_empty()),
+            model = self.model.as_deref(),
+            pool = account.map(|account| account.pool()),
+            worker = self.worker.as_deref(),
+            endpoint = self.endpoint.map(Endpoint::label),
+            status = ended.status,
+            code = ended.error,
+            prompt_tokens = self.prompt_tokens,
+            output_tokens = ended.output_tokens,
+            predicted_cached_tokens = self.worker.is_some().then_some(self.predicted),
+            cached_tokens = ended.cached_tokens,
+            first_token_ms = self.first_token.map(rounded_ms),
+            duration_ms = rounded_ms(duration),
+            retries = self.retries.len(),
+            retry_reasons = retries,
+            "request"
+        );
+    }
+}
+
+/// The operation's name in OpenTelemetry's conventions.
+fn operation(endpoint: Endpoint) -> Option<&'static str> {
+    match endpoint {
+        Endpoint::Chat | Endpoint::Responses | Endpoint::Messages => Some("chat"),
+        Endpoint::Completions | Endpoint::Generate => Some("text_completion"),
+        Endpoint::Embeddings => Some("embeddings"),
+        Endpoint::Other => None,
+    }
+}

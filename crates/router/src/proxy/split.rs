@@ -1,0 +1,52 @@
+//! Disaggregated requests: a prefill engine computes the prompt, and a decode engine fetches its KV blocks and
+//! generates the output.
+//!
+//! How the blocks get from one engine to the other depends on the engine type: see [`vllm`] and [`sglang`]. Both
+//! engines' requests belong to one future, so a client that disconnects or an engine that fails ends both.
+
+mod protocol;
+mod release;
+mod sglang;
+mod vllm;
+
+use cairn_index::{EngineType, WorkerId};
+
+use crate::error::ApiError;
+use crate::fleet::Fleet;
+use crate::metrics::Reason;
+use crate::pipeline::choose::routing_core::Reservation;
+use crate::pipeline::send::{Attempt, Outcome, worker_of};
+use crate::state::Router;
+
+use protocol::{Pair, SplitProtocol};
+use sglang::Sglang;
+use vllm::Vllm;
+
+/// Whether decode engines of this type can also serve aggregated requests (prefill and decode on one engine).
+pub(crate) fn decode_serves_whole(engine: EngineType) -> bool {
+    match engine {
+        EngineType::Vllm => Vllm::DECODE_SERVES_WHOLE,
+        EngineType::Sglang => Sglang::DECODE_SERVES_WHOLE,
+    }
+}
+
+/// Serves a request with a prefill and a decode worker, up to the first bytes of the response. The prefill engine's
+/// type determines the protocol.
+pub(crate) async fn run(
+    router: &Router,
+    fleet: &Fleet,
+    (prefill, decode): (WorkerId, WorkerId),
+    attempt: &Attempt<'_>,
+    reservation: &mut Reservation,
+) -> Result<Outcome, ApiError> {
+    let pair = Pair {
+        prefill: worker_of(fleet, prefill)?,
+        decode: worker_of(fleet, decode)?,
+    };
+    let (outcome, reason) = match pair.prefill.spec.engine_type() {
+        EngineType::Vllm => Vllm::run(router, pair, attempt, reservation).await?,
+        EngineType::Sglang => Sglang::run(router, pair, attempt, reservation).await?,
+    };
+    router.metrics().splits.get_or_create(&Reason { reason }).inc();
+    Ok(outcome)
+}

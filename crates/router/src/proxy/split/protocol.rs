@@ -1,0 +1,53 @@
+//! What the protocols of all engine types have in common.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Limited};
+
+use crate::error::ApiError;
+use crate::fleet::pool::Worker;
+use crate::pipeline::choose::routing_core::Reservation;
+use crate::pipeline::send::{Attempt, Outcome};
+use crate::proxy::forward::StartedResponse;
+use crate::proxy::upstream::{UpstreamError, error_chain};
+use crate::state::Router;
+
+/// Largest accepted response of a prefill engine: the block ids of a long prompt and one token.
+const PREFILL_BYTES_MAX: usize = 8 << 20;
+/// Maximum time for a prefill, including its time in the engine's queue.
+pub(super) const PREFILL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The workers of a disaggregated request.
+pub(super) struct Pair<'a> {
+    /// Computes the prompt.
+    pub prefill: &'a Worker,
+    /// Generates the output.
+    pub decode: &'a Worker,
+}
+
+/// How engines of one type serve a disaggregated request.
+pub(super) trait SplitProtocol {
+    /// Whether the type's decode engines can also serve aggregated requests (prefill and decode on one engine).
+    const DECODE_SERVES_WHOLE: bool;
+
+    /// Sends the requests to both engines and waits for the first bytes of the response. Also returns the result's
+    /// label value in metrics.
+    async fn run(
+        router: &Router,
+        pair: Pair<'_>,
+        attempt: &Attempt<'_>,
+        reservation: &mut Reservation,
+    ) -> Result<(Outcome, &'static str), ApiError>;
+}
+
+/// Reads the whole body of a prefill engine's response.
+pub(super) async fn read_body(response: StartedResponse) -> Result<Bytes, UpstreamError> {
+    let mut body = bytes::BytesMut::from(&response.first.unwrap_or_default()[..]);
+    let rest = Limited::new(response.rest, PREFILL_BYTES_MAX)
+        .collect()
+        .await
+        .map_err(|error| UpstreamError::Broken(error_chain(&*error)))?;
+    body.extend_from_slice(&rest.to_bytes());
+    Ok(body.freeze())
+}

@@ -1,0 +1,85 @@
+//! Frees the blocks that a vLLM prefill engine keeps for a decode request that never took place.
+//!
+//! Only a decode engine can release them, over the connector. vLLM does that for each request with transfer
+//! parameters that it rejects after parsing it. It doesn't if the body has an invalid value: the router then sends a
+//! request that is valid, but for a model that doesn't exist.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cairn_index::Role;
+use http::{Method, Uri};
+
+use crate::fleet::engines::Health;
+use crate::fleet::pool::Worker;
+use crate::pipeline::send::{Attempt, Outcome};
+use crate::proxy::forward;
+use crate::proxy::upstream::UpstreamError;
+use crate::state::Router;
+
+/// Name of a model that no engine has.
+const NO_MODEL: &str = "cairn:release-kv-blocks";
+/// Maximum time for the request.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Frees the blocks of a prefill, named by `params`, if the decode engine didn't fetch them.
+pub(super) fn release_if_unused(
+    router: &Router,
+    decode: &Worker,
+    attempt: &Attempt<'_>,
+    params: &str,
+    outcome: &Outcome,
+) {
+    let messenger = match outcome {
+        Outcome::Responded(refused)
+            if refused.response.head.status.is_client_error() || refused.response.is_overloaded() =>
+        {
+            decode.clone()
+        }
+        Outcome::Failed {
+            error: UpstreamError::Connect(_),
+            ..
+        } => match other_decode_worker(router, decode) {
+            Some(other) => other,
+            // The blocks stay until the prefill engine's timeout.
+            None => return,
+        },
+        // The engine may have fetched them, and then they belong to other requests.
+        Outcome::Responded(_) | Outcome::Failed { .. } => return,
+    };
+    let body = format!(r#"{{"model":"{NO_MODEL}","prompt":[0],"max_tokens":1,"kv_transfer_params":{params}}}"#);
+    let mut request = attempt.engine_request(&messenger, &tracing::Span::none(), Bytes::from(body));
+    request.method = Method::POST;
+    request.path = Uri::from_static("/v1/completions");
+    let (headers, rank, path, method, body) = (
+        request.headers,
+        request.rank,
+        request.path,
+        request.method,
+        request.body,
+    );
+    let upstream = router.upstream().clone();
+    tokio::spawn(async move {
+        let request = forward::EngineRequest {
+            engine: &messenger.engine,
+            rank,
+            method,
+            path,
+            headers,
+            body,
+        };
+        // The response says that the model doesn't exist.
+        let _ = tokio::time::timeout(TIMEOUT, forward::send(&upstream, request)).await;
+    });
+}
+
+fn other_decode_worker(router: &Router, decode: &Worker) -> Option<Worker> {
+    let fleet = router.cluster().fleet();
+    let (pool, _) = fleet.worker(decode.id)?;
+    let usable = |worker: &&Worker| {
+        worker.spec.role == Role::Decode
+            && worker.engine.url != decode.engine.url
+            && worker.engine.health() == Health::Healthy
+    };
+    pool.workers.iter().find(usable).cloned()
+}

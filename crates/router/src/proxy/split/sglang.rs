@@ -1,0 +1,135 @@
+//! SGLang's protocol: both engines get the same request at the same time. They find each other through the prefill
+//! engine's bootstrap server, by a number that the router gives to both (`bootstrap_room`).
+
+use tracing::Instrument;
+
+use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body};
+use crate::error::ApiError;
+use crate::fleet::pool::Worker;
+use crate::pipeline::choose::routing_core::Reservation;
+use crate::pipeline::send::{Attempt, Outcome, outcome};
+use crate::proxy::forward;
+use crate::proxy::upstream::UpstreamError;
+use crate::state::Router;
+
+/// SGLang's default port of the bootstrap server.
+const BOOTSTRAP_PORT: u16 = 8998;
+
+/// See the module.
+pub(super) struct Sglang;
+
+impl SplitProtocol for Sglang {
+    const DECODE_SERVES_WHOLE: bool = false;
+
+    async fn run(
+        router: &Router,
+        Pair { prefill, decode }: Pair<'_>,
+        attempt: &Attempt<'_>,
+        reservation: &mut Reservation,
+    ) -> Result<(Outcome, &'static str), ApiError> {
+        let outcome = run_both(router, prefill, decode, attempt, reservation).await?;
+        let reason = match outcome {
+            Outcome::Responded(_) => "done",
+            Outcome::Failed { .. } => "bootstrap_failed",
+        };
+        Ok((outcome, reason))
+    }
+}
+
+/// Host and port of a prefill engine's bootstrap server. By default it runs on the engine's host.
+fn bootstrap_address(prefill: &Worker) -> (&str, u16) {
+    match &prefill.spec.bootstrap {
+        Some(address) => match address.rsplit_once(':') {
+            Some((host, port)) => (host, port.parse().unwrap_or(BOOTSTRAP_PORT)),
+            None => (address, BOOTSTRAP_PORT),
+        },
+        None => (prefill.engine.origin.hostname(), BOOTSTRAP_PORT),
+    }
+}
+
+/// A random room for a prefill on `rank` of `ranks`. Both engines expect the prefill on the rank that is the room's
+/// remainder. At most 62 bits: engines parse it as a signed number, and add the position of each sequence.
+fn room(random: u64, rank: u32, ranks: u32) -> u64 {
+    let ranks = u64::from(ranks.max(1));
+    let random = random >> 2;
+    random - random % ranks + u64::from(rank) % ranks
+}
+
+async fn run_both(
+    router: &Router,
+    prefill: &Worker,
+    decode: &Worker,
+    attempt: &Attempt<'_>,
+    reservation: &mut Reservation,
+) -> Result<Outcome, ApiError> {
+    let (host, port) = bootstrap_address(prefill);
+    let (rank, ranks) = (prefill.spec.rank, prefill.spec.ranks);
+    let mut transfer = vec![
+        ("bootstrap_host", serde_json::Value::from(host).to_string()),
+        ("bootstrap_port", port.to_string()),
+        ("bootstrap_room", room(rand::random(), rank, ranks).to_string()),
+    ];
+    if ranks > 1 {
+        // Further sequences of a request have the following rooms, whose remainders name other ranks.
+        transfer.push(("disagg_prefill_dp_rank", rank.to_string()));
+    }
+    let edited_for = |worker: &Worker| {
+        let mut edits = attempt.edits(worker);
+        edits.extra.extend_from_slice(&transfer);
+        attempt.edit(&edits)
+    };
+    let (for_prefill, for_decode) = (edited_for(prefill)?, edited_for(decode)?);
+    let prefill_span = tracing::info_span!("prefill", otel.kind = "client", worker = prefill.name());
+    let decode_span = tracing::info_span!("decode", otel.kind = "client", worker = decode.name());
+    let prefill_request = attempt.engine_request(prefill, &prefill_span, for_prefill.body);
+    let decode_request = attempt.engine_request(decode, &decode_span, for_decode.body);
+    let prefilling = forward::send(router.upstream(), prefill_request).instrument(prefill_span.clone());
+    let decoding = forward::send(router.upstream(), decode_request).instrument(decode_span.clone());
+    tokio::pin!(prefilling, decoding);
+    let mut prefill_done = false;
+    loop {
+        tokio::select! {
+            // Each return drops the other engine's future, which cancels its request.
+            sent = &mut prefilling, if !prefill_done => {
+                attempt.record(&prefill_span, prefill, &sent);
+                match sent {
+                    Ok(response) if response.head.status.is_success() => {
+                        prefill_done = true;
+                        reservation.prefill_done(None);
+                        tokio::spawn(tokio::time::timeout(PREFILL_TIMEOUT, read_body(response)));
+                    }
+                    Ok(response) if !response.head.status.is_client_error() && !response.is_overloaded() => {
+                        let status = response.head.status.as_u16();
+                        let error = UpstreamError::Broken(format!("the prefill engine responded with status {status}"));
+                        return Ok(outcome(prefill, Err(error), false));
+                    }
+                    // The client gets a rejection unchanged.
+                    sent => return Ok(outcome(prefill, sent, false)),
+                }
+            }
+            sent = &mut decoding => {
+                attempt.record(&decode_span, decode, &sent);
+                if sent.is_err() {
+                    reservation.transfer_failed();
+                }
+                return Ok(outcome(decode, sent, for_decode.strip_usage));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remainder_of_the_room_is_the_rank() {
+        for random in [0, 1, u64::MAX / 3, u64::MAX - 1, u64::MAX] {
+            for (rank, ranks) in [(0, 1), (0, 8), (3, 8), (7, 8), (2, 3)] {
+                let room = room(random, rank, ranks);
+                assert_eq!(room % u64::from(ranks), u64::from(rank), "{random}");
+                assert!(i64::try_from(room + 1_024).is_ok());
+            }
+        }
+    }
+}

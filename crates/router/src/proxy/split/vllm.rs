@@ -1,0 +1,169 @@
+//! vLLM's protocol: the prefill engine's response contains `kv_transfer_params`, which the decode engine gets with its
+//! request.
+
+use cairn_telemetry::{KeyValue, propagation};
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use tracing::Instrument;
+
+use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body};
+use super::release::release_if_unused;
+use crate::error::ApiError;
+use crate::fleet::pool::Worker;
+use crate::pipeline::choose::routing_core::Reservation;
+use crate::pipeline::send::{Attempt, Outcome, UpstreamResponse, outcome};
+use crate::pipeline::track::sse::{Usage, usage_in_tail};
+use crate::proxy::forward::{self, StartedResponse};
+use crate::proxy::upstream::UpstreamError;
+use crate::state::Router;
+
+/// `kv_transfer_params` of the prefill request: the engine keeps the prompt's blocks for another engine.
+const PREFILL_PARAMS: &str = concat!(
+    r#"{"do_remote_decode":true,"do_remote_prefill":false,"remote_engine_id":null,"#,
+    r#""remote_block_ids":null,"remote_host":null,"remote_port":null}"#
+);
+
+#[derive(Deserialize)]
+struct PrefillResponse<'a> {
+    #[serde(borrow, default)]
+    kv_transfer_params: Option<&'a RawValue>,
+}
+
+/// The result of a prefill request.
+enum Prefill {
+    /// Done.
+    Done {
+        /// `kv_transfer_params` for the decode request. Without them, the decode engine computes the prompt.
+        params: Option<String>,
+        /// Cached tokens that the engine reported.
+        cached: Option<u64>,
+    },
+    /// The engine rejected the request. The client gets its response.
+    Rejected(StartedResponse),
+    /// The engine failed.
+    Failed(UpstreamError),
+}
+
+/// See the module.
+pub(super) struct Vllm;
+
+impl SplitProtocol for Vllm {
+    const DECODE_SERVES_WHOLE: bool = true;
+
+    async fn run(
+        router: &Router,
+        Pair { prefill, decode }: Pair<'_>,
+        attempt: &Attempt<'_>,
+        reservation: &mut Reservation,
+    ) -> Result<(Outcome, &'static str), ApiError> {
+        let (params, cached) = match run_prefill(router, prefill, attempt).await? {
+            Prefill::Done { params, cached } => (params, cached),
+            Prefill::Rejected(response) => return Ok((outcome(prefill, Ok(response), false), "prefill_refused")),
+            Prefill::Failed(error) => return Ok((outcome(prefill, Err(error), false), "prefill_failed")),
+        };
+        reservation.prefill_done(cached);
+        let transfers = params.is_some();
+        if !transfers {
+            tracing::warn!(
+                request_id = attempt.request_id.to_str().unwrap_or_default(),
+                engine = prefill.engine.url,
+                "the prefill engine's response has no kv_transfer_params; check that the engine has a KV connector"
+            );
+            // Not the engine's fault, but other pairs or whole requests cost less.
+            reservation.transfer_failed();
+        }
+        let outcome = match run_decode(router, decode, attempt, params.as_deref()).await? {
+            Outcome::Responded(UpstreamResponse { response, .. })
+                if response.head.status.is_server_error() && !response.is_overloaded() =>
+            {
+                let status = response.head.status.as_u16();
+                Outcome::Failed {
+                    worker: decode.id,
+                    error: UpstreamError::Broken(format!("the decode engine responded with status {status}")),
+                }
+            }
+            outcome => outcome,
+        };
+        if let Some(params) = &params {
+            release_if_unused(router, decode, attempt, params, &outcome);
+        }
+        Ok(match outcome {
+            Outcome::Responded(_) if !transfers => (outcome, "no_transfer"),
+            Outcome::Responded(_) => (outcome, "done"),
+            Outcome::Failed { .. } => {
+                reservation.transfer_failed();
+                (outcome, "decode_failed")
+            }
+        })
+    }
+}
+
+async fn run_prefill(router: &Router, worker: &Worker, attempt: &Attempt<'_>) -> Result<Prefill, ApiError> {
+    let span = tracing::info_span!("prefill", otel.kind = "client", worker = worker.name());
+    let mut edits = attempt.edits(worker);
+    edits.request_usage = false;
+    edits.prefill_only = true;
+    edits.kv_transfer_params = Some(PREFILL_PARAMS.to_string());
+    let edited = attempt.edit(&edits)?;
+    let request = attempt.engine_request(worker, &span, edited.body);
+    let work = async {
+        let sent = forward::send(router.upstream(), request).await;
+        attempt.record(&span, worker, &sent);
+        let response = match sent {
+            Ok(response) => response,
+            Err(error) => return Prefill::Failed(error),
+        };
+        let status = response.head.status;
+        if status.is_client_error() || response.is_overloaded() {
+            return Prefill::Rejected(response);
+        }
+        let body = match read_body(response).await {
+            Ok(body) => body,
+            Err(error) => return Prefill::Failed(error),
+        };
+        if !status.is_success() {
+            return failed(format!("the prefill engine responded with status {}", status.as_u16()));
+        }
+        match serde_json::from_slice::<PrefillResponse<'_>>(&body) {
+            Ok(PrefillResponse {
+                kv_transfer_params: Some(params),
+            }) if params.get().starts_with('{') => Prefill::Done {
+                params: Some(params.get().to_string()),
+                cached: usage_in_tail(&body).as_ref().and_then(Usage::cached),
+            },
+            Ok(_) => Prefill::Done {
+                params: None,
+                cached: None,
+            },
+            Err(_) => failed("the prefill engine's response isn't valid JSON".into()),
+        }
+    };
+    let done = tokio::time::timeout(PREFILL_TIMEOUT, work.instrument(span.clone())).await;
+    Ok(done.unwrap_or_else(|_| {
+        propagation::annotate(&span, true, || vec![KeyValue::new("error.type", "timeout")]);
+        failed(format!("the prefill took longer than {} s", PREFILL_TIMEOUT.as_secs()))
+    }))
+}
+
+fn failed(reason: String) -> Prefill {
+    Prefill::Failed(UpstreamError::Broken(reason))
+}
+
+async fn run_decode(
+    router: &Router,
+    worker: &Worker,
+    attempt: &Attempt<'_>,
+    params: Option<&str>,
+) -> Result<Outcome, ApiError> {
+    let span = tracing::info_span!("decode", otel.kind = "client", worker = worker.name());
+    let mut edits = attempt.edits(worker);
+    edits.kv_transfer_params = params.map(str::to_owned);
+    let edited = attempt.edit(&edits)?;
+    let request = attempt.engine_request(worker, &span, edited.body);
+    // From the end of the prefill to the first byte: the transfer of the blocks and one decode step.
+    let transfer = tracing::info_span!(parent: &span, "transfer", worker = worker.name());
+    let sending = forward::send(router.upstream(), request).instrument(transfer);
+    let sent = sending.instrument(span.clone()).await;
+    attempt.record(&span, worker, &sent);
+    Ok(outcome(worker, sent, edited.strip_usage))
+}

@@ -1,0 +1,102 @@
+//! Uploads: large forms that are passed on to an engine while the client still sends them.
+
+use std::future::{Future, pending};
+use std::pin::pin;
+
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::body::{Body, Incoming};
+use tokio::time::Instant;
+
+use crate::body::{BodyLimits, ReadError};
+use crate::proxy::upstream::{UploadBody, UploadFeed};
+
+/// An upload whose start was read.
+pub(crate) struct Upload<'a> {
+    start: Bytes,
+    rest: &'a mut Incoming,
+    length: Option<u64>,
+    limits: BodyLimits,
+    deadline: Instant,
+    begun: bool,
+}
+
+impl<'a> Upload<'a> {
+    /// An upload that begins with `start`; `rest` is what the client still sends.
+    pub(crate) fn new(start: Bytes, rest: &'a mut Incoming, limits: BodyLimits) -> Self {
+        let length = rest.size_hint().exact().map(|left| left + start.len() as u64);
+        Self {
+            start,
+            rest,
+            length,
+            limits,
+            deadline: Instant::now() + limits.timeout,
+            begun: false,
+        }
+    }
+
+    /// Whether an engine got a part of it. It can't be sent to another engine then, because nobody has the part any more.
+    pub(crate) fn has_begun(&self) -> bool {
+        self.begun
+    }
+
+    /// The body for one attempt. Its feed is for [`Upload::pass_on`].
+    pub(crate) fn body(&self) -> (UploadBody, UploadFeed) {
+        UploadBody::new(self.start.clone(), self.length)
+    }
+
+    /// Waits for `sending`, and passes the upload on meanwhile.
+    ///
+    /// # Errors
+    /// If the client's part of the upload fails: it is too large, too slow or incomplete. `sending` is dropped then.
+    pub(crate) async fn pass_on<T>(
+        &mut self,
+        feed: UploadFeed,
+        sending: impl Future<Output = T>,
+    ) -> Result<T, ReadError> {
+        let mut sending = pin!(sending);
+        let reading = pin!(self.read(feed));
+        tokio::select! {
+            biased;
+            sent = &mut sending => Ok(sent),
+            read = reading => {
+                read?;
+                Ok(sending.await)
+            }
+        }
+    }
+
+    async fn read(&mut self, feed: UploadFeed) -> Result<(), ReadError> {
+        if feed.begun.await.is_err() {
+            // The request wasn't sent; its result says why.
+            return pending().await;
+        }
+        self.begun = true;
+        let (rest, bytes_max) = (&mut *self.rest, self.limits.bytes_max);
+        let mut size = self.start.len();
+        let reading = async {
+            while let Some(frame) = rest.frame().await {
+                let Ok(data) = frame.map_err(ReadError::Incomplete)?.into_data() else {
+                    continue;
+                };
+                size += data.len();
+                if size > bytes_max {
+                    return Err(ReadError::TooLarge { max: bytes_max });
+                }
+                if feed.parts.send(Some(data)).await.is_err() {
+                    // The engine's connection broke; the result of the request says why.
+                    return pending().await;
+                }
+            }
+            // Fails if the engine didn't wait for the end.
+            let _ = feed.parts.send(None).await;
+            Ok(())
+        };
+        match tokio::time::timeout_at(self.deadline, reading).await {
+            Ok(read) => read,
+            Err(_) => Err(ReadError::Timeout {
+                after: self.limits.timeout,
+            }),
+        }
+    }
+}
