@@ -18,7 +18,6 @@ use crate::error::ApiError;
 use crate::fleet::engines::Health;
 use crate::fleet::readiness::ready;
 use crate::front::response::{self, ResponseBody};
-use crate::operator::console;
 use crate::pipeline::choose::decisions::DecisionFilter;
 use crate::pipeline::choose::explain::{KeySummary, explain};
 use crate::pipeline::choose::kv_source::KvSource;

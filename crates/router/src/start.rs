@@ -120,7 +120,7 @@ async fn open(config: Config) -> Result<Running, StartError> {
     let io_threads = Arc::new(io_threads);
     let shutdown = Shutdown::default();
     let mut tasks = JoinSet::new();
-    tasks.spawn(server::accept(
+    tasks.spawn(listener::accept(
         Arc::clone(&router),
         listener,
         credentials.clone(),

@@ -72,6 +72,6 @@ impl Tokenizers {
 
     /// Compares the pool's tokenizer with one of its engines of each type.
     pub(crate) async fn verify(&self, pool: &Pool) {
-        tokenizer_check::verify(&self.engine, pool, &self.of(&pool.name)).await;
+        engine_check::verify(&self.engine, pool, &self.of(&pool.name)).await;
     }
 }
