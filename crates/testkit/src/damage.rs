@@ -1,5 +1,4 @@
 //! Damages valid inputs of parsers at random. Equal seeds give equal inputs.
-#![allow(dead_code, clippy::print_stderr)]
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};

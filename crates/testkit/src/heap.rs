@@ -1,4 +1,4 @@
-//! Measures the memory that a piece of work needs, for tests that state a limit. The binary that includes this file gets an
+//! Measures the memory that a piece of work needs, for tests that state a limit. Every program that uses this crate gets an
 //! allocator that counts; it adds no cost that matters in a test.
 #![allow(unsafe_code)]
 

@@ -1,8 +1,37 @@
 //! What the tests of all crates share.
-#![allow(clippy::unwrap_used, missing_docs)]
+//!
+//! - No test limits a measured time. Tests wait with [`eventually`], test timeouts on an injected or paused clock, and test
+//!   complexity with [`instructions`] and [`heap`].
+//! - A test that needs a program or data has `#[ignore = "needs X"]`, and `needs_x` in its name. `cargo xtask verify` runs it if X
+//!   is present; otherwise it is reported as skipped.
+#![allow(clippy::unwrap_used, clippy::print_stderr, missing_docs)]
 
 pub mod computation;
 pub mod damage;
 pub mod heap;
+mod inputs;
+pub mod instructions;
+pub mod metrics;
+mod process;
 pub mod slowdown;
+pub mod sources;
+pub mod tls;
+mod wait;
 pub mod watch;
+
+pub use inputs::{env_or, fixture, golden, write_file};
+pub use metrics::metric;
+pub use process::{Process, child_process, free_port};
+pub use rustix::process::Signal;
+pub use wait::{Check, HANG, bounded, eventually, eventually_blocking, with_frozen_clock};
+
+/// Asserts that a text contains each of the parts.
+#[macro_export]
+macro_rules! assert_contains {
+    ($text:expr, $($part:expr),+ $(,)?) => {{
+        let text = ToString::to_string(&$text);
+        for part in [$(ToString::to_string(&$part)),+] {
+            assert!(text.contains(&part), "expected {part:?} in: {text}");
+        }
+    }};
+}
