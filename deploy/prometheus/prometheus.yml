@@ -1,4 +1,4 @@
-# Scrapes the roles of one host, with the addresses of deploy/config. Add the other hosts to `targets`; for many hosts, docs/operations.md
+# Scrapes the roles of one host, with the addresses of deploy/config. Add the other hosts to `targets`; for many hosts, docs/monitoring.md
 # has an example with a list of its own.
 global:
   scrape_interval: 15s
