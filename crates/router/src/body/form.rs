@@ -1,6 +1,7 @@
 //! Fields of forms (`multipart/form-data`), the format of requests with audio files.
 
 use http::{HeaderMap, header};
+use mailparse::{MailHeaderMap, parse_content_disposition, parse_content_type, parse_headers};
 use memchr::memmem;
 
 /// Longest accepted value in bytes.
@@ -12,27 +13,19 @@ const PARTS_MAX: usize = 64;
 
 /// The value of a text field; `None` if the body is no form or has no such field. `body` may be the start of a form.
 pub(crate) fn field(headers: &HeaderMap, body: &[u8], name: &str) -> Option<String> {
-    let content_type = headers.get(header::CONTENT_TYPE)?.to_str().ok()?;
-    let (kind, parameters) = content_type.split_once(';')?;
-    if !kind.trim().eq_ignore_ascii_case("multipart/form-data") {
+    let content_type = parse_content_type(headers.get(header::CONTENT_TYPE)?.to_str().ok()?);
+    if content_type.mimetype != "multipart/form-data" {
         return None;
     }
-    let boundary = parameters.split(';').find_map(|parameter| {
-        let (key, value) = parameter.split_once('=')?;
-        key.trim()
-            .eq_ignore_ascii_case("boundary")
-            .then(|| value.trim().trim_matches('"'))
-    })?;
-    let delimiter = format!("--{boundary}");
+    // Libraries for whole forms copy the body, outside of the memory budget. Here only the heads of its parts are copied.
+    let delimiter = format!("--{}", content_type.params.get("boundary")?);
     let starts = memmem::find_iter(body, delimiter.as_bytes()).take(PARTS_MAX);
     let mut parts = starts.map(|at| &body[at + delimiter.len()..]);
-    let disposition = format!("name=\"{name}\"");
     parts.find_map(|part| {
         let head_end = memmem::find(&part[..part.len().min(HEAD_BYTES_MAX)], b"\r\n\r\n")?;
-        let head = std::str::from_utf8(&part[..head_end]).ok()?;
-        // A parameter of its own: `filename="model"` names no field.
-        head.split([';', '\r', '\n'])
-            .find(|parameter| parameter.trim() == disposition)?;
+        let (head, _) = parse_headers(part[..head_end].trim_ascii_start()).ok()?;
+        let disposition = parse_content_disposition(&head.get_first_value("content-disposition")?);
+        disposition.params.get("name").filter(|found| *found == name)?;
         let value = &part[head_end + 4..];
         let length = memmem::find(&value[..value.len().min(VALUE_BYTES_MAX)], b"\r\n")?;
         String::from_utf8(value[..length].to_vec()).ok()
@@ -63,6 +56,17 @@ mod tests {
         }
         assert_eq!(read("application/json", BODY.as_bytes()), None);
         assert_eq!(read("multipart/form-data; boundary=other", BODY.as_bytes()), None);
+    }
+
+    #[test]
+    fn field_is_found_in_the_start_of_every_clients_form() {
+        // Java's clients don't quote such a boundary, and those of .NET don't quote names.
+        let start = "--=_1\r\nContent-Disposition: form-data; name=a; filename=\"a; name=model; b\"\r\n\r\nRIFF\r\n\
+                     --=_1\r\nContent-Type: text/plain\r\nContent-Disposition: form-data; name=model\r\n\r\nm1\r\n";
+        for end in 0..=start.len() {
+            let found = read("Multipart/Form-Data; Boundary==_1", &start.as_bytes()[..end]);
+            assert_eq!(found.as_deref(), (end == start.len()).then_some("m1"));
+        }
     }
 
     #[test]
