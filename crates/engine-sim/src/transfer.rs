@@ -152,3 +152,21 @@ async fn release(engine: &Engine, request: &PullRequest) -> Result<(), String> {
     }
     Err("no blocks are held for this request id; they were pulled before, timed out, or never existed".into())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn pull_from_a_silent_engine_fails_within_1s() {
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let remote = RemoteKv {
+            host: "127.0.0.1".into(),
+            port: silent.local_addr().unwrap().port(),
+            engine_id: "e".into(),
+            request_id: "r".into(),
+        };
+        let pulled = tokio::time::timeout(Duration::from_secs(1), pull(&remote, Duration::ZERO)).await;
+        assert!(matches!(pulled, Ok(Err(PullError::Timeout { .. }))), "{pulled:?}");
+    }
+}

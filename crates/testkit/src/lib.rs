@@ -8,7 +8,13 @@
 
 pub mod computation;
 pub mod damage;
+#[cfg(feature = "mocks")]
+pub mod engine;
 pub mod heap;
+#[cfg(feature = "mocks")]
+pub mod http;
+#[cfg(feature = "mocks")]
+pub mod index;
 mod inputs;
 pub mod instructions;
 pub mod metrics;

@@ -5,31 +5,17 @@
 
 #![allow(clippy::print_stderr)]
 
-use crate::payload;
-
 use std::fmt::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use crate::payload::{Value, map, positional, text};
 use crate::rig::Rig;
 use cairn_agent::wire::{ReplayFrames, decode, live_frames, replay_frames};
+use cairn_testkit::engine::payload::{self, Value, int, ints, list, map, positional, text};
+use cairn_testkit::{fixture, golden};
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
 /// Pool block sizes with which every capture is processed.
 const SIZES: [u32; 3] = [16, 4, 32];
-
-fn captures(test: &str) -> Option<PathBuf> {
-    let folder = std::env::var_os("CAIRN_CAPTURES").map(PathBuf::from);
-    if folder.is_none() {
-        use std::io::Write as _;
-        // Direct writes to stderr also appear if the test passes; `eprintln!` is captured.
-        let _ = writeln!(
-            std::io::stderr(),
-            "SKIPPED: {test}: set CAIRN_CAPTURES=<directory of captured frames>"
-        );
-    }
-    folder
-}
 
 /// One captured message.
 struct Record {
@@ -84,21 +70,13 @@ fn state(records: &[Record], size: u32) -> String {
 }
 
 fn check(name: &str, found: &str) {
-    let path = Path::new(GOLDEN).join(format!("{name}.txt"));
-    if std::env::var_os("CAIRN_BLESS").is_some() {
-        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-        std::fs::write(&path, found).unwrap();
-        return;
-    }
-    let expected = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-    assert!(expected == found, "{name} differs from its golden file:\n{found}");
+    golden(Path::new(GOLDEN).join(format!("{name}.txt")), found);
 }
 
 #[test]
-fn captured_streams_end_in_golden_state() {
-    let Some(folder) = captures("captured_streams_end_in_golden_state") else {
-        return;
-    };
+#[ignore = "needs CAIRN_CAPTURES"]
+fn captured_streams_end_in_golden_state_needs_captures() {
+    let folder = fixture("CAIRN_CAPTURES");
     let mut files: Vec<_> = std::fs::read_dir(folder).unwrap().map(|e| e.unwrap().path()).collect();
     files.retain(|p| p.extension().is_some_and(|e| e == "bin"));
     files.sort();
@@ -115,10 +93,9 @@ fn captured_streams_end_in_golden_state() {
 }
 
 #[test]
-fn legacy_payloads_end_in_golden_state() {
-    let Some(folder) = captures("legacy_payloads_end_in_golden_state") else {
-        return;
-    };
+#[ignore = "needs CAIRN_CAPTURES"]
+fn legacy_payloads_end_in_golden_state_needs_captures() {
+    let folder = fixture("CAIRN_CAPTURES");
     let mut files: Vec<_> = std::fs::read_dir(folder.join("legacy"))
         .unwrap()
         .map(|e| e.unwrap().path())
@@ -139,10 +116,9 @@ fn legacy_payloads_end_in_golden_state() {
 }
 
 #[test]
-fn legacy_payloads_decode_in_one_stream() {
-    let Some(folder) = captures("legacy_payloads_decode_in_one_stream") else {
-        return;
-    };
+#[ignore = "needs CAIRN_CAPTURES"]
+fn legacy_payloads_decode_in_one_stream_needs_captures() {
+    let folder = fixture("CAIRN_CAPTURES");
     let mut files: Vec<_> = std::fs::read_dir(folder.join("legacy"))
         .unwrap()
         .map(|e| e.unwrap().path())
@@ -156,17 +132,13 @@ fn legacy_payloads_decode_in_one_stream() {
     check("legacy-in-one-stream", &rig.summary());
 }
 
-fn ints(list: &[u64]) -> Value {
-    Value::Array(list.iter().map(|n| Value::Unsigned(*n)).collect())
-}
-
 fn run(from: u64, n: u64) -> Value {
     ints(&(from..from + n).collect::<Vec<_>>())
 }
 
 #[test]
 fn mixed_event_formats_end_in_golden_state() {
-    let four = Value::Unsigned(4);
+    let four = int(4);
     let stored = |name: &str, extra: &[(&str, Value)]| {
         let mut fields = vec![("type", text("BlockStored")), ("block_size", four.clone())];
         fields.extend(extra.iter().map(|(k, v)| (*k, v.clone())));
@@ -188,14 +160,14 @@ fn mixed_event_formats_end_in_golden_state() {
                 "BlockStored",
                 &[
                     ints(&[3]),
-                    Value::Unsigned(2),
+                    int(2),
                     run(18, 4),
                     four.clone(),
                     Value::Nil,
                     text("GPU"),
                     Value::Nil,
-                    Value::Array(vec![Value::Nil]),
-                    Value::Unsigned(0),
+                    list(&[Value::Nil]),
+                    int(0),
                     text("full_attention"),
                     Value::Nil,
                 ],
@@ -210,13 +182,10 @@ fn mixed_event_formats_end_in_golden_state() {
                     &[
                         (
                             "block_hashes",
-                            Value::Array(vec![payload::bytes(&[1; 32]), payload::bytes(&[2; 32])]),
+                            list(&[payload::bytes(&[1; 32]), payload::bytes(&[2; 32])]),
                         ),
                         ("token_ids", run(10, 8)),
-                        (
-                            "extra_keys",
-                            Value::Array(vec![Value::Array(vec![text("salt")]), Value::Nil]),
-                        ),
+                        ("extra_keys", list(&[list(&[text("salt")]), Value::Nil])),
                         ("medium", text("GPU")),
                     ],
                 ),
@@ -231,17 +200,14 @@ fn mixed_event_formats_end_in_golden_state() {
                 stored(
                     "b",
                     &[
-                        ("block_hashes", Value::Array(vec![Value::Signed(-5), Value::Signed(-6)])),
+                        ("block_hashes", list(&[int(-5), int(-6)])),
                         ("token_ids", run(40, 8)),
                         ("cache_salt", text("salt")),
                     ],
                 ),
                 map(&[
                     ("type", text("BlockRemoved")),
-                    (
-                        "block_hashes",
-                        Value::Array(vec![Value::Signed(-6), Value::Unsigned(2)]),
-                    ),
+                    ("block_hashes", list(&[int(-6), int(2)])),
                     ("medium", text("GPU")),
                 ]),
             ],
@@ -252,15 +218,15 @@ fn mixed_event_formats_end_in_golden_state() {
             vec![
                 map(&[
                     ("type", text("BlockStored")),
-                    ("block_hashes", Value::Array(vec![payload::bytes(&[2; 32])])),
+                    ("block_hashes", list(&[payload::bytes(&[2; 32])])),
                     ("token_ids", ints(&[])),
-                    ("block_size", Value::Unsigned(0)),
+                    ("block_size", int(0)),
                     ("medium", text("CPU")),
                 ]),
                 stored(
                     "c",
                     &[
-                        ("block_hashes", Value::Array(vec![payload::bytes(&[1; 32])])),
+                        ("block_hashes", list(&[payload::bytes(&[1; 32])])),
                         ("token_ids", run(10, 4)),
                         ("medium", text("CPU")),
                     ],

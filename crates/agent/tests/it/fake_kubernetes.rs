@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use cairn_testkit::http::{Body, reply, serve, streamed};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -38,16 +38,14 @@ impl FakeKubernetes {
         let addr = listener.local_addr().unwrap();
         let (store, wake) = (Arc::<Mutex<Store>>::default(), Arc::new(watch::Sender::new((0, 0))));
         let (for_task, wakes) = (store.clone(), wake.subscribe());
-        let task = tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(serve(stream, for_task.clone(), wakes.clone()));
-            }
+        let task = serve(listener, move |request| {
+            std::future::ready(respond(request.uri(), for_task.clone(), wakes.clone()))
         });
         Self {
             addr,
             store,
             wake,
-            _task: AbortOnDropHandle::new(task),
+            _task: task,
         }
     }
 
@@ -112,81 +110,38 @@ impl FakeKubernetes {
     }
 }
 
-async fn serve(mut stream: TcpStream, store: Arc<Mutex<Store>>, mut wakes: watch::Receiver<(u64, u64)>) {
-    let mut target = String::new();
-    let mut lines = BufReader::new(&mut stream).lines();
-    while let Ok(Some(line)) = lines.next_line().await {
-        if let Some(rest) = line.strip_prefix("GET ") {
-            target = rest.split(' ').next().unwrap().to_owned();
-        }
-        if line.is_empty() {
-            break;
-        }
-    }
+fn respond(uri: &http::Uri, store: Arc<Mutex<Store>>, mut wakes: watch::Receiver<(u64, u64)>) -> http::Response<Body> {
     let breaks = wakes.borrow_and_update().1;
-    let url = url::Url::parse(&format!("http://x{target}")).unwrap();
-    let query: BTreeMap<_, _> = url.query_pairs().into_owned().collect();
+    let query: BTreeMap<_, _> = url::form_urlencoded::parse(uri.query().unwrap().as_bytes()).collect();
     assert_eq!(query["labelSelector"], "app=vllm");
     assert_eq!(query["fieldSelector"], "spec.nodeName=node-1");
     if store.lock().down {
-        let _ = respond(&mut stream, "503 Service Unavailable", &json!({"message": "starting"})).await;
-        return;
+        return reply(503, json!({"message": "starting"}));
     }
     let Some(from) = query.get("resourceVersion").filter(|_| query.contains_key("watch")) else {
-        let list = {
-            let mut store = store.lock();
-            store.lists += 1;
-            let items: Vec<&Value> = store.pods.values().collect();
-            json!({"metadata": {"resourceVersion": store.version.to_string()}, "items": items})
-        };
-        let _ = respond(&mut stream, "200 OK", &list).await;
-        return;
+        let mut store = store.lock();
+        store.lists += 1;
+        let items: Vec<&Value> = store.pods.values().collect();
+        let list = json!({"metadata": {"resourceVersion": store.version.to_string()}, "items": items});
+        return reply(200, list);
     };
     let mut position: u64 = from.parse().unwrap();
-    let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
-    if stream.write_all(head.as_bytes()).await.is_err() {
-        return;
-    }
-    loop {
-        let (changes, expired) = {
-            let store = store.lock();
-            let changes: Vec<(u64, Value)> = store
-                .changes
-                .range(position + 1..)
-                .map(|(n, c)| (*n, c.clone()))
-                .collect();
-            (changes, position < store.oldest)
-        };
-        if expired {
-            let error = json!({"type": "ERROR", "object": {"kind": "Status", "status": "Failure", "code": 410}});
-            let _ = chunk(&mut stream, &error).await;
-            return;
-        }
-        for (version, change) in changes {
-            if chunk(&mut stream, &change).await.is_err() {
-                return;
+    let (sender, body) = streamed();
+    tokio::spawn(async move {
+        loop {
+            let changes = store.lock().changes.clone().split_off(&(position + 1));
+            if position < store.lock().oldest {
+                let error = json!({"type": "ERROR", "object": {"kind": "Status", "status": "Failure", "code": 410}});
+                return sender.send(Some(format!("{error}\n"))).await;
             }
-            position = version;
+            for (version, change) in changes {
+                sender.send(Some(format!("{change}\n"))).await?;
+                position = version;
+            }
+            if wakes.changed().await.is_err() || wakes.borrow().1 != breaks {
+                return sender.send(None).await;
+            }
         }
-        // Without the last chunk, the client sees a broken response.
-        if wakes.changed().await.is_err() || wakes.borrow().1 != breaks {
-            return;
-        }
-    }
-}
-
-async fn respond(stream: &mut TcpStream, status: &str, body: &Value) -> std::io::Result<()> {
-    let body = body.to_string();
-    let head = format!(
-        "HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
-        body.len()
-    );
-    stream.write_all(format!("{head}{body}").as_bytes()).await
-}
-
-async fn chunk(stream: &mut TcpStream, event: &Value) -> std::io::Result<()> {
-    let line = format!("{event}\n");
-    stream
-        .write_all(format!("{:x}\r\n{line}\r\n", line.len()).as_bytes())
-        .await
+    });
+    http::Response::new(body)
 }

@@ -2,52 +2,40 @@
 
 use bytes::Bytes;
 use cairn_agent::{EngineConfig, StartError};
+use cairn_testkit::engine::payload::map;
+use cairn_testkit::engine::{Engine, Options};
+use cairn_testkit::index::Index;
+use cairn_testkit::{assert_contains, eventually};
 use tokio::io::AsyncWriteExt;
 
-use crate::fake_engine::{FakeEngine, Options};
-use crate::fake_index::FakeIndex;
-use crate::{agent, config, exact, gpu, hashes, tokens, until};
+use crate::{agent_for, config, events_at, exact, followed, gpu};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_messages_are_counted_and_skipped() {
-    let index = FakeIndex::start().await;
-    let mut engine = FakeEngine::start(Options::default()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let running = agent(&index, &engine, dir.path()).await;
+    let (index, mut engine, _dir, running) = followed(Options::default(), 1).await;
     let source = engine.source(0);
-    engine
-        .publish(0, vec![engine.stored(&hashes(1, 1), None, &tokens(1, 1))])
-        .await;
-    until("one block", || gpu(&index, &source) == 1).await;
     engine.send_raw(0, vec![Bytes::from_static(b"only one frame")]).await;
     engine
         .send_raw(0, vec![Bytes::new(), Bytes::from_static(b"short"), Bytes::new()])
         .await;
     engine.send_raw(0, vec![Bytes::new(); 20]).await;
     // An unknown event doesn't affect the valid one in the same message.
-    let unknown = rmpv::Value::Map(vec![("type".into(), "BlockTeleported".into())]);
-    engine
-        .publish(0, vec![unknown, engine.stored(&hashes(2, 1), None, &tokens(2, 1))])
-        .await;
-    until("two blocks", || gpu(&index, &source) == 2).await;
-    until("the metrics to count them", || {
+    let unknown = map(&[("type", "BlockTeleported".into())]);
+    engine.publish(0, vec![unknown, engine.prompt(2, 1)]).await;
+    eventually("two blocks", async || gpu(&index, &source) == 2).await;
+    eventually("the metrics to count them", async || {
         let page = running.registry().encode();
         page.contains("reason=\"unknown_tag\"")
             && page.contains(&format!("cairn_agent_skipped_total{{source=\"{source}\"}} 3"))
     })
     .await;
-    until("exact", || exact(&index, &source)).await;
+    eventually("exact", async || exact(&index, &source)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_with_huge_frame_is_closed() {
-    let index = FakeIndex::start().await;
-    let engine = FakeEngine::start(Options {
-        sources_route: false,
-        replay: false,
-        ..Options::default()
-    })
-    .await;
+    let index = Index::start().await;
+    let engine = Engine::with_events(Options::without_replay()).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let publisher = tokio::spawn(async move {
@@ -63,27 +51,14 @@ async fn connection_with_huge_frame_is_closed() {
             stream.write_all(&bytes).await.unwrap();
         }
     });
-    let mut configured = EngineConfig::at(&engine.url());
-    configured.events = cairn_agent::EventsConfig::At(cairn_agent::EventsAt {
-        endpoint: format!("tcp://{address}"),
-        replay_endpoint: None,
-        topic: String::new(),
-        bind: false,
-        allow_remote: false,
-    });
+    let configured = events_at(&engine, format!("tcp://{address}"));
     let dir = tempfile::tempdir().unwrap();
-    let running = cairn_agent::start(config(&index, vec![configured], dir.path()))
-        .await
-        .unwrap();
-    until("three connections to be closed", || publisher.is_finished()).await;
+    let running = agent_for(&index, configured, dir.path()).await;
+    eventually("three connections to be closed", async || publisher.is_finished()).await;
     publisher.await.unwrap();
     let source = engine.source(0);
-    until("the error in the status", || {
-        let error = running
-            .sources()
-            .get(&source)
-            .and_then(|s| s.last_error.clone())
-            .unwrap_or_default();
+    eventually("the error in the status", async || {
+        let error = last_error(&running, &source);
         error.contains("claims") || error.contains("connection")
     })
     .await;
@@ -91,32 +66,14 @@ async fn connection_with_huge_frame_is_closed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http_port_as_event_port_is_reported() {
-    let index = FakeIndex::start().await;
-    let engine = FakeEngine::start(Options {
-        sources_route: false,
-        replay: false,
-        ..Options::default()
-    })
-    .await;
-    let mut configured = EngineConfig::at(&engine.url());
-    configured.events = cairn_agent::EventsConfig::At(cairn_agent::EventsAt {
-        endpoint: format!("tcp://{}", engine.http),
-        replay_endpoint: None,
-        topic: String::new(),
-        bind: false,
-        allow_remote: false,
-    });
+    let index = Index::start().await;
+    let engine = Engine::with_events(Options::without_replay()).await;
+    let configured = events_at(&engine, format!("tcp://{}", engine.addr));
     let dir = tempfile::tempdir().unwrap();
-    let running = cairn_agent::start(config(&index, vec![configured], dir.path()))
-        .await
-        .unwrap();
+    let running = agent_for(&index, configured, dir.path()).await;
     let source = engine.source(0);
-    until("the error in the status", || {
-        let error = running
-            .sources()
-            .get(&source)
-            .and_then(|s| s.last_error.clone())
-            .unwrap_or_default();
+    eventually("the error in the status", async || {
+        let error = last_error(&running, &source);
         error.contains("does not speak ZMTP") || error.contains("closed the connection")
     })
     .await;
@@ -124,7 +81,7 @@ async fn http_port_as_event_port_is_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn start_fails_with_the_remedy_for_invalid_settings() {
-    let index = FakeIndex::start().await;
+    let index = Index::start().await;
     let dir = tempfile::tempdir().unwrap();
     let none = cairn_agent::start(config(&index, Vec::new(), dir.path())).await;
     assert!(none.err().unwrap().to_string().contains("[[engine]]"));
@@ -141,33 +98,21 @@ async fn start_fails_with_the_remedy_for_invalid_settings() {
     ));
     let mut open = config(&index, engines(), other.path());
     open.metrics.listen = "0.0.0.0:0".parse().unwrap();
-    assert!(
-        cairn_agent::start(open)
-            .await
-            .err()
-            .unwrap()
-            .to_string()
-            .contains("security")
-    );
+    assert_contains!(refusal(open).await, "security");
     let mut keyless = config(&index, engines(), other.path());
     keyless.engines[0].api_key_file = Some("/nonexistent/key".into());
-    assert!(
-        cairn_agent::start(keyless)
-            .await
-            .err()
-            .unwrap()
-            .to_string()
-            .contains("/nonexistent/key")
-    );
+    assert_contains!(refusal(keyless).await, "/nonexistent/key");
     let mut remote = config(&index, engines(), other.path());
     remote.index = vec!["http://10.1.2.3:7400".into()];
-    assert!(
-        cairn_agent::start(remote)
-            .await
-            .err()
-            .unwrap()
-            .to_string()
-            .contains("cluster_token_file")
-    );
+    assert_contains!(refusal(remote).await, "cluster_token_file");
     first.stop().await;
+}
+
+fn last_error(agent: &cairn_agent::Running, source: &str) -> String {
+    let status = agent.sources().remove(source);
+    status.and_then(|status| status.last_error).unwrap_or_default()
+}
+
+async fn refusal(config: cairn_agent::Config) -> String {
+    cairn_agent::start(config).await.err().unwrap().to_string()
 }

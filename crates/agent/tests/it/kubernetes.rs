@@ -3,14 +3,15 @@
 use std::path::Path;
 
 use cairn_agent::{Config, KubernetesConfig, Running};
+use cairn_testkit::engine::{Engine, Options};
+use cairn_testkit::index::Index;
+use cairn_testkit::{eventually, metric};
 use serde_json::json;
 
-use crate::fake_engine::{FakeEngine, Options};
-use crate::fake_index::FakeIndex;
 use crate::fake_kubernetes::FakeKubernetes;
-use crate::{config, gpu, hashes, tokens, until};
+use crate::{config, gpu};
 
-fn discovering(index: &FakeIndex, kubernetes: &FakeKubernetes, dir: &Path) -> Config {
+fn discovering(index: &Index, kubernetes: &FakeKubernetes, dir: &Path) -> Config {
     let mut config = config(index, Vec::new(), dir);
     config.agent.host = String::new();
     config.kubernetes = Some(KubernetesConfig {
@@ -22,37 +23,33 @@ fn discovering(index: &FakeIndex, kubernetes: &FakeKubernetes, dir: &Path) -> Co
     config
 }
 
-async fn start(index: &FakeIndex, kubernetes: &FakeKubernetes, dir: &Path) -> Running {
+async fn start(index: &Index, kubernetes: &FakeKubernetes, dir: &Path) -> Running {
     cairn_agent::start(discovering(index, kubernetes, dir)).await.unwrap()
 }
 
-async fn engines(count: usize) -> Vec<FakeEngine> {
+async fn engines(count: usize) -> Vec<Engine> {
     let mut engines = Vec::new();
     for _ in 0..count {
-        engines.push(FakeEngine::start(Options::default()).await);
+        engines.push(Engine::with_events(Options::default()).await);
     }
     engines
 }
 
 /// Waits until the index has exactly the workers of these engines.
-async fn workers(index: &FakeIndex, what: &str, engines: &[&FakeEngine]) {
+async fn workers(index: &Index, what: &str, engines: &[&Engine]) {
     let mut expected: Vec<String> = engines.iter().map(|engine| engine.url()).collect();
     expected.sort();
-    until(what, || {
-        let world = index.world.lock();
-        let workers = world.state.registry().workers.values();
-        let mut urls: Vec<String> = workers.map(|worker| worker.spec.engine_url.clone()).collect();
-        urls.sort();
-        urls == expected
+    eventually(what, async || {
+        index.workers().iter().map(|worker| &worker.engine_url).eq(&expected)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_ready_pods_are_workers() {
-    let (index, kubernetes) = (FakeIndex::start().await, FakeKubernetes::start().await);
+    let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
     let mut engines = engines(2).await;
-    let ports: Vec<u16> = engines.iter().map(|engine| engine.http.port()).collect();
+    let ports: Vec<u16> = engines.iter().map(|engine| engine.addr.port()).collect();
     let not_ready = |pod: &mut serde_json::Value| pod["status"]["conditions"][0]["status"] = json!("False");
     kubernetes.put("a", ports[0], |_| ());
     kubernetes.put("b", ports[1], not_ready);
@@ -63,19 +60,18 @@ async fn only_ready_pods_are_workers() {
         agent.agent_id, "node-1",
         "the next agent on the node must have the same id"
     );
-    until("ready", || agent.ready().is_ok()).await;
+    eventually("ready", async || agent.ready().is_ok()).await;
     kubernetes.put("b", ports[1], |_| ());
     workers(&index, "both engines", &[&engines[0], &engines[1]]).await;
 
     // A Pod that isn't ready for a while keeps its blocks, because the agent remembers them.
     let source = engines[1].source(0);
-    let event = engines[1].stored(&hashes(1, 4), None, &tokens(1, 4));
-    engines[1].publish(0, vec![event]).await;
-    until("four blocks", || gpu(&index, &source) == 4).await;
+    engines[1].store(0, 1, 4).await;
+    eventually("four blocks", async || gpu(&index, &source) == 4).await;
     kubernetes.put("b", ports[1], not_ready);
     workers(&index, "the engine that is ready", &[&engines[0]]).await;
     kubernetes.put("b", ports[1], |_| ());
-    until("the same four blocks", || gpu(&index, &source) == 4).await;
+    eventually("the same four blocks", async || gpu(&index, &source) == 4).await;
 
     // The engine of a terminating Pod still responds, and is no worker.
     kubernetes.put("a", ports[0], |pod| {
@@ -85,22 +81,25 @@ async fn only_ready_pods_are_workers() {
     kubernetes.delete("a");
     kubernetes.delete("b");
     workers(&index, "no engine", &[]).await;
-    until("the metrics and checkpoints of gone engines to be removed", || {
-        let page = agent.registry().encode();
-        let checkpoints = std::fs::read_dir(dir.path().join("checkpoints")).unwrap();
-        !engines.iter().any(|engine| page.contains(&engine.url())) && checkpoints.count() == 0
-    })
+    eventually(
+        "the metrics and checkpoints of gone engines to be removed",
+        async || {
+            let page = agent.registry().encode();
+            let checkpoints = std::fs::read_dir(dir.path().join("checkpoints")).unwrap();
+            !engines.iter().any(|engine| page.contains(&engine.url())) && checkpoints.count() == 0
+        },
+    )
     .await;
     agent.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failures_of_the_api_lose_and_invent_no_worker() {
-    let (index, kubernetes) = (FakeIndex::start().await, FakeKubernetes::start().await);
+    let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
     let engines = engines(3).await;
-    let all: Vec<&FakeEngine> = engines.iter().collect();
+    let all: Vec<&Engine> = engines.iter().collect();
     for (name, engine) in ["a", "b", "c"].into_iter().zip(&engines) {
-        kubernetes.put(name, engine.http.port(), |_| ());
+        kubernetes.put(name, engine.addr.port(), |_| ());
     }
     let dir = tempfile::tempdir().unwrap();
     let agent = start(&index, &kubernetes, dir.path()).await;
@@ -110,19 +109,17 @@ async fn failures_of_the_api_lose_and_invent_no_worker() {
     // A broken connection continues at its position, without a list.
     let lists = kubernetes.lists();
     kubernetes.break_watches();
-    kubernetes.put("a", engines[0].http.port(), |pod| {
+    kubernetes.put("a", engines[0].addr.port(), |pod| {
         pod["metadata"]["labels"]["x"] = json!("y")
     });
     // An expired position needs a list.
     kubernetes.expire();
     kubernetes.break_watches();
-    until("another list", || kubernetes.lists() > lists).await;
+    eventually("another list", async || kubernetes.lists() > lists).await;
     // Changes during an outage are found after it.
     kubernetes.set_down(true);
-    until("the outage in the metrics", || {
-        let page = agent.registry().encode();
-        page.lines()
-            .any(|line| line.starts_with("cairn_agent_kubernetes_errors_total") && !line.ends_with(" 0"))
+    eventually("the outage in the metrics", async || {
+        metric(&agent.registry().encode(), "cairn_agent_kubernetes_errors_total") > 0.0
     })
     .await;
     assert!(
@@ -144,10 +141,10 @@ async fn failures_of_the_api_lose_and_invent_no_worker() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pods_that_ended_while_the_agent_was_stopped_are_removed() {
-    let (index, kubernetes) = (FakeIndex::start().await, FakeKubernetes::start().await);
+    let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
     let engines = engines(2).await;
-    kubernetes.put("a", engines[0].http.port(), |_| ());
-    kubernetes.put("b", engines[1].http.port(), |_| ());
+    kubernetes.put("a", engines[0].addr.port(), |_| ());
+    kubernetes.put("b", engines[1].addr.port(), |_| ());
     let dir = tempfile::tempdir().unwrap();
     let agent = start(&index, &kubernetes, dir.path()).await;
     workers(&index, "both engines", &[&engines[0], &engines[1]]).await;

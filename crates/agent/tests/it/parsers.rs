@@ -1,13 +1,6 @@
 //! Random input for the agent's parsers: valid input is read as a simple reference reads it, and damaged input gives an error
 //! within limits on time and memory.
 
-use crate::payload;
-use cairn_testkit::computation;
-use cairn_testkit::heap;
-
-use std::time::Duration;
-
-use crate::payload::{Value, map, positional, text};
 use bytes::{Bytes, BytesMut};
 use cairn_agent::KubernetesConfig;
 use cairn_agent::testing::{Reader, RespValue, Sample, decode_resp, engines_of_watch, parse_store_key};
@@ -15,6 +8,8 @@ use cairn_agent::wire::decode;
 use cairn_agent::zmtp::{Decoder, Endpoint, Item, encode_command, encode_message};
 use cairn_ingest::{EngineEvent, EngineHash, Medium, Removed, Stored};
 use cairn_testkit::damage::{each_damaged, parts};
+use cairn_testkit::engine::payload::{self, Value, ints, map, positional, text};
+use cairn_testkit::{heap, instructions};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -92,7 +87,6 @@ fn damaged_zmtp_streams_are_read_equally_from_any_parts() {
 fn random_event(random: &mut SmallRng) -> (Value, EngineEvent) {
     let hashes: Vec<u64> = (0..random.random_range(1..20)).map(|_| random.random()).collect();
     let (medium, name) = [(Medium::Gpu, "GPU"), (Medium::Cpu, "CPU")][random.random_range(0..2)];
-    let numbers = |list: &[u64]| Value::Array(list.iter().map(|n| Value::Unsigned(*n)).collect());
     let engine_hashes = hashes.iter().map(|hash| EngineHash(*hash)).collect();
     let is_map = random.random_bool(0.5);
     if random.random_bool(0.3) {
@@ -101,7 +95,7 @@ fn random_event(random: &mut SmallRng) -> (Value, EngineEvent) {
             medium,
             ..Removed::default()
         };
-        let fields = [numbers(&hashes), text(name)];
+        let fields = [ints(&hashes), text(name)];
         let value = if is_map {
             let [hashes, medium] = fields;
             map(&[
@@ -128,10 +122,10 @@ fn random_event(random: &mut SmallRng) -> (Value, EngineEvent) {
         ..Stored::default()
     };
     let fields = [
-        numbers(&hashes),
-        parent.map_or(Value::Nil, Value::Unsigned),
-        numbers(&tokens),
-        Value::Unsigned(block_size),
+        ints(&hashes),
+        parent.map_or(Value::Nil, Value::from),
+        ints(&tokens),
+        Value::from(block_size),
         Value::Nil,
         text(name),
     ];
@@ -279,12 +273,11 @@ fn damaged_pod_events_are_read_equally_from_any_parts() {
 }
 
 #[test]
-fn millions_of_empty_lines_take_no_quadratic_time() {
-    let lines = vec![b'\n'; 3_000_000];
-    let engines = computation::computed_within(Duration::from_secs(2), "skipping empty lines", || {
-        engines_of_watch([&lines[..]], &KubernetesConfig::default()).unwrap()
-    });
-    assert_eq!(engines, []);
+#[ignore = "needs valgrind"]
+fn empty_lines_take_linear_work_needs_valgrind() {
+    let config = KubernetesConfig::default();
+    let read = |lines: Vec<u8>| assert_eq!(engines_of_watch([&lines[..]], &config).unwrap(), []);
+    instructions::assert_linear(30_000, |count| vec![b'\n'; count], read);
 }
 
 #[test]

@@ -2,12 +2,9 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
 
-use cairn_net::HeldPort;
-
-use crate::TIMEOUT;
+use cairn_testkit::{Process, eventually_blocking, free_port};
 
 /// The events that the agent needs.
 pub const EVENTS: &str = "E$gxe";
@@ -19,33 +16,16 @@ pub struct Redis {
     pub port: u16,
     arguments: Vec<String>,
     directory: tempfile::TempDir,
-    process: Option<Child>,
-    _port: HeldPort,
-}
-
-/// Whether `redis-server` is installed. Says so if it isn't.
-pub fn is_installed(test: &str) -> bool {
-    let found = Command::new("redis-server")
-        .arg("--version")
-        .stdout(Stdio::null())
-        .status();
-    let is_installed = found.is_ok_and(|status| status.success());
-    if !is_installed {
-        // Written directly, since the test runner hides the output of passing tests.
-        let _ = writeln!(std::io::stderr(), "SKIPPED: {test}: redis-server isn't installed");
-    }
-    is_installed
+    process: Option<Process>,
 }
 
 impl Redis {
     pub fn start(arguments: &[&str]) -> Self {
-        let port = HeldPort::hold(0).unwrap();
         let mut redis = Self {
-            port: port.address().port(),
+            port: free_port(),
             arguments: arguments.iter().map(|&argument| argument.to_owned()).collect(),
             directory: tempfile::tempdir().unwrap(),
             process: None,
-            _port: port,
         };
         redis.restart();
         redis
@@ -57,36 +37,18 @@ impl Redis {
     }
 
     pub fn stop(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            process.kill().unwrap();
-            process.wait().unwrap();
-        }
+        self.process = None;
     }
 
     /// Starts the server again, without its keys.
     pub fn restart(&mut self) {
         self.stop();
-        let process = Command::new("redis-server")
-            .args([
-                "--port",
-                &self.port.to_string(),
-                "--bind",
-                "127.0.0.1",
-                "--save",
-                "",
-                "--appendonly",
-                "no",
-            ])
-            .args(&self.arguments)
-            .current_dir(self.directory.path())
-            .stdout(Stdio::null())
-            .spawn();
-        self.process = Some(process.unwrap());
-        let begun = Instant::now();
-        while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
-            assert!(begun.elapsed() < TIMEOUT, "redis-server doesn't listen");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        let mut command = Command::new("redis-server");
+        command.args(["--port", &self.port.to_string(), "--bind", "127.0.0.1"]);
+        command.args(["--save", "", "--appendonly", "no"]).args(&self.arguments);
+        command.current_dir(self.directory.path()).stdout(Stdio::null());
+        self.process = Some(Process::spawn(&mut command));
+        eventually_blocking("redis-server", || TcpStream::connect(("127.0.0.1", self.port)));
     }
 
     pub fn url(&self) -> String {
@@ -134,11 +96,5 @@ impl Redis {
         }
         flush(&mut bytes, &mut waiting);
         replies
-    }
-}
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        self.stop();
     }
 }

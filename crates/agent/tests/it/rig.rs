@@ -3,11 +3,9 @@
 use std::fmt::Write;
 
 use cairn_blocks::{BlockSize, ClusterSeed};
-use cairn_index::{
-    Command, HolderSpec, IndexState, LogIndex, Op, PoolSpec, Reach, RegisterOutcome, Reply, Role, SourceSpec, Tier,
-    WorkerSpec,
-};
-use cairn_ingest::{Effect, EventBatch, Millis, Registration, ReplayEnd, Source, SourceConfig};
+use cairn_index::{Command, IndexState, Op, Reply, SourceSpec, Tier};
+use cairn_ingest::{Effect, EventBatch, Millis, ReplayEnd, Source, SourceConfig};
+use cairn_testkit::sources;
 
 const SEED: ClusterSeed = ClusterSeed(1);
 const TIERS: [Tier; 3] = [Tier::Gpu, Tier::Cpu, Tier::Shared];
@@ -17,7 +15,6 @@ pub struct Rig {
     source: Source,
     spec: SourceSpec,
     now: Millis,
-    at: u64,
     /// Replay requests without a response.
     pending_replays: usize,
     log: String,
@@ -36,45 +33,12 @@ impl Rig {
             replay: true,
             events: true,
         };
-        let spec = SourceSpec {
-            name: "http://engine:8000#0".into(),
-            agent: "agent".into(),
-            pool: PoolSpec {
-                name: "pool".into(),
-                models: vec!["model".into()],
-                block_size,
-                max_model_len: None,
-                model_root: None,
-            },
-            worker: WorkerSpec {
-                engine_url: "http://engine:8000".into(),
-                rank: 0,
-                ranks: 1,
-                host: "host".into(),
-                role: Role::Both,
-                engine_kind: "vllm".into(),
-                engine_block_size: 16,
-                capacity_blocks: 0,
-                max_num_seqs: 0,
-                max_batched_tokens: 0,
-                adapters: Vec::new(),
-                bootstrap: None,
-            },
-            holders: TIERS
-                .iter()
-                .map(|t| HolderSpec {
-                    tier: *t,
-                    fetch_unit: 1,
-                    reach: Reach::Worker,
-                })
-                .collect(),
-        };
+        let spec = sources::engine("http://engine:8000", "pool", size, &TIERS);
         let mut rig = Self {
             index: IndexState::new(),
             source: Source::new(config, Millis(0)),
             spec,
             now: Millis(0),
-            at: 0,
             pending_replays: 0,
             log: String::new(),
         };
@@ -87,34 +51,12 @@ impl Rig {
     }
 
     fn apply(&mut self, command: &Command) -> Reply {
-        self.at += 1;
-        self.index.apply(LogIndex(self.at), command)
+        sources::apply(&mut self.index, command)
     }
 
     fn register(&mut self) {
-        let (spec, resume) = (self.spec.clone(), self.source.resume());
-        match self.apply(&Command::RegisterSource { spec, resume }) {
-            Reply::Register(RegisterOutcome::Registered {
-                source,
-                incarnation,
-                holders,
-                seq,
-                resumed,
-                ..
-            }) => {
-                self.source.registered(
-                    self.now,
-                    Registration {
-                        source,
-                        incarnation,
-                        holders,
-                        seq,
-                        resumed,
-                    },
-                );
-            }
-            other => panic!("{other:?}"),
-        }
+        let (_, registration) = sources::register(&mut self.index, self.spec.clone(), self.source.resume());
+        self.source.registered(self.now, registration);
     }
 
     pub fn connect(&mut self) {

@@ -2,45 +2,38 @@
 
 use cairn_agent::EngineConfig;
 use cairn_net::security::Security;
+use cairn_testkit::engine::{Engine, Options};
+use cairn_testkit::index::Index;
+use cairn_testkit::tls::Authority;
+use cairn_testkit::{eventually, write_file};
 
-use crate::fake_engine::{FakeEngine, Options};
-use crate::fake_index::FakeIndex;
-use crate::{config, gpu, hashes, tokens, until};
+use crate::{config, gpu};
 
-/// Creates a cluster token, and a certificate that is its own CA.
+/// Creates a cluster token and a certificate.
 fn files(dir: &std::path::Path) -> Security {
-    let authority = rcgen::generate_simple_self_signed(vec!["127.0.0.1".into(), "localhost".into()]).unwrap();
-    let write = |name: &str, text: &str| {
-        let path = dir.join(name);
-        std::fs::write(&path, text).unwrap();
-        Some(path)
-    };
-    Security {
-        cluster_token_file: write("token", "0123456789abcdef0123456789abcdef"),
-        tls_cert_file: write("cert.pem", &authority.cert.pem()),
-        tls_key_file: write("key.pem", &authority.signing_key.serialize_pem()),
-        tls_ca_file: write("ca.pem", &authority.cert.pem()),
-        ..Security::default()
-    }
+    let tls = Authority::default().certify(dir, &["127.0.0.1", "localhost"]);
+    let token = write_file(dir, "token", "0123456789abcdef0123456789abcdef");
+    toml::from_str(&format!("{tls}cluster_token_file = {token:?}")).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn index_requires_tls_and_the_cluster_token() {
     let secrets = tempfile::tempdir().unwrap();
     let security = files(secrets.path());
-    let index = FakeIndex::start_secured(&security).await;
-    let mut engine = FakeEngine::start(Options::default()).await;
+    let index = Index::start_with(security.load().unwrap()).await;
+    let mut engine = Engine::with_events(Options::default()).await;
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut good = config(&index, vec![EngineConfig::at(&engine.url())], dir.path());
     good.security = security.clone();
     let running = cairn_agent::start(good).await.unwrap();
-    until("ready", || running.ready().is_ok() && !running.sources().is_empty()).await;
+    eventually("ready", async || {
+        running.ready().is_ok() && !running.sources().is_empty()
+    })
+    .await;
     let source = engine.source(0);
-    engine
-        .publish(0, vec![engine.stored(&hashes(1, 2), None, &tokens(1, 2))])
-        .await;
-    until("two blocks", || gpu(&index, &source) == 2).await;
-    until("load", || index.world.lock().loads.contains_key(&source)).await;
+    engine.store(0, 1, 2).await;
+    eventually("two blocks", async || gpu(&index, &source) == 2).await;
+    eventually("load", async || index.world.lock().loads.contains_key(&source)).await;
     running.stop().await;
 
     let mut wrong = config(&index, vec![EngineConfig::at(&engine.url())], other.path());
@@ -51,11 +44,8 @@ async fn index_requires_tls_and_the_cluster_token() {
     };
     let before = index.world.lock().registrations.len();
     let rejected = cairn_agent::start(wrong).await.unwrap();
-    until("the engine to be discovered", || !rejected.sources().is_empty()).await;
-    until("several polls of the engine", || {
-        engine.http_state.lock().requests.len() > 60
-    })
-    .await;
+    eventually("the engine to be discovered", async || !rejected.sources().is_empty()).await;
+    engine.polled("/metrics", 20).await;
     assert!(rejected.ready().is_err());
     assert_eq!(index.world.lock().registrations.len(), before);
 }

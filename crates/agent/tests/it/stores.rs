@@ -4,11 +4,12 @@ use cairn_agent::{Config, Running, StoreConfig, StoreStatus};
 use cairn_blocks::chunk_key;
 use cairn_index::{Command, FeatureLevel, Reach, Role, Tier};
 use cairn_net::HeldPort;
+use cairn_testkit::engine::{Engine, Options};
+use cairn_testkit::index::{Index, SEED};
+use cairn_testkit::{bounded, eventually};
 
-use crate::fake_engine::{FakeEngine, Options};
-use crate::fake_index::{FakeIndex, SEED};
-use crate::redis::{EVENTS, Redis, is_installed};
-use crate::{TIMEOUT, config, until};
+use crate::config;
+use crate::redis::{EVENTS, Redis};
 
 const MODEL: &str = "org/model";
 
@@ -26,15 +27,16 @@ fn one_value(chunk: u64) -> String {
     format!("{MODEL}@1@0@{chunk:x}@bfloat16")
 }
 
-async fn index() -> FakeIndex {
-    let index = FakeIndex::start().await;
+#[ignore = "needs redis-server"]
+async fn index() -> Index {
+    let index = Index::start().await;
     let level = FeatureLevel::LATEST;
-    index.world.lock().apply(&Command::SetFeatureLevel { level });
+    index.commit(&Command::SetFeatureLevel { level });
     index
 }
 
 /// An agent that has no engines, only a store.
-async fn follow(index: &FakeIndex, url: &str, dir: &std::path::Path, id: &str) -> Running {
+async fn follow(index: &Index, url: &str, dir: &std::path::Path, id: &str) -> Running {
     let mut config = config(index, Vec::new(), dir);
     config.agent.id = id.to_owned();
     config.stores = vec![StoreConfig::at(url)];
@@ -46,12 +48,12 @@ fn source(url: &str) -> String {
 }
 
 /// Number of the store's chunks in the index.
-fn chunks(index: &FakeIndex, url: &str) -> u64 {
+fn chunks(index: &Index, url: &str) -> u64 {
     index.world.lock().blocks(&source(url)).first().copied().unwrap_or(0)
 }
 
-async fn until_chunks(index: &FakeIndex, url: &str, count: u64) {
-    until(&format!("{count} chunks"), || chunks(index, url) == count).await;
+async fn until_chunks(index: &Index, url: &str, count: u64) {
+    eventually(&format!("{count} chunks"), async || chunks(index, url) == count).await;
 }
 
 fn status(agent: &Running) -> StoreStatus {
@@ -63,10 +65,7 @@ fn is_exact(store: &StoreStatus) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn listing_and_events_keep_the_index_up_to_date() {
-    if !is_installed("listing_and_events_keep_the_index_up_to_date") {
-        return;
-    }
+async fn listing_and_events_keep_the_index_up_to_date_needs_redis() {
     let (redis, index, dir) = (Redis::with_events(), index().await, tempfile::tempdir().unwrap());
     redis.call_all((0..30).flat_map(two_values));
     redis.call_all([set("session:1"), set(&one_value(100)), two_values(101)[0].clone()]);
@@ -98,7 +97,7 @@ async fn listing_and_events_keep_the_index_up_to_date() {
     until_chunks(&index, &redis.url(), 31).await;
     redis.call(&["PEXPIRE", &one_value(100), "1"]);
     until_chunks(&index, &redis.url(), 30).await;
-    until("an exact state", || {
+    eventually("an exact state", async || {
         let store = status(&agent);
         store.up && store.last_error.is_none() && is_exact(&store)
     })
@@ -113,10 +112,8 @@ async fn listing_and_events_keep_the_index_up_to_date() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_event_is_lost_when_many_arrive_at_once() {
-    if !is_installed("no_event_is_lost_when_many_arrive_at_once") {
-        return;
-    }
+#[ignore = "needs redis-server"]
+async fn no_event_is_lost_when_many_arrive_at_once_needs_redis() {
     let (redis, index, dir) = (Redis::with_events(), index().await, tempfile::tempdir().unwrap());
     let url = redis.url();
     redis.call_all([set(&one_value(0))]);
@@ -127,10 +124,8 @@ async fn no_event_is_lost_when_many_arrive_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn password_is_not_in_the_error_of_a_store_without_authentication() {
-    if !is_installed("password_is_not_in_the_error_of_a_store_without_authentication") {
-        return;
-    }
+#[ignore = "needs redis-server"]
+async fn password_is_not_in_the_error_of_a_store_without_authentication_needs_redis() {
     let (redis, index) = (Redis::start(&["--rename-command", "AUTH", ""]), index().await);
     let dir = tempfile::tempdir().unwrap();
     let password = dir.path().join("password");
@@ -141,7 +136,7 @@ async fn password_is_not_in_the_error_of_a_store_without_authentication() {
         ..StoreConfig::at(&redis.url())
     }];
     let agent = cairn_agent::start(config).await.unwrap();
-    until("the rejected command in the status", || {
+    eventually("the rejected command in the status", async || {
         status(&agent)
             .last_error
             .is_some_and(|error| error.contains("rejected AUTH"))
@@ -152,10 +147,8 @@ async fn password_is_not_in_the_error_of_a_store_without_authentication() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_connections_and_restarts_are_made_up_for() {
-    if !is_installed("lost_connections_and_restarts_are_made_up_for") {
-        return;
-    }
+#[ignore = "needs redis-server"]
+async fn lost_connections_and_restarts_are_made_up_for_needs_redis() {
     let (mut redis, index, dir) = (Redis::with_events(), index().await, tempfile::tempdir().unwrap());
     let url = redis.url();
     redis.call_all((0..50).map(|chunk| set(&one_value(chunk))));
@@ -187,10 +180,8 @@ async fn lost_connections_and_restarts_are_made_up_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn store_without_events_is_reported_with_the_remedy() {
-    if !is_installed("store_without_events_is_reported_with_the_remedy") {
-        return;
-    }
+#[ignore = "needs redis-server"]
+async fn store_without_events_is_reported_with_the_remedy_needs_redis() {
     let (redis, index, dir) = (Redis::start(&[]), index().await, tempfile::tempdir().unwrap());
     redis.call_all([set(&one_value(1))]);
     let agent = follow(&index, &redis.url(), dir.path(), "one").await;
@@ -198,7 +189,7 @@ async fn store_without_events_is_reported_with_the_remedy() {
         "redis-cli -h 127.0.0.1 -p {} config set notify-keyspace-events {EVENTS}",
         redis.port
     );
-    until("the remedy in the status", || {
+    eventually("the remedy in the status", async || {
         status(&agent).last_error.is_some_and(|error| error.contains(&remedy))
     })
     .await;
@@ -208,10 +199,8 @@ async fn store_without_events_is_reported_with_the_remedy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hundred_thousand_keys_are_listed_and_evicted() {
-    if !is_installed("hundred_thousand_keys_are_listed_and_evicted") {
-        return;
-    }
+#[ignore = "needs redis-server"]
+async fn hundred_thousand_keys_are_listed_and_evicted_needs_redis() {
     let (redis, index, dir) = (Redis::with_events(), index().await, tempfile::tempdir().unwrap());
     let url = redis.url();
     redis.call_all((0..100_000).map(|chunk| set(&one_value(chunk))));
@@ -220,19 +209,17 @@ async fn hundred_thousand_keys_are_listed_and_evicted() {
     redis.call(&["CONFIG", "SET", "maxmemory-policy", "allkeys-random"]);
     redis.call(&["CONFIG", "SET", "maxmemory", "8mb"]);
     // The server evicts until the limit is met, some keys with each command.
-    until("the evictions in the index", || {
+    eventually("the evictions in the index", async || {
         let left = redis.call(&["DBSIZE"]).trim_start_matches(':').parse::<u64>().unwrap();
         left < 90_000 && chunks(&index, &url) == left
     })
     .await;
-    until("an exact state", || is_exact(&status(&agent))).await;
+    eventually("an exact state", async || is_exact(&status(&agent))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_primaries_of_a_cluster_are_followed() {
-    if !is_installed("all_primaries_of_a_cluster_are_followed") {
-        return;
-    }
+#[ignore = "needs redis-server"]
+async fn all_primaries_of_a_cluster_are_followed_needs_redis() {
     // The port between the nodes is that of the clients plus 10,000, unless it is configured.
     let bus: Vec<HeldPort> = (0..2).map(|_| HeldPort::hold(0).unwrap()).collect();
     let start = |bus: &HeldPort| {
@@ -252,7 +239,7 @@ async fn all_primaries_of_a_cluster_are_followed() {
     let (port, bus_port) = (nodes[1].port.to_string(), bus[1].address().port().to_string());
     nodes[0].call(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus_port]);
     for node in &nodes {
-        until("the cluster to work", || {
+        eventually("the cluster to work", async || {
             let line = node.call(&["CLUSTER", "INFO"]);
             line.contains("cluster_state:ok") && line.contains("cluster_known_nodes:2")
         })
@@ -260,7 +247,7 @@ async fn all_primaries_of_a_cluster_are_followed() {
     }
     let (index, dir) = (index().await, tempfile::tempdir().unwrap());
     let agent = follow(&index, &nodes[0].url(), dir.path(), "one").await;
-    until("both nodes", || status(&agent).nodes == 2).await;
+    eventually("both nodes", async || status(&agent).nodes == 2).await;
     // Each key belongs to one of the nodes, and the other one rejects it.
     let stored = nodes.iter().map(|node| {
         let replies = node.call_all((0..100).map(|chunk| set(&one_value(chunk))));
@@ -275,10 +262,8 @@ async fn all_primaries_of_a_cluster_are_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn second_agent_waits_and_takes_over() {
-    if !is_installed("second_agent_waits_and_takes_over") {
-        return;
-    }
+#[ignore = "needs redis-server"]
+async fn second_agent_waits_and_takes_over_needs_redis() {
     let (redis, index) = (Redis::with_events(), index().await);
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let url = redis.url();
@@ -286,18 +271,18 @@ async fn second_agent_waits_and_takes_over() {
     let first = follow(&index, &url, dir.path(), "one").await;
     until_chunks(&index, &url, 10).await;
     let second = follow(&index, &url, other.path(), "two").await;
-    let held = || {
+    let held = async || {
         status(&second)
             .pools
             .get(MODEL)
             .is_some_and(|pool| pool.state == "held")
     };
-    until("the second agent to wait", held).await;
+    eventually("the second agent to wait", held).await;
     second.ready().unwrap();
     first.stop().await;
     redis.call_all((10..15).map(|chunk| set(&one_value(chunk))));
     index.expire_lease(&source(&url));
-    until("the second agent to take over", || {
+    eventually("the second agent to take over", async || {
         status(&second)
             .pools
             .get(MODEL)
@@ -308,12 +293,10 @@ async fn second_agent_waits_and_takes_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn chunks_belong_to_the_pool_of_the_engines_with_their_model() {
-    if !is_installed("chunks_belong_to_the_pool_of_the_engines_with_their_model") {
-        return;
-    }
+#[ignore = "needs redis-server"]
+async fn chunks_belong_to_the_pool_of_the_engines_with_their_model_needs_redis() {
     let (redis, index, dir) = (Redis::with_events(), index().await, tempfile::tempdir().unwrap());
-    let engine = FakeEngine::start(Options::default()).await;
+    let engine = Engine::with_events(Options::default()).await;
     let mut engine_config = cairn_agent::EngineConfig::at(&engine.url());
     engine_config.pool = "chat".to_owned();
     let mut config: Config = config(&index, vec![engine_config], dir.path());
@@ -321,13 +304,13 @@ async fn chunks_belong_to_the_pool_of_the_engines_with_their_model() {
     redis.call_all([set("other/model@1@0@1@bfloat16"), set("/models/tiny@1@0@2@bfloat16")]);
     let agent = cairn_agent::start(config).await.unwrap();
     let source = format!("{}#chat", redis.url());
-    until("the chunk of the known model", || {
+    eventually("the chunk of the known model", async || {
         index.world.lock().blocks(&source) == [1]
     })
     .await;
-    until("the unknown model in the status", || {
+    eventually("the unknown model in the status", async || {
         status(&agent).unknown_models == ["other/model"]
     })
     .await;
-    tokio::time::timeout(TIMEOUT, agent.stop()).await.unwrap();
+    bounded("the agent to stop", agent.stop()).await;
 }

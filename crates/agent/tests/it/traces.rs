@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use cairn_testkit::engine::Options;
+use cairn_testkit::eventually;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
 use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
 
-use crate::fake_engine::{FakeEngine, Options};
-use crate::fake_index::FakeIndex;
-use crate::{agent, gpu, hashes, tokens, until};
+use crate::followed;
 
 /// Name, trace id and attribute names of a span.
 type Span = (String, String, Vec<String>);
@@ -53,22 +53,9 @@ async fn sampled_batch_carries_its_trace_id() {
         ..cairn_telemetry::TelemetryConfig::default()
     };
     let guard = cairn_telemetry::init("cairn-agent", "test", &telemetry).unwrap();
-    let index = FakeIndex::start().await;
-    let mut engine = FakeEngine::start(Options::default()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let _agent = agent(&index, &engine, dir.path()).await;
-    let source = engine.source(0);
-    engine
-        .publish(0, vec![engine.stored(&hashes(1, 2), None, &tokens(1, 2))])
-        .await;
-    until("two blocks", || gpu(&index, &source) == 2).await;
-    let parent = index
-        .world
-        .lock()
-        .batches
-        .iter()
-        .map(|(_, parent, _)| parent.clone())
-        .find(|p| !p.is_empty());
+    let (index, _engine, _dir, _agent) = followed(Options::default(), 2).await;
+    let batches = index.world.lock().batches.clone();
+    let parent = batches.into_iter().map(|(_, parent)| parent).find(|p| !p.is_empty());
     let parent = parent.expect("the first batch must be sampled");
     let trace = parent.split('-').nth(1).unwrap().to_owned();
     guard.flush();
@@ -80,7 +67,7 @@ async fn sampled_batch_carries_its_trace_id() {
             .find(|(name, id, _)| name == "ingest.batch" && *id == trace)
             .cloned()
     };
-    until("the span of the batch", || found().is_some()).await;
+    eventually("the span of the batch", async || found().is_some()).await;
     let (_, _, keys) = found().unwrap();
     for key in ["source", "seq", "ops", "outcome"] {
         assert!(keys.iter().any(|k| k == key), "{key} in {keys:?}");

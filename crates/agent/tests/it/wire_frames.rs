@@ -1,13 +1,9 @@
 //! Payloads of all engine versions are decoded. Malicious payloads are rejected within time and memory limits.
 
-use crate::payload;
-
-use std::time::Duration;
-
-use crate::payload::{Value, bytes, map, pack, positional, text};
 use cairn_agent::wire::{FrameError, MAX_PAYLOAD, ReplayFrames, decode, live_frames, replay_frames, replay_request};
 use cairn_ingest::{EngineEvent, EngineHash, ExtraValue, Medium, RefusalReason, SpecKind, Stored};
-use cairn_testkit::computation::computed_within;
+use cairn_testkit::engine::payload::{self, Value, bytes, int, ints, list, map, pack, positional, text};
+use cairn_testkit::instructions;
 
 fn one(event: Value) -> EngineEvent {
     let batch = decode(7, &payload::batch(vec![event]));
@@ -22,24 +18,20 @@ fn stored(event: Value) -> Stored {
     }
 }
 
-fn ints(list: &[u64]) -> Value {
-    Value::Array(list.iter().map(|n| Value::Unsigned(*n)).collect())
-}
-
 /// The fields of a positional store event after the tag, as in vLLM 0.23.
 fn all_positions() -> Vec<Value> {
     vec![
         ints(&[0xf000_0000_0000_0001, 2]),
-        Value::Unsigned(9),
+        int(9),
         ints(&[11, 300, 70_000, 1, 2, 3, 4, 5]),
-        Value::Unsigned(4),
-        Value::Unsigned(3),
+        int(4),
+        int(3),
         text("GPU"),
         text("adapter"),
-        Value::Array(vec![Value::Array(vec![text("adapter"), text("salt")]), Value::Nil]),
-        Value::Unsigned(1),
+        list(&[list(&[text("adapter"), text("salt")]), Value::Nil]),
+        int(1),
         text("sliding_window"),
-        Value::Unsigned(128),
+        int(128),
     ]
 }
 
@@ -76,7 +68,7 @@ fn positional_remove_and_clear_events_decode() {
     for fields in 1..=3 {
         let event = one(positional(
             "BlockRemoved",
-            &[ints(&[4, 5]), text("CPU"), Value::Unsigned(2)][..fields],
+            &[ints(&[4, 5]), text("CPU"), int(2)][..fields],
         ));
         let EngineEvent::Removed(removed) = event else {
             panic!("{event:?}")
@@ -91,16 +83,16 @@ fn positional_remove_and_clear_events_decode() {
 #[test]
 fn map_events_decode_in_any_order_with_unknown_fields() {
     let event = map(&[
-        ("block_size", Value::Unsigned(2)),
+        ("block_size", int(2)),
         (
             "future",
-            Value::Map(vec![(text("a"), Value::Array(vec![Value::Nil, Value::Float(1.5)]))]),
+            Value::Map(vec![(text("a"), list(&[Value::Nil, Value::F64(1.5)]))]),
         ),
         ("token_ids", ints(&[1, 2])),
         ("lookahead_token_ids", ints(&[3])),
         ("type", text("BlockStored")),
         ("locality", text("LOCAL")),
-        ("block_hashes", Value::Array(vec![bytes(&[7; 32])])),
+        ("block_hashes", list(&[bytes(&[7; 32])])),
         ("kv_cache_spec_kind", text("mla_attention")),
         ("remaining_copy_counts", ints(&[3])),
     ]);
@@ -117,13 +109,10 @@ fn map_events_decode_in_any_order_with_unknown_fields() {
 fn sglang_events_decode_with_signed_hashes_and_salt() {
     let stored = stored(map(&[
         ("type", text("BlockStored")),
-        (
-            "block_hashes",
-            Value::Array(vec![Value::Signed(-7_118_152_853_857_507_680)]),
-        ),
-        ("parent_block_hash", Value::Signed(-3)),
+        ("block_hashes", list(&[int(-7_118_152_853_857_507_680)])),
+        ("parent_block_hash", int(-3)),
         ("token_ids", ints(&[100, 101])),
-        ("block_size", Value::Unsigned(2)),
+        ("block_size", int(2)),
         ("lora_id", Value::Nil),
         ("medium", text("CPU_PINNED")),
         ("cache_salt", text("tenant-a")),
@@ -145,7 +134,7 @@ fn token_pairs_of_sglang_with_eagle_decode_to_their_first_tokens() {
             ("block_hashes", ints(&[1])),
             ("parent_block_hash", Value::Nil),
             ("token_ids", Value::Array(pairs.iter().map(|pair| ints(pair)).collect())),
-            ("block_size", Value::Unsigned(2)),
+            ("block_size", int(2)),
         ])
     };
     assert_eq!(stored(event(&[&[5, 6], &[6, 70_000]])).tokens, [5, 6]);
@@ -162,8 +151,8 @@ fn event_with_few_fields_decodes() {
         ("block_hashes", ints(&[5])),
         ("parent_block_hash", Value::Nil),
         ("token_ids", ints(&[1])),
-        ("block_size", Value::Unsigned(1)),
-        ("group_idx", Value::Unsigned(0)),
+        ("block_size", int(1)),
+        ("group_idx", int(0)),
     ]));
     assert_eq!(
         (stored.group, stored.adapter, stored.has_extra_keys),
@@ -173,14 +162,9 @@ fn event_with_few_fields_decodes() {
 
 #[test]
 fn extra_keys_distinguish_values_from_tuples() {
-    let keys = Value::Array(vec![
+    let keys = list(&[
         Value::Nil,
-        Value::Array(vec![
-            text("a"),
-            Value::Unsigned(9),
-            Value::Array(vec![text("image"), Value::Unsigned(4)]),
-            bytes(b"embedding"),
-        ]),
+        list(&[text("a"), int(9), list(&[text("image"), int(4)]), bytes(b"embedding")]),
     ]);
     let stored = stored(map(&[
         ("type", text("BlockStored")),
@@ -210,7 +194,7 @@ fn invalid_event_is_rejected_and_others_kept() {
         (positional("BlockRemoved", &[]), RefusalReason::MissingField),
         (positional("BlockRemoved", &[text("x")]), RefusalReason::BadField),
         (
-            positional("BlockRemoved", &[Value::Array(vec![Value::Float(0.5)])]),
+            positional("BlockRemoved", &[list(&[Value::F64(0.5)])]),
             RefusalReason::BadField,
         ),
         (
@@ -222,19 +206,16 @@ fn invalid_event_is_rejected_and_others_kept() {
             RefusalReason::BadField,
         ),
         (
-            positional(
-                "BlockStored",
-                &[ints(&[1]), Value::Nil, Value::Array(vec![Value::Signed(-1)])],
-            ),
+            positional("BlockStored", &[ints(&[1]), Value::Nil, list(&[int(-1)])]),
             RefusalReason::BadField,
         ),
-        (Value::Unsigned(3), RefusalReason::BadField),
+        (int(3), RefusalReason::BadField),
         (Value::Array(Vec::new()), RefusalReason::MissingField),
         (
             map(&[
                 ("type", text("BlockRemoved")),
                 ("block_hashes", ints(&[1])),
-                ("deep", payload::nested(60)),
+                ("deep", (0..60).fold(Value::Nil, |inside, _| list(&[inside]))),
             ]),
             RefusalReason::TooDeep,
         ),
@@ -247,12 +228,7 @@ fn invalid_event_is_rejected_and_others_kept() {
 
 #[test]
 fn message_without_batch_is_rejected_and_keeps_seq() {
-    for bad in [
-        Value::Unsigned(1),
-        Value::Array(vec![Value::Float(1.0)]),
-        text("hello"),
-        Value::Nil,
-    ] {
+    for bad in [int(1), list(&[Value::F64(1.0)]), text("hello"), Value::Nil] {
         let batch = decode(42, &pack(&bad));
         assert_eq!(
             (batch.seq, batch.refused.as_slice()),
@@ -271,15 +247,15 @@ fn message_without_batch_is_rejected_and_keeps_seq() {
 
 #[test]
 fn batch_without_rank_or_as_map_decodes() {
-    let events = Value::Array(vec![positional("AllBlocksCleared", &[])]);
-    let short = decode(0, &pack(&Value::Array(vec![Value::Float(3.5), events.clone()])));
+    let events = list(&[positional("AllBlocksCleared", &[])]);
+    let short = decode(0, &pack(&list(&[Value::F64(3.5), events.clone()])));
     assert_eq!((short.ts, short.rank, short.events.len()), (3.5, None, 1));
     let map = decode(
         0,
         &pack(&map(&[
-            ("ts", Value::Float(3.5)),
+            ("ts", Value::F64(3.5)),
             ("events", events),
-            ("data_parallel_rank", Value::Unsigned(2)),
+            ("data_parallel_rank", int(2)),
         ])),
     );
     assert_eq!((map.ts, map.rank, map.events.len()), (3.5, Some(2), 1));
@@ -336,15 +312,7 @@ fn frames_parse_with_and_without_topic_and_delimiter() {
     assert_eq!(replay_request(258), [vec![], vec![0, 0, 0, 0, 0, 0, 1, 2]]);
 }
 
-/// Peak memory of this process in KiB, if the system reports it.
-fn peak_kib() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find(|l| l.starts_with("VmHWM:"))?;
-    line.split_whitespace().nth(1)?.parse().ok()
-}
-
-#[test]
-fn oversized_claims_are_rejected_in_50_ms_and_64_mib() {
+fn oversized_claims() -> [(&'static str, Vec<u8>); 9] {
     let claim = |head: &[u8]| {
         let mut payload = vec![0x92, 0xcb, 0, 0, 0, 0, 0, 0, 0, 0, 0x91];
         payload.extend_from_slice(head);
@@ -360,7 +328,7 @@ fn oversized_claims_are_rejected_in_50_ms_and_64_mib() {
     let mut wide = many.clone();
     wide.truncate(1_000);
     let huge = vec![0x92; MAX_PAYLOAD + 1];
-    let payloads: [(&str, Vec<u8>); 9] = [
+    [
         ("nesting depth 10,000", deep),
         ("10 M hashes", many),
         ("10 M hashes claimed", wide),
@@ -373,16 +341,28 @@ fn oversized_claims_are_rejected_in_50_ms_and_64_mib() {
             vec![0x92, 0xcb, 0, 0, 0, 0, 0, 0, 0, 0, 0xdd, 0xff, 0xff, 0xff, 0xff],
         ),
         ("payload above the size limit", huge),
-    ];
-    let before = peak_kib();
-    for (name, payload) in &payloads {
-        let batch = computed_within(Duration::from_millis(50), name, || decode(0, payload));
-        assert!(batch.events.is_empty(), "{name}");
-        assert!(!batch.refused.is_empty(), "{name}");
+    ]
+}
+
+#[test]
+fn oversized_claims_are_rejected_in_64_mib() {
+    for (name, payload) in oversized_claims() {
+        let batch = cairn_testkit::heap::within(64 << 20, || decode(0, &payload));
+        assert!(batch.events.is_empty() && !batch.refused.is_empty(), "{name}");
     }
-    if let (Some(before), Some(after)) = (before, peak_kib()) {
-        assert!(after - before < 64 << 10, "{} KiB more", after - before);
-    }
+}
+
+#[test]
+#[ignore = "needs valgrind"]
+fn oversized_claims_take_little_work_needs_valgrind() {
+    instructions::counting(|counter| {
+        for (name, payload) in oversized_claims() {
+            // Every payload is hashed once.
+            let (_, hashing) = counter.count(|| xxhash_rust::xxh3::xxh3_64(&payload));
+            let (_, count) = counter.count(|| decode(0, &payload));
+            assert!(count < 2 * hashing + 10_000_000, "{name}: {count} instructions");
+        }
+    });
 }
 
 #[test]

@@ -1,16 +1,12 @@
 //! A minimal HTTP client and event subscriber that share no code with the engine.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
+use cairn_agent::wire::{ReplayFrames, replay_frames};
 use cairn_engine_sim::{Config, Running};
+use cairn_testkit::{bounded, eventually, http};
 use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use zeromq::{DealerSocket, Socket, SocketRecv, SocketSend, SubSocket, ZmqMessage};
-
-/// Time limit of every wait.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Configuration of an engine without simulated delays, on free ports.
 pub fn instant() -> Config {
@@ -23,49 +19,19 @@ pub fn instant() -> Config {
     config
 }
 
-/// Sends a request on a new connection. Returns the status (0 if the connection closed without one) and the dechunked
-/// body.
-pub async fn call(address: SocketAddr, method: &str, path: &str, headers: &str, body: &str) -> (u16, String) {
-    let exchange = async {
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        let request = format!(
-            "{method} {path} HTTP/1.1\r\nhost: engine\r\nconnection: close\r\ncontent-length: {}\r\n{headers}\r\n{body}",
-            body.len()
-        );
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut response = Vec::new();
-        // A connection reset ends the response too.
-        let _ = stream.read_to_end(&mut response).await;
-        String::from_utf8(response).unwrap()
-    };
-    let response = tokio::time::timeout(TIMEOUT, exchange)
-        .await
-        .expect("the engine should respond in time");
-    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((response.as_str(), ""));
-    let status = head.split(' ').nth(1).map_or(0, |code| code.parse().unwrap());
-    if !head.to_ascii_lowercase().contains("transfer-encoding: chunked") {
-        return (status, body.to_owned());
-    }
-    let mut out = String::new();
-    let mut rest = body;
-    while let Some((size, after)) = rest.split_once("\r\n") {
-        let size = usize::from_str_radix(size, 16).unwrap();
-        if size == 0 {
-            break;
-        }
-        out.push_str(&after[..size]);
-        rest = &after[size + 2..];
-    }
-    (status, out)
+/// Returns the status and the body of the response.
+pub async fn call(engine: &Running, request: ::http::Request<http::Body>) -> (u16, String) {
+    let response = http::send(engine.http, request).await;
+    (response.status.into(), response.body)
 }
 
 pub async fn post(engine: &Running, path: &str, body: &Value) -> (u16, Value) {
-    let (status, body) = call(engine.http, "POST", path, "", &body.to_string()).await;
+    let (status, body) = call(engine, http::post(path, body.to_string())).await;
     (status, serde_json::from_str(&body).unwrap_or(Value::Null))
 }
 
 pub async fn get(engine: &Running, path: &str) -> (u16, String) {
-    call(engine.http, "GET", path, "", "").await
+    call(engine, http::get(path)).await
 }
 
 /// Completes a prompt of `len` tokens derived from `seed`. Returns the number of cached tokens.
@@ -89,10 +55,7 @@ pub async fn subscribe(engine: &Running, rank: usize) -> SubSocket {
 
 /// Receives the frames of the next message.
 pub async fn next(socket: &mut SubSocket) -> Vec<Vec<u8>> {
-    let message = tokio::time::timeout(TIMEOUT, socket.recv())
-        .await
-        .expect("an event should arrive in time")
-        .unwrap();
+    let message = bounded("a message", socket.recv()).await.unwrap();
     message.into_vec().into_iter().map(|frame| frame.to_vec()).collect()
 }
 
@@ -104,10 +67,7 @@ pub async fn replay(endpoint: &str, from: u64) -> Vec<Vec<Vec<u8>>> {
     socket.send(ZmqMessage::try_from(request).unwrap()).await.unwrap();
     let mut replies = Vec::new();
     loop {
-        let message = tokio::time::timeout(TIMEOUT, socket.recv())
-            .await
-            .expect("the replay socket should reply in time")
-            .unwrap();
+        let message = bounded("a message", socket.recv()).await.unwrap();
         let frames: Vec<Vec<u8>> = message.into_vec().into_iter().map(|frame| frame.to_vec()).collect();
         let end = frames.iter().any(|frame| frame == &[0xff; 8]);
         replies.push(frames);
@@ -117,17 +77,25 @@ pub async fn replay(endpoint: &str, from: u64) -> Vec<Vec<Vec<u8>>> {
     }
 }
 
-/// Polls until `check` returns a value. Panics after [`TIMEOUT`].
-pub async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut check: impl FnMut() -> F) -> T {
-    let poll = async {
-        loop {
-            if let Some(value) = check().await {
-                return value;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+/// The sequence numbers that rank 0 replays from `from` on.
+pub async fn replayed(engine: &Running, from: u64) -> Vec<u64> {
+    let replies = replay(engine.events()[0].replay.as_ref().unwrap(), from).await;
+    let seq = |reply: &Vec<Vec<u8>>| match replay_frames(reply).unwrap() {
+        ReplayFrames::Batch { seq, .. } => Some(seq),
+        ReplayFrames::End => None,
     };
-    tokio::time::timeout(TIMEOUT, poll)
-        .await
-        .unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+    replies.iter().filter_map(seq).collect()
+}
+
+/// Sends prompts until an event arrives, because a subscription takes effect only when the publisher has read it. Returns the number of
+/// prompts and the event's frames.
+pub async fn first_event(engine: &Running, socket: &mut SubSocket) -> (u32, Vec<Vec<u8>>) {
+    let mut prompts = 0;
+    eventually("an event", async || {
+        prompts += 1;
+        complete(engine, prompts, 40).await;
+        let frames = tokio::time::timeout(Duration::from_millis(50), next(socket)).await;
+        frames.map(|frames| (prompts, frames))
+    })
+    .await
 }

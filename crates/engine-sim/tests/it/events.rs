@@ -4,9 +4,11 @@ use cairn_agent::wire::{ReplayFrames, decode, live_frames, replay_frames};
 use cairn_engine_sim::events::EventFormat;
 use cairn_engine_sim::start;
 use cairn_ingest::EngineEvent;
+use cairn_testkit::http::With;
+use cairn_testkit::{eventually, http};
 use zeromq::{Socket, SubSocket};
 
-use crate::client::{complete, eventually, instant, next, replay, subscribe};
+use crate::client::{complete, first_event, instant, replay, replayed, subscribe};
 
 #[tokio::test]
 async fn events_arrive_live_and_replay_with_end_marker() {
@@ -20,16 +22,7 @@ async fn events_arrive_live_and_replay_with_end_marker() {
         config.events.topic = "kv@test".into();
         let engine = start(config).await.unwrap();
         let mut live = subscribe(&engine, 0).await;
-        // A subscription takes effect when the publisher has read it. Repeat until an event arrives.
-        let mut seed = 0;
-        let first = loop {
-            seed += 1;
-            complete(&engine, seed, 40).await;
-            let received = tokio::time::timeout(std::time::Duration::from_millis(50), next(&mut live)).await;
-            if let Ok(frames) = received {
-                break frames;
-            }
-        };
+        let (prompts, first) = first_event(&engine, &mut live).await;
         let received = live_frames(&first).unwrap();
         assert_eq!(received.topic, b"kv@test");
         let batch = decode(received.seq, received.payload);
@@ -47,7 +40,7 @@ async fn events_arrive_live_and_replay_with_end_marker() {
                 assert_eq!(payload, received.payload, "replayed and live payload should be equal");
             }
         }
-        assert_eq!(batches.len() as u32, seed);
+        assert_eq!(batches.len() as u32, prompts);
         engine.stop().await;
     }
 }
@@ -60,15 +53,7 @@ async fn full_replay_buffer_drops_oldest_batches() {
     for seed in 0..6 {
         complete(&engine, seed, 40).await;
     }
-    let replies = replay(engine.events()[0].replay.as_ref().unwrap(), 1).await;
-    let seqs: Vec<u64> = replies
-        .iter()
-        .filter_map(|response| match replay_frames(response).unwrap() {
-            ReplayFrames::Batch { seq, .. } => Some(seq),
-            ReplayFrames::End => None,
-        })
-        .collect();
-    assert_eq!(seqs, [3, 4, 5]);
+    assert_eq!(replayed(&engine, 1).await, [3, 4, 5]);
     engine.stop().await;
 }
 
@@ -81,14 +66,7 @@ async fn connecting_publisher_reaches_bound_subscriber() {
     config.events.bind = false;
     config.events.endpoint = endpoint;
     let engine = start(config).await.unwrap();
-    let mut seed = 0;
-    let frames = loop {
-        seed += 1;
-        complete(&engine, seed, 40).await;
-        if let Ok(frames) = tokio::time::timeout(std::time::Duration::from_millis(50), next(&mut socket)).await {
-            break frames;
-        }
-    };
+    let (_, frames) = first_event(&engine, &mut socket).await;
     assert!(!decode(0, live_frames(&frames).unwrap().payload).events.is_empty());
     engine.stop().await;
 }
@@ -100,15 +78,8 @@ async fn ranks_have_separate_caches_and_event_sockets() {
     let engine = start(config).await.unwrap();
     assert_ne!(engine.events()[0].live, engine.events()[1].live);
     let body = serde_json::json!({"prompt": vec![5; 40], "max_tokens": 1}).to_string();
-    let (status, _) = crate::client::call(
-        engine.http,
-        "POST",
-        "/v1/completions",
-        "x-data-parallel-rank: 1\r\n",
-        &body,
-    )
-    .await;
-    assert_eq!(status, 200);
+    let request = http::post("/v1/completions", body).with("x-data-parallel-rank", "1");
+    http::ok(engine.http, request).await;
     let (one, other) = (&engine.events()[1].replay, &engine.events()[0].replay);
     let replies = eventually("the batch of rank 1", || async {
         let replies = replay(one.as_ref().unwrap(), 0).await;

@@ -1,12 +1,10 @@
 //! Tests of fault injection and client disconnects.
 
-use cairn_agent::wire::{ReplayFrames, replay_frames};
 use cairn_engine_sim::{Running, start};
+use cairn_testkit::{eventually, http};
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
-use crate::client::{call, complete, eventually, get, instant, post, replay};
+use crate::client::{call, complete, get, instant, post, replayed};
 
 async fn inject(engine: &Running, name: &str, body: Value) {
     let (status, response) = post(engine, &format!("/sim/{name}"), &body).await;
@@ -15,17 +13,6 @@ async fn inject(engine: &Running, name: &str, body: Value) {
 
 async fn state(engine: &Running) -> Value {
     serde_json::from_str(&get(engine, "/sim/state").await.1).unwrap()
-}
-
-async fn replayed(engine: &Running) -> Vec<u64> {
-    let replies = replay(engine.events()[0].replay.as_ref().unwrap(), 0).await;
-    let batches = replies
-        .iter()
-        .filter_map(|response| match replay_frames(response).unwrap() {
-            ReplayFrames::Batch { seq, .. } => Some(seq),
-            ReplayFrames::End => None,
-        });
-    batches.collect()
 }
 
 #[tokio::test]
@@ -44,9 +31,9 @@ async fn restart_clears_cache_and_keeps_ports() {
         (after["ranks"][0]["next_seq"].as_u64(), engine.events()),
         (Some(0), endpoints)
     );
-    assert_eq!(replayed(&engine).await, Vec::<u64>::new());
+    assert_eq!(replayed(&engine, 0).await, Vec::<u64>::new());
     assert_eq!(complete(&engine, 1, 40).await, 0);
-    assert_eq!(replayed(&engine).await, [0]);
+    assert_eq!(replayed(&engine, 0).await, [0]);
     engine.stop().await;
 }
 
@@ -57,16 +44,16 @@ async fn replay_has_dropped_batches_unless_from_replay_is_set() {
     for seed in 0..3 {
         complete(&engine, seed, 40).await;
     }
-    assert_eq!(replayed(&engine).await, [0, 1, 2]);
+    assert_eq!(replayed(&engine, 0).await, [0, 1, 2]);
     inject(&engine, "drop_events", json!({"batches": null, "from_replay": true})).await;
     complete(&engine, 3, 40).await;
     inject(&engine, "clear", json!({})).await;
     complete(&engine, 4, 40).await;
-    assert_eq!(replayed(&engine).await, [0, 1, 2, 4]);
+    assert_eq!(replayed(&engine, 0).await, [0, 1, 2, 4]);
     assert_eq!(state(&engine).await["ranks"][0]["dropped_batches"], 3);
     inject(&engine, "lose_replay", json!({})).await;
-    eventually("the empty replay buffer", || async {
-        replayed(&engine).await.is_empty().then_some(())
+    eventually("the empty replay buffer", async || {
+        replayed(&engine, 0).await.is_empty()
     })
     .await;
     engine.stop().await;
@@ -82,9 +69,14 @@ async fn unavailable_and_cut_streams_apply_the_given_times() {
     assert_eq!(post(&engine, "/v1/completions", &body).await.0, 200);
     inject(&engine, "cut_streams", json!({"after_chunks": 2})).await;
     let stream = json!({"prompt": "a", "max_tokens": 8, "stream": true}).to_string();
-    let (_, aborted) = call(engine.http, "POST", "/v1/completions", "", &stream).await;
-    assert!(aborted.matches("data: ").count() <= 2 && !aborted.contains("[DONE]"));
-    let (_, complete) = call(engine.http, "POST", "/v1/completions", "", &stream).await;
+    // The connection may break before the head of the response has left.
+    let mut connection = http::connect(engine.http).await;
+    let request = http::post("/v1/completions", stream.clone());
+    if let Ok(response) = connection.send_request(request).await {
+        let aborted = http::read(response).await.body;
+        assert!(aborted.matches("data: ").count() <= 2 && !aborted.contains("[DONE]"));
+    }
+    let (_, complete) = call(&engine, http::post("/v1/completions", stream)).await;
     assert!(complete.ends_with("data: [DONE]\n\n"));
     assert_eq!(post(&engine, "/sim/nonsense", &json!({})).await.0, 404);
     assert_eq!(post(&engine, "/sim/slow", &json!({"factor": -1})).await.0, 400);
@@ -98,13 +90,11 @@ async fn hung_scheduler_serves_health_but_no_completions() {
     assert_eq!(get(&engine, "/health").await.0, 200);
     let body = json!({"prompt": "a", "max_tokens": 2});
     let mut waiting = Box::pin(post(&engine, "/v1/completions", &body));
-    let inside = eventually("the waiting request", || async {
-        (state(&engine).await["ranks"][0]["waiting"] == 1).then_some(())
-    });
+    let inside = http::json_when(engine.http, "/sim/state", |state| state["ranks"][0]["waiting"] == 1);
     tokio::select! {
         biased;
         _ = &mut waiting => panic!("the hung engine responded"),
-        () = inside => {}
+        _ = inside => {}
     }
     inject(&engine, "clear", json!({})).await;
     assert_eq!(waiting.as_mut().await.0, 200);
@@ -118,16 +108,12 @@ async fn reset_and_sleep_clear_the_cache() {
     complete(&engine, 1, 40).await;
     let (status, done) = post(&engine, "/reset_prefix_cache", &json!({})).await;
     assert_eq!((status, done["success"].as_bool()), (200, Some(true)));
-    assert_eq!(replayed(&engine).await, [0]);
+    assert_eq!(replayed(&engine, 0).await, [0]);
     assert_eq!(complete(&engine, 1, 40).await, 0);
     assert_eq!(post(&engine, "/sleep", &json!({})).await.0, 200);
     assert!(get(&engine, "/is_sleeping").await.1.contains("true"));
-    assert!(
-        get(&engine, "/metrics")
-            .await
-            .1
-            .contains("sleep_state=\"weights_offloaded\"} 1")
-    );
+    let offloaded = r#"vllm:engine_sleep_state{sleep_state="weights_offloaded"}"#;
+    assert_eq!(http::scrape(engine.http, offloaded).await, 1.0);
     assert_eq!(post(&engine, "/wake_up", &json!({})).await.0, 200);
     assert_eq!(complete(&engine, 1, 40).await, 0);
     engine.stop().await;
@@ -142,13 +128,11 @@ async fn paused_engine_accepts_requests_and_answers_them_later() {
     assert_eq!(get(&engine, "/ready").await.0, 503);
     let body = json!({"prompt": "a", "max_tokens": 2});
     let mut waiting = Box::pin(post(&engine, "/v1/completions", &body));
-    let inside = eventually("the waiting request", || async {
-        (state(&engine).await["ranks"][0]["waiting"] == 1).then_some(())
-    });
+    let inside = http::json_when(engine.http, "/sim/state", |state| state["ranks"][0]["waiting"] == 1);
     tokio::select! {
         biased;
         _ = &mut waiting => panic!("the paused engine responded"),
-        () = inside => {}
+        _ = inside => {}
     }
     assert_eq!(post(&engine, "/resume", &json!({})).await.0, 200);
     assert_eq!(waiting.as_mut().await.0, 200);
@@ -162,15 +146,8 @@ async fn client_disconnect_aborts_its_request() {
     config.timing.speed = 1.0;
     let engine = start(config).await.unwrap();
     let body = json!({"prompt": "a", "max_tokens": 20_000, "ignore_eos": true, "stream": true}).to_string();
-    let mut stream = TcpStream::connect(engine.http).await.unwrap();
-    let head = format!(
-        "POST /v1/completions HTTP/1.1\r\nhost: e\r\ncontent-length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    stream.write_all(head.as_bytes()).await.unwrap();
-    let mut first = [0u8; 16];
-    stream.read_exact(&mut first).await.unwrap();
-    assert_eq!(state(&engine).await["ranks"][0]["running"], 1);
+    let stream = http::open(engine.http, http::post("/v1/completions", body)).await;
+    http::json_when(engine.http, "/sim/state", |state| state["ranks"][0]["running"] == 1).await;
     drop(stream);
     eventually("the aborted request", || async {
         let state = state(&engine).await;

@@ -6,6 +6,7 @@ use cairn_agent::wire::decode;
 use cairn_engine_sim::events::{Encoder, EventFormat, HashFormat};
 use cairn_ingest::{EngineEvent, Medium as Read};
 use cairn_replay::engine_model::{CacheEvent, EngineHash, Medium};
+use cairn_testkit::fixture;
 
 fn stored(medium: Medium, parent: Option<EngineHash>) -> CacheEvent {
     CacheEvent::Stored {
@@ -27,16 +28,9 @@ fn batch() -> Vec<CacheEvent> {
 }
 
 #[test]
-fn payloads_equal_captured_engine_payloads() {
-    let Ok(directory) = std::env::var("CAIRN_CAPTURES") else {
-        use std::io::Write as _;
-        // Written directly to stderr, because the test harness hides the output of passing tests.
-        let _ = writeln!(
-            std::io::stderr(),
-            "SKIPPED: payloads_equal_captured_engine_payloads: set CAIRN_CAPTURES=<directory of captured payloads>"
-        );
-        return;
-    };
+#[ignore = "needs CAIRN_CAPTURES"]
+fn payloads_equal_those_of_engines_needs_captures() {
+    let directory = fixture("CAIRN_CAPTURES");
     let versions = [
         (EventFormat::Vllm0_9, "0.9.2"),
         (EventFormat::Vllm0_10_2, "0.10.2"),
@@ -53,7 +47,7 @@ fn payloads_equal_captured_engine_payloads() {
         (EventFormat::Vllm0_33, "0.33.0"),
     ];
     for (format, version) in versions {
-        let captured = std::fs::read(format!("{directory}/legacy/{version}.int.msgpack")).unwrap();
+        let captured = std::fs::read(directory.join(format!("legacy/{version}.int.msgpack"))).unwrap();
         let ours = Encoder::new(format, HashFormat::Int, false, 4, 1).batch(1_700_000_000.5, &batch());
         assert_eq!(ours, captured, "{version}");
     }

@@ -2,6 +2,8 @@
 
 use cairn_engine_sim::events::EventFormat;
 use cairn_engine_sim::start;
+use cairn_testkit::http;
+use cairn_testkit::http::With;
 use serde_json::{Value, json};
 
 use crate::client::{call, get, instant, post};
@@ -53,7 +55,7 @@ async fn streamed_text_equals_complete_response() {
     let (_, complete) = post(&engine, "/v1/chat/completions", &body).await;
     body["stream"] = json!(true);
     body["stream_options"] = json!({"include_usage": true});
-    let (status, text) = call(engine.http, "POST", "/v1/chat/completions", "", &body.to_string()).await;
+    let (status, text) = call(&engine, http::post("/v1/chat/completions", body.to_string())).await;
     assert_eq!(status, 200);
     let events = stream_events(&text);
     assert_eq!(events[0]["choices"][0]["delta"]["role"], "assistant");
@@ -102,7 +104,7 @@ async fn values_of_another_type_are_converted_like_in_engines() {
         r#"{"prompt":"a","max_tokens":"3","stream":"false"}"#,
         "\u{feff}{\"prompt\":\"a\",\"max_tokens\":3,\"stream\":0}",
     ] {
-        let (status, response) = call(engine.http, "POST", "/v1/completions", "", body).await;
+        let (status, response) = call(&engine, http::post("/v1/completions", body)).await;
         assert_eq!(status, 200, "{body}: {response}");
         let response: Value = serde_json::from_str(&response).unwrap();
         assert_eq!(response["usage"]["completion_tokens"], 3);
@@ -160,7 +162,7 @@ async fn invalid_requests_get_errors_that_name_the_cause() {
         ),
     ];
     for (path, body, expected, names) in cases {
-        let (status, response) = call(engine.http, "POST", path, "", &body).await;
+        let (status, response) = call(&engine, http::post(path, body.clone())).await;
         assert_eq!(status, expected, "{path} {body}: {response}");
         let response: Value = serde_json::from_str(&response).unwrap();
         assert_eq!(response["error"]["code"], expected);
@@ -194,30 +196,19 @@ async fn metrics_models_and_control_endpoints_respond() {
     for path in ["/health", "/ping", "/version", "/load", "/is_sleeping"] {
         assert_eq!(get(&engine, path).await.0, 200, "{path}");
     }
-    let (status, _) = call(
-        engine.http,
-        "POST",
-        "/v1/completions",
-        "x-data-parallel-rank: 1\r\n",
-        "{\"prompt\":\"a\"}",
-    )
-    .await;
-    assert_eq!(status, 200);
-    let (status, _) = call(
-        engine.http,
-        "POST",
-        "/v1/completions",
-        "x-data-parallel-rank: 2\r\n",
-        "{\"prompt\":\"a\"}",
-    )
-    .await;
-    assert_eq!(status, 400);
+    for (rank, status) in [("1", 200), ("2", 400)] {
+        let request = http::post("/v1/completions", "{\"prompt\":\"a\"}").with("x-data-parallel-rank", rank);
+        assert_eq!(call(&engine, request).await.0, status);
+    }
     let (_, page) = get(&engine, "/metrics").await;
     for line in [
         "vllm:num_requests_running{engine=\"0\",model_name=\"cairn-tiny\"} 0",
         "vllm:num_requests_waiting{engine=\"1\",model_name=\"cairn-tiny\"} 0",
         "vllm:generation_tokens_total{engine=\"1\",model_name=\"cairn-tiny\"} 16",
         "vllm:time_to_first_token_seconds_count{engine=\"1\",model_name=\"cairn-tiny\"} 1",
+        // As in the text format that engines serve, and unlike OpenMetrics.
+        "# TYPE vllm:generation_tokens_total counter",
+        "# TYPE vllm:cache_config_info gauge",
         // The blocks of both ranks, and the tokens of one.
         "kv_cache_size_tokens=\"131088\",num_gpu_blocks=\"16386\"",
     ] {
@@ -259,8 +250,8 @@ async fn key_is_required_like_in_engines() {
     config.security.cluster_token_file = Some(key.path().to_owned());
     let engine = start(config).await.unwrap();
     assert_eq!(get(&engine, "/v1/models").await.0, 401);
-    let sent = "authorization: Bearer sixteen-characters\r\n";
-    assert_eq!(call(engine.http, "GET", "/v1/models", sent, "").await.0, 200);
+    let request = http::get("/v1/models").with("authorization", "Bearer sixteen-characters");
+    assert_eq!(call(&engine, request).await.0, 200);
     for open in ["/health", "/metrics", "/kv_event_sources"] {
         assert_eq!(get(&engine, open).await.0, 200, "{open}");
     }

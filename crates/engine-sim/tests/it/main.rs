@@ -7,4 +7,3 @@ mod faults;
 mod formats;
 mod http;
 mod transfers;
-use cairn_testkit::watch;

@@ -1,12 +1,10 @@
 //! Tests of KV transfers between a prefill and a decode engine.
 
-use std::time::Duration;
-
 use cairn_engine_sim::{Running, start};
+use cairn_testkit::{eventually, http};
 use serde_json::{Value, json};
 
-use crate::client::{call, eventually, get, instant, post};
-use crate::watch::Watch;
+use crate::client::{call, get, instant, post};
 
 fn leg(params: Value) -> Value {
     json!({"prompt": (0..100).collect::<Vec<u32>>(), "max_tokens": 8, "kv_transfer_params": params})
@@ -54,21 +52,17 @@ async fn disaggregated_output_equals_single_engine_output() {
 }
 
 #[tokio::test]
-async fn decode_fails_within_1s_after_prefill_engine_restart_or_exit() {
+async fn decode_fails_after_prefill_engine_restart_or_exit() {
     let (p, d) = (start(instant()).await.unwrap(), start(instant()).await.unwrap());
     let before = prefill(&p).await;
     assert_eq!(post(&p, "/sim/restart", &json!({})).await.0, 200);
-    let watch = Watch::start();
     assert_eq!(post(&d, "/v1/completions", &leg(before)).await.0, 500);
-    watch.within(Duration::from_secs(1), "the failed request");
     let last = prefill(&p).await;
     p.stop().await;
-    let watch = Watch::start();
     assert_eq!(post(&d, "/v1/completions", &leg(last.clone())).await.0, 500);
-    watch.within(Duration::from_secs(1), "the failed request");
     let mut streamed = leg(last);
     streamed["stream"] = json!(true);
-    let (_, text) = call(d.http, "POST", "/v1/completions", "", &streamed.to_string()).await;
+    let (_, text) = call(&d, http::post("/v1/completions", streamed.to_string())).await;
     assert!(
         text.contains("\"code\":500") && text.ends_with("data: [DONE]\n\n"),
         "{text}"
@@ -95,10 +89,7 @@ async fn rejected_decode_request_releases_blocks_only_if_its_body_is_valid() {
     let mut unknown = leg(params);
     unknown["model"] = json!("other");
     assert_eq!(post(&d, "/v1/completions", &unknown).await.0, 404);
-    eventually("the release of the blocks", || async {
-        (held().await == Some(0)).then_some(())
-    })
-    .await;
+    eventually("the release of the blocks", async || held().await == Some(0)).await;
     for engine in [p, d] {
         engine.stop().await;
     }

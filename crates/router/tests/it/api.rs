@@ -1,12 +1,12 @@
 //! All paths except chat and text completions.
 
+use cairn_testkit::engine::{Engine, Mode};
+use cairn_testkit::http::{With, get, ok, open, post, scrape, send};
 use cairn_tokens::{ChatRequest, ModelTokens};
 use http_body_util::BodyExt;
 use serde_json::json;
 
-use super::client::{BOUND, get, metric, open, post, send};
-use super::engine::{Engine, Mode};
-use super::routing::{TestCluster, status};
+use super::cluster::{TestCluster, status_when};
 use super::{config, router};
 
 #[tokio::test]
@@ -55,8 +55,7 @@ async fn every_generating_path_goes_to_the_cached_prompt() {
         ("/invocations", json!({"messages": chat["messages"]}), 2),
     ] {
         let before = cluster.counts();
-        let mut request = post(path, body.to_string());
-        request.headers_mut().insert("x-cairn-debug", "1".parse().unwrap());
+        let request = post(path, body.to_string()).with("x-cairn-debug", "1");
         let response = send(router.addr, request).await;
         assert_eq!(response.status, 200, "{path}: {response:?}");
         let hit: u32 = response.headers["x-cairn-overlap"].to_str().unwrap().parse().unwrap();
@@ -80,16 +79,9 @@ async fn cache_hit_is_compared_only_if_the_chosen_rank_served_the_request() {
         let mut config = config(&[&engine]);
         config.engine[0].ranks = ranks;
         let router = router(config).await;
-        let deadline = tokio::time::Instant::now() + BOUND;
-        while !status(&router).await["pools"][0]["tokenizer"]
-            .to_string()
-            .contains("built in")
-        {
-            assert!(tokio::time::Instant::now() < deadline, "no tokenizer");
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-        assert_eq!(send(router.addr, post("/v1/responses", body.clone())).await.status, 200);
-        let total = metric(router.addr, "cairn_router_cached_tokens_total").await;
+        status_when(&router, |s| s["pools"][0]["tokenizer"].to_string().contains("built in")).await;
+        ok(router.addr, post("/v1/responses", body.clone())).await;
+        let total = scrape(router.addr, "cairn_router_cached_tokens_total").await;
         assert_eq!(total, compared, "{ranks} ranks, SGLang: {sglang}");
     }
 }
@@ -111,19 +103,15 @@ async fn other_paths_are_forwarded_unchanged() {
     }
     let form = "--x\r\ncontent-disposition: form-data; name=\"model\"\r\n\r\nm\r\n--x\r\n\
                 content-disposition: form-data; name=\"file\"; filename=\"a.wav\"\r\n\r\nRIFF\r\n--x--\r\n";
-    let mut request = post("/v1/audio/transcriptions", form);
-    let content_type = "multipart/form-data; boundary=x".parse().unwrap();
-    request.headers_mut().insert("content-type", content_type);
-    assert_eq!(send(router.addr, request).await.status, 200);
+    let request = post("/v1/audio/transcriptions", form).with("content-type", "multipart/form-data; boundary=x");
+    ok(router.addr, request).await;
     let seen = engine.seen().pop().unwrap();
     assert_eq!(
         (seen.path.as_str(), seen.body.as_str()),
         ("/v1/audio/transcriptions", form)
     );
     let unknown = form.replace("\r\nm\r\n", "\r\nother\r\n");
-    let mut request = post("/v1/audio/transcriptions", unknown);
-    let content_type = "multipart/form-data; boundary=x".parse().unwrap();
-    request.headers_mut().insert("content-type", content_type);
+    let request = post("/v1/audio/transcriptions", unknown).with("content-type", "multipart/form-data; boundary=x");
     assert_eq!(send(router.addr, request).await.error_code(), "model_not_found");
     assert_eq!(send(router.addr, get("/v1/models/m")).await.json()["id"], "m");
     assert_eq!(
@@ -138,7 +126,7 @@ async fn time_to_first_token_ends_with_the_first_output() {
     engine.state.lock().announces = true;
     engine.set(Mode::Hold { after: 0 });
     let router = router(config(&[&engine])).await;
-    let count = async || metric(router.addr, "cairn_router_ttft_seconds_count").await;
+    let count = async || scrape(router.addr, "cairn_router_ttft_seconds_count").await;
     for (served, (path, body)) in [
         ("/v1/responses", json!({"model": "m", "input": "hi", "stream": true})),
         ("/v1/completions", json!({"model": "m", "prompt": "hi", "stream": true})),
@@ -177,12 +165,7 @@ async fn sglang_serves_its_only_model_by_the_name_default() {
 
 #[tokio::test]
 async fn earlier_response_is_found_on_the_engine_that_has_it() {
-    let engines = [
-        Engine::start("m").await,
-        Engine::start("m").await,
-        Engine::start("m").await,
-        Engine::start("m").await,
-    ];
+    let engines = Engine::several::<4>("m").await;
     let router = router(config(&engines.each_ref())).await;
     for engine in &engines {
         engine.set(Mode::Status(404));
@@ -190,11 +173,8 @@ async fn earlier_response_is_found_on_the_engine_that_has_it() {
     engines[2].set(Mode::Respond { chunks: 1 });
     let follow_up = json!({"model": "m", "input": "and?", "previous_response_id": "resp_1"}).to_string();
     for _ in 0..3 {
-        assert_eq!(send(router.addr, get("/v1/responses/resp_1")).await.status, 200);
-        assert_eq!(
-            send(router.addr, post("/v1/responses", follow_up.clone())).await.status,
-            200
-        );
+        ok(router.addr, get("/v1/responses/resp_1")).await;
+        ok(router.addr, post("/v1/responses", follow_up.clone())).await;
     }
     engines[2].set(Mode::Status(404));
     assert_eq!(send(router.addr, get("/v1/responses/resp_2")).await.status, 404);
@@ -202,27 +182,20 @@ async fn earlier_response_is_found_on_the_engine_that_has_it() {
 
 #[tokio::test]
 async fn adapters_are_loaded_on_all_engines() {
-    let engines = [Engine::start("m").await, Engine::start("m").await];
+    let engines = Engine::several::<2>("m").await;
     engines[1].state.lock().sglang = true;
     let router = router(config(&[&engines[0], &engines[1]])).await;
     let body = json!({"lora_name": "sql", "lora_path": "/adapters/sql"}).to_string();
-    let response = send(router.addr, post("/v1/load_lora_adapter", body.clone())).await;
-    assert_eq!(response.status, 200, "{response:?}");
+    ok(router.addr, post("/v1/load_lora_adapter", body.clone())).await;
     for (engine, path) in engines.iter().zip(["/v1/load_lora_adapter", "/load_lora_adapter"]) {
         let seen = engine.seen().pop().unwrap();
         assert_eq!((seen.path.as_str(), &seen.body), (path, &body));
     }
     engines[1].set(Mode::Status(400));
     let response = send(router.addr, post("/v1/unload_lora_adapter", body.clone())).await;
-    assert_eq!(
-        (response.status.as_u16(), response.error_code().as_str()),
-        (502, "engine_failed")
-    );
+    response.assert_error(502, "engine_failed");
     assert_eq!(response.json()["engines"].as_array().unwrap().len(), 2);
-    let mut request = post("/v1/load_lora_adapter", body);
-    request
-        .headers_mut()
-        .insert("x-forwarded-for", "10.0.0.1".parse().unwrap());
+    let request = post("/v1/load_lora_adapter", body).with("x-forwarded-for", "10.0.0.1");
     assert_eq!(
         send(router.addr, request).await.status,
         401,

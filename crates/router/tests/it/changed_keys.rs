@@ -1,11 +1,10 @@
 //! API keys of tenants and engines, also when they change while the router runs.
 
-use std::time::Duration;
-
 use cairn_router::{Config, TenantConfig};
+use cairn_testkit::engine::Engine;
+use cairn_testkit::eventually;
+use cairn_testkit::http::{With, post, scrape, send};
 
-use super::client::{BOUND, metric, post, send};
-use super::engine::Engine;
 use super::faults::WHOLE;
 use super::{config, router};
 
@@ -29,28 +28,19 @@ async fn changed_keys_are_used_without_a_restart() {
     })
     .await;
     let status = async |key: &str| {
-        let mut request = post("/v1/completions", WHOLE);
-        let authorization = format!("Bearer {key}").parse().unwrap();
-        request.headers_mut().insert("authorization", authorization);
+        let request = post("/v1/completions", WHOLE).with("authorization", &format!("Bearer {key}"));
         send(router.addr, request).await.status
     };
     let refused = async |expected: f64| {
-        let deadline = tokio::time::Instant::now() + BOUND;
-        while metric(router.addr, "cairn_credentials_refused").await != expected {
-            assert!(tokio::time::Instant::now() < deadline, "the change wasn't noticed");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let noticed = async || scrape(router.addr, "cairn_credentials_refused").await == expected;
+        eventually("the change to be noticed", noticed).await;
     };
     assert_eq!(status("old-key").await, 200);
 
     accept("new-engine-key");
     std::fs::write(&engine_file, "new-engine-key\n").unwrap();
     std::fs::write(&tenant_file, "new-key\n").unwrap();
-    let deadline = tokio::time::Instant::now() + BOUND;
-    while status("new-key").await != 200 {
-        assert!(tokio::time::Instant::now() < deadline, "the new keys aren't used");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually("the new keys", async || status("new-key").await == 200).await;
     assert_eq!(status("old-key").await, 401);
 
     // Files that are empty or missing change nothing.
@@ -82,12 +72,10 @@ async fn tenants_are_separated_on_every_path() {
         ..config(&[&engine])
     })
     .await;
-    let salt = async |path: &str, name: &str, value: &str, salt: &str| {
+    let salt = async |path: &str, name: &'static str, value: &str, salt: &str| {
         let body = serde_json::json!({"model": "m", "max_tokens": 1, "messages": [{"role": "user", "content": "hi"}],
             "cache_salt": salt});
-        let mut request = post(path, body.to_string());
-        let name: http::HeaderName = name.parse().unwrap();
-        request.headers_mut().insert(name, value.parse().unwrap());
+        let request = post(path, body.to_string()).with(name, value);
         assert_eq!(send(router.addr, request).await.status, 200, "{path}");
         let seen = engine.seen().pop().unwrap();
         let keys = ["authorization", "x-api-key"];
@@ -95,7 +83,7 @@ async fn tenants_are_separated_on_every_path() {
             keys.iter().all(|key| !seen.headers.contains_key(*key)),
             "the key is the tenant's"
         );
-        let body: serde_json::Value = serde_json::from_str(&seen.body).unwrap();
+        let body = seen.json();
         body["cache_salt"].as_str().unwrap().to_owned()
     };
     for path in ["/v1/messages", "/v1/chat/completions/batch"] {

@@ -1,35 +1,35 @@
 //! Client connections: how long they live, HTTP/2, web pages, and answers that tell clients when to retry.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use cairn_router::Config;
+use cairn_testkit::engine::{Engine, Mode};
+use cairn_testkit::eventually;
+use cairn_testkit::http::{With, connect, get, ok, post, read, send};
 use http::{Method, Request};
 use http_body_util::{BodyExt, Full};
-use hyper::client::conn::{http1, http2};
+use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 
-use super::client::{BOUND, get, post, send};
-use super::engine::{Engine, Mode};
+use super::cluster::{status_when, workers};
 use super::faults::WHOLE;
-use super::routing::status;
 use super::{config, router};
 
 #[tokio::test]
 async fn idle_connection_outlives_those_of_load_balancers() {
     let engine = Engine::start("m").await;
-    let router = router(config(&[&engine])).await;
-    let stream = TcpStream::connect(router.addr).await.unwrap();
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.unwrap();
-    tokio::spawn(connection);
-    for pause in [0, 12] {
-        tokio::time::sleep(Duration::from_secs(pause)).await;
-        let response = sender.send_request(post("/v1/completions", WHOLE)).await;
-        let response = response.expect("the connection is open");
-        assert_eq!(response.status(), 200);
-        response.into_body().collect().await.unwrap();
-    }
+    let mut short = config(&[&engine]);
+    short.idle_timeout_ms = 1_000;
+    let (usual, short) = (router(config(&[&engine])).await, router(short).await);
+    let mut kept = connect(usual.addr).await;
+    let first = kept.send_request(post("/v1/completions", WHOLE)).await.unwrap();
+    assert_eq!(read(first).await.status, 200);
+    // A timeout that ignores the setting would close the older connection first.
+    let mut closed = connect(short.addr).await;
+    read(closed.send_request(get("/live")).await.unwrap()).await;
+    eventually("the short timeout", async || closed.is_closed()).await;
+    let second = kept.send_request(post("/v1/completions", WHOLE)).await;
+    assert_eq!(second.expect("the connection is open").status(), 200);
     assert!(Config::default().idle_timeout_ms > 60_000);
 }
 
@@ -37,9 +37,7 @@ async fn idle_connection_outlives_those_of_load_balancers() {
 async fn connection_survives_a_rejected_request() {
     let engine = Engine::start("m").await;
     let router = router(config(&[&engine])).await;
-    let stream = TcpStream::connect(router.addr).await.unwrap();
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.unwrap();
-    tokio::spawn(connection);
+    let mut sender = connect(router.addr).await;
     let large = "x".repeat(300_000);
     for (path, status) in [
         ("/nothing", 404),
@@ -59,11 +57,7 @@ async fn connection_survives_a_rejected_request() {
 async fn http2_is_accepted_with_prior_knowledge() {
     let engine = Engine::start("m").await;
     let router = router(config(&[&engine])).await;
-    let stream = TcpStream::connect(router.addr).await.unwrap();
-    let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
-        .await
-        .unwrap();
-    tokio::spawn(connection);
+    let sender = connect_http2(router.addr).await;
     let mut requests = Vec::new();
     for stream in [false, true].repeat(10) {
         let mut sender = sender.clone();
@@ -93,15 +87,11 @@ async fn engines_get_a_path_whatever_the_client_sends() {
         // The engine would redirect the client to its own address.
         ("/v1/completions/", "/v1/completions"),
     ] {
-        let stream = TcpStream::connect(router.addr).await.unwrap();
-        let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
-            .await
-            .unwrap();
-        tokio::spawn(connection);
+        let mut sender = connect_http2(router.addr).await;
         let request = Request::post(format!("http://router{path}")).body(Full::new(Bytes::from(WHOLE)));
         assert_eq!(sender.send_request(request.unwrap()).await.unwrap().status(), 200);
         assert_eq!(engine.seen().pop().unwrap().target, target);
-        assert_eq!(send(router.addr, post(path, WHOLE)).await.status, 200);
+        ok(router.addr, post(path, WHOLE)).await;
         assert_eq!(engine.seen().pop().unwrap().target, target);
     }
 }
@@ -111,11 +101,7 @@ async fn operators_need_a_loopback_address_with_http2_too() {
     let engine = Engine::start("m").await;
     let router = router(config(&[&engine])).await;
     for (host, status) in [("127.0.0.1", 200), ("api.example", 401)] {
-        let stream = TcpStream::connect(router.addr).await.unwrap();
-        let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
-            .await
-            .unwrap();
-        tokio::spawn(connection);
+        let mut sender = connect_http2(router.addr).await;
         let request = Request::get(format!("http://{host}/cairn/status")).body(Full::<Bytes>::default());
         let response = sender.send_request(request.unwrap()).await.unwrap();
         assert_eq!(response.status(), status, "{host}");
@@ -150,17 +136,11 @@ async fn web_pages_of_listed_origins_may_send_requests() {
         response.headers["access-control-allow-headers"],
         "authorization,content-type"
     );
-    let mut request = post("/v1/completions", WHOLE);
-    request
-        .headers_mut()
-        .insert("origin", "https://chat.example".parse().unwrap());
+    let request = post("/v1/completions", WHOLE).with("origin", "https://chat.example");
     let response = send(open.addr, request).await;
     assert_eq!(response.headers["access-control-allow-origin"], "https://chat.example");
-    let mut request = get("/cairn/status");
-    let origin = "https://chat.example".parse().unwrap();
-    request.headers_mut().insert("origin", origin);
-    let response = send(open.addr, request).await;
-    assert_eq!(response.status, 200);
+    let request = get("/cairn/status").with("origin", "https://chat.example");
+    let response = ok(open.addr, request).await;
     assert!(
         !response.headers.contains_key("access-control-allow-origin"),
         "operator paths are not for web pages"
@@ -180,7 +160,7 @@ async fn web_pages_of_listed_origins_may_send_requests() {
 
 #[tokio::test]
 async fn clients_are_told_to_wait_if_all_engines_are_overloaded() {
-    let engines = [Engine::start("m").await, Engine::start("m").await];
+    let engines = Engine::several::<2>("m").await;
     let router = router(config(&[&engines[0], &engines[1]])).await;
     for (status, retry_after, expected) in [
         (503, None, "1"),
@@ -200,35 +180,28 @@ async fn clients_are_told_to_wait_if_all_engines_are_overloaded() {
 
 #[tokio::test]
 async fn refused_connections_do_not_use_up_the_attempts() {
-    let engines = [
-        Engine::start("m").await,
-        Engine::start("m").await,
-        Engine::start("m").await,
-        Engine::start("m").await,
-        Engine::start("m").await,
-    ];
+    let engines = Engine::several::<5>("m").await;
     // Checked once at the start only, so that requests find the dead engines.
     let config = Config {
         health_check_interval_ms: 3_600_000,
         ..config(&engines.each_ref())
     };
     let router = router(config).await;
-    let deadline = tokio::time::Instant::now() + BOUND;
-    loop {
-        let workers = status(&router).await["workers"].clone();
-        let healthy = |worker: &&serde_json::Value| worker["health"] == "healthy" && worker["pool"] == "m";
-        if workers.as_array().unwrap().iter().filter(healthy).count() == engines.len() {
-            break;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{workers}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let healthy = |worker: &&serde_json::Value| worker["health"] == "healthy" && worker["pool"] == "m";
+    status_when(&router, |status| workers(status).filter(healthy).count() == 5).await;
     engines[1..].iter().for_each(Engine::kill);
     for _ in 0..5 {
-        assert_eq!(send(router.addr, post("/v1/completions", WHOLE)).await.status, 200);
+        ok(router.addr, post("/v1/completions", WHOLE)).await;
     }
     engines[0].kill();
     let response = send(router.addr, post("/v1/completions", WHOLE)).await;
     assert_eq!(response.status, 503, "{response:?}");
     assert!(response.headers.contains_key("retry-after"));
+}
+
+async fn connect_http2(at: std::net::SocketAddr) -> http2::SendRequest<Full<Bytes>> {
+    let stream = TokioIo::new(TcpStream::connect(at).await.unwrap());
+    let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.unwrap();
+    tokio::spawn(connection);
+    sender
 }

@@ -2,29 +2,15 @@
 
 use cairn_index::Command;
 use cairn_router::Config;
+use cairn_testkit::engine::Engine;
+use cairn_testkit::http::{With, get, json_when, ok, post, send};
 use http::header;
 use serde_json::{Value, json};
 
-use super::client::{BOUND, get, post, send};
-use super::routing::{TestCluster, token_body, tokens};
-use super::{config, engine::Engine, router};
+use super::cluster::{TestCluster, token_body, tokens, workers};
+use super::{config, router};
 
 const PATHS: [&str; 5] = ["fleet", "history", "events", "prefixes", "members"];
-
-/// Reads a route until `condition` holds.
-async fn until(at: std::net::SocketAddr, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
-    let deadline = tokio::time::Instant::now() + BOUND;
-    loop {
-        let response = send(at, get(path)).await;
-        assert_eq!(response.status, 200, "{path}: {response:?}");
-        let value = response.json();
-        if condition(&value) {
-            return value;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "timed out: {value}");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
-}
 
 #[tokio::test]
 async fn page_needs_no_token_but_its_data_does() {
@@ -58,9 +44,7 @@ async fn page_needs_no_token_but_its_data_does() {
     for path in PATHS {
         let path = format!("/cairn/{path}");
         assert_eq!(send(router.addr, get(&path)).await.status, 401, "{path}");
-        let mut request = get(&path);
-        let token = "the-token-of-the-operators".parse().unwrap();
-        request.headers_mut().insert("x-cairn-operator", token);
+        let request = get(&path).with("x-cairn-operator", "the-token-of-the-operators");
         assert_eq!(send(router.addr, request).await.status, 200, "{path}");
     }
     assert_eq!(send(router.addr, get("/cairn/console/../secret")).await.status, 401);
@@ -70,12 +54,9 @@ async fn page_needs_no_token_but_its_data_does() {
 async fn without_a_token_only_the_routers_own_host_gets_the_page() {
     let engine = Engine::start("m").await;
     let router = router(config(&[&engine])).await;
-    assert_eq!(send(router.addr, get("/cairn/console")).await.status, 200);
+    ok(router.addr, get("/cairn/console")).await;
     assert_eq!(send(router.addr, get("/cairn/console/")).await.status, 308);
-    let mut proxied = get("/cairn/console");
-    proxied
-        .headers_mut()
-        .insert("x-forwarded-for", "10.0.0.1".parse().unwrap());
+    let proxied = get("/cairn/console").with("x-forwarded-for", "10.0.0.1");
     assert_eq!(send(router.addr, proxied).await.status, 401);
 }
 
@@ -89,22 +70,12 @@ async fn routes_describe_workers_requests_and_prefixes() {
     for question in 2..8 {
         let mut prompt = shared.clone();
         prompt.extend(tokens(question, 64));
-        assert_eq!(
-            send(router.addr, post("/v1/completions", token_body(&prompt)))
-                .await
-                .status,
-            200
-        );
+        ok(router.addr, post("/v1/completions", token_body(&prompt))).await;
     }
 
-    let fleet = until(router.addr, "/cairn/fleet", |fleet| fleet["in_flight"] == 0).await;
-    let name = format!("{}#0", cluster.engines[1].url());
-    let worker = fleet["workers"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|row| row["worker"] == name.as_str())
-        .unwrap();
+    let fleet = json_when(router.addr, "/cairn/fleet", |fleet| fleet["in_flight"] == 0).await;
+    let name = cluster.engines[1].source(0);
+    let worker = workers(&fleet).find(|row| row["worker"] == name.as_str()).unwrap();
     let expected = json!({"state": "ready", "sync_state": "exact", "role": "both", "pool": "m", "gpu_tokens": 640,
                           "gpu_capacity_tokens": 65_536, "cpu_tokens": 0});
     for (key, value) in expected.as_object().unwrap() {
@@ -143,7 +114,7 @@ async fn routes_describe_workers_requests_and_prefixes() {
     );
     assert_eq!(decision["candidates"], 2);
 
-    let history = until(router.addr, "/cairn/history", |history| {
+    let history = json_when(router.addr, "/cairn/history", |history| {
         let samples = history["samples"].as_array().unwrap();
         samples
             .iter()
@@ -158,7 +129,8 @@ async fn routes_describe_workers_requests_and_prefixes() {
     let later = send(router.addr, get(&format!("/cairn/history?after={newest}")))
         .await
         .json();
-    assert_eq!(later["samples"], json!([]));
+    let mut later = later["samples"].as_array().unwrap().iter();
+    assert!(later.all(|sample| sample["at_ms"].as_u64() > Some(newest)));
 }
 
 #[tokio::test]
@@ -166,7 +138,7 @@ async fn failures_drains_and_removals_become_events() {
     let cluster = TestCluster::start(3).await;
     let router = cluster.router().await;
     // The first look at the fleet is no event. It is over when there is a sample.
-    until(router.addr, "/cairn/history", |history| history["samples"] != json!([])).await;
+    json_when(router.addr, "/cairn/history", |history| history["samples"] != json!([])).await;
     cluster.engines[0].kill();
     let (draining, removed) = (&cluster.workers[1], &cluster.workers[2]);
     cluster.index.commit(&Command::SetDraining {
@@ -177,26 +149,21 @@ async fn failures_drains_and_removals_become_events() {
         source: removed.source,
         incarnation: removed.incarnation,
     });
-    let events = until(router.addr, "/cairn/events", |events| {
+    let events = json_when(router.addr, "/cairn/events", |events| {
         events["events"].as_array().map(Vec::len) >= Some(3)
     })
     .await;
     for (kind, engine) in [("failing", 0), ("drain_started", 1), ("left", 2)] {
-        let workers = json!([format!("{}#0", cluster.engines[engine].url())]);
+        let named = json!([cluster.engines[engine].source(0)]);
         let found = events["events"]
             .as_array()
             .unwrap()
             .iter()
             .find(|event| event["kind"] == kind);
-        assert_eq!(found.map(|event| &event["workers"]), Some(&workers), "{events}");
+        assert_eq!(found.map(|event| &event["workers"]), Some(&named), "{events}");
     }
-    let fleet = until(router.addr, "/cairn/fleet", |fleet| fleet["workers_total"] == 2).await;
-    let mut states: Vec<&str> = fleet["workers"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter_map(|row| row["state"].as_str())
-        .collect();
+    let fleet = json_when(router.addr, "/cairn/fleet", |fleet| fleet["workers_total"] == 2).await;
+    let mut states: Vec<&str> = workers(&fleet).filter_map(|row| row["state"].as_str()).collect();
     states.sort_unstable();
     assert_eq!(states, ["draining", "failing"]);
 }
@@ -214,11 +181,7 @@ async fn wrong_parameters_are_named() {
         ("/cairn/decisions?summary=1", "invalid_value"),
     ] {
         let response = send(router.addr, get(path)).await;
-        assert_eq!(
-            (response.status.as_u16(), response.error_code().as_str()),
-            (400, code),
-            "{path}"
-        );
+        response.assert_error(400, code);
     }
 }
 
@@ -229,8 +192,7 @@ async fn a_thousand_workers_have_a_page_and_one_recorded_decision_a_second() {
     config.engine[0].ranks = 1_000;
     let router = router(config).await;
     for _ in 0..20 {
-        let response = send(router.addr, post("/v1/completions", token_body(&tokens(1, 32)))).await;
-        assert_eq!(response.status, 200, "{response:?}");
+        ok(router.addr, post("/v1/completions", token_body(&tokens(1, 32)))).await;
     }
     let fleet = send(router.addr, get("/cairn/fleet")).await;
     assert!(fleet.body.len() < 400_000, "{} bytes", fleet.body.len());

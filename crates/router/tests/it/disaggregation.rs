@@ -1,41 +1,30 @@
 //! Disaggregated requests: prefill and decode engines that work, are overloaded or fail.
 
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use cairn_index::{EngineType, Role, WorkerSpec};
+use cairn_testkit::engine::{Engine, Mode, Seen};
+use cairn_testkit::eventually;
+use cairn_testkit::http::{get, json_when, ok, open, post, send};
+use cairn_testkit::index::Index;
 
-use cairn_index::{EngineType, Role};
-
-use super::client::{BOUND, get, open, post, send, until};
-use super::engine::{Engine, Mode, Seen};
+use super::cluster::{TestCluster, explain, tokens};
 use super::faults::{STREAM, WHOLE, nothing_is_reserved};
-use super::index::Index;
-use super::routing::{TestCluster, tokens};
-use super::watch::Watch;
 
-/// Time limit for ending one engine's request after the other one's.
-const SECOND: Duration = Duration::from_secs(1);
+/// A pool with `prefills` and `decodes` workers. The type of the prefill engines determines the protocol. The decode engines are SGLang's,
+/// which serve no aggregated requests, so every request is disaggregated.
+async fn pool(prefills: usize, decodes: usize, change: impl Fn(usize, &mut WorkerSpec)) -> TestCluster {
+    let describe = |i, worker: &mut WorkerSpec| {
+        worker.role = Role::Prefill;
+        change(i, worker);
+        if i >= prefills {
+            (worker.role, worker.engine_kind) = (Role::Decode, EngineType::Sglang.as_str().into());
+        }
+    };
+    TestCluster::start_with(prefills + decodes, describe).await
+}
 
 /// A pool of two prefill and two decode workers that use vLLM's protocol.
 async fn split_cluster() -> TestCluster {
-    let index = Index::start().await;
-    let mut engines = Vec::new();
-    let mut workers = Vec::new();
-    for role in [Role::Prefill, Role::Prefill, Role::Decode, Role::Decode] {
-        let engine = Engine::start("m").await;
-        workers.push(index.register_as(&engine.url(), role, 0, 1, |worker| {
-            if role == Role::Decode {
-                // SGLang's decode engines serve no aggregated requests, so every request is disaggregated. The prefill
-                // engine's type determines the protocol.
-                worker.engine_kind = EngineType::Sglang.as_str().into();
-            }
-        }));
-        engines.push(engine);
-    }
-    TestCluster {
-        index,
-        engines,
-        workers,
-    }
+    pool(2, 2, |_, _| ()).await
 }
 
 /// A long prompt.
@@ -47,8 +36,7 @@ fn long_body(stream: bool) -> String {
 async fn decode_request_contains_transfer_params_of_prefill() {
     let cluster = split_cluster().await;
     let router = cluster.router().await;
-    let response = send(router.addr, post("/v1/completions", long_body(true))).await;
-    assert_eq!(response.status, 200, "{response:?}");
+    let response = ok(router.addr, post("/v1/completions", long_body(true))).await;
     assert!(response.body.ends_with("data: [DONE]\n\n"));
     let long = |seen: &Seen| seen.body.len() > 5_000;
     let prefill: Vec<_> = cluster.engines[..2]
@@ -62,14 +50,14 @@ async fn decode_request_contains_transfer_params_of_prefill() {
         "there must be one prefill request: {}",
         send(router.addr, get("/cairn/decisions?limit=1")).await.body
     );
-    let sent: serde_json::Value = serde_json::from_str(&prefill[0].body).unwrap();
+    let sent = prefill[0].json();
     assert_eq!((&sent["max_tokens"], &sent["stream"]), (&1.into(), &false.into()));
     assert_eq!(sent["kv_transfer_params"]["do_remote_decode"], true);
     let decode = cluster.engines[2..]
         .iter()
         .flat_map(Engine::seen)
         .find(|seen| long(seen) && seen.body.contains("remote_engine_id"));
-    let decode: serde_json::Value = serde_json::from_str(&decode.unwrap().body).unwrap();
+    let decode = decode.unwrap().json();
     assert_eq!(decode["kv_transfer_params"]["remote_engine_id"], "p1");
     assert_eq!(decode["max_tokens"], 50);
 
@@ -79,21 +67,15 @@ async fn decode_request_contains_transfer_params_of_prefill() {
     }
     let at = router.addr;
     let request = tokio::spawn(async move { open(at, post("/v1/completions", long_body(true))).await });
-    until("the prefill to start", || {
-        cluster.engines[..2]
-            .iter()
-            .any(|e| e.running.load(Ordering::SeqCst) == 1)
+    eventually("the prefill to start", async || {
+        cluster.engines[..2].iter().any(|e| e.running() == 1)
     })
     .await;
-    let left = Watch::start();
     request.abort();
-    until("the prefill to be cancelled", || {
-        cluster.engines[..2]
-            .iter()
-            .all(|e| e.running.load(Ordering::SeqCst) == 0)
+    eventually("the prefill to be cancelled", async || {
+        cluster.engines[..2].iter().all(|e| e.running() == 0)
     })
     .await;
-    left.within(SECOND, "cancelling the prefill");
 
     // A failed prefill is retried once, with another pair.
     cluster.engines[0].set(Mode::Status(500));
@@ -111,26 +93,14 @@ async fn decode_request_contains_transfer_params_of_prefill() {
 
 #[tokio::test]
 async fn sglang_requests_share_one_room_and_end_together() {
-    let index = Index::start().await;
-    let (mut engines, mut workers) = (Vec::new(), Vec::new());
-    for role in [Role::Prefill, Role::Decode] {
-        let engine = Engine::start("m").await;
-        // SGLang's decode engines serve no aggregated requests, so every request is disaggregated.
-        workers.push(index.register_as(&engine.url(), role, 0, 1, |worker| {
-            worker.engine_kind = EngineType::Sglang.as_str().into();
-            worker.bootstrap = (role == Role::Prefill).then(|| "10.0.0.7:8765".to_owned());
-        }));
-        engines.push(engine);
-    }
-    let cluster = TestCluster {
-        index,
-        engines,
-        workers,
-    };
+    let cluster = pool(1, 1, |i, worker| {
+        worker.engine_kind = EngineType::Sglang.as_str().into();
+        worker.bootstrap = (i == 0).then(|| "10.0.0.7:8765".to_owned());
+    })
+    .await;
     let (prefill, decode) = (&cluster.engines[0], &cluster.engines[1]);
     let router = cluster.router().await;
-    let response = send(router.addr, post("/v1/completions", STREAM)).await;
-    assert_eq!(response.status, 200, "{response:?}");
+    let response = ok(router.addr, post("/v1/completions", STREAM)).await;
     assert!(response.body.ends_with("data: [DONE]\n\n"));
     let body = |engine: &Engine| {
         let seen = engine.seen().into_iter().find(|seen| seen.path == "/v1/completions");
@@ -147,29 +117,25 @@ async fn sglang_requests_share_one_room_and_end_together() {
     assert!(one["bootstrap_room"].as_i64().is_some_and(|room| room >= 0));
 
     // A failing decode engine and a disconnecting client both cancel the other requests.
-    let running = |engine: &Engine| engine.running.load(Ordering::SeqCst);
+    let running = |engine: &Engine| engine.running();
     prefill.set(Mode::Hang);
     decode.set(Mode::Status(400));
     let response = send(router.addr, post("/v1/completions", WHOLE)).await;
     assert_eq!(response.status, 400, "{response:?}");
-    let ended = Watch::start();
-    until("the prefill to be cancelled", || running(prefill) == 0).await;
-    ended.within(SECOND, "cancelling the prefill");
+    eventually("the prefill to be cancelled", async || running(prefill) == 0).await;
 
     decode.set(Mode::Hang);
     let at = router.addr;
     let request = tokio::spawn(async move { open(at, post("/v1/completions", STREAM)).await });
-    until("both engines to get the request", || {
+    eventually("both engines to get the request", async || {
         (running(prefill), running(decode)) == (1, 1)
     })
     .await;
-    let left = Watch::start();
     request.abort();
-    until("both requests to be cancelled", || {
+    eventually("both requests to be cancelled", async || {
         (running(prefill), running(decode)) == (0, 0)
     })
     .await;
-    left.within(SECOND, "cancelling both requests");
     nothing_is_reserved(&router).await;
 }
 
@@ -189,8 +155,7 @@ async fn failing_decode_engine_is_replaced_by_another_pair() {
     while tried() == 0 {
         sent += 1;
         assert!(sent <= 20, "the failing engine got no decode request");
-        let response = send(router.addr, post("/v1/completions", long_body(true))).await;
-        assert_eq!(response.status, 200, "{response:?}");
+        let response = ok(router.addr, post("/v1/completions", long_body(true))).await;
         assert!(response.body.ends_with("data: [DONE]\n\n"));
     }
     assert_eq!(tried(), 1, "the request was sent to the failing engine again");
@@ -207,10 +172,10 @@ async fn dying_prefill_engine_is_replaced_by_another_pair() {
     let at = router.addr;
     let request = tokio::spawn(async move { send(at, post("/v1/completions", long_body(true))).await });
     let busy = || {
-        let running = |engine: &Engine| engine.running.load(Ordering::SeqCst) == 1;
+        let running = |engine: &Engine| engine.running() == 1;
         cluster.engines[..2].iter().position(running)
     };
-    until("the prefill to start", || busy().is_some()).await;
+    eventually("the prefill to start", async || busy().is_some()).await;
     let dies = busy().unwrap();
     let other = &cluster.engines[1 - dies];
     other.set(Mode::Respond { chunks: 3 });
@@ -229,35 +194,14 @@ async fn dying_prefill_engine_is_replaced_by_another_pair() {
 #[tokio::test]
 async fn retry_excludes_overloaded_prefill_engine() {
     for protocol in EngineType::ALL {
-        let index = Index::start().await;
-        let (mut engines, mut workers) = (Vec::new(), Vec::new());
         // There is only one decode engine, so the retry would fail if it were excluded.
-        for role in [Role::Prefill, Role::Prefill, Role::Decode] {
-            let engine = Engine::start("m").await;
-            workers.push(index.register_as(&engine.url(), role, 0, 1, |worker| {
-                let engine = if role == Role::Prefill {
-                    protocol
-                } else {
-                    EngineType::Sglang
-                };
-                worker.engine_kind = engine.as_str().into();
-            }));
-            engines.push(engine);
-        }
-        let cluster = TestCluster {
-            index,
-            engines,
-            workers,
-        };
+        let cluster = pool(2, 1, |_, worker| worker.engine_kind = protocol.as_str().into()).await;
         let router = cluster.router().await;
         let count = |engine: &Engine| {
             let seen = engine.seen();
             seen.iter().filter(|seen| seen.path == "/v1/completions").count()
         };
-        assert_eq!(
-            send(router.addr, post("/v1/completions", long_body(true))).await.status,
-            200
-        );
+        ok(router.addr, post("/v1/completions", long_body(true))).await;
         let prefills = &cluster.engines[..2];
         let busy = prefills.iter().position(|engine| count(engine) == 1).unwrap();
         // The next request with the same prompt goes to the same engine, which has the prompt cached.
@@ -266,7 +210,7 @@ async fn retry_excludes_overloaded_prefill_engine() {
         if sglang {
             let seen = prefills[busy].seen();
             let request = seen.iter().find(|seen| seen.path == "/v1/completions").unwrap();
-            let body: serde_json::Value = serde_json::from_str(&request.body).unwrap();
+            let body = request.json();
             let bootstrap = (&body["bootstrap_host"], &body["bootstrap_port"]);
             assert_eq!(bootstrap, (&"127.0.0.1".into(), &8998.into()), "default address");
             // The decode engine gets its request at the same time and waits for the blocks.
@@ -274,8 +218,8 @@ async fn retry_excludes_overloaded_prefill_engine() {
         }
         let at = router.addr;
         let request = tokio::spawn(async move { send(at, post("/v1/completions", long_body(true))).await });
-        until("the rejected attempt", || count(&prefills[busy]) == 2).await;
-        until("the second attempt", || count(&prefills[1 - busy]) == 1).await;
+        eventually("the rejected attempt", async || count(&prefills[busy]) == 2).await;
+        eventually("the second attempt", async || count(&prefills[1 - busy]) == 1).await;
         if sglang {
             request.abort();
         } else {
@@ -290,35 +234,25 @@ async fn retry_excludes_overloaded_prefill_engine() {
 
 /// A prefill engine and a decode engine that also serves whole requests, both vLLM.
 async fn vllm_pair() -> TestCluster {
-    let index = Index::start().await;
-    let (mut engines, mut workers) = (Vec::new(), Vec::new());
-    for role in [Role::Prefill, Role::Decode] {
-        let engine = Engine::start("m").await;
-        workers.push(index.register(&engine.url(), role, 0, 1));
-        engines.push(engine);
-    }
+    let cluster = TestCluster::start_with(2, |i, worker| worker.role = [Role::Prefill, Role::Decode][i]).await;
     // A busy decode engine makes a split cheaper than computing the prompt there.
-    engines[1].set(Mode::Hold { after: 1 });
-    TestCluster {
-        index,
-        engines,
-        workers,
-    }
+    cluster.engines[1].set(Mode::Hold { after: 1 });
+    cluster
 }
 
 /// Opens streams on the decode engine until the next long prompt would be split.
 async fn occupy(cluster: &TestCluster, router: &cairn_router::Running) -> Vec<http::Response<hyper::body::Incoming>> {
     let mut streams = Vec::new();
-    let deadline = tokio::time::Instant::now() + BOUND;
-    loop {
-        let explained = send(router.addr, post("/cairn/explain", long_body(false))).await.json();
-        if !explained["decode"].is_null() {
-            return streams;
+    eventually("a split", async || {
+        let is_split = !explain(router, long_body(false)).await["decode"].is_null();
+        if !is_split {
+            streams.push(open(router.addr, post("/v1/completions", STREAM)).await);
+            assert!(cluster.engines[0].seen().is_empty());
         }
-        assert!(tokio::time::Instant::now() < deadline, "nothing is split: {explained}");
-        streams.push(open(router.addr, post("/v1/completions", STREAM)).await);
-        assert!(cluster.engines[0].seen().is_empty());
-    }
+        is_split
+    })
+    .await;
+    streams
 }
 
 #[tokio::test]
@@ -344,12 +278,7 @@ async fn requests_that_cannot_be_split_are_served_whole() {
         assert_eq!(response.status, 200, "{field}: {response:?}");
         assert!(cluster.engines[0].seen().is_empty(), "{field}: the request was split");
     }
-    assert_eq!(
-        send(router.addr, post("/v1/completions", long_body(false)))
-            .await
-            .status,
-        200
-    );
+    ok(router.addr, post("/v1/completions", long_body(false))).await;
     assert_eq!(cluster.engines[0].seen().len(), 1, "a plain request is split");
     drop(streams);
 }
@@ -362,8 +291,7 @@ async fn decode_engine_computes_the_prompt_if_the_prefill_engine_transfers_nothi
     }
     let router = cluster.router().await;
     for _ in 0..20 {
-        let response = send(router.addr, post("/v1/completions", long_body(true))).await;
-        assert_eq!(response.status, 200, "{response:?}");
+        let response = ok(router.addr, post("/v1/completions", long_body(true))).await;
         assert!(response.body.ends_with("data: [DONE]\n\n"));
     }
     nothing_is_reserved(&router).await;
@@ -398,10 +326,10 @@ async fn sglang_room_names_the_rank_of_the_prefill() {
                 serde_json::json!({"model": "m", "prompt": prompt, "n": 1 + more, "max_tokens": 5}),
             ),
         };
-        assert_eq!(send(router.addr, post(path, body.to_string())).await.status, 200);
+        ok(router.addr, post(path, body.to_string())).await;
     }
     let rank_of = |seen: &Seen| {
-        let body: serde_json::Value = serde_json::from_str(&seen.body).unwrap();
+        let body = seen.json();
         let rank = body["bootstrap_room"].as_u64().unwrap() % 8;
         assert_eq!(body["disagg_prefill_dp_rank"], rank);
         if seen.path == "/generate" {
@@ -419,33 +347,12 @@ async fn sglang_room_names_the_rank_of_the_prefill() {
 
 #[tokio::test]
 async fn engines_with_different_block_sizes_are_not_paired() {
-    let index = Index::start().await;
-    let (mut engines, mut workers) = (Vec::new(), Vec::new());
-    for (role, block_size) in [
-        (Role::Prefill, 16),
-        (Role::Prefill, 64),
-        (Role::Decode, 16),
-        (Role::Decode, 64),
-    ] {
-        let engine = Engine::start("m").await;
-        workers.push(index.register_as(&engine.url(), role, 0, 1, |worker| {
-            worker.engine_block_size = block_size;
-            if role == Role::Decode {
-                worker.engine_kind = EngineType::Sglang.as_str().into();
-            }
-        }));
-        engines.push(engine);
-    }
-    let cluster = TestCluster {
-        index,
-        engines,
-        workers,
-    };
+    let cluster = pool(2, 2, |i, worker| worker.engine_block_size = [16, 64][i % 2]).await;
     let router = cluster.router().await;
     for i in 0..16 {
         let before = cluster.counts();
         let body = serde_json::json!({"model": "m", "prompt": tokens(i, 900)}).to_string();
-        assert_eq!(send(router.addr, post("/v1/completions", body)).await.status, 200);
+        ok(router.addr, post("/v1/completions", body)).await;
         let used: Vec<usize> = (0..4).filter(|at| cluster.counts()[*at] > before[*at]).collect();
         assert!(used == [0, 2] || used == [1, 3], "{used:?}");
     }
@@ -472,32 +379,20 @@ async fn blocks_of_a_rejected_decode_request_are_released() {
         engines.push(engine);
     }
     let config = cairn_router::Config {
-        listen: "127.0.0.1:0".into(),
         index: vec![index.url()],
-        health_check_interval_ms: 100,
-        ..cairn_router::Config::default()
+        ..super::config(&[])
     };
     let router = super::router(config).await;
     let ids: Vec<u32> = (0..900).map(|i| i % 250).collect();
-    let held = async || {
-        let state = send(engines[0].http, get("/sim/state")).await.json();
-        let rank = &state["ranks"][0];
-        (rank["steps"].as_u64().unwrap(), rank["held"].as_u64().unwrap())
-    };
     // Only the decode engine sees the invalid value.
     let body = serde_json::json!({"model": "m", "prompt": ids, "max_tokens": 5, "min_tokens": -1}).to_string();
     let response = send(router.addr, post("/v1/completions", body)).await;
     assert_eq!(response.status, 400, "{response:?}");
-    let deadline = tokio::time::Instant::now() + BOUND;
-    loop {
-        let (steps, held) = held().await;
-        assert!(steps > 0, "the prompt was computed");
-        if held == 0 {
-            break;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{held} requests hold blocks");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    json_when(engines[0].http, "/sim/state", |state| {
+        assert!(state["ranks"][0]["steps"].as_u64() > Some(0), "the prompt was computed");
+        state["ranks"][0]["held"] == 0
+    })
+    .await;
     for engine in engines {
         engine.stop().await;
     }

@@ -1,13 +1,12 @@
 //! Engines with API keys, paused and busy engines, and engines that serve other names than their neighbours.
 
-use std::time::{Duration, Instant};
-
 use cairn_router::{Config, TenantConfig};
+use cairn_testkit::engine::{Engine, Mode};
+use cairn_testkit::eventually;
+use cairn_testkit::http::{With, get, ok, post, send};
 
-use super::client::{BOUND, get, post, send};
-use super::engine::{Engine, Mode};
+use super::cluster::{TestCluster, explain, status_when, token_body, tokens, workers};
 use super::faults::{STREAM, WHOLE};
-use super::routing::{TestCluster, status, token_body, tokens};
 use super::{config, router};
 
 fn body(model: &str) -> String {
@@ -34,10 +33,8 @@ async fn router_has_the_key_of_its_engines() {
         // Clients that aren't tenants have the engine's key themselves.
         let plain = router(config.clone()).await;
         assert_eq!(send(plain.addr, post("/v1/completions", WHOLE)).await.status, 401);
-        let mut request = post("/v1/completions", WHOLE);
-        let authorization = "Bearer engine-key".parse().unwrap();
-        request.headers_mut().insert("authorization", authorization);
-        assert_eq!(send(plain.addr, request).await.status, 200);
+        let request = post("/v1/completions", WHOLE).with("authorization", "Bearer engine-key");
+        ok(plain.addr, request).await;
 
         let tenants = router(Config {
             tenant: vec![TenantConfig {
@@ -49,10 +46,8 @@ async fn router_has_the_key_of_its_engines() {
         })
         .await;
         assert_eq!(send(tenants.addr, post("/v1/completions", WHOLE)).await.status, 401);
-        let mut request = post("/v1/completions", WHOLE);
-        let authorization = "Bearer tenant-key".parse().unwrap();
-        request.headers_mut().insert("authorization", authorization);
-        assert_eq!(send(tenants.addr, request).await.status, 200);
+        let request = post("/v1/completions", WHOLE).with("authorization", "Bearer tenant-key");
+        ok(tenants.addr, request).await;
     }
 }
 
@@ -61,56 +56,38 @@ async fn missing_engine_key_is_named() {
     let engine = Engine::start("m").await;
     engine.state.lock().api_key = Some("engine-key".into());
     let running = cairn_router::start(config(&[&engine])).await.unwrap();
-    let deadline = tokio::time::Instant::now() + BOUND;
-    loop {
+    eventually("the setting in the reason", async || {
         let ready = send(running.addr, get("/ready")).await;
         assert_eq!(ready.status, 503);
-        if ready.body.contains("engine_api_key_file") {
-            break;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{}", ready.body);
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+        ready.body.contains("engine_api_key_file").then_some(()).ok_or(ready)
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn paused_engine_gets_no_requests() {
     for sglang in [false, true] {
-        let engines = [Engine::start("m").await, Engine::start("m").await];
+        let engines = Engine::several::<2>("m").await;
         for engine in &engines {
             let mut state = engine.state.lock();
             (state.sglang, state.paused) = (sglang, Some(false));
         }
         let router = router(config(&[&engines[0], &engines[1]])).await;
-        let asleep = async || {
-            let workers = status(&router).await["workers"].clone();
-            workers
-                .as_array()
-                .unwrap()
-                .iter()
-                .filter(|worker| worker["why_not"] == "asleep")
-                .count()
-        };
+        let asleep = |worker: &&serde_json::Value| worker["why_not"] == "asleep";
         engines[0].state.lock().paused = Some(true);
         engines[0].set(Mode::Hang);
-        let deadline = tokio::time::Instant::now() + BOUND;
-        while asleep().await != 1 {
-            assert!(tokio::time::Instant::now() < deadline, "the pause wasn't noticed");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        status_when(&router, |status| workers(status).filter(asleep).count() == 1).await;
         for _ in 0..8 {
-            assert_eq!(send(router.addr, post("/v1/completions", WHOLE)).await.status, 200);
+            ok(router.addr, post("/v1/completions", WHOLE)).await;
         }
         assert!(engines[0].seen().is_empty());
         engines[0].set(Mode::Respond { chunks: 1 });
         engines[0].state.lock().paused = Some(false);
-        while engines[0].seen().is_empty() {
-            assert!(
-                tokio::time::Instant::now() < deadline,
-                "the engine gets no requests again"
-            );
-            assert_eq!(send(router.addr, post("/v1/completions", WHOLE)).await.status, 200);
-        }
+        eventually("a request after the pause", async || {
+            ok(router.addr, post("/v1/completions", WHOLE)).await;
+            !engines[0].seen().is_empty()
+        })
+        .await;
     }
 }
 
@@ -119,27 +96,23 @@ async fn busy_sglang_engine_stays_healthy() {
     let engine = Engine::start("m").await;
     engine.state.lock().sglang = true;
     let router = router(config(&[&engine])).await;
-    // Longer than two health checks may take.
-    let started = Instant::now();
-    while started.elapsed() < Duration::from_secs(5) {
-        assert_eq!(send(router.addr, post("/v1/completions", WHOLE)).await.status, 200);
-        tokio::time::sleep(Duration::from_millis(50)).await;
+    // The engine never answers `/health`. Two failed checks would make it unhealthy.
+    for _ in 0..5 {
+        engine.polled("/ping", 1).await;
+        ok(router.addr, post("/v1/completions", WHOLE)).await;
     }
 }
 
 #[tokio::test]
 async fn name_of_some_engines_is_sent_to_these_only() {
-    let engines = [Engine::start("m").await, Engine::start("m").await];
+    let engines = Engine::several::<2>("m").await;
     for engine in &engines {
         engine.state.lock().checks_model = true;
     }
     engines[0].state.lock().models.push(("only0".into(), None));
     let router = router(config(&[&engines[0], &engines[1]])).await;
     for _ in 0..10 {
-        assert_eq!(
-            send(router.addr, post("/v1/completions", body("only0"))).await.status,
-            200
-        );
+        ok(router.addr, post("/v1/completions", body("only0"))).await;
     }
     assert_eq!((engines[0].seen().len(), engines[1].seen().len()), (10, 0));
 }
@@ -152,19 +125,15 @@ async fn engine_that_returns_with_another_model_gets_no_old_requests() {
     let port = first.addr.port();
     first.kill();
     for _ in 0..8 {
-        assert_eq!(send(router.addr, post("/v1/completions", body("m"))).await.status, 200);
+        ok(router.addr, post("/v1/completions", body("m"))).await;
     }
     first = Engine::start_at(port, "other").await;
     first.state.lock().checks_model = true;
     for _ in 0..30 {
-        let response = send(router.addr, post("/v1/completions", body("m"))).await;
-        assert_eq!(response.status, 200, "{response:?}");
+        ok(router.addr, post("/v1/completions", body("m"))).await;
     }
-    let deadline = tokio::time::Instant::now() + BOUND;
-    while send(router.addr, post("/v1/completions", body("other"))).await.status != 200 {
-        assert!(tokio::time::Instant::now() < deadline, "the new model isn't known");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let served = async || send(router.addr, post("/v1/completions", body("other"))).await.status == 200;
+    eventually("the new model", served).await;
 }
 
 #[tokio::test]
@@ -184,11 +153,7 @@ async fn adapters_have_the_name_that_each_engine_type_expects() {
                 (200, &expected.into())
             );
         }
-        let mut request = post("/invocations", body("m"));
-        let adapter = "sql".parse().unwrap();
-        request
-            .headers_mut()
-            .insert("x-amzn-sagemaker-adapter-identifier", adapter);
+        let request = post("/invocations", body("m")).with("x-amzn-sagemaker-adapter-identifier", "sql");
         assert_eq!(send(router.addr, request).await.json()["model"], expected);
         let unknown = send(router.addr, post("/v1/completions", body("m:other"))).await;
         assert_eq!(unknown.error_code(), "model_not_found");
@@ -216,15 +181,10 @@ async fn requests_for_prompt_probabilities_say_nothing_about_the_cache() {
     let router = cluster.router().await;
     let body = serde_json::json!({"model": "m", "prompt": prompt, "prompt_logprobs": 0}).to_string();
     for _ in 0..12 {
-        assert_eq!(
-            send(router.addr, post("/v1/completions", body.clone())).await.status,
-            200
-        );
+        ok(router.addr, post("/v1/completions", body.clone())).await;
     }
-    let explained = send(router.addr, post("/cairn/explain", token_body(&prompt)))
-        .await
-        .json();
-    assert_eq!(explained["chosen"], format!("{}#0", cluster.engines[0].url()));
+    let explained = explain(&router, token_body(&prompt)).await;
+    assert_eq!(explained["chosen"], cluster.engines[0].source(0));
     assert!(
         explained["candidates"][0]["new_tokens"].as_u64() < Some(100),
         "{explained}"

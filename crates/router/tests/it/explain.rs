@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use cairn_router::{Config, PoolConfig};
+use cairn_testkit::http::{get, ok, post, send};
 use cairn_tokens::{ChatRequest, LoadOptions, ModelTokens};
 use serde_json::{Value, json};
 
-use super::client::{get, post, send};
-use super::routing::TestCluster;
+use super::cluster::TestCluster;
 
 async fn explain(cluster: &TestCluster, pool: PoolConfig, body: &Value) -> Value {
     let router = cluster
@@ -17,8 +17,7 @@ async fn explain(cluster: &TestCluster, pool: PoolConfig, body: &Value) -> Value
             ..cluster.config()
         })
         .await;
-    let response = send(router.addr, post("/cairn/explain?token_ids=true", body.to_string())).await;
-    assert_eq!(response.status, 200, "{response:?}");
+    let response = ok(router.addr, post("/cairn/explain?token_ids=true", body.to_string())).await;
     response.json()
 }
 
@@ -76,10 +75,7 @@ async fn token_ids_use_the_engines_template_and_variables() {
     let response = send(router.addr, post("/cairn/explain", chat.to_string())).await.json();
     assert!(response.get("token_ids").is_none(), "{response}");
     let response = send(router.addr, post("/cairn/explain?token_ids=maybe", chat.to_string())).await;
-    assert_eq!(
-        (response.status.as_u16(), response.error_code().as_str()),
-        (400, "invalid_value")
-    );
+    response.assert_error(400, "invalid_value");
 }
 
 #[tokio::test]
@@ -88,8 +84,7 @@ async fn endpoint_tells_whose_prompt_an_input_is() {
     let router = cluster.router().await;
     let body = json!({"model": "m", "input": "What is it?"}).to_string();
     let tokens = async |query: &str| {
-        let response = send(router.addr, post(&format!("/cairn/explain{query}"), body.clone())).await;
-        assert_eq!(response.status, 200, "{response:?}");
+        let response = ok(router.addr, post(&format!("/cairn/explain{query}"), body.clone())).await;
         response.json()["tokens"].as_u64().unwrap()
     };
     // Without it, the body counts as one for embeddings, whose prompt isn't read.
@@ -154,7 +149,7 @@ async fn shadow_and_explained_policy_choose_like_the_live_one() {
         let other = cluster.router_with(with("kv", "")).await;
         let shadow = cluster.router_with(with("kv", policy)).await;
         let routed = async |router: SocketAddr, body| {
-            assert_eq!(send(router, post("/v1/completions", body)).await.status, 200);
+            ok(router, post("/v1/completions", body)).await;
             let decisions = send(router, get("/cairn/decisions?limit=1")).await.json();
             decisions["decisions"][0].clone()
         };
@@ -189,7 +184,7 @@ async fn shadow_policy_may_be_the_live_one_with_other_options() {
     let (mut live, mut shadow) = (BTreeSet::new(), BTreeSet::new());
     for n in 0..16 {
         let body = json!({"model": "m", "prompt": format!("{begin} Prompt {n}")}).to_string();
-        assert_eq!(send(router.addr, post("/v1/completions", body)).await.status, 200);
+        ok(router.addr, post("/v1/completions", body)).await;
         let decisions = send(router.addr, get("/cairn/decisions?limit=1")).await.json();
         live.insert(decisions["decisions"][0]["chosen"].to_string());
         shadow.insert(decisions["decisions"][0]["shadow"].to_string());

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use cairn_router::Config;
+use cairn_testkit::engine::Engine;
+use cairn_testkit::http::{With, get, ok, post, send};
+use cairn_testkit::{assert_contains, bounded};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::client::{BOUND, get, post, send};
-use super::engine::Engine;
-use super::routing::TestCluster;
-use super::watch::Watch;
+use super::cluster::TestCluster;
 use super::{config, router};
 
 #[tokio::test]
@@ -39,11 +39,7 @@ async fn malformed_bodies_get_400_naming_the_error() {
         for _ in 0..2 {
             let response = send(router.addr, post("/v1/completions", body.to_vec())).await;
             let expect = if code == "model_not_found" { 404 } else { 400 };
-            assert_eq!(
-                (response.status.as_u16(), response.error_code().as_str()),
-                (expect, code),
-                "{response:?}"
-            );
+            response.assert_error(expect, code);
             let error = &response.json()["error"];
             assert!(error["message"].as_str().unwrap().contains(says), "{error}");
             assert_eq!(error["type"], "invalid_request_error");
@@ -89,20 +85,18 @@ async fn too_large_body_is_rejected_instead_of_100_continue() {
     let head = "POST /v1/completions HTTP/1.1\r\nhost: r\r\nexpect: 100-continue\r\ncontent-length: 2000000\r\n\r\n";
     stream.write_all(head.as_bytes()).await.unwrap();
     let mut response = [0; 64];
-    let read = tokio::time::timeout(BOUND, stream.read(&mut response));
-    let length = read.await.expect("the router waits for the body").unwrap();
+    let length = bounded("a response", stream.read(&mut response)).await.unwrap();
     let response = String::from_utf8_lossy(&response[..length]).into_owned();
     assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
 }
 
-#[tokio::test]
-async fn incomplete_bodies_time_out_and_delay_no_other_request() {
-    let engine = Engine::start("m").await;
+/// A router, and the responses to 50 requests whose bodies never end.
+async fn stall(engine: &Engine, body_timeout_ms: u64) -> (cairn_router::Running, Vec<tokio::task::JoinHandle<String>>) {
     let config = Config {
-        body_timeout_ms: 3_000,
+        body_timeout_ms,
         max_body_bytes: 1 << 20,
         body_memory_bytes: 2 << 20,
-        ..config(&[&engine])
+        ..config(&[engine])
     };
     let router = router(config).await;
     let mut stalled = Vec::new();
@@ -114,16 +108,19 @@ async fn incomplete_bodies_time_out_and_delay_no_other_request() {
             // The router stops reading at its memory limit, so this write may block.
             let _ = tokio::time::timeout(Duration::from_millis(200), stream.write_all(&vec![b' '; 400_000])).await;
             let mut response = Vec::new();
-            let _ = tokio::time::timeout(BOUND, stream.read_to_end(&mut response)).await;
+            let _ = bounded("a response", stream.read_to_end(&mut response)).await;
             String::from_utf8_lossy(&response).into_owned()
         }));
     }
-    let response = send(router.addr, post("/v1/completions", r#"{"model":"m","prompt":"hi"}"#)).await;
-    assert_eq!(response.status, 200);
-    assert!(
-        !stalled.iter().any(tokio::task::JoinHandle::is_finished),
-        "a valid request was delayed until an incomplete one timed out"
-    );
+    (router, stalled)
+}
+
+#[tokio::test]
+async fn incomplete_bodies_time_out_and_delay_no_other_request() {
+    let engine = Engine::start("m").await;
+    let (router, _stalled) = stall(&engine, 3_600_000).await;
+    ok(router.addr, post("/v1/completions", super::faults::WHOLE)).await;
+    let (_router, stalled) = stall(&engine, 1_000).await;
     let mut timed_out = 0;
     for stream in stalled {
         timed_out += usize::from(stream.await.unwrap().starts_with("HTTP/1.1 408"));
@@ -164,28 +161,20 @@ async fn too_long_prompt_is_rejected_by_the_router() {
 }
 
 #[tokio::test]
-async fn prompt_of_16_mib_is_rejected_within_seconds() {
+async fn prompt_of_16_mib_is_rejected_without_encoding() {
     let cluster = TestCluster::start(1).await;
     let router = cluster.router().await;
     let words = "word after word ".repeat(1 << 20);
     let body = serde_json::json!({"model": "m", "messages": [{"role": "user", "content": words}]}).to_string();
     let at = router.addr;
-    let sent = Watch::start();
     let huge = tokio::spawn(async move { send(at, post("/v1/chat/completions", body)).await });
     for _ in 0..5 {
-        assert_eq!(
-            send(at, post("/v1/completions", r#"{"model":"m","prompt":"hi"}"#))
-                .await
-                .status,
-            200
-        );
+        ok(at, post("/v1/completions", r#"{"model":"m","prompt":"hi"}"#)).await;
     }
     let response = huge.await.unwrap();
-    sent.within(Duration::from_secs(3), "rejecting the prompt");
-    assert_eq!(
-        (response.status.as_u16(), response.error_code().as_str()),
-        (400, "context_length_exceeded")
-    );
+    // The exact length is known only after encoding.
+    assert_contains!(response.body, "has at least");
+    response.assert_error(400, "context_length_exceeded");
 }
 
 #[tokio::test]
@@ -193,16 +182,10 @@ async fn unknown_paths_and_methods_get_specific_errors() {
     let engine = Engine::start("m").await;
     let router = router(config(&[&engine])).await;
     let response = send(router.addr, get("/nothing")).await;
-    assert_eq!(
-        (response.status.as_u16(), response.error_code().as_str()),
-        (404, "unknown_path")
-    );
+    response.assert_error(404, "unknown_path");
     assert!(response.body.contains("/v1/chat/completions"));
     let response = send(router.addr, get("/v1/completions")).await;
-    assert_eq!(
-        (response.status.as_u16(), response.error_code().as_str()),
-        (405, "method_not_allowed")
-    );
+    response.assert_error(405, "method_not_allowed");
     let response = send(router.addr, post("/v1/models", "{}")).await;
     assert_eq!(response.status, 405);
 }
@@ -220,14 +203,10 @@ async fn operator_endpoints_require_the_configured_token() {
     .await;
     for path in ["/cairn/status", "/cairn/decisions", "/metrics"] {
         assert_eq!(send(router.addr, get(path)).await.status, 401, "{path}");
-        let mut request = get(path);
-        request
-            .headers_mut()
-            .insert("authorization", "Bearer a-long-operator-token".parse().unwrap());
+        let request = get(path).with("authorization", "Bearer a-long-operator-token");
         assert_eq!(send(router.addr, request).await.status, 200, "{path}");
     }
-    let mut request = post("/v1/completions", r#"{"model":"m","prompt":"hi"}"#);
-    request.headers_mut().insert("x-cairn-debug", "1".parse().unwrap());
+    let request = post("/v1/completions", r#"{"model":"m","prompt":"hi"}"#).with("x-cairn-debug", "1");
     let response = send(router.addr, request).await;
     assert!(
         !response
@@ -254,7 +233,7 @@ async fn public_address_requires_token_and_tls() {
 async fn sagemaker_paths_detect_the_endpoint_from_the_body() {
     let engine = Engine::start("m").await;
     let router = router(config(&[&engine])).await;
-    assert_eq!(send(router.addr, get("/ping")).await.status, 200);
+    ok(router.addr, get("/ping")).await;
     for (body, path) in [
         (
             r#"{"messages":[{"role":"user","content":"hi"}]}"#,
@@ -263,17 +242,12 @@ async fn sagemaker_paths_detect_the_endpoint_from_the_body() {
         (r#"{"model":"m","prompt":"hi"}"#, "/v1/completions"),
         (r#"{"model":"m","input":"hi"}"#, "/v1/embeddings"),
     ] {
-        assert_eq!(send(router.addr, post("/invocations", body)).await.status, 200);
+        ok(router.addr, post("/invocations", body)).await;
         assert_eq!(engine.seen().last().unwrap().path, path);
     }
     let response = send(router.addr, post("/invocations", r#"{"model":"m"}"#)).await;
-    assert_eq!(
-        (response.status.as_u16(), response.error_code().as_str()),
-        (400, "unknown_shape")
-    );
-    let mut request = post("/invocations", r#"{"model":"m","prompt":"hi"}"#);
-    request
-        .headers_mut()
-        .insert("x-amzn-sagemaker-prefix-aware-id", "x".repeat(65).parse().unwrap());
+    response.assert_error(400, "unknown_shape");
+    let request = post("/invocations", r#"{"model":"m","prompt":"hi"}"#)
+        .with("x-amzn-sagemaker-prefix-aware-id", &"x".repeat(65));
     assert_eq!(send(router.addr, request).await.error_code(), "invalid_affinity");
 }

@@ -1,31 +1,18 @@
 //! Engines that fetch cached blocks from each other.
 
-use cairn_index::Role;
 use cairn_router::Config;
+use cairn_testkit::engine::{Engine, Seen};
+use cairn_testkit::http::{With, ok, post};
 use serde_json::{Value, json};
 
-use super::client::{post, send};
-use super::engine::{Engine, Seen};
-use super::index::Index;
-use super::routing::{TestCluster, tokens};
+use super::cluster::{TestCluster, tokens};
 
 /// Two vLLM engines of which only the first has the prompt cached. `address` is where others can read its blocks.
 async fn sharing_cluster(prompt: &[u32], address: Option<&str>) -> TestCluster {
-    let index = Index::start().await;
-    let (mut engines, mut workers) = (Vec::new(), Vec::new());
-    for address in [address, Some("10.0.0.8:5710")] {
-        let engine = Engine::start("m").await;
-        workers.push(index.register_as(&engine.url(), Role::Both, 0, 1, |worker| {
-            worker.bootstrap = address.map(str::to_owned);
-        }));
-        engines.push(engine);
-    }
-    index.store(&workers[0], prompt, "");
-    TestCluster {
-        index,
-        engines,
-        workers,
-    }
+    let addresses = [address, Some("10.0.0.8:5710")];
+    let cluster = TestCluster::start_with(2, |i, worker| worker.bootstrap = addresses[i].map(str::to_owned)).await;
+    cluster.index.store(&cluster.workers[0], prompt, "");
+    cluster
 }
 
 /// Sends `body` once to each engine, and returns the `kv_transfer_params` that they got.
@@ -37,12 +24,8 @@ async fn params_at_each(cluster: &TestCluster, path: &str, body: &Value) -> Vec<
         })
         .await;
     for _ in 0..2 {
-        let mut request = post(path, body.to_string());
-        request
-            .headers_mut()
-            .insert("x-cairn-policy", "round-robin".parse().unwrap());
-        let response = send(router.addr, request).await;
-        assert_eq!(response.status, 200, "{response:?}");
+        let request = post(path, body.to_string()).with("x-cairn-policy", "round-robin");
+        ok(router.addr, request).await;
     }
     let params = |engine: &Engine| {
         let seen: Vec<Seen> = engine.seen().into_iter().filter(|seen| seen.path == path).collect();

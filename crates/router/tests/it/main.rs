@@ -1,17 +1,20 @@
 //! Tests of a router between a client, scripted engines and a minimal index node.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+use cairn_router::{Config, EngineConfig, Running};
+use cairn_testkit::engine::Engine;
+use cairn_testkit::eventually;
+use cairn_testkit::http::{get, send};
+
 mod api;
 mod changed_keys;
-mod client;
+mod cluster;
 mod connections;
 mod console;
 mod disaggregation;
-mod engine;
 mod engine_states;
 mod explain;
 mod faults;
-mod index;
 mod invalid_input;
 mod kv_source;
 mod module_graph;
@@ -21,27 +24,27 @@ mod rendering;
 mod routing;
 mod traces;
 mod uploads;
-use cairn_testkit::watch;
-
-use cairn_router::{Config, EngineConfig, Running};
-use engine::Engine;
 
 /// A configuration with these engines and no index.
 pub fn config(engines: &[&Engine]) -> Config {
+    config_for(engines.iter().map(|engine| engine.url()))
+}
+
+pub fn config_for(urls: impl Iterator<Item = String>) -> Config {
+    let engine = |url| EngineConfig {
+        url,
+        role: "both".into(),
+        ranks: 1,
+        pool: String::new(),
+        allow_link_local: false,
+        api_key_file: String::new(),
+    };
     Config {
         listen: "127.0.0.1:0".into(),
         health_check_interval_ms: 100,
-        engine: engines
-            .iter()
-            .map(|engine| EngineConfig {
-                url: engine.url(),
-                role: "both".into(),
-                ranks: 1,
-                pool: String::new(),
-                allow_link_local: false,
-                api_key_file: String::new(),
-            })
-            .collect(),
+        // On a busy machine, the default would route some prompts without their tokens.
+        tokenize_budget_ms: 5_000,
+        engine: urls.map(engine).collect(),
         ..Config::default()
     }
 }
@@ -49,12 +52,7 @@ pub fn config(engines: &[&Engine]) -> Config {
 /// Starts a router and waits until it is ready.
 pub async fn router(config: Config) -> Running {
     let running = cairn_router::start(config).await.unwrap();
-    let deadline = tokio::time::Instant::now() + client::BOUND;
-    loop {
-        if client::send(running.addr, client::get("/ready")).await.status == 200 {
-            return running;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "the router didn't become ready");
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
+    let ready = async || send(running.addr, get("/ready")).await.status == 200;
+    eventually("the router to be ready", ready).await;
+    running
 }

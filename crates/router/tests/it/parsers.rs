@@ -1,17 +1,13 @@
 //! Random input for the router's parsers: valid input is read as a simple reference reads it, and damaged input gives an error
 //! within limits on time and memory.
 
-use cairn_testkit::computation;
-use cairn_testkit::heap;
-
-use std::time::Duration;
-
 use bytes::Bytes;
-use cairn_blocks::{BlockSize, ClusterSeed};
+use cairn_blocks::ClusterSeed;
 use cairn_index::codec::encode_command;
-use cairn_index::{Command, HolderSpec, PoolSpec, Reach, Role, SourceSpec, Tier, WorkerSpec};
+use cairn_index::{Command, Tier};
 use cairn_router::testing::{Prompts, edited_body, form_field, relay_stream, request_fields, saved_engines};
 use cairn_testkit::damage::{each_damaged, parts};
+use cairn_testkit::{heap, instructions, sources};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Map, Value, json};
@@ -290,12 +286,10 @@ fn damaged_streams_are_relayed_unchanged_in_limited_memory() {
 }
 
 #[test]
-fn usages_inside_each_other_take_no_quadratic_time() {
-    let event = "{\"usage\":".repeat(50_000);
-    let relayed = computation::computed_within(Duration::from_secs(1), "searching the usage", || {
-        relay_stream("messages", false, [event.as_bytes()])
-    });
-    assert_eq!(relayed.usage, None);
+#[ignore = "needs valgrind"]
+fn nested_usages_take_linear_work_needs_valgrind() {
+    let relay = |event: String| assert_eq!(relay_stream("messages", false, [event.as_bytes()]).usage, None);
+    instructions::assert_linear(1_000, |count| "{\"usage\":".repeat(count), relay);
 }
 
 #[test]
@@ -326,36 +320,7 @@ fn random_forms_have_their_field() {
 /// The file of known engines: each command after its length.
 fn engines_file(count: u32) -> Vec<u8> {
     let registration = |number: u32| Command::RegisterSource {
-        spec: SourceSpec {
-            name: format!("http://10.0.0.{number}:8000#0"),
-            agent: "a".into(),
-            pool: PoolSpec {
-                name: "m".into(),
-                models: vec!["m".into()],
-                block_size: BlockSize::DEFAULT,
-                max_model_len: Some(4_096),
-                model_root: None,
-            },
-            worker: WorkerSpec {
-                engine_url: format!("http://10.0.0.{number}:8000"),
-                rank: 0,
-                ranks: 1,
-                host: "h".into(),
-                role: Role::Both,
-                engine_kind: "vllm".into(),
-                engine_block_size: 16,
-                capacity_blocks: 100,
-                max_num_seqs: 8,
-                max_batched_tokens: 2_048,
-                adapters: vec![],
-                bootstrap: None,
-            },
-            holders: vec![HolderSpec {
-                tier: Tier::Gpu,
-                fetch_unit: 16,
-                reach: Reach::Worker,
-            }],
-        },
+        spec: sources::engine(&format!("http://10.0.0.{number}:8000"), "m", 16, &[Tier::Gpu]),
         resume: None,
     };
     let cluster = Command::InitCluster {

@@ -1,8 +1,9 @@
 //! Relaying of responses, and the names of models.
 
-use super::client::{get, post, send};
-use super::engine::{Engine, Mode};
-use super::routing::{TestCluster, tokens};
+use cairn_testkit::engine::{Engine, Mode};
+use cairn_testkit::http::{get, ok, post, send};
+
+use super::cluster::{TestCluster, explain, tokens};
 use super::{config, router};
 
 #[tokio::test]
@@ -10,8 +11,7 @@ async fn responses_are_relayed_unchanged() {
     let engine = Engine::start("m").await;
     let router = router(config(&[&engine])).await;
     let body = r#"{"model":"m",  "prompt":"hi", "n": 2, "unknown": {"x": [1]}}"#;
-    let response = send(router.addr, post("/v1/completions", body)).await;
-    assert_eq!(response.status, 200);
+    let response = ok(router.addr, post("/v1/completions", body)).await;
     assert_eq!(response.json()["choices"][0]["text"], "hello");
     assert_eq!(engine.seen()[0].body, body);
 
@@ -43,16 +43,12 @@ async fn models_are_listed_and_unknown_ones_rejected() {
         .collect();
     assert_eq!(names, ["adapter-1", "m"]);
     let response = send(router.addr, post("/v1/completions", r#"{"model":"x","prompt":"hi"}"#)).await;
-    assert_eq!(
-        (response.status.as_u16(), response.error_code().as_str()),
-        (404, "model_not_found")
-    );
-    let response = send(
+    response.assert_error(404, "model_not_found");
+    ok(
         router.addr,
         post("/v1/completions", r#"{"model":"adapter-1","prompt":"hi"}"#),
     )
     .await;
-    assert_eq!(response.status, 200);
 }
 
 #[tokio::test]
@@ -64,7 +60,7 @@ async fn all_names_of_a_model_share_its_cached_blocks() {
     let names = ["m", "alias/of-m"];
     let body = |name: &str| serde_json::json!({"model": name, "prompt": prompt}).to_string();
     for name in names {
-        let explained = send(router.addr, post("/cairn/explain", body(name))).await.json();
+        let explained = explain(&router, body(name)).await;
         let credits: Vec<_> = explained["candidates"]
             .as_array()
             .unwrap()
@@ -74,8 +70,7 @@ async fn all_names_of_a_model_share_its_cached_blocks() {
         assert_eq!(credits, [0, 624], "{name}");
     }
     for name in names {
-        let response = send(router.addr, post("/v1/completions", body(name))).await;
-        assert_eq!(response.status, 200, "{response:?}");
+        let response = ok(router.addr, post("/v1/completions", body(name))).await;
         assert_eq!(response.json()["model"], name);
     }
     assert_eq!(cluster.counts(), [0, 2]);

@@ -2,12 +2,12 @@
 //! that they don't.
 
 use cairn_engine_sim::events::EventFormat;
-use cairn_router::{Config, EngineConfig, PoolConfig, Running};
+use cairn_router::{PoolConfig, Running};
+use cairn_testkit::http::{ok, post, send};
 use serde_json::{Value, json};
 
-use super::client::{BOUND, post, send};
+use super::cluster::{status, status_when};
 use super::router;
-use super::routing::status;
 
 const MODEL: &str = "cairn-tiny";
 
@@ -24,33 +24,12 @@ async fn engine(format: EventFormat, scale_out: bool) -> cairn_engine_sim::Runni
 
 /// Starts a router for these engines and waits until its tokenizer's state contains `expected`.
 async fn router_for(engines: &[&cairn_engine_sim::Running], pool: PoolConfig, expected: &[&str]) -> Running {
-    let engine = |running: &&cairn_engine_sim::Running| EngineConfig {
-        url: format!("http://{}", running.http),
-        role: "both".into(),
-        ranks: 1,
-        pool: String::new(),
-        allow_link_local: false,
-        api_key_file: String::new(),
-    };
-    let router = router(Config {
-        listen: "127.0.0.1:0".into(),
-        health_check_interval_ms: 100,
-        engine: engines.iter().map(engine).collect(),
-        pool: vec![pool],
-        tokenize_budget_ms: 5_000,
-        ..Config::default()
-    })
-    .await;
-    let deadline = tokio::time::Instant::now() + BOUND;
-    loop {
-        let pools = status(&router).await["pools"].clone();
-        let text = pools[0]["tokenizer"].as_str().unwrap_or_default();
-        if expected.iter().all(|part| text.contains(part)) {
-            return router;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{expected:?}: {pools}");
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
+    let mut config = super::config_for(engines.iter().map(|engine| format!("http://{}", engine.http)));
+    config.pool = vec![pool];
+    let router = router(config).await;
+    let is_expected = |text: String| expected.iter().all(|part| text.contains(part));
+    status_when(&router, |s| is_expected(s["pools"][0]["tokenizer"].to_string())).await;
+    router
 }
 
 fn pool() -> PoolConfig {
@@ -99,14 +78,12 @@ async fn engines_ids(engine: &cairn_engine_sim::Running, chat: &Value) -> Value 
     let mut body = chat.clone();
     body["max_tokens"] = json!(1);
     body["return_token_ids"] = json!(true);
-    let response = send(engine.http, post("/v1/chat/completions", body.to_string())).await;
-    assert_eq!(response.status, 200, "{response:?}");
+    let response = ok(engine.http, post("/v1/chat/completions", body.to_string())).await;
     response.json()["prompt_token_ids"].clone()
 }
 
 async fn explain(router: &Running, chat: &Value) -> Value {
-    let response = send(router.addr, post("/cairn/explain?token_ids=true", chat.to_string())).await;
-    assert_eq!(response.status, 200, "{response:?}");
+    let response = ok(router.addr, post("/cairn/explain?token_ids=true", chat.to_string())).await;
     response.json()
 }
 

@@ -5,107 +5,13 @@ use std::collections::BTreeMap;
 use cairn_index::{Command, Op, Role};
 use cairn_proto::v1::{feed_frame, soft_frame};
 use cairn_router::{Config, Running};
+use cairn_testkit::engine::{Engine, Mode};
+use cairn_testkit::http::{With, get, ok, open, post, scrape, send};
+use cairn_testkit::index::Index;
+use cairn_testkit::{bounded, eventually};
 
-use super::client::{get, metric, open, post, send, until};
-use super::engine::{Engine, Mode};
-use super::index::{Index, Registered};
+use super::cluster::{TestCluster, explain, status, status_when, token_body, tokens, workers};
 use super::router;
-
-/// An index node and engines. Worker `i` is the registration of engine `i`.
-pub struct TestCluster {
-    pub index: Index,
-    pub engines: Vec<Engine>,
-    pub workers: Vec<Registered>,
-}
-
-impl TestCluster {
-    pub async fn start(n: usize) -> Self {
-        Self::start_with(n, 4096).await
-    }
-
-    pub async fn start_with(n: usize, max_model_len: u32) -> Self {
-        let index = Index::start().await;
-        index
-            .max_model_len
-            .store(max_model_len, std::sync::atomic::Ordering::SeqCst);
-        let mut engines = Vec::new();
-        let mut workers = Vec::new();
-        for _ in 0..n {
-            let engine = Engine::start("m").await;
-            workers.push(index.register(&engine.url(), Role::Both, 0, 1));
-            engines.push(engine);
-        }
-        Self {
-            index,
-            engines,
-            workers,
-        }
-    }
-
-    pub fn config(&self) -> Config {
-        Config {
-            listen: "127.0.0.1:0".into(),
-            index: vec![self.index.url()],
-            health_check_interval_ms: 100,
-            ..Config::default()
-        }
-    }
-
-    /// Starts a router and waits until it is caught up.
-    pub async fn router(&self) -> Running {
-        self.router_with(self.config()).await
-    }
-
-    pub async fn router_with(&self, config: Config) -> Running {
-        let running = router(config).await;
-        self.caught_up(&running).await;
-        running
-    }
-
-    /// Waits until the router has applied all commits, knows that all engines are healthy and has loaded its tokenizer.
-    pub async fn caught_up(&self, running: &Running) {
-        let applied = self.index.inner.lock().state.applied().0;
-        let deadline = tokio::time::Instant::now() + super::client::BOUND;
-        loop {
-            let status = status(running).await;
-            let healthy = status["workers"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .filter(|w| w["health"] == "healthy")
-                .count();
-            let tokenizer = status["pools"][0]["tokenizer"]
-                .as_str()
-                .unwrap_or_default()
-                .contains("built in");
-            if status["view"]["applied_index"].as_u64() >= Some(applied) && healthy == self.engines.len() && tokenizer {
-                return;
-            }
-            assert!(
-                tokio::time::Instant::now() < deadline,
-                "the router didn't catch up: {status}"
-            );
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-    }
-
-    /// Number of requests that each engine got.
-    pub fn counts(&self) -> Vec<usize> {
-        self.engines.iter().map(|engine| engine.seen().len()).collect()
-    }
-}
-
-pub async fn status(running: &Running) -> serde_json::Value {
-    send(running.addr, get("/cairn/status")).await.json()
-}
-
-pub fn tokens(from: u32, n: u32) -> Vec<u32> {
-    (0..n).map(|i| (from * 7919 + i * 31) % 4000).collect()
-}
-
-pub fn token_body(tokens: &[u32]) -> String {
-    serde_json::json!({ "model": "m", "prompt": tokens }).to_string()
-}
 
 #[tokio::test]
 async fn request_goes_to_the_worker_with_its_blocks() {
@@ -114,24 +20,20 @@ async fn request_goes_to_the_worker_with_its_blocks() {
     cluster.index.store(&cluster.workers[2], &prompt[..800], "");
     cluster.engines[2].state.lock().cached_tokens = 800;
     let router = cluster.router().await;
-    let mut request = post("/v1/completions", token_body(&prompt));
-    request.headers_mut().insert("x-cairn-debug", "1".parse().unwrap());
-    let response = send(router.addr, request).await;
-    assert_eq!(response.status, 200, "{response:?}");
+    let request = post("/v1/completions", token_body(&prompt)).with("x-cairn-debug", "1");
+    let response = ok(router.addr, request).await;
     assert_eq!(cluster.counts(), [0, 0, 1]);
     assert_eq!(response.headers["x-cairn-overlap"], "800");
     assert_eq!(
         response.headers["x-cairn-worker"],
-        format!("{}#0", cluster.engines[2].url()).as_str()
+        cluster.engines[2].source(0).as_str()
     );
 
-    let explained = send(router.addr, post("/cairn/explain", token_body(&prompt)))
-        .await
-        .json();
+    let explained = explain(&router, token_body(&prompt)).await;
     assert_eq!(explained["pool"], "m");
     assert_eq!(explained["tokens"], 1000);
     assert_eq!(explained["policy"], "kv");
-    assert_eq!(explained["chosen"], format!("{}#0", cluster.engines[2].url()));
+    assert_eq!(explained["chosen"], cluster.engines[2].source(0));
     let rows = explained["candidates"].as_array().unwrap();
     assert_eq!(rows.len(), 3);
     for row in rows {
@@ -156,8 +58,8 @@ async fn request_goes_to_the_worker_with_its_blocks() {
     let past = send(router.addr, get("/cairn/decisions?limit=5")).await.json();
     assert_eq!(past["decisions"].as_array().unwrap().len(), 1);
     assert_eq!(past["decisions"][0]["chosen"], explained["chosen"]);
-    assert_eq!(metric(router.addr, "cairn_router_predicted_tokens_total").await, 800.0);
-    assert_eq!(metric(router.addr, "cairn_router_cached_tokens_total").await, 800.0);
+    assert_eq!(scrape(router.addr, "cairn_router_predicted_tokens_total").await, 800.0);
+    assert_eq!(scrape(router.addr, "cairn_router_cached_tokens_total").await, 800.0);
 }
 
 #[tokio::test]
@@ -173,14 +75,14 @@ async fn chat_gets_the_engines_token_ids_and_cache_hit() {
         .ids;
     cluster.index.store(&cluster.workers[1], &ids, "");
     let router = cluster.router().await;
-    let explained = send(router.addr, post("/cairn/explain", body.to_string())).await.json();
+    let explained = explain(&router, body.to_string()).await;
     assert_eq!(explained["tokens"], ids.len());
-    assert_eq!(explained["chosen"], format!("{}#0", cluster.engines[1].url()));
+    assert_eq!(explained["chosen"], cluster.engines[1].source(0));
     let reordered = format!(
         r#"{{"messages":[{{"content":{},"role":"system"}},  {{"content":[{{"text":"hello \ud83d\ude42 \u00d7","type":"text"}}],"role":"user"}}],"model":"m"}}"#,
         serde_json::json!(text)
     );
-    let again = send(router.addr, post("/cairn/explain", reordered)).await.json();
+    let again = explain(&router, reordered).await;
     assert_eq!(again["tokens"], explained["tokens"]);
     assert_eq!(
         again["candidates"][1]["gpu_tokens"],
@@ -196,7 +98,7 @@ async fn prompts_with_different_salts_share_no_blocks() {
     let router = cluster.router().await;
     let hit_with = async |salt: Option<&str>| {
         let body = serde_json::json!({"model": "m", "prompt": prompt, "cache_salt": salt}).to_string();
-        let explained = send(router.addr, post("/cairn/explain", body)).await.json();
+        let explained = explain(&router, body).await;
         explained["candidates"][0]["gpu_tokens"].as_u64().unwrap()
     };
     assert_eq!(hit_with(Some("a")).await, 624);
@@ -220,32 +122,18 @@ async fn rank_header_is_set_by_the_router_only() {
         engines: vec![engine],
         workers,
     };
-    let running = router(cluster.config()).await;
-    until_applied(&cluster, &running).await;
-    let mut request = post("/v1/completions", token_body(&prompt));
-    request
-        .headers_mut()
-        .insert("x-data-parallel-rank", "0".parse().unwrap());
-    assert_eq!(send(running.addr, request).await.status, 200);
+    let running = cluster.router().await;
+    let request = post("/v1/completions", token_body(&prompt)).with("x-data-parallel-rank", "0");
+    ok(running.addr, request).await;
     assert_eq!(cluster.engines[0].seen()[0].headers["x-data-parallel-rank"], "1");
     // SGLang ignores the header here.
     let body = serde_json::json!({"input_ids": prompt, "routed_dp_rank": 0, "data_parallel_rank": 0});
-    let response = send(running.addr, post("/generate", body.to_string())).await;
-    assert_eq!(response.status, 200, "{response:?}");
-    let sent: serde_json::Value = serde_json::from_str(&cluster.engines[0].seen()[1].body).unwrap();
+    ok(running.addr, post("/generate", body.to_string())).await;
+    let sent = cluster.engines[0].seen()[1].json();
     assert_eq!(
         (&sent["routed_dp_rank"], &sent["data_parallel_rank"]),
         (&1.into(), &1.into())
     );
-}
-
-async fn until_applied(cluster: &TestCluster, running: &Running) {
-    let applied = cluster.index.inner.lock().state.applied().0;
-    let deadline = tokio::time::Instant::now() + super::client::BOUND;
-    while status(running).await["view"]["applied_index"].as_u64() < Some(applied) {
-        assert!(tokio::time::Instant::now() < deadline);
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
 }
 
 #[tokio::test]
@@ -257,18 +145,9 @@ async fn last_view_is_used_while_no_index_node_is_reachable() {
     cluster.engines[1].state.lock().cached_tokens = 464;
     let router = cluster.router().await;
     cluster.index.kill();
-    let deadline = tokio::time::Instant::now() + super::client::BOUND;
-    while status(&router).await["view"]["state"] != "last" {
-        assert!(tokio::time::Instant::now() < deadline);
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
+    status_when(&router, |status| status["view"]["state"] == "last").await;
     for _ in 0..5 {
-        assert_eq!(
-            send(router.addr, post("/v1/completions", token_body(&prompt)))
-                .await
-                .status,
-            200
-        );
+        ok(router.addr, post("/v1/completions", token_body(&prompt))).await;
     }
     let explained = send(router.addr, get("/cairn/decisions?limit=5")).await.body;
     assert_eq!(cluster.counts(), [0, 5], "{explained}");
@@ -277,7 +156,7 @@ async fn last_view_is_used_while_no_index_node_is_reachable() {
 #[tokio::test]
 async fn view_leaves_a_stale_node_and_continues_at_its_index() {
     let cluster = TestCluster::start(1).await;
-    let second = Index::over(cluster.index.inner.clone()).await;
+    let second = cluster.index.second_node().await;
     let config = Config {
         index: vec![cluster.index.url(), second.url()],
         ..cluster.config()
@@ -289,22 +168,15 @@ async fn view_leaves_a_stale_node_and_continues_at_its_index() {
     } else {
         (&second, &cluster.index)
     };
-    stale.quorum_age_ms.store(5_000, std::sync::atomic::Ordering::SeqCst);
-    let deadline = tokio::time::Instant::now() + super::client::BOUND;
-    loop {
-        let view = status(&router).await["view"].clone();
-        if view["node"] == fresh.url() && view["state"] == "current" {
-            break;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{view}");
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
-    let follow = fresh.follows.lock().last().unwrap().clone();
+    stale.node.lock().quorum_age_ms = 5_000;
+    let is_fresh = |view: &serde_json::Value| view["node"] == fresh.url() && view["state"] == "current";
+    status_when(&router, |status| is_fresh(&status["view"])).await;
+    let follow = fresh.node.lock().follows.last().unwrap().clone();
     assert!(
         follow.applied_index > 0,
         "the view must continue after its own log index"
     );
-    assert_eq!(follow.digest, cluster.index.inner.lock().state.digest().0);
+    assert_eq!(follow.digest, cluster.index.world.lock().state.digest().0);
 }
 
 #[tokio::test]
@@ -317,13 +189,12 @@ async fn router_starts_with_saved_engines_without_an_index() {
     };
     let first = cluster.router_with(config.clone()).await;
     let file = dir.path().join("engines.commands");
-    until("the router to save its engines", || file.exists()).await;
+    eventually("the router to save its engines", async || file.exists()).await;
     first.stop().await;
     cluster.index.kill();
     let second = router(config).await;
     assert_eq!(status(&second).await["view"]["state"], "absent");
-    let response = send(second.addr, post("/v1/completions", token_body(&tokens(1, 100)))).await;
-    assert_eq!(response.status, 200, "{response:?}");
+    ok(second.addr, post("/v1/completions", token_body(&tokens(1, 100)))).await;
 }
 
 #[tokio::test]
@@ -354,7 +225,7 @@ async fn burst_of_one_cold_prefix_uses_at_most_two_workers() {
                 }
             }
         }
-        until("all requests to reach an engine", || {
+        eventually("all requests to reach an engine", async || {
             cluster.counts().iter().sum::<usize>() == before.iter().sum::<usize>() + 16
         })
         .await;
@@ -376,17 +247,8 @@ async fn burst_of_one_cold_prefix_uses_at_most_two_workers() {
 
 /// Waits until a router counts this many requests of all routers on all workers.
 async fn until_counted(router: &Running, requests: u64) {
-    let deadline = tokio::time::Instant::now() + super::client::BOUND;
-    loop {
-        let seen = status(router).await;
-        let workers = seen["workers"].as_array().unwrap().iter();
-        let counted = workers.map(|w| w["own_requests"].as_u64().unwrap() + w["other_requests"].as_u64().unwrap());
-        if counted.sum::<u64>() == requests {
-            return;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{requests} requests: {seen}");
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
+    let count = |w: &serde_json::Value| w["own_requests"].as_u64().unwrap() + w["other_requests"].as_u64().unwrap();
+    status_when(router, |status| workers(status).map(count).sum::<u64>() == requests).await;
 }
 
 #[tokio::test]
@@ -406,29 +268,19 @@ async fn router_counts_the_load_of_other_routers() {
         streams.push(open(a.addr, post("/v1/completions", body.clone())).await);
     }
     assert_eq!(cluster.counts(), [3, 0]);
-    let deadline = tokio::time::Instant::now() + super::client::BOUND;
-    loop {
-        let seen = status(&b).await["workers"][0]["other_requests"].as_u64().unwrap();
-        if seen == 3 {
-            break;
-        }
-        assert!(tokio::time::Instant::now() < deadline);
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
+    status_when(&b, |status| status["workers"][0]["other_requests"] == 3).await;
     let mut chosen = BTreeMap::new();
     for i in 0..20 {
-        let explained = send(b.addr, post("/cairn/explain", token_body(&tokens(2000 + i, 64))))
-            .await
-            .json();
+        let explained = explain(&b, token_body(&tokens(2000 + i, 64))).await;
         *chosen
             .entry(explained["chosen"].as_str().unwrap().to_string())
             .or_insert(0) += 1;
     }
-    let idle = format!("{}#0", cluster.engines[1].url());
+    let idle = cluster.engines[1].source(0);
     assert!(chosen.get(&idle).copied().unwrap_or(0) >= 18, "{chosen:?}");
     drop(streams);
-    until("the engine to cancel the streams", || {
-        cluster.engines[0].running.load(std::sync::atomic::Ordering::SeqCst) == 0
+    eventually("the engine to cancel the streams", async || {
+        cluster.engines[0].running() == 0
     })
     .await;
 }
@@ -446,27 +298,16 @@ async fn drain_and_cleared_cache_take_effect_immediately() {
         }],
     );
     cluster.caught_up(&router).await;
-    let explained = send(router.addr, post("/cairn/explain", token_body(&prompt)))
-        .await
-        .json();
+    let explained = explain(&router, token_body(&prompt)).await;
     assert_eq!(explained["candidates"][0]["gpu_tokens"], 0);
     cluster.index.commit(&Command::SetDraining {
         worker: cluster.workers[1].worker,
         draining: true,
     });
     cluster.caught_up(&router).await;
-    let deadline = tokio::time::Instant::now() + super::client::BOUND;
-    while status(&router).await["workers"][1]["draining"] != true {
-        assert!(tokio::time::Instant::now() < deadline);
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
+    status_when(&router, |status| status["workers"][1]["draining"] == true).await;
     for i in 0..4 {
-        assert_eq!(
-            send(router.addr, post("/v1/completions", token_body(&tokens(i, 90))))
-                .await
-                .status,
-            200
-        );
+        ok(router.addr, post("/v1/completions", token_body(&tokens(i, 90)))).await;
     }
     assert_eq!(cluster.counts(), [4, 0]);
 }
@@ -483,20 +324,13 @@ async fn request_header_selects_the_policy_if_allowed() {
         })
         .await;
     for _ in 0..6 {
-        let mut request = post("/v1/completions", token_body(&prompt));
-        request
-            .headers_mut()
-            .insert("x-cairn-policy", "round-robin".parse().unwrap());
-        assert_eq!(send(router.addr, request).await.status, 200);
+        let request = post("/v1/completions", token_body(&prompt)).with("x-cairn-policy", "round-robin");
+        ok(router.addr, request).await;
     }
     assert_eq!(cluster.counts(), [3, 3]);
-    let mut request = post("/v1/completions", token_body(&prompt));
-    request.headers_mut().insert("x-cairn-policy", "best".parse().unwrap());
+    let request = post("/v1/completions", token_body(&prompt)).with("x-cairn-policy", "best");
     let response = send(router.addr, request).await;
-    assert_eq!(
-        (response.status.as_u16(), response.error_code().as_str()),
-        (400, "unknown_policy")
-    );
+    response.assert_error(400, "unknown_policy");
     for engine in &cluster.engines {
         assert!(
             engine
@@ -516,22 +350,10 @@ async fn engine_tokenizes_if_the_routers_token_ids_differ() {
     }
     cluster.index.store(&cluster.workers[1], &theirs, "");
     let router = cluster.router().await;
-    let deadline = tokio::time::Instant::now() + super::client::BOUND;
-    while !status(&router).await["pools"][0]["tokenizer"]
-        .as_str()
-        .unwrap()
-        .contains("differ")
-    {
-        assert!(
-            tokio::time::Instant::now() < deadline,
-            "{}",
-            status(&router).await["pools"]
-        );
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
+    status_when(&router, |s| s["pools"][0]["tokenizer"].to_string().contains("differ")).await;
     let body = serde_json::json!({"model": "m", "prompt": "some text"}).to_string();
     for _ in 0..2 {
-        let explained = send(router.addr, post("/cairn/explain", body.clone())).await.json();
+        let explained = explain(&router, body.clone()).await;
         assert_eq!(explained["tokens"], 333);
         assert_eq!(explained["candidates"][1]["gpu_tokens"], 320);
     }
@@ -552,13 +374,13 @@ async fn block_that_an_engine_misses_is_reported_to_its_agent() {
     let (index, worker) = (&cluster.index, &cluster.workers[1]);
     let keys = index.store_in(worker, worker.holders[1], &prompt, "");
     let router = cluster.router().await;
-    let mut frames = index.frames();
+    let mut frames = index.world.lock().subscribe();
     // The engine reports no cached tokens.
     let response = send(router.addr, post("/v1/completions", token_body(&prompt))).await;
     assert_eq!((response.status.as_u16(), cluster.counts()), (200, vec![0, 1]));
     let missed = async {
         loop {
-            let Some(feed_frame::Frame::Soft(soft)) = frames.recv().await.unwrap().frame else {
+            let Some(feed_frame::Frame::Soft(soft)) = frames.recv().await else {
                 continue;
             };
             for frame in soft.frames {
@@ -568,7 +390,7 @@ async fn block_that_an_engine_misses_is_reported_to_its_agent() {
             }
         }
     };
-    let missed = tokio::time::timeout(super::client::BOUND, missed).await.unwrap();
+    let missed = bounded("the report", missed).await;
     assert_eq!(missed, (worker.worker.0, keys[0].0));
 }
 
@@ -584,10 +406,9 @@ async fn prediction_for_a_prompt_with_an_image_is_not_compared() {
         (serde_json::json!([text]), 64.0),
     ] {
         let body = serde_json::json!({"model": "m", "messages": [{"role": "user", "content": content}]});
-        let response = send(router.addr, post("/v1/chat/completions", body.to_string())).await;
-        assert_eq!(response.status, 200, "{response:?}");
+        ok(router.addr, post("/v1/chat/completions", body.to_string())).await;
         assert_eq!(
-            metric(router.addr, "cairn_router_cached_tokens_total").await,
+            scrape(router.addr, "cairn_router_cached_tokens_total").await,
             compared,
             "{content}"
         );

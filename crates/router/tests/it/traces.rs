@@ -4,10 +4,10 @@ use std::io::Write;
 use std::sync::{Arc, LazyLock};
 
 use cairn_router::Config;
+use cairn_testkit::engine::{Engine, Mode};
+use cairn_testkit::http::{With, get, ok, post, scrape, send};
 use parking_lot::Mutex;
 
-use super::client::{get, metric, post, send};
-use super::engine::{Engine, Mode};
 use super::{config, router};
 
 static LOGS: LazyLock<Arc<Mutex<Vec<u8>>>> = LazyLock::new(Arc::default);
@@ -34,7 +34,7 @@ async fn valid_trace_is_continued_and_engines_get_no_other_one() {
         if let Some(value) = traceparent {
             request.headers_mut().insert("traceparent", value.parse().unwrap());
         }
-        assert_eq!(send(router.addr, request).await.status, 200);
+        ok(router.addr, request).await;
         let headers = engine.seen().last().unwrap().headers.clone();
         headers
             .get("traceparent")
@@ -70,7 +70,7 @@ fn capture_logs() {
 #[tokio::test]
 async fn only_attempts_on_further_engines_count_as_retries() {
     capture_logs();
-    let engines = [Engine::start("m").await, Engine::start("m").await];
+    let engines = Engine::several::<2>("m").await;
     for (used, mode, status, retries) in [
         (1, Mode::Break { after: 0 }, 502_u16, 0),
         (1, Mode::Status(503), 429, 0),
@@ -85,21 +85,13 @@ async fn only_attempts_on_further_engines_count_as_retries() {
         .await;
         used.iter().for_each(|engine| engine.set(mode.clone()));
         let id = format!("retries-{status}-{}", used.len());
-        let mut request = post("/v1/completions", r#"{"model":"m","prompt":"hi"}"#);
-        request.headers_mut().insert("x-request-id", id.parse().unwrap());
+        let request = post("/v1/completions", r#"{"model":"m","prompt":"hi"}"#).with("x-request-id", &id);
         assert_eq!(send(router.addr, request).await.status, status, "{id}");
         let logs = String::from_utf8_lossy(&LOGS.lock()).into_owned();
         let is_its = |line: &&str| line.contains("cairn_router::access") && line.contains(&id);
         let line = logs.lines().find(is_its).unwrap();
         assert!(line.contains(&format!(" retries={retries}")), "{line}");
-        let mut counted = 0.0;
-        for reason in ["cut", "back_pressure", "no_budget"] {
-            counted += metric(
-                router.addr,
-                &format!("cairn_router_retries_total{{reason=\"{reason}\"}}"),
-            )
-            .await;
-        }
+        let counted = scrape(router.addr, "cairn_router_retries_total").await;
         assert_eq!(counted, f64::from(retries), "{id}");
         router.stop().await;
         let healthy = Mode::Respond { chunks: 3 };
@@ -110,7 +102,7 @@ async fn only_attempts_on_further_engines_count_as_retries() {
 #[tokio::test]
 async fn request_contents_reach_no_log_metric_or_record() {
     capture_logs();
-    let engines = [Engine::start("m").await, Engine::start("m").await];
+    let engines = Engine::several::<2>("m").await;
     let router = router(Config {
         allow_policy_header: true,
         ..config(&[&engines[0], &engines[1]])
@@ -118,10 +110,7 @@ async fn request_contents_reach_no_log_metric_or_record() {
     .await;
     let canary = "cAnArY-9f3b";
     let request_with = async |body: String| {
-        let mut request = post("/v1/chat/completions", body);
-        request
-            .headers_mut()
-            .insert("authorization", format!("Bearer key-{canary}").parse().unwrap());
+        let request = post("/v1/chat/completions", body).with("authorization", &format!("Bearer key-{canary}"));
         send(router.addr, request).await.status.as_u16()
     };
     let body = |stream: bool| {
@@ -152,8 +141,7 @@ async fn request_contents_reach_no_log_metric_or_record() {
         404
     );
     for path in ["/metrics", "/cairn/status", "/cairn/decisions?limit=100"] {
-        let response = send(router.addr, get(path)).await;
-        assert_eq!(response.status, 200);
+        let response = ok(router.addr, get(path)).await;
         assert!(!response.body.contains(canary), "{path} contains a secret");
     }
     let logs = String::from_utf8_lossy(&LOGS.lock()).into_owned();

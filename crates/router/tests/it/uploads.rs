@@ -1,18 +1,12 @@
 //! Large forms with a file.
 
-use bytes::Bytes;
+use cairn_testkit::engine::Engine;
+use cairn_testkit::eventually;
+use cairn_testkit::http::streamed;
 use http::{Request, StatusCode};
-use http_body_util::{BodyExt, StreamBody};
-use hyper::body::Frame;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio_stream::wrappers::ReceiverStream;
 
-use super::client::until;
-use super::engine::Engine;
 use super::{config, router};
 
 const MODEL: &str = "--x\r\ncontent-disposition: form-data; name=\"model\"\r\n\r\nm\r\n";
@@ -20,46 +14,36 @@ const FILE: &str = "--x\r\ncontent-disposition: form-data; name=\"file\"; filena
 
 /// A client that sends a form in parts.
 struct Client {
-    parts: mpsc::Sender<Result<Frame<Bytes>, std::io::Error>>,
-    response: JoinHandle<(StatusCode, String)>,
+    parts: mpsc::Sender<Option<String>>,
+    response: JoinHandle<cairn_testkit::http::Response>,
     sent: String,
 }
 
 impl Client {
     /// Starts the request. `length` is sent as `content-length`.
     async fn start(router: std::net::SocketAddr, length: Option<usize>) -> Self {
-        let (parts, body) = mpsc::channel(1);
+        let (parts, body) = streamed();
         let mut request = Request::post("/v1/audio/transcriptions")
             .header("host", "router")
             .header("content-type", "multipart/form-data; boundary=x");
         if let Some(length) = length {
             request = request.header("content-length", length);
         }
-        let request = request.body(StreamBody::new(ReceiverStream::new(body))).unwrap();
-        let stream = TcpStream::connect(router).await.unwrap();
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.unwrap();
-        tokio::spawn(connection);
-        let response = tokio::spawn(async move {
-            let response = sender.send_request(request).await.unwrap();
-            let status = response.status();
-            let body = response.into_body().collect().await.unwrap().to_bytes();
-            (status, String::from_utf8_lossy(&body).into_owned())
-        });
+        let response = tokio::spawn(cairn_testkit::http::send(router, request.body(body).unwrap()));
         let sent = String::new();
         Self { parts, response, sent }
     }
 
     async fn send(&mut self, text: &str) {
         self.sent.push_str(text);
-        let frame = Frame::data(Bytes::copy_from_slice(text.as_bytes()));
-        self.parts.send(Ok(frame)).await.unwrap();
+        self.parts.send(Some(text.into())).await.unwrap();
     }
 
     /// Ends the form; returns the response and what was sent.
     async fn finish(self) -> (StatusCode, String, String) {
         drop(self.parts);
-        let (status, body) = self.response.await.unwrap();
-        (status, body, self.sent)
+        let response = self.response.await.unwrap();
+        (response.status, response.body, self.sent)
     }
 }
 
@@ -73,7 +57,10 @@ async fn engine_receives_an_upload_while_the_client_sends_it() {
         let before = engine.state.lock().received;
         let mut client = Client::start(router.addr, length).await;
         client.send(&format!("{MODEL}{FILE}{start}")).await;
-        until("the first bytes", || engine.state.lock().received >= before + 200_000).await;
+        eventually("the first bytes", async || {
+            engine.state.lock().received >= before + 200_000
+        })
+        .await;
         client.send(&end).await;
         let (status, body, sent) = client.finish().await;
         assert_eq!(status, 200, "{body}");
@@ -97,12 +84,12 @@ async fn upload_whose_model_comes_last_is_read_whole() {
 
 #[tokio::test]
 async fn upload_that_has_begun_is_not_sent_to_another_engine() {
-    let engines = [Engine::start("m").await, Engine::start("m").await];
+    let engines = Engine::several::<2>("m").await;
     let router = router(config(&engines.each_ref())).await;
     let mut client = Client::start(router.addr, None).await;
     client.send(&format!("{MODEL}{FILE}{}", "a".repeat(200_000))).await;
     let receives = |engine: &Engine| engine.state.lock().received > 0;
-    until("the first bytes", || engines.iter().any(receives)).await;
+    eventually("the first bytes", async || engines.iter().any(receives)).await;
     let (first, second) = if receives(&engines[0]) { (0, 1) } else { (1, 0) };
     engines[first].kill();
     let (status, body, _) = client.finish().await;
@@ -113,7 +100,7 @@ async fn upload_that_has_begun_is_not_sent_to_another_engine() {
 
 #[tokio::test]
 async fn upload_goes_to_another_engine_if_the_first_refuses_the_connection() {
-    let engines = [Engine::start("m").await, Engine::start("m").await];
+    let engines = Engine::several::<2>("m").await;
     let router = router(config(&engines.each_ref())).await;
     engines[0].kill();
     for _ in 0..4 {
