@@ -1,33 +1,23 @@
-#!/usr/bin/env python3
-"""Tests a router with the unmodified OpenAI SDK.
-
-Run it with the Python environment that tests/clients/setup.sh creates. CAIRN_ROUTER_URL is the router's URL, such as http://127.0.0.1:8080.
-"""
+"""Tests a router with the unmodified OpenAI SDK."""
 
 import asyncio
 import json
-import os
-import sys
 import unittest
 import urllib.error
 import urllib.request
 
 import openai
+import pytest
 
-URL = os.environ.get("CAIRN_ROUTER_URL", "").rstrip("/")
 TOOLS = [{"type": "function", "function": {
     "name": "get_weather", "description": "Weather in a city",
     "parameters": {"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"]}}}]
 QUESTION = [{"role": "user", "content": "What is a cairn? Grüße, 你好 🙂"}]
 
 
-def client(**more):
-    return openai.OpenAI(base_url=URL + "/v1", api_key="unused", max_retries=0, timeout=120, **more)
-
-
-def raw(path, body, headers=None):
+def raw(url, body, headers=None):
     """Sends a request body that the SDK can't produce. Returns status and parsed response body."""
-    request = urllib.request.Request(URL + path, data=body, headers={"content-type": "application/json", **(headers or {})})
+    request = urllib.request.Request(url, data=body, headers={"content-type": "application/json", **(headers or {})})
     try:
         with urllib.request.urlopen(request, timeout=60) as response:
             return response.status, json.loads(response.read())
@@ -36,10 +26,10 @@ def raw(path, body, headers=None):
 
 
 class Router(unittest.TestCase):
-    @classmethod
-    def setUpClass(cls):
-        cls.client = client()
-        cls.model = cls.client.models.list().data[0].id
+    @pytest.fixture(autouse=True)
+    def connect(self, url):
+        self.url, self.client = url, openai.OpenAI(base_url=url + "/v1", api_key="unused", max_retries=0, timeout=120)
+        self.model = self.client.models.list().data[0].id
 
     def chat(self, **more):
         return self.client.chat.completions.create(**({"model": self.model, "messages": QUESTION, "max_tokens": 12} | more))
@@ -138,7 +128,7 @@ class Router(unittest.TestCase):
             b'{"model": ' + json.dumps(self.model).encode() + b', "messages": [{"role": "user", "content": "\\ud83e"}]}']
         for body in bodies:
             for _ in range(2):
-                status, response = raw("/v1/chat/completions", body)
+                status, response = raw(self.url + "/v1/chat/completions", body)
                 self.assertEqual(status, 400, body)
                 self.assertTrue(response["error"]["message"], body)
 
@@ -150,15 +140,8 @@ class Router(unittest.TestCase):
 
     def test_concurrent_requests_complete(self):
         async def everything():
-            async with openai.AsyncOpenAI(base_url=URL + "/v1", api_key="unused", max_retries=0, timeout=120) as many:
+            async with openai.AsyncOpenAI(base_url=self.url + "/v1", api_key="unused", max_retries=0, timeout=120) as many:
                 requests = [many.chat.completions.create(model=self.model, messages=QUESTION, max_tokens=4) for _ in range(32)]
                 return await asyncio.gather(*requests)
 
         self.assertEqual(len(asyncio.run(everything())), 32)
-
-
-if __name__ == "__main__":
-    if not URL:
-        print("SKIPPED: test_openai.py: set CAIRN_ROUTER_URL to the URL of a running router", file=sys.stderr)
-        sys.exit(0)
-    unittest.main(verbosity=2)

@@ -1,4 +1,4 @@
-"""Made-up answers of a router with many workers, for pictures and for the time that the console takes to show them."""
+"""Made-up answers of a router with many workers, for pictures and for tests of long tables."""
 
 import random
 import time

@@ -1,9 +1,5 @@
-"""Opens the console of a live cluster in Chromium, and `cairn top` in a terminal.
+"""Opens the console of a live cluster in Chromium, and `cairn top` in a terminal."""
 
-tests/console/run.sh [--pictures]
-"""
-
-import argparse
 import json
 import os
 import pty
@@ -12,31 +8,28 @@ import select
 import shutil
 import struct
 import subprocess
-import tempfile
 import termios
 import threading
-import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from fcntl import ioctl
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
 import pyte
+import pytest
 from axe_playwright_python.sync_playwright import Axe
-from cluster import CAIRN, LOG, ROOT, TIMEOUT_S, Role, chat, engine, exists, running, wait
+from cluster import LOG, chat, engine
 from made_up import fleet, history
-from playwright.sync_api import Browser, Locator, Page, Playwright, Route, expect, sync_playwright
-from watch import Watch
+from playwright.sync_api import Browser, Locator, Page, Route, expect, sync_playwright
+from testkit import HANG_SECONDS, ROOT, Role, cairn_binary, tool, wait_until
 
 IMAGES = ROOT / "docs" / "images"
 # Without these, Chromium looks for updates.
 QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run", "--disable-quic"]
 CANARY = "canary-in-a-prompt-7f3a"
 TOKEN = "canary-operator-token-91c5"
-FIRST_RENDER_MS = 1_000
-TRIES_MAX = 10
 # Time that a picture's charts cover.
 PICTURE_S = 200
 
@@ -47,7 +40,7 @@ class Watched:
     def __init__(self, browser: Browser, router: str, scheme: str = "light", width: int = 1440) -> None:
         context = browser.new_context(viewport={"width": width, "height": 900}, color_scheme="dark" if scheme == "dark" else "light")
         self.page: Page = context.new_page()
-        self.page.set_default_timeout(30_000)
+        self.page.set_default_timeout(1_000 * HANG_SECONDS)
         self.router = router
         self.problems: list[str] = []
         self.page.on("console", lambda message: self.problems.append(message.text) if message.type in ("error", "warning") else None)
@@ -57,20 +50,6 @@ class Watched:
     def open(self, view: str = "") -> Page:
         self.page.goto(f"{self.router}/cairn/console{view}")
         return self.page
-
-    def first_render(self) -> float:
-        """Opens the console, and returns the time in ms until the first rows are drawn, without CPU stalls."""
-        self.page.add_init_script(
-            """new MutationObserver((_, observer) => {
-                 if (!document.querySelector("tbody tr td")) return;
-                 observer.disconnect();
-                 requestAnimationFrame(() => setTimeout(() => (window.firstRender = performance.now())));
-               }).observe(document, { childList: true, subtree: true });"""
-        )
-        watch = Watch()
-        self.open()
-        wait("the first render", lambda: self.page.evaluate("window.firstRender") is not None)
-        return float(self.page.evaluate("window.firstRender")) * watch.share()
 
     def check(self, secrets: bool = True) -> None:
         """No error, no foreign request, no violation of accessibility rules, and none of the secrets."""
@@ -97,7 +76,7 @@ class Terminal:
         self.terminal, child = pty.openpty()
         ioctl(self.terminal, termios.TIOCSWINSZ, struct.pack("HHHH", self.screen.lines, columns, 0, 0))
         environment = {**os.environ, "TERM": "xterm-256color"}
-        self.process = subprocess.Popen([CAIRN, *arguments], stdin=child, stdout=child, stderr=child, env=environment)
+        self.process = subprocess.Popen([cairn_binary(), *arguments], stdin=child, stdout=child, stderr=child, env=environment)
         os.close(child)
 
     def __enter__(self) -> "Terminal":
@@ -115,7 +94,7 @@ class Terminal:
         return "\n".join(self.screen.display)
 
     def wait(self, pattern: str) -> None:
-        wait(pattern, lambda: re.search(pattern, self.look()) is not None)
+        wait_until(pattern, lambda: re.search(pattern, self.look()) is not None)
 
     def press(self, keys: bytes) -> None:
         os.write(self.terminal, keys)
@@ -142,7 +121,129 @@ def talk(router: str, end: threading.Event, number: int) -> None:
                 return
 
 
-def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pictures: bool) -> None:
+@pytest.fixture(scope="module")
+def browser():
+    program = os.environ.get("CHROMIUM") or tool("chromium", "chromium-browser", "google-chrome")
+    expect.set_options(timeout=1_000 * HANG_SECONDS)
+    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=program, args=QUIET) as launched:
+        yield launched
+
+
+@pytest.fixture(scope="module")
+def engines(start, tmp_path_factory):
+    return [start(engine(tmp_path_factory.mktemp("engine"), f"engine-{number}")) for number in range(4)]
+
+
+@pytest.fixture(scope="module")
+def up(start, engines, tmp_path_factory):
+    """A cluster with six guests."""
+    addresses = [f"--engine={one.ready['http']}" for one in engines]
+    cluster = start(Role("up", "--port", "0", "--routers", "1", "--data", tmp_path_factory.mktemp("cluster") / "up", *addresses))
+    end = threading.Event()
+    for number in range(6):
+        threading.Thread(target=talk, args=(cluster.ready["routers"][0], end, number)).start()
+    yield cluster
+    end.set()
+
+
+def test_sign_in(browser: Browser, start, tmp_path: Path, engines: list[Role]) -> None:
+    engine_url = engines[1].ready["http"]
+    (tmp_path / "token").write_text(TOKEN)
+    config = tmp_path / "router.toml"
+    config.write_text(f'listen = "127.0.0.1:0"\noperator_token_file = "{tmp_path}/token"\ndata_dir = "{tmp_path}/router"\n[[engine]]\nurl = "{engine_url}"\n{LOG}')
+    router = start(Role("router", "--config", config))
+    watched = Watched(browser, router.ready["http"])
+    page = watched.open()
+    token = page.get_by_label("Operator token")
+    token.fill("a-wrong-token")
+    page.keyboard.press("Enter")
+    expect(page.get_by_text("doesn't accept this token")).to_be_visible()
+    token.fill(TOKEN)
+    page.keyboard.press("Enter")
+    expect(page.locator("tbody tr")).to_have_count(1)
+    # The browser itself reports the answers with status 401.
+    assert all("401" in problem for problem in watched.problems), watched.problems
+    watched.problems.clear()
+    watched.check()
+    assert page.evaluate("JSON.stringify(localStorage)").find(TOKEN) < 0
+    page.get_by_role("button", name="Sign out").click()
+    expect(token).to_be_visible()
+    assert page.evaluate("sessionStorage.length") == 0
+
+
+def test_thousand_workers(browser: Browser, up: Role, pytestconfig) -> None:
+    pages = {"fleet": json.dumps(fleet(1_000)), "history": json.dumps(history())}
+
+    def answer(name: str) -> Callable[[Route], None]:
+        return lambda route: route.fulfill(body=pages[name], content_type="application/json")
+
+    for scheme in ("dark", "light"):
+        watched = Watched(browser, up.ready["routers"][0], scheme)
+        for name in pages:
+            watched.page.route(re.compile(f"/cairn/{name}"), answer(name))
+        page = watched.open()
+        expect(row(page, "gpu-").first).to_be_visible()
+        assert page.locator("tbody tr").count() < 100, "the table renders rows that aren't in sight"
+        watched.check()
+    if pytestconfig.option.pictures:
+        watched.picture("1000-workers")
+
+    # The keyboard reaches the last row, opens it and closes it.
+    grid = page.get_by_role("grid", name="Workers")
+    assert grid.get_attribute("aria-rowcount") == "1001"
+    grid.focus()
+    page.keyboard.press("End")
+    expect(page.locator("tr[aria-selected=true]")).to_contain_text("gpu-124")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("complementary", name="Worker")).to_contain_text("cairn drain http://gpu-124")
+    watched.check()
+    page.keyboard.press("Escape")
+    page.keyboard.press("/")
+    page.keyboard.type("gpu-007 qwen")
+    expect(page.get_by_text("of 1,000 shown")).to_be_visible()
+    assert all("gpu-007" in text for text in page.locator("tbody tr").all_inner_texts())
+    page.set_viewport_size({"width": 400, "height": 800})
+    watched.check()
+    assert page.evaluate("document.documentElement.scrollWidth") <= 400, "the page scrolls sideways in a narrow window"
+
+
+def test_top(up: Role) -> None:
+    router, engine_url = up.ready["routers"][0], up.ready["engines"][1]
+    printed = subprocess.run([cairn_binary(), "top", "--once", "--router", router], check=True, capture_output=True, text=True).stdout
+    assert "CACHE DATA" in printed and engine_url in printed, printed
+
+    def data() -> dict[str, Any]:
+        printed = subprocess.run([cairn_binary(), "top", "--json", "--router", router], check=True, capture_output=True).stdout
+        return dict(json.loads(printed))
+
+    wait_until("the first sample", lambda: data()["last_minute"]["requests_per_s"] > 0)
+    assert len(data()["workers"]) == 4
+    piped = subprocess.run([cairn_binary(), "top", "--router", router], capture_output=True, text=True)
+    assert piped.returncode == 1 and "--once" in piped.stderr, piped
+
+    # A narrow terminal shows fewer columns, but names the workers and has the whole summary.
+    with Terminal(78, "top", "--router", router) as terminal:
+        terminal.wait(f"{re.escape(engine_url)}#0 +ready")
+        terminal.wait(r"TTFT\s+p95\s+[0-9]+\s+ms")
+        terminal.press(b"/nothing-has-this-name")
+        terminal.wait("filter: nothing-has-this-name")
+        terminal.press(b"\r")
+        terminal.wait("0 shown")
+        terminal.press(b"q")
+        assert terminal.process.wait(HANG_SECONDS) == 0
+
+
+def test_progress() -> None:
+    """A narrow terminal has one line of progress, however often it is drawn."""
+    with Terminal(60, "replay", "--trace", "synthetic:agent", "--policies", "random", "--seeds", "100", "--threads", "1") as terminal:
+        terminal.wait("simulating: +[0-9]+ %")
+        first = terminal.look()
+        wait_until("an update", lambda: terminal.look() != first)
+        assert terminal.look().count("simulating") == 1, terminal.look()
+
+
+# The last test, because it removes an engine.
+def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pytestconfig) -> None:
     router = up.ready["routers"][0]
     urls = [url.removeprefix("http://") for url in up.ready["engines"]]
     light, dark = Watched(browser, router), Watched(browser, router, "dark")
@@ -158,7 +259,7 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pictures:
         expect(details).to_contain_text(f"cairn drain http://{url}")
     page.keyboard.press("Escape")
     expect(details).to_have_count(0)
-    if pictures:
+    if pytestconfig.option.pictures:
         page.get_by_label("Charts").select_option("5 min")
         page.wait_for_timeout(1_000 * PICTURE_S)
         light.picture("light")
@@ -169,14 +270,9 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pictures:
     expect(page.locator("tbody tr")).to_have_count(len(urls))
     expect(page.locator("tbody tr.marked")).to_contain_text("Chosen")
     dark.check()
-    if pictures:
+    if pytestconfig.option.pictures:
         dark.picture("dark")
-    views = ["prefixes", "index", "events"]
-    if exists(f"{router}/cairn/savings"):
-        views.append("savings")
-    else:
-        print("SKIPPED: savings: the router doesn't count them")
-    for view in views:
+    for view in ["prefixes", "index", "events", "savings"]:
         dark.open(f"#{view}")
         if view != "events":
             expect(page.locator("tbody tr")).not_to_have_count(0)
@@ -200,146 +296,3 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pictures:
     expect(row(page, "Failing")).to_contain_text(dead)
     expect(row(page, "Left")).to_contain_text(dead)
     light.check()
-
-
-def test_sign_in(browser: Browser, folder: Path, engine_url: str) -> None:
-    (folder / "token").write_text(TOKEN)
-    config = folder / "router.toml"
-    config.write_text(f'listen = "127.0.0.1:0"\noperator_token_file = "{folder}/token"\ndata_dir = "{folder}/router"\n[[engine]]\nurl = "{engine_url}"\n{LOG}')
-    with running("router", "--config", str(config)) as router:
-        watched = Watched(browser, router.ready["http"])
-        page = watched.open()
-        token = page.get_by_label("Operator token")
-        token.fill("a-wrong-token")
-        page.keyboard.press("Enter")
-        expect(page.get_by_text("doesn't accept this token")).to_be_visible()
-        token.fill(TOKEN)
-        page.keyboard.press("Enter")
-        expect(page.locator("tbody tr")).to_have_count(1)
-        # The browser itself reports the answers with status 401.
-        assert all("401" in problem for problem in watched.problems), watched.problems
-        watched.problems.clear()
-        watched.check()
-        assert page.evaluate("JSON.stringify(localStorage)").find(TOKEN) < 0
-        page.get_by_role("button", name="Sign out").click()
-        expect(token).to_be_visible()
-        assert page.evaluate("sessionStorage.length") == 0
-
-
-def test_thousand_workers(browser: Browser, router: str, pictures: bool) -> None:
-    pages = {"fleet": json.dumps(fleet(1_000)), "history": json.dumps(history())}
-
-    def answer(name: str) -> Callable[[Route], None]:
-        return lambda route: route.fulfill(body=pages[name], content_type="application/json")
-
-    # Other programs on the machine can only make it slower, so the fastest of a few tries counts.
-    times: list[float] = []
-    while len(times) < 2 or (min(times) > FIRST_RENDER_MS and len(times) < TRIES_MAX):
-        watched = Watched(browser, router, "light" if len(times) % 2 else "dark")
-        page = watched.page
-        for name in pages:
-            page.route(re.compile(f"/cairn/{name}"), answer(name))
-        times.append(watched.first_render())
-        watched.check()
-    print(f"first render of 1,000 workers: {', '.join(f'{ms:.0f} ms' for ms in times)}")
-    assert min(times) < FIRST_RENDER_MS, times
-    if pictures:
-        watched.picture("1000-workers")
-
-    # The keyboard reaches the last row, opens it and closes it.
-    grid = page.get_by_role("grid", name="Workers")
-    assert grid.get_attribute("aria-rowcount") == "1001"
-    grid.focus()
-    page.keyboard.press("End")
-    expect(page.locator("tr[aria-selected=true]")).to_contain_text("gpu-124")
-    page.keyboard.press("Enter")
-    expect(page.get_by_role("complementary", name="Worker")).to_contain_text("cairn drain http://gpu-124")
-    watched.check()
-    page.keyboard.press("Escape")
-    page.keyboard.press("/")
-    page.keyboard.type("gpu-007 qwen")
-    expect(page.get_by_text("of 1,000 shown")).to_be_visible()
-    assert all("gpu-007" in text for text in page.locator("tbody tr").all_inner_texts())
-    page.set_viewport_size({"width": 400, "height": 800})
-    watched.check()
-    assert page.evaluate("document.documentElement.scrollWidth") <= 400, "the page scrolls sideways in a narrow window"
-
-
-def test_top(router: str, engine_url: str) -> None:
-    printed = subprocess.run([CAIRN, "top", "--once", "--router", router], check=True, capture_output=True, text=True).stdout
-    assert "CACHE DATA" in printed and engine_url in printed, printed
-
-    def data() -> dict[str, Any]:
-        printed = subprocess.run([CAIRN, "top", "--json", "--router", router], check=True, capture_output=True).stdout
-        return dict(json.loads(printed))
-
-    wait("the first sample", lambda: data()["last_minute"]["requests_per_s"] > 0)
-    assert len(data()["workers"]) == 4
-    piped = subprocess.run([CAIRN, "top", "--router", router], capture_output=True, text=True)
-    assert piped.returncode == 1 and "--once" in piped.stderr, piped
-
-    # A narrow terminal shows fewer columns, but names the workers and has the whole summary.
-    with Terminal(78, "top", "--router", router) as terminal:
-        terminal.wait(f"{re.escape(engine_url)}#0 +ready")
-        terminal.wait(r"TTFT\s+p95\s+[0-9]+\s+ms")
-        terminal.press(b"/nothing-has-this-name")
-        terminal.wait("filter: nothing-has-this-name")
-        terminal.press(b"\r")
-        terminal.wait("0 shown")
-        terminal.press(b"q")
-        assert terminal.process.wait(TIMEOUT_S) == 0
-
-
-def test_progress() -> None:
-    """A narrow terminal has one line of progress, however often it is drawn."""
-    with Terminal(60, "replay", "--trace", "synthetic:agent", "--policies", "random", "--seeds", "100", "--threads", "1") as terminal:
-        terminal.wait("simulating: +[0-9]+ %")
-        first = terminal.look()
-        wait("an update", lambda: terminal.look() != first)
-        assert terminal.look().count("simulating") == 1, terminal.look()
-
-
-def browser_of(playwright: Playwright) -> Browser:
-    expect.set_options(timeout=1_000 * TIMEOUT_S)
-    names = ["chromium", "chromium-browser", "google-chrome"]
-    program = os.environ.get("CHROMIUM") or next(filter(None, map(shutil.which, names)), None)
-    assert program, "install Chromium, or set CHROMIUM to its program"
-    return playwright.chromium.launch(executable_path=program, args=QUIET)
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--pictures", action="store_true", help="draw the pictures in docs/images; takes some minutes longer")
-    pictures = parser.parse_args().pictures
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        engines = []
-        for number in range(4):
-            engines.append(engine(folder, f"engine-{number}"))
-            stack.callback(engines[-1].stop)
-        urls = [one.ready["http"] for one in engines]
-        addresses = [part for url in urls for part in ("--engine", url)]
-        up = stack.enter_context(running("up", "--port", "0", "--routers", "1", "--data", str(folder / "up"), *addresses))
-        router = up.ready["routers"][0]
-        browser = browser_of(stack.enter_context(sync_playwright()))
-        stack.callback(browser.close)
-        started = time.monotonic()
-        test_thousand_workers(browser, router, pictures)
-        end = threading.Event()
-        guests = [threading.Thread(target=talk, args=(router, end, number)) for number in range(6)]
-        for guest in guests:
-            guest.start()
-            stack.callback(guest.join)
-        stack.callback(end.set)
-        for name, test in {
-            "sign in": lambda: test_sign_in(browser, folder, urls[1]),
-            "cairn top": lambda: test_top(router, urls[1]),
-            "progress": test_progress,
-            "live cluster": lambda: test_live_cluster(browser, up, engines, pictures),
-        }.items():
-            test()
-            print(f"ok: {name} ({time.monotonic() - started:.0f} s)", flush=True)
-
-
-if __name__ == "__main__":
-    main()

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
-TIMEOUT_SECONDS = 30.0
+from testkit import HANG_SECONDS
+
 Headers = Mapping[str, str]
 
 
@@ -26,7 +27,7 @@ class Response:
         return f"status {self.status}: {self.body[:300].decode(errors='replace')}"
 
 
-def connect(url: str, timeout: float = TIMEOUT_SECONDS) -> http.client.HTTPConnection:
+def connect(url: str, timeout: float = HANG_SECONDS) -> http.client.HTTPConnection:
     return http.client.HTTPConnection(urlsplit(url).netloc, timeout=timeout)
 
 
@@ -41,7 +42,7 @@ def exchange(
 
 
 def send(
-    method: str, url: str, body: object = None, headers: Headers | None = None, timeout: float = TIMEOUT_SECONDS
+    method: str, url: str, body: object = None, headers: Headers | None = None, timeout: float = HANG_SECONDS
 ) -> Response:
     """One request on a connection of its own."""
     parts = urlsplit(url)
@@ -57,5 +58,5 @@ def get(url: str, headers: Headers | None = None) -> Response:
     return send("GET", url, None, headers)
 
 
-def post(url: str, body: object, headers: Headers | None = None, timeout: float = TIMEOUT_SECONDS) -> Response:
+def post(url: str, body: object, headers: Headers | None = None, timeout: float = HANG_SECONDS) -> Response:
     return send("POST", url, body, headers, timeout)

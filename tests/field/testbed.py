@@ -7,14 +7,14 @@ import pathlib
 import subprocess
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any, Protocol, Self
 
 import client
-from processes import NotStarted, Port, Process, Role, Settings, wait_until
+from roles import NotStarted, Port, Process, Role, Settings
+from testkit import HANG_SECONDS, Result, wait_until
 
-READY_SECONDS = 30.0
 # What a router knows of an engine is read again this often. Both releases know the setting by this name.
 CHECK_MS = 100
 
@@ -49,7 +49,7 @@ class Router:
         self.url = url
 
     def complete(
-        self, body: object, headers: client.Headers | None = None, timeout: float = client.TIMEOUT_SECONDS
+        self, body: object, headers: client.Headers | None = None, timeout: float = HANG_SECONDS
     ) -> client.Response:
         return client.post(f"{self.url}/v1/completions", body, headers, timeout)
 
@@ -96,6 +96,13 @@ class Testbed:
     def __exit__(self, *_: object) -> None:
         self._processes.close()
 
+    def eventually(self, what: str, seconds: float, check: Callable[[], Result | None], pause: float = 0.05) -> Result:
+        """Asserts that `check` becomes true. `seconds` only shortens the wait for the release that is expected to fail."""
+        try:
+            return wait_until(what, check, HANG_SECONDS if self.program == self.today else seconds, pause)
+        except TimeoutError as error:
+            raise AssertionError(str(error)) from error
+
     def start(self, name: str, arguments: Sequence[str]) -> Process:
         """Starts any command of the program under test."""
         process = Process(name, [str(self.program), *arguments], self.folder)
@@ -105,7 +112,7 @@ class Testbed:
     def run(self, *arguments: str) -> str:
         """What a command of the program under test prints."""
         done = subprocess.run(
-            [str(self.program), *arguments], capture_output=True, text=True, timeout=READY_SECONDS, check=False
+            [str(self.program), *arguments], capture_output=True, text=True, timeout=HANG_SECONDS, check=False
         )
         return done.stdout
 

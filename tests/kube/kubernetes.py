@@ -15,8 +15,10 @@ import sys
 import tempfile
 import time
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
-START_SECONDS = 120
+import pytest
+from testkit import HANG_SECONDS, cairn_binary, tool, wait_until
+
+CLONE_NEWNET = 0x40000000
 # Addresses of the started cluster. They exist only in the network namespace that the test makes for itself.
 PORT, BRIDGE, SUBNET, SERVICES, PREFIX = "6543", "10.87.0.1/16", "10.87.0.0/16", "10.97.0.0/16", "cairnt"
 
@@ -28,9 +30,7 @@ class Cluster:
         given = {name: os.environ.get(name) for name in ("KUBE_BIN", "KUBE_UP", "PODRUN", "KUBECONFIG", "CAIRN_IMAGE")}
         self.starts = all(given[name] for name in ("KUBE_BIN", "KUBE_UP", "PODRUN"))
         if not self.starts and not (given["KUBECONFIG"] and given["CAIRN_IMAGE"]):
-            print("SKIPPED: Kubernetes: set KUBE_BIN, KUBE_UP and PODRUN, or KUBECONFIG and CAIRN_IMAGE (see tests/kube/kubernetes.py)",
-                  file=sys.stderr)
-            sys.exit(0)
+            pytest.skip("set KUBE_BIN, KUBE_UP and PODRUN, or KUBECONFIG and CAIRN_IMAGE (see tests/kube/kubernetes.py)")
         self.image = "cairn" if self.starts else given["CAIRN_IMAGE"].rsplit(":", 1)[0]
         self.tag = "0.1.0" if self.starts else given["CAIRN_IMAGE"].rsplit(":", 1)[1]
         self.podrun, self.up = given["PODRUN"], given["KUBE_UP"]
@@ -38,9 +38,12 @@ class Cluster:
         self.env["PATH"] = f"{given['KUBE_BIN'] or ''}:{self.env['PATH']}"
         self.dir = None
         self.nodes = None
+        self.has_failed = False
 
     def __enter__(self):
         if self.starts:
+            tool("nft")
+            self.network = open("/proc/thread-self/ns/net")
             self.dir = pathlib.Path(tempfile.mkdtemp(prefix="cairn-kube-"))
             self.env |= {"KUBECONFIG": f"{self.dir}/kube/kubeconfig", "PODRUN_DIR": f"{self.dir}/state", "KUBECACHEDIR": f"{self.dir}/cache",
                          "HELM_CACHE_HOME": f"{self.dir}/helm", "HELM_CONFIG_HOME": f"{self.dir}/helm", "HELM_DATA_HOME": f"{self.dir}/helm"}
@@ -53,24 +56,18 @@ class Cluster:
 
     def start(self):
         # A network of its own: no packet to an address of the cluster leaves this machine, and none of its rules outlives the test.
-        clone_newnet = 0x40000000
-        assert ctypes.CDLL(None, use_errno=True).unshare(clone_newnet) == 0, f"this test needs root: {os.strerror(ctypes.get_errno())}"
+        assert ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET) == 0, f"this test needs root: {os.strerror(ctypes.get_errno())}"
         self.run("ip", "link", "set", "lo", "up")
         # Turns connection tracking on. If that happened only with the first rules of the Pods' network, they would break connections to
         # the API that exist by then.
         self.run("nft", f"table ip {PREFIX}_tracking {{ chain tracking {{ type filter hook output priority 0; ct state established accept; }}; }}")
-        target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target")
-        program = os.environ.get("CAIRN_BIN") or str(target / "quick" / "cairn")
-        subprocess.run([self.up, f"{self.dir}/kube", PORT, BRIDGE, SERVICES], env=self.env, check=True, timeout=START_SECONDS)
+        subprocess.run([self.up, f"{self.dir}/kube", PORT, BRIDGE, SERVICES], env=self.env, check=True, timeout=HANG_SECONDS)
         log = open(f"{self.dir}/podrun.log", "wb")
         self.nodes = subprocess.Popen(
             [sys.executable, self.podrun, "--kubeconfig", self.env["KUBECONFIG"], "--nodes", "3", "--subnet", SUBNET, "--services", SERVICES,
-             "--dir", self.env["PODRUN_DIR"], "--prefix", PREFIX, "--image", f"{self.image}=host:{program}:/usr/bin/cairn"],
+             "--dir", self.env["PODRUN_DIR"], "--prefix", PREFIX, "--image", f"{self.image}=host:{cairn_binary()}:/usr/bin/cairn"],
             env=self.env, stdout=log, stderr=log)
-        deadline = time.monotonic() + START_SECONDS
-        while len(self.items("nodes")) < 3:
-            assert time.monotonic() < deadline and self.nodes.poll() is None, f"the nodes didn't start: see {log.name}"
-            time.sleep(0.5)
+        wait_until(f"three nodes; see {log.name}", lambda: len(self.items("nodes")) == 3, pause=0.5)
 
     def __exit__(self, kind=None, *_):
         if not self.starts:
@@ -88,7 +85,9 @@ class Cluster:
             deadline = time.monotonic() + seconds
             while any(map(is_running, started)) and time.monotonic() < deadline:
                 time.sleep(0.1)
-        if kind:
+        with self.network:
+            ctypes.CDLL(None).setns(self.network.fileno(), CLONE_NEWNET)
+        if kind or self.has_failed:
             print(f"logs: {self.dir}; those of the Pods: {self.env['PODRUN_DIR']}/logs", file=sys.stderr)
         else:
             shutil.rmtree(self.dir, ignore_errors=True)

@@ -8,6 +8,8 @@ import ssl
 import threading
 import time
 
+from testkit import wait_until
+
 
 class Client:
     """Sends requests to the router's Service with the engines' key, over TLS and with a new connection for each."""
@@ -38,10 +40,7 @@ class Streams:
     def __enter__(self):
         for thread in self.threads:
             thread.start()
-        deadline = time.monotonic() + 180
-        while self.open < self.count:
-            assert time.monotonic() < deadline and not self.failures, f"only {self.open} streams are open: {self.failures[:3]}"
-            time.sleep(0.1)
+        self.check("start", share=1)
         return self
 
     def __exit__(self, *_):
@@ -82,11 +81,8 @@ class Streams:
                 with self.lock:
                     self.open -= 1
 
-    def check(self, what):
+    def check(self, what, share=0.8):
         """Checks that no stream has failed so far, and that the threads go on with new ones."""
-        deadline = time.monotonic() + 60
-        while self.open < self.count * 0.8 and not self.failures:
-            assert time.monotonic() < deadline, f"{what}: only {self.open} streams are open"
-            time.sleep(0.1)
+        wait_until(f"{what}: open streams", lambda: self.open >= self.count * share or self.failures)
         assert not self.failures, f"{what}: {len(self.failures)} requests failed: {self.failures[:5]}"
         print(f"  no request of {self.complete} failed", flush=True)

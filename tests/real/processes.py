@@ -7,17 +7,18 @@ import pathlib
 import signal
 import socket
 import subprocess
-import sys
 import tempfile
-import time
 import urllib.error
 import urllib.request
 
+import pytest
+import testkit
+from testkit import cairn_binary
+
 HERE = pathlib.Path(__file__).resolve().parent
-ROOT = HERE.parents[1]
-VLLM_DIR = pathlib.Path(os.environ.get("CAIRN_VLLM_DIR") or pathlib.Path.home() / ".cache" / "cairn" / "vllm")
+VLLM_DIR = pathlib.Path(os.environ.get("CAIRN_VLLM_DIR") or testkit.CACHE / "vllm")
 MODEL = "tiny"
-START_SECONDS = 240  # imports take 25 CPU seconds per engine, and several engines start at once on few cores
+START_SECONDS = 600  # imports take 25 CPU seconds per engine, and several engines start at once on few cores
 STOP_SECONDS = 30
 BLOCK = 32  # the smallest block size of vLLM's CPU attention
 
@@ -43,25 +44,9 @@ def die_with_parent():
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
 
 
-def skip(test, why):
-    """Exits and reports the test as skipped."""
-    print(f"SKIPPED: {test}: {why}", file=sys.stderr)
-    sys.exit(0)
-
-
-def need_vllm(test):
+def need_vllm():
     if not (VLLM_DIR / "ready").exists():
-        skip(test, f"no vLLM in {VLLM_DIR}: run tests/real/setup.sh, or set CAIRN_VLLM_DIR")
-
-
-def cairn_binary():
-    """Path of the cairn binary: CAIRN_BIN or the release build."""
-    given = os.environ.get("CAIRN_BIN")
-    target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target")
-    path = pathlib.Path(given) if given else target / "quick" / "cairn"
-    if not path.exists():
-        sys.exit(f"{path} is missing: build it with cargo build --profile quick, or set CAIRN_BIN")
-    return path
+        pytest.skip(f"no vLLM in {VLLM_DIR}: run tests/real/setup.sh, or set CAIRN_VLLM_DIR")
 
 
 def free_ports(count):
@@ -93,19 +78,9 @@ def call_json(url, body=None, **more):
     return json.loads(response) if response else None
 
 
-def wait_until(what, check, seconds):
-    """Polls `check` until it returns a true value, and returns that. Raises a TimeoutError that contains `what`."""
-    end = time.monotonic() + seconds
-    last = None
-    while time.monotonic() < end:
-        try:
-            found = check()
-            if found:
-                return found
-        except (OSError, RuntimeError, ValueError, KeyError) as error:
-            last = error
-        time.sleep(0.1)
-    raise TimeoutError(f"timed out after {seconds} s waiting for {what} (last error: {last})")
+def wait_until(what, check, seconds=testkit.HANG_SECONDS):
+    """Waits for a condition of servers that may not respond yet."""
+    return testkit.wait_until(what, check, seconds, ignore=(OSError, RuntimeError, ValueError, KeyError))
 
 
 class Process:
@@ -157,6 +132,7 @@ class Engine(Process):
     """A real vLLM engine on CPU that publishes KV events."""
 
     def __init__(self, name, directory, *, kv_mib=64, seqs=4, buffer_steps=10_000, arguments=(), env=None):
+        need_vllm()
         self.port, self.events, self.replay = free_ports(3)
         self.url = f"http://127.0.0.1:{self.port}"
         events = {
@@ -187,7 +163,7 @@ class Engine(Process):
                 self.log.write_text("")
                 self.start()
             if not self.alive():
-                sys.exit(f"{self.name} exited:\n{self.tail(30)}")
+                pytest.fail(f"{self.name} exited:\n{self.tail(30)}")
             return call(self.url + "/health", timeout=2)[0] == 200
 
         wait_until(f"{self.name} to be healthy", healthy, START_SECONDS)
@@ -209,6 +185,7 @@ class Cluster:
 
     def __init__(self, engines, *, index=3, routers=2, otlp="", router_extra="", agent_engines=None, index_extra=""):
         self.directory = tempfile.mkdtemp(prefix="cairn-real-")
+        print(f"logs of the cluster: {self.directory}")
         binary = cairn_binary()
         ports = free_ports(index + routers + 1 + index)
         self.index_ports, rest = ports[:index], ports[index:]
@@ -249,15 +226,15 @@ class Cluster:
         path.write_text(f'data_dir = "{self.directory}/agent-{host}"\nindex = [{nodes}]\n\n[agent]\nid = "agent-{host}"\nhost = "{host}"\n{sections}')
         self.processes.append(Process(f"agent-{host}", [cairn_binary(), "agent", "--config", path], self.directory))
 
-    def wait(self, seconds=60):
+    def wait(self):
         for url in self.router_urls:
-            wait_until(f"{url} to see every engine", lambda url=url: self.sees_all(url), seconds)
+            wait_until(f"{url} to see every engine", lambda url=url: self.sees_all(url))
         return self
 
     def sees_all(self, url):
         for process in self.processes:
             if not process.alive():
-                sys.exit(f"{process.name} exited:\n{process.tail(30)}")
+                pytest.fail(f"{process.name} exited:\n{process.tail(30)}")
         workers = call_json(url + "/cairn/status")["workers"]
         fit = {w["engine_url"].rstrip("/") for w in workers if w["eligible"]}
         return all(engine.url in fit for engine in self.engines)

@@ -12,6 +12,7 @@ class Store:
         self.socket = socket.create_connection((host, port), timeout=30)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.replies = self.socket.makefile("rb")
+        self.call(b"CLIENT", b"SETNAME", b"test")  # otherwise the tier takes it for the native client of LMCache
 
     def call(self, *arguments: bytes) -> bytes | int | None:
         parts = [b"*%d\r\n" % len(arguments)]

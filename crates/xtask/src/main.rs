@@ -2,8 +2,9 @@
 
 mod links;
 mod package;
+mod soak;
 mod step;
-mod unstable;
+mod tools;
 mod verify;
 
 use std::path::{Path, PathBuf};
@@ -27,7 +28,10 @@ enum Task {
     /// Run the long tests: simulation, crash tests, fault tests under load
     Soak,
     /// Install the Helm chart on a Kubernetes cluster, and test upgrades and faults
-    Kube(verify::KubeArgs),
+    Kube {
+        /// Tests to run: request, network, objects, scaling, upgrades, lost_index, engines (default: all)
+        tests: Vec<String>,
+    },
     /// Check the links in all Markdown files
     Links,
     /// Build a package to install: a wheel, a Debian package or a container image
@@ -39,8 +43,8 @@ fn main() -> anyhow::Result<()> {
     match Cli::parse().task {
         Task::Verify(args) => verify::run(&root, &args),
         Task::Fix => verify::fix(&root),
-        Task::Soak => verify::soak(&root),
-        Task::Kube(args) => verify::kube(&root, &args),
+        Task::Soak => soak::run(&root),
+        Task::Kube { tests } => verify::kube(&root, &tests),
         Task::Links => links::check(&root),
         Task::Package(args) => package::run(&root, &args),
     }

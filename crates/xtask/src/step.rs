@@ -1,103 +1,146 @@
-//! Runs the steps of a task and measures their durations. A failed step ends the task.
+//! Runs the steps of a task, and reports which passed, failed or were skipped.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, ensure};
 
-/// Names and durations of the completed steps.
+/// The results of the steps so far. Steps may run on several threads.
 #[derive(Default)]
-pub struct Steps {
-    done: Vec<(String, Duration)>,
-    unstable: Vec<String>,
+pub struct Steps(Mutex<Vec<Step>>);
+
+/// One step, with the lines that the summary repeats.
+#[derive(Default)]
+pub struct Step {
+    name: String,
+    took: Duration,
+    status: Status,
+    notes: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+enum Status {
+    #[default]
+    Passed,
+    Skipped,
+    Failed,
 }
 
 impl Steps {
-    /// Runs a command as a step. Errors name the step.
-    pub fn run(&mut self, name: &str, command: &mut Command) -> anyhow::Result<()> {
-        self.time(name, || {
-            let status = command
-                .status()
-                .with_context(|| format!("{name}: starting {:?}", command.get_program()))?;
-            if !status.success() {
-                bail!("{name} failed ({status})");
-            }
-            Ok(())
-        })
-    }
-
-    /// Runs a script that installs something as a step. Registries may fail for a moment, so it tries three times.
-    pub fn install(&mut self, name: &str, command: &mut Command) -> anyhow::Result<()> {
-        for pause in [10, 60] {
-            let Err(error) = self.run(name, command) else {
-                return Ok(());
-            };
-            say(&format!("{error:#}; it runs again in {pause} s"));
-            std::thread::sleep(Duration::from_secs(pause));
-        }
-        self.run(name, command)
-    }
-
-    /// Runs `cargo test` as a step. It fails if the command selects no test, as after a test got another name.
-    pub fn test(&mut self, name: &str, command: &mut Command) -> anyhow::Result<()> {
-        self.time(name, || {
-            let mut child = command.stdout(Stdio::piped()).spawn()?;
-            let output = child.stdout.take().context("no standard output")?;
-            let mut passed = 0;
-            for line in BufReader::new(output).split(b'\n') {
-                let line = String::from_utf8_lossy(&line?).into_owned();
-                passed += passed_tests(&line);
-                say(&line);
-            }
-            let status = child.wait()?;
-            if !status.success() {
-                bail!("{name} failed ({status})");
-            }
-            if passed == 0 {
-                bail!("{name}: no test ran");
-            }
-            Ok(())
-        })
-    }
-
-    /// Runs a function as a step.
-    pub fn time(&mut self, name: &str, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    /// Runs a step. If it fails, so does the summary.
+    pub fn run(&self, name: &str, work: impl FnOnce(&mut Step) -> anyhow::Result<()>) {
         say(&format!("==> {name}"));
         let started = Instant::now();
-        work()?;
-        self.done.push((name.to_owned(), started.elapsed()));
+        let mut step = Step {
+            name: name.to_owned(),
+            ..Step::default()
+        };
+        if let Err(error) = work(&mut step) {
+            step.status = Status::Failed;
+            step.notes.push(format!("{error:#}"));
+        }
+        step.took = started.elapsed();
+        say(&format!("<== {name}: {:?}", step.status));
+        self.done().push(step);
+    }
+
+    /// Whether this step failed or was skipped.
+    pub fn is_missing(&self, name: &str) -> bool {
+        self.done()
+            .iter()
+            .any(|step| step.name == name && step.status != Status::Passed)
+    }
+
+    /// Prints all results. Fails if a step did.
+    pub fn summary(&self) -> anyhow::Result<()> {
+        say("==> steps");
+        let done = self.done();
+        for step in done.iter() {
+            say(&format!(
+                "{:>8.1} s  {}: {:?}",
+                step.took.as_secs_f64(),
+                step.name,
+                step.status
+            ));
+            step.notes.iter().for_each(|note| say(&format!("{:14}{note}", "")));
+        }
+        let count = |status| done.iter().filter(|step| step.status == status).count();
+        let [passed, failed, skipped] = [Status::Passed, Status::Failed, Status::Skipped].map(count);
+        say(&format!("steps: {passed} passed, {failed} failed, {skipped} skipped"));
+        ensure!(failed == 0, "see the failed steps above");
         Ok(())
     }
 
-    /// Notes that a test failed and passed when it ran again.
-    pub fn unstable(&mut self, test: &str) {
-        self.unstable.push(test.to_owned());
-    }
-
-    /// Prints the duration of each step, and the unstable tests.
-    pub fn summary(&self) {
-        say("==> steps");
-        for (name, took) in &self.done {
-            say(&format!("{:>8.1} s  {name}", took.as_secs_f64()));
-        }
-        for test in &self.unstable {
-            say(&format!("UNSTABLE: {test} failed, and passed in a second run"));
-        }
+    fn done(&self) -> MutexGuard<'_, Vec<Step>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Number of passed tests in the closing line of a test program; 0 for other lines.
-fn passed_tests(line: &str) -> u64 {
-    let counts = line.strip_prefix("test result: ok. ");
-    let passed = counts.and_then(|counts| counts.split(' ').next()?.parse().ok());
-    passed.unwrap_or(0)
+impl Step {
+    /// Runs a command that must succeed. Each line of its output begins with the step's name.
+    pub fn run(&mut self, command: &mut Command) -> anyhow::Result<()> {
+        let program = command.get_program().display().to_string();
+        let (output, input) = std::io::pipe()?;
+        command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input);
+        let mut child = command.spawn().with_context(|| format!("starting {program}"))?;
+        // The output ends only once `command` no longer holds the pipe.
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        for line in BufReader::new(output).split(b'\n') {
+            self.print(&String::from_utf8_lossy(&line?));
+        }
+        let status = child.wait()?;
+        ensure!(status.success(), "{status}");
+        Ok(())
+    }
+
+    /// Runs a command that installs something. Registries may fail for a moment, so it tries three times.
+    pub fn install(&mut self, command: &mut Command) -> anyhow::Result<()> {
+        for pause in [10, 60] {
+            let Err(error) = self.run(command) else {
+                return Ok(());
+            };
+            self.print(&format!("{error:#}; it runs again in {pause} s"));
+            std::thread::sleep(Duration::from_secs(pause));
+        }
+        self.run(command)
+    }
+
+    /// Reports the whole step as skipped.
+    pub fn skip(&mut self, reason: &str) -> anyhow::Result<()> {
+        self.status = Status::Skipped;
+        self.print(&format!("SKIPPED {reason}"));
+        Ok(())
+    }
+
+    /// Prints a line. The summary repeats the counts of pytest and nextest, and tests that didn't simply pass.
+    pub fn print(&mut self, line: &str) {
+        say(&format!("{}| {line}", self.name));
+        let text = line.trim_matches([' ', '=']);
+        let is_pytest_count = line.starts_with('=') && text.starts_with(char::is_numeric);
+        if is_pytest_count && !text.contains(" passed") {
+            self.status = Status::Skipped;
+        }
+        let marks = [
+            "SKIPPED",
+            "FAIL",
+            "ERROR tests",
+            "RERUN",
+            "FLAKY",
+            "TIMEOUT [",
+            "Summary [",
+        ];
+        let is_notable = is_pytest_count || marks.iter().any(|mark| text.starts_with(mark));
+        if is_notable && !self.notes.iter().any(|note| note == text) {
+            self.notes.push(text.to_owned());
+        }
+    }
 }
 
 /// Prints a line to standard output.
 pub fn say(text: &str) {
-    use std::io::Write;
     // A closed pipe must not end the task.
     let _ = writeln!(std::io::stdout().lock(), "{text}");
 }
@@ -111,12 +154,24 @@ pub fn cargo(root: &Path, args: &[&str]) -> Command {
 
 #[cfg(test)]
 mod tests {
-    use super::passed_tests;
+    use super::*;
 
     #[test]
-    fn passed_tests_are_read_from_the_closing_line() {
-        assert_eq!(passed_tests("test result: ok. 12 passed; 0 failed; 1 ignored"), 12);
-        assert_eq!(passed_tests("test result: ok. 0 passed; 0 failed; 0 ignored"), 0);
-        assert_eq!(passed_tests("test x ... ok"), 0);
+    fn skips_and_failures_never_count_as_passed() {
+        let steps = Steps::default();
+        for script in [
+            "echo '== 1 failed in 1s =='; exit 1",
+            "echo '== 7 skipped in 1s =='",
+            "echo 'SKIPPED [1] no helm' >&2; echo other; echo '== 2 passed, 1 skipped in 1s =='",
+        ] {
+            steps.run("suite", |step| step.run(Command::new("sh").args(["-c", script])));
+        }
+        let statuses: Vec<_> = steps.done().iter().map(|step| step.status).collect();
+        assert_eq!(statuses, [Status::Failed, Status::Skipped, Status::Passed]);
+        assert_eq!(
+            steps.done()[2].notes,
+            ["SKIPPED [1] no helm", "2 passed, 1 skipped in 1s"]
+        );
+        assert!(steps.summary().is_err());
     }
 }

@@ -1,184 +1,185 @@
-//! The steps of `verify`, `fix` and `soak`.
+//! The steps of `verify` and `fix`.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
 use clap::Args;
+use clap::builder::PossibleValuesParser;
 
+use self::Action::{Cargo, Install, Links, Nextest, Pytest};
 use crate::links;
-use crate::step::{Steps, cargo, say};
-use crate::unstable;
+use crate::step::{Step, Steps};
+use crate::tools::{command, nextest, pytest, target};
 
 /// Arguments of `cargo xtask verify`.
-#[derive(Args)]
+#[derive(Args, Default)]
 pub struct VerifyArgs {
-    /// Skip the tests of the console and those with real clients and real vLLM engines, which download Python packages
+    /// Run only these steps, and those that they need
+    #[arg(value_parser = PossibleValuesParser::new(checks().map(|check| check.0)))]
+    steps: Vec<String>,
+    /// Skip the steps that need Python packages
     #[arg(long)]
     no_python: bool,
+    /// Further arguments for pytest or nextest, after `--`
+    #[arg(last = true)]
+    runner_args: Vec<String>,
 }
 
-/// `cargo xtask verify`: runs all checks, the cheapest first.
+enum Action {
+    /// Runs with the lowest priority, so that it uses only the CPU time that tests leave.
+    Cargo(&'static str),
+    Install(&'static str),
+    Pytest(&'static str),
+    Nextest,
+    Links,
+}
+
+/// A step's name, all earlier steps that it needs, and its work.
+type Check = (&'static str, &'static [&'static str], Action);
+
+/// Stages run one after the other. The lists in a stage run side by side.
+#[rustfmt::skip]
+const STAGES: &[&[&[Check]]] = &[
+    &[
+        &[
+            ("format", &[], Cargo("fmt --all --check")),
+            ("links", &[], Links),
+            // With `--examples`, dependencies get the features that tests use, and are compiled once.
+            ("build", &[], Cargo("build --profile quick --workspace --bin cairn --examples")),
+        ],
+        &[
+            ("install-nextest", &[], Install("tests/setup.sh rust")),
+            ("install", &[], Install("tests/setup.sh")),
+            ("scripts", &["install"], Pytest("tests/lint")),
+            ("deploy", &["install"], Pytest("tests/deploy tests/kube/test_chart.py")),
+            ("install-vllm", &["install"], Install("tests/real/setup.sh")),
+            ("install-lmcache", &["install", "install-vllm"], Install("tests/lmcache/setup.sh")),
+        ],
+    ],
+    &[
+        &[
+            ("build-tests", &["build"], Cargo("test --profile quick --workspace --no-run")),
+            ("clippy", &[], Cargo("clippy --profile quick --workspace --all-targets --features cairn-fuzz/targets -- -D warnings")),
+            ("docs", &[], Cargo("doc --profile quick --workspace --no-deps --quiet")),
+            ("doc-tests", &["build"], Cargo("test --profile quick --workspace --doc --quiet")),
+            ("comparison", &[], Cargo("check --profile quick --locked --manifest-path tests/comparison/Cargo.toml")),
+        ],
+        &[
+            ("console", &["install", "build"], Pytest("tests/console")),
+            ("kube", &["install", "build"], Pytest("tests/kube/test_cluster.py")),
+            ("clients", &["install", "build"], Pytest("tests/clients")),
+            ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2")),
+        ],
+        &[
+            ("field", &["install", "build"], Pytest("tests/field -n 8 --dist worksteal")),
+            ("real", &["install", "install-vllm", "build"], Pytest("tests/real")),
+        ],
+    ],
+    &[&[("tests", &["install-nextest", "build", "build-tests"], Nextest)]],
+];
+
+/// `cargo xtask verify`: runs the chosen steps. A failure stops only the steps that need the failed one.
 pub fn run(root: &Path, args: &VerifyArgs) -> anyhow::Result<()> {
-    let mut steps = Steps::default();
-    steps.run("format", &mut cargo(root, &["fmt", "--all", "--check"]))?;
-    steps.time("links", || links::check(root))?;
-    steps.install("set up checks of deploy/", &mut script(root, "tests/deploy/setup.sh"))?;
-    steps.run("deploy/", &mut script(root, "tests/deploy/check.sh"))?;
-    steps.run("Helm chart", &mut python(root, "tests/kube/chart.py"))?;
-    let lints = [
-        "clippy",
-        "--profile=quick",
-        "--workspace",
-        "--all-targets",
-        "--",
-        "-D",
-        "warnings",
-    ];
-    steps.run("lints", &mut cargo(root, &lints))?;
-    steps.run("build", &mut cargo(root, &["build", "--profile=quick", "--workspace"]))?;
-    unstable::script(
-        &mut steps,
-        "scenarios of real fleets",
-        &mut python(root, "tests/field/run.py"),
-    )?;
-    unstable::script(&mut steps, "Kubernetes", &mut python(root, "tests/kube/cluster.py"))?;
-    if !args.no_python {
-        steps.run("dependencies", &mut script(root, "tests/deny.sh"))?;
-        steps.install("set up real clients", &mut script(root, "tests/clients/setup.sh"))?;
-        steps.install("set up real engines", &mut script(root, "tests/real/setup.sh"))?;
-        steps.install("set up the console's test", &mut script(root, "tests/console/setup.sh"))?;
-    }
-    unstable::tests(&mut steps, root)?;
-    let mut docs = cargo(root, &["doc", "--profile=quick", "--workspace", "--no-deps", "--quiet"]);
-    steps.run("docs", docs.env("RUSTDOCFLAGS", "-D warnings"))?;
-    if args.no_python {
-        say("SKIPPED: licences of dependencies, the console, real clients and real engines (--no-python)");
-    } else {
-        for (name, path) in [
-            ("console", "tests/console/run.sh"),
-            ("real clients", "tests/clients/run.sh"),
-            ("real engines", "tests/real/run.sh"),
-        ] {
-            unstable::script(&mut steps, name, &mut script(root, path))?;
+    let steps = Steps::default();
+    let run_list = |list: &[Check]| {
+        for (name, needs, action) in list.iter().filter(|check| args.selects(check.0)) {
+            steps.run(name, |step| match needs.iter().find(|need| steps.is_missing(need)) {
+                Some(need) => step.skip(&format!("needs the step `{need}`")),
+                None if args.no_python && *name == "install" => step.skip("--no-python"),
+                None => perform(root, action, args, step),
+            });
         }
+    };
+    for stage in STAGES {
+        std::thread::scope(|scope| {
+            for list in *stage {
+                scope.spawn(|| run_list(list));
+            }
+        });
     }
-    steps.summary();
-    Ok(())
+    steps.summary()
 }
 
-/// Arguments of `cargo xtask kube`.
-#[derive(Args)]
-pub struct KubeArgs {
-    /// Steps to run after the installation: request, network, objects, scaling, upgrades, lost_index, engines
-    /// (default: all)
-    steps: Vec<String>,
-}
-
-/// `cargo xtask kube`: tests the Helm chart on a Kubernetes cluster.
-pub fn kube(root: &Path, args: &KubeArgs) -> anyhow::Result<()> {
-    let mut steps = Steps::default();
-    steps.run("Helm chart", &mut python(root, "tests/kube/chart.py"))?;
-    if std::env::var_os("CAIRN_BIN").is_none() {
-        steps.run("build", &mut cargo(root, &["build", "--profile=quick", "--workspace"]))?;
-    }
-    steps.run("cluster", python(root, "tests/kube/cluster.py").args(&args.steps))?;
-    steps.summary();
-    Ok(())
+/// `cargo xtask kube`: tests the Helm chart. `tests` selects among the tests on the cluster.
+pub fn kube(root: &Path, tests: &[String]) -> anyhow::Result<()> {
+    let args = VerifyArgs {
+        steps: vec!["kube".into()],
+        runner_args: vec!["tests/kube/test_chart.py".into(), "-k".into(), tests.join(" or ")],
+        no_python: false,
+    };
+    run(root, &args)
 }
 
 /// `cargo xtask fix`: applies automatic lint fixes and formats the code.
 pub fn fix(root: &Path) -> anyhow::Result<()> {
-    let mut steps = Steps::default();
-    let lints = [
-        "clippy",
-        "--profile=quick",
-        "--workspace",
-        "--all-targets",
-        "--fix",
-        "--allow-dirty",
-        "--allow-staged",
-    ];
-    steps.run("lints", &mut cargo(root, &lints))?;
-    steps.run("format", &mut cargo(root, &["fmt", "--all"]))
+    let steps = Steps::default();
+    let clippy = "cargo clippy --profile quick --workspace --all-targets --fix --allow-dirty --allow-staged";
+    steps.run("clippy", |step| step.run(&mut command(root, clippy)));
+    steps.run("format", |step| step.run(&mut command(root, "cargo fmt --all")));
+    steps.summary()
 }
 
-/// `cargo xtask soak`: runs the long tests. Environment variables set their sizes.
-pub fn soak(root: &Path) -> anyhow::Result<()> {
-    let mut steps = Steps::default();
-    // `--workspace` keeps the features of dependencies as in other builds. Testing one package would recompile them.
-    let test = |target: &str, filter: &str| {
-        let mut command = cargo(root, &["test", "--profile=quick", "--workspace", "--test", target]);
-        command.args(["--", "--nocapture", "--test-threads", "1", filter]);
-        command
-    };
-    steps.test(
-        "simulation, 20,000 seeds",
-        test("seeds", "").env("CAIRN_SIM_SEEDS", "20000"),
-    )?;
-    steps.test(
-        "crash suite, 200 kills",
-        test("engine", "kill::").env("CAIRN_CRASH_ROUNDS", "200"),
-    )?;
-    steps.test(
-        "crash suite, 60 power cuts",
-        test("engine", "power_cut::").env("CAIRN_POWER_ROUNDS", "60"),
-    )?;
-    steps.test(
-        "crash suite, torn and flipped bytes at every offset",
-        test("engine", "damage::").env("CAIRN_TORN_STEP", "1"),
-    )?;
-    steps.test(
-        "index node cluster, 20 kills",
-        test("cluster", "faults::").env("CAIRN_CRASH_ROUNDS", "20"),
-    )?;
-    steps.test(
-        "index compared with a reference model, 20 M operations",
-        test("residency", "").env("CAIRN_FUZZ_WORLDS", "10000"),
-    )?;
-    steps.run(
-        "index with a hundred million block locations",
-        cargo(
-            root,
-            &["run", "--release", "--manifest-path", "tests/comparison/Cargo.toml"],
-        )
-        .args(["--", "--only", "huge", "--strict"]),
-    )?;
-    steps.test(
-        "faults under load, full length",
-        test("faults", "").env("CAIRN_SOAK", "1"),
-    )?;
-    steps.run("build", &mut cargo(root, &["build", "--profile=quick", "--workspace"]))?;
-    match std::env::var("CAIRN_DATA") {
-        Ok(data) => steps.run(
-            "ten minutes of the Mooncake conversation trace, live compared with replay",
-            &mut live(root, &data),
-        )?,
-        Err(_) => say("SKIPPED: live compared with replay: set CAIRN_DATA=<directory of traces>"),
+impl VerifyArgs {
+    fn selects(&self, name: &str) -> bool {
+        let is_named = |name: &str| self.steps.is_empty() || self.steps.iter().any(|step| step == name);
+        let is_given = name == "build" && std::env::var_os("CAIRN_BIN").is_some();
+        is_named(name) || (!is_given && checks().any(|(other, needs, _)| is_named(other) && needs.contains(&name)))
     }
-    steps.summary();
-    Ok(())
 }
 
-/// Compares live hit rates with those of `cairn replay`. Two runs, because the hit rate of a single run of the policy
-/// `random` can deviate by two percentage points.
-fn live(root: &Path, data: &str) -> Command {
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
-    let mut command = Command::new(target.join("quick").join("cairn"));
-    command.current_dir(root).args([
-        "bench", "live", "--speed", "10", "--runs", "2", "--within", "2", "--trace",
-    ]);
-    command.arg(Path::new(data).join("mooncake_conversation_10min.jsonl.gz"));
-    command
+fn checks() -> impl Iterator<Item = &'static Check> {
+    STAGES.iter().copied().flatten().copied().flatten()
 }
 
-fn python(root: &Path, path: &str) -> Command {
-    let mut command = Command::new("python3");
-    command.current_dir(root).arg("-B").arg(path);
-    command
+fn perform(root: &Path, action: &Action, args: &VerifyArgs, step: &mut Step) -> anyhow::Result<()> {
+    match action {
+        Cargo(line) => {
+            let mut cargo = command(root, &format!("nice -n 19 cargo {line}"));
+            step.run(
+                cargo
+                    .env("RUSTDOCFLAGS", "-D warnings")
+                    .env("CARGO_TARGET_DIR", target(root)),
+            )
+        }
+        Install(script) => step.install(&mut command(root, &format!("bash {script}"))),
+        Pytest(line) => step.run(pytest(root, line).args(&args.runner_args)),
+        Nextest => {
+            let mut tests = nextest(root, step, "all()");
+            step.run(tests.args(&args.runner_args))
+        }
+        Links => links::check(root),
+    }
 }
 
-fn script(root: &Path, path: &str) -> Command {
-    let mut command = Command::new("bash");
-    command.current_dir(root).arg(path);
-    command
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn named_step_runs_with_those_that_it_needs() {
+        let args = VerifyArgs {
+            steps: vec!["deploy".into()],
+            ..VerifyArgs::default()
+        };
+        let selected: Vec<_> = checks()
+            .map(|check| check.0)
+            .filter(|name| args.selects(name))
+            .collect();
+        assert_eq!(selected, ["install", "deploy"]);
+    }
+
+    #[test]
+    fn every_python_test_file_belongs_to_a_step() {
+        let files = command(&crate::root(), "find tests -name test_*.py")
+            .output()
+            .unwrap()
+            .stdout;
+        assert!(!files.is_empty());
+        for file in String::from_utf8(files).unwrap().lines() {
+            let covers = |line: &str| line.split(' ').any(|path| Path::new(file).starts_with(path));
+            assert!(
+                checks().any(|check| matches!(check.2, Pytest(line) if covers(line))),
+                "{file}"
+            );
+        }
+    }
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 /// Cairn crates that each crate may depend on. `*`: any. The test fails for crates that aren't listed, so that new
 /// crates get a layer.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 21] = [
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("cairn-blocks", &[]),
     ("cairn-index", &["cairn-blocks"]),
     ("cairn-ingest", &["cairn-blocks", "cairn-index"]),
@@ -94,7 +94,8 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 21] = [
         ],
     ),
     ("cairn", &["*"]),
-    ("cairn-testkit", &[]),
+    ("cairn-fuzz", &["*"]),
+    ("cairn-testkit", &["*"]),
     ("xtask", &[]),
 ];
 
@@ -130,6 +131,14 @@ fn cargo(args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+/// Whether this is chrono without the features that read a clock.
+fn only_parses_dates(dependency: &Value) -> bool {
+    let mut features = dependency["features"].as_array().unwrap().iter();
+    dependency["name"] == "chrono"
+        && dependency["uses_default_features"] == false
+        && !features.any(|name| name == "clock" || name == "now")
+}
+
 /// The dependencies of each crate, without dev-dependencies.
 fn crates() -> BTreeMap<String, Vec<String>> {
     let metadata: Value = serde_json::from_str(&cargo(&["metadata", "--no-deps", "--format-version", "1"])).unwrap();
@@ -138,7 +147,8 @@ fn crates() -> BTreeMap<String, Vec<String>> {
     packages
         .map(|package| {
             let dependencies = package["dependencies"].as_array().unwrap().iter();
-            let normal = dependencies.filter(|dependency| dependency["kind"].is_null());
+            let normal =
+                dependencies.filter(|dependency| dependency["kind"].is_null() && !only_parses_dates(dependency));
             (text(&package["name"]), normal.map(|d| text(&d["name"])).collect())
         })
         .collect()
@@ -146,7 +156,7 @@ fn crates() -> BTreeMap<String, Vec<String>> {
 
 #[test]
 fn crates_depend_only_on_lower_layers() {
-    let allowed: BTreeMap<&str, &[&str]> = ALLOWED_DEPENDENCIES.into_iter().collect();
+    let allowed: BTreeMap<&str, &[&str]> = ALLOWED_DEPENDENCIES.iter().copied().collect();
     let mut wrong = Vec::new();
     for (name, dependencies) in crates() {
         let Some(allowed_dependencies) = allowed.get(name.as_str()) else {
@@ -212,7 +222,7 @@ fn tests_and_programs_use_equal_library_features() {
     let used: BTreeSet<String> = program.iter().map(|line| name(line)).collect();
     let twice: Vec<&String> = tests
         .difference(&program)
-        .filter(|line| used.contains(&name(line)))
+        .filter(|line| used.contains(&name(line)) && !line.starts_with("cairn-testkit "))
         .collect();
     assert!(
         twice.is_empty(),

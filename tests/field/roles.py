@@ -1,0 +1,99 @@
+"""Processes of the program, and the ports and settings that they get."""
+
+from __future__ import annotations
+
+import json
+import pathlib
+import select
+import socket
+import subprocess
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from testkit import HANG_SECONDS
+
+STOP_SECONDS = 10.0
+Settings = Mapping[str, object]
+
+
+class NotStarted(Exception):
+    """A process didn't start. This is no finding about the behaviour under test."""
+
+
+class Port:
+    """A port that only its holder's processes get, also while none of them listens there.
+
+    A socket that is bound and never listens keeps the port. Programs with SO_REUSEADDR can listen on it nevertheless.
+    """
+
+    def __init__(self, host: str = "127.0.0.1") -> None:
+        self._socket = socket.socket()
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._socket.bind((host, 0))
+        self.host = host
+        self.number: int = self._socket.getsockname()[1]
+
+    def __str__(self) -> str:
+        return f"{self.host}:{self.number}"
+
+    def release(self) -> None:
+        self._socket.close()
+
+
+def toml(settings: Settings, section: str = "") -> str:
+    """Settings as TOML: first plain values, then mappings as sections and lists of mappings as repeated sections."""
+    plain, sections = [], []
+    for name, value in settings.items():
+        path = f"{section}{name}"
+        if isinstance(value, Mapping):
+            sections.append(f"\n[{path}]\n{toml(value, path + '.')}")
+        elif isinstance(value, list) and value and isinstance(value[0], Mapping):
+            sections.extend(f"\n[[{path}]]\n{toml(each, path + '.')}" for each in value)
+        else:
+            plain.append(f"{name} = {json.dumps(value)}\n")
+    return "".join(plain + sections)
+
+
+class Process:
+    """A process of a scenario. Roles end by themselves when their standard input closes."""
+
+    def __init__(self, name: str, command: Sequence[str], folder: pathlib.Path) -> None:
+        self.name = name
+        self.log = folder / f"{name}.log"
+        with self.log.open("ab") as log:
+            self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log)
+
+    def first_line(self) -> str:
+        """The first line that it prints."""
+        assert self._process.stdout is not None
+        ready, _, _ = select.select([self._process.stdout], [], [], HANG_SECONDS)
+        line = self._process.stdout.readline().decode() if ready else ""
+        if not line:
+            raise NotStarted(f"{self.name} isn't ready: {self.text()[-600:]}")
+        return line
+
+    def text(self) -> str:
+        """What it has written to standard error."""
+        return self.log.read_text(errors="replace")
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.wait(STOP_SECONDS)
+
+    def stop(self) -> None:
+        if self._process.poll() is None:
+            self._process.terminate()
+            try:
+                self._process.wait(STOP_SECONDS)
+            except subprocess.TimeoutExpired:
+                self.kill()
+
+
+class Role(Process):
+    """A role of the program with its own configuration."""
+
+    def __init__(self, program: pathlib.Path, role: str, name: str, settings: Settings, folder: pathlib.Path) -> None:
+        config = folder / f"{name}.toml"
+        config.write_text(toml(settings))
+        super().__init__(name, [str(program), role, "--json", "--end-with-stdin", "--config", str(config)], folder)
+        self.ready: Any = json.loads(self.first_line())

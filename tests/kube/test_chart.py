@@ -1,0 +1,119 @@
+"""Checks the Helm chart without a cluster: lint, the schema with good and bad values, and the rendered configuration files.
+
+Needs helm: in PATH, or in the directory KUBE_BIN."""
+
+import re
+import subprocess
+import textwrap
+import tomllib
+
+import pytest
+from testkit import ROOT, run, tool
+
+CHART = ROOT / "deploy" / "helm" / "cairn"
+
+# Values, and what the rendered objects must contain.
+GOOD = [
+    ([], ["kind: StatefulSet", "kind: DaemonSet", "replicas: 3", "kind: NetworkPolicy", "memory: 236Mi"]),
+    (["index.replicas=1"], ["replicas: 1"]),
+    (["fleet.workers=1000", "fleet.blocksPerWorker=100000"], ["memory: 1844Mi"]),
+    (["router.autoscaling.enabled=true"], ["kind: HorizontalPodAutoscaler"]),
+    (["agent.kind=Deployment"], ['id = "cairn-agent"', "type: Recreate"]),
+    (["engines.namespaces={*}"], ["kind: ClusterRole", "namespaces = []"]),
+    (["engines.namespaces={ml,serving}"], ["name: serving-cairn-agent\n  namespace: ml", "name: cairn-agent\n  namespace: serving", 'namespaces = ["ml","serving"]']),
+    (["engines.port=8200"], ['port = "8200"']),
+    (["ipv6=true"], [f'listen = "[::]:{port}"' for port in (7400, 7401, 8443, 8444, 7402)]),
+    (["engines.apiKeySecret=mine"], ['engine_api_key_file = "/etc/cairn-credentials/engine-api-key"', "path: engine-api-key"]),
+    (["credentials.existingSecret=mine"], ["name: mine"]),
+    (["credentials.certManager.enabled=true"], ["kind: Issuer", "secretName: cairn-tls"]),
+    (["credentials.certManager.enabled=true", "credentials.existingSecret=mine"], ["name: mine", "kind: Certificate", "name: cairn-tls"]),
+    (["credentials.certManager.enabled=true", "credentials.certManager.issuerRef.name=ours"], ['issuerRef: {"name":"ours"}']),
+    (["tier.enabled=true"], ["limits: {memory: 16640Mi}", "internalTrafficPolicy: Local", "path: tier-password", "name: cairn-tier-siblings"]),
+    (["tier.enabled=true", "tier.memoryMiB=1024", "tier.passwordSecret=mine"], ["limits: {memory: 1280Mi}", "name: mine"]),
+    (["tier.enabled=true", "monitoring.serviceMonitor=true"], ["name: cairn-tier-metrics"]),
+    (["monitoring.serviceMonitor=true", "monitoring.labels.release=prom"], ["kind: ServiceMonitor", "release: prom"]),
+    (["router.pod.priorityClassName=high"], ["priorityClassName: high"]),
+    (
+        ["router.volumes[0].name=tenants", "router.volumes[0].secret.secretName=mine", "router.volumeMounts[0].name=tenants", "router.volumeMounts[0].mountPath=/etc/tenants"],
+        ["secretName: mine", "mountPath: /etc/tenants"],
+    ),
+    (["index.resources.requests.memory=5Gi"], ["memory: 5Gi"]),
+]
+# Values that must be rejected, and a word of the message.
+BAD = [
+    ("index.replicas=2", "replicas"),
+    ("router.replicas=none", "replicas"),
+    ("engines.selectors={}", "selectors"),
+    ("engines.port=70000", "port"),
+    ("agent.kind=Pod", "kind"),
+    ("agent.hostPath=data", "hostPath"),
+    ("tier.memoryMiB=16Gi", "memoryMiB"),
+    ("routers.replicas=3", "routers"),
+    ("index.storage.size=big", "size"),
+    ("monitoring.labels.a=1", "labels"),
+    ("router.volumeMounts[0].name=tenants", "mountPath"),
+    ("router.pod.volumes[0].name=tenants", "volumes"),
+    ("router.config=[security]", "security.NAME = VALUE"),
+    ("agent.config=[ metrics ]", "metrics.NAME = VALUE"),
+    ("tier.chunks=512", "chunks"),
+]
+
+
+def template(*values, show=(), release="cairn"):
+    command = [tool("helm"), "template", release, str(CHART), "--namespace", "serving", "--kube-version", "1.34"]
+    command += [word for value in values for word in ("--set", value)] + [word for file in show for word in ("--show-only", file)]
+    return subprocess.run(command, capture_output=True, text=True)
+
+
+def files(text):
+    """The TOML files in rendered ConfigMaps, by name."""
+    found = re.findall(r"^  (\w+\.toml): \|\s*\n((?:    .*\n|\s*\n)+)", text, re.M)
+    return {name: tomllib.loads(textwrap.dedent(body)) for name, body in found}
+
+
+def test_lint():
+    run("helm", "lint", "--strict", "--quiet", CHART)
+
+
+@pytest.mark.parametrize(("values", "parts"), GOOD)
+def test_good_values_are_rendered(values, parts):
+    done = template(*values)
+    assert done.returncode == 0, done.stderr
+    assert not [part for part in parts if part not in done.stdout]
+
+
+@pytest.mark.parametrize(("value", "word"), BAD)
+def test_bad_values_are_rejected(value, word):
+    done = template(value)
+    assert done.returncode != 0 and word in done.stderr
+
+
+def test_configuration_files():
+    config = "templates/config.yaml"
+    configs = files(template(show=[config]).stdout)
+    assert [member["id"] for member in configs["index.toml"]["initial_members"]] == [1, 2, 3]
+    assert configs["agent.toml"]["kubernetes"]["namespaces"] == ["serving"]
+    assert len(configs["router.toml"]["index"]) == 3
+    assert "tier.toml" not in configs
+    tier = files(template("tier.enabled=true", "tier.config=lease_ms = 5000", show=[config]).stdout)["tier.toml"]
+    assert (tier["memory_mib"], tier["lease_ms"], tier["siblings"]) == (16384, 5000, ["cairn-tier-siblings.serving.svc:6380"])
+    # Each agent reports the blocks in the tier of its node, if there is one agent per node.
+    for kind, urls in [("DaemonSet", ["redis://cairn-tier.serving.svc:6380"]), ("Deployment", [])]:
+        agent = template("tier.enabled=true", f"agent.kind={kind}", "agent.config=[kubernetes.engine]\nkind = \"vllm\"", show=[config]).stdout
+        agent = files(agent)["agent.toml"]
+        assert [store["url"] for store in agent.get("store", [])] == urls
+        assert agent["kubernetes"]["engine"] == {"kind": "vllm"}
+    # Settings of the user are plain ones and tables. They can extend the chart's tables.
+    user = 'policy = "prefix"\nsecurity.tls_client_ca_file = "/ca"\n[[pool]]\nname = "m"'
+    router = files(template(f"router.config={user}", show=[config]).stdout)["router.toml"]
+    assert (router["policy"], router["pool"]) == ("prefix", [{"name": "m"}])
+    assert {"tls_client_ca_file", "cluster_token_file"} <= router["security"].keys()
+
+
+def test_pod_fields_and_long_names():
+    # A field of `pod` replaces the chart's.
+    pod = template("router.pod.securityContext.runAsNonRoot=true", "router.pod.terminationGracePeriodSeconds=5", show=["templates/router.yaml"]).stdout
+    assert "runAsUser" not in pod and re.findall("terminationGracePeriodSeconds: (.*)", pod) == ["5"], pod
+    # Releases with long names have objects of their own, and names that the alert CairnTargetDown recognises.
+    names = [re.search("name: (.*)-index\n", template(release="a" * 49 + end, show=["templates/index.yaml"]).stdout)[1] for end in "xy"]
+    assert names[0] != names[1] and all(len(name) <= 40 and "cairn" in name for name in names), names

@@ -1,0 +1,325 @@
+"""Installs the Helm chart on a Kubernetes cluster beside simulated engines, and checks it in use, during upgrades and after faults.
+
+tests/kube/kubernetes.py says which cluster. Takes about four minutes."""
+
+import base64
+import json
+import re
+import secrets
+import socket
+import urllib.error
+import urllib.request
+
+import network
+import pytest
+from kubernetes import Cluster
+from streams import Client, Streams
+from testkit import ROOT, wait_until
+
+MODEL = "cairn-tiny"
+CAIRN = "/usr/bin/cairn"
+STREAMS = 50
+CHART = str(ROOT / "deploy" / "helm" / "cairn")
+EXAMPLE = ROOT / "deploy" / "helm" / "examples" / "vllm.yaml"
+# Values that create optional objects.
+OPTIONAL = [
+    ["credentials.certManager.enabled=true"],
+    ["credentials.certManager.enabled=true", "credentials.certManager.issuerRef.name=ours", "credentials.certManager.issuerRef.kind=ClusterIssuer"],
+    ["monitoring.serviceMonitor=true", "monitoring.alertRules=true", "monitoring.dashboard=true", "monitoring.labels.release=prometheus"],
+    ["router.autoscaling.enabled=true"],
+    ["tier.enabled=true", "tier.memoryMiB=1024"],
+    ["agent.kind=Deployment", "engines.namespaces={*}", "agent.hostPath="],
+    ["agent.hostPath=/var/lib/cairn", "credentials.existingSecret=ours", "index.storage.className=fast", "router.service.type=LoadBalancer"],
+]
+
+# Streams last about ten seconds. A terminating Pod serves them for longer than that.
+ENGINES = """
+apiVersion: v1
+kind: Secret
+metadata: {name: engine}
+stringData: {api-key: KEY}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: engine}
+data:
+  engine.toml: |
+    allow_remote = true
+    listen = "0.0.0.0:8000"
+    model = "MODEL"
+    [timing]
+    speed = 0.1
+    [responses]
+    tokens_min = 80
+    tokens_max = 120
+    [events]
+    endpoint = "tcp://*:5557"
+    replay_endpoint = "tcp://*:5657"
+    [security]
+    cluster_token_file = "/etc/engine/api-key"
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: engine}
+spec:
+  replicas: 4
+  selector:
+    matchLabels: {app: vllm}
+  template:
+    metadata:
+      labels: {app: vllm, llm-d.ai/inference-serving: "true"}
+    spec:
+      terminationGracePeriodSeconds: 60
+      securityContext: {runAsUser: 65532, runAsNonRoot: true}
+      containers:
+        - name: engine
+          image: IMAGE
+          args: [engine, --config, /etc/cairn/engine.toml]
+          ports: [{name: http, containerPort: 8000}]
+          readinessProbe:
+            httpGet: {path: /health, port: http}
+            periodSeconds: 1
+          lifecycle:
+            preStop: {sleep: {seconds: 25}}
+          volumeMounts:
+            - {name: config, mountPath: /etc/cairn}
+            - {name: key, mountPath: /etc/engine}
+      volumes:
+        - {name: config, configMap: {name: engine}}
+        - {name: key, secret: {secretName: engine}}
+"""
+CRASHING = """
+apiVersion: v1
+kind: Pod
+metadata: {name: crashing, labels: {llm-d.ai/inference-serving: "true"}}
+spec:
+  terminationGracePeriodSeconds: 1
+  containers: [{name: engine, image: IMAGE, args: [engine, --config, /missing]}]
+"""
+
+
+@pytest.fixture(scope="class")
+def installed(request):
+    """Installs the chart once for all tests, and checks that it can be uninstalled."""
+    failed = request.session.testsfailed
+    with Cluster() as cluster:
+        print(f"logs: {cluster.dir}")
+        TestChart.cluster = cluster
+        TestChart.client = TestChart().install()
+        yield
+        cluster.has_failed = request.session.testsfailed > failed
+        TestChart().uninstall()
+
+
+@pytest.mark.usefixtures("installed")
+class TestChart:
+    key = secrets.token_hex(16)
+
+    def helm(self, command, *arguments):
+        self.cluster.run("helm", command, "cairn", *arguments, "--wait", "--timeout", "8m")
+
+    def upgrade(self, *values):
+        self.helm("upgrade", CHART, "--reset-then-reuse-values", *(word for value in values for word in ("--set", value)))
+
+    def manifest(self, text):
+        return text.replace("IMAGE", f"{self.cluster.image}:{self.cluster.tag}").replace("MODEL", MODEL).replace("KEY", self.key)
+
+    def routers(self):
+        pods = self.cluster.items("pods", "app.kubernetes.io/component=router")
+        return [pod["metadata"]["name"] for pod in pods if "deletionTimestamp" not in pod["metadata"] and is_ready(pod)]
+
+    def status(self):
+        return json.loads(self.cluster.execute(self.routers()[0], CAIRN, "status", "--json"))
+
+    def workers(self):
+        """The workers in the index by URL."""
+        return {worker["engine_url"]: worker for worker in self.status()["workers"]}
+
+    def blocks(self):
+        """Number of cached blocks that the index knows."""
+        return sum(worker["blocks"]["gpu"] for worker in self.workers().values())
+
+    def follow(self, what, count):
+        """Waits until `count` engine Pods are ready, and are the workers."""
+        def are_workers():
+            pods = self.cluster.items("pods", "llm-d.ai/inference-serving=true")
+            ready = {f"http://{pod['status']['podIP']}:8000" for pod in pods if is_ready(pod) and "deletionTimestamp" not in pod["metadata"]}
+            return len(ready) == count and set(self.workers()) == ready
+
+        wait_until(f"{what}: {count} workers", are_workers, pause=0.5)
+
+    def install(self):
+        self.cluster.apply(self.manifest(ENGINES))
+        # The policy that protects the engines of the example.
+        self.cluster.apply(EXAMPLE.read_text().split("\n---\n")[-1])
+        service = "ClusterIP" if self.cluster.starts else "NodePort"
+        image = f"image.repository={self.cluster.image},image.tag={self.cluster.tag}"
+        self.helm("install", CHART, "--set", f"{image},router.service.type={service},engines.apiKeySecret=engine")
+        self.follow("after the installation", 4)
+        members = self.status()["members"]
+        assert sorted(member["role"] for member in members) == ["follower", "follower", "leader"], members
+        secret = json.loads(self.cluster.kubectl("get", "secret", "cairn-credentials", "-o", "json"))["data"]
+        ca = base64.b64decode(secret["ca.crt"]).decode()
+        return Client(self.cluster.address("cairn-router"), "cairn-router.default.svc", ca, self.key)
+
+    def test_request(self):
+        """The second of two equal requests finds its prompt in an engine's cache, and `cairn explain` says so."""
+        body = {"model": MODEL, "prompt": "A cairn is a pile of stones that marks a path. " * 20, "max_tokens": 8}
+        cached, blocks = [], self.blocks()
+        for _ in range(2):
+            response = self.client.post("/v1/completions", body)
+            answer = json.loads(response.read())
+            assert response.status == 200, answer
+            cached.append(answer["usage"]["prompt_tokens_details"]["cached_tokens"])
+            wait_until("the engine's events to reach the index", lambda: self.blocks() > blocks, pause=0.5)
+        assert cached[0] == 0 and cached[1] > 100, cached
+        # Each router explains the requests that it served itself.
+        explained = [self.cluster.execute(router, CAIRN, "explain", "--last", check=False) for router in self.routers()]
+        explained = [text for text in explained if re.search(rf"http://\S+ +{cached[1]} ", text)]
+        assert explained, "no router explains the request with cached tokens"
+        print(f"  {cached[1]} cached tokens\n{explained[0]}", flush=True)
+
+    def test_network(self):
+        """The NetworkPolicies admit all connections between the Pods, and engines admit only hosts that have their key."""
+        if not self.cluster.starts:
+            pytest.skip("an image of Cairn has no program to list connections")
+        assert self.client.post("/v1/completions", {"model": MODEL, "prompt": "x", "max_tokens": 1}).status == 200
+        pods = {pod["metadata"]["name"]: pod for pod in self.cluster.items("pods") if is_ready(pod)}
+        tables = {name: self.cluster.execute(name, "/bin/cat", "/proc/net/tcp", "/proc/net/tcp6", check=False) for name in pods}
+        policies = self.cluster.items("networkpolicies")
+        found = network.connections(pods, tables)
+        ports = {connection.port for connection in found}
+        assert {7400, 8000, 5557} <= ports, f"the Pods use only the ports {ports}"
+        for connection in found:
+            assert network.admits(policies, pods[connection.client], pods[connection.server], connection.port), connection
+        engine, index = (next(pod for name, pod in pods.items() if name.startswith(start)) for start in ("engine-", "cairn-index-"))
+        assert not network.admits(policies, engine, index, 7400), "any Pod can connect to the index nodes"
+        print(f"  {len(found)} connections to the ports {sorted(ports)} are admitted", flush=True)
+
+        host = engine["status"]["podIP"]
+        with socket.create_connection((host, 5557), 10) as events:
+            assert events.recv(1) == b"", "a host without the engine's key can read its events"
+        for path, expected in (("/health", 200), ("/metrics", 401), ("/v1/models", 401)):
+            assert status(f"http://{host}:8000{path}") == expected, path
+
+    def test_objects(self):
+        """The API server accepts all optional objects of the chart."""
+        kinds = self.cluster.kubectl("get", "customresourcedefinitions", "-o", "name")
+        for definition in (ROOT / "tests" / "kube" / "crds.yaml").read_text().split("\n---\n"):
+            name = re.search(r"metadata: {name: (.*)}", definition)[1]
+            if name not in kinds:
+                self.cluster.apply(definition)
+                self.cluster.kubectl("wait", "--for=condition=Established", f"customresourcedefinition/{name}", "--timeout=60s")
+        for values in OPTIONAL:
+            sets = [word for value in values for word in ("--set", value)]
+            rendered = self.cluster.run("helm", "template", "other", CHART, "--kube-version", "1.34", *sets)
+            self.cluster.kubectl("apply", "--dry-run=server", "--validate=strict", "-f", "-", text=rendered)
+        self.cluster.kubectl("apply", "--dry-run=server", "--validate=strict", "-f", str(EXAMPLE), "-n", "default")
+        # The strictest Pod security level allows the Pods.
+        level = "pod-security.kubernetes.io/warn"
+        self.cluster.kubectl("label", "namespace", "default", f"{level}=restricted", "--overwrite")
+        rendered = self.cluster.run("helm", "template", "other", CHART, "--kube-version", "1.34", "--set", "tier.enabled=true")
+        self.cluster.kubectl("apply", "--dry-run=server", "--warnings-as-errors", "-f", "-", text=rendered)
+        self.cluster.kubectl("label", "namespace", "default", f"{level}-")
+        print(f"  {len(OPTIONAL)} sets of optional objects are valid", flush=True)
+
+    def test_scaling(self):
+        """Autoscaling takes over the routers. Index nodes join when there are more, and must be removed from the cluster before there are fewer."""
+        def replicas(kind):
+            return self.cluster.kubectl("get", kind, "-o", "jsonpath={.spec.replicas}")
+
+        self.upgrade("router.autoscaling.enabled=true", "index.replicas=5")
+        assert replicas("deployment/cairn-router") == "2", "the autoscaler begins with fewer routers than there were"
+        assert len(self.status()["members"]) == 5, self.status()["members"]
+        self.cluster.run("helm", "upgrade", "cairn", CHART, "--reset-then-reuse-values", "--set", "index.replicas=3", check=False)
+        assert replicas("statefulset/cairn-index") == "5", "the chart stops index nodes that are still members"
+        for number in ("5", "4"):
+            self.cluster.execute("cairn-index-0", CAIRN, "members", "remove", number)
+        self.upgrade("router.autoscaling.enabled=false", "index.replicas=3", "index.membersRemoved=true")
+        assert len(self.status()["members"]) == 3, self.status()["members"]
+
+    def test_upgrades(self):
+        """Upgrades, a rollback and a drained node cut no stream."""
+        with Streams(self.client, MODEL, STREAMS) as streams:
+            print("helm upgrade with another image", flush=True)
+            # On an existing cluster there is only one image, so another setting of the index nodes stands for it.
+            other = "image.tag=0.1.1" if self.cluster.starts else "index.config=lease_ms = 11000"
+            self.upgrade(other)
+            streams.check("upgrade of the image")
+            print("helm upgrade with other values", flush=True)
+            self.upgrade("router.config=max_connections = 4096", "engines.port=http")
+            streams.check("upgrade of the values")
+            print("helm rollback", flush=True)
+            self.helm("rollback", "1")
+            streams.check("rollback")
+            node = self.cluster.items("pods", "app.kubernetes.io/component=router")[0]["spec"]["nodeName"]
+            print(f"kubectl drain {node}", flush=True)
+            self.cluster.kubectl("drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout", "300s")
+            streams.check("drained node")
+            self.cluster.kubectl("uncordon", node)
+        assert not streams.failures, streams.failures[:5]
+
+    def test_lost_index(self):
+        """All index nodes killed at once keep every acknowledged change, and requests succeed meanwhile."""
+        for number in range(8):
+            body = {"model": MODEL, "prompt": f"{number} stones mark the path. " * 40, "max_tokens": 1}
+            assert self.client.post("/v1/completions", body).status == 200
+        known = [0, 0]
+
+        def is_complete():
+            known.append(self.blocks())
+            return known[-1] > 100 and known[-1] == known[-2] == known[-3]
+
+        wait_until("the engines' events to reach the index", is_complete, pause=1)
+        before = self.workers()
+        self.cluster.kubectl("delete", "pods", "-l", "app.kubernetes.io/component=index", "--grace-period=0", "--force")
+        response = self.client.post("/v1/completions", {"model": MODEL, "prompt": "x", "max_tokens": 1})
+        assert response.status == 200, response.read()
+        self.cluster.kubectl("rollout", "status", "statefulset/cairn-index", "--timeout=120s")
+        after = self.workers()
+        assert after.keys() == before.keys(), f"before: {before}\nafter: {after}"
+        for url, worker in after.items():
+            # An agent whose changes were lost would have to begin a new incarnation.
+            for field in ("incarnation", "blocks"):
+                assert worker[field] == before[url][field], f"before: {before[url]}\nafter: {worker}"
+            assert worker["seq"] >= before[url]["seq"], f"before: {before[url]}\nafter: {worker}"
+        print(f"  {len(after)} workers with the same blocks", flush=True)
+
+    def test_engines(self):
+        """Workers follow the engine Pods, and terminating Pods finish their streams."""
+        with Streams(self.client, MODEL, STREAMS) as streams:
+            self.cluster.kubectl("scale", "deployment/engine", "--replicas=8")
+            self.follow("scaled to 8", 8)
+            self.cluster.kubectl("scale", "deployment/engine", "--replicas=2")
+            self.follow("scaled to 2", 2)
+            assert len(self.cluster.items("pods", "app=vllm")) > 2, "workers were removed only after their Pods had ended"
+        assert not streams.failures, streams.failures[:5]
+        print(f"  no request of {streams.complete} failed", flush=True)
+        self.cluster.apply(self.manifest(CRASHING))
+        restarts = ("get", "pod", "crashing", "-o", "jsonpath={.status.containerStatuses[0].restartCount}")
+        wait_until("the Pod to crash", lambda: self.cluster.kubectl(*restarts) not in ("", "0"), pause=0.5)
+        self.follow("with a crashing Pod", 2)
+        pod = next(pod["metadata"]["name"] for pod in self.cluster.items("pods", "app=vllm") if "deletionTimestamp" not in pod["metadata"])
+        self.cluster.kubectl("label", "pod", pod, "llm-d.ai/inference-serving=no", "--overwrite")
+        self.follow("one Pod relabelled", 1)
+        self.cluster.kubectl("label", "pod", pod, "llm-d.ai/inference-serving=true", "--overwrite")
+        self.follow("the label restored", 2)
+
+    def uninstall(self):
+        self.helm("uninstall")
+        left = self.cluster.kubectl("get", "deploy,sts,ds,svc,pdb,cm,secret,sa,netpol,role,rolebinding", "-l", "app.kubernetes.io/name=cairn", "-o", "name")
+        assert not left, left
+        self.cluster.kubectl("delete", "deployment/engine", "configmap/engine", "secret/engine", "networkpolicy/vllm", "pod/crashing",
+                             "--ignore-not-found", "--wait=false")
+
+
+def is_ready(pod):
+    return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in pod["status"].get("conditions", []))
+
+
+def status(url):
+    """HTTP status of a request without a key."""
+    try:
+        return urllib.request.urlopen(url, timeout=10).status
+    except urllib.error.HTTPError as error:
+        return error.code

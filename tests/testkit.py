@@ -1,0 +1,76 @@
+"""What the Python suites share: the programs that they run, and waiting for a condition."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[1]
+CACHE = Path.home() / ".cache" / "cairn"
+# A bound against hangs. It says nothing about speed.
+HANG_SECONDS = 120
+Result = TypeVar("Result")
+
+
+def cairn_binary() -> Path:
+    """The program under test: CAIRN_BIN, or the build with the profile `quick`."""
+    target = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
+    path = Path(os.environ.get("CAIRN_BIN") or target / "quick" / "cairn")
+    if not path.exists():
+        pytest.fail(f"{path} is missing: run `cargo xtask verify build`, or set CAIRN_BIN")
+    return path.resolve()
+
+
+def tool(*names: str) -> str:
+    """The first of these programs that is installed. Skips the test if none is."""
+    folders = [CACHE / "python/bin", CACHE / "node/node_modules/.bin", os.environ.get("KUBE_BIN"), os.environ["PATH"], CACHE / "bin"]
+    for name in names:
+        if found := shutil.which(name, path=os.pathsep.join(str(folder) for folder in folders if folder)):
+            return found
+    pytest.skip(f"{names[0]} isn't installed")
+
+
+def run(name: str, *arguments: str | Path) -> None:
+    """Runs a tool in the repository's root. It must succeed."""
+    subprocess.run([tool(name), *arguments], cwd=ROOT, check=True)
+
+
+def wait_until(
+    what: str,
+    check: Callable[[], Result | None],
+    seconds: float = HANG_SECONDS,
+    pause: float = 0.1,
+    ignore: tuple[type[Exception], ...] = (),
+) -> Result:
+    """Polls `check` until it returns a true value, and returns that. Exceptions in `ignore` mean "not yet"."""
+    deadline, last = time.monotonic() + seconds, None
+    while time.monotonic() < deadline:
+        try:
+            if found := check():
+                return found
+        except ignore as error:
+            last = error
+        time.sleep(pause)
+    raise TimeoutError(f"not within {seconds} s: {what}") from last
+
+
+class Role:
+    """A process of `cairn` that prints its addresses as JSON once it is ready."""
+
+    def __init__(self, *arguments: str | Path) -> None:
+        self.process = subprocess.Popen([cairn_binary(), *arguments, "--json"], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+        assert self.process.stdout is not None
+        line = self.process.stdout.readline()
+        assert line, f"cairn {arguments} ended before it was ready"
+        self.ready: dict[str, Any] = json.loads(line)
+
+    def stop(self) -> None:
+        self.process.send_signal(signal.SIGINT)
+        self.process.wait(HANG_SECONDS)
