@@ -26,5 +26,5 @@ if [ "$TARGETARCH" != "$native" ]; then
     export "CARGO_TARGET_$(echo "$target" | tr a-z- A-Z_)_LINKER=$machine-linux-gnu-gcc"
     export "CC_$(echo "$target" | tr - _)=$machine-linux-gnu-gcc"
 fi
-CARGO_PROFILE_DIST_STRIP=symbols cargo build --locked --profile dist --package cairn --target "$target" --target-dir /target
-install -m 755 "/target/$target/dist/cairn" /image/usr/bin/cairn
+CARGO_PROFILE_RELEASE_STRIP=symbols cargo build --locked --release --package cairn --target "$target" --target-dir /target
+install -m 755 "/target/$target/release/cairn" /image/usr/bin/cairn

@@ -146,9 +146,7 @@ def deb(packages):
 # Where the image's build finds Rust and crates.
 RUST = ["PATH=/rust/bin:/usr/sbin:/usr/bin:/sbin:/bin", "CARGO_HOME=/cargo", "CARGO_NET_OFFLINE=true"]
 # Without optimisation, the image's test compiles in a third of the time.
-UNOPTIMISED = '[profile.dist]\nopt-level = 0\ncodegen-units = 16\nlto = "off"\n' + "".join(
-    f'[profile.dist.package.{name}]\nopt-level = 0\n'
-    for name in ['"*"', *(f"cairn{part}" for part in ["", "-bench", "-cli", "-blocks", "-index", "-ingest", "-routing", "-replay"])])
+UNOPTIMISED = '[profile.release]\nopt-level = 0\ncodegen-units = 16\nlto = "off"\n'
 
 
 def rust():

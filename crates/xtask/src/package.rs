@@ -20,7 +20,7 @@ use crate::step::{cargo, say};
 pub struct PackageArgs {
     /// The package to build
     kind: Kind,
-    /// Package this program instead of compiling one with the profile `dist`
+    /// Package this program instead of compiling one with the profile `release`
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
     /// Directory for the package
@@ -69,10 +69,9 @@ pub fn run(root: &Path, args: &PackageArgs) -> anyhow::Result<()> {
 
 /// Compiles the program as it is released, without symbols.
 fn compile(root: &Path) -> anyhow::Result<PathBuf> {
-    let mut build = cargo(root, &["build", "--profile", "dist", "--locked", "--package", "cairn"]);
-    execute(build.env("CARGO_PROFILE_DIST_STRIP", "symbols"))?;
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
-    Ok(target.join("dist").join("cairn"))
+    let mut build = cargo(root, &["build", "--release", "--locked", "--package", "cairn"]);
+    execute(build.env("CARGO_PROFILE_RELEASE_STRIP", "symbols"))?;
+    Ok(crate::tools::target(root).join("release/cairn"))
 }
 
 /// Runs a command that must succeed.
