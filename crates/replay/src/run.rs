@@ -13,7 +13,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::ControlFlow;
 
-use cairn_routing::{PolicyConfig, PolicyError};
+use cairn_routing::{Failure, PolicyConfig, PolicyError};
 
 use crate::engine_model::hash::LookupMap;
 use crate::engine_model::{CacheEvent, EngineHash, HashedPrompt, InvalidModel, Micros, Output, StepOutcome};
@@ -127,8 +127,8 @@ const ROUTER_SYNC_PERIOD: Micros = Micros(50_000);
 const PROGRESS_EVERY: usize = 256;
 /// Number of load reports between two progress reports while no request arrives.
 const REPORTS_EVERY: u64 = 4_096;
-/// Number of engines that a request is tried on before its client gets a 429.
-const ATTEMPTS: usize = 3;
+/// What an engine with a full queue answers.
+const QUEUE_FULL: Failure = Failure::Overloaded { after: None };
 /// In [`Scenario::LostEvents`], one in this many event batches is lost and can't be replayed.
 const LOST_ONE_IN: u64 = 100;
 
@@ -287,17 +287,19 @@ impl Simulation<'_> {
         hashes
     }
 
-    /// Chooses engines for a request and submits it; on a full engine, tries others.
+    /// Routes a request that its client sends now.
     fn route(&mut self, index: usize) {
+        self.routers.arrived(self.now, index);
+        self.attempt(index);
+    }
+
+    /// Chooses engines for a request and submits it; on a full engine, retries as a router does.
+    fn attempt(&mut self, index: usize) {
         let trace = self.trace;
         let row = &trace.rows[index];
         let mut hashes = self.block_hashes(index);
-        let mut tried = Vec::new();
-        for _ in 0..ATTEMPTS {
-            let decision = self.routers.decide(self.now, index, trace, &self.path, &hashes, &tried);
-            let Some(Decision { engine, decode, fetch }) = decision else {
-                break;
-            };
+        while let Some(decision) = self.routers.decide(self.now, index, trace, &self.path, &hashes) {
+            let Decision { engine, decode, fetch } = decision;
             let remote = self.start_fetch(index, engine, fetch, &hashes);
             let request = EngineRequest {
                 prompt: HashedPrompt {
@@ -324,11 +326,13 @@ impl Simulation<'_> {
                 Ok(outcome) => return self.apply_outcome(engine, outcome),
                 Err((prompt, outcome)) => {
                     self.disaggregated.remove(&(index as u64));
-                    self.routers.rejected(self.now, index, engine);
-                    tried.push(engine);
+                    let retries = self.routers.failed(self.now, index, engine, QUEUE_FULL);
                     self.apply_outcome(engine, outcome);
                     hashes = prompt.hashes;
                     self.results[index].retries += 1;
+                    if !retries {
+                        break;
+                    }
                 }
             }
         }
@@ -440,13 +444,15 @@ impl Simulation<'_> {
         }
     }
 
-    /// Restarts an engine with empty caches. Its requests are routed again, as a router does before the first byte of a
-    /// response.
+    /// Restarts an engine with empty caches. Clients send those of its requests again that their router doesn't retry.
     fn restart_engine(&mut self, engine: usize) {
         self.routers.clear_cache(engine);
         for index in self.fleet.restart(engine) {
-            self.routers.engine_failed(self.now, index);
-            self.route(index);
+            if self.routers.failed(self.now, index, engine, Failure::Broken) {
+                self.attempt(index);
+            } else {
+                self.route(index);
+            }
         }
     }
 }

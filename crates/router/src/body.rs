@@ -1,4 +1,4 @@
-//! Request bodies: bounded reading, one validating scan, the fields that routing needs, and edits by splicing.
+//! Request bodies: one validating scan, the fields that routing needs, and edits by splicing.
 
 mod convert;
 mod edit;
@@ -7,7 +7,6 @@ mod fields;
 pub(crate) mod form;
 mod json;
 mod lax;
-mod read;
 mod responses;
 mod scan;
 pub(crate) mod sglang;
@@ -18,6 +17,5 @@ pub(crate) use edit::{EditPlan, Edited, edit};
 pub(crate) use endpoint::Endpoint;
 pub(crate) use fields::{Chat, Fields, FieldsError, PromptInput};
 pub(crate) use json::JsonError;
-pub(crate) use read::{BodyLimits, BodyReader, ReadError, discard};
-pub(crate) use scan::{Member, ScannedBody};
+pub(crate) use scan::ScannedBody;
 pub(crate) use turns::Turns;

@@ -3,7 +3,7 @@
 use cairn_routing::{ChoiceError, IneligibleReason};
 use http::StatusCode;
 
-use crate::body::{FieldsError, JsonError, ReadError};
+use crate::body::{FieldsError, JsonError};
 
 /// An error response to a client. Messages never contain prompts, tokens, keys or salts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -106,17 +106,6 @@ impl From<FieldsError> for ApiError {
     fn from(error: FieldsError) -> Self {
         let message = error.to_string();
         Self::invalid("invalid_value", message).at(error.param)
-    }
-}
-
-impl From<ReadError> for ApiError {
-    fn from(error: ReadError) -> Self {
-        let (status, code) = match &error {
-            ReadError::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large"),
-            ReadError::Timeout { .. } => (StatusCode::REQUEST_TIMEOUT, "body_timeout"),
-            ReadError::Incomplete(_) => (StatusCode::BAD_REQUEST, "body_cut"),
-        };
-        Self::new(status, "invalid_request_error", code, error.to_string())
     }
 }
 

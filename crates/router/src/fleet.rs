@@ -9,7 +9,6 @@ pub(crate) mod engines;
 pub(crate) mod health_checks;
 pub(crate) mod load_sync;
 pub(crate) mod pool;
-pub(crate) mod readiness;
 pub(crate) mod registry;
 pub(crate) mod target;
 pub(crate) mod view;

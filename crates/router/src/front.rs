@@ -6,5 +6,25 @@ pub(crate) mod dispatch;
 pub(crate) mod listener;
 pub(crate) mod models;
 pub(crate) mod origin_form;
+pub(crate) mod read_body;
 pub(crate) mod response;
 pub(crate) mod routes;
+
+use std::sync::Arc;
+
+use crate::config::Config;
+use crate::fleet::cluster::Cluster;
+use crate::operator::Operator;
+use crate::pipeline::admit::Admission;
+use crate::proxy::Proxy;
+use read_body::BodyReader;
+
+/// What the connections of clients share.
+pub(crate) struct Front {
+    pub config: Arc<Config>,
+    pub cluster: Arc<Cluster>,
+    pub admission: Arc<Admission>,
+    pub bodies: BodyReader,
+    pub proxy: Proxy,
+    pub operator: Arc<Operator>,
+}

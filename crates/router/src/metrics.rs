@@ -1,5 +1,7 @@
 //! The router's metrics: names, units, label values and bucket borders. All label sets are closed.
 
+pub(crate) mod history;
+mod latency;
 pub(crate) mod savings;
 
 use std::hash::Hash;

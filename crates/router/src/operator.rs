@@ -1,358 +1,39 @@
-//! The operator endpoints: metrics, status, recent decisions and explanations.
+//! What operators see and do: status, metrics, explanations, the console and adapters.
 
 pub(crate) mod adapters;
 pub(crate) mod console;
-pub(crate) mod recent;
+pub(crate) mod endpoints;
+pub(crate) mod readiness;
+mod recent;
 
-use std::collections::HashMap;
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
-use cairn_index::{IndexState, Reach};
-use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
-use hyper::body::Incoming;
-use serde_json::{Value, json};
+use crate::access::operator_auth::OperatorAuth;
+use crate::config::Config;
+use crate::fleet::cluster::Cluster;
+use crate::front::read_body::BodyReader;
+use crate::metrics::Metrics;
+use crate::metrics::history::History;
+use crate::pipeline::admit::Admission;
+use crate::pipeline::choose::Chooser;
+use crate::pipeline::choose::routing_core::RoutingCore;
+use crate::pipeline::prepare::Preparer;
+use crate::proxy::upstream::Upstream;
 
-use crate::body::Endpoint;
-use crate::error::ApiError;
-use crate::fleet::engines::Health;
-use crate::fleet::readiness::ready;
-use crate::front::response::{self, ResponseBody};
-use crate::pipeline::choose::decisions::DecisionFilter;
-use crate::pipeline::choose::explain::{KeySummary, explain};
-use crate::pipeline::choose::kv_source::KvSource;
-use crate::pipeline::choose::policies::pool_policy;
-use crate::pipeline::prepare::{ExplainOptions, RequestHead, parse, policy_by_name, prepare, scan, target_of};
-use crate::state::Router;
-use crate::tokenize::Degraded;
-
-/// Requests debug headers in the response.
-const DEBUG_HEADER: HeaderName = HeaderName::from_static("x-cairn-debug");
-/// Endpoint of the request to explain (`chat`, `completions`, `responses`, `messages` or `generate`). Without it, the
-/// body's fields determine the endpoint.
-const ENDPOINT_HEADER: &str = "x-cairn-endpoint";
-/// Default number of decisions in a response.
-const LIMIT_DEFAULT: usize = 20;
-/// Maximum number of decisions in a response.
-const LIMIT_MAX: usize = 1_024;
-
-/// Whether a response gets debug headers.
-pub(crate) fn wants_debug_headers(router: &Router, headers: &HeaderMap, peer: SocketAddr) -> bool {
-    router.config().decision_headers
-        && headers.get(DEBUG_HEADER).is_some_and(|v| v == "1" || v == "true")
-        && router.operator_auth().allows(headers, peer)
-}
-
-/// The response to a client that isn't an operator.
-pub(crate) fn not_allowed() -> Response<ResponseBody> {
-    response::error(&ApiError::new(
-        StatusCode::UNAUTHORIZED,
-        "authentication_error",
-        "operators_only",
-        "this path requires the operator token (`operator_token_file`) as `Authorization: Bearer`; if none is configured, \
-         only clients on the router's own host may use it, and not through a proxy",
-    ))
-}
-
-/// Serves `/cairn/...`.
-pub(crate) async fn serve(
-    router: &Router,
-    parts: &http::request::Parts,
-    body: &mut Incoming,
-    peer: SocketAddr,
-) -> Response<ResponseBody> {
-    if let Some(file) = console::serve_asset(router, &parts.method, parts.uri.path(), &parts.headers, peer) {
-        return file;
-    }
-    if !router.operator_auth().allows(&parts.headers, peer) {
-        return not_allowed();
-    }
-    match (parts.uri.path(), &parts.method) {
-        (path, &Method::GET) if console::has(path) => {
-            match console::serve(router, path, parts.uri.query().unwrap_or_default()).await {
-                Ok(page) => response::json(StatusCode::OK, page),
-                Err(error) => response::error(&error),
-            }
-        }
-        ("/cairn/status", &Method::GET) => response::json(StatusCode::OK, status(router).to_string()),
-        ("/cairn/savings", &Method::GET) => match savings(router, parts.uri.query().unwrap_or_default()) {
-            Ok(value) => response::json(StatusCode::OK, value.to_string()),
-            Err(error) => response::error(&error),
-        },
-        ("/cairn/decisions", &Method::GET) => match decisions(router, parts.uri.query().unwrap_or_default()) {
-            Ok(value) => response::json(StatusCode::OK, value.to_string()),
-            Err(error) => response::error(&error),
-        },
-        ("/cairn/explain", &Method::POST) => match explain_request(router, parts, body, peer).await {
-            Ok(value) => response::json(StatusCode::OK, value.to_string()),
-            Err(error) => response::error(&error),
-        },
-        (path, method) => response::error(&ApiError::new(
-            StatusCode::NOT_FOUND,
-            "invalid_request_error",
-            "unknown_path",
-            format!(
-                "no such operator endpoint: {method} {path}; use GET /cairn/console, /cairn/status, /cairn/fleet, \
-                 /cairn/history, /cairn/events, /cairn/prefixes, /cairn/members, /cairn/savings or \
-                 /cairn/decisions, or POST /cairn/explain"
-            ),
-        )),
-    }
-}
-
-/// Serves `GET /metrics`.
-pub(crate) fn metrics(router: &Router, parts: &http::request::Parts, peer: SocketAddr) -> Response<ResponseBody> {
-    if !router.operator_auth().allows(&parts.headers, peer) {
-        return not_allowed();
-    }
-    update_gauges(router);
-    response::own(
-        StatusCode::OK,
-        "application/openmetrics-text; version=1.0.0; charset=utf-8",
-        router.metrics().registry.encode(),
-    )
-}
-
-/// Updates the gauges that are only computed for a scrape.
-pub(crate) fn update_gauges(router: &Router) {
-    let metrics = router.metrics();
-    metrics.ready.set(i64::from(ready(router).is_ok()));
-    let age_ms = router.cluster().view().age_ms();
-    metrics.view_age_ms.set(i64::try_from(age_ms).unwrap_or(i64::MAX));
-    let reservations = router.routing().reservations();
-    metrics
-        .reservations
-        .set(i64::try_from(reservations).unwrap_or(i64::MAX));
-}
-
-fn savings(router: &Router, query: &str) -> Result<Value, ApiError> {
-    let period = console::number(query, "since_s")?.map(Duration::from_secs);
-    Ok(router.metrics().savings.json(Instant::now(), period))
-}
-
-fn decisions(router: &Router, query: &str) -> Result<Value, ApiError> {
-    let (mut filter, mut limit, mut summary) = (DecisionFilter::default(), LIMIT_DEFAULT, false);
-    for (key, value) in url::form_urlencoded::parse(query.as_bytes()) {
-        match &*key {
-            "request_id" => filter.request_id = Some(value.into_owned()),
-            "trace_id" => filter.trace_id = Some(value.into_owned()),
-            "id" => filter.any_id = Some(value.into_owned()),
-            "summary" => {
-                summary = value
-                    .parse()
-                    .map_err(|_| ApiError::invalid("invalid_value", "summary must be true or false").at("summary"))?;
-            }
-            "limit" => match value.parse::<usize>() {
-                Ok(n) if (1..=LIMIT_MAX).contains(&n) => limit = n,
-                Ok(_) | Err(_) => {
-                    let message = format!("limit must be 1 to {LIMIT_MAX}");
-                    return Err(ApiError::invalid("invalid_value", message).at("limit"));
-                }
-            },
-            _ => {
-                let message = "unknown query parameter; use limit, summary, id, request_id or trace_id";
-                return Err(ApiError::invalid("unknown_parameter", message));
-            }
-        }
-    }
-    let cluster = router.cluster();
-    let (decisions, fleet) = (router.decisions(), cluster.fleet());
-    let found = if summary {
-        decisions.summaries(&fleet, &filter, limit)
-    } else {
-        decisions.find(cluster.view(), &fleet, &filter, limit)
-    };
-    Ok(json!({ "decisions": found }))
-}
-
-/// Decides a request without reserving a worker or sending it.
-async fn explain_request(
-    router: &Router,
-    parts: &http::request::Parts,
-    body: &mut Incoming,
-    peer: SocketAddr,
-) -> Result<Value, ApiError> {
-    let held = router.bodies().read(body, false).await?;
-    let named = parts.headers.get(ENDPOINT_HEADER).and_then(|v| v.to_str().ok());
-    let options = explain_options(parts.uri.query().unwrap_or_default())?;
-    let endpoint = options.endpoint.or(named.and_then(Endpoint::of_label));
-    let head = RequestHead {
-        received: Instant::now(),
-        endpoint,
-        method: parts.method.clone(),
-        uri: parts.uri.clone(),
-        headers: parts.headers.clone(),
-        peer,
-    };
-    let scanned = scan(&head, &held.bytes)?;
-    let mut parsed = parse(router, &head, &scanned)?;
-    let (fleet, view) = (router.cluster().fleet(), router.cluster().view());
-    let target = target_of(&fleet, parsed.model.as_deref())?;
-    let request = prepare(router, &fleet, &target, &mut parsed, &head.headers, &options).await?;
-    let overlaps = request.overlap(view);
-    let facts = request.facts(request.unsuitable);
-    let record = match KvSource::find(request.pool, parsed.endpoint, &overlaps) {
-        None => router.routing().explain(&facts, overlaps.as_slice())?,
-        Some(source) => router.routing().explain(&facts, &source.reuse(&overlaps))?,
-    };
-    let mut value = explain(view, &fleet, &KeySummary::new(view, &request), &record);
-    value["degraded"] = json!(request.degraded.map(Degraded::as_str));
-    value["applied_index"] = json!(view.applied());
-    value["view_age_ms"] = json!(view.age_ms());
-    if let Some(ids) = &request.token_ids {
-        value["token_ids"] = json!(ids);
-    }
-    Ok(value)
-}
-
-fn explain_options(query: &str) -> Result<ExplainOptions, ApiError> {
-    let mut options = ExplainOptions::default();
-    for (key, value) in url::form_urlencoded::parse(query.as_bytes()) {
-        match &*key {
-            "policy" => options.policy = Some(policy_by_name(&value)?),
-            "token_ids" => {
-                options.token_ids = value.parse().map_err(|_| {
-                    ApiError::invalid("invalid_value", "token_ids must be true or false").at("token_ids")
-                })?;
-            }
-            "endpoint" => {
-                let endpoint = Endpoint::of_label(&value);
-                options.endpoint = Some(endpoint.ok_or_else(|| {
-                    let problem = "endpoint must be chat, completions, responses, messages, generate or embeddings";
-                    ApiError::invalid("invalid_value", problem).at("endpoint")
-                })?);
-            }
-            _ => {
-                return Err(ApiError::invalid(
-                    "unknown_parameter",
-                    "unknown query parameter; use endpoint, policy or token_ids",
-                ));
-            }
-        }
-    }
-    Ok(options)
-}
-
-/// The state of the router, its view, its pools and its workers.
-pub(crate) fn status(router: &Router) -> Value {
-    let (fleet, view) = (router.cluster().fleet(), router.cluster().view());
-    let now = router.routing().now();
-    // Read together, because `cairn doctor` compares the digest with those of index nodes at the same log entry.
-    let (applied_seqs, applied, digest) = {
-        let index = view.index();
-        let sources = index.registry().sources.values();
-        let seqs: HashMap<String, u64> = sources.map(|source| (source.name.clone(), source.seq.0)).collect();
-        (seqs, view.applied(), index.digest().0)
-    };
-    let routing = router.routing().lock();
-    let workers: Vec<Value> = fleet
-        .workers()
-        .map(|(pool, worker)| {
-            let load = routing.load(now, worker.id);
-            let health = match worker.engine.health() {
-                Health::Healthy => "healthy",
-                Health::Unhealthy => "unhealthy",
-                Health::Unknown => "unknown",
-            };
-            let breaker = routing
-                .breaker(now, worker.id)
-                .map(|state| format!("{state:?}").to_lowercase());
-            let ineligible_reason = match (health, worker.draining, breaker.as_deref()) {
-                _ if worker.engine.refuses_key() && !pool.is_known() => Some("api key missing"),
-                ("healthy", false, _) if worker.engine.is_asleep() => Some("asleep"),
-                ("healthy", false, Some("open")) => Some("breaker open"),
-                ("healthy", false, _) => None,
-                ("healthy", true, _) => Some("draining"),
-                (unfit, _, _) => Some(unfit),
-            };
-            json!({
-                "worker": worker.name(),
-                "id": worker.id.0,
-                "engine_url": worker.spec.engine_url,
-                "rank": worker.spec.rank,
-                "eligible": ineligible_reason.is_none(),
-                "why_not": ineligible_reason,
-                "pool": pool.name,
-                "source": worker.source,
-                "applied_seq": applied_seqs.get(&worker.source),
-                "role": format!("{:?}", worker.spec.role).to_lowercase(),
-                "health": health,
-                "draining": worker.draining,
-                "claim": worker.sync_state.as_str(),
-                "incarnation": worker.incarnation,
-                "breaker": breaker,
-                "in_flight": load.in_flight(),
-                "own_requests": load.own.requests,
-                "waiting_transfers": load.own.transferring,
-                "other_requests": load.others.requests,
-                "unexplained": load.unexplained_running + load.unexplained_waiting,
-                "adapters": worker.adapters,
-            })
-        })
-        .collect();
-    let reservations = routing.reservations();
-    drop(routing);
-    let pools: Vec<Value> = fleet
-        .pools
-        .iter()
-        .map(|pool| {
-            let policy = pool_policy(router.config(), pool);
-            let tokenizer = router.tokenizers().of(&pool.name);
-            json!({
-                "pool": pool.name,
-                "models": pool.models,
-                "block_size": pool.block_size.tokens(),
-                "max_model_len": pool.max_model_len,
-                "policy": policy.map_or_else(|error| error, |policy| policy.name().to_string()),
-                "tokenizer": tokenizer.status(&pool.engine_types),
-                "tokenizer_loaded": tokenizer.is_loaded(),
-                "tokens_differ": tokenizer.differing(&pool.engine_types),
-            })
-        })
-        .collect();
-    json!({
-        "router": router.name(),
-        "draining": router.is_draining(),
-        "in_flight": router.in_flight().count(),
-        "reservations": reservations,
-        "view": {
-            "state": format!("{:?}", view.state()).to_lowercase(),
-            "node": view.node(),
-            "applied_index": applied,
-            "digest": format!("{digest:016x}"),
-            "age_ms": view.age_ms(),
-        },
-        "pools": pools,
-        "workers": workers,
-        "stores": stores(&view.index()),
-        "savings": router.metrics().savings.json(Instant::now(), None),
-    })
-}
-
-/// The stores of KV chunks that workers can read.
-fn stores(index: &IndexState) -> Vec<Value> {
-    let registry = index.registry();
-    let stores = registry.workers.values().filter(|worker| worker.is_store());
-    let described = stores.filter_map(|worker| {
-        let source = registry.sources.get(&worker.source)?;
-        let id = source.holders.first()?;
-        let holder = &registry.holders.get(id)?.spec;
-        let host = match &holder.reach {
-            Reach::Host(host) => Some(host),
-            Reach::Worker | Reach::Pool => None,
-        };
-        Some(json!({
-            "store": worker.spec.engine_url,
-            "pool": worker.pool,
-            "kind": worker.spec.engine_kind,
-            "tier": format!("{:?}", holder.tier).to_lowercase(),
-            "host": host,
-            "chunk_tokens": holder.fetch_unit,
-            "chunks": index.residency().holder_blocks(*id),
-            "source": source.name,
-            "applied_seq": source.seq.0,
-            "sync_state": source.effective_sync_state().as_str(),
-        }))
-    });
-    described.collect()
+/// The parts that the operator endpoints show or use.
+pub(crate) struct Operator {
+    /// The router's name in the cluster.
+    pub name: String,
+    pub config: Arc<Config>,
+    pub auth: OperatorAuth,
+    pub cluster: Arc<Cluster>,
+    pub routing: Arc<RoutingCore>,
+    pub admission: Arc<Admission>,
+    pub preparer: Arc<Preparer>,
+    pub chooser: Arc<Chooser>,
+    pub bodies: BodyReader,
+    pub upstream: Upstream,
+    pub metrics: Metrics,
+    pub history: Arc<History>,
+    pub recent: recent::Recent,
 }

@@ -13,19 +13,17 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::access::engine_keys::EngineKeys;
-use crate::access::operator_auth::OperatorAuth;
 use crate::access::tenants::Tenants;
+use crate::assemble::assemble;
 use crate::config::{Config, ConfigError};
-use crate::fleet::readiness::ready;
 use crate::fleet::registry;
 use crate::fleet::view::{FeedSubscriber, LoadSink};
+use crate::front::Front;
 use crate::front::listener::{self, Shutdown};
-use crate::operator;
-use crate::operator::console;
+use crate::operator::readiness::ready;
+use crate::operator::{Operator, console, endpoints};
 use crate::pipeline::choose::routing_core::RoutingCore;
-use crate::proxy::upstream::Upstream;
 use crate::runtime::io_threads::{self, IoThreads};
-use crate::state::Router;
 use crate::tokenize::samples;
 
 /// Maximum time for connections to close after the drain.
@@ -79,7 +77,7 @@ pub struct Running {
     pub addr: SocketAddr,
     /// Address of the metrics port, if there is one.
     pub ops_addr: Option<SocketAddr>,
-    router: Arc<Router>,
+    front: Arc<Front>,
     shutdown: Shutdown,
     tasks: JoinSet<()>,
     /// Kept until the end, because connections send their last bytes after the server task has ended.
@@ -113,26 +111,26 @@ async fn open(config: Config) -> Result<Running, StartError> {
     let addr = listener.local_addr().map_err(bind_error)?;
     check_sources(&config)?;
     let last_registry = registry::load(&config.data_dir).map_err(|problem| StartError::file("data_dir", problem))?;
-    let router = Arc::new(build(config, &credentials)?);
-    credentials.watch(credential_metrics(&router.metrics().registry));
-    let ops = open_metrics_port(&router, &credentials).await?;
-    let io_threads = IoThreads::start(io_threads::count(router.config().io_threads)).map_err(StartError::IoThreads)?;
+    let front = Arc::new(build(config, &credentials)?);
+    credentials.watch(credential_metrics(&front.proxy.metrics.registry));
+    let ops = open_metrics_port(&front.operator, &credentials).await?;
+    let io_threads = IoThreads::start(io_threads::count(front.config.io_threads)).map_err(StartError::IoThreads)?;
     let io_threads = Arc::new(io_threads);
     let shutdown = Shutdown::default();
     let mut tasks = JoinSet::new();
     tasks.spawn(listener::accept(
-        Arc::clone(&router),
+        Arc::clone(&front),
         listener,
         credentials.clone(),
         Arc::clone(&io_threads),
         shutdown.clone(),
     ));
-    spawn_background(&router, credentials, last_registry, &mut tasks);
-    tracing::info!(%addr, router = router.name(), "router started");
+    spawn_background(&front, credentials, last_registry, &mut tasks);
+    tracing::info!(%addr, router = front.operator.name, "router started");
     Ok(Running {
         addr,
         ops_addr: ops.as_ref().map(|ops| ops.addr),
-        router,
+        front,
         shutdown,
         tasks,
         _io_threads: io_threads,
@@ -147,30 +145,40 @@ fn parse_address(field: &str, text: &str) -> Result<SocketAddr, ConfigError> {
 
 /// Starts the background tasks.
 fn spawn_background(
-    router: &Arc<Router>,
+    front: &Front,
     credentials: Credentials,
     last_registry: cairn_index::Registry,
     tasks: &mut JoinSet<()>,
 ) {
-    tasks.spawn(registry::sync(Arc::clone(router), last_registry));
-    let timers = Arc::clone(router);
-    tasks.spawn(async move { timers.timers().run().await });
-    tasks.spawn(router.upstream().clone().close_idle());
-    tasks.spawn(samples::compare(Arc::clone(router)));
-    tasks.spawn(console::watch(Arc::clone(router)));
-    let config = router.config();
+    let Front {
+        config, cluster, proxy, ..
+    } = front;
+    let (tokenizers, load_sync) = (&proxy.preparer.tokenizers, &proxy.tracker.load_sync);
+    let followers = registry::Followers {
+        config: config.clone(),
+        cluster: cluster.clone(),
+        routing: proxy.chooser.routing.clone(),
+        tokenizers: tokenizers.clone(),
+        upstream: proxy.upstream.clone(),
+    };
+    tasks.spawn(registry::sync(Arc::new(followers), last_registry));
+    let timers = proxy.timers.clone();
+    tasks.spawn(async move { timers.run().await });
+    tasks.spawn(proxy.upstream.clone().close_idle());
+    tasks.spawn(samples::compare(tokenizers.clone(), proxy.metrics.clone()));
+    tasks.spawn(console::watch(front.operator.clone()));
     if !config.index.is_empty() {
         let subscriber = FeedSubscriber {
-            view: Arc::clone(router.cluster().view()),
+            view: Arc::clone(cluster.view()),
             nodes: config.index.clone(),
             credentials: credentials.clone(),
-            name: router.name().to_string(),
+            name: front.operator.name.clone(),
             cluster: config.cluster.clone(),
-            sink: Arc::clone(router.load_sync()) as Arc<dyn LoadSink>,
-            metrics: router.metrics().clone(),
+            sink: Arc::clone(load_sync) as Arc<dyn LoadSink>,
+            metrics: front.proxy.metrics.clone(),
         };
         tasks.spawn(subscriber.run());
-        tasks.spawn(Arc::clone(router.load_sync()).publish(config.index.clone(), credentials));
+        tasks.spawn(Arc::clone(load_sync).publish(config.index.clone(), credentials));
     }
 }
 
@@ -211,8 +219,8 @@ fn load_credentials(config: &Config) -> Result<Credentials, SecurityError> {
     security.load_for(Caller::Router)
 }
 
-/// Makes the state that requests share.
-fn build(config: Config, credentials: &Credentials) -> Result<Router, StartError> {
+/// Reads the keys and makes the parts.
+fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError> {
     let name = if config.name.is_empty() {
         format!("router-{}", uuid::Uuid::new_v4().simple())
     } else {
@@ -235,24 +243,12 @@ fn build(config: Config, credentials: &Credentials) -> Result<Router, StartError
     });
     let mut routing = routing.map_err(|error| ConfigError::new("policy", error.to_string()))?;
     routing.set_view(ViewState::Absent);
-    let upstream = Upstream::new(
-        io_threads::count(config.io_threads),
-        Duration::from_millis(config.connect_timeout_ms),
-        credentials.clone(),
-    );
     let engine_keys =
         EngineKeys::load(&config, credentials).map_err(|error| StartError::file(&error.field, error.problem))?;
     let tenants =
         Tenants::load(&config.tenant, credentials).map_err(|error| StartError::file("tenant", error.to_string()))?;
-    Ok(Router::new(
-        config,
-        name,
-        RoutingCore::new(routing, shadow_policy),
-        upstream,
-        engine_keys,
-        tenants,
-        OperatorAuth::new(credentials.clone()),
-    ))
+    let routing = RoutingCore::new(routing, shadow_policy);
+    Ok(assemble(config, name, routing, engine_keys, tenants, credentials))
 }
 
 /// FNV-1a hash of the cluster's name. All routers of a cluster use the same seed, so that they map an affinity id to
@@ -263,19 +259,22 @@ fn identity_seed(cluster: &str) -> u64 {
     })
 }
 
-async fn open_metrics_port(router: &Arc<Router>, credentials: &Credentials) -> Result<Option<OpsServer>, StartError> {
-    let config = router.config();
+async fn open_metrics_port(
+    operator: &Arc<Operator>,
+    credentials: &Credentials,
+) -> Result<Option<OpsServer>, StartError> {
+    let config = &operator.config;
     if config.metrics_listen.is_empty() {
         return Ok(None);
     }
     let address = parse_address("metrics_listen", &config.metrics_listen)?;
     config.security.check_bind(address)?;
-    let (for_ready, for_status, for_scrape) = (Arc::clone(router), Arc::clone(router), Arc::clone(router));
+    let (for_ready, for_status, for_scrape) = (operator.clone(), operator.clone(), operator.clone());
     let state = OpsState {
-        registry: router.metrics().registry.clone(),
-        ready: Box::new(move || ready(&for_ready)),
-        status: Some(Box::new(move || operator::status(&for_status).to_string())),
-        before_scrape: Some(Box::new(move || operator::update_gauges(&for_scrape))),
+        registry: operator.metrics.registry.clone(),
+        ready: Box::new(move || ready(&for_ready.admission, &for_ready.cluster)),
+        status: Some(Box::new(move || endpoints::status(&for_status).to_string())),
+        before_scrape: Some(Box::new(move || endpoints::update_gauges(&for_scrape))),
     };
     let guard = credentials.operators_guard(address)?.map(OpsGuard::from);
     let ops = serve_ops(address, state, guard)
@@ -292,24 +291,24 @@ impl Running {
     /// Base URL of the port for clients.
     #[must_use]
     pub fn url(&self) -> String {
-        let has_tls = self.router.config().security.tls_cert_file.is_some();
+        let has_tls = self.front.config.security.tls_cert_file.is_some();
         format!("{}://{}", if has_tls { "https" } else { "http" }, self.addr)
     }
 
     /// Rejects new requests, waits for running ones up to the configured `drain_grace_ms`, and stops.
     pub async fn stop(self) {
-        let grace = Duration::from_millis(self.router.config().drain_grace_ms);
+        let grace = Duration::from_millis(self.front.config.drain_grace_ms);
         self.stop_within(grace).await;
     }
 
     /// Like [`Running::stop`] with another grace period. `/readyz` fails immediately; `/livez` succeeds until the end.
     pub async fn stop_within(mut self, grace: Duration) {
-        self.router.start_draining();
+        self.front.admission.start_draining();
         self.shutdown.drain.cancel();
-        let in_flight = self.router.in_flight();
-        if tokio::time::timeout(grace, in_flight.idle()).await.is_err() {
+        let admission = &self.front.admission;
+        if tokio::time::timeout(grace, admission.idle()).await.is_err() {
             tracing::warn!(
-                requests = in_flight.count(),
+                requests = admission.in_flight(),
                 "the grace period has ended; aborting the remaining requests"
             );
         }

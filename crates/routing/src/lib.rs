@@ -6,6 +6,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
+mod attempts;
 mod circuit_breaker;
 pub mod cost;
 mod decision_record;
@@ -29,6 +30,7 @@ mod time;
 mod transfer_health;
 mod utilization;
 
+pub use attempts::{Attempts, BodyEnd, Failure, Retry};
 pub use circuit_breaker::{BreakerState, CircuitBreaker};
 pub use cost::{Inputs, Speeds, Terms};
 pub use decision_record::{AvoidedPair, CandidateTerms, Choice, DecisionRecord, RECORD_VERSION, VerifyError};
@@ -44,7 +46,7 @@ pub use no_hit::{NoHitFacts, NoHitReason, no_hit_reasons};
 pub use overlay::STRIDE;
 pub use policy::{Candidate, Policy, PolicyConfig, PolicyError, Reason};
 pub use prediction_error::PredictionError;
-pub use retry_budget::{MAX_ATTEMPTS, RETRY_FLOOR, RETRY_PERCENT, RetryBudget};
+pub use retry_budget::{RETRY_FLOOR, RETRY_PERCENT, RetryBudget};
 pub use routing::{
     CONFIRMATION_TTL, Ending, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Routing, RoutingConfig, Ticket, ViewState,
 };

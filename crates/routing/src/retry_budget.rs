@@ -1,9 +1,6 @@
-//! Retry budget: at most two attempts per request, and retries for at most a tenth of the last minute's requests.
+//! Retry budget: retries for at most a tenth of the last minute's requests.
 
 use crate::Micros;
-
-/// Maximum number of attempts of one request, including the first.
-pub const MAX_ATTEMPTS: u32 = 2;
 
 /// Retries allowed per minute, in percent of that minute's requests.
 pub const RETRY_PERCENT: u64 = 10;
@@ -56,14 +53,13 @@ impl RetryBudget {
         self.requests[at] = self.requests[at].saturating_add(1);
     }
 
-    /// Requests another attempt for a request that has made `attempts` so far. Returns `true` and counts it if it is
-    /// allowed.
-    pub fn try_retry(&mut self, now: Micros, attempts: u32) -> bool {
+    /// Takes one retry. Returns `false` if none is left.
+    pub(crate) fn try_retry(&mut self, now: Micros) -> bool {
         let at = self.advance(now);
         let requests: u64 = self.requests.iter().map(|n| u64::from(*n)).sum();
         let retries: u64 = self.retries.iter().map(|n| u64::from(*n)).sum();
         let allowed = (requests * RETRY_PERCENT / 100).max(RETRY_FLOOR);
-        if attempts >= MAX_ATTEMPTS || retries >= allowed {
+        if retries >= allowed {
             self.denied += 1;
             return false;
         }
@@ -83,21 +79,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn third_attempt_is_denied() {
-        let mut budget = RetryBudget::default();
-        budget.on_request(Micros(0));
-        assert!(budget.try_retry(Micros(0), 1));
-        assert!(!budget.try_retry(Micros(0), 2));
-    }
-
-    #[test]
     fn retries_stay_within_a_tenth_of_requests() {
         let mut budget = RetryBudget::default();
         let mut granted = 0;
         for i in 0..6_000u64 {
             let now = Micros::from_ms(i * 10);
             budget.on_request(now);
-            granted += u64::from(budget.try_retry(now, 1));
+            granted += u64::from(budget.try_retry(now));
         }
         assert!(granted <= 600, "{granted}");
         assert!(granted >= 590, "{granted}");
@@ -109,11 +97,11 @@ mod tests {
         let mut budget = RetryBudget::default();
         let at = |s: u64| Micros::from_ms(s * 1_000);
         for _ in 0..RETRY_FLOOR {
-            assert!(budget.try_retry(at(100), 1));
+            assert!(budget.try_retry(at(100)));
         }
-        assert!(!budget.try_retry(at(159), 1));
-        assert!(!budget.try_retry(at(3), 1));
-        assert!(budget.try_retry(at(160), 1));
-        assert!(budget.try_retry(at(1_000_000), 1));
+        assert!(!budget.try_retry(at(159)));
+        assert!(!budget.try_retry(at(3)));
+        assert!(budget.try_retry(at(160)));
+        assert!(budget.try_retry(at(1_000_000)));
     }
 }

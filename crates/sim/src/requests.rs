@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use cairn_index::WorkerId;
-use cairn_routing::Ending;
+use cairn_routing::{Attempts, Ending};
 
 use crate::model::Event;
 use crate::world::World;
@@ -43,7 +43,7 @@ pub(crate) struct Request {
     pub(crate) engine: usize,
     pub(crate) worker: Option<WorkerId>,
     pub(crate) predicted: u32,
-    pub(crate) excluded: Vec<WorkerId>,
+    pub(crate) attempts: Attempts,
     pub(crate) waits: u32,
 }
 
@@ -63,11 +63,6 @@ impl Request {
     /// Whether its router holds a reservation for it.
     pub(crate) fn reserved(&self) -> bool {
         matches!(self.stage, Stage::Sent | Stage::Streaming)
-    }
-
-    /// Number of attempts on the current router.
-    pub(crate) fn attempts_here(&self) -> u32 {
-        self.attempt - self.before
     }
 }
 
@@ -132,7 +127,7 @@ impl World {
             engine: 0,
             worker: None,
             predicted: 0,
-            excluded: Vec::new(),
+            attempts: Attempts::default(),
             waits: 0,
         }
     }
@@ -184,7 +179,7 @@ impl World {
         entry.stage = if streaming { Stage::Failed } else { Stage::Waiting };
         entry.attempt += 1;
         entry.before = entry.attempt;
-        entry.excluded.clear();
+        entry.attempts = Attempts::default();
         self.cancel_on_engine(engine, request, attempt);
         if !streaming {
             self.after(50_000, Event::Arrive { request });

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use cairn_blocks::{BlockKey, Chain, Namespace};
 use cairn_index::{IndexState, LogIndex, Query, WorkerId, WorkerOverlap, codec};
 use cairn_routing::{
-    Ending, LoadReport, Micros, Plan as Choice, RequestFacts, RetryBudget, RouterFrame, RouterName, Routing,
+    Ending, Failure, LoadReport, Micros, Plan as Choice, RequestFacts, RetryBudget, RouterFrame, RouterName, Routing,
     RoutingConfig, Ticket, ViewState, WorkerFacts,
 };
 
@@ -347,7 +347,11 @@ impl World {
         let router = self.requests[request].router;
         let now = self.us();
         let entry = &self.requests[request];
-        let (prompt, salt, excluded) = (Rc::clone(&entry.prompt), entry.salt.clone(), entry.excluded.clone());
+        let (prompt, salt, excluded) = (
+            Rc::clone(&entry.prompt),
+            entry.salt.clone(),
+            entry.attempts.excluded.clone(),
+        );
         let salted = self.plan.bug != Some(Bug::SaltIgnored);
         let root = Namespace {
             seed: SEED,
@@ -467,7 +471,7 @@ impl World {
         entry.waits += 1;
         entry.stage = Stage::Waiting;
         // All workers failed or are excluded. The next retry may use all of them again.
-        entry.excluded.clear();
+        entry.attempts.excluded.clear();
         if entry.waits > RETRIES_MAX {
             entry.stage = Stage::Failed;
             return;
@@ -510,32 +514,21 @@ impl World {
                 self.check_state.predicted_tokens += u64::from(entry.predicted);
                 self.check_state.cached_tokens += u64::from(cached_tokens);
             }
-            EngineResponse::Failed | EngineResponse::Rejected => {
-                let ending = if response == EngineResponse::Failed {
-                    Ending::Fault
-                } else {
-                    Ending::PushedBack { after: None }
-                };
-                self.release_reservation(request, ending);
-                self.retry(request, now);
-            }
+            EngineResponse::Failed => self.retry(request, now, Failure::Broken),
+            EngineResponse::Rejected => self.retry(request, now, Failure::Overloaded { after: None }),
         }
     }
 
     /// Retries a failed request on another worker, unless it has output already or the retry budget is exhausted.
-    fn retry(&mut self, request: usize, now: Micros) {
-        let router = self.requests[request].router;
-        let streaming = self.requests[request].stage == Stage::Streaming;
-        let attempts = self.requests[request].attempts_here();
-        if streaming || !self.routers[router].budget.try_retry(now, attempts) {
-            self.requests[request].stage = Stage::Failed;
-            self.record("request fails", &[request as u64]);
-            return;
-        }
+    fn retry(&mut self, request: usize, now: Micros, failure: Failure) {
+        self.release_reservation(request, failure.ending());
         let entry = &mut self.requests[request];
-        if let Some(worker) = entry.worker {
-            entry.excluded.push(worker);
+        let budget = &mut self.routers[entry.router].budget;
+        if entry.stage == Stage::Streaming || !entry.attempts.retry(now, failure, budget).is_granted() {
+            entry.stage = Stage::Failed;
+            return self.record("request fails", &[request as u64]);
         }
+        entry.attempts.excluded.extend(entry.worker);
         self.route(request);
     }
 

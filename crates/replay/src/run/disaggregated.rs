@@ -1,7 +1,7 @@
 //! Disaggregated requests: a prefill engine computes the prompt and holds its blocks, and a decode engine pulls them
 //! and generates the output.
 
-use super::{ATTEMPTS, Simulation};
+use super::{QUEUE_FULL, Simulation};
 use crate::engine_model::{CachedTokens, Finish, HashedPrompt};
 use crate::run::engines::EngineRequest;
 
@@ -46,10 +46,9 @@ impl Simulation<'_> {
                 self.apply_outcome(decode, outcome);
                 self.release_prefill_blocks(index);
                 self.disaggregated.remove(&(index as u64));
-                self.routers.rejected(self.now, index, decode);
                 self.results[index].retries += 1;
-                if usize::from(self.results[index].retries) < ATTEMPTS {
-                    self.route(index);
+                if self.routers.failed(self.now, index, decode, QUEUE_FULL) {
+                    self.attempt(index);
                 } else {
                     self.reject(index);
                 }

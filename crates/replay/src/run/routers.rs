@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use cairn_blocks::BlockKey;
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{
-    Choice, Ending, LoadReport, Plan, PolicyConfig, PolicyError, Reason, RequestFacts, Reuse, RouterFrame, RouterName,
-    Routing, RoutingConfig, Ticket, WorkerFacts,
+    Attempts, Choice, Ending, Failure, LoadReport, Plan, PolicyConfig, PolicyError, Reason, RequestFacts, RetryBudget,
+    Reuse, RouterFrame, RouterName, Routing, RoutingConfig, Ticket, WorkerFacts,
 };
 
 use super::cache_view::CacheView;
@@ -43,6 +43,9 @@ pub(super) struct FetchSources {
 /// The routers and their cache view.
 pub(super) struct Routers {
     routers: Vec<Routing>,
+    budgets: Vec<RetryBudget>,
+    /// The attempts of requests that failed at an engine.
+    attempts: LookupMap<u64, Attempts>,
     view: CacheView,
     tickets: LookupMap<u64, (usize, Ticket)>,
     reuse: Vec<(WorkerId, Reuse)>,
@@ -91,6 +94,8 @@ impl Routers {
         }
         Ok(Self {
             routers: routers.collect::<Result<_, PolicyError>>()?,
+            budgets: vec![RetryBudget::default(); options.routers as usize],
+            attempts: LookupMap::default(),
             view,
             tickets: LookupMap::default(),
             reuse: Vec::new(),
@@ -192,6 +197,12 @@ impl Routers {
         }
     }
 
+    /// Records that a client sends a request.
+    pub(super) fn arrived(&mut self, now: Micros, index: usize) {
+        self.attempts.remove(&(index as u64));
+        self.budgets[index % self.routers.len()].on_request(time(now));
+    }
+
     /// Chooses a worker for a request and reserves it; `None` if no worker can take the request.
     pub(super) fn decide(
         &mut self,
@@ -200,14 +211,12 @@ impl Routers {
         trace: &Trace,
         path: &[u32],
         hashes: &[EngineHash],
-        tried: &[usize],
     ) -> Option<Decision> {
         let row = &trace.rows[index];
         let block = self.block;
         self.keys.clear();
         self.keys.extend(hashes.iter().map(|hash| BlockKey(hash.0)));
         self.write_prefix(trace, index, path);
-        let excluded: Vec<WorkerId> = tried.iter().map(|engine| worker(*engine)).collect();
         let sources = self.collect_reuse(row.input, block);
         let session = if self.sessions { trace.session(row) } else { "" };
         let mut facts = RequestFacts {
@@ -218,7 +227,7 @@ impl Routers {
             affinity: session.as_bytes(),
             prefix: &self.prefix,
             expected_output: EXPECTED_OUTPUT,
-            excluded: &excluded,
+            excluded: self.attempts.get(&(index as u64)).map_or(&[], |made| &made.excluded),
             may_split: !self.decode_workers.is_empty() && self.split == SplitRule::Auto,
             ..RequestFacts::default()
         };
@@ -334,20 +343,22 @@ impl Routers {
         router.finish(time(now), ticket, ending, None);
     }
 
-    /// Records that a request was lost because its engine restarted.
-    pub(super) fn engine_failed(&mut self, now: Micros, index: usize) {
-        if let Some((router, ticket)) = self.tickets.remove(&(index as u64)) {
-            let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = ticket.plan();
-            self.routers[router].finish(time(now), ticket, Ending::Fault, Some(worker));
-        }
-    }
-
-    /// Records that an engine rejected a request because its queue is full.
-    pub(super) fn rejected(&mut self, now: Micros, index: usize, engine: usize) {
-        if let Some((router, ticket)) = self.tickets.remove(&(index as u64)) {
-            let ending = Ending::PushedBack { after: None };
-            self.routers[router].finish(time(now), ticket, ending, Some(worker(engine)));
-        }
+    /// Records that a request failed at an engine. Returns whether the router retries it.
+    pub(super) fn failed(&mut self, now: Micros, index: usize, engine: usize, failure: Failure) -> bool {
+        let Some((at, ticket)) = self.tickets.remove(&(index as u64)) else {
+            return false;
+        };
+        let (now, router) = (time(now), &mut self.routers[at]);
+        router.finish(now, ticket, failure.ending(), Some(worker(engine)));
+        let attempts = self.attempts.entry(index as u64).or_default();
+        attempts.excluded.push(worker(engine));
+        let facts = RequestFacts {
+            pool: POOL,
+            excluded: &attempts.excluded,
+            may_split: true,
+            ..RequestFacts::default()
+        };
+        router.has_worker_for(now, &facts) && attempts.retry(now, failure, &mut self.budgets[at]).is_granted()
     }
 }
 

@@ -6,15 +6,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cairn_index::{Command, IndexState, LogIndex, Registry, SourceSpec, WorkerId, codec};
-use cairn_routing::WorkerFacts;
+use cairn_routing::{Routing, WorkerFacts};
 use tokio::task::JoinSet;
 
+use crate::config::Config;
 use crate::fleet::Fleet;
+use crate::fleet::cluster::Cluster;
 use crate::fleet::engines::Health;
 use crate::fleet::pool::{Pool, Worker};
 use crate::pipeline::choose::policies::pool_policy;
+use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::proxy::split::decode_serves_whole;
-use crate::state::Router;
+use crate::proxy::upstream::Upstream;
+use crate::tokenize::pools::Tokenizers;
 
 /// Shortest time between two rebuilds of the fleet.
 const REBUILD_INTERVAL: Duration = Duration::from_millis(20);
@@ -30,14 +34,24 @@ const FILE_BYTES_MAX: u64 = 256 << 20;
 /// The incarnation of each worker's event source at the last rebuild.
 type Incarnations = BTreeMap<WorkerId, u64>;
 
+/// The parts that follow the registry.
+pub(crate) struct Followers {
+    pub config: Arc<Config>,
+    pub cluster: Arc<Cluster>,
+    pub routing: Arc<RoutingCore>,
+    pub tokenizers: Arc<Tokenizers>,
+    /// For the health checks of new engines.
+    pub upstream: Upstream,
+}
+
 /// Applies changes of the registry for as long as the router runs. `last_registry` is that of the previous run.
-pub(crate) async fn sync(router: Arc<Router>, last_registry: Registry) {
+pub(crate) async fn sync(parts: Arc<Followers>, last_registry: Registry) {
     let mut incarnations = Incarnations::new();
     let mut tasks = JoinSet::new();
     let mut saved: Option<(u64, Instant)> = None;
     loop {
         while tasks.try_join_next().is_some() {}
-        let view = router.cluster().view();
+        let view = parts.cluster.view();
         let current = view.registry();
         // The previous run's registry is used until the first snapshot arrives.
         let registry = if view.applied() == 0 && current.workers.is_empty() {
@@ -45,36 +59,37 @@ pub(crate) async fn sync(router: Arc<Router>, last_registry: Registry) {
         } else {
             &current
         };
-        rebuild(&router, registry, &mut incarnations, &mut tasks);
-        load_tokenizers(&router, &mut tasks);
-        verify_tokenizers(&router, &mut tasks);
+        rebuild(&parts, registry, &mut incarnations, &mut tasks);
+        load_tokenizers(&parts, &mut tasks);
+        verify_tokenizers(&parts, &mut tasks);
         if view.applied() > 0
             && saved.is_none_or(|(version, at)| version != current.version && at.elapsed() >= SAVE_INTERVAL)
         {
-            save(&router, &current);
+            save(&parts, &current);
             saved = Some((current.version, Instant::now()));
         }
         tokio::time::sleep(REBUILD_INTERVAL).await;
-        let _ = tokio::time::timeout(IDLE_INTERVAL, router.cluster().changed()).await;
+        let _ = tokio::time::timeout(IDLE_INTERVAL, parts.cluster.changed()).await;
     }
 }
 
 /// Rebuilds the fleet, updates the routing core, and starts the health checks of new engines.
-fn rebuild(router: &Router, registry: &Registry, incarnations: &mut Incarnations, tasks: &mut JoinSet<()>) {
-    let (config, cluster) = (router.config(), router.cluster());
+fn rebuild(parts: &Followers, registry: &Registry, incarnations: &mut Incarnations, tasks: &mut JoinSet<()>) {
+    let (config, cluster) = (&parts.config, &parts.cluster);
     let (fleet, added) = cluster.build_fleet(registry, config);
-    // Updated first: the routing core must know every worker of the fleet that requests use.
-    update_routing(router, &fleet, incarnations);
+    // Both change under one lock, so that the fleet has every worker that the routing core has just chosen.
+    let mut routing = parts.routing.lock();
+    update_routing(parts, &mut routing, &fleet, incarnations);
     cluster.set_fleet(fleet);
+    drop(routing);
     let interval = Duration::from_millis(config.health_check_interval_ms);
     for engine in added {
-        tasks.spawn(cluster.check_engine(engine, router.upstream().clone(), interval));
+        tasks.spawn(cluster.check_engine(engine, parts.upstream.clone(), interval));
     }
 }
 
-fn update_routing(router: &Router, fleet: &Fleet, incarnations: &mut Incarnations) {
-    let now = router.routing().now();
-    let mut routing = router.routing().lock();
+fn update_routing(parts: &Followers, routing: &mut Routing, fleet: &Fleet, incarnations: &mut Incarnations) {
+    let now = parts.routing.now();
     let removed: Vec<WorkerId> = routing
         .workers()
         .map(|facts| facts.worker)
@@ -96,7 +111,7 @@ fn update_routing(router: &Router, fleet: &Fleet, incarnations: &mut Incarnation
         }
     }
     for pool in &fleet.pools {
-        let set = pool_policy(router.config(), pool).and_then(|policy| {
+        let set = pool_policy(&parts.config, pool).and_then(|policy| {
             routing
                 .set_pool_policy(&pool.name, Some(policy))
                 .map_err(|e| e.to_string())
@@ -131,11 +146,11 @@ fn facts(pool: &Pool, worker: &Worker) -> WorkerFacts {
 }
 
 /// Starts loading the tokenizers of pools that have none yet, on blocking threads.
-fn load_tokenizers(router: &Router, tasks: &mut JoinSet<()>) {
-    let config = router.config();
-    let fleet = router.cluster().fleet();
+fn load_tokenizers(parts: &Followers, tasks: &mut JoinSet<()>) {
+    let config = &parts.config;
+    let fleet = parts.cluster.fleet();
     for pool in fleet.pools.iter().filter(|pool| pool.is_known()) {
-        let tokenizer = router.tokenizers().of(&pool.name);
+        let tokenizer = parts.tokenizers.of(&pool.name);
         let pool_config = config.pool.iter().find(|own| own.name == pool.name);
         let own = pool_config
             .map(|own| own.tokenizer.as_str())
@@ -157,15 +172,15 @@ fn load_tokenizers(router: &Router, tasks: &mut JoinSet<()>) {
 }
 
 /// Starts comparing tokenizers with their engines, once for each tokenizer.
-fn verify_tokenizers(router: &Arc<Router>, tasks: &mut JoinSet<()>) {
-    let fleet = router.cluster().fleet();
+fn verify_tokenizers(parts: &Arc<Followers>, tasks: &mut JoinSet<()>) {
+    let fleet = parts.cluster.fleet();
     for pool in fleet.pools.iter().filter(|pool| pool.is_known()) {
-        let tokenizer = router.tokenizers().of(&pool.name);
+        let tokenizer = parts.tokenizers.of(&pool.name);
         if tokenizer.get().is_none() || !tokenizer.verification_is_due(&pool.engine_types) {
             continue;
         }
-        let (router, pool) = (Arc::clone(router), Arc::clone(pool));
-        tasks.spawn(async move { router.tokenizers().verify(&pool).await });
+        let (parts, pool) = (Arc::clone(parts), Arc::clone(pool));
+        tasks.spawn(async move { parts.tokenizers.verify(&pool).await });
     }
 }
 
@@ -175,8 +190,8 @@ fn path_in(data_dir: &str) -> Option<PathBuf> {
 
 /// Writes the registry to disk, so that the router can start when no index node is reachable. The file contains the
 /// commands that create the registry.
-fn save(router: &Router, registry: &Registry) {
-    let Some(path) = path_in(&router.config().data_dir) else {
+fn save(parts: &Followers, registry: &Registry) {
+    let Some(path) = path_in(&parts.config.data_dir) else {
         return;
     };
     let mut bytes = Vec::new();

@@ -16,9 +16,9 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::ApiError;
+use crate::front::Front;
 use crate::front::dispatch::serve as serve_request;
 use crate::runtime::ready_flag::ReadyFlag;
-use crate::state::Router;
 
 /// Maximum time for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,21 +34,21 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 const STREAMS_MAX: u32 = 1_024;
 
 /// Serves a connection without TLS. Clients may start with HTTP/2 (prior knowledge).
-pub(crate) async fn serve(router: Arc<Router>, stream: TcpStream, peer: SocketAddr, close: CancellationToken) {
+pub(crate) async fn serve(front: Arc<Front>, stream: TcpStream, peer: SocketAddr, close: CancellationToken) {
     let started = tokio::select! {
-        started = tokio::time::timeout(idle_timeout(&router), starts_with_http2(&stream)) => started,
+        started = tokio::time::timeout(idle_timeout(&front), starts_with_http2(&stream)) => started,
         () = close.cancelled() => return,
     };
     match started {
-        Ok(true) => serve_http2(router, stream, peer, close).await,
-        Ok(false) => serve_http1(router, stream, peer, close).await,
+        Ok(true) => serve_http2(front, stream, peer, close).await,
+        Ok(false) => serve_http1(front, stream, peer, close).await,
         Err(_) => tracing::trace!("a client sent nothing"),
     }
 }
 
 /// Serves a connection with TLS. The handshake selects the protocol (ALPN).
 pub(crate) async fn serve_tls(
-    router: Arc<Router>,
+    front: Arc<Front>,
     tls: tokio_rustls::TlsAcceptor,
     stream: TcpStream,
     peer: SocketAddr,
@@ -61,9 +61,9 @@ pub(crate) async fn serve_tls(
     }
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
         Ok(Ok(stream)) if stream.get_ref().1.alpn_protocol() == Some(b"h2") => {
-            serve_http2(router, stream, peer, close).await;
+            serve_http2(front, stream, peer, close).await;
         }
-        Ok(Ok(stream)) => serve_http1(router, stream, peer, close).await,
+        Ok(Ok(stream)) => serve_http1(front, stream, peer, close).await,
         Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
         Err(_) => tracing::debug!("TLS handshake timed out"),
     }
@@ -92,8 +92,8 @@ async fn refuse_without_tls(mut stream: TcpStream) {
     let _ = tokio::time::timeout(REFUSAL_TIMEOUT, sending).await;
 }
 
-fn idle_timeout(router: &Router) -> Duration {
-    Duration::from_millis(router.config().idle_timeout_ms)
+fn idle_timeout(front: &Front) -> Duration {
+    Duration::from_millis(front.config.idle_timeout_ms)
 }
 
 /// Waits for the first bytes, and leaves them in the socket.
@@ -113,14 +113,14 @@ async fn starts_with_http2(stream: &TcpStream) -> bool {
     }
 }
 
-async fn serve_http1<S>(router: Arc<Router>, stream: S, peer: SocketAddr, close: CancellationToken)
+async fn serve_http1<S>(front: Arc<Front>, stream: S, peer: SocketAddr, close: CancellationToken)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let idle_timeout = idle_timeout(&router);
+    let idle_timeout = idle_timeout(&front);
     let service = service_fn(move |request| {
-        let router = Arc::clone(&router);
-        async move { Ok::<_, Infallible>(serve_request(router, request, peer).await) }
+        let front = Arc::clone(&front);
+        async move { Ok::<_, Infallible>(serve_request(front, request, peer).await) }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -149,13 +149,13 @@ where
     }
 }
 
-async fn serve_http2<S>(router: Arc<Router>, stream: S, peer: SocketAddr, close: CancellationToken)
+async fn serve_http2<S>(front: Arc<Front>, stream: S, peer: SocketAddr, close: CancellationToken)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let service = service_fn(move |request| {
-        let router = Arc::clone(&router);
-        async move { Ok::<_, Infallible>(serve_request(router, request, peer).await) }
+        let front = Arc::clone(&front);
+        async move { Ok::<_, Infallible>(serve_request(front, request, peer).await) }
     });
     // Requests are tasks of the connection's I/O thread.
     let connection = http2::Builder::new(TokioExecutor::new())

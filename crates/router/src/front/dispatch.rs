@@ -1,42 +1,44 @@
 //! Answers requests: calls the handler of each path.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::{Body, Incoming};
+use tracing::Instrument;
 
-use crate::body::{Endpoint, discard};
+use crate::body::{Endpoint, form};
 use crate::error::ApiError;
-use crate::fleet::readiness::ready;
+use crate::front::Front;
 use crate::front::cors;
 use crate::front::models;
 use crate::front::origin_form::to_origin_form;
+use crate::front::read_body::discard;
 use crate::front::response::{self, ResponseBody};
 use crate::front::routes::{Route, route};
-use crate::metrics::{Reason, RequestLabels, status_class};
-use crate::operator;
-use crate::operator::adapters;
-use crate::pipeline::prepare::RequestHead;
-use crate::pipeline::send::headers::{REQUEST_ID, request_id};
-use crate::proxy::attempts;
-use crate::state::Router;
+use crate::operator::readiness::ready;
+use crate::operator::{adapters, endpoints};
+use crate::pipeline::prepare::{ExplainOptions, RequestHead};
+use crate::pipeline::send::headers::{REQUEST_ID, add_forwarded_for, request_id};
+use crate::pipeline::track::Exchange;
+use crate::proxy::upload::Upload;
 
 /// Answers one request.
-pub(crate) async fn serve(router: Arc<Router>, request: Request<Incoming>, peer: SocketAddr) -> Response<ResponseBody> {
+pub(crate) async fn serve(front: Arc<Front>, request: Request<Incoming>, peer: SocketAddr) -> Response<ResponseBody> {
     let received = Instant::now();
     let (mut parts, mut body) = request.into_parts();
     to_origin_form(&mut parts);
     // Operator paths admit clients on this host without a token. A web page in a browser there must not use that.
     let for_clients = !parts.uri.path().starts_with("/cairn/") && parts.uri.path() != "/metrics";
-    let allowed = for_clients.then_some(&router.config().cors_origins[..]);
+    let allowed = for_clients.then_some(&front.config.cors_origins[..]);
     let origin = cors::allowed_origin(allowed.unwrap_or_default(), &parts.headers);
     let expects_continue = parts.headers.contains_key(header::EXPECT);
     let mut response = if parts.method == Method::OPTIONS {
         cors::options(&parts.headers, origin.as_ref())
     } else {
-        dispatch(&router, parts, &mut body, peer, received).await
+        dispatch(&front, parts, &mut body, peer, received).await
     };
     // The client may send its next request on this connection only if the whole body was read.
     let waits = expects_continue || response.status() == StatusCode::REQUEST_TIMEOUT;
@@ -51,7 +53,7 @@ pub(crate) async fn serve(router: Arc<Router>, request: Request<Incoming>, peer:
 }
 
 async fn dispatch(
-    router: &Arc<Router>,
+    front: &Front,
     mut parts: http::request::Parts,
     body: &mut Incoming,
     peer: SocketAddr,
@@ -62,50 +64,57 @@ async fn dispatch(
         Route::Engine(endpoint) => Some(endpoint),
         Route::Invocations => None,
         Route::AllEngines | Route::Own | Route::WrongMethod | Route::Unknown => {
-            return serve_other(router, route, &parts, body, peer).await;
+            return serve_other(front, route, &parts, body, peer).await;
         }
     };
     let request_id = request_id(&mut parts.headers);
-    let guard = router.in_flight().enter();
+    let debug = endpoints::wants_debug_headers(&front.operator, &parts.headers, peer);
+    add_forwarded_for(&mut parts.headers, peer.ip());
     let head = RequestHead {
         received,
         endpoint,
         method: parts.method,
         uri: parts.uri,
         headers: parts.headers,
-        peer,
     };
-    match attempts::serve(router, guard, head, body, &request_id).await {
-        Ok(response) => response,
-        Err(error) => {
-            let mut response = reject(router, endpoint, &error);
-            let headers = response.headers_mut();
-            headers.insert(REQUEST_ID, request_id);
-            if router.is_draining() {
-                headers.insert(header::CONNECTION, http::HeaderValue::from_static("close"));
-            }
-            response
+    let (mut exchange, span) = front.proxy.tracker.begin(&head, request_id, debug);
+    // Pinned before it is instrumented. Instrumented by value, the large future would be copied.
+    let served = pin!(forward(front, head, body, &mut exchange)).instrument(span).await;
+    served.unwrap_or_else(|error| {
+        front.proxy.tracker.reject(&mut exchange, endpoint, &error);
+        let mut response = response::error(&error);
+        let headers = response.headers_mut();
+        headers.insert(REQUEST_ID, exchange.request_id);
+        if front.admission.is_draining() {
+            headers.insert(header::CONNECTION, http::HeaderValue::from_static("close"));
         }
-    }
+        response
+    })
 }
 
-/// Counts and builds an error response.
-fn reject(router: &Router, endpoint: Option<Endpoint>, error: &ApiError) -> Response<ResponseBody> {
-    let endpoint = endpoint.map_or("invocations", Endpoint::label);
-    let metrics = router.metrics();
-    metrics.rejected.get_or_create(&Reason { reason: error.code }).inc();
-    let labels = RequestLabels {
-        endpoint,
-        status: status_class(error.status),
-    };
-    metrics.requests.inc(&labels);
-    router.recent().history.count_response(error.status);
-    response::error(error)
+/// Admits, reads and prepares a request, and gives it to the proxy.
+async fn forward(
+    front: &Front,
+    head: RequestHead,
+    body: &mut Incoming,
+    exchange: &mut Exchange,
+) -> Result<Response<ResponseBody>, ApiError> {
+    exchange.admitted = Some(front.admission.admit()?);
+    let expects_continue = head.headers.contains_key(header::EXPECT);
+    // The model has to be known to choose an engine. The rest of a large form is passed on while it arrives.
+    let has_model =
+        |start: &[u8]| head.endpoint == Some(Endpoint::Other) && form::field(&head.headers, start, "model").is_some();
+    let held = front.bodies.read_until(body, expects_continue, has_model).await?;
+    let upload = (!held.is_whole).then(|| Upload::new(held.bytes.clone(), body, front.bodies.limits()));
+    let (options, journal) = (ExplainOptions::default(), Some(&mut exchange.journal));
+    let mut request = front.proxy.preparer.prepare(head, held, &options, journal).await?;
+    let response = front.proxy.serve(&mut request, upload, exchange).await?;
+    Ok(response.map(ResponseBody::Relay))
 }
 
 /// Serves all paths except those that are forwarded to one engine.
 async fn serve_other(
-    router: &Router,
+    front: &Front,
     route: Route,
     parts: &http::request::Parts,
     body: &mut Incoming,
@@ -125,10 +134,10 @@ async fn serve_other(
         return wrong_method(format!("use POST on {path}"));
     }
     if route == Route::AllEngines {
-        return adapters::serve(router, parts, body, peer).await;
+        return adapters::serve(&front.operator, parts, body, peer).await;
     }
     if path.starts_with("/cairn/") {
-        return operator::serve(router, parts, body, peer).await;
+        return endpoints::serve(&front.operator, parts, body, peer).await;
     }
     let own = route == Route::Own
         || matches!(
@@ -141,14 +150,16 @@ async fn serve_other(
         return wrong_method(format!("{} isn't allowed on {path}", parts.method));
     }
     match path {
-        "/v1/models" => models::list(router),
-        _ if route == Route::Own => models::get(router, path.trim_start_matches("/v1/models/")),
+        "/v1/models" => models::list(&front.cluster.fleet()),
+        _ if route == Route::Own => models::get(&front.cluster.fleet(), path.trim_start_matches("/v1/models/")),
         "/livez" | "/live" => response::own(StatusCode::OK, TEXT, "live\n"),
-        "/readyz" | "/ready" | "/ping" | "/health" | "/health_generate" => match ready(router) {
-            Ok(()) => response::own(StatusCode::OK, TEXT, "ready\n"),
-            Err(reason) => response::own(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
-        },
-        "/metrics" => operator::metrics(router, parts, peer),
+        "/readyz" | "/ready" | "/ping" | "/health" | "/health_generate" => {
+            match ready(&front.admission, &front.cluster) {
+                Ok(()) => response::own(StatusCode::OK, TEXT, "ready\n"),
+                Err(reason) => response::own(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
+            }
+        }
+        "/metrics" => endpoints::metrics(&front.operator, parts, peer),
         _ => response::error(&ApiError::new(
             StatusCode::NOT_FOUND,
             "invalid_request_error",

@@ -9,9 +9,9 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::front::Front;
 use crate::front::connection;
 use crate::runtime::io_threads::IoThreads;
-use crate::state::Router;
 
 /// Pause after a failed accept, for example without free file descriptors, so that the loop doesn't spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -28,13 +28,13 @@ pub(crate) struct Shutdown {
 
 /// Accepts connections until `shutdown.stop`.
 pub(crate) async fn accept(
-    router: Arc<Router>,
+    front: Arc<Front>,
     listener: TcpListener,
     credentials: Credentials,
     io_threads: Arc<IoThreads>,
     shutdown: Shutdown,
 ) {
-    let permits = Arc::new(Semaphore::new(router.config().max_connections));
+    let permits = Arc::new(Semaphore::new(front.config.max_connections));
     loop {
         let permit = tokio::select! {
             permit = Arc::clone(&permits).acquire_owned() => permit,
@@ -56,9 +56,9 @@ pub(crate) async fn accept(
         // With Nagle's algorithm, every second small write of a stream would wait for the client's delayed
         // acknowledgement, up to 40 ms.
         let _ = stream.set_nodelay(true);
-        let router = Arc::clone(&router);
+        let front = Arc::clone(&front);
         let tls = credentials.http2_server_tls().map(tokio_rustls::TlsAcceptor::from);
-        let close = if router.is_draining() {
+        let close = if front.admission.is_draining() {
             shutdown.stop.clone()
         } else {
             shutdown.drain.clone()
@@ -69,8 +69,8 @@ pub(crate) async fn accept(
             // Registers the socket with the I/O thread's own reactor.
             if let Ok(stream) = TcpStream::from_std(stream) {
                 match tls {
-                    None => connection::serve(router, stream, peer, close).await,
-                    Some(tls) => connection::serve_tls(router, tls, stream, peer, close).await,
+                    None => connection::serve(front, stream, peer, close).await,
+                    Some(tls) => connection::serve_tls(front, tls, stream, peer, close).await,
                 }
             }
             drop((permit, slot));

@@ -7,22 +7,19 @@ use crate::error::ApiError;
 use crate::fleet::{Fleet, ModelRef};
 use crate::front::response::{self, ResponseBody};
 use crate::pipeline::prepare::target_of;
-use crate::state::Router;
 
 /// The list in OpenAI's format, with vLLM's `root`, `parent` and `max_model_len`.
-pub(crate) fn list(router: &Router) -> Response<ResponseBody> {
-    let fleet = router.cluster().fleet();
+pub(crate) fn list(fleet: &Fleet) -> Response<ResponseBody> {
     let cards: Vec<_> = fleet
         .names()
         .into_iter()
-        .map(|(name, to)| card(&fleet, name, to))
+        .map(|(name, to)| card(fleet, name, to))
         .collect();
     response::json(StatusCode::OK, json!({"object": "list", "data": cards}).to_string())
 }
 
 /// One model of the list. `name` is as in the path.
-pub(crate) fn get(router: &Router, name: &str) -> Response<ResponseBody> {
-    let fleet = router.cluster().fleet();
+pub(crate) fn get(fleet: &Fleet, name: &str) -> Response<ResponseBody> {
     // Names may contain slashes, which some clients encode.
     let name = name
         .replace("%2F", "/")
@@ -30,8 +27,8 @@ pub(crate) fn get(router: &Router, name: &str) -> Response<ResponseBody> {
         .replace("%3A", ":")
         .replace("%3a", ":");
     let found = fleet.names().into_iter().find(|(known, _)| *known == name);
-    match (found, target_of(&fleet, Some(&name))) {
-        (Some((name, to)), _) => response::json(StatusCode::OK, card(&fleet, name, to).to_string()),
+    match (found, target_of(fleet, Some(&name))) {
+        (Some((name, to)), _) => response::json(StatusCode::OK, card(fleet, name, to).to_string()),
         (None, Err(error)) => response::error(&error),
         (None, Ok(_)) => response::error(&ApiError::invalid(
             "invalid_value",

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_index::EngineType;
-use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
+use http::{HeaderMap, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 use serde::Deserialize;
 use serde_json::json;
@@ -17,10 +17,11 @@ use crate::fleet::Fleet;
 use crate::fleet::engines::Engine;
 use crate::fleet::pool::Pool;
 use crate::front::response::{self, ResponseBody};
-use crate::operator;
-use crate::proxy::forward::{self, EngineRequest};
+use crate::operator::Operator;
+use crate::operator::endpoints;
+use crate::pipeline::send::engine_request::EngineRequest;
+use crate::proxy::forward;
 use crate::proxy::upstream::Upstream;
-use crate::state::Router;
 
 /// Maximum time for one engine to load an adapter.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -33,20 +34,24 @@ struct AdapterRequest {
 
 /// Serves a request to load or unload an adapter.
 pub(crate) async fn serve(
-    router: &Router,
+    operator: &Operator,
     parts: &http::request::Parts,
     body: &mut Incoming,
     peer: SocketAddr,
 ) -> Response<ResponseBody> {
-    if !router.operator_auth().allows(&parts.headers, peer) {
-        return operator::not_allowed();
+    if !operator.auth.allows(&parts.headers, peer) {
+        return endpoints::not_allowed();
     }
-    let served = serve_operator(router, &parts.uri, body).await;
+    let served = serve_operator(operator, &parts.uri, body).await;
     served.unwrap_or_else(|error| response::error(&error))
 }
 
-async fn serve_operator(router: &Router, uri: &Uri, body: &mut Incoming) -> Result<Response<ResponseBody>, ApiError> {
-    let held = router.bodies().read(body, false).await?;
+async fn serve_operator(
+    operator: &Operator,
+    uri: &Uri,
+    body: &mut Incoming,
+) -> Result<Response<ResponseBody>, ApiError> {
+    let held = operator.bodies.read(body, false).await?;
     let request: AdapterRequest = serde_json::from_slice(&held.bytes).map_err(|_| {
         ApiError::invalid(
             "invalid_value",
@@ -54,7 +59,7 @@ async fn serve_operator(router: &Router, uri: &Uri, body: &mut Incoming) -> Resu
         )
         .at("lora_name")
     })?;
-    let fleet = router.cluster().fleet();
+    let fleet = operator.cluster.fleet();
     let unload = uri.path().contains("unload");
     let pool = pool_of(
         &fleet,
@@ -69,7 +74,7 @@ async fn serve_operator(router: &Router, uri: &Uri, body: &mut Incoming) -> Resu
         .collect();
     let sent = engines
         .values()
-        .map(|engine| send(router.upstream(), engine, unload, held.bytes.clone()));
+        .map(|engine| send(&operator.upstream, engine, unload, held.bytes.clone()));
     let results = futures::future::join_all(sent).await;
     let failed = results.iter().filter(|result| result.is_err()).count();
     let rows: Vec<_> = engines
@@ -110,20 +115,8 @@ async fn send(upstream: &Upstream, engine: &Engine, unload: bool, body: Bytes) -
         (EngineType::Sglang, false) => "/load_lora_adapter",
         (EngineType::Sglang, true) => "/unload_lora_adapter",
     };
-    let mut headers = HeaderMap::new();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    if let Some(key) = engine.key.header() {
-        headers.insert(header::AUTHORIZATION, key);
-    }
-    let request = EngineRequest {
-        engine,
-        rank: None,
-        method: Method::POST,
-        path: Uri::from_static(path),
-        headers,
-        body,
-    };
-    let sent = tokio::time::timeout(TIMEOUT, forward::send(upstream, request)).await;
+    let request = EngineRequest::own(engine, path, body);
+    let sent = tokio::time::timeout(TIMEOUT, forward::send(upstream, request, &HeaderMap::new())).await;
     // The next check reads the engine's adapters, so that requests can use them.
     engine.check_now();
     match sent {

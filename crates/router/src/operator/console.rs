@@ -16,9 +16,10 @@ use serde_json::{Value, json};
 pub(crate) use assets::serve as serve_asset;
 
 use crate::error::ApiError;
-use crate::operator::recent::{self, now_ms};
+use crate::metrics::history::STEP;
+use crate::operator::Operator;
+use crate::operator::recent::now_ms;
 use crate::pipeline::choose::explain::worker_name;
-use crate::state::Router;
 
 /// Largest age of the page of workers.
 const FLEET_MAX_AGE: Duration = Duration::from_millis(500);
@@ -39,19 +40,19 @@ const PATHS: [&str; 5] = [
 ];
 
 /// Takes samples and notices events for as long as the router runs.
-pub(crate) async fn watch(router: Arc<Router>) {
+pub(crate) async fn watch(operator: Arc<Operator>) {
     let mut sampled = Instant::now();
     let mut ticks = tokio::time::interval(WATCH_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let recent = router.recent();
-        recent.events.observe(now_ms(), &router.cluster().fleet());
-        router.metrics().savings.remember(Instant::now());
-        if sampled.elapsed() >= recent::STEP {
+        let recent = &operator.recent;
+        recent.events.observe(now_ms(), &operator.cluster.fleet());
+        operator.metrics.savings.remember(Instant::now());
+        if sampled.elapsed() >= STEP {
             sampled = Instant::now();
-            let in_flight = router.in_flight().count();
-            recent.history.sample(now_ms(), router.metrics(), in_flight);
+            let in_flight = operator.admission.in_flight();
+            operator.history.sample(now_ms(), &operator.metrics, in_flight);
         }
     }
 }
@@ -62,14 +63,14 @@ pub(crate) fn has(path: &str) -> bool {
 }
 
 /// The JSON of one of the [`PATHS`].
-pub(crate) async fn serve(router: &Router, path: &str, query: &str) -> Result<Bytes, ApiError> {
-    let recent = router.recent();
+pub(crate) async fn serve(operator: &Operator, path: &str, query: &str) -> Result<Bytes, ApiError> {
+    let recent = &operator.recent;
     let value = match path {
         "/cairn/fleet" => {
             no_parameters(query)?;
-            return Ok(fleet(router));
+            return Ok(fleet(operator));
         }
-        "/cairn/history" => recent.history.to_json(number(query, "after")?.unwrap_or(0)),
+        "/cairn/history" => operator.history.to_json(number(query, "after")?.unwrap_or(0)),
         "/cairn/events" => {
             no_parameters(query)?;
             recent.events.to_json()
@@ -80,23 +81,23 @@ pub(crate) async fn serve(router: &Router, path: &str, query: &str) -> Result<By
                 let message = format!("limit must be 1 to {PREFIXES_MAX}");
                 return Err(ApiError::invalid("invalid_value", message).at("limit"));
             }
-            prefixes(router, limit)
+            prefixes(operator, limit)
         }
         _ => {
             no_parameters(query)?;
-            members::to_json(router).await
+            members::to_json(operator).await
         }
     };
     Ok(value.to_string().into())
 }
 
-fn fleet(router: &Router) -> Bytes {
+fn fleet(operator: &Operator) -> Bytes {
     // The lock is held while the page is made, so that simultaneous requests don't make it several times.
-    let mut page = router.recent().fleet_page.lock();
+    let mut page = operator.recent.fleet_page.lock();
     match &*page {
         Some((made, bytes)) if made.elapsed() < FLEET_MAX_AGE => bytes.clone(),
         Some(_) | None => {
-            let bytes = fleet_page::make(router, now_ms());
+            let bytes = fleet_page::make(operator, now_ms());
             *page = Some((Instant::now(), bytes.clone()));
             bytes
         }
@@ -104,9 +105,9 @@ fn fleet(router: &Router) -> Bytes {
 }
 
 /// The most reused prefixes. Keys are derived from prompts, so only as much of a key is shown as distinguishes prefixes.
-fn prefixes(router: &Router, limit: usize) -> Value {
-    let fleet = router.cluster().fleet();
-    let reused = router.routing().lock().most_reused_prefixes(limit);
+fn prefixes(operator: &Operator, limit: usize) -> Value {
+    let fleet = operator.cluster.fleet();
+    let reused = operator.routing.lock().most_reused_prefixes(limit);
     let rows: Vec<Value> = reused
         .iter()
         .map(|prefix| {

@@ -1,8 +1,6 @@
-//! What a router remembers for operators: an hour of samples, the latest events, and pages that were just made.
+//! What a router remembers for operators: the latest events, and pages that were just made.
 
 mod events;
-mod history;
-mod latency;
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -10,13 +8,10 @@ use bytes::Bytes;
 use serde_json::Value;
 
 pub(crate) use events::Events;
-pub(crate) use history::{History, STEP};
 
 /// The memory of a router.
 #[derive(Default)]
 pub(crate) struct Recent {
-    /// Requests, cache hits and latencies over time.
-    pub history: History,
     /// Changes of the fleet.
     pub events: Events,
     /// The page of workers, and when it was made.

@@ -1,7 +1,259 @@
-//! Chooses the workers of an attempt.
+//! Chooses and reserves the workers of each attempt, and records the decision.
 
 pub(crate) mod decisions;
 pub(crate) mod explain;
-pub(crate) mod kv_source;
+mod kv_source;
 pub(crate) mod policies;
 pub(crate) mod routing_core;
+
+use std::sync::Arc;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use cairn_index::WorkerId;
+use cairn_routing::{Attempts, CandidateTerms, Choice, DecisionRecord, Failure, KeySource, PolicyConfig, Retry};
+
+use crate::config::Config;
+use crate::error::ApiError;
+use crate::fleet::Fleet;
+use crate::fleet::cluster::Cluster;
+use crate::metrics::{Metrics, PolicyLabel, Reason, TierLabel};
+use crate::pipeline::prepare::Prepared;
+use crate::pipeline::track::Exchange;
+use crate::tokenize::Degraded;
+use decisions::{PastDecision, RecentDecisions};
+use explain::KeySummary;
+use kv_source::KvSource;
+use routing_core::{Decision, Reservation, RoutingCore};
+
+/// Maximum number of candidates that are recorded as events of a `select_worker` span.
+const SPAN_CANDIDATES_MAX: usize = 8;
+
+/// The stage that chooses workers.
+pub(crate) struct Chooser {
+    pub config: Arc<Config>,
+    pub cluster: Arc<Cluster>,
+    pub routing: Arc<RoutingCore>,
+    pub decisions: RecentDecisions,
+    pub metrics: Metrics,
+}
+
+/// The workers of one attempt.
+pub(crate) struct Chosen {
+    /// The fleet that they are part of.
+    pub fleet: Arc<Fleet>,
+    /// The workers and the reason.
+    pub choice: Choice,
+    /// The attempt's load on them.
+    pub reservation: Reservation,
+    /// `kv_transfer_params` for an engine that serves the whole request and fetches blocks from another one.
+    pub kv_transfer_params: Option<String>,
+}
+
+impl Chooser {
+    /// Chooses the workers for a request's next attempt. `fleet` is the one that the request is up to date with.
+    pub(crate) fn choose(
+        &self,
+        mut fleet: Arc<Fleet>,
+        request: &Prepared,
+        attempts: &Attempts,
+        exchange: &mut Exchange,
+    ) -> Result<Chosen, ApiError> {
+        let span = tracing::info_span!(
+            "select_worker",
+            policy = tracing::field::Empty,
+            reason = tracing::field::Empty,
+            worker = tracing::field::Empty,
+            predicted_tokens = tracing::field::Empty,
+            view_age_ms = tracing::field::Empty
+        );
+        let _entered = span.enter();
+        let (started, routing, is_first) = (Instant::now(), &request.routing, attempts.excluded.is_empty());
+        if is_first {
+            self.routing.count_request();
+            exchange.journal.prompt_tokens(routing.prompt_tokens);
+        }
+        let overlaps = tracing::info_span!("overlap", blocks = routing.keys.len())
+            .in_scope(|| routing.overlap(self.cluster.view()));
+        let excluded = excluded(request, attempts);
+        let facts = routing.facts(&excluded);
+        let source = KvSource::find(&routing.pool, request.parsed.endpoint, &overlaps);
+        let mut decision = match &source {
+            None => self.routing.decide(started, &facts, overlaps.as_slice())?,
+            Some(source) => self.routing.decide(started, &facts, &source.reuse(&overlaps))?,
+        };
+        let choice = &decision.choice;
+        if fleet.worker(choice.prefill_worker()).is_none() || fleet.worker(choice.answering_worker()).is_none() {
+            // The worker joined during the decision.
+            fleet = self.cluster.fleet();
+        }
+        exchange.journal.chosen(choice, || chosen_worker(&fleet, choice));
+        self.record(&fleet, request, &mut decision, exchange, &span);
+        if is_first {
+            let overhead = request.head.received.elapsed();
+            self.metrics.router_seconds.observe(overhead.as_secs_f64());
+        }
+        Ok(Chosen {
+            fleet,
+            kv_transfer_params: source.and_then(|source| source.params(&decision.choice)),
+            choice: decision.choice,
+            reservation: decision.reservation,
+        })
+    }
+
+    /// Decides a request without reserving a worker.
+    pub(crate) fn explain(&self, request: &Prepared) -> Result<DecisionRecord, ApiError> {
+        let routing = &request.routing;
+        let (overlaps, facts) = (routing.overlap(self.cluster.view()), routing.facts(&routing.unsuitable));
+        Ok(
+            match KvSource::find(&routing.pool, request.parsed.endpoint, &overlaps) {
+                None => self.routing.explain(&facts, overlaps.as_slice())?,
+                Some(source) => self.routing.explain(&facts, &source.reuse(&overlaps))?,
+            },
+        )
+    }
+
+    /// Ends an attempt that failed at `worker`. Excludes that worker, or all ranks of its engine if they would fail too.
+    pub(crate) fn failed(&self, chosen: &mut Chosen, worker: WorkerId, failure: Failure, attempts: &mut Attempts) {
+        chosen.reservation.finish(failure.ending(), Some(worker));
+        attempts.excluded.push(worker);
+        let Some((_, worker)) = chosen.fleet.worker(worker) else {
+            return;
+        };
+        let (engine, workers) = (&worker.engine, chosen.fleet.workers());
+        let ranks = workers.filter_map(|(_, other)| (other.engine.url == engine.url).then_some(other.id));
+        match failure {
+            Failure::Unreachable => {
+                engine.mark_unreachable();
+                self.routing.mark_unhealthy(ranks);
+            }
+            Failure::NotFound => {
+                engine.check_now();
+                attempts.excluded.extend(ranks);
+            }
+            Failure::Broken => engine.check_now(),
+            Failure::Overloaded { .. } => {}
+        }
+    }
+
+    /// Whether a request gets another attempt after [`Chooser::failed`].
+    pub(crate) fn retries(&self, request: &Prepared, failure: Failure, attempts: &mut Attempts) -> bool {
+        let excluded = excluded(request, attempts);
+        let facts = request.routing.facts(&excluded);
+        if !self.routing.lock().has_worker_for(self.routing.now(), &facts) {
+            return false;
+        }
+        let retry = self.routing.retry(attempts, failure);
+        let reason = match retry {
+            Retry::FromBudget => failure.as_str(),
+            Retry::NoBudget => "no_budget",
+            Retry::Free | Retry::LimitReached => return retry.is_granted(),
+        };
+        self.metrics.retries.get_or_create(&Reason { reason }).inc();
+        retry.is_granted()
+    }
+
+    /// Records a decision: in its span, in metrics, and for operators.
+    fn record(
+        &self,
+        fleet: &Fleet,
+        prepared: &Prepared,
+        decision: &mut Decision,
+        exchange: &Exchange,
+        span: &tracing::Span,
+    ) {
+        let (request, choice) = (&prepared.routing, &decision.choice);
+        let (metrics, view) = (&self.metrics, self.cluster.view());
+        let basis = match request.key_source {
+            KeySource::Text => "text",
+            KeySource::PartialTokens => "partial_tokens",
+            KeySource::Exact => "tokens",
+        };
+        let name = request.policy;
+        let name = name.unwrap_or_else(|| policies::pool_policy_name(&self.config, &request.pool));
+        let policy = PolicyConfig::by_name(name).map_or("kv", |policy| policy.name());
+        metrics.decisions.inc(&PolicyLabel { policy, basis });
+        if !span.is_disabled() {
+            span.record("reason", choice.reason.as_str());
+            span.record("worker", chosen_worker(fleet, choice).as_str());
+            span.record("predicted_tokens", choice.predicted.tokens());
+            span.record("view_age_ms", view.age_ms());
+        }
+        metrics.overlap_tokens.inc_by(u64::from(choice.predicted.tokens()));
+        let reuse = choice.predicted;
+        let tiers = [
+            ("gpu", reuse.gpu),
+            ("cpu", reuse.cpu),
+            ("peer", reuse.peer),
+            ("shared", reuse.shared),
+        ];
+        for (tier, tokens) in tiers.into_iter().filter(|(_, tokens)| *tokens > 0) {
+            let counter = metrics.overlap_tier_tokens.get_or_create(&TierLabel { tier });
+            counter.inc_by(u64::from(tokens));
+        }
+        metrics.prompt_tokens.inc_by(u64::from(request.prompt_tokens));
+        if let Some(shadow) = decision.shadow {
+            let same = shadow.worker == choice.prefill_worker();
+            let reason = if same { "same" } else { "other" };
+            metrics.shadow.get_or_create(&Reason { reason }).inc();
+            metrics.shadow_new_tokens.inc_by(u64::from(shadow.new_tokens));
+            metrics.new_tokens.inc_by(u64::from(choice.terms.new_tokens));
+        }
+        let Some(record) = decision.record.take() else { return };
+        span.record("policy", record.policy.name());
+        if tracing::enabled!(target: "cairn::trace", tracing::Level::INFO) {
+            record_candidates(fleet, &record);
+        }
+        let at_ms = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .map_or(0, |d| d.as_millis());
+        self.decisions.push(PastDecision {
+            request_id: exchange.request_id.clone(),
+            trace: exchange.trace,
+            at_ms: u64::try_from(at_ms).unwrap_or(u64::MAX),
+            endpoint: prepared.parsed.endpoint.label(),
+            degraded: request.degraded.map(Degraded::as_str),
+            applied: view.applied(),
+            took_us: u64::try_from(decision.took.as_micros()).unwrap_or(u64::MAX),
+            shadow: decision.shadow.map(|shadow| shadow.worker),
+            keys: KeySummary::new(view, request),
+            record,
+        });
+    }
+}
+
+/// The workers that must not get a request's next attempt.
+fn excluded(request: &Prepared, attempts: &Attempts) -> Vec<WorkerId> {
+    [&request.routing.unsuitable[..], &attempts.excluded].concat()
+}
+
+/// Name of the worker that will send the response; empty if it was just removed.
+fn chosen_worker(fleet: &Fleet, choice: &Choice) -> String {
+    let worker = fleet.worker(choice.answering_worker());
+    worker.map(|(_, worker)| worker.name()).unwrap_or_default()
+}
+
+/// Records the cheapest candidates as events of the current span.
+fn record_candidates(fleet: &Fleet, record: &DecisionRecord) {
+    let mut rows: Vec<CandidateTerms> = record.candidates.iter().map(CandidateTerms::from).collect();
+    rows.sort_by(|a, b| a.cost_ms.total_cmp(&b.cost_ms));
+    for row in rows.iter().take(SPAN_CANDIDATES_MAX) {
+        let worker = fleet.worker(WorkerId(row.worker)).map(|(_, worker)| worker.name());
+        tracing::event!(
+            target: "cairn::trace",
+            tracing::Level::INFO,
+            worker = worker.unwrap_or_default(),
+            eligible = row.eligible,
+            why_not = row.ineligible_reason.map_or("", |reason| reason.as_str()),
+            gpu_tokens = row.gpu_tokens,
+            cpu_tokens = row.cpu_tokens,
+            shared_tokens = row.shared_tokens,
+            speculative_tokens = row.speculative_tokens,
+            in_flight = row.in_flight,
+            queue_ms = row.queue_ms,
+            fetch_ms = row.fetch_ms,
+            prefill_ms = row.prefill_ms,
+            cost_ms = row.cost_ms,
+            "candidate"
+        );
+    }
+}

@@ -1,32 +1,36 @@
 //! Prepares a request for routing: parses its body, finds its pool, tokenizes its prompts and computes their block
 //! keys.
 
+mod prompts;
 pub(crate) mod routing_request;
-pub(crate) mod split_rules;
+mod split_rules;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use cairn_index::EngineType;
 use cairn_routing::PolicyConfig;
-use cairn_tokens::{ChatRules, ModelTokens};
 use http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
-use tracing::Instrument;
 
+use crate::access::tenants::Tenants;
 use crate::body::form;
-use crate::body::{Chat, Endpoint, Fields, Member, PromptInput, ScannedBody, has_later_system, merge_system, sglang};
+use crate::body::{Endpoint, Fields, ScannedBody};
+use crate::config::Config;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
-use crate::fleet::pool::Pool;
+use crate::fleet::cluster::Cluster;
 use crate::fleet::target::Target;
-use crate::metrics::Reason;
+use crate::metrics::savings::Account;
+use crate::metrics::{Metrics, Reason};
+use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::choose::policies;
+use crate::pipeline::prepare::prompts::Prompts;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::split_rules::can_split;
-use crate::state::Router;
-use crate::tokenize::{Degraded, EncodeInput, Tokens, too_long};
+use crate::pipeline::track::journal::Journal;
+use crate::tokenize::pools::Tokenizers;
+use crate::tokenize::too_long;
 
 /// SageMaker's header for prefix-aware routing: an id of 1 to 64 printable ASCII characters.
 static AFFINITY_HEADER: HeaderName = HeaderName::from_static("x-amzn-sagemaker-prefix-aware-id");
@@ -54,8 +58,6 @@ pub(crate) struct RequestHead {
     pub uri: Uri,
     /// Its headers.
     pub headers: HeaderMap,
-    /// The client's address.
-    pub peer: SocketAddr,
 }
 
 /// Options of `/cairn/explain`, which evaluates a request without sending it to an engine.
@@ -69,31 +71,157 @@ pub(crate) struct ExplainOptions {
     pub token_ids: bool,
 }
 
-/// A parsed request. Borrows from its body.
-pub(crate) struct ParsedRequest<'a> {
+/// A request that is ready for the choice of an engine. It owns all its parts, so it can wait.
+pub(crate) struct Prepared {
+    /// What the client sent.
+    pub head: RequestHead,
+    /// The body.
+    pub body: ScannedBody,
+    /// What the router has read of both.
+    pub parsed: Parsed,
+    /// What routing needs.
+    pub routing: RoutingRequest,
+    _held: HeldBody,
+}
+
+/// What a request says.
+pub(crate) struct Parsed {
     /// Its endpoint.
     pub endpoint: Endpoint,
-    /// The method for the engine.
-    pub method: Method,
-    /// The path for the engine.
-    pub uri: Uri,
-    /// The body.
-    pub body: &'a ScannedBody,
-    /// The body's members.
-    pub members: Vec<Member<'a>>,
-    /// The fields that routing needs.
-    pub fields: Fields<'a>,
     /// The name of the requested model; `None` if the client named none.
     pub model: Option<String>,
+    /// `model` in the body.
+    pub model_in_body: Option<String>,
+    /// Whether the client requested a stream.
+    pub streamed: bool,
+    /// Whether the engine reuses cached blocks for it.
+    pub uses_cache: bool,
     /// Salt of its block keys.
     pub salt: String,
-    /// The tenant that sent it, for [`Tenants::name`](crate::access::tenants::Tenants::name). `salt` then replaces the body's own
-    /// `cache_salt`, and the key in the headers isn't the engine's.
-    pub tenant: Option<usize>,
+    /// Whether a tenant sent it. `salt` then replaces the body's `cache_salt`, and the key in the headers isn't the engine's.
+    pub of_tenant: bool,
+    /// Counts what the cache saves; `None` if the request is only explained.
+    pub account: Option<Arc<Account>>,
+}
+
+/// The stage that prepares requests.
+pub(crate) struct Preparer {
+    pub config: Arc<Config>,
+    pub cluster: Arc<Cluster>,
+    pub tenants: Tenants,
+    pub tokenizers: Arc<Tokenizers>,
+    pub metrics: Metrics,
+}
+
+impl Preparer {
+    /// Prepares a request. One without a journal is only explained.
+    pub(crate) async fn prepare(
+        &self,
+        head: RequestHead,
+        held: HeldBody,
+        options: &ExplainOptions,
+        journal: Option<&mut Journal>,
+    ) -> Result<Prepared, ApiError> {
+        let body = scan(&head, &held.bytes)?;
+        let (parsed, routing) = self.read(&self.cluster.fleet(), &head, &body, options, journal).await?;
+        Ok(Prepared {
+            head,
+            body,
+            parsed,
+            routing,
+            _held: held,
+        })
+    }
+
+    /// Brings a request up to date with the current fleet, and returns that fleet.
+    pub(crate) async fn refresh(&self, request: &mut Prepared, journal: &mut Journal) -> Result<Arc<Fleet>, ApiError> {
+        let fleet = self.cluster.fleet();
+        let target = target_of(&fleet, request.parsed.model.as_deref())?;
+        if request.routing.fits(&fleet, target.pool) {
+            request.routing.pool = Arc::clone(target.pool);
+            target.unsuitable.clone_into(&mut request.routing.unsuitable);
+        } else {
+            let options = ExplainOptions::default();
+            // Boxed, because few requests need it and every request's future would have to hold it.
+            let reading = Box::pin(self.read(&fleet, &request.head, &request.body, &options, Some(journal)));
+            (request.parsed, request.routing) = reading.await?;
+        }
+        Ok(fleet)
+    }
+
+    async fn read(
+        &self,
+        fleet: &Fleet,
+        head: &RequestHead,
+        body: &ScannedBody,
+        options: &ExplainOptions,
+        mut journal: Option<&mut Journal>,
+    ) -> Result<(Parsed, RoutingRequest), ApiError> {
+        let (endpoint, mut fields, model) = parse(head, body)?;
+        let (salt, tenant) = self.tenants.salt(&head.headers, fields.cache_salt.as_deref())?;
+        if let Some(journal) = &mut journal {
+            journal.endpoint(endpoint);
+        }
+        let target = target_of(fleet, model.as_deref())?;
+        let pool = target.pool;
+        let account = journal.map(|journal| {
+            let account = self.metrics.savings.account(&pool.name, self.tenants.name(tenant));
+            let engine_type = pool.engine_types.first().map(|kind| kind.as_str());
+            journal.target(model.as_deref(), &account, engine_type);
+            account
+        });
+        let policy = options.policy.or(selected_policy(&self.config, &head.headers)?);
+        let needs_text = policies::read_text(&self.config, pool, policy);
+        let converted = |chat| prompts::chat_for(&self.tokenizers, pool, endpoint, body, chat);
+        fields.chat = fields.chat.take().map(converted);
+        let tokenizing = prompts::tokenize(&self.tokenizers, &self.metrics, pool, &mut fields, needs_text);
+        let Prompts { tokens, text, count } = tokenizing.await?;
+        if let Some(max) = pool.max_model_len
+            && !fields.truncates
+            && let Some(longest) = tokens.prompts.iter().map(Vec::len).max()
+            && longest >= max as usize
+        {
+            return Err(too_long(max, &longest.to_string()));
+        }
+        if let Some(degraded) = tokens.degraded {
+            let reason = degraded.as_str();
+            self.metrics.tokenize_degraded.get_or_create(&Reason { reason }).inc();
+        }
+        let token_ids = options.token_ids.then(|| tokens.prompts.clone());
+        let adapter = target.adapter.or_else(|| pool.adapter(fields.adapter.as_deref()?));
+        let mut request = RoutingRequest::new(fleet, pool, adapter.unwrap_or_default(), &salt, tokens);
+        if fields.computes_whole_prompt {
+            // Nothing is reused, wherever the request goes.
+            request.keys.clear();
+            request.more_prompts.clear();
+            request.chunks.clear();
+        }
+        if let Some(text) = text {
+            request.text = text.into_bytes();
+        }
+        request.affinity = affinity(&head.headers, &fields)?;
+        request.token_ids = token_ids;
+        request.max_tokens = fields.max_tokens;
+        request.policy = policy;
+        request.unsuitable = target.unsuitable.to_vec();
+        let splits = |prefill| can_split(prefill, endpoint, &fields, count);
+        request.may_split = self.config.disaggregation && pool.prefill_type.is_some_and(splits);
+        let parsed = Parsed {
+            endpoint,
+            model,
+            model_in_body: fields.model,
+            streamed: fields.stream,
+            uses_cache: !fields.computes_whole_prompt,
+            salt,
+            of_tenant: tenant.is_some(),
+            account,
+        };
+        Ok((parsed, request))
+    }
 }
 
 /// Validates a body. A compressed one gets an error that says so.
-pub(crate) fn scan(head: &RequestHead, bytes: &Bytes) -> Result<ScannedBody, ApiError> {
+fn scan(head: &RequestHead, bytes: &Bytes) -> Result<ScannedBody, ApiError> {
     let headers = &head.headers;
     if head.endpoint == Some(Endpoint::Other) {
         // It may have any format, and the engine checks it.
@@ -116,12 +244,8 @@ pub(crate) fn scan(head: &RequestHead, bytes: &Bytes) -> Result<ScannedBody, Api
     })
 }
 
-/// Parses the fields that routing needs.
-pub(crate) fn parse<'a>(
-    router: &Router,
-    head: &RequestHead,
-    scanned: &'a ScannedBody,
-) -> Result<ParsedRequest<'a>, ApiError> {
+/// A request's endpoint, the fields that routing needs, and the name of its model.
+fn parse<'a>(head: &RequestHead, scanned: &'a ScannedBody) -> Result<(Endpoint, Fields<'a>, Option<String>), ApiError> {
     let members = scanned.members();
     let endpoint = match head.endpoint {
         Some(endpoint) => endpoint,
@@ -139,22 +263,7 @@ pub(crate) fn parse<'a>(
         None if members.is_empty() => form::field(&head.headers, scanned.bytes(), "model"),
         None => fields.model.clone(),
     };
-    let (salt, tenant) = router.tenants().salt(&head.headers, fields.cache_salt.as_deref())?;
-    Ok(ParsedRequest {
-        endpoint,
-        method: head.method.clone(),
-        uri: match head.endpoint {
-            Some(_) => head.uri.clone(),
-            // `/invocations` accepts the bodies of all endpoints.
-            None => endpoint.uri().unwrap_or_else(|| head.uri.clone()),
-        },
-        body: scanned,
-        members,
-        fields,
-        model,
-        salt,
-        tenant,
-    })
+    Ok((endpoint, fields, model))
 }
 
 /// The pool and adapter that a request's `model` refers to.
@@ -200,212 +309,9 @@ pub(crate) fn target_of<'a>(fleet: &'a Fleet, model: Option<&str>) -> Result<Tar
     })
 }
 
-/// Tokenizes the prompts and computes their block keys.
-pub(crate) async fn prepare<'a>(
-    router: &Router,
-    fleet: &Fleet,
-    target: &Target<'a>,
-    parsed: &mut ParsedRequest<'_>,
-    headers: &HeaderMap,
-    options: &ExplainOptions,
-) -> Result<RoutingRequest<'a>, ApiError> {
-    let pool: &'a Pool = target.pool;
-    let policy = options.policy.or(selected_policy(router, headers)?);
-    let needs_text = policies::read_text(router.config(), pool, policy);
-    let Prompts { tokens, text, count } = tokenize(router, pool, parsed, needs_text).await?;
-    if let Some(max) = pool.max_model_len
-        && !parsed.fields.truncates
-        && let Some(longest) = tokens.prompts.iter().map(Vec::len).max()
-        && longest >= max as usize
-    {
-        return Err(too_long(max, &longest.to_string()));
-    }
-    if let Some(degraded) = tokens.degraded {
-        let reason = degraded.as_str();
-        router
-            .metrics()
-            .tokenize_degraded
-            .get_or_create(&Reason { reason })
-            .inc();
-    }
-    let token_ids = options.token_ids.then(|| tokens.prompts.clone());
-    let fields = &parsed.fields;
-    let adapter = target.adapter.or_else(|| pool.adapter(fields.adapter.as_deref()?));
-    let mut request = RoutingRequest::new(fleet, pool, adapter.unwrap_or_default(), &parsed.salt, tokens);
-    if fields.computes_whole_prompt {
-        // Nothing is reused, wherever the request goes.
-        request.keys.clear();
-        request.more_prompts.clear();
-        request.chunks.clear();
-    }
-    if let Some(text) = text {
-        request.text = text.into_bytes();
-    }
-    request.affinity = affinity(headers, fields)?;
-    request.token_ids = token_ids;
-    request.max_tokens = fields.max_tokens;
-    request.policy = policy;
-    request.unsuitable = target.unsuitable;
-    let splits = |prefill| can_split(prefill, parsed.endpoint, fields, count);
-    request.may_split = router.config().disaggregation && pool.prefill_type.is_some_and(splits);
-    Ok(request)
-}
-
-/// The prompts of a request.
-#[derive(Default)]
-struct Prompts {
-    tokens: Tokens,
-    /// The start of their text, if a policy reads it.
-    text: Option<String>,
-    /// Their number, including those without tokens; 0 if it isn't known.
-    count: usize,
-}
-
-impl Prompts {
-    fn new(tokens: Tokens, count: usize) -> Self {
-        Self {
-            tokens,
-            text: None,
-            count,
-        }
-    }
-}
-
-/// Tokenizes the prompts. Also returns their text if `needs_text` is set. Token ids from the client are used unchanged,
-/// and the input of embeddings isn't read.
-async fn tokenize(
-    router: &Router,
-    pool: &Pool,
-    parsed: &mut ParsedRequest<'_>,
-    needs_text: bool,
-) -> Result<Prompts, ApiError> {
-    let span = tracing::info_span!(
-        "tokenize",
-        tokens = tracing::field::Empty,
-        degraded = tracing::field::Empty
-    );
-    let started = Instant::now();
-    let chat = parsed.fields.chat.take();
-    let input = match (
-        chat.map(|chat| chat_for(router, pool, parsed, chat)),
-        parsed.fields.prompt,
-    ) {
-        (Some(Chat::Plain(turns)), _) => EncodeInput::PlainChat(turns),
-        (Some(Chat::Full(chat)), _) => EncodeInput::Chat(chat),
-        (Some(Chat::Unknown(text)), _) => return Ok(Prompts::new(Tokens::of_text(&text, Degraded::Unsupported), 1)),
-        (None, Some(prompt)) => match PromptInput::parse(prompt)? {
-            PromptInput::Texts(texts) => EncodeInput::Texts {
-                texts,
-                add_special: parsed.fields.add_special_tokens.unwrap_or(true),
-            },
-            PromptInput::Tokens(prompts) => {
-                let count = prompts.len();
-                let truncate = parsed.fields.truncate;
-                let prompts = prompts.into_iter().map(|ids| truncated(ids, truncate)).collect();
-                let tokens = Tokens {
-                    prompts,
-                    ..Tokens::default()
-                };
-                return Ok(Prompts::new(tokens, count));
-            }
-        },
-        (None, None) => return Ok(Prompts::default()),
-    };
-    let count = match &input {
-        EncodeInput::Texts { texts, .. } => texts.len(),
-        EncodeInput::PlainChat(_) | EncodeInput::Chat(_) => 1,
-    };
-    let input = Arc::new(input);
-    let text = needs_text.then(|| input.text());
-    let max = pool.max_model_len.filter(|_| !parsed.fields.truncates);
-    let encoding = router.tokenizers().encode(pool, &input, max);
-    let mut tokens = encoding.instrument(span.clone()).await?;
-    if parsed.fields.prompt.is_some() && tokens.degraded.is_none() {
-        for prompt in &mut tokens.prompts {
-            *prompt = truncated(std::mem::take(prompt), parsed.fields.truncate);
-        }
-    }
-    router
-        .metrics()
-        .tokenize_seconds
-        .observe(started.elapsed().as_secs_f64());
-    span.record("tokens", tokens.total());
-    if let Some(degraded) = tokens.degraded {
-        span.record("degraded", degraded.as_str());
-    }
-    Ok(Prompts { tokens, text, count })
-}
-
-/// The chat of a request as the pool's engines make it of the body. Their types convert `/v1/messages` and `/v1/responses`
-/// in different ways.
-fn chat_for(router: &Router, pool: &Pool, parsed: &ParsedRequest<'_>, chat: Chat) -> Chat {
-    let Chat::Full(mut full) = chat else { return chat };
-    if !matches!(parsed.endpoint, Endpoint::Messages | Endpoint::Responses) {
-        return Chat::Full(full);
-    }
-    let is_responses = parsed.endpoint == Endpoint::Responses;
-    // For `/v1/responses`, both engines have further rules for models with the Harmony format.
-    let tokens = router.tokenizers().of(&pool.name).get();
-    let known = !is_responses || !tokens.as_ref().is_some_and(|tokens| tokens.is_harmony_model());
-    let tokens = tokens.as_deref();
-    let converted = match pool.engine_types.as_slice() {
-        _ if !known => None,
-        [] | [EngineType::Vllm] if is_responses => {
-            // Here vLLM adds the special tokens again that the chat template has already added.
-            full["add_special_tokens"] = true.into();
-            return Chat::Full(full);
-        }
-        [] | [EngineType::Vllm] => {
-            if full["reasoning_effort"] == "none"
-                && let Some(tokens) = tokens
-            {
-                full["reasoning_effort"] = tokens.effort_without_thinking().into();
-            }
-            let keeps_later_system = if has_later_system(&full) {
-                keeps_later_system(tokens, ChatRules::Vllm)
-            } else {
-                Some(true)
-            };
-            if keeps_later_system == Some(false) {
-                merge_system(&mut full);
-            }
-            if keeps_later_system.is_some() {
-                return Chat::Full(full);
-            }
-            None
-        }
-        [EngineType::Sglang] => serde_json::from_slice(parsed.body.bytes()).ok().and_then(|body| {
-            let keeps_later_system = keeps_later_system(tokens, ChatRules::Sglang);
-            sglang::chat_of(parsed.endpoint, &body, keeps_later_system)
-        }),
-        [_, _, ..] => None,
-    };
-    converted.map_or_else(|| Chat::Unknown(EncodeInput::Chat(full).text()), Chat::Full)
-}
-
-/// Whether engines leave system messages in the middle of a conversation where they are. `None` without the chat template.
-fn keeps_later_system(tokens: Option<&ModelTokens>, rules: ChatRules) -> Option<bool> {
-    tokens?.keeps_later_system(rules).ok()
-}
-
-/// The part of a prompt that the engine keeps if the client requested truncation.
-fn truncated(mut ids: Vec<u32>, truncate: Option<cairn_tokens::Truncate>) -> Vec<u32> {
-    if let Some(truncate) = truncate {
-        if truncate.from_left {
-            ids.drain(..ids.len().saturating_sub(truncate.keep));
-        } else {
-            ids.truncate(truncate.keep);
-        }
-    }
-    ids
-}
-
 /// The policy in the request's header, if the configuration allows that header.
-fn selected_policy(router: &Router, headers: &HeaderMap) -> Result<Option<&'static str>, ApiError> {
-    let Some(value) = headers
-        .get(&POLICY_HEADER)
-        .filter(|_| router.config().allow_policy_header)
-    else {
+fn selected_policy(config: &Config, headers: &HeaderMap) -> Result<Option<&'static str>, ApiError> {
+    let Some(value) = headers.get(&POLICY_HEADER).filter(|_| config.allow_policy_header) else {
         return Ok(None);
     };
     policy_by_name(value.to_str().unwrap_or_default()).map(Some)

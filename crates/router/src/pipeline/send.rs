@@ -1,95 +1,53 @@
-//! One attempt to serve a request: what is sent to an engine, and what came of it.
+//! Says what to send to a chosen worker.
 
+pub(crate) mod engine_request;
 pub(crate) mod headers;
-
-use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use cairn_index::{EngineType, WorkerId};
-use cairn_telemetry::{KeyValue, TraceContext, propagation};
-use http::{HeaderMap, HeaderValue, header};
-use tokio::sync::Mutex;
-use tracing::Instrument;
+use cairn_routing::Failure;
+use cairn_telemetry::{KeyValue, propagation};
+use http::{HeaderMap, Uri, header};
 
 use crate::body::{EditPlan, Edited, Endpoint, edit};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::pool::Worker;
-use crate::fleet::target::Target;
-use crate::pipeline::prepare::ParsedRequest;
-use crate::pipeline::send::headers::forwarded;
-use crate::pipeline::track::journal::Journal;
+use crate::pipeline::prepare::{Prepared, target_of};
+use crate::pipeline::track::Exchange;
 use crate::pipeline::track::sse::StreamFormat;
-use crate::proxy::forward::{self, EngineRequest, StartedResponse};
-use crate::proxy::upload::Upload;
-use crate::proxy::upstream::{Upstream, UpstreamError};
+use engine_request::EngineRequest;
+use headers::{API_KEY, DATA_PARALLEL_RANK};
 
-/// The client's request.
+/// One attempt to serve a request.
 pub(crate) struct Attempt<'a> {
-    /// The parsed body.
-    pub parsed: &'a ParsedRequest<'a>,
-    /// The headers, of which some are forwarded.
-    pub headers: &'a HeaderMap,
-    /// The request's id, for log messages.
-    pub request_id: &'a HeaderValue,
-    /// The trace that the request belongs to; `None` if neither the client nor the router records one.
-    pub trace: Option<TraceContext>,
+    /// The request.
+    pub request: &'a Prepared,
+    /// Its id and its trace.
+    pub exchange: &'a Exchange,
+    /// The fleet that the workers were chosen from.
+    pub fleet: &'a Fleet,
     /// Whether an earlier attempt failed. The trace is then exported in any case.
-    pub is_repeated: AtomicBool,
-    /// What the model's name refers to.
-    pub target: Target<'a>,
-    /// The whole body, if `parsed` has only its start.
-    pub upload: Option<Mutex<Upload<'a>>>,
-}
-
-/// An engine's response whose first bytes have arrived.
-pub(crate) struct UpstreamResponse {
-    /// The worker that sent it.
-    pub worker: WorkerId,
-    /// The response.
-    pub response: StartedResponse,
-    /// Whether to remove the usage event, because the client didn't request it.
-    pub strip_usage: bool,
-}
-
-/// The result of an attempt.
-pub(crate) enum Outcome {
-    /// An engine responded.
-    Responded(UpstreamResponse),
-    /// An engine failed before it sent a response.
-    Failed {
-        /// The worker that failed.
-        worker: WorkerId,
-        /// How it failed.
-        error: UpstreamError,
-    },
+    pub is_repeated: bool,
 }
 
 impl Attempt<'_> {
-    /// The request is sent to another engine because of `reason`.
-    pub(crate) fn repeat(&self, journal: &mut Journal, reason: &'static str) {
-        journal.retry(reason);
-        self.is_repeated.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether the request can be sent once more, to another engine.
-    pub(crate) fn can_repeat(&self) -> bool {
-        // No attempt holds the lock between two attempts.
-        let can_send = |upload: &Mutex<Upload<'_>>| upload.try_lock().is_ok_and(|upload| !upload.has_begun());
-        self.upload.as_ref().is_none_or(can_send)
+    /// A chosen worker, or an error if it was removed since the decision.
+    pub(crate) fn worker(&self, id: WorkerId) -> Result<&Worker, ApiError> {
+        let removed = || ApiError::unavailable("no_engine", "the chosen engine was just removed; retry the request");
+        self.fleet.worker(id).map(|(_, worker)| worker).ok_or_else(removed)
     }
 
     /// The edits that the body needs for a worker.
     pub(crate) fn edits(&self, worker: &Worker) -> EditPlan {
-        let parsed = self.parsed;
+        let parsed = &self.request.parsed;
         // Outside of the endpoints that the router reads, only vLLM's have a salt. SGLang's reject unknown fields.
         let has_salt = parsed.endpoint != Endpoint::Other || worker.engine.engine_type() == EngineType::Vllm;
-        let replaces_salt = parsed.tenant.is_some() && has_salt;
+        let replaces_salt = parsed.of_tenant && has_salt;
         EditPlan {
             cache_salt: replaces_salt.then(|| parsed.salt.clone()),
             model: self.model_at(worker),
-            request_usage: StreamFormat::of(parsed.endpoint) == StreamFormat::Chunks && parsed.fields.stream,
+            request_usage: StreamFormat::of(parsed.endpoint) == StreamFormat::Chunks && parsed.streamed,
             extra: self.rank_at(worker),
             ..EditPlan::default()
         }
@@ -97,7 +55,7 @@ impl Attempt<'_> {
 
     /// The members that select a worker's data-parallel rank at SGLang's `/generate`, which ignores the header for it.
     fn rank_at(&self, worker: &Worker) -> Vec<(&'static str, String)> {
-        if self.parsed.endpoint != Endpoint::Generate || worker.spec.ranks < 2 {
+        if self.request.parsed.endpoint != Endpoint::Generate || worker.spec.ranks < 2 {
             return Vec::new();
         }
         // Older versions only know the second name.
@@ -107,19 +65,20 @@ impl Attempt<'_> {
 
     /// The name of the model for a worker's engine, if it isn't the one in the body.
     fn model_at(&self, worker: &Worker) -> Option<String> {
-        if self.parsed.endpoint == Endpoint::Generate {
+        if self.request.parsed.endpoint == Endpoint::Generate {
             // It has no `model`, and names adapters in a field of their own.
             return None;
         }
-        let in_body = self.parsed.fields.model.as_deref();
-        let name = self.target.name_at(worker);
-        let name = name.as_deref().or(self.parsed.model.as_deref());
+        let in_body = self.request.parsed.model_in_body.as_deref();
+        let requested = self.request.parsed.model.as_deref();
+        let name = target_of(self.fleet, requested).ok().and_then(|to| to.name_at(worker));
+        let name = name.as_deref().or(requested);
         name.filter(|name| Some(*name) != in_body).map(str::to_owned)
     }
 
     /// The edited body. A body of unknown format stays as it is.
     pub(crate) fn edit(&self, edits: &EditPlan) -> Result<Edited, ApiError> {
-        let (body, members) = (self.parsed.body.bytes(), &self.parsed.members);
+        let (body, members) = (self.request.body.bytes(), &self.request.body.members());
         if members.is_empty() {
             return Ok(Edited {
                 body: body.clone(),
@@ -129,47 +88,51 @@ impl Attempt<'_> {
         Ok(edit(body, members, edits)?)
     }
 
+    /// The path on the engine. `/invocations` accepts the bodies of all endpoints.
+    fn path(&self) -> Uri {
+        let Prepared { head, parsed, .. } = self.request;
+        let detected = head.endpoint.is_none().then(|| parsed.endpoint.uri());
+        detected.flatten().unwrap_or_else(|| head.uri.clone())
+    }
+
     /// The request to one worker. Its trace context is a child of `span`.
-    pub(crate) fn engine_request<'w>(
-        &self,
-        worker: &'w Worker,
-        span: &tracing::Span,
-        body: Bytes,
-    ) -> EngineRequest<'w> {
-        let mut headers = forwarded(self.headers);
-        match self.trace {
-            Some(trace) if self.is_repeated.load(Ordering::Relaxed) => {
-                propagation::inject(&mut headers, propagation::outgoing_notable(span, trace));
-            }
-            Some(trace) => propagation::inject(&mut headers, propagation::outgoing(span, trace)),
-            // Only a malformed one can be there. An engine starts its own trace without it.
-            None => drop(headers.remove(propagation::TRACEPARENT)),
+    pub(crate) fn engine_request(&self, worker: &Worker, span: &tracing::Span, body: Bytes) -> EngineRequest {
+        let (head, trace) = (&self.request.head, self.exchange.trace);
+        let (mut remove, mut set) = (Vec::new(), HeaderMap::new());
+        if self.exchange.is_recorded && self.is_repeated {
+            propagation::inject(&mut set, propagation::outgoing_notable(span, trace));
+        } else if self.exchange.is_recorded {
+            propagation::inject(&mut set, propagation::outgoing(span, trace));
+        } else if head.headers.contains_key(propagation::TRACEPARENT) {
+            // It is malformed. An engine starts its own trace without it.
+            remove.push(propagation::TRACEPARENT);
         }
-        // The client's own key belongs to its tenant.
-        if self.parsed.tenant.is_some()
-            && let Some(key) = worker.engine.key.header()
-        {
-            headers.insert(header::AUTHORIZATION, key);
+        if self.request.parsed.of_tenant {
+            // The client's key identified the tenant; it isn't the engine's.
+            remove.extend([header::AUTHORIZATION, API_KEY]);
+            set.extend(worker.engine.key.header().map(|key| (header::AUTHORIZATION, key)));
+        }
+        if worker.spec.ranks > 1 {
+            set.insert(DATA_PARALLEL_RANK, worker.spec.rank.into());
         }
         EngineRequest {
-            engine: &worker.engine,
-            rank: (worker.spec.ranks > 1).then_some(worker.spec.rank),
-            method: self.parsed.method.clone(),
-            path: self.parsed.uri.clone(),
-            headers,
+            origin: worker.engine.origin.clone(),
+            method: head.method.clone(),
+            path: self.path(),
+            remove,
+            set,
             body,
         }
     }
 
     /// Completes the span of a request to an engine, by OpenTelemetry's conventions for HTTP clients.
-    pub(crate) fn record(&self, span: &tracing::Span, worker: &Worker, sent: &Result<StartedResponse, UpstreamError>) {
-        let status = sent.as_ref().map(|response| response.head.status.as_u16());
+    pub(crate) fn record(&self, span: &tracing::Span, worker: &Worker, status: Result<u16, Failure>) {
         let failed = status.as_ref().map_or(true, |status| *status >= 400);
         propagation::annotate(span, failed, || {
             let origin = &worker.engine.origin;
             let mut attributes = vec![
-                KeyValue::new("http.request.method", self.parsed.method.as_str().to_owned()),
-                KeyValue::new("url.full", format!("{}{}", worker.engine.url, self.parsed.uri.path())),
+                KeyValue::new("http.request.method", self.request.head.method.as_str().to_owned()),
+                KeyValue::new("url.full", format!("{}{}", worker.engine.url, self.path().path())),
                 KeyValue::new("server.address", origin.hostname().to_owned()),
                 KeyValue::new("gen_ai.provider.name", worker.spec.engine_type().as_str()),
             ];
@@ -179,61 +142,9 @@ impl Attempt<'_> {
                     attributes.push(KeyValue::new("http.response.status_code", i64::from(status)));
                     attributes.extend(failed.then(|| KeyValue::new("error.type", status.to_string())));
                 }
-                Err(error) => attributes.push(KeyValue::new("error.type", error.label())),
+                Err(error) => attributes.push(KeyValue::new("error.type", error.as_str())),
             }
             attributes
         });
-    }
-
-    /// Sends the request to one worker, which computes both prompt and output. `kv_transfer_params` name an engine from which
-    /// it fetches cached blocks.
-    pub(crate) async fn send(
-        &self,
-        upstream: &Upstream,
-        fleet: &Fleet,
-        worker: WorkerId,
-        kv_transfer_params: Option<String>,
-    ) -> Result<Outcome, ApiError> {
-        let worker = worker_of(fleet, worker)?;
-        let span = tracing::info_span!("forward", otel.kind = "client", worker = worker.name());
-        let mut edits = self.edits(worker);
-        edits.kv_transfer_params = kv_transfer_params;
-        let edited = self.edit(&edits)?;
-        let request = self.engine_request(worker, &span, edited.body);
-        let sent = match &self.upload {
-            None => pin!(forward::send(upstream, request)).instrument(span.clone()).await,
-            // Boxed, because few requests are uploads and every request's future would have to hold it.
-            Some(upload) => {
-                let mut upload = upload.lock().await;
-                Box::pin(forward::send_upload(upstream, request, &mut upload))
-                    .instrument(span.clone())
-                    .await?
-            }
-        };
-        self.record(&span, worker, &sent);
-        Ok(outcome(worker, sent, edited.strip_usage))
-    }
-}
-
-/// A chosen worker, or an error if it was removed since the decision.
-pub(crate) fn worker_of(fleet: &Fleet, worker: WorkerId) -> Result<&Worker, ApiError> {
-    fleet
-        .worker(worker)
-        .map(|(_, worker)| worker)
-        .ok_or_else(|| ApiError::unavailable("no_engine", "the chosen engine was just removed; retry the request"))
-}
-
-/// The outcome of a request to `worker`.
-pub(crate) fn outcome(worker: &Worker, sent: Result<StartedResponse, UpstreamError>, strip_usage: bool) -> Outcome {
-    match sent {
-        Ok(response) => Outcome::Responded(UpstreamResponse {
-            worker: worker.id,
-            response,
-            strip_usage,
-        }),
-        Err(error) => Outcome::Failed {
-            worker: worker.id,
-            error,
-        },
     }
 }

@@ -1,33 +1,45 @@
 //! Sends a request to an engine and waits for the first bytes of the response. The relay handles the rest.
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
+use cairn_index::WorkerId;
+use cairn_routing::{BodyEnd, Ending, Failure, Micros};
+use http::{HeaderMap, Request, Response, header};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Body;
 
-use crate::body::ReadError;
-use crate::fleet::engines::Engine;
-use crate::pipeline::send::headers::{DATA_PARALLEL_RANK, strip_response};
+use crate::fleet::pool::Worker;
+use crate::front::read_body::ReadError;
+use crate::pipeline::send::engine_request::EngineRequest;
+use crate::pipeline::send::headers::{forwarded, strip_response};
 use crate::proxy::upload::Upload;
 use crate::proxy::upstream::{EngineBody, RequestBody, Upstream, UpstreamError, error_chain};
 
-/// Content type of a stream of server-sent events.
-const EVENT_STREAM: &str = "text/event-stream";
+/// What came of a request to an engine.
+pub(crate) type Sent = Result<StartedResponse, UpstreamError>;
 
-/// A request to one engine.
-pub(crate) struct EngineRequest<'a> {
-    /// The engine.
-    pub engine: &'a Engine,
-    /// The data-parallel rank, if the engine has several.
-    pub rank: Option<u32>,
-    /// The method.
-    pub method: Method,
-    /// The path on the engine.
-    pub path: Uri,
-    /// The headers.
-    pub headers: HeaderMap,
-    /// The body.
-    pub body: Bytes,
+/// The result of an attempt.
+pub(crate) struct Outcome {
+    /// The worker that responded or failed.
+    pub worker: WorkerId,
+    /// Its response, or how it failed.
+    pub sent: Sent,
+    /// Whether to remove the usage event, because the client didn't request it.
+    pub strip_usage: bool,
+}
+
+/// The outcome of a request to `worker`.
+pub(crate) fn outcome(worker: &Worker, sent: Sent, strip_usage: bool) -> Outcome {
+    Outcome {
+        worker: worker.id,
+        sent,
+        strip_usage,
+    }
+}
+
+/// The status of a response, or why there is none.
+pub(crate) fn status_of(sent: &Sent) -> Result<u16, Failure> {
+    let status = sent.as_ref().map(|response| response.head.status.as_u16());
+    status.map_err(UpstreamError::failure)
 }
 
 /// A response whose first bytes have arrived.
@@ -43,65 +55,48 @@ pub(crate) struct StartedResponse {
 }
 
 impl StartedResponse {
-    /// Whether it is a stream of server-sent events.
-    pub(crate) fn is_event_stream(&self) -> bool {
-        self.head
-            .headers
-            .get(header::CONTENT_TYPE)
-            .and_then(|v| v.to_str().ok())
-            .and_then(|kind| kind.trim_start().get(..EVENT_STREAM.len()))
-            .is_some_and(|kind| kind.eq_ignore_ascii_case(EVENT_STREAM))
+    /// Whether the engine rejected the request without failing: it is invalid, or the engine is overloaded.
+    pub(crate) fn is_rejection(&self) -> bool {
+        let ending = BodyEnd::Complete.ending(self.head.status.as_u16(), None);
+        matches!(ending, Ending::Refused | Ending::PushedBack { .. })
     }
 
-    /// Whether the engine rejected the request because it is overloaded (503 or 429).
-    pub(crate) fn is_overloaded(&self) -> bool {
-        matches!(
-            self.head.status,
-            StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS
-        )
-    }
-
-    /// Seconds in the engine's `retry-after` header.
-    pub(crate) fn retry_after(&self) -> Option<u64> {
-        self.head
-            .headers
-            .get(header::RETRY_AFTER)?
-            .to_str()
-            .ok()?
-            .trim()
-            .parse()
-            .ok()
+    /// The time in the engine's `retry-after` header.
+    pub(crate) fn retry_after(&self) -> Option<Micros> {
+        let seconds = self.head.headers.get(header::RETRY_AFTER)?.to_str().ok()?.trim();
+        Some(Micros(seconds.parse::<u64>().ok()?.saturating_mul(1_000_000)))
     }
 }
 
-/// Sends a request and waits for the first byte of the response body. Dropping the future cancels the request at the
-/// engine.
-pub(crate) async fn send(
-    upstream: &Upstream,
-    mut request: EngineRequest<'_>,
-) -> Result<StartedResponse, UpstreamError> {
+/// Sends a request and waits for the first byte of the response body. `headers` are the client's, which the request edits.
+/// Dropping the future cancels the request at the engine.
+pub(crate) async fn send(upstream: &Upstream, mut request: EngineRequest, headers: &HeaderMap) -> Sent {
     let body = RequestBody::Whole(Full::new(std::mem::take(&mut request.body)));
-    exchange(upstream, request, body).await
+    exchange(upstream, request, headers, body).await
 }
 
 /// Like [`send`], with `upload` as the body instead of the request's own. The outer error is the client's.
 pub(crate) async fn send_upload(
     upstream: &Upstream,
-    request: EngineRequest<'_>,
+    request: EngineRequest,
+    headers: &HeaderMap,
     upload: &mut Upload<'_>,
-) -> Result<Result<StartedResponse, UpstreamError>, ReadError> {
+) -> Result<Sent, ReadError> {
     let (body, feed) = upload.body();
-    let sending = exchange(upstream, request, RequestBody::Upload(body));
+    let sending = exchange(upstream, request, headers, RequestBody::Upload(body));
     upload.pass_on(feed, sending).await
 }
 
-async fn exchange(
-    upstream: &Upstream,
-    request: EngineRequest<'_>,
-    body: RequestBody,
-) -> Result<StartedResponse, UpstreamError> {
-    let engine = request.engine;
-    let response = upstream.send(&engine.origin, build(request, body)).await?;
+async fn exchange(upstream: &Upstream, from: EngineRequest, headers: &HeaderMap, body: RequestBody) -> Sent {
+    let mut request = Request::new(body);
+    *request.method_mut() = from.method;
+    *request.uri_mut() = from.path;
+    *request.headers_mut() = forwarded(headers);
+    for name in from.remove {
+        request.headers_mut().remove(name);
+    }
+    request.headers_mut().extend(from.set);
+    let response = upstream.send(&from.origin, request).await?;
     let (mut head, mut rest) = Response::into_parts(response);
     let length = rest.size_hint().exact();
     strip_response(&mut head.headers);
@@ -124,17 +119,4 @@ async fn exchange(
         rest,
         length,
     })
-}
-
-fn build(from: EngineRequest<'_>, body: RequestBody) -> Request<RequestBody> {
-    let mut request = Request::new(body);
-    *request.method_mut() = from.method;
-    *request.uri_mut() = from.path;
-    *request.headers_mut() = from.headers;
-    if let Some(rank) = from.rank {
-        request
-            .headers_mut()
-            .insert(DATA_PARALLEL_RANK, HeaderValue::from(rank));
-    }
-    request
 }

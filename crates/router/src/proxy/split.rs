@@ -12,11 +12,11 @@ mod vllm;
 use cairn_index::{EngineType, WorkerId};
 
 use crate::error::ApiError;
-use crate::fleet::Fleet;
-use crate::metrics::Reason;
+use crate::metrics::{Metrics, Reason};
 use crate::pipeline::choose::routing_core::Reservation;
-use crate::pipeline::send::{Attempt, Outcome, worker_of};
-use crate::state::Router;
+use crate::pipeline::send::Attempt;
+use crate::proxy::forward::Outcome;
+use crate::proxy::upstream::Upstream;
 
 use protocol::{Pair, SplitProtocol};
 use sglang::Sglang;
@@ -33,20 +33,20 @@ pub(crate) fn decode_serves_whole(engine: EngineType) -> bool {
 /// Serves a request with a prefill and a decode worker, up to the first bytes of the response. The prefill engine's
 /// type determines the protocol.
 pub(crate) async fn run(
-    router: &Router,
-    fleet: &Fleet,
+    upstream: &Upstream,
+    metrics: &Metrics,
     (prefill, decode): (WorkerId, WorkerId),
     attempt: &Attempt<'_>,
     reservation: &mut Reservation,
 ) -> Result<Outcome, ApiError> {
     let pair = Pair {
-        prefill: worker_of(fleet, prefill)?,
-        decode: worker_of(fleet, decode)?,
+        prefill: attempt.worker(prefill)?,
+        decode: attempt.worker(decode)?,
     };
     let (outcome, reason) = match pair.prefill.spec.engine_type() {
-        EngineType::Vllm => Vllm::run(router, pair, attempt, reservation).await?,
-        EngineType::Sglang => Sglang::run(router, pair, attempt, reservation).await?,
+        EngineType::Vllm => Vllm::run(upstream, pair, attempt, reservation).await?,
+        EngineType::Sglang => Sglang::run(upstream, pair, attempt, reservation).await?,
     };
-    router.metrics().splits.get_or_create(&Reason { reason }).inc();
+    metrics.splits.get_or_create(&Reason { reason }).inc();
     Ok(outcome)
 }

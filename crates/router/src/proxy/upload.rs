@@ -8,7 +8,7 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use tokio::time::Instant;
 
-use crate::body::{BodyLimits, ReadError};
+use crate::front::read_body::{BodyLimits, ReadError};
 use crate::proxy::upstream::{UploadBody, UploadFeed};
 
 /// An upload whose start was read.

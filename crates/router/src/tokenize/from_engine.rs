@@ -6,9 +6,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use cairn_index::EngineType;
-use http::{HeaderMap, StatusCode, header};
+use http::{HeaderMap, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -16,7 +15,8 @@ use serde::Deserialize;
 use crate::fleet::engines::{Engine, Health};
 use crate::fleet::pool::Pool;
 use crate::metrics::{Metrics, Reason};
-use crate::proxy::forward::{self, EngineRequest};
+use crate::pipeline::send::engine_request::EngineRequest;
+use crate::proxy::forward;
 use crate::proxy::upstream::Upstream;
 use crate::tokenize::{EncodeInput, Tokens};
 pub(crate) use requests::questions;
@@ -168,20 +168,8 @@ impl EngineTokenizer {
     }
 
     async fn query(&self, engine: &Engine, path: &'static str, body: &str) -> Result<Vec<u32>, TokenizeError> {
-        let mut headers = HeaderMap::new();
-        headers.insert(header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
-        if let Some(key) = engine.key.header() {
-            headers.insert(header::AUTHORIZATION, key);
-        }
-        let request = EngineRequest {
-            engine,
-            rank: None,
-            method: http::Method::POST,
-            path: http::Uri::from_static(path),
-            headers,
-            body: Bytes::from(body.to_owned()),
-        };
-        let response = forward::send(&self.upstream, request)
+        let request = EngineRequest::own(engine, path, body.to_owned().into());
+        let response = forward::send(&self.upstream, request, &HeaderMap::new())
             .await
             .map_err(|_| TokenizeError::Failed)?;
         match response.head.status {

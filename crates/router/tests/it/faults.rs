@@ -4,6 +4,7 @@ use cairn_index::Role;
 use cairn_router::{Config, Running};
 use cairn_testkit::engine::{Engine, Mode};
 use cairn_testkit::http::{get, ok, open, post, read, scrape, send};
+use cairn_testkit::index::Index;
 use cairn_testkit::{bounded, eventually};
 
 use super::cluster::{TestCluster, status, status_when, token_body, tokens, workers};
@@ -49,6 +50,29 @@ async fn disconnected_clients_release_load_and_cancel_requests() {
         scrape(router.addr, "cairn_router_streams_ended_total{reason=\"client_gone\"}").await,
         40.0
     );
+}
+
+#[tokio::test]
+async fn retry_goes_to_an_engine_that_joined_during_the_first_attempt() {
+    // If the first engine is only configured, the registration of the second one also changes the pool.
+    for is_registered in [true, false] {
+        let (index, [first, second]) = (Index::start().await, Engine::several::<2>("m").await);
+        if is_registered {
+            index.register(&first.url(), Role::Both, 0, 1);
+        }
+        let mut config = config(&[&first]);
+        config.index = vec![index.url()];
+        let router = router(config).await;
+        first.set(Mode::Hang);
+        let response = tokio::spawn(ok(router.addr, post("/v1/completions", WHOLE)));
+        eventually("the first attempt", async || first.running() == 1).await;
+        index.register(&second.url(), Role::Both, 0, 1);
+        status_when(&router, |status| workers(status).count() == 2).await;
+        first.kill();
+        response.await.unwrap();
+        assert_eq!(second.seen().len(), 1);
+        nothing_is_reserved(&router).await;
+    }
 }
 
 /// All paths that are forwarded to engines, with a body for each.

@@ -120,7 +120,7 @@ async fn incomplete_bodies_time_out_and_delay_no_other_request() {
     let engine = Engine::start("m").await;
     let (router, _stalled) = stall(&engine, 3_600_000).await;
     ok(router.addr, post("/v1/completions", super::faults::WHOLE)).await;
-    let (_router, stalled) = stall(&engine, 1_000).await;
+    let (_router, stalled) = stall(&engine, 300).await;
     let mut timed_out = 0;
     for stream in stalled {
         timed_out += usize::from(stream.await.unwrap().starts_with("HTTP/1.1 408"));

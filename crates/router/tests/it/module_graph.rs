@@ -62,3 +62,19 @@ fn modules_have_no_circular_imports() {
     }
     assert!(imports.is_empty(), "circular imports: {imports:#?}");
 }
+
+#[test]
+fn stages_have_the_names_of_the_documentation_and_dont_use_hyper() {
+    let mut code = BTreeMap::new();
+    read_modules(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("src/pipeline"),
+        "",
+        &mut code,
+    );
+    let page = include_str!("../../../../docs/architecture.md");
+    for (module, text) in code {
+        let stage = module.split("::").nth(1).unwrap();
+        assert!(page.contains(&format!("| `{stage}` |")), "{stage}");
+        assert!(!text.contains("hyper::"), "{module}");
+    }
+}

@@ -1,6 +1,6 @@
 //! The lifecycle of a routed request: reserve after the decision, observe the first token, release exactly once.
 
-use cairn_index::WorkerId;
+use cairn_index::{WorkerId, WorkerOverlap};
 
 use super::{Routing, ViewState};
 use crate::ledger::{Demand, ReservationId};
@@ -148,6 +148,12 @@ impl Routing {
             comparable: !text && choice.speculative_tokens <= predicted,
             has_first_token: false,
         })
+    }
+
+    /// Whether any worker can take a request.
+    pub fn has_worker_for(&mut self, now: Micros, request: &RequestFacts<'_>) -> bool {
+        let no_overlaps: &[WorkerOverlap] = &[];
+        self.explain(now, request, no_overlaps).is_ok()
     }
 
     /// Call when the prefill worker of a split request has responded; its KV can now be transferred.

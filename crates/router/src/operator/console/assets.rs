@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 
+use crate::access::operator_auth::OperatorAuth;
 use crate::front::response::{self, ResponseBody};
-use crate::state::Router;
 
 /// Only files and data of this router may be used, and no page may show the console in a frame.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -58,14 +58,13 @@ static FILES: [(&str, &str, &[u8]); 16] = [
 /// The files are the same for everyone and say nothing about the cluster. So a browser gets them without a token, and sends
 /// the token with its requests for data. Without a token in the configuration, the rule for operators applies.
 pub(crate) fn serve(
-    router: &Router,
+    auth: &OperatorAuth,
     method: &Method,
     path: &str,
     headers: &HeaderMap,
     peer: SocketAddr,
 ) -> Option<Response<ResponseBody>> {
     let name = path.strip_prefix("/cairn/console")?;
-    let auth = router.operator_auth();
     if !matches!(*method, Method::GET | Method::HEAD) || !(auth.has_token() || auth.allows(headers, peer)) {
         return None;
     }

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::fleet::engines::Health;
 use crate::fleet::pool::{Pool, Worker};
-use crate::state::Router;
+use crate::operator::Operator;
 
 /// Maximum number of workers on the page.
 const WORKERS_MAX: usize = 10_000;
@@ -76,13 +76,13 @@ struct Cached {
 }
 
 /// Makes the page.
-pub(super) fn make(router: &Router, at_ms: u64) -> Bytes {
-    let (fleet, view) = (router.cluster().fleet(), router.cluster().view());
+pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
+    let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
     let listed: Vec<_> = fleet.workers().take(WORKERS_MAX).collect();
-    let now = router.routing().now();
+    let now = operator.routing.now();
     // Each lock is held as briefly as possible, because every request needs them.
     let loads: Vec<(Load, Option<BreakerState>)> = {
-        let routing = router.routing().lock();
+        let routing = operator.routing.lock();
         let of = |id| (routing.load(now, id), routing.breaker(now, id));
         listed.iter().map(|(_, worker)| of(worker.id)).collect()
     };
@@ -126,11 +126,11 @@ pub(super) fn make(router: &Router, at_ms: u64) -> Bytes {
             .count(),
     });
     let page = Page {
-        router: router.name(),
+        router: &operator.name,
         version: env!("CARGO_PKG_VERSION"),
         at_ms,
-        draining: router.is_draining(),
-        in_flight: router.in_flight().count(),
+        draining: operator.admission.is_draining(),
+        in_flight: operator.admission.in_flight(),
         view: ViewRow {
             state: match view.state() {
                 ViewState::Absent => "absent",

@@ -7,7 +7,7 @@ use cairn_proto::v1;
 use cairn_proto::v1::feed_client::FeedClient;
 use serde_json::{Value, json};
 
-use crate::state::Router;
+use crate::operator::Operator;
 
 /// Largest age of the list.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(2);
@@ -17,14 +17,14 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const NODES_MAX: usize = 3;
 
 /// All members with their lag, or why they aren't known. Simultaneous requests wait for the same answer.
-pub(super) async fn to_json(router: &Router) -> Value {
-    let mut last = router.recent().members.lock().await;
+pub(super) async fn to_json(operator: &Operator) -> Value {
+    let mut last = operator.recent.members.lock().await;
     if let Some((read, value)) = &*last
         && read.elapsed() < MAX_AGE
     {
         return value.clone();
     }
-    let value = match read(router).await {
+    let value = match read(operator).await {
         Ok(members) => rows(&members),
         Err(error) => json!({ "members": [], "error": error }),
     };
@@ -33,16 +33,16 @@ pub(super) async fn to_json(router: &Router) -> Value {
 }
 
 /// Queries the node whose feed the view follows, then others.
-async fn read(router: &Router) -> Result<Vec<v1::Member>, String> {
-    let current = router.cluster().view().node();
-    let configured = router.config().index.iter().filter(|node| **node != current);
+async fn read(operator: &Operator) -> Result<Vec<v1::Member>, String> {
+    let current = operator.cluster.view().node();
+    let configured = operator.config.index.iter().filter(|node| **node != current);
     let nodes = Some(&current)
         .filter(|node| !node.is_empty())
         .into_iter()
         .chain(configured);
     let mut problem = "this router has no index".to_owned();
     for node in nodes.take(NODES_MAX) {
-        let channel = match router.operator_auth().credentials().client_channel(node) {
+        let channel = match operator.auth.credentials().client_channel(node) {
             Ok(channel) => channel,
             Err(error) => {
                 problem = error.to_string();

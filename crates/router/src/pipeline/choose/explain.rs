@@ -26,7 +26,7 @@ pub(crate) struct KeySummary {
 
 impl KeySummary {
     /// The summary for a request that is decided now.
-    pub(crate) fn new(view: &View, request: &RoutingRequest<'_>) -> Self {
+    pub(crate) fn new(view: &View, request: &RoutingRequest) -> Self {
         Self {
             block_tokens: request.pool.block_size.tokens(),
             keys: request.keys.len(),

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Choice, ChoiceError, DecisionRecord, Ending, Micros, Plan, PolicyConfig, RequestFacts, RetryBudget, ReuseByWorker,
-    Routing, Speeds, Ticket,
+    Attempts, Choice, ChoiceError, DecisionRecord, Ending, Failure, Micros, Plan, PolicyConfig, RequestFacts, Retry,
+    RetryBudget, ReuseByWorker, Routing, Speeds, Ticket,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -104,7 +104,6 @@ impl RoutingCore {
                 record,
                 shadow,
                 took: started.elapsed(),
-                kv_transfer_params: None,
             });
         }
         Err(ApiError::unavailable(
@@ -146,9 +145,9 @@ impl RoutingCore {
         self.retries.lock().on_request(self.now());
     }
 
-    /// Takes one retry from the budget after `attempts` attempts. Returns `false` if that isn't allowed.
-    pub(crate) fn try_retry(&self, attempts: u32) -> bool {
-        self.retries.lock().try_retry(self.now(), attempts)
+    /// Decides about a retry after a failure.
+    pub(crate) fn retry(&self, attempts: &mut Attempts, failure: Failure) -> Retry {
+        attempts.retry(self.now(), failure, &mut self.retries.lock())
     }
 }
 
@@ -164,8 +163,6 @@ pub(crate) struct Decision {
     pub shadow: Option<ShadowChoice>,
     /// Duration of the decision, including the lookup in the view.
     pub took: Duration,
-    /// `kv_transfer_params` for an engine that serves the whole request and fetches blocks from another one.
-    pub kv_transfer_params: Option<String>,
 }
 
 /// What the shadow policy would have chosen.
@@ -250,13 +247,9 @@ impl Reservation {
         self.ticket.as_ref().map_or(0, Ticket::predicted)
     }
 
-    /// Releases the reservation. `responsible` is the worker that caused the ending. Returns the learned speeds of the
+    /// Releases the reservation, once. `responsible` is the worker that caused the ending. Returns the learned speeds of the
     /// worker that computed the prompt.
-    pub(crate) fn finish(mut self, ending: Ending, responsible: Option<WorkerId>) -> Option<Speeds> {
-        self.release(ending, responsible)
-    }
-
-    fn release(&mut self, ending: Ending, responsible: Option<WorkerId>) -> Option<Speeds> {
+    pub(crate) fn finish(&mut self, ending: Ending, responsible: Option<WorkerId>) -> Option<Speeds> {
         let ticket = self.ticket.take()?;
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = ticket.plan();
         let core = &self.core;
@@ -271,6 +264,6 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.release(Ending::Cancelled, None);
+        self.finish(Ending::Cancelled, None);
     }
 }

@@ -1,6 +1,8 @@
 //! A request as routing sees it: its pool, the block keys of its prompts, and what policies read of it.
 
-use cairn_blocks::{BlockKey, Chain, Namespace, chunk_keys};
+use std::sync::Arc;
+
+use cairn_blocks::{BlockKey, Chain, ClusterSeed, Namespace, chunk_keys};
 use cairn_index::{Query, WorkerId, WorkerOverlap};
 use cairn_routing::{KeySource, RequestFacts, text_keys};
 
@@ -15,11 +17,13 @@ const EXPECTED_OUTPUT: u32 = 256;
 const TEXT_BLOCK_TOKENS: u32 = 16;
 
 /// A request for the routing core. Owns what [`RequestFacts`] borrows.
-pub(crate) struct RoutingRequest<'a> {
+pub(crate) struct RoutingRequest {
     /// The pool of the requested model.
-    pub pool: &'a Pool,
+    pub pool: Arc<Pool>,
     /// The requested adapter; empty for the base model.
-    pub adapter: &'a str,
+    pub adapter: String,
+    /// The cluster's seed of the keys.
+    seed: ClusterSeed,
     /// Key above the first block of each prompt.
     pub root: BlockKey,
     /// Block keys of the first prompt.
@@ -51,12 +55,12 @@ pub(crate) struct RoutingRequest<'a> {
     /// Whether prefill and decode may run on different workers.
     pub may_split: bool,
     /// Workers that can't be chosen, because their engines don't know the model's name.
-    pub unsuitable: &'a [WorkerId],
+    pub unsuitable: Vec<WorkerId>,
 }
 
-impl<'a> RoutingRequest<'a> {
+impl RoutingRequest {
     /// Computes the block keys of a request's tokens, or of its text if the tokens aren't known.
-    pub(crate) fn new(fleet: &Fleet, pool: &'a Pool, adapter: &'a str, salt: &str, tokens: Tokens) -> Self {
+    pub(crate) fn new(fleet: &Fleet, pool: &Arc<Pool>, adapter: &str, salt: &str, tokens: Tokens) -> Self {
         let namespace = Namespace {
             seed: fleet.seed,
             pool: &pool.name,
@@ -112,8 +116,9 @@ impl<'a> RoutingRequest<'a> {
             None => 0,
         };
         Self {
-            pool,
-            adapter,
+            pool: Arc::clone(pool),
+            seed: fleet.seed,
+            adapter: adapter.to_owned(),
             root,
             keys,
             more_prompts,
@@ -129,15 +134,22 @@ impl<'a> RoutingRequest<'a> {
             max_tokens: None,
             policy: None,
             may_split: false,
-            unsuitable: &[],
+            unsuitable: Vec::new(),
         }
+    }
+
+    /// Whether the request would be prepared in the same way for a pool of another fleet.
+    pub(crate) fn fits(&self, fleet: &Fleet, pool: &Pool) -> bool {
+        let own = &self.pool;
+        (self.seed, own.block_size, own.prefill_type) == (fleet.seed, pool.block_size, pool.prefill_type)
+            && (&own.name, &own.chunk_rules) == (&pool.name, &pool.chunk_rules)
     }
 
     /// The request for the routing core, which won't choose a worker in `excluded`.
     pub(crate) fn facts<'b>(&'b self, excluded: &'b [WorkerId]) -> RequestFacts<'b> {
         RequestFacts {
             pool: &self.pool.name,
-            adapter: self.adapter,
+            adapter: &self.adapter,
             prompt_tokens: self.prompt_tokens,
             longest_prompt: self.longest_prompt,
             block_tokens: match self.key_source {

@@ -6,9 +6,10 @@ use cairn_proto::limits::REUSED_KEYS_MAX;
 use cairn_proto::v1;
 use cairn_routing::{Choice, KeySource, Plan};
 
+use crate::fleet::load_sync::LoadSync;
 use crate::fleet::pool::Worker;
+use crate::fleet::view::View;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
-use crate::state::Router;
 
 /// What to report once the engine has said how many tokens it had cached.
 #[derive(Default)]
@@ -24,7 +25,7 @@ pub(crate) struct CacheFeedback {
 
 impl CacheFeedback {
     /// The feedback for a request that was sent to `worker`.
-    pub(crate) fn new(request: &RoutingRequest<'_>, choice: &Choice, worker: &Worker) -> Self {
+    pub(crate) fn new(request: &RoutingRequest, choice: &Choice, worker: &Worker) -> Self {
         let whole = matches!(choice.plan, Plan::Whole { .. });
         let has_keys = request.key_source != KeySource::Text && request.more_prompts.is_empty();
         if !whole || !has_keys || worker.source.is_empty() {
@@ -46,10 +47,10 @@ impl CacheFeedback {
     }
 
     /// Sends the reports. `predicted` and `cached` are numbers of tokens.
-    pub(crate) fn send(self, router: &Router, worker: WorkerId, predicted: u32, cached: u32) {
+    pub(crate) fn send(self, view: &View, load_sync: &LoadSync, worker: WorkerId, predicted: u32, cached: u32) {
         if let Some(report) = self.reuse {
             let tokens = cached;
-            router.load_sync().report_reuse(v1::Reused { tokens, ..report });
+            load_sync.report_reuse(v1::Reused { tokens, ..report });
         }
         let blocks = cached.checked_div(self.block_tokens).unwrap_or(0);
         let Some(missed) = self.outer.get(blocks as usize) else {
@@ -58,9 +59,9 @@ impl CacheFeedback {
         if predicted < cached.saturating_add(self.block_tokens) {
             return;
         }
-        let owners = owners(&router.cluster().view().index(), worker, &self.outer, Depth(blocks));
+        let owners = owners(&view.index(), worker, &self.outer, Depth(blocks));
         for owner in owners {
-            router.load_sync().report_reuse(v1::Reused {
+            load_sync.report_reuse(v1::Reused {
                 worker: owner.0,
                 missed: missed.0,
                 ..v1::Reused::default()

@@ -8,10 +8,9 @@ use http_body_util::{BodyExt, Limited};
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::pipeline::choose::routing_core::Reservation;
-use crate::pipeline::send::{Attempt, Outcome};
-use crate::proxy::forward::StartedResponse;
-use crate::proxy::upstream::{UpstreamError, error_chain};
-use crate::state::Router;
+use crate::pipeline::send::Attempt;
+use crate::proxy::forward::{Outcome, StartedResponse};
+use crate::proxy::upstream::{Upstream, UpstreamError, error_chain};
 
 /// Largest accepted response of a prefill engine: the block ids of a long prompt and one token.
 const PREFILL_BYTES_MAX: usize = 8 << 20;
@@ -34,7 +33,7 @@ pub(super) trait SplitProtocol {
     /// Sends the requests to both engines and waits for the first bytes of the response. Also returns the result's
     /// label value in metrics.
     async fn run(
-        router: &Router,
+        upstream: &Upstream,
         pair: Pair<'_>,
         attempt: &Attempt<'_>,
         reservation: &mut Reservation,

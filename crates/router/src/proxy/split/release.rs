@@ -10,12 +10,12 @@ use bytes::Bytes;
 use cairn_index::Role;
 use http::{Method, Uri};
 
+use crate::fleet::Fleet;
 use crate::fleet::engines::Health;
 use crate::fleet::pool::Worker;
-use crate::pipeline::send::{Attempt, Outcome};
-use crate::proxy::forward;
-use crate::proxy::upstream::UpstreamError;
-use crate::state::Router;
+use crate::pipeline::send::Attempt;
+use crate::proxy::forward::{self, Outcome};
+use crate::proxy::upstream::{Upstream, UpstreamError};
 
 /// Name of a model that no engine has.
 const NO_MODEL: &str = "cairn:release-kv-blocks";
@@ -24,62 +24,39 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Frees the blocks of a prefill, named by `params`, if the decode engine didn't fetch them.
 pub(super) fn release_if_unused(
-    router: &Router,
+    upstream: &Upstream,
     decode: &Worker,
     attempt: &Attempt<'_>,
     params: &str,
     outcome: &Outcome,
 ) {
-    let messenger = match outcome {
-        Outcome::Responded(refused)
-            if refused.response.head.status.is_client_error() || refused.response.is_overloaded() =>
-        {
-            decode.clone()
-        }
-        Outcome::Failed {
-            error: UpstreamError::Connect(_),
-            ..
-        } => match other_decode_worker(router, decode) {
+    let messenger = match &outcome.sent {
+        Ok(response) if response.is_rejection() => decode,
+        Err(UpstreamError::Connect(_)) => match other_decode_worker(attempt.fleet, decode) {
             Some(other) => other,
             // The blocks stay until the prefill engine's timeout.
             None => return,
         },
         // The engine may have fetched them, and then they belong to other requests.
-        Outcome::Responded(_) | Outcome::Failed { .. } => return,
+        Ok(_) | Err(_) => return,
     };
     let body = format!(r#"{{"model":"{NO_MODEL}","prompt":[0],"max_tokens":1,"kv_transfer_params":{params}}}"#);
-    let mut request = attempt.engine_request(&messenger, &tracing::Span::none(), Bytes::from(body));
+    let mut request = attempt.engine_request(messenger, &tracing::Span::none(), Bytes::from(body));
     request.method = Method::POST;
     request.path = Uri::from_static("/v1/completions");
-    let (headers, rank, path, method, body) = (
-        request.headers,
-        request.rank,
-        request.path,
-        request.method,
-        request.body,
-    );
-    let upstream = router.upstream().clone();
+    let (upstream, headers) = (upstream.clone(), attempt.request.head.headers.clone());
     tokio::spawn(async move {
-        let request = forward::EngineRequest {
-            engine: &messenger.engine,
-            rank,
-            method,
-            path,
-            headers,
-            body,
-        };
         // The response says that the model doesn't exist.
-        let _ = tokio::time::timeout(TIMEOUT, forward::send(&upstream, request)).await;
+        let _ = tokio::time::timeout(TIMEOUT, forward::send(&upstream, request, &headers)).await;
     });
 }
 
-fn other_decode_worker(router: &Router, decode: &Worker) -> Option<Worker> {
-    let fleet = router.cluster().fleet();
+fn other_decode_worker<'a>(fleet: &'a Fleet, decode: &Worker) -> Option<&'a Worker> {
     let (pool, _) = fleet.worker(decode.id)?;
     let usable = |worker: &&Worker| {
         worker.spec.role == Role::Decode
             && worker.engine.url != decode.engine.url
             && worker.engine.health() == Health::Healthy
     };
-    pool.workers.iter().find(usable).cloned()
+    pool.workers.iter().find(usable)
 }

@@ -7,10 +7,9 @@ use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body};
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::pipeline::choose::routing_core::Reservation;
-use crate::pipeline::send::{Attempt, Outcome, outcome};
-use crate::proxy::forward;
-use crate::proxy::upstream::UpstreamError;
-use crate::state::Router;
+use crate::pipeline::send::Attempt;
+use crate::proxy::forward::{self, Outcome, outcome, status_of};
+use crate::proxy::upstream::{Upstream, UpstreamError};
 
 /// SGLang's default port of the bootstrap server.
 const BOOTSTRAP_PORT: u16 = 8998;
@@ -22,15 +21,15 @@ impl SplitProtocol for Sglang {
     const DECODE_SERVES_WHOLE: bool = false;
 
     async fn run(
-        router: &Router,
+        upstream: &Upstream,
         Pair { prefill, decode }: Pair<'_>,
         attempt: &Attempt<'_>,
         reservation: &mut Reservation,
     ) -> Result<(Outcome, &'static str), ApiError> {
-        let outcome = run_both(router, prefill, decode, attempt, reservation).await?;
-        let reason = match outcome {
-            Outcome::Responded(_) => "done",
-            Outcome::Failed { .. } => "bootstrap_failed",
+        let outcome = run_both(upstream, prefill, decode, attempt, reservation).await?;
+        let reason = match outcome.sent {
+            Ok(_) => "done",
+            Err(_) => "bootstrap_failed",
         };
         Ok((outcome, reason))
     }
@@ -56,7 +55,7 @@ fn room(random: u64, rank: u32, ranks: u32) -> u64 {
 }
 
 async fn run_both(
-    router: &Router,
+    upstream: &Upstream,
     prefill: &Worker,
     decode: &Worker,
     attempt: &Attempt<'_>,
@@ -83,22 +82,24 @@ async fn run_both(
     let decode_span = tracing::info_span!("decode", otel.kind = "client", worker = decode.name());
     let prefill_request = attempt.engine_request(prefill, &prefill_span, for_prefill.body);
     let decode_request = attempt.engine_request(decode, &decode_span, for_decode.body);
-    let prefilling = forward::send(router.upstream(), prefill_request).instrument(prefill_span.clone());
-    let decoding = forward::send(router.upstream(), decode_request).instrument(decode_span.clone());
+    let prefilling =
+        forward::send(upstream, prefill_request, &attempt.request.head.headers).instrument(prefill_span.clone());
+    let decoding =
+        forward::send(upstream, decode_request, &attempt.request.head.headers).instrument(decode_span.clone());
     tokio::pin!(prefilling, decoding);
     let mut prefill_done = false;
     loop {
         tokio::select! {
             // Each return drops the other engine's future, which cancels its request.
             sent = &mut prefilling, if !prefill_done => {
-                attempt.record(&prefill_span, prefill, &sent);
+                attempt.record(&prefill_span, prefill, status_of(&sent));
                 match sent {
                     Ok(response) if response.head.status.is_success() => {
                         prefill_done = true;
                         reservation.prefill_done(None);
                         tokio::spawn(tokio::time::timeout(PREFILL_TIMEOUT, read_body(response)));
                     }
-                    Ok(response) if !response.head.status.is_client_error() && !response.is_overloaded() => {
+                    Ok(response) if !response.is_rejection() => {
                         let status = response.head.status.as_u16();
                         let error = UpstreamError::Broken(format!("the prefill engine responded with status {status}"));
                         return Ok(outcome(prefill, Err(error), false));
@@ -108,7 +109,7 @@ async fn run_both(
                 }
             }
             sent = &mut decoding => {
-                attempt.record(&decode_span, decode, &sent);
+                attempt.record(&decode_span, decode, status_of(&sent));
                 if sent.is_err() {
                     reservation.transfer_failed();
                 }

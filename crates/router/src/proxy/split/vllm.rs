@@ -11,11 +11,10 @@ use super::release::release_if_unused;
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::pipeline::choose::routing_core::Reservation;
-use crate::pipeline::send::{Attempt, Outcome, UpstreamResponse, outcome};
+use crate::pipeline::send::Attempt;
 use crate::pipeline::track::sse::{Usage, usage_in_tail};
-use crate::proxy::forward::{self, StartedResponse};
-use crate::proxy::upstream::UpstreamError;
-use crate::state::Router;
+use crate::proxy::forward::{self, Outcome, StartedResponse, outcome, status_of};
+use crate::proxy::upstream::{Upstream, UpstreamError};
 
 /// `kv_transfer_params` of the prefill request: the engine keeps the prompt's blocks for another engine.
 const PREFILL_PARAMS: &str = concat!(
@@ -51,12 +50,12 @@ impl SplitProtocol for Vllm {
     const DECODE_SERVES_WHOLE: bool = true;
 
     async fn run(
-        router: &Router,
+        upstream: &Upstream,
         Pair { prefill, decode }: Pair<'_>,
         attempt: &Attempt<'_>,
         reservation: &mut Reservation,
     ) -> Result<(Outcome, &'static str), ApiError> {
-        let (params, cached) = match run_prefill(router, prefill, attempt).await? {
+        let (params, cached) = match run_prefill(upstream, prefill, attempt).await? {
             Prefill::Done { params, cached } => (params, cached),
             Prefill::Rejected(response) => return Ok((outcome(prefill, Ok(response), false), "prefill_refused")),
             Prefill::Failed(error) => return Ok((outcome(prefill, Err(error), false), "prefill_failed")),
@@ -65,32 +64,29 @@ impl SplitProtocol for Vllm {
         let transfers = params.is_some();
         if !transfers {
             tracing::warn!(
-                request_id = attempt.request_id.to_str().unwrap_or_default(),
+                request_id = attempt.exchange.request_id.to_str().unwrap_or_default(),
                 engine = prefill.engine.url,
                 "the prefill engine's response has no kv_transfer_params; check that the engine has a KV connector"
             );
             // Not the engine's fault, but other pairs or whole requests cost less.
             reservation.transfer_failed();
         }
-        let outcome = match run_decode(router, decode, attempt, params.as_deref()).await? {
-            Outcome::Responded(UpstreamResponse { response, .. })
-                if response.head.status.is_server_error() && !response.is_overloaded() =>
-            {
-                let status = response.head.status.as_u16();
-                Outcome::Failed {
-                    worker: decode.id,
-                    error: UpstreamError::Broken(format!("the decode engine responded with status {status}")),
-                }
-            }
-            outcome => outcome,
-        };
-        if let Some(params) = &params {
-            release_if_unused(router, decode, attempt, params, &outcome);
+        let mut outcome = run_decode(upstream, decode, attempt, params.as_deref()).await?;
+        if let Ok(response) = &outcome.sent
+            && response.head.status.is_server_error()
+            && !response.is_rejection()
+        {
+            let status = response.head.status.as_u16();
+            let reason = format!("the decode engine responded with status {status}");
+            outcome.sent = Err(UpstreamError::Broken(reason));
         }
-        Ok(match outcome {
-            Outcome::Responded(_) if !transfers => (outcome, "no_transfer"),
-            Outcome::Responded(_) => (outcome, "done"),
-            Outcome::Failed { .. } => {
+        if let Some(params) = &params {
+            release_if_unused(upstream, decode, attempt, params, &outcome);
+        }
+        Ok(match outcome.sent {
+            Ok(_) if !transfers => (outcome, "no_transfer"),
+            Ok(_) => (outcome, "done"),
+            Err(_) => {
                 reservation.transfer_failed();
                 (outcome, "decode_failed")
             }
@@ -98,7 +94,7 @@ impl SplitProtocol for Vllm {
     }
 }
 
-async fn run_prefill(router: &Router, worker: &Worker, attempt: &Attempt<'_>) -> Result<Prefill, ApiError> {
+async fn run_prefill(upstream: &Upstream, worker: &Worker, attempt: &Attempt<'_>) -> Result<Prefill, ApiError> {
     let span = tracing::info_span!("prefill", otel.kind = "client", worker = worker.name());
     let mut edits = attempt.edits(worker);
     edits.request_usage = false;
@@ -107,14 +103,14 @@ async fn run_prefill(router: &Router, worker: &Worker, attempt: &Attempt<'_>) ->
     let edited = attempt.edit(&edits)?;
     let request = attempt.engine_request(worker, &span, edited.body);
     let work = async {
-        let sent = forward::send(router.upstream(), request).await;
-        attempt.record(&span, worker, &sent);
+        let sent = forward::send(upstream, request, &attempt.request.head.headers).await;
+        attempt.record(&span, worker, status_of(&sent));
         let response = match sent {
             Ok(response) => response,
             Err(error) => return Prefill::Failed(error),
         };
         let status = response.head.status;
-        if status.is_client_error() || response.is_overloaded() {
+        if response.is_rejection() {
             return Prefill::Rejected(response);
         }
         let body = match read_body(response).await {
@@ -150,7 +146,7 @@ fn failed(reason: String) -> Prefill {
 }
 
 async fn run_decode(
-    router: &Router,
+    upstream: &Upstream,
     worker: &Worker,
     attempt: &Attempt<'_>,
     params: Option<&str>,
@@ -162,8 +158,8 @@ async fn run_decode(
     let request = attempt.engine_request(worker, &span, edited.body);
     // From the end of the prefill to the first byte: the transfer of the blocks and one decode step.
     let transfer = tracing::info_span!(parent: &span, "transfer", worker = worker.name());
-    let sending = forward::send(router.upstream(), request).instrument(transfer);
+    let sending = forward::send(upstream, request, &attempt.request.head.headers).instrument(transfer);
     let sent = sending.instrument(span.clone()).await;
-    attempt.record(&span, worker, &sent);
+    attempt.record(&span, worker, status_of(&sent));
     Ok(outcome(worker, sent, edited.strip_usage))
 }

@@ -1,5 +1,7 @@
 //! Why an engine sent no response.
 
+use cairn_routing::Failure;
+
 /// A request that got no response.
 #[derive(Debug)]
 pub(crate) enum UpstreamError {
@@ -17,11 +19,11 @@ impl UpstreamError {
         }
     }
 
-    /// Label value in metrics.
-    pub(crate) fn label(&self) -> &'static str {
+    /// What it means for routing.
+    pub(crate) fn failure(&self) -> Failure {
         match self {
-            Self::Connect(_) => "connect",
-            Self::Broken(_) => "cut",
+            Self::Connect(_) => Failure::Unreachable,
+            Self::Broken(_) => Failure::Broken,
         }
     }
 }

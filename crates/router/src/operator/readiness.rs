@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
+use crate::fleet::cluster::Cluster;
 use crate::fleet::engines::Health;
 use crate::fleet::pool::{Pool, Worker};
-use crate::state::Router;
+use crate::pipeline::admit::Admission;
 
 /// Whether the router can serve requests. The error says why not.
-pub(crate) fn ready(router: &Router) -> Result<(), String> {
-    if router.is_draining() {
+pub(crate) fn ready(admission: &Admission, cluster: &Cluster) -> Result<(), String> {
+    if admission.is_draining() {
         return Err("draining".into());
     }
-    let fleet = router.cluster().fleet();
+    let fleet = cluster.fleet();
     if fleet.workers().next().is_none() {
         return Err("no engine is known yet".into());
     }

@@ -4,9 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout_at};
+
+use crate::error::ApiError;
+use crate::pipeline::admit::body_memory::{BodyMemory, HeldBody};
 
 /// Number of bytes at the start of each body that don't count towards the memory budget. Ordinary requests are
 /// therefore read even while large bodies wait for memory. The number of connections bounds the total.
@@ -16,33 +20,21 @@ const FREE_BYTES: usize = 64 * 1024;
 const DISCARDED_MAX: u64 = 256 << 20;
 /// Maximum time for discarding a body.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Unit of the memory budget in bytes.
-const UNIT: usize = 64 * 1024;
 
 /// Limits of one body.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BodyLimits {
     /// Largest accepted body in bytes.
     pub bytes_max: usize,
-    /// Maximum time for the whole body to arrive.
+    /// Maximum time for the whole body to arrive, without the time in which it waits for memory.
     pub timeout: Duration,
 }
 
 /// Reads bodies, and bounds the memory of all bodies that are being read or wait for their engine.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct BodyReader {
     limits: BodyLimits,
-    budget: Arc<Semaphore>,
-}
-
-/// A complete body and its share of the memory budget.
-#[derive(Debug)]
-pub(crate) struct HeldBody {
-    /// The body as the client sent it, or its start.
-    pub bytes: Bytes,
-    /// Whether these are all bytes of the body.
-    pub is_whole: bool,
-    _permit: Option<OwnedSemaphorePermit>,
+    memory: Arc<BodyMemory>,
 }
 
 /// Why a body wasn't read.
@@ -65,12 +57,23 @@ pub(crate) enum ReadError {
     Incomplete(#[source] hyper::Error),
 }
 
+impl From<ReadError> for ApiError {
+    fn from(error: ReadError) -> Self {
+        let (status, code) = match &error {
+            ReadError::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large"),
+            ReadError::Timeout { .. } => (StatusCode::REQUEST_TIMEOUT, "body_timeout"),
+            ReadError::Incomplete(_) => (StatusCode::BAD_REQUEST, "body_cut"),
+        };
+        Self::new(status, "invalid_request_error", code, error.to_string())
+    }
+}
+
 impl BodyReader {
     /// A reader with a memory budget of `memory_bytes` for all bodies together.
     pub(crate) fn new(limits: BodyLimits, memory_bytes: usize) -> Self {
         Self {
             limits,
-            budget: Arc::new(Semaphore::new((memory_bytes / UNIT).clamp(1, Semaphore::MAX_PERMITS))),
+            memory: Arc::new(BodyMemory::new(memory_bytes)),
         }
     }
 
@@ -97,10 +100,7 @@ impl BodyReader {
         let result = if length > limits.bytes_max as u64 {
             Err(ReadError::TooLarge { max: limits.bytes_max })
         } else {
-            match tokio::time::timeout(limits.timeout, self.collect(body, limits.bytes_max, is_enough)).await {
-                Ok(result) => result,
-                Err(_) => Err(ReadError::Timeout { after: limits.timeout }),
-            }
+            self.collect(body, is_enough).await
         };
         if matches!(result, Err(ReadError::TooLarge { .. })) && length <= DISCARDED_MAX && !expects_continue {
             // The error response is sent in any case.
@@ -111,16 +111,18 @@ impl BodyReader {
 
     async fn collect(
         &self,
-        body: &mut Incoming,
-        max: usize,
+        body: &mut (impl Body<Data = Bytes, Error = hyper::Error> + Unpin),
         is_enough: impl Fn(&[u8]) -> bool,
     ) -> Result<HeldBody, ReadError> {
-        let length = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-        let mut permit: Option<OwnedSemaphorePermit> = None;
+        let (max, after) = (self.limits.bytes_max, self.limits.timeout);
+        let length = body.size_hint().exact().and_then(|length| usize::try_from(length).ok());
+        let mut deadline = Instant::now() + after;
+        let late = |_| ReadError::Timeout { after };
+        let mut share = None;
         let mut first: Option<Bytes> = None;
         let mut rest = BytesMut::new();
         let (mut is_whole, mut asked) = (true, false);
-        while let Some(frame) = body.frame().await {
+        while let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(late)? {
             let Ok(data) = frame.map_err(ReadError::Incomplete)?.into_data() else {
                 continue;
             };
@@ -128,13 +130,12 @@ impl BodyReader {
             if size > max {
                 return Err(ReadError::TooLarge { max });
             }
-            self.reserve(&mut permit, size).await;
             match first.take() {
                 None if rest.is_empty() => first = Some(data),
                 None => rest.extend_from_slice(&data),
                 Some(head) => {
-                    // Reserves the announced length in one step, up to the bytes that need no permit.
-                    rest.reserve(size.max(head.len() * 2).max(length.min(FREE_BYTES)));
+                    // Reserves the announced length in one step, up to the bytes that don't count.
+                    rest.reserve(size.max(head.len() * 2).max(length.unwrap_or(0).min(FREE_BYTES)));
                     rest.extend_from_slice(&head);
                     rest.extend_from_slice(&data);
                 }
@@ -144,29 +145,19 @@ impl BodyReader {
                 is_whole = false;
                 break;
             }
+            if size > FREE_BYTES {
+                let (share, since) = (share.get_or_insert_with(|| self.memory.share()), Instant::now());
+                share
+                    .grow(size - FREE_BYTES, length.unwrap_or(max).saturating_sub(FREE_BYTES))
+                    .await;
+                deadline += since.elapsed();
+            }
         }
         Ok(HeldBody {
             bytes: first.unwrap_or_else(|| rest.freeze()),
             is_whole,
-            _permit: permit,
+            _share: share,
         })
-    }
-
-    /// Waits until `size` bytes of the budget are free. The caller's timeout bounds the wait.
-    async fn reserve(&self, permit: &mut Option<OwnedSemaphorePermit>, size: usize) {
-        let have = permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let want = size.saturating_sub(FREE_BYTES).div_ceil(UNIT);
-        if want <= have {
-            return;
-        }
-        let more = u32::try_from(want - have).unwrap_or(u32::MAX);
-        // Can't fail: the semaphore is never closed.
-        if let Ok(got) = Arc::clone(&self.budget).acquire_many_owned(more).await {
-            match permit {
-                Some(held) => held.merge(got),
-                None => *permit = Some(got),
-            }
-        }
     }
 }
 
@@ -184,4 +175,47 @@ pub(crate) async fn discard(body: &mut Incoming) -> bool {
         true
     };
     tokio::time::timeout(DISCARD_TIMEOUT, rest).await.unwrap_or(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures::{StreamExt, future, stream};
+    use http_body_util::StreamBody;
+    use hyper::body::Frame;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    const PART: usize = FREE_BYTES;
+
+    /// Reads a body whose parts arrive at intervals of 300 ms.
+    async fn read(reader: &BodyReader, parts: usize) -> Result<HeldBody, ReadError> {
+        let frames = stream::iter(0..parts).then(async |_| {
+            sleep(Duration::from_millis(300)).await;
+            Ok(Frame::data(Bytes::from(vec![0; PART])))
+        });
+        reader.collect(&mut Box::pin(StreamBody::new(frames)), |_| false).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_bodies_that_exceed_the_memory_together_are_all_read() {
+        let limits = BodyLimits {
+            bytes_max: 64 * PART,
+            timeout: Duration::from_secs(13),
+        };
+        let (reader, held) = (BodyReader::new(limits, 512 * PART), Cell::new(0));
+        let clients = (0..60).map(async |_| {
+            let _body = read(&reader, 40).await.unwrap();
+            held.set(held.get() + 39);
+            assert!(held.get() <= 512);
+            sleep(Duration::from_secs(20)).await;
+            held.set(held.get() - 39);
+        });
+        timeout(Duration::from_secs(3_600), future::join_all(clients))
+            .await
+            .unwrap();
+        assert!(matches!(read(&reader, 44).await, Err(ReadError::Timeout { .. })));
+    }
 }

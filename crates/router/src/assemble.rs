@@ -1,0 +1,117 @@
+//! Makes the parts of a router, and gives each what it needs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_net::security::Credentials;
+
+use crate::access::engine_keys::EngineKeys;
+use crate::access::operator_auth::OperatorAuth;
+use crate::access::tenants::Tenants;
+use crate::config::Config;
+use crate::fleet::cluster::Cluster;
+use crate::fleet::load_sync::LoadSync;
+use crate::front::Front;
+use crate::front::read_body::{BodyLimits, BodyReader};
+use crate::metrics::Metrics;
+use crate::operator::Operator;
+use crate::pipeline::admit::Admission;
+use crate::pipeline::choose::Chooser;
+use crate::pipeline::choose::routing_core::RoutingCore;
+use crate::pipeline::prepare::Preparer;
+use crate::pipeline::track::Tracker;
+use crate::proxy::Proxy;
+use crate::proxy::upstream::Upstream;
+use crate::runtime::io_threads;
+use crate::tokenize::Budget;
+use crate::tokenize::from_engine::EngineTokenizer;
+use crate::tokenize::pools::Tokenizers;
+
+/// The front end of a router that knows no engine yet, with all parts behind it. `name` is its name in the cluster.
+pub(crate) fn assemble(
+    config: Config,
+    name: String,
+    routing: RoutingCore,
+    engine_keys: EngineKeys,
+    tenants: Tenants,
+    credentials: &Credentials,
+) -> Front {
+    let (config, cluster) = (Arc::new(config), Arc::new(Cluster::new(engine_keys)));
+    let proxy = proxy(&config, &cluster, Arc::new(routing), tenants, credentials);
+    let admission = Arc::new(Admission::new(proxy.metrics.in_flight.clone()));
+    let limits = BodyLimits {
+        bytes_max: config.max_body_bytes,
+        timeout: Duration::from_millis(config.body_timeout_ms),
+    };
+    let bodies = BodyReader::new(limits, config.body_memory_bytes);
+    let operator = Arc::new(Operator {
+        name,
+        config: config.clone(),
+        auth: OperatorAuth::new(credentials.clone()),
+        cluster: cluster.clone(),
+        routing: proxy.chooser.routing.clone(),
+        admission: admission.clone(),
+        preparer: proxy.preparer.clone(),
+        chooser: proxy.chooser.clone(),
+        bodies: bodies.clone(),
+        upstream: proxy.upstream.clone(),
+        metrics: proxy.metrics.clone(),
+        history: proxy.tracker.history.clone(),
+        recent: Default::default(),
+    });
+    Front {
+        config,
+        cluster,
+        admission,
+        bodies,
+        proxy,
+        operator,
+    }
+}
+
+fn proxy(
+    config: &Arc<Config>,
+    cluster: &Arc<Cluster>,
+    routing: Arc<RoutingCore>,
+    tenants: Tenants,
+    credentials: &Credentials,
+) -> Proxy {
+    let metrics = Metrics::new();
+    let upstream = Upstream::new(
+        io_threads::count(config.io_threads),
+        Duration::from_millis(config.connect_timeout_ms),
+        credentials.clone(),
+    );
+    let budget = Budget {
+        base: Duration::from_millis(config.tokenize_budget_ms),
+        per_kib: Duration::from_micros(config.tokenize_budget_us_per_kib),
+    };
+    let from_engine = EngineTokenizer::new(upstream.clone(), metrics.clone());
+    Proxy {
+        preparer: Arc::new(Preparer {
+            config: config.clone(),
+            cluster: cluster.clone(),
+            tenants,
+            tokenizers: Arc::new(Tokenizers::new(budget, from_engine)),
+            metrics: metrics.clone(),
+        }),
+        chooser: Arc::new(Chooser {
+            config: config.clone(),
+            cluster: cluster.clone(),
+            routing: routing.clone(),
+            decisions: Default::default(),
+            metrics: metrics.clone(),
+        }),
+        tracker: Arc::new(Tracker {
+            config: config.clone(),
+            metrics: metrics.clone(),
+            history: Arc::default(),
+            slow: Arc::default(),
+            view: cluster.view().clone(),
+            load_sync: Arc::new(LoadSync::new(cluster.clone(), routing, metrics.clone())),
+        }),
+        upstream,
+        timers: Arc::default(),
+        metrics,
+    }
+}
