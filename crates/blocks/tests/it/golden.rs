@@ -3,9 +3,8 @@
 //! If any key changes, no block in an existing index can be found, so `KEY_FORMAT_VERSION` must be raised. `CAIRN_BLESS=1`
 //! rewrites the vectors; review the diff.
 
-use std::path::PathBuf;
-
 use cairn_blocks::{BlockSize, Chain, ClusterSeed, KEY_FORMAT_VERSION, MediaSpan, Namespace, Token};
+use cairn_testkit::golden;
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize, PartialEq, Debug)]
@@ -153,21 +152,9 @@ fn all() -> Golden {
 
 #[test]
 fn keys_match_the_golden_vectors() {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden/keys.json");
-    let now = all();
-    if std::env::var_os("CAIRN_BLESS").is_some_and(|v| v == "1") {
-        std::fs::write(&path, serde_json::to_string_pretty(&now).unwrap() + "\n").unwrap();
-    }
-    let written: Golden = serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
-    assert_eq!(written.key_format_version, now.key_format_version);
-    assert_eq!(
-        written.vectors.len(),
-        now.vectors.len(),
-        "vectors were added or removed"
-    );
-    for (written, now) in written.vectors.iter().zip(&now.vectors) {
-        assert_eq!(written, now, "keys changed: raise KEY_FORMAT_VERSION, then bless");
-    }
+    // If keys change, raise KEY_FORMAT_VERSION before rewriting the file.
+    let vectors = serde_json::to_string_pretty(&all()).unwrap() + "\n";
+    golden("tests/golden/keys.json", vectors);
 }
 
 #[test]

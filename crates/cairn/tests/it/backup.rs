@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use crate::support::{Cluster, RoleProcess, chat, eventually, free_port, post, prose, run_error, run_json};
+use crate::support::{Cluster, RoleProcess, chat, post, prose, run_error, run_json};
+use cairn_testkit::{eventually_blocking, free_port};
 use serde_json::json;
 
 fn config(folder: &Path, cluster: &str, port: u16) -> String {
@@ -27,7 +28,7 @@ fn saved_index_is_restored_with_its_blocks_and_key_seed() {
             .map(|worker| worker["blocks"]["gpu"].as_u64().unwrap())
             .sum()
     };
-    eventually("the index knows the blocks", || {
+    eventually_blocking("the index knows the blocks", || {
         (blocks(&cluster.status()) > 10).then_some(())
     });
     let saved = run_json(&[
@@ -74,7 +75,7 @@ fn saved_index_is_restored_with_its_blocks_and_key_seed() {
 
     let _node = RoleProcess::start(folder.path(), "index", "index", &config(folder.path(), &name, port));
     let address = format!("127.0.0.1:{port}");
-    let restored = eventually("the node has the blocks", || {
+    let restored = eventually_blocking("the node has the blocks", || {
         let status = run_json(&["status", "--json", "--index", &address]);
         (status["leader"] == 1).then(|| blocks(&status))
     });

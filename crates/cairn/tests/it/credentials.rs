@@ -3,8 +3,6 @@
 mod client_certificates;
 mod cluster;
 mod expiry;
-use crate::support::load;
 mod reload;
 mod rights;
 mod rotation;
-use crate::support;

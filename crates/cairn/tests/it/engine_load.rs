@@ -2,20 +2,22 @@
 
 use std::time::Duration;
 
-use crate::support::{Cluster, agent, chat, eventually, get, metric, post, prose};
+use cairn_testkit::eventually_blocking;
 use serde_json::{Value, json};
+
+use crate::support::{Cluster, agent, chat, get_json, metric_at, post, prose};
 
 /// Requests of other clients: enough to matter, and few enough for a busy machine.
 const OTHER_CLIENTS: usize = 24;
 
 fn workers(router: &str) -> Vec<Value> {
-    let status: Value = serde_json::from_str(&get(&format!("{router}/cairn/status")).1).unwrap();
+    let status = get_json(&format!("{router}/cairn/status"));
     status["workers"].as_array().unwrap().clone()
 }
 
 /// Prompt tokens that an engine has processed.
 fn prompt_tokens(engine: &str) -> f64 {
-    metric(&get(&format!("{engine}/metrics")).1, "vllm:prompt_tokens_total")
+    metric_at(engine, "vllm:prompt_tokens_total")
 }
 
 fn ask(router: &str, seed: u64, words: usize) {
@@ -26,40 +28,24 @@ fn ask(router: &str, seed: u64, words: usize) {
     assert_eq!(status, 200, "{response}");
 }
 
-fn small_cluster(engines: &str, speed: &str) -> Cluster {
-    Cluster::up(&[
-        "--engines",
-        engines,
-        "--index-nodes",
-        "1",
-        "--routers",
-        "1",
-        "--sim-speed",
-        speed,
-    ])
-}
-
 #[test]
 fn engine_that_sleeps_or_is_paused_gets_no_requests() {
-    let cluster = small_cluster("sim:2", "0");
+    let cluster = Cluster::small(&["--engines", "sim:2", "--sim-speed", "0"]);
     let (router, engine) = (cluster.router(0), cluster.engine(0));
     for (stop, start) in [("/sleep", "/wake_up"), ("/pause", "/resume")] {
         assert_eq!(post(&format!("{engine}{stop}"), &json!({})).0, 200);
-        eventually("the router knows that the engine is out of service", || {
-            workers(&router)
-                .iter()
-                .any(|worker| worker["why_not"] == "asleep")
-                .then_some(())
+        eventually_blocking("the router knows that the engine is out of service", || {
+            workers(&router).iter().any(|worker| worker["why_not"] == "asleep")
         });
         let before = prompt_tokens(&engine);
         (0..8).for_each(|seed| ask(&router, seed, 300));
         assert_eq!(prompt_tokens(&engine), before, "{stop}");
         assert_eq!(post(&format!("{engine}{start}"), &json!({})).0, 200);
         let mut seed = 100;
-        eventually("the engine gets requests again", || {
+        eventually_blocking("the engine gets requests again", || {
             seed += 1;
             ask(&router, seed, 300);
-            (prompt_tokens(&engine) > before).then_some(())
+            prompt_tokens(&engine) > before
         });
     }
     cluster.stop();
@@ -67,7 +53,7 @@ fn engine_that_sleeps_or_is_paused_gets_no_requests() {
 
 #[test]
 fn engine_that_serves_other_clients_gets_fewer_requests() {
-    let cluster = small_cluster("sim:3", "1");
+    let cluster = Cluster::small(&["--engines", "sim:3", "--sim-speed", "1"]);
     let (router, engine) = (cluster.router(0), cluster.engine(0));
     for client in 0..OTHER_CLIENTS {
         let mut body = chat(&prose(1_000 + client as u64, 300), "A long answer, please.", false);
@@ -77,19 +63,16 @@ fn engine_that_serves_other_clients_gets_fewer_requests() {
         // Ends when the cluster is stopped.
         std::thread::spawn(move || agent().post(&url).send_json(&body).map(drop));
     }
-    eventually("the engine has computed all of their prompts", || {
-        let computed = metric(
-            &get(&format!("{engine}/metrics")).1,
-            "vllm:time_to_first_token_seconds_count",
-        );
-        (computed >= OTHER_CLIENTS as f64).then_some(())
+    eventually_blocking("the engine has computed all of their prompts", || {
+        let computed = metric_at(&engine, "vllm:time_to_first_token_seconds_count");
+        computed >= OTHER_CLIENTS as f64
     });
-    eventually("the router knows of the other clients' requests", || {
+    eventually_blocking("the router knows of the other clients' requests", || {
         let unexplained = workers(&router)
             .iter()
             .filter_map(|worker| worker["unexplained"].as_u64())
             .max();
-        (unexplained >= Some(OTHER_CLIENTS as u64)).then_some(())
+        unexplained >= Some(OTHER_CLIENTS as u64)
     });
     let before = prompt_tokens(&engine);
     for seed in 0..12 {

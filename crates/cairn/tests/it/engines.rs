@@ -1,14 +1,14 @@
 //! Ways to run engines: on several hosts, and behind vLLM's external load balancer.
 
-use crate::support;
-
 use std::path::Path;
 use std::time::Duration;
 
+use cairn_testkit::eventually_blocking;
+use serde_json::{Value, json};
+
 use crate::support::hosts::Hosts;
 use crate::support::secrets::Secrets;
-use crate::support::{RoleProcess, chat, eventually, eventually_within, free_port, post, prose, run_json};
-use serde_json::{Value, json};
+use crate::support::{self, chat, post, prose, roles, run_json, words};
 
 /// An engine that serves other hosts. They need the cluster's token as its API key.
 fn open_engine(secrets: &Secrets, events: &str) -> String {
@@ -31,16 +31,7 @@ fn agent(folder: &Path, index: &str, engine: &str, more: &str) -> String {
 
 /// The workers in `cairn status`, called on the host of the index.
 fn workers(hosts: &Hosts, secrets: &Secrets) -> Vec<Value> {
-    let args = [
-        "status",
-        "--json",
-        "--index",
-        "127.0.0.1:7400",
-        "--cluster-token-file",
-        secrets.token.to_str().unwrap(),
-        "--tls-ca-file",
-        secrets.ca.to_str().unwrap(),
-    ];
+    let args = words("status --json --index 127.0.0.1:7400", &secrets.options());
     let output = hosts.output(0, support::CAIRN, &args);
     let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     status["workers"].as_array().cloned().unwrap_or_default()
@@ -55,10 +46,9 @@ fn index(folder: &Path, secrets: &Secrets) -> String {
 }
 
 #[test]
-fn engines_on_several_hosts_are_found_at_their_own_addresses() {
-    let Some(mut hosts) = Hosts::create("addresses", 4) else {
-        return;
-    };
+#[ignore = "needs root and network namespaces"]
+fn engines_on_several_hosts_are_found_at_their_own_addresses_needs_netns() {
+    let mut hosts = Hosts::create("addresses", 4);
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
     let secrets = Secrets::create(at, &["localhost", "127.0.0.1", "10.77.1.1", "10.77.2.1", "10.77.3.1"]);
@@ -91,7 +81,7 @@ fn engines_on_several_hosts_are_found_at_their_own_addresses() {
     processes.push(hosts.start(3, at, "engine-3", "engine", closed));
     let third = start_agent(3);
     let expected = ["http://10.77.1.2:8000", "http://10.77.2.2:8000"];
-    eventually("both workers are exact", || {
+    eventually_blocking("both workers are exact", || {
         let workers = workers(&hosts, &secrets);
         let mut exact: Vec<&str> = workers
             .iter()
@@ -99,11 +89,11 @@ fn engines_on_several_hosts_are_found_at_their_own_addresses() {
             .filter_map(|worker| worker["engine_url"].as_str())
             .collect();
         exact.sort_unstable();
-        (exact == expected).then_some(())
+        exact == expected
     });
-    eventually("the third agent says why its engine is missing", || {
-        let log = std::fs::read_to_string(&third.log).unwrap();
-        (log.contains("listens on loopback only") && log.contains("--host 0.0.0.0")).then_some(())
+    eventually_blocking("the third agent says why its engine is missing", || {
+        let log = third.logged();
+        log.contains("listens on loopback only") && log.contains("--host 0.0.0.0")
     });
     assert_eq!(workers(&hosts, &secrets).len(), 2);
 
@@ -113,7 +103,7 @@ fn engines_on_several_hosts_are_found_at_their_own_addresses() {
         secrets.token, secrets.section
     );
     let _router = hosts.start(0, at, "router", "router", &router);
-    eventually("the router reaches both engines", || {
+    eventually_blocking("the router reaches both engines", || {
         let status = hosts.json(0, "https://127.0.0.1:8080/cairn/status", None)?;
         let workers = status["workers"].as_array()?;
         (workers.len() == 2 && workers.iter().all(|worker| worker["eligible"] == true)).then_some(())
@@ -126,10 +116,9 @@ fn engines_on_several_hosts_are_found_at_their_own_addresses() {
 }
 
 #[test]
-fn engine_is_followed_again_after_its_host_vanished() {
-    let Some(mut hosts) = Hosts::create("vanished", 2) else {
-        return;
-    };
+#[ignore = "needs root and network namespaces"]
+fn engine_is_followed_again_after_its_host_vanished_needs_netns() {
+    let mut hosts = Hosts::create("vanished", 2);
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
     let secrets = Secrets::create(at, &["localhost", "127.0.0.1"]);
@@ -159,56 +148,28 @@ fn engine_is_followed_again_after_its_host_vanished() {
         std::thread::sleep(Duration::from_millis(300));
         (blocks()? > before).then_some(())
     };
-    eventually("the engine's blocks are in the index", &mut has_new_blocks);
+    eventually_blocking("the engine's blocks are in the index", &mut has_new_blocks);
     // The host loses power: nobody closes the connections.
     hosts.ip(1, "link set eth0 down");
     before.crash();
     let _after = hosts.start(1, at, "engine", "engine", &engine);
-    eventually("the worker is shown as unreachable", || {
+    eventually_blocking("the worker is shown as unreachable", || {
         (workers(&hosts, &secrets).first()?["reason"] == "unreachable").then_some(())
     });
     hosts.ip(1, "link set eth0 up");
-    eventually_within(
-        "the new engine's blocks are in the index",
-        Duration::from_secs(40),
-        has_new_blocks,
-    );
+    eventually_blocking("the new engine's blocks are in the index", has_new_blocks);
 }
 
 #[test]
 fn ranks_behind_an_external_load_balancer_get_the_requests_that_they_accept() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
-    let (index_port, router_port) = (free_port(), free_port());
-    let index = format!("http://127.0.0.1:{index_port}");
-    let index_config = format!(
-        "cluster = \"ranks\"\nlisten = \"127.0.0.1:{index_port}\"\nadvertise = \"127.0.0.1:{index_port}\"\ndata_dir = {:?}\n",
-        at.join("index")
-    );
-    let _index = RoleProcess::start(at, "index", "index", &index_config);
-    let mut engines = Vec::new();
-    let mut sections = String::new();
-    for rank in [0, 1] {
-        let port = free_port();
-        let config = format!(
-            "listen = \"127.0.0.1:{port}\"\nmodel = \"cairn-demo\"\nfirst_rank = {rank}\n[timing]\nspeed = 0.0\n"
-        );
-        engines.push(RoleProcess::start(at, &format!("engine-{rank}"), "engine", &config));
-        if rank == 0 {
-            sections = agent(&at.join("agent"), &index, &format!("http://127.0.0.1:{port}"), "");
-        } else {
-            sections += &format!("[[engine]]\nurl = \"http://127.0.0.1:{port}\"\n");
-        }
-    }
-    let _agent = RoleProcess::start(at, "agent", "agent", &sections);
-    let router = format!("listen = \"127.0.0.1:{router_port}\"\nindex = [\"{index}\"]\npolicy = \"round-robin\"\n");
-    let _router = RoleProcess::start(at, "router", "router", &router);
-    let router = format!("http://127.0.0.1:{router_port}");
-    eventually("both workers are eligible", || {
-        let status: Value = serde_json::from_str(&support::get(&format!("{router}/cairn/status")).1).ok()?;
-        let workers = status["workers"].as_array()?;
-        (workers.len() == 2 && workers.iter().all(|worker| worker["eligible"] == true)).then_some(())
+    let [(_first, first), (last, second)] = [0, 1].map(|rank| {
+        let config = format!("first_rank = {rank}\n[timing]\nspeed = 0.0\n");
+        roles::engine(at, &format!("engine-{rank}"), &config)
     });
+    let (_roles, index) = roles::index(at, &[(&first, "both"), (&second, "both")], "");
+    let (_router, router) = roles::router(at, 2, &format!("index = [\"{index}\"]\npolicy = \"round-robin\"\n"));
     // vLLM numbers the ranks of each API server from 0 in requests, and rejects other numbers.
     for seed in 0..6 {
         let (status, response) = post(
@@ -218,19 +179,15 @@ fn ranks_behind_an_external_load_balancer_get_the_requests_that_they_accept() {
         assert_eq!(status, 200, "{response}");
     }
 
-    engines.pop().unwrap().crash();
-    eventually_within(
-        "the dead engine is shown as unreachable",
-        Duration::from_secs(10),
-        || {
-            let status = run_json(&["status", "--json", "--index", &format!("127.0.0.1:{index_port}")]);
-            let workers = status["workers"].as_array()?;
-            let unreachable = workers
-                .iter()
-                .filter(|worker| worker["reason"] == "unreachable")
-                .count();
-            let exact = workers.iter().filter(|worker| worker["exact"] == true).count();
-            (unreachable == 1 && exact == 1).then_some(())
-        },
-    );
+    last.crash();
+    eventually_blocking("the dead engine is shown as unreachable", || {
+        let status = run_json(&["status", "--json", "--index", &index]);
+        let workers = status["workers"].as_array()?;
+        let unreachable = workers
+            .iter()
+            .filter(|worker| worker["reason"] == "unreachable")
+            .count();
+        let exact = workers.iter().filter(|worker| worker["exact"] == true).count();
+        (unreachable == 1 && exact == 1).then_some(())
+    });
 }

@@ -3,15 +3,14 @@
 //!
 //! `CAIRN_SOAK=1` runs longer phases.
 
-use crate::support;
-
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::support::load::{Load, PREFIXES};
-use crate::support::watch::Watch;
-use crate::support::{Cluster, chat, eventually, eventually_within, get, metric, post, prose, run_json};
+use cairn_testkit::eventually_blocking;
 use serde_json::{Value, json};
+
+use crate::support::load::{Load, PREFIXES};
+use crate::support::{self, Cluster, chat, explain, get_json, items, metric_at, post, prose, responds, texts};
 
 /// Requests per second.
 const RATE: u64 = 50;
@@ -32,11 +31,11 @@ fn load_phase() -> Duration {
 fn keep_running(load: &Load) {
     let before = load.succeeded();
     std::thread::sleep(load_phase());
-    assert!(load.succeeded() > before, "no request succeeded meanwhile");
+    eventually_blocking("a request succeeds", || load.succeeded() > before);
 }
 
 fn leader(cluster: &Cluster) -> u64 {
-    eventually("a leader is known", || {
+    eventually_blocking("a leader is known", || {
         let status = std::panic::catch_unwind(|| cluster.status()).ok()?;
         status["leader"].as_u64().filter(|id| *id != 0)
     })
@@ -44,7 +43,7 @@ fn leader(cluster: &Cluster) -> u64 {
 
 /// Waits until all members have the same contents at the same log index.
 fn wait_for_equal_digests(cluster: &Cluster) -> Value {
-    eventually("all members have one digest at one applied index", || {
+    eventually_blocking("all members have one digest at one applied index", || {
         let status = std::panic::catch_unwind(|| cluster.status()).ok()?;
         let members = status["members"].as_array()?;
         let first = &members[0];
@@ -57,7 +56,7 @@ fn wait_for_equal_digests(cluster: &Cluster) -> Value {
 
 /// Waits until the index has the exact cache contents of every worker.
 fn wait_until_exact(cluster: &Cluster) {
-    eventually("every worker is exact", || {
+    eventually_blocking("every worker is exact", || {
         let status = std::panic::catch_unwind(|| cluster.status()).ok()?;
         let workers = status["workers"].as_array()?;
         (workers.len() == 4 && workers.iter().all(|w| w["exact"] == true && w["lease_live"] == true)).then_some(())
@@ -66,27 +65,10 @@ fn wait_until_exact(cluster: &Cluster) {
 
 /// For each shared prefix, the cached tokens that a router knows of on the best worker.
 fn cached_tokens(router: &str) -> Vec<u64> {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("body.json");
     (0..PREFIXES)
         .map(|s| {
-            std::fs::write(
-                &file,
-                chat(&prose(s + 1_000, 320), "another question", false).to_string(),
-            )
-            .unwrap();
-            let decision = run_json(&[
-                "explain",
-                "--router",
-                router,
-                "--json",
-                "--body",
-                file.to_str().unwrap(),
-            ]);
-            decision["candidates"]
-                .as_array()
-                .unwrap()
-                .iter()
+            let decision = explain(router, &chat(&prose(s + 1_000, 320), "another question", false));
+            items(&decision["candidates"])
                 .filter_map(|c| c["gpu_tokens"].as_u64())
                 .max()
                 .unwrap_or(0)
@@ -121,13 +103,7 @@ fn requests_survive_crash_of_every_role() {
     wait_until_exact(&cluster);
 
     let summary = load.stop();
-    assert!(
-        summary.failures.is_empty(),
-        "{} of {} failed: {:?}",
-        summary.failures.len(),
-        summary.sent,
-        &summary.failures[..summary.failures.len().min(5)]
-    );
+    assert!(summary.failures.is_empty(), "{summary:?}");
     crash_an_engine(&cluster, routers);
     wait_for_equal_digests(&cluster);
     cluster.stop();
@@ -141,28 +117,16 @@ fn crash_an_engine(cluster: &Cluster, routers: Vec<String>) {
     crash(cluster, "engine-1");
     keep_running(&load);
     let summary = load.stop();
-    let failed: Vec<&String> = summary
-        .failures
-        .iter()
-        .filter(|f| !f.contains("upstream_cut"))
-        .collect();
-    assert!(
-        failed.is_empty(),
-        "{} of {} failed: {failed:?}",
-        failed.len(),
-        summary.sent
-    );
+    let failed = summary.failures.iter().find(|f| !f.contains("upstream_cut"));
+    assert_eq!(failed, None, "of {} requests", summary.sent);
     let health = format!("{}/health", cluster.engine(0));
-    eventually("the engine is restarted", || {
-        let response = support::agent().get(&health).call().ok()?;
-        (response.status() == 200).then_some(())
-    });
+    eventually_blocking("the engine is restarted", || responds(&health));
     wait_until_exact(cluster);
 }
 
 /// Waits until all members are reachable. Digests can't be compared under load, since members apply entries at different times.
 fn wait_for_all_members(cluster: &Cluster) {
-    eventually("three members are reachable", || {
+    eventually_blocking("three members are reachable", || {
         let status = std::panic::catch_unwind(|| cluster.status()).ok()?;
         status["members"]
             .as_array()?
@@ -184,7 +148,7 @@ fn crash(cluster: &Cluster, name: &str) {
         });
         found.collect()
     };
-    let pid = eventually("exactly one such process runs", || <[u64; 1]>::try_from(running()).ok())[0];
+    let pid = eventually_blocking("exactly one such process runs", || <[u64; 1]>::try_from(running()).ok())[0];
     support::signal(pid, rustix::process::Signal::KILL);
 }
 
@@ -200,47 +164,28 @@ fn restarted_router_recovers_its_view_from_the_index() {
     }
     // The events of one prompt arrive in several batches: wait until two polls in a row give the same result.
     let mut last = Vec::new();
-    let before = eventually("all prefixes are known", || {
+    let before = eventually_blocking("all prefixes are known", || {
         let tokens = cached_tokens(&cluster.router(0));
         let settled = tokens == last && tokens.iter().all(|t| *t > 0);
         last.clone_from(&tokens);
         settled.then_some(tokens)
     });
-    let engines_before: Vec<String> = (0..4)
-        .map(|e| get(&format!("{}/sim/state", cluster.engine(e))).1)
-        .collect();
+    let next_seq = |engine| get_json(&format!("{}/sim/state", cluster.engine(engine)))["ranks"][0]["next_seq"].take();
+    let published = [0, 1, 2, 3].map(next_seq);
     crash(&cluster, "router-1");
-    eventually("the router is restarted", || {
-        support::agent()
-            .get(format!("{}/ready", cluster.router(0)))
-            .call()
-            .ok()
-            .filter(|r| r.status() == 200)
+    eventually_blocking("the router is restarted", || {
+        responds(&format!("{}/ready", cluster.router(0)))
     });
-    let ready = Watch::start();
-    eventually("the router knows the same cached tokens as before", || {
-        (cached_tokens(&cluster.router(0)) == before).then_some(())
+    eventually_blocking("the router knows the same cached tokens as before", || {
+        cached_tokens(&cluster.router(0)) == before
     });
-    ready.within(Duration::from_secs(2), "a restarted router has its view");
-    let engines_after: Vec<String> = (0..4)
-        .map(|e| get(&format!("{}/sim/state", cluster.engine(e))).1)
-        .collect();
-    assert_eq!(
-        seqs(&engines_before),
-        seqs(&engines_after),
-        "an engine published events meanwhile"
-    );
+    assert_eq!([0, 1, 2, 3].map(next_seq), published, "an engine published events");
     cluster.stop();
-}
-
-fn seqs(states: &[String]) -> Vec<Value> {
-    let seq = |s: &String| serde_json::from_str::<Value>(s).unwrap()["ranks"][0]["next_seq"].clone();
-    states.iter().map(seq).collect()
 }
 
 /// Event batches that the engine has dropped so far.
 fn dropped(engine: &str) -> Option<u64> {
-    let state: Value = serde_json::from_str(&get(&format!("{engine}/sim/state")).1).unwrap();
+    let state = get_json(&format!("{engine}/sim/state"));
     state["ranks"][0]["dropped_batches"].as_u64()
 }
 
@@ -255,7 +200,7 @@ fn lose_batches(engine: &str, batches: u64, from_replay: bool) {
         &json!({"batches": batches, "from_replay": from_replay}),
     );
     assert_eq!(status, 200, "{body}");
-    eventually_within("the batches are dropped", Duration::from_secs(600), || {
+    while dropped(engine).unwrap() < before + batches {
         let senders: Vec<_> = (0..16)
             .map(|_| {
                 let url = format!("{engine}/v1/completions");
@@ -275,8 +220,7 @@ fn lose_batches(engine: &str, batches: u64, from_replay: bool) {
             })
             .collect();
         senders.into_iter().for_each(|s| s.join().unwrap());
-        (dropped(engine)? >= before + batches).then_some(())
-    });
+    }
 }
 
 #[test]
@@ -307,30 +251,20 @@ fn lost_events_are_replayed_or_reported_as_degraded() {
         "predicted {predicted} cached tokens, engines reported {cached}"
     );
     // The cached tokens that engines report verify blocks, long before the whole cache is replaced.
-    eventually("an unverified block is confirmed or removed", || {
-        let pages = agent_metrics(&cluster);
-        let verified = pages.iter().map(|page| {
-            metric(page, "cairn_agent_suspects_confirmed_total") + metric(page, "cairn_agent_suspects_cut_total")
-        });
-        (verified.sum::<f64>() > 0.0).then_some(())
+    eventually_blocking("an unverified block is confirmed or removed", || {
+        let agents = texts(&cluster.ready["agents"]);
+        let counted = |name| agents.iter().any(|ops| metric_at(&format!("http://{ops}"), name) > 0.0);
+        counted("cairn_agent_suspects_confirmed_total") || counted("cairn_agent_suspects_cut_total")
     });
     replace_cache_until_exact(&cluster, &engine);
     wait_for_equal_digests(&cluster);
     cluster.stop();
 }
 
-fn agent_metrics(cluster: &Cluster) -> Vec<String> {
-    let agents = cluster.ready["agents"].as_array().unwrap();
-    agents
-        .iter()
-        .map(|ops| get(&format!("http://{}/metrics", ops.as_str().unwrap())).1)
-        .collect()
-}
-
 /// Sends new prompts until they have replaced the whole cache of the engine; then every worker must be exact again.
 fn replace_cache_until_exact(cluster: &Cluster, engine: &str) {
     let mut n = 0u64;
-    eventually("the worker is exact after its cache was replaced", || {
+    eventually_blocking("the worker is exact after its cache was replaced", || {
         for _ in 0..16 {
             n += 1;
             let tokens: Vec<u64> = (0..4_000)
@@ -347,10 +281,7 @@ fn replace_cache_until_exact(cluster: &Cluster, engine: &str) {
 
 /// Cached tokens that both routers predicted, and that the engines reported.
 fn predicted_and_cached(cluster: &Cluster) -> (f64, f64) {
-    let pages: Vec<String> = (0..2)
-        .map(|r| get(&format!("{}/metrics", cluster.router(r))).1)
-        .collect();
-    let sum = |name: &str| pages.iter().map(|p| metric(p, name)).sum();
+    let sum = |name: &str| (0..2).map(|r| metric_at(&cluster.router(r), name)).sum();
     (
         sum("cairn_router_predicted_tokens_total"),
         sum("cairn_router_cached_tokens_total"),

@@ -3,21 +3,15 @@
 
 use std::path::Path;
 
-use crate::support::{CAIRN, RoleProcess, eventually, free_port, run_error, run_json};
+use cairn_testkit::{assert_contains, env_or, eventually_blocking, free_port, write_file};
 
-fn assert_contains(text: &str, parts: &[&str]) {
-    for part in parts {
-        assert!(text.contains(part), "expected {part:?} in: {text}");
-    }
-    assert!(!text.contains("panicked"), "{text}");
-}
+use crate::support::{RoleProcess, cairn, run, run_error, run_json, words};
 
 /// Starts a role with an invalid configuration, and checks the error.
 fn assert_rejected(role: &str, config: &str, parts: &[&str]) {
     let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("config.toml");
-    std::fs::write(&path, config).unwrap();
-    assert_contains(&run_error(&[role, "--config", path.to_str().unwrap()]), parts);
+    let error = run_error(&[role, "--config", &write_file(&folder, "config.toml", config)]);
+    parts.iter().for_each(|part| assert_contains!(error, part));
 }
 
 fn index_config(folder: &Path, cluster: &str, id: u64, port: u16) -> String {
@@ -25,6 +19,10 @@ fn index_config(folder: &Path, cluster: &str, id: u64, port: u16) -> String {
         "cluster = \"{cluster}\"\nnode_id = {id}\nlisten = \"127.0.0.1:{port}\"\ndata_dir = \"{}\"\n",
         folder.join("data").display()
     )
+}
+
+fn index_node(folder: &Path, name: &str, cluster: &str, id: u64, port: u16) -> Result<RoleProcess, String> {
+    RoleProcess::try_start(folder, name, "index", &index_config(folder, cluster, id, port))
 }
 
 #[test]
@@ -85,13 +83,14 @@ fn settings_that_would_silently_do_something_else_are_rejected() {
         &format!("{index}data_dir = \"~/data\"\n"),
         &["line 2", "~", "whole path"],
     );
-    assert_contains(
-        &run_error(&["up", "--port", "0", "--data", "~/cairn"]),
-        &["~/cairn", "whole path"],
+    assert_contains!(
+        run_error(&["up", "--port", "0", "--data", "~/cairn"]),
+        "~/cairn",
+        "whole path"
     );
-    assert_contains(
-        &run_error(&["index", "snapshot", "save", "-", "--index", "127.0.0.1:1"]),
-        &["name"],
+    assert_contains!(
+        run_error(&["index", "snapshot", "save", "-", "--index", "127.0.0.1:1"]),
+        "name"
     );
 }
 
@@ -110,10 +109,9 @@ fn router_with_an_unusable_index_address_doesnt_start() {
 #[test]
 fn configuration_and_trace_can_come_from_standard_input() {
     use std::io::Write;
-    use std::process::{Command, Stdio};
+    use std::process::Stdio;
     let piped = |args: &[&str], input: &[u8]| {
-        let mut child = Command::new(CAIRN)
-            .args(args)
+        let mut child = cairn(args)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -128,12 +126,13 @@ fn configuration_and_trace_can_come_from_standard_input() {
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
         .collect();
-    assert_contains(&piped(&["tier", "--config", "-"], &config), &["memory_mib: is 1"]);
+    assert_contains!(piped(&["tier", "--config", "-"], &config), "memory_mib: is 1");
     let trace = b"time_ms,prompt_tokens,completion_tokens\n0,100,5\n40,200,5\n";
     let replay = ["replay", "--trace", "-", "--policies", "kv", "--seeds", "1"];
-    assert_contains(
-        &piped(&replay, trace),
-        &["standard input (table): 2 requests", "300 prompt tokens"],
+    assert_contains!(
+        piped(&replay, trace),
+        "standard input (table): 2 requests",
+        "300 prompt tokens"
     );
 }
 
@@ -141,51 +140,51 @@ fn configuration_and_trace_can_come_from_standard_input() {
 fn result_that_cant_be_written_is_an_error() {
     for args in [["router", "--print-config"], ["completions", "bash"]] {
         let full = std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
-        let output = std::process::Command::new(CAIRN)
-            .args(args)
-            .stdout(full)
-            .output()
-            .unwrap();
+        let output = cairn(&args).stdout(full).output().unwrap();
         assert_eq!(output.status.code(), Some(1), "{args:?}");
-        assert_contains(
-            &String::from_utf8_lossy(&output.stderr),
-            &["standard output", "incomplete", "No space left"],
+        assert_contains!(
+            String::from_utf8_lossy(&output.stderr),
+            "standard output",
+            "incomplete",
+            "No space left"
         );
     }
 }
 
 #[test]
 fn invalid_argument_errors_name_the_remedy() {
-    assert_contains(&run_error(&["explain"]), &["--body", "--request", "--last"]);
-    assert_contains(
-        &run_error(&["up", "--policy", "fastest"]),
-        &["fastest", "least-requests"],
+    assert_contains!(run_error(&["explain"]), "--body", "--request", "--last");
+    assert_contains!(run_error(&["up", "--policy", "fastest"]), "fastest", "least-requests");
+    assert_contains!(
+        run_error(&["up", "--tokenizer", "/nonexistent"]),
+        "/nonexistent",
+        "tokenizer.json"
     );
-    assert_contains(
-        &run_error(&["up", "--tokenizer", "/nonexistent"]),
-        &["/nonexistent", "tokenizer.json"],
+    assert_contains!(
+        run_error(&["policy", "pool", "prefix:prefix_length=8192"]),
+        "parameters",
+        "[[pool]]",
+        "options"
     );
-    assert_contains(
-        &run_error(&["policy", "pool", "prefix:prefix_length=8192"]),
-        &["parameters", "[[pool]]", "options"],
+    assert_contains!(
+        run_error(&["index", "--config", "/nonexistent/cairn.toml"]),
+        "/nonexistent/cairn.toml"
     );
-    assert_contains(
-        &run_error(&["index", "--config", "/nonexistent/cairn.toml"]),
-        &["/nonexistent/cairn.toml"],
+    assert_contains!(run_error(&["up", "--engines", "four"]), "sim:N", "--engine URL");
+    assert_contains!(
+        run_error(&["up", "--engine", "not a url", "--port", "0"]),
+        "not a url",
+        "http://host:port"
     );
-    assert_contains(&run_error(&["up", "--engines", "four"]), &["sim:N", "--engine URL"]);
-    assert_contains(
-        &run_error(&["up", "--engine", "not a url", "--port", "0"]),
-        &["not a url", "http://host:port"],
+    assert_contains!(run_error(&["up", "--index-nodes", "2"]), "majority");
+    assert_contains!(
+        run_error(&["status", "--index", "127.0.0.1:1"]),
+        "127.0.0.1:1",
+        "--index"
     );
-    assert_contains(&run_error(&["up", "--index-nodes", "2"]), &["majority"]);
-    assert_contains(
-        &run_error(&["status", "--index", "127.0.0.1:1"]),
-        &["127.0.0.1:1", "--index"],
-    );
-    assert_contains(
-        &run_error(&["explain", "--router", "http://127.0.0.1:1", "--last"]),
-        &["127.0.0.1:1"],
+    assert_contains!(
+        run_error(&["explain", "--router", "http://127.0.0.1:1", "--last"]),
+        "127.0.0.1:1"
     );
 }
 
@@ -214,46 +213,24 @@ fn engine_with_key() -> String {
 #[test]
 fn calibrate_sends_the_key_of_an_engine() {
     let url = engine_with_key();
-    assert_contains(&run_error(&["calibrate", "--engine", &url]), &["--engine-api-key-file"]);
+    assert_contains!(run_error(&["calibrate", "--engine", &url]), "--engine-api-key-file");
     let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("key");
-    std::fs::write(&file, "the-key\n").unwrap();
-    let with_key = [
-        "calibrate",
-        "--engine",
-        &url,
-        "--engine-api-key-file",
-        file.to_str().unwrap(),
-    ];
-    assert_contains(&run_error(&with_key), &["lists no model"]);
+    let file = write_file(&folder, "key", "the-key\n");
+    let with_key = ["calibrate", "--engine", &url, "--engine-api-key-file", &file];
+    assert_contains!(run_error(&with_key), "lists no model");
 }
 
 #[test]
 fn up_names_the_missing_key_of_an_engine() {
     let url = engine_with_key();
-    let error = run_error(&[
-        "up",
-        "--engine",
-        &url,
-        "--port",
-        "0",
-        "--index-nodes",
-        "1",
-        "--routers",
-        "1",
-    ]);
-    assert_contains(&error, &[&url, "API key", "--engine-api-key-file"]);
+    let error = run_error(&words("up --port 0 --index-nodes 1 --routers 1 --engine", &[&url]));
+    assert_contains!(error, &url, "API key", "--engine-api-key-file");
 }
 
 #[test]
 fn printed_default_configs_are_valid() {
     for role in ["index", "agent", "router", "tier", "engine"] {
-        let output = std::process::Command::new(CAIRN)
-            .args([role, "--print-config"])
-            .output()
-            .unwrap();
-        assert!(output.status.success());
-        let text = String::from_utf8(output.stdout).unwrap();
+        let text = run(&[role, "--print-config"]);
         assert!(text.contains('#') && text.contains('='), "{role}: {text}");
         let value: toml::Table = toml::from_str(&text).unwrap_or_else(|e| panic!("{role}: {e}"));
         assert!(value.contains_key("telemetry"), "{role}");
@@ -286,7 +263,7 @@ fn validated(role: &str, text: &str) -> Result<(), String> {
 fn port_in_use_error_names_the_remedy() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();
-    assert_contains(&run_error(&["up", "--port", &port]), &[&port, "--port"]);
+    assert_contains!(run_error(&["up", "--port", &port]), &port, "--port");
     assert_rejected(
         "router",
         &format!("listen = \"127.0.0.1:{port}\"\n"),
@@ -298,33 +275,13 @@ fn port_in_use_error_names_the_remedy() {
 fn data_of_another_cluster_or_node_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let (port, other) = (free_port(), free_port());
-    let node = RoleProcess::start(
-        folder.path(),
-        "first",
-        "index",
-        &index_config(folder.path(), "one", 1, port),
-    );
+    let node = index_node(folder.path(), "first", "one", 1, port).unwrap();
     assert!(node.stop().success());
-    let error = RoleProcess::try_start(
-        folder.path(),
-        "second",
-        "index",
-        &index_config(folder.path(), "two", 1, other),
-    );
-    assert_contains(&error.err().unwrap(), &["one", "two"]);
-    let error = RoleProcess::try_start(
-        folder.path(),
-        "third",
-        "index",
-        &index_config(folder.path(), "one", 9, other),
-    );
-    assert_contains(&error.err().unwrap(), &["9", "1"]);
-    let again = RoleProcess::start(
-        folder.path(),
-        "fourth",
-        "index",
-        &index_config(folder.path(), "one", 1, port),
-    );
+    let error = index_node(folder.path(), "second", "two", 1, other);
+    assert_contains!(error.err().unwrap(), "one", "two");
+    let error = index_node(folder.path(), "third", "one", 9, other);
+    assert_contains!(error.err().unwrap(), "9", "1");
+    let again = index_node(folder.path(), "fourth", "one", 1, port).unwrap();
     assert!(again.stop().success(), "the node itself can't open its data any more");
 }
 
@@ -332,19 +289,9 @@ fn data_of_another_cluster_or_node_is_rejected() {
 fn locked_or_unusable_data_directory_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let (port, other) = (free_port(), free_port());
-    let node = RoleProcess::start(
-        folder.path(),
-        "first",
-        "index",
-        &index_config(folder.path(), "one", 1, port),
-    );
-    let error = RoleProcess::try_start(
-        folder.path(),
-        "second",
-        "index",
-        &index_config(folder.path(), "one", 1, other),
-    );
-    assert_contains(&error.err().unwrap(), &["data"]);
+    let node = index_node(folder.path(), "first", "one", 1, port).unwrap();
+    let error = index_node(folder.path(), "second", "one", 1, other);
+    assert_contains!(error.err().unwrap(), "data");
     assert!(node.stop().success());
     let file = folder.path().join("a-file");
     std::fs::write(&file, "not a directory").unwrap();
@@ -352,45 +299,31 @@ fn locked_or_unusable_data_directory_is_rejected() {
         "listen = \"127.0.0.1:{other}\"\ndata_dir = \"{}\"\n",
         file.join("data").display()
     );
-    assert_contains(
-        &RoleProcess::try_start(folder.path(), "third", "index", &config)
+    assert_contains!(
+        RoleProcess::try_start(folder.path(), "third", "index", &config)
             .err()
             .unwrap(),
-        &["a-file"],
+        "a-file"
     );
 }
 
 #[test]
 fn requests_without_cluster_token_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
-    let token = folder.path().join("token");
-    std::fs::write(&token, "a-cluster-token-of-some-length\n").unwrap();
+    let token = write_file(&folder, "token", "a-cluster-token-of-some-length\n");
     let port = free_port();
-    let config = format!(
-        "{}\n[security]\ncluster_token_file = \"{}\"\n",
-        index_config(folder.path(), "one", 1, port),
-        token.display()
-    );
+    let security = format!("[security]\ncluster_token_file = {token:?}\n");
+    let config = index_config(folder.path(), "one", 1, port) + &security;
     let node = RoleProcess::start(folder.path(), "node", "index", &config);
     let address = format!("127.0.0.1:{port}");
     let error = run_error(&["status", "--index", &address]);
-    assert_contains(&error, &["token"]);
-    let status = eventually("the node replies to a request with the token", || {
-        let status = run_json(&[
-            "status",
-            "--json",
-            "--index",
-            &address,
-            "--cluster-token-file",
-            token.to_str().unwrap(),
-        ]);
+    assert_contains!(error, "token");
+    let status = eventually_blocking("the node replies to a request with the token", || {
+        let status = run_json(&["status", "--json", "--index", &address, "--cluster-token-file", &token]);
         (status["leader"] == 1).then_some(status)
     });
     assert_eq!(status["cluster"], "one");
-    assert!(
-        !std::fs::read_to_string(&node.log).unwrap().contains("a-cluster-token"),
-        "the log contains the token"
-    );
+    assert!(!node.logged().contains("a-cluster-token"), "the log contains the token");
     assert!(node.stop().success());
 }
 
@@ -441,40 +374,21 @@ fn replay_verify_reports_a_changed_decision() {
         saved.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>(),
     )
     .unwrap();
-    let output = std::process::Command::new(CAIRN)
-        .args(["replay", "--verify", file.to_str().unwrap()])
-        .output()
-        .unwrap();
-    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success() && printed.contains("40 decisions"), "{printed}");
+    let verify = ["replay", "--verify", file.to_str().unwrap()];
+    assert_contains!(run(&verify), "40 decisions");
     let chosen = records[31]["chosen"].as_u64().unwrap();
     records[31]["chosen"] = ((chosen + 1) % 3).into();
     std::fs::write(&file, lines(&records)).unwrap();
-    let error = run_error(&["replay", "--verify", file.to_str().unwrap()]);
-    assert_contains(&error, &["1 of 40", "decision 32"]);
+    let error = run_error(&verify);
+    assert_contains!(error, "1 of 40", "decision 32");
     std::fs::write(&file, "{\"record\":{\"version\":3}}\n").unwrap();
-    assert_contains(
-        &run_error(&["replay", "--verify", file.to_str().unwrap()]),
-        &["decision 1"],
-    );
+    assert_contains!(run_error(&verify), "decision 1");
 }
 
 #[test]
 fn replay_advise_reports_limits_and_best_parameters() {
-    let output = std::process::Command::new(CAIRN)
-        .args([
-            "replay",
-            "--trace",
-            "synthetic:sagemaker-8k",
-            "--requests",
-            "150",
-            "--engines",
-            "3",
-        ])
-        .args(["--model", "reference", "--threads", "1", "--advise", "--json"])
-        .output()
-        .unwrap();
-    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    let replay = "replay --trace synthetic:sagemaker-8k --requests 150 --engines 3 --model reference --threads 1";
+    let printed = run(&words(replay, &["--advise", "--json"]));
     let advice: serde_json::Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(
         (advice["requests"].as_u64(), advice["advice"].as_array().unwrap().len()),
@@ -483,12 +397,15 @@ fn replay_advise_reports_limits_and_best_parameters() {
     let of = |name: &str| advice["prefix"][name].as_u64().unwrap();
     assert!((1_024..=65_536).contains(&of("prefix_length")) && (1..=1_024).contains(&of("concurrency_threshold")));
     assert!(advice["now"]["hit"].as_f64().unwrap() <= advice["oracle_hit"].as_f64().unwrap() + 1e-9);
-    assert_contains(&printed, &["for the first time", "PrefixLength", "one more engine"]);
+    assert_contains!(printed, "for the first time", "PrefixLength", "one more engine");
 }
 
-/// Measures an engine whose steps take `slower` times as long as a GPU's, and writes the fitted costs to `file`. Returns the
-/// costs that are far from the engine's own.
-fn calibrate(folder: &Path, file: &Path, slower: f64) -> Vec<String> {
+#[test]
+fn replay_accepts_the_costs_that_calibrate_fitted() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("timing.json").display().to_string();
+    // A busy machine adds to all measured times. That matters less for a slower engine.
+    let slower = if env_or("NEXTEST_ATTEMPT", 1) == 1 { 1.0 } else { 4.0 };
     let costs = [
         ("step_base_s", 0.01, 0.5),
         ("prefill_token_s", 8e-5, 0.2),
@@ -504,58 +421,16 @@ fn calibrate(folder: &Path, file: &Path, slower: f64) -> Vec<String> {
         "listen = \"127.0.0.1:0\"\n[timing]\ncustom = {{ {own}, host_load_base_s = 0.001, host_load_token_s = 6.6e-6, \
          transfer_base_s = 0.003, transfer_token_s = 3.3e-6 }}\n[events]\nenabled = false\n"
     );
-    let engine = RoleProcess::start(folder, "engine", "engine", &config);
-    let url = engine.ready["http"].as_str().unwrap();
-    let output = std::process::Command::new(CAIRN)
-        .args(["calibrate", "--engine", url, "--repeat", "1", "--json", "--output"])
-        .arg(file)
-        .output()
-        .unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    if !output.status.success() {
-        return vec![errors.into_owned()];
-    }
-    let fitted: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    let wrong = costs.into_iter().filter_map(|(name, known, within)| {
+    let engine = RoleProcess::start(folder.path(), "engine", "engine", &config);
+    let calibrate = "calibrate --repeat 1 --json";
+    let fitted = run_json(&words(calibrate, &["--engine", &engine.url(), "--output", &file]));
+    for (name, known, within) in costs {
         let found = fitted["timing"][name].as_f64().unwrap();
-        let is_near = (found / known - 1.0).abs() < within;
-        (!is_near).then(|| format!("{name} is {found} instead of {known}"))
-    });
-    wrong.collect()
-}
-
-#[test]
-fn replay_accepts_the_costs_that_calibrate_fitted() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("timing.json");
-    // A busy machine adds to all measured times. That matters less for a slower engine.
-    let mut wrong = Vec::new();
-    for slower in [1.0, 4.0] {
-        wrong = calibrate(folder.path(), &file, slower);
-        if wrong.is_empty() {
-            break;
-        }
+        assert!((found / known - 1.0).abs() < within, "{name} is {found}, not {known}");
     }
-    assert!(wrong.is_empty(), "{wrong:?}");
-    let mut args = vec![
-        "replay",
-        "--trace",
-        "synthetic:sagemaker-8k",
-        "--requests",
-        "20",
-        "--seeds",
-        "1",
-        "--json",
-    ];
-    args.extend(["--timing", file.to_str().unwrap()]);
-    assert!(
-        std::process::Command::new(CAIRN)
-            .args(&args)
-            .output()
-            .unwrap()
-            .status
-            .success()
-    );
+    let replay = "replay --trace synthetic:sagemaker-8k --requests 20 --seeds 1 --json";
+    let args = words(replay, &["--timing", &file]);
+    run(&args);
     std::fs::write(&file, "{\"step_base_s\": 1}").unwrap();
-    assert_contains(&run_error(&args), &["--timing", "cairn calibrate --output"]);
+    assert_contains!(run_error(&args), "--timing", "cairn calibrate --output");
 }

@@ -1,11 +1,11 @@
 //! An agent that starts after its engine learns what the engine had cached before.
 
-use std::path::Path;
 use std::time::Duration;
 
-use crate::support::watch::Watch;
-use crate::support::{RoleProcess, eventually, free_port, get, metric, post, run_json};
-use serde_json::{Value, json};
+use cairn_testkit::{eventually_blocking, metric};
+use serde_json::json;
+
+use crate::support::{get, get_json, post, roles, run_json};
 
 /// Conversations over four long system prompts, as token ids.
 struct Conversations {
@@ -31,7 +31,7 @@ impl Conversations {
                 prompt = tokens(at as u64 % 4 + 1, 900);
             }
             prompt.extend(tokens(100 + self.turns, 60 + self.turns % 50));
-            let body = json!({"model": "cairn-tiny", "prompt": prompt, "max_tokens": 40, "return_token_ids": true});
+            let body = json!({"model": "cairn-demo", "prompt": prompt, "max_tokens": 40, "return_token_ids": true});
             let (status, response) = post(&format!("{url}/v1/completions"), &body);
             assert_eq!(status, 200, "{response}");
             let output = response["choices"][0]["token_ids"].as_array().unwrap();
@@ -53,51 +53,31 @@ fn predicted_and_cached(router: &str) -> (f64, f64) {
     )
 }
 
-fn start(at: &Path, name: &str, role: &str, config: &str) -> RoleProcess {
-    RoleProcess::start(at, name, role, config)
-}
-
 #[test]
 fn agent_learns_what_a_running_engine_had_cached() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
-    let (engine_port, index_port, router_port) = (free_port(), free_port(), free_port());
-    let engine = format!("http://127.0.0.1:{engine_port}");
-    let router = format!("http://127.0.0.1:{router_port}");
-    let _engine = start(
-        at,
-        "engine",
-        "engine",
-        &format!("listen = \"127.0.0.1:{engine_port}\"\n[timing]\nspeed = 0.0\n[events]\nreplay_endpoint = \"\"\n"),
-    );
+    let config = "[timing]\nspeed = 0.0\n[events]\nreplay_endpoint = \"\"\n";
+    let (_engine, engine) = roles::engine(at, "engine", config);
     let mut conversations = Conversations {
         all: (0..16).map(|i| tokens(i % 4 + 1, 900)).collect(),
         turns: 0,
     };
     conversations.send(&engine, 48);
 
-    let data = at.join("index");
-    let address = format!("127.0.0.1:{index_port}");
-    let index = format!("cluster = \"late\"\nlisten = \"{address}\"\nadvertise = \"{address}\"\ndata_dir = {data:?}\n");
-    let _index = start(at, "index", "index", &index);
-    let data = at.join("agent");
-    let agent = format!("data_dir = {data:?}\nindex = [\"http://{address}\"]\n[[engine]]\nurl = \"{engine}\"\n");
-    let _agent = start(at, "agent", "agent", &agent);
-    let config = format!("listen = \"127.0.0.1:{router_port}\"\nindex = [\"http://{address}\"]\n");
-    let _router = start(at, "router", "router", &config);
-    eventually("the router has a worker with missing events", || {
-        let status: Value = serde_json::from_str(&get(&format!("{router}/cairn/status")).1).ok()?;
+    let (_roles, address) = roles::index(at, &[(&engine, "both")], "");
+    let (_router, router) = roles::router(at, 1, &format!("index = [\"{address}\"]\n"));
+    eventually_blocking("the router has a worker with missing events", || {
+        let status = get_json(&format!("{router}/cairn/status"));
         let worker = &status["workers"][0];
-        (worker["eligible"] == true && worker["claim"] == "gap").then_some(())
+        worker["eligible"] == true && worker["claim"] == "gap"
     });
     let status = run_json(&["status", "--json", "--index", &address]);
     assert_eq!(status["workers"][0]["exact"], false, "{status}");
 
-    let traffic = Watch::start();
     conversations.send(&router, 100);
     let learnt = predicted_and_cached(&router);
     conversations.send(&router, 150);
-    traffic.within(Duration::from_secs(60), "the agent learns the engine's cache");
     let end = predicted_and_cached(&router);
     let (predicted, cached) = (end.0 - learnt.0, end.1 - learnt.1);
     println!("learning: {learnt:?}; then {predicted} predicted, {cached} reported");

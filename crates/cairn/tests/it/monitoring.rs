@@ -1,15 +1,15 @@
 //! The dashboard and the alert rules in `deploy/`: their metrics exist, a real Prometheus accepts their queries, and a fault
 //! fires its alert. `docs/metrics.md` lists all metrics.
 
-use crate::support;
-
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
+use std::process::{Command, Stdio};
 
-use crate::support::{Cluster, RoleProcess, chat, eventually, free_port, get, post, prose};
+use cairn_testkit::{Process, eventually_blocking, fixture, free_port};
 use serde_json::{Value, json};
+
+use crate::support::{self, Cluster, chat, get, post, prose, roles};
 
 const DASHBOARD: &str = include_str!("../../../../deploy/grafana/cairn.json");
 const ALERTS: &str = include_str!("../../../../deploy/prometheus/alerts.yml");
@@ -123,17 +123,8 @@ impl Targets {
 #[test]
 fn metrics_of_dashboard_and_alerts_exist() {
     let data = tempfile::tempdir().unwrap();
-    let small = [
-        "--engines",
-        "sim:1",
-        "--index-nodes",
-        "1",
-        "--routers",
-        "1",
-        "--sim-speed",
-        "0",
-    ];
-    let cluster = Cluster::up(&[&small[..], &["--data", data.path().to_str().unwrap()]].concat());
+    let path = data.path().to_str().unwrap();
+    let cluster = Cluster::small(&["--engines", "sim:1", "--sim-speed", "0", "--data", path]);
     let url = format!("{}/v1/chat/completions", cluster.router(0));
     assert_eq!(post(&url, &chat(&prose(1, 500), "one", true)).0, 200);
     assert_eq!(post(&url, &chat(&prose(1, 500), "two", false)).0, 200);
@@ -146,10 +137,10 @@ fn metrics_of_dashboard_and_alerts_exist() {
         assert!(source.contains(registered), "{name} isn't registered");
     }
     let late: BTreeSet<&str> = NOT_ALWAYS.iter().map(|(name, ..)| *name).collect();
-    eventually("every other metric exists", || {
+    eventually_blocking("every other metric exists", || {
         let page = targets.scrape();
         let missing: BTreeSet<&str> = wanted.difference(&metrics_in(&page)).copied().collect();
-        missing.is_subset(&late).then_some(())
+        missing.is_subset(&late)
     });
     cluster.stop();
 }
@@ -157,12 +148,12 @@ fn metrics_of_dashboard_and_alerts_exist() {
 /// A Prometheus that scrapes a cluster; killed when this is dropped.
 struct Prometheus {
     url: String,
-    child: Child,
+    _process: Process,
 }
 
 impl Prometheus {
     /// Starts Prometheus with the repository's configuration, the cluster's addresses and short intervals.
-    fn start(program: &Path, folder: &Path, targets: &Targets) -> Self {
+    fn start(folder: &Path, targets: &Targets) -> Self {
         let mut config = PROMETHEUS_CONFIG.replace("15s", "1s");
         for (old, new) in [
             ("127.0.0.1:8080", &targets.routers),
@@ -175,17 +166,16 @@ impl Prometheus {
         fs::write(folder.join("prometheus.yml"), config).unwrap();
         fs::write(folder.join("alerts.yml"), ALERTS.replace("for: 1m", "for: 1s")).unwrap();
         let address = format!("127.0.0.1:{}", free_port());
-        let child = Command::new(program)
+        let mut command = Command::new(fixture("PROMETHEUS_BIN"));
+        command
             .arg(format!("--config.file={}", folder.join("prometheus.yml").display()))
             .arg(format!("--storage.tsdb.path={}", folder.join("data").display()))
             .arg(format!("--web.listen-address={address}"))
             .stdin(Stdio::null())
-            .stderr(fs::File::create(folder.join("prometheus.log")).unwrap())
-            .spawn()
-            .unwrap();
+            .stderr(fs::File::create(folder.join("prometheus.log")).unwrap());
         Self {
             url: format!("http://{address}"),
-            child,
+            _process: Process::spawn(&mut command),
         }
     }
 
@@ -210,23 +200,6 @@ impl Prometheus {
     }
 }
 
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// `PROMETHEUS_BIN`, or the program that `tests/deploy/setup.sh` installed.
-fn prometheus() -> Option<PathBuf> {
-    let installed =
-        || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/cairn/prometheus/usr/bin/prometheus"));
-    let program = std::env::var_os("PROMETHEUS_BIN")
-        .map(PathBuf::from)
-        .or_else(installed)?;
-    program.exists().then_some(program)
-}
-
 /// The queries of all panels of the dashboard, with Grafana's variables replaced.
 fn dashboard_queries() -> Vec<String> {
     let dashboard: Value = serde_json::from_str(DASHBOARD).unwrap();
@@ -241,49 +214,29 @@ fn dashboard_queries() -> Vec<String> {
 }
 
 #[test]
-fn prometheus_answers_all_queries_and_a_lost_engine_fires_its_alert() {
-    let Some(program) = prometheus() else {
-        support::skipped("a real Prometheus", "PROMETHEUS_BIN, or run tests/deploy/setup.sh");
-        return;
-    };
+#[ignore = "needs PROMETHEUS_BIN"]
+fn prometheus_answers_all_queries_and_a_lost_engine_fires_its_alert_needs_prometheus() {
     let folder = tempfile::tempdir().unwrap();
-    let config = format!(
-        "listen = \"127.0.0.1:{}\"\nmodel = \"cairn-demo\"\n[timing]\nspeed = 0.0\n",
-        free_port()
-    );
-    let engine = RoleProcess::start(folder.path(), "engine", "engine", &config);
-    let url = engine.ready["http"].as_str().unwrap().to_owned();
+    let (engine, url) = roles::engine(folder.path(), "engine", "[timing]\nspeed = 0.0\n");
     let data = folder.path().to_str().unwrap();
-    let cluster = Cluster::up(&["--engine", &url, "--index-nodes", "1", "--routers", "1", "--data", data]);
+    let cluster = Cluster::small(&["--engine", &url, "--data", data]);
     let chat_url = format!("{}/v1/chat/completions", cluster.router(0));
-    let prometheus = Prometheus::start(&program, folder.path(), &Targets::of(&cluster, folder.path()));
-    eventually("Prometheus scrapes all roles", || {
+    let prometheus = Prometheus::start(folder.path(), &Targets::of(&cluster, folder.path()));
+    eventually_blocking("Prometheus scrapes all roles", || {
         let targets = prometheus.api("targets?state=active")?;
         let targets = targets["activeTargets"].as_array()?;
         (targets.len() == 3 && targets.iter().all(|t| t["health"] == "up")).then_some(())
     });
 
-    let empty = || {
-        post(&chat_url, &chat(&prose(1, 500), "Hello", true));
-        let queries = dashboard_queries();
-        queries
-            .into_iter()
-            .filter(|query| prometheus.query(query).is_empty())
-            .collect::<Vec<String>>()
-    };
     // Panels of faults are empty in a healthy cluster.
-    eventually("all other panels have data", || {
-        let empty = empty();
-        empty
-            .iter()
-            .all(|query| {
-                ["refused", "increase(", "tokenize_degraded", "== 0"]
-                    .iter()
-                    .any(|word| query.contains(word))
-            })
-            .then_some(())
+    let faults = ["refused", "increase(", "tokenize_degraded", "== 0"];
+    eventually_blocking("all other panels have data", || {
+        post(&chat_url, &chat(&prose(1, 500), "Hello", true));
+        let mut empty = dashboard_queries();
+        empty.retain(|query| prometheus.query(query).is_empty() && !faults.iter().any(|word| query.contains(word)));
+        if empty.is_empty() { Ok(()) } else { Err(empty) }
     });
-    eventually("Prometheus knows what caches saved", || {
+    eventually_blocking("Prometheus knows what caches saved", || {
         post(&chat_url, &chat(&prose(1, 500), "Hello", true));
         let report = support::run_json(&["report", "--json", "--since", "1h", "--prometheus", &prometheus.url]);
         let account = report["accounts"].as_array()?.first()?;
@@ -292,14 +245,14 @@ fn prometheus_answers_all_queries_and_a_lost_engine_fires_its_alert() {
         (positive("saved_tokens") && positive("saved_seconds") && positive("requests")).then_some(())
     });
     let firing = || prometheus.query("ALERTS{alertstate=\"firing\"}");
-    eventually("no alert fires", || firing().is_empty().then_some(()));
+    eventually_blocking("no alert fires", || firing().is_empty());
 
     engine.crash();
     let fires = |name: &str| firing().into_iter().find(|alert| alert["metric"]["alertname"] == name);
-    eventually("the alert of this engine fires", || {
+    eventually_blocking("the alert of this engine fires", || {
         fires("CairnEngineDown").filter(|alert| alert["metric"]["engine"] == url)
     });
-    eventually("an alert says that the router has no other engine", || {
+    eventually_blocking("an alert says that the router has no other engine", || {
         fires("CairnNoRouterReady")
     });
     let rules = prometheus.api("rules").unwrap();

@@ -6,9 +6,10 @@ mod fake_engine;
 mod fake_index;
 mod faulty_events;
 mod recovery;
-use crate::support;
 
 use serde_json::Value;
+
+use crate::support::{cairn, words};
 
 /// What `cairn doctor` found.
 pub struct Report {
@@ -19,11 +20,7 @@ pub struct Report {
 impl Report {
     /// Runs `cairn doctor --json ARGS`.
     pub fn of(args: &[&str]) -> Self {
-        let output = std::process::Command::new(support::CAIRN)
-            .args(["doctor", "--json"])
-            .args(args)
-            .output()
-            .unwrap();
+        let output = cairn(&words("doctor --json", args)).output().unwrap();
         let errors = String::from_utf8_lossy(&output.stderr);
         Self {
             code: output.status.code().unwrap(),

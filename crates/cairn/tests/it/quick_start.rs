@@ -1,10 +1,10 @@
 //! `cairn up` as in the README: requests succeed, a shared prefix is routed to the worker that has it, and the operator commands
 //! work.
 
-use crate::support;
-
-use crate::support::{Cluster, TIMEOUT, chat, eventually, get, post, prose, stream};
+use cairn_testkit::{HANG, assert_contains, eventually_blocking};
 use serde_json::Value;
+
+use crate::support::{self, Cluster, chat, explain, get, get_json, items, post, prose, stream, words};
 
 #[test]
 fn quick_start_cluster_reuses_a_cached_prefix() {
@@ -19,19 +19,10 @@ fn quick_start_cluster_reuses_a_cached_prefix() {
 
     // The blocks of the first request become known to the other router through the engine's events, the agent and the index.
     let body = chat(&system, "two", false);
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), body.to_string()).unwrap();
-    let explain = [
-        "explain",
-        "--router",
-        &cluster.router(1),
-        "--json",
-        "--body",
-        file.path().to_str().unwrap(),
-    ];
+
     // They arrive in several batches.
-    let (holder, explained) = eventually("the other router knows the blocks", || {
-        let decision = support::run_json(&explain);
+    let (holder, explained) = eventually_blocking("the other router knows the blocks", || {
+        let decision = explain(&cluster.router(1), &body);
         let (holder, gpu_tokens) = best_gpu_match(&decision)?;
         (gpu_tokens >= 4_000 - 64).then_some((holder, decision))
     });
@@ -88,12 +79,7 @@ fn quick_start_cluster_reuses_a_cached_prefix() {
 fn operator_commands_reach_every_router(cluster: &Cluster) {
     let index = cluster.index();
     let members = support::run_json(&["members", "--json", "--index", &index]);
-    let mut ids: Vec<u64> = members
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|member| member["id"].as_u64().unwrap())
-        .collect();
+    let mut ids: Vec<u64> = items(&members).map(|member| member["id"].as_u64().unwrap()).collect();
     ids.sort_unstable();
     assert_eq!(ids, [1, 2, 3], "{members}");
     let error = support::run_error(&["members", "--index", &index, "remove", "9"]);
@@ -129,8 +115,8 @@ fn operator_commands_reach_every_router(cluster: &Cluster) {
 fn on_every_router(cluster: &Cluster, what: &str, check: impl Fn(&Value) -> Option<()>) {
     for i in 0..2 {
         let url = format!("{}/cairn/status", cluster.router(i));
-        eventually(what, || {
-            let status: Value = serde_json::from_str(&get(&url).1).ok()?;
+        eventually_blocking(what, || {
+            let status = get_json(&url);
             check(&status)
         });
     }
@@ -140,24 +126,12 @@ fn on_every_router(cluster: &Cluster, what: &str, check: impl Fn(&Value) -> Opti
 fn shutdown_finishes_streams_and_data_directory_is_locked() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().to_str().unwrap();
-    let small = [
-        "--engines",
-        "sim:1",
-        "--index-nodes",
-        "1",
-        "--routers",
-        "1",
-        "--data",
-        data,
-    ];
-    let cluster = Cluster::up(&small);
+    let options = ["--engines", "sim:1", "--data", data];
+    let cluster = Cluster::small(&options);
     let router_config = || std::fs::read_to_string(folder.path().join("config/router-1.toml")).unwrap();
     let before = router_config();
-    let error = support::run_error(&[&["up", "--port", "0"], &small[..]].concat());
-    assert!(
-        error.contains("another `cairn up`") && error.contains("--data"),
-        "{error}"
-    );
+    let error = support::run_error(&words("up --port 0", &options));
+    assert_contains!(error, "another `cairn up`", "--data");
     assert_eq!(
         before,
         router_config(),
@@ -174,7 +148,7 @@ fn shutdown_finishes_streams_and_data_directory_is_locked() {
         started.send(lines.next().is_some()).unwrap();
         lines.last()
     });
-    assert!(first.recv_timeout(TIMEOUT).unwrap());
+    assert!(first.recv_timeout(HANG).unwrap());
     cluster.stop();
     assert_eq!(reader.join().unwrap().as_deref(), Some("[DONE]"));
 }

@@ -1,26 +1,16 @@
 //! `cairn replay` with users' files: the report starts with what was read, outputs are checked first, and Ctrl-C gives a
 //! partial result.
 
-use std::io::{BufRead, BufReader, Read};
-use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Stdio;
+use std::time::Duration;
 
-use crate::support::{CAIRN, RoleProcess, run_error};
-use rustix::process::{Pid, Signal, kill_process};
+use cairn_testkit::{Process, Signal, write_file};
+
+use crate::support::{cairn, roles, run, run_error, run_json, words};
 
 /// Runs `cairn replay`; returns its standard output.
 fn replay(args: &[&str]) -> String {
-    let output = Command::new(CAIRN).arg("replay").args(args).output().unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{errors}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
-fn written(folder: &Path, name: &str, text: &str) -> String {
-    let path = folder.join(name);
-    std::fs::write(&path, text).unwrap();
-    path.to_str().unwrap().to_owned()
+    run(&words("replay", args))
 }
 
 #[test]
@@ -35,7 +25,7 @@ fn report_starts_with_what_was_read() {
             serde_json::json!({"timestamp": time, "messages": messages, "usage": usage}).to_string() + "\n"
         })
         .collect();
-    let file = written(folder.path(), "requests.jsonl", &log);
+    let file = write_file(&folder, "requests.jsonl", &log);
     let printed = replay(&["--trace", &file, "--policies", "kv", "--seeds", "1"]);
     let first = printed.lines().next().unwrap();
     assert!(first.contains("40 requests in 39.0 s, 1.0 per second"), "{printed}");
@@ -51,7 +41,7 @@ fn report_starts_with_what_was_read() {
     assert!(printed.contains("--tokenizer"), "{printed}");
 
     let table = "timestamp_s,prompt_tokens,completion_tokens\n0,100,9\n1,100,9\n3,100,9\n";
-    let file = written(folder.path(), "lengths.csv", table);
+    let file = write_file(&folder, "lengths.csv", table);
     let printed = replay(&["--trace", &file, "--policies", "kv,random", "--seeds", "1"]);
     assert!(printed.lines().next().unwrap().contains("doesn't show"), "{printed}");
     let advice = replay(&["--trace", &file, "--advise", "--model", "reference"]);
@@ -64,16 +54,7 @@ fn report_starts_with_what_was_read() {
         compared.contains("ttft_ms.p90") && !compared.contains("hit "),
         "{compared}"
     );
-    let json: serde_json::Value = serde_json::from_str(&replay(&[
-        "--trace",
-        &file,
-        "--policies",
-        "kv",
-        "--seeds",
-        "1",
-        "--json",
-    ]))
-    .unwrap();
+    let json = run_json(&words("replay --policies kv --seeds 1 --json --trace", &[&file]));
     assert_eq!(
         (&json["summary"]["requests"], &json["summary"]["repeated"]),
         (&3.into(), &serde_json::Value::Null)
@@ -90,7 +71,7 @@ fn output_paths_are_checked_before_the_run() {
     assert!(error.contains("--html") && error.contains(missing), "{error}");
     let error = run_error(&["calibrate", "--engine", "http://127.0.0.1:1", "--output", missing]);
     assert!(error.contains("--output") && error.contains(missing), "{error}");
-    let kept = written(folder.path(), "kept.html", "old");
+    let kept = write_file(&folder, "kept.html", "old");
     run_error(&["replay", "--trace", "/nonexistent/trace", "--html", &kept]);
     assert_eq!(std::fs::read_to_string(&kept).unwrap(), "old");
 }
@@ -98,24 +79,16 @@ fn output_paths_are_checked_before_the_run() {
 /// Interrupts `cairn replay` after a while. Returns what it printed to standard output and standard error.
 fn interrupted_after(seconds: u64) -> (String, String) {
     let args = "replay --trace synthetic:agent --policies kv,random --seeds 100 --threads 1";
-    let mut child = Command::new(CAIRN)
-        .args(args.split(' '))
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut printed = BufReader::new(child.stdout.take().unwrap());
-    let mut text = String::new();
+    let mut child = Process::spawn(cairn(&words(args, &[])).stdout(Stdio::piped()).stderr(Stdio::piped()));
     // The signal is handled from the first line on.
-    printed.read_line(&mut text).unwrap();
+    child.first_line();
     std::thread::sleep(Duration::from_secs(seconds));
-    let sent = Instant::now();
-    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
-    printed.read_to_string(&mut text).unwrap();
-    assert!(sent.elapsed() < Duration::from_secs(30));
-    let output = child.wait_with_output().unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && errors.contains("interrupted"), "{errors}");
+    child.signal(Signal::INT);
+    let status = child.exit_status();
+    let text = std::io::read_to_string(child.stdout.take().unwrap()).unwrap();
+    let errors = std::io::read_to_string(child.stderr.take().unwrap()).unwrap();
+    assert!(!status.success() && errors.contains("interrupted"), "{errors}");
+    assert!(!text.contains("\nrandom "), "it went on to the last policy: {text}");
     (text, errors)
 }
 
@@ -137,19 +110,11 @@ fn interrupted_replay_prints_a_partial_result() {
 fn calibrate_writes_no_costs_that_explain_too_little() {
     let folder = tempfile::tempdir().unwrap();
     // All steps take no time, so only the network and the HTTP server are measured.
-    let config = "listen = \"127.0.0.1:0\"\n[timing]\nspeed = 0.0\n[events]\nenabled = false\n";
-    let engine = RoleProcess::start(folder.path(), "engine", "engine", config);
-    let url = engine.ready["http"].as_str().unwrap().to_owned();
+    let config = "[timing]\nspeed = 0.0\n[events]\nenabled = false\n";
+    let (_engine, url) = roles::engine(folder.path(), "engine", config);
     let file = folder.path().join("timing.json");
-    let error = run_error(&[
-        "calibrate",
-        "--engine",
-        &url,
-        "--repeat",
-        "1",
-        "--output",
-        file.to_str().unwrap(),
-    ]);
+    let output = file.to_str().unwrap();
+    let error = run_error(&["calibrate", "--engine", &url, "--repeat", "1", "--output", output]);
     assert!(
         error.contains("explain only") || error.contains("measure decoding"),
         "{error}"

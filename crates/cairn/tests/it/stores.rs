@@ -1,16 +1,16 @@
 //! A store of KV chunks sends requests to the workers that can read it.
 
-use crate::support::{RoleProcess, eventually, free_port, get, post, run_json};
-use cairn_blocks::{BlockSize, ChunkRule, Depth, chunk_keys, chunk_root};
-use cairn_index::{
-    Batch, HolderSpec, Op, PoolSpec, Reach, RegisterOutcome, Role, Seq, SourceSpec, SyncState, Tier, WorkerSpec,
-};
+use cairn_blocks::{ChunkRule, Depth, chunk_keys, chunk_root};
+use cairn_index::{Batch, Op, Reach, RegisterOutcome, Seq, SourceSpec, SyncState, Tier};
 use cairn_proto::{RegisterAnswer, v1};
+use cairn_testkit::{eventually_blocking, sources};
 use serde_json::{Value, json};
 use tokio_stream::StreamExt;
 use tonic::transport::Endpoint;
 
-const POOL: &str = "cairn-tiny";
+use crate::support::{RoleProcess, get, get_json, items, post, roles, run_json};
+
+const POOL: &str = "cairn-demo";
 const RULE: &str = "chunk=256; hash=builtin";
 
 /// Token ids that differ for each `seed`.
@@ -20,48 +20,9 @@ fn tokens(seed: u32, count: u32) -> Vec<u32> {
         .collect()
 }
 
-/// A store on a host, which all workers there can read.
-fn store(host: &str) -> SourceSpec {
-    let url = format!("redis://{host}:6379");
-    SourceSpec {
-        name: url.clone(),
-        agent: format!("agent of {host}'s store"),
-        pool: PoolSpec {
-            name: POOL.into(),
-            models: vec![POOL.into()],
-            block_size: BlockSize::DEFAULT,
-            max_model_len: None,
-            model_root: None,
-        },
-        worker: WorkerSpec {
-            engine_url: url,
-            rank: 0,
-            ranks: 1,
-            host: host.into(),
-            role: Role::Store,
-            engine_kind: format!("lmcache; {RULE}"),
-            engine_block_size: 256,
-            capacity_blocks: 0,
-            max_num_seqs: 0,
-            max_batched_tokens: 0,
-            adapters: vec![],
-            bootstrap: None,
-        },
-        holders: vec![HolderSpec {
-            tier: Tier::Cpu,
-            fetch_unit: 256,
-            reach: Reach::Host(host.into()),
-        }],
-    }
-}
-
 /// Registers a store over gRPC, and reports all chunks of a prompt.
 async fn report(index: &str, spec: SourceSpec, prompt: &[u32]) -> RegisterAnswer {
-    let channel = Endpoint::from_shared(format!("http://{index}"))
-        .unwrap()
-        .connect()
-        .await
-        .unwrap();
+    let channel = Endpoint::from_shared(format!("http://{index}")).unwrap().connect_lazy();
     let mut ingest = v1::ingest_client::IngestClient::new(channel);
     let request = v1::RegisterRequest {
         spec: Some(spec.into()),
@@ -111,54 +72,33 @@ async fn report(index: &str, spec: SourceSpec, prompt: &[u32]) -> RegisterAnswer
 fn request_goes_to_a_worker_that_can_read_its_chunks() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
-    let index = format!("127.0.0.1:{}", free_port());
-    let data = at.join("index");
-    let _index = RoleProcess::start(
-        at,
-        "index",
-        "index",
-        &format!(
-            "cluster = \"stores\"\nlisten = \"{index}\"\nadvertise = \"{index}\"\ndata_dir = {data:?}\n\
-             lease_ms = 60000\nfeature_level_delay_s = 0\n"
-        ),
-    );
+    let (_index, index) = roles::index_node(at, "lease_ms = 60000\nfeature_level_delay_s = 0\n");
+    let nodes = format!("index = [\"http://{index}\"]\n");
     let hosts = ["a", "b"];
     let engines = hosts.map(|host| {
-        let url = format!("127.0.0.1:{}", free_port());
-        let config = format!("listen = \"{url}\"\n[timing]\nspeed = 0.0\n");
-        let engine = RoleProcess::start(at, &format!("engine-{host}"), "engine", &config);
+        let (engine, url) = roles::engine(at, &format!("engine-{host}"), "[timing]\nspeed = 0.0\n");
         let data = at.join(host);
-        let config = format!(
-            "data_dir = {data:?}\nindex = [\"http://{index}\"]\n[agent]\nhost = \"{host}\"\n\
-             [[engine]]\nurl = \"http://{url}\"\n"
-        );
-        (
-            url,
-            engine,
-            RoleProcess::start(at, &format!("agent-{host}"), "agent", &config),
-        )
+        let config = format!("data_dir = {data:?}\n{nodes}[agent]\nhost = \"{host}\"\n[[engine]]\nurl = \"{url}\"\n");
+        (url, engine, RoleProcess::start(at, host, "agent", &config))
     });
-    let router = format!("http://127.0.0.1:{}", free_port());
-    let listen = router.trim_start_matches("http://");
-    let config = format!("listen = \"{listen}\"\nindex = [\"http://{index}\"]\n");
-    let _router = RoleProcess::start(at, "router", "router", &config);
-
+    let (_router, router) = roles::router(at, 2, &nodes);
     let status = || run_json(&["status", "--json", "--index", &index]);
-    eventually("the feature level is on", || {
-        (status()["feature_level"].as_u64() >= Some(2)).then_some(())
+    eventually_blocking("the feature level is on", || {
+        status()["feature_level"].as_u64() >= Some(2)
     });
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let prompts = [tokens(1, 2_000), tokens(2, 2_000)];
     for (host, prompt) in hosts.iter().zip(&prompts) {
-        let answer = runtime.block_on(report(&index, store(host), prompt));
+        let store = sources::store(host, POOL, Tier::Cpu, Reach::Host((*host).into()));
+        let answer = runtime.block_on(report(&index, store, prompt));
         assert!(
             matches!(answer.outcome, RegisterOutcome::Registered { .. }),
             "{answer:?}"
         );
     }
 
-    let router_status = || -> Value { serde_json::from_str(&get(&format!("{router}/cairn/status")).1).unwrap() };
-    eventually("the router knows both engines and both stores", || {
+    let router_status = || -> Value { get_json(&format!("{router}/cairn/status")) };
+    eventually_blocking("the router knows both engines and both stores", || {
         let status = router_status();
         let eligible = status["workers"]
             .as_array()?
@@ -185,15 +125,11 @@ fn request_goes_to_a_worker_that_can_read_its_chunks() {
         let body = json!({"model": POOL, "prompt": prompt, "max_tokens": 1});
         let (code, explained) = post(&format!("{router}/cairn/explain"), &body);
         assert_eq!(code, 200, "{explained}");
-        assert_eq!(explained["chosen"], format!("http://{url}#0"), "{explained}");
+        assert_eq!(explained["chosen"], format!("{url}#0"), "{explained}");
         // The same tokens under a salt or for an adapter are other chunks.
         let salted = json!({"model": POOL, "prompt": prompt, "max_tokens": 1, "cache_salt": "tenant"});
         let explained = post(&format!("{router}/cairn/explain"), &salted).1;
-        let cached = explained["candidates"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .filter(|c| c["why_zero"].is_null());
+        let cached = items(&explained["candidates"]).filter(|c| c["why_zero"].is_null());
         assert_eq!(cached.count(), 0, "INV-14: {explained}");
         assert_eq!(post(&format!("{router}/v1/completions"), &body).0, 200);
     }

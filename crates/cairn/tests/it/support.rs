@@ -1,51 +1,40 @@
 //! Runs the `cairn` binary in tests: whole clusters, single roles and commands.
-#![allow(clippy::print_stderr)]
 
 pub mod hosts;
 pub mod jaeger;
 pub mod load;
 pub mod otlp;
+pub mod roles;
 pub mod secrets;
-pub use cairn_testkit::watch;
 
-use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
-use cairn_net::HeldPort;
+use cairn_testkit::{HANG, Process, metric, tls, write_file};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-
-/// Longest wait for a condition or for a process to exit, even on a busy machine.
-pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub const CAIRN: &str = env!("CARGO_BIN_EXE_cairn");
 
 /// A running `cairn up`, stopped when this is dropped.
 pub struct Cluster {
     pub ready: Value,
-    child: Child,
+    child: Process,
 }
 
 impl Cluster {
     pub fn up(args: &[&str]) -> Self {
-        let start = watch::Watch::start();
-        let mut child = Command::new(CAIRN)
-            .args(["up", "--port", "0", "--json"])
-            .args(args)
-            .stdout(Stdio::piped())
-            .stdin(Stdio::null())
-            .spawn()
-            .unwrap();
-        let mut line = String::new();
-        BufReader::new(child.stdout.as_mut().unwrap())
-            .read_line(&mut line)
-            .unwrap();
+        let mut child = Process::spawn(cairn(&words("up --port 0 --json", args)).stdout(Stdio::piped()));
+        let line = child.first_line();
         let ready: Value = serde_json::from_str(&line).unwrap_or_else(|e| panic!("`cairn up` printed {line:?}: {e}"));
         assert_eq!(ready["ready"], true);
-        start.within(Duration::from_secs(30), "the cluster is ready");
         Self { ready, child }
+    }
+
+    /// A cluster with one index node and one router.
+    pub fn small(args: &[&str]) -> Self {
+        Self::up(&words("--index-nodes 1 --routers 1", args))
     }
 
     pub fn router(&self, i: usize) -> String {
@@ -57,13 +46,7 @@ impl Cluster {
     }
 
     pub fn index(&self) -> String {
-        let nodes: Vec<&str> = self.ready["index"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|a| a.as_str().unwrap())
-            .collect();
-        nodes.join(",")
+        texts(&self.ready["index"]).join(",")
     }
 
     /// Kills a process that has not been restarted since the cluster started.
@@ -80,8 +63,8 @@ impl Cluster {
 
     /// Stops the cluster with SIGINT; panics unless it exits successfully.
     pub fn stop(mut self) {
-        signal(u64::from(self.child.id()), Signal::INT);
-        let status = wait(&mut self.child);
+        self.child.signal(Signal::INT);
+        let status = self.child.exit_status();
         assert!(status.success(), "cairn up exited with {status}");
     }
 }
@@ -89,8 +72,8 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if self.child.try_wait().is_ok_and(|status| status.is_none()) {
-            signal(u64::from(self.child.id()), Signal::TERM);
-            let _ = wait(&mut self.child);
+            self.child.signal(Signal::TERM);
+            self.child.exit_status();
         }
     }
 }
@@ -101,62 +84,62 @@ pub fn signal(pid: u64, signal: Signal) {
     let _ = kill_process(pid, signal);
 }
 
-fn wait(child: &mut Child) -> std::process::ExitStatus {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(status) = child.try_wait().unwrap() {
-            return status;
-        }
-        if Instant::now() > deadline {
-            child.kill().unwrap();
-            panic!("the process did not exit within {TIMEOUT:?}");
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
+/// The command `cairn ARGS`, without standard input.
+pub fn cairn(args: &[&str]) -> Command {
+    let mut command = Command::new(CAIRN);
+    command.args(args).stdin(Stdio::null());
+    command
 }
 
-/// Runs `cairn ARGS`, which must succeed, and parses its JSON output.
+/// Arguments: the words of `line`, then `more`, which may contain spaces.
+pub fn words<'a>(line: &'a str, more: &[&'a str]) -> Vec<&'a str> {
+    line.split(' ').chain(more.iter().copied()).collect()
+}
+
+/// Runs `cairn ARGS`, which must succeed; returns its standard output.
+pub fn run(args: &[&str]) -> String {
+    let output = cairn(args).output().unwrap();
+    assert!(output.status.success(), "cairn {args:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Like [`run`], for output in JSON.
 pub fn run_json(args: &[&str]) -> Value {
-    let output = Command::new(CAIRN).args(args).stdin(Stdio::null()).output().unwrap();
-    assert!(
-        output.status.success(),
-        "cairn {args:?}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    serde_json::from_slice(&output.stdout)
-        .unwrap_or_else(|e| panic!("cairn {args:?}: {e}: {}", String::from_utf8_lossy(&output.stdout)))
+    let text = run(args);
+    serde_json::from_str(&text).unwrap_or_else(|e| panic!("cairn {args:?}: {e}: {text}"))
 }
 
-/// Runs `cairn ARGS`, which must fail; returns its standard error.
+/// Runs `cairn ARGS`, which must fail without a panic; returns its standard error.
 pub fn run_error(args: &[&str]) -> String {
-    let output = Command::new(CAIRN).args(args).stdin(Stdio::null()).output().unwrap();
+    let output = cairn(args).output().unwrap();
     assert!(!output.status.success(), "cairn {args:?} should have failed");
-    String::from_utf8_lossy(&output.stderr).into_owned()
+    let error = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!error.contains("panicked"), "{error}");
+    error
 }
 
-/// Polls `check` until it returns a value; panics after [`TIMEOUT`].
-pub fn eventually<T>(what: &str, check: impl FnMut() -> Option<T>) -> T {
-    eventually_within(what, TIMEOUT, check)
+/// The decision that `cairn explain` shows for a request.
+pub fn explain(router: &str, body: &Value) -> Value {
+    let folder = tempfile::tempdir().unwrap();
+    let file = write_file(&folder, "body.json", body.to_string());
+    run_json(&["explain", "--json", "--router", router, "--body", &file])
 }
 
-/// Polls `check` until it returns a value; panics after `within`. Up to [`TIMEOUT`], only time without CPU stalls counts.
-pub fn eventually_within<T>(what: &str, within: Duration, mut check: impl FnMut() -> Option<T>) -> T {
-    let start = watch::Watch::start();
-    let deadline = Instant::now() + within.max(TIMEOUT);
-    loop {
-        if let Some(found) = check() {
-            return found;
-        }
-        let is_late = watch::exceeds(start.passed(), within) || Instant::now() > deadline;
-        assert!(!is_late, "not within {within:?}: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+/// The elements of an array.
+#[track_caller]
+pub fn items(array: &Value) -> std::slice::Iter<'_, Value> {
+    array.as_array().expect("an array").iter()
+}
+
+/// The elements of an array of strings.
+pub fn texts(array: &Value) -> Vec<&str> {
+    items(array).map(|text| text.as_str().unwrap()).collect()
 }
 
 pub fn agent() -> ureq::Agent {
     ureq::Agent::config_builder()
         .http_status_as_error(false)
-        .timeout_global(Some(TIMEOUT))
+        .timeout_global(Some(HANG))
         .build()
         .new_agent()
 }
@@ -175,6 +158,33 @@ pub fn get(url: &str) -> (u16, String) {
         response.status().as_u16(),
         response.body_mut().read_to_string().unwrap(),
     )
+}
+
+pub fn get_json(url: &str) -> Value {
+    serde_json::from_str(&get(url).1).unwrap()
+}
+
+/// Whether a server listens and responds with status 200.
+pub fn responds(url: &str) -> bool {
+    agent().get(url).call().is_ok_and(|response| response.status() == 200)
+}
+
+/// A metric of the server at `url`.
+pub fn metric_at(url: &str, selector: &str) -> f64 {
+    metric(&get(&format!("{url}/metrics")).1, selector)
+}
+
+/// The response of a port with TLS, with the certificates in `folder`; empty if it rejects the connection.
+pub fn get_over_tls(port: u16, folder: &Path, with_certificate: bool, path: &str, token: Option<&str>) -> String {
+    let stream = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
+    let mut stream = tls::connect(stream, folder, with_certificate);
+    let authorization = token.map_or_else(String::new, |token| format!("authorization: Bearer {token}\r\n"));
+    let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{authorization}\r\n");
+    let mut response = String::new();
+    // Both fail if the server rejects the connection.
+    let _ = stream.write_all(request.as_bytes());
+    let _ = stream.read_to_string(&mut response);
+    response
 }
 
 /// Sends a request and returns the data of all events of its streamed response.
@@ -218,75 +228,58 @@ pub fn prose(seed: u64, words: usize) -> String {
     text
 }
 
-/// Sum of a metric over all its labels, from a page of metrics.
-pub fn metric(page: &str, name: &str) -> f64 {
-    page.lines()
-        .filter(|l| l.starts_with(name) && l[name.len()..].starts_with(['{', ' ']))
-        .filter_map(|l| l.rsplit(' ').next()?.parse::<f64>().ok())
-        .sum()
-}
-
 /// One running role with its own configuration. The process is killed when this is dropped.
 pub struct RoleProcess {
     pub ready: Value,
-    pub log: std::path::PathBuf,
-    child: Child,
+    pub log: PathBuf,
+    child: Process,
 }
 
 impl RoleProcess {
     /// Starts `cairn ROLE` with `config`; the configuration file and the log are in `folder`.
-    pub fn start(folder: &std::path::Path, name: &str, role: &str, config: &str) -> Self {
+    pub fn start(folder: &Path, name: &str, role: &str, config: &str) -> Self {
         Self::try_start(folder, name, role, config).unwrap_or_else(|error| panic!("{name} did not start: {error}"))
     }
 
     /// Like [`RoleProcess::start`], but returns the log if the role doesn't start.
-    pub fn try_start(folder: &std::path::Path, name: &str, role: &str, config: &str) -> Result<Self, String> {
+    pub fn try_start(folder: &Path, name: &str, role: &str, config: &str) -> Result<Self, String> {
         Self::run(Command::new(CAIRN), folder, name, role, config)
     }
 
     /// Like [`RoleProcess::start`], with environment variables.
-    pub fn start_with(folder: &std::path::Path, name: &str, role: &str, config: &str, env: &[(&str, &str)]) -> Self {
+    pub fn start_with(folder: &Path, name: &str, role: &str, config: &str, env: &[(&str, &str)]) -> Self {
         let mut program = Command::new(CAIRN);
         program.envs(env.iter().copied());
         Self::run(program, folder, name, role, config).unwrap_or_else(|error| panic!("{name} did not start: {error}"))
     }
 
     /// Starts `program ROLE`.
-    fn run(
-        mut program: Command,
-        folder: &std::path::Path,
-        name: &str,
-        role: &str,
-        config: &str,
-    ) -> Result<Self, String> {
-        let path = folder.join(format!("{name}.toml"));
-        std::fs::write(&path, config).unwrap();
+    fn run(mut program: Command, folder: &Path, name: &str, role: &str, config: &str) -> Result<Self, String> {
+        let path = write_file(folder, &format!("{name}.toml"), config);
         let log = folder.join(format!("{name}.log"));
-        let mut child = program
-            .args([role, "--json", "--config", path.to_str().unwrap()])
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(
-                std::fs::OpenOptions::new()
-                    .create(true)
-                    .append(true)
-                    .open(&log)
-                    .unwrap(),
-            )
-            .spawn()
-            .unwrap();
-        let mut line = String::new();
-        BufReader::new(child.stdout.as_mut().unwrap())
-            .read_line(&mut line)
-            .unwrap();
-        match serde_json::from_str(&line) {
+        let errors = std::fs::File::options().create(true).append(true).open(&log).unwrap();
+        program.args([role, "--json", "--config", &path]);
+        let mut child = Process::spawn(program.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors));
+        match serde_json::from_str(&child.first_line()) {
             Ok(ready) => Ok(Self { ready, log, child }),
             Err(_) => {
-                let status = wait(&mut child);
+                let status = child.exit_status();
                 assert!(!status.success(), "{name} exited successfully without a ready line");
-                Err(std::fs::read_to_string(&log).unwrap())
+                let text = std::fs::read_to_string(&log).unwrap();
+                assert!(!text.contains("panicked"), "{text}");
+                Err(text)
             }
         }
+    }
+
+    /// The URL of an engine or a router.
+    pub fn url(&self) -> String {
+        self.ready["http"].as_str().unwrap().to_owned()
+    }
+
+    /// The log so far.
+    pub fn logged(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap()
     }
 
     pub fn pid(&self) -> u64 {
@@ -294,37 +287,13 @@ impl RoleProcess {
     }
 
     /// Kills the process.
-    pub fn crash(mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
+    pub fn crash(self) {
+        drop(self);
     }
 
     /// Stops the process with SIGTERM and waits for it.
     pub fn stop(mut self) -> std::process::ExitStatus {
         signal(self.pid(), Signal::TERM);
-        wait(&mut self.child)
+        self.child.exit_status()
     }
-}
-
-impl Drop for RoleProcess {
-    fn drop(&mut self) {
-        // Fails if the process has exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// A free port, reserved until this process exits.
-pub fn free_port() -> u16 {
-    static RESERVED: Mutex<Vec<HeldPort>> = Mutex::new(Vec::new());
-    let reserved = HeldPort::hold(0).unwrap();
-    let port = reserved.port();
-    RESERVED.lock().unwrap().push(reserved);
-    port
-}
-
-/// Reports a skipped test and what to set for it. Written to standard error directly, since the test runner hides the output of
-/// passing tests.
-pub fn skipped(test: &str, set: &str) {
-    let _ = writeln!(std::io::stderr(), "SKIPPED: {test}: set {set}");
 }

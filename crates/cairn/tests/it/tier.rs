@@ -1,12 +1,11 @@
 //! Tiers on two hosts serve each other's misses.
 
 use std::path::Path;
-use std::time::Duration;
 
-use crate::support::eventually;
-use crate::support::hosts::Hosts;
-use crate::support::watch::Watch;
+use cairn_testkit::{eventually_blocking, metric};
 use serde_json::{Value, json};
+
+use crate::support::hosts::Hosts;
 
 const PASSWORD: &str = "a-password-for-tests";
 const KEYS: usize = 60;
@@ -49,25 +48,24 @@ fn config(folder: &Path, host: usize) -> String {
 }
 
 #[test]
-fn lost_host_takes_only_its_own_copies() {
-    let Some(hosts) = Hosts::create("tier", 2) else { return };
+#[ignore = "needs root and network namespaces"]
+fn lost_host_takes_only_its_own_copies_needs_netns() {
+    let hosts = Hosts::create("tier", 2);
     let folder = tempfile::tempdir().unwrap();
-    let start = |host: usize| {
-        hosts.start(
-            host,
-            folder.path(),
-            &format!("tier-{host}"),
-            "tier",
-            &config(folder.path(), host),
-        )
+    let at = folder.path();
+    let start = |host: usize| hosts.start(host, at, &format!("tier-{host}"), "tier", &config(at, host));
+    let (first, second) = (start(0), start(1));
+    // No command waits for a sibling that counts as down.
+    let siblings_down = || {
+        let url = format!("http://{}/metrics", second.ready["ops"].as_str().unwrap());
+        let page = String::from_utf8(hosts.output(1, "curl", &["--silent", &url]).stdout).unwrap();
+        metric(&page, "cairn_tier_siblings{state=\"down\"}")
     };
-    let (first, _second) = (start(0), start(1));
     let all_found = |host, keys: std::ops::Range<usize>| {
-        eventually("the sibling's keys are found", || {
+        eventually_blocking("the sibling's keys are found", || {
             call(&hosts, host, "EXISTS", keys.clone())
                 .iter()
                 .all(|reply| reply == ":1")
-                .then_some(())
         });
     };
     assert!(call(&hosts, 0, "SET", 0..KEYS).iter().all(|reply| reply == "+OK"));
@@ -78,17 +76,15 @@ fn lost_host_takes_only_its_own_copies() {
 
     // Without its network, the first host doesn't even refuse connections.
     hosts.ip(0, "link set to1 down");
-    let sent = Watch::start();
     let replies = call(&hosts, 1, "EXISTS", 20..40);
-    sent.within(Duration::from_secs(1), "misses while the sibling is unreachable");
+    assert_eq!(siblings_down(), 1.0);
     assert!(replies.iter().all(|reply| reply == ":0"), "{replies:?}");
     hosts.ip(0, "link set to1 up");
     all_found(1, 20..30);
 
     first.crash();
-    let sent = Watch::start();
     let replies = call(&hosts, 1, "GET", 0..KEYS);
-    sent.within(Duration::from_secs(1), "misses after the sibling crashed");
+    assert_eq!(siblings_down(), 1.0);
     assert!(replies[..30].iter().all(|reply| *reply == true), "{replies:?}");
     assert!(replies[30..].iter().all(|reply| reply == "$-1"), "{replies:?}");
 }

@@ -1,9 +1,11 @@
 //! Distributed traces: from a client's `traceparent` through router and engine, and from an agent's batch to the Raft apply.
 
-use crate::support::otlp::{Received, Receiver};
-use crate::support::{Cluster, agent, chat, eventually, prose};
+use cairn_testkit::eventually_blocking;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use serde_json::Value;
+
+use crate::support::otlp::{Received, Receiver};
+use crate::support::{Cluster, agent, chat, prose};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const CALLER: &str = "00f067aa0ba902b7";
@@ -27,7 +29,7 @@ fn request_spans_join_the_callers_trace() {
         &chat(&format!("{secret} {}", prose(3, 400)), "hello", false),
     );
     let wanted = ["router.request", "tokenize", "overlap", "select_worker", "forward"];
-    let spans = eventually("the request's spans arrive", || {
+    let spans = eventually_blocking("the request's spans arrive", || {
         let spans = receiver.spans(Some(TRACE));
         let has = |name: &str| spans.iter().any(|s| s.span.name == name);
         (wanted.iter().all(|name| has(name)) && spans.iter().any(|s| s.service == "cairn-engine")).then_some(spans)
@@ -85,16 +87,7 @@ fn request_spans_join_the_callers_trace() {
 #[test]
 fn unsampled_trace_is_kept_out_and_malformed_one_replaced() {
     let receiver = Receiver::start();
-    let cluster = Cluster::up(&[
-        "--otlp",
-        &receiver.endpoint,
-        "--engines",
-        "sim:1",
-        "--index-nodes",
-        "1",
-        "--routers",
-        "1",
-    ]);
+    let cluster = Cluster::small(&["--otlp", &receiver.endpoint, "--engines", "sim:1"]);
     let unsampled = "4bf92f3577b34da6a3ce929d0e0e4737";
     send(
         &cluster,
@@ -102,7 +95,7 @@ fn unsampled_trace_is_kept_out_and_malformed_one_replaced() {
         &chat("unsampled", "one", false),
     );
     send(&cluster, Some("00-nonsense"), &chat("malformed", "two", false));
-    let roots = eventually("the trace of the malformed request arrives", || {
+    let roots = eventually_blocking("the trace of the malformed request arrives", || {
         let all = receiver.spans(None);
         let roots: Vec<Received> = all.into_iter().filter(|s| s.span.name == "router.request").collect();
         (!roots.is_empty()).then_some(roots)
@@ -119,18 +112,9 @@ fn unsampled_trace_is_kept_out_and_malformed_one_replaced() {
 #[test]
 fn raft_apply_spans_link_to_agent_batches() {
     let receiver = Receiver::start();
-    let cluster = Cluster::up(&[
-        "--otlp",
-        &receiver.endpoint,
-        "--engines",
-        "sim:1",
-        "--index-nodes",
-        "1",
-        "--routers",
-        "1",
-    ]);
+    let cluster = Cluster::small(&["--otlp", &receiver.endpoint, "--engines", "sim:1"]);
     send(&cluster, None, &chat(&prose(9, 800), "one", false));
-    let (batch, apply) = eventually("a batch span and its apply span arrive", || {
+    let (batch, apply) = eventually_blocking("a batch span and its apply span arrive", || {
         let all = receiver.spans(None);
         let batches: Vec<&Received> = all.iter().filter(|s| s.span.name == "ingest.batch").collect();
         let apply = all

@@ -6,12 +6,13 @@ use std::time::Duration;
 use cairn_index::{BatchOutcome, RegisterOutcome};
 use cairn_net::security::AuthChannel;
 use cairn_proto::{BatchAnswer, RegisterAnswer, v1};
+use cairn_testkit::{HANG, eventually};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Streaming;
 
-use crate::harness::{channel, eventually};
+use crate::harness::channel;
 
 /// Interval of lease renewals.
 const RENEW_INTERVAL: Duration = Duration::from_millis(100);
@@ -48,7 +49,7 @@ pub fn ingest(address: &str) -> v1::ingest_client::IngestClient<AuthChannel> {
 
 /// Registers a source at the first address that replies.
 pub async fn register(addresses: &[String], spec: &v1::SourceSpec, resume: u64) -> RegisterAnswer {
-    eventually("a node replies to the registration", || async {
+    eventually("a node replies to the registration", async || {
         for address in addresses {
             let request = v1::RegisterRequest {
                 spec: Some(spec.clone()),
@@ -165,11 +166,7 @@ impl Agent {
     pub async fn push_until(&mut self, upto: u64, blocks: u64) {
         let begun = std::time::Instant::now();
         while self.acked < upto {
-            assert!(
-                begun.elapsed() < crate::harness::TIMEOUT * 2,
-                "stuck at {} of {upto}",
-                self.acked
-            );
+            assert!(begun.elapsed() < HANG, "stuck at {} of {upto}", self.acked);
             let address = self.addresses[self.attempts % self.addresses.len()].clone();
             self.attempts += 1;
             if self.push_some(&address, upto, blocks).await.is_err() {

@@ -7,8 +7,9 @@ use std::time::Duration;
 use cairn_index_node::Config;
 use cairn_net::HeldPort;
 use cairn_proto::v1;
+use cairn_testkit::eventually;
 
-use crate::harness::{admin, eventually, initial_members, node_config};
+use crate::harness::{initial_members, node_config, status_of};
 use crate::process;
 
 pub struct ChildNode {
@@ -55,10 +56,10 @@ impl ChildNode {
     }
 
     pub async fn status(&self) -> Option<v1::StatusReply> {
-        let reply = tokio::time::timeout(Duration::from_secs(3), async {
-            admin(&self.address()).status(v1::StatusRequest {}).await
-        });
-        Some(reply.await.ok()?.ok()?.into_inner())
+        let address = self.address();
+        tokio::time::timeout(Duration::from_secs(3), status_of(&address))
+            .await
+            .ok()?
     }
 }
 
@@ -90,7 +91,7 @@ pub async fn three(directory: &std::path::Path) -> Vec<ChildNode> {
 
 /// Index of the leader in `nodes`.
 pub async fn leader(nodes: &[ChildNode]) -> usize {
-    eventually("the nodes know a leader", || async {
+    eventually("the nodes know a leader", async || {
         for node in nodes {
             if let Some(status) = node.status().await {
                 let leads = |m: &&v1::Member| m.role == "leader" && m.id == status.leader;
@@ -106,7 +107,7 @@ pub async fn leader(nodes: &[ChildNode]) -> usize {
 
 /// Waits until all members have the same applied index and the same digest.
 pub async fn agree(nodes: &[ChildNode]) {
-    eventually("all nodes have the same state", || async {
+    eventually("all nodes have the same state", async || {
         let status = nodes[0].status().await?;
         let first = status.members.first()?;
         let same = |m: &v1::Member| m.applied_index == first.applied_index && m.digest == first.digest && m.term > 0;

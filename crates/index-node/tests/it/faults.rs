@@ -4,16 +4,25 @@ use std::time::{Duration, Instant};
 
 use cairn_index_node::{Config, start};
 use cairn_proto::v1;
+use cairn_testkit::{assert_contains, env_or, eventually};
 
 use crate::agent::{Agent, Push};
 use crate::child::{self, ChildNode};
-use crate::harness::{Cluster, TIMEOUT, admin, channel, eventually, node_config};
-use crate::watch::Watch;
+use crate::harness::{Cluster, admin, channel, node_config};
 
 const BLOCKS: u64 = 8;
 
 fn addresses(nodes: &[ChildNode]) -> Vec<String> {
     nodes.iter().map(ChildNode::address).collect()
+}
+
+/// A few elections fail on a busy machine. `cairn bench cluster` measures how long a failover takes.
+const ELECTIONS_MAX: u64 = 7;
+
+/// The term, once there is a leader.
+async fn term(nodes: &[ChildNode]) -> u64 {
+    let status = eventually("a status", async || nodes[child::leader(nodes).await].status().await).await;
+    status.members.iter().map(|member| member.term).max().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -26,11 +35,11 @@ async fn killed_node_loses_no_acknowledged_batch() {
         let victim = if round == 1 { leader } else { (leader + 1) % 3 };
         let mut upto = agent.acked + 20;
         agent.push_until(upto, BLOCKS).await;
+        let before = term(&nodes).await;
         nodes[victim].kill();
-        let killed = Watch::start();
         upto += 20;
         agent.push_until(upto, BLOCKS).await;
-        killed.within(Duration::from_secs(15), "the next acknowledged write");
+        assert!(term(&nodes).await <= before + ELECTIONS_MAX);
         nodes[victim].restart();
         child::agree(&nodes).await;
     }
@@ -44,10 +53,11 @@ async fn killing_all_nodes_loses_no_acknowledged_batch() {
     let directory = tempfile::tempdir().unwrap();
     let mut nodes = child::three(directory.path()).await;
     let mut agent = Agent::register(addresses(&nodes), "a").await;
-    let rounds: u64 = std::env::var("CAIRN_CRASH_ROUNDS").map_or(3, |rounds| rounds.parse().unwrap());
+    let rounds: u64 = env_or("CAIRN_CRASH_ROUNDS", 3);
     for round in 1..=rounds {
         agent.push_until(round * 15, BLOCKS).await;
         let (acked, incarnation) = (agent.acked, agent.incarnation);
+        let before = term(&nodes).await;
         // The nodes are killed during further writes.
         let writer = tokio::spawn(async move {
             let _ = tokio::time::timeout(Duration::from_millis(100), agent.push_until(acked + 1000, BLOCKS)).await;
@@ -57,9 +67,7 @@ async fn killing_all_nodes_loses_no_acknowledged_batch() {
         nodes.iter_mut().for_each(ChildNode::kill);
         agent = writer.await.unwrap();
         nodes.iter_mut().for_each(ChildNode::restart);
-        let restarted = Watch::start();
-        child::leader(&nodes).await;
-        restarted.within(Duration::from_secs(20), "a leader");
+        assert!(term(&nodes).await <= before + ELECTIONS_MAX);
         child::agree(&nodes).await;
         for node in &nodes {
             agent.verify(&node.address(), BLOCKS).await;
@@ -183,12 +191,10 @@ async fn isolated_leader_ends_push_streams() {
     let mut push = Push::open(&address).await.unwrap();
     let others: Vec<&ChildNode> = (0..3).filter(|i| *i != leader).map(|i| &nodes[i]).collect();
     others.iter().for_each(|node| node.signal("-STOP"));
-    let isolated = Watch::start();
     push.send(vec![agent.batch(6, BLOCKS)]).await;
-    let ended = async { while push.answers().await.is_ok() {} };
-    tokio::time::timeout(TIMEOUT, ended).await.expect("the stream ends");
-    let election = Duration::from_millis(nodes[leader].config.election_timeout_ms);
-    isolated.within(election * 3, "the end of the stream");
+    // The tests in `leadership.rs` check when a leader counts as isolated.
+    let ended = eventually("the stream ends", async || push.answers().await.err()).await;
+    assert_contains!(ended.message(), "no contact to a majority");
     let status = Push::open(&address).await.err().expect("a new stream is rejected");
     assert_eq!(status.code(), tonic::Code::Unavailable);
     assert!(status.message().contains("no contact to a majority"), "{status}");
@@ -210,7 +216,7 @@ async fn node_without_quorum_serves_reads_with_their_age() {
     }
     let stuck = tokio::time::timeout(Duration::from_secs(3), agent.push_until(4, BLOCKS)).await;
     assert!(stuck.is_err() && agent.acked == 3);
-    let reply = eventually("the node reports the lost quorum", || async {
+    let reply = eventually("the node reports the lost quorum", async || {
         let request = v1::OverlapRequest {
             pool: "pool".to_owned(),
             keys: vec![],
@@ -246,9 +252,9 @@ async fn cluster_continues_without_a_member_that_later_catches_up() {
     // 6 MiB of block changes.
     agent.push_until(400, 2_000).await;
     // The database grows in segments of 8 MiB, so its size on disk is larger than the log.
-    eventually("the log is purged although a member is down", || async {
+    eventually("the log is purged although a member is down", async || {
         let member = cluster.nodes[leader].as_ref().unwrap().member();
-        (member.log_bytes < 64 << 20).then_some(())
+        member.log_bytes < 64 << 20
     })
     .await;
     let joining = cluster.joining_node(7, "seven").await;
@@ -276,51 +282,25 @@ async fn unusable_data_directory_is_reported_with_the_remedy() {
     let mut agent = Agent::register(vec![cluster.address(0)], "a").await;
     agent.push_until(3, BLOCKS).await;
     let config = cluster.configs[0].clone();
-    let at = |config: &Config| Config {
-        listen: "127.0.0.1:0".parse().unwrap(),
-        initial_members: vec![],
-        ..config.clone()
+    let rejected = async |change: &dyn Fn(&mut Config)| {
+        let mut config = config.clone();
+        config.listen.set_port(0);
+        config.initial_members.clear();
+        change(&mut config);
+        start(config).await.err().expect("it must not start")
     };
-    let rejected = |config: Config, words: &'static [&'static str]| async move {
-        let message = match start(config).await {
-            Ok(_) => panic!("it started"),
-            Err(error) => error.to_string(),
-        };
-        for word in words {
-            assert!(message.contains(word), "{message} should contain {word}");
-        }
-    };
-    rejected(at(&config), &["in use by another process"]).await;
-    rejected(config.clone(), &["can't listen", "listen"]).await;
+    assert_contains!(rejected(&|_| ()).await, "in use by another process");
+    assert_contains!(rejected(&|c| c.clone_from(&config)).await, "can't listen");
     cluster.stop(0).await;
-    rejected(
-        Config {
-            cluster: "other".to_owned(),
-            ..at(&config)
-        },
-        &["belongs to cluster", "test", "other"],
-    )
-    .await;
-    rejected(
-        Config {
-            node_id: 5,
-            ..at(&config)
-        },
-        &["belongs to node", "1", "5"],
-    )
-    .await;
-    rejected(
-        Config {
-            min_free_disk_mib: 1 << 40,
-            ..at(&config)
-        },
-        &["MiB left", "free some space"],
-    )
-    .await;
+    let error = rejected(&|c| c.cluster = "other".to_owned()).await;
+    assert_contains!(error, "belongs to cluster", "test", "other");
+    assert_contains!(rejected(&|c| c.node_id = 5).await, "belongs to node", "1", "5");
+    let error = rejected(&|c| c.min_free_disk_mib = 1 << 40).await;
+    assert_contains!(error, "MiB left", "free some space");
     let file = config.data_dir.join("identity.json");
     let text = std::fs::read(&file).unwrap();
     std::fs::write(&file, b"{").unwrap();
-    rejected(at(&config), &["identity.json", "empty data_dir"]).await;
+    assert_contains!(rejected(&|_| ()).await, "identity.json", "empty data_dir");
     std::fs::write(&file, text).unwrap();
     cluster.restart(0).await;
     cluster.leader().await;
@@ -345,9 +325,6 @@ async fn new_node_rejects_members_of_another_cluster() {
     ];
     let mut node = start(config.clone()).await.unwrap();
     let words = node.wait().await.unwrap_err().to_string();
-    assert!(
-        words.contains("cluster \"test\"") && words.contains("initial_members"),
-        "{words}"
-    );
+    assert_contains!(words, "cluster \"test\"", "initial_members");
     node.stop().await;
 }

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use cairn_index::{FeatureLevel, IndexState, LogIndex, codec};
 use cairn_proto::v1::{self, feed_frame::Frame};
+use cairn_testkit::{HANG, assert_contains, bounded, with_frozen_clock};
 use tonic::Streaming;
 
 use crate::agent::Agent;
-use crate::harness::{Cluster, TIMEOUT, channel};
-use crate::watch::Watch;
+use crate::harness::{Cluster, channel};
 
 /// A copy of the index, built from the feed as routers do.
 #[derive(Default)]
@@ -60,7 +60,7 @@ impl View {
     pub async fn reach(&mut self, stream: &mut Streaming<v1::FeedFrame>, index: u64) {
         let begun = Instant::now();
         while self.state.applied().0 < index {
-            assert!(begun.elapsed() < TIMEOUT);
+            assert!(begun.elapsed() < HANG);
             self.take(stream.message().await.unwrap().unwrap());
         }
     }
@@ -104,14 +104,8 @@ async fn idle_feed_sends_heartbeats_with_the_quorum_age() {
         let mut stream = follow(&cluster.address(i), 0, 0).await;
         // Nothing is written, so all frames after the snapshot are heartbeats. A slow machine may delay some.
         let (mut heartbeats, mut recent) = (0, 0);
-        let mut last = Watch::start();
         while heartbeats < 12 || recent < 6 {
-            let frame = tokio::time::timeout(TIMEOUT, stream.message()).await;
-            let frame = frame.expect("a heartbeat arrives").unwrap().unwrap();
-            if heartbeats > 1 {
-                last.within(Duration::from_millis(800), "a heartbeat");
-            }
-            last = Watch::start();
+            let frame = bounded("a heartbeat", stream.message()).await.unwrap().unwrap();
             heartbeats += 1;
             recent += u32::from(frame.quorum_age_ms < 1_000);
         }
@@ -127,10 +121,7 @@ async fn subscriber_of_another_cluster_is_rejected() {
         ..Default::default()
     };
     let status = client.follow(request).await.unwrap_err();
-    assert!(
-        status.message().contains("\"test\"") && status.message().contains("\"other\""),
-        "{status}"
-    );
+    assert_contains!(status.message(), "\"test\"", "\"other\"");
     let overlap = v1::OverlapRequest {
         pool: "nopool".to_owned(),
         ..Default::default()
@@ -154,19 +145,32 @@ async fn stalled_subscriber_does_not_delay_others() {
     drop(stalled);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
+async fn idle_feed_sends_a_heartbeat_every_250_ms() {
+    let cluster = Cluster::start(1).await;
+    let mut stream = follow(&cluster.address(0), 0, 0).await;
+    let heartbeats = async {
+        for _ in 0..40 {
+            tokio::time::advance(Duration::from_millis(250)).await;
+            stream.message().await.unwrap().unwrap();
+        }
+    };
+    with_frozen_clock("a heartbeat", heartbeats).await;
+}
+
+#[tokio::test]
 async fn stopping_node_ends_feeds_with_a_status() {
     let mut cluster = Cluster::start(1).await;
     let mut stream = follow(&cluster.address(0), 0, 0).await;
     stream.message().await.unwrap().unwrap();
-    let stopping = Watch::start();
-    cluster.stop(0).await;
-    stopping.within(Duration::from_secs(3), "the stop with an open stream");
-    loop {
-        match stream.message().await {
-            Ok(Some(_)) => {}
-            Ok(None) => panic!("the stream ended without a status"),
-            Err(status) => break assert!(status.message().contains("stopping"), "{status}"),
+    let ended = with_frozen_clock("the stream ends without a timeout", async {
+        loop {
+            match stream.message().await {
+                Ok(frame) => assert!(frame.is_some(), "the stream ended without a status"),
+                Err(status) => break status,
+            }
         }
-    }
+    });
+    let (status, ()) = tokio::join!(ended, cluster.stop(0));
+    assert_contains!(status.message(), "stopping");
 }

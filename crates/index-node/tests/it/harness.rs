@@ -2,28 +2,13 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use cairn_index_node::{Config, InitialMember, Running, start, start_on};
 use cairn_net::HeldPort;
 use cairn_net::security::{AuthChannel, Security};
 use cairn_proto::v1;
+use cairn_testkit::{eventually, tls, write_file};
 use tokio::net::TcpListener;
-
-/// Time limit of each condition; generous, for slow machines.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Waits until `check` returns a value.
-pub async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut check: impl FnMut() -> F) -> T {
-    let begun = Instant::now();
-    loop {
-        if let Some(value) = check().await {
-            return value;
-        }
-        assert!(begun.elapsed() < TIMEOUT, "timed out: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
 
 pub fn channel(address: &str) -> AuthChannel {
     Security::default().load().unwrap().client_channel(address).unwrap()
@@ -33,22 +18,32 @@ pub fn admin(address: &str) -> v1::admin_client::AdminClient<AuthChannel> {
     v1::admin_client::AdminClient::new(channel(address))
 }
 
+/// The status of a node; `None` if it doesn't reply.
+pub async fn status_of(address: &str) -> Option<v1::StatusReply> {
+    Some(admin(address).status(v1::StatusRequest {}).await.ok()?.into_inner())
+}
+
+/// The members that a node lists; `None` if it doesn't reply.
+pub async fn members_of(address: &str) -> Option<Vec<v1::Member>> {
+    let reply = admin(address).members(v1::MembersRequest {}).await.ok()?;
+    Some(reply.into_inner().members)
+}
+
+/// Waits until a node lists this many members, which all vote.
+pub async fn all_vote(address: &str, count: usize) {
+    eventually("all members vote", async || {
+        let members = members_of(address).await.unwrap_or_default();
+        members.len() == count && members.iter().all(|m| m.role == "leader" || m.role == "follower")
+    })
+    .await;
+}
+
 /// Files with a cluster token and a certificate for 127.0.0.1, until the directory is dropped.
 pub fn token_and_certificate() -> (tempfile::TempDir, Security) {
     let directory = tempfile::tempdir().unwrap();
-    let write = |name: &str, text: &str| {
-        let path = directory.path().join(name);
-        std::fs::write(&path, text).unwrap();
-        Some(path)
-    };
-    let cert = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
-    let security = Security {
-        cluster_token_file: write("token", "a-token-of-more-than-16-characters"),
-        tls_cert_file: write("cert", &cert.cert.pem()),
-        tls_key_file: write("key", &cert.signing_key.serialize_pem()),
-        tls_ca_file: write("ca", &cert.cert.pem()),
-        ..Security::default()
-    };
+    let token = write_file(&directory, "token", "a-token-of-more-than-16-characters");
+    let certificate = tls::Authority::default().certify(directory.path(), &["127.0.0.1"]);
+    let security = toml::from_str(&format!("cluster_token_file = {token:?}\n{certificate}")).unwrap();
     (directory, security)
 }
 
@@ -128,7 +123,7 @@ impl Cluster {
 
     /// Index of the leader in `nodes`, once it is ready.
     pub async fn leader(&self) -> usize {
-        eventually("a leader is ready", || async {
+        eventually("a leader is ready", async || {
             let leading = |(_, node): &(usize, &Running)| node.ready().is_ok() && node.member().role == "leader";
             self.running().find(leading).map(|(i, _)| i)
         })
@@ -147,13 +142,8 @@ impl Cluster {
     }
 
     pub async fn restart(&mut self, i: usize) {
-        let config = self.configs[i].clone();
-        self.nodes[i] = Some(
-            eventually("the node can start again", || async {
-                start(config.clone()).await.ok()
-            })
-            .await,
-        );
+        let started = eventually("the node starts again", async || start(self.configs[i].clone()).await).await;
+        self.nodes[i] = Some(started);
     }
 
     /// Gives stopped nodes new ports. `is_known` says that the other nodes' configurations have the new addresses.
@@ -192,7 +182,7 @@ impl Cluster {
 
     /// Waits until all running nodes have the same applied index and the same digest (INV-01).
     pub async fn agree(&self) -> (u64, String) {
-        eventually("all nodes have the same state", || async {
+        eventually("all nodes have the same state", async || {
             let mut seen: Vec<(u64, String)> = self
                 .running()
                 .map(|(_, node)| node.member())

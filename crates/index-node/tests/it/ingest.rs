@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use cairn_index::{BatchOutcome, Incarnation, RegisterOutcome, Seq};
 use cairn_proto::v1;
+use cairn_testkit::eventually;
 
 use crate::agent::{Agent, Push, ingest, register, spec};
-use crate::harness::{Cluster, admin, eventually};
+use crate::harness::{Cluster, admin, members_of, status_of};
 
 async fn answers(push: &mut Push, n: usize) -> Vec<BatchOutcome> {
     let mut all = Vec::new();
@@ -128,12 +129,8 @@ async fn second_agent_takes_over_after_the_lease_expires() {
 
     // Without renewals the lease expires, which the status of the worker shows.
     let leader = cluster.leader().await;
-    eventually("the lease expires", || async {
-        let status = admin(&cluster.address(leader))
-            .status(v1::StatusRequest {})
-            .await
-            .ok()?
-            .into_inner();
+    eventually("the lease expires", async || {
+        let status = status_of(&cluster.address(leader)).await?;
         (!status.workers[0].lease_live && status.workers[0].reason == "lease_lapsed").then_some(())
     })
     .await;
@@ -175,19 +172,13 @@ async fn expired_source_is_restored_by_renewal_or_removed() {
     let address = cluster.address(0);
     let mut agent = Agent::register(vec![address.clone()], "a").await;
     agent.push_until(1, 4).await;
-    let live = |wanted: bool| {
-        let address = address.clone();
-        async move {
-            let status = admin(&address).status(v1::StatusRequest {}).await.ok()?.into_inner();
-            (status.workers.first()?.lease_live == wanted).then_some(())
-        }
-    };
+    let live = async |wanted: bool| (status_of(&address).await?.workers.first()?.lease_live == wanted).then_some(());
     eventually("the lease expires", || live(false)).await;
     let renewing = agent.renewing(&address);
     eventually("the lease is restored", || live(true)).await;
     drop(renewing);
-    eventually("the source is removed after the grace", || async {
-        let status = admin(&address).status(v1::StatusRequest {}).await.ok()?.into_inner();
+    eventually("the source is removed after the grace", async || {
+        let status = status_of(&address).await?;
         status.workers.is_empty().then_some(())
     })
     .await;
@@ -234,13 +225,8 @@ async fn any_node_accepts_drains_and_policies() {
     );
     let status = client.status(v1::StatusRequest {}).await.unwrap().into_inner();
     assert!(status.workers[0].draining);
-    eventually("every member reports its status", || async {
-        let members = admin(&addresses[follower])
-            .members(v1::MembersRequest {})
-            .await
-            .ok()?
-            .into_inner()
-            .members;
+    eventually("every member reports its status", async || {
+        let members = members_of(&addresses[follower]).await?;
         let reports = |m: &v1::Member| ["leader", "follower"].contains(&m.role.as_str()) && m.applied_index > 0;
         (members.len() == 3 && members.iter().all(reports)).then_some(())
     })
@@ -284,11 +270,7 @@ async fn engines_that_an_agent_does_not_serve_are_removed() {
     };
     for _ in 0..2 {
         ingest(&addresses[0]).remove(request.clone()).await.unwrap();
-        let status = admin(&addresses[0])
-            .status(v1::StatusRequest {})
-            .await
-            .unwrap()
-            .into_inner();
+        let status = status_of(&addresses[0]).await.unwrap();
         let urls: Vec<&str> = status.workers.iter().map(|worker| worker.engine_url.as_str()).collect();
         assert_eq!(urls, ["http://b:8000", "http://c:8000"]);
     }

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use cairn_blocks::{BlockSize, ChunkRule, chunk_keys};
 use cairn_index::Query;
 use cairn_index_node::Config;
-use cairn_proto::v1;
+use cairn_testkit::eventually;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::agent::{register, spec};
 use crate::feed::{View, follow};
-use crate::harness::{Cluster, admin, eventually, token_and_certificate};
+use crate::harness::{Cluster, status_of, token_and_certificate};
 
 const MODEL: &str = "model";
 
@@ -59,12 +59,8 @@ async fn cluster(size: usize) -> (Cluster, Vec<SocketAddr>) {
     .await;
     let addresses: Vec<String> = (0..size).map(|i| cluster.address(i)).collect();
     register(&addresses, &spec("a", "a"), 0).await;
-    eventually("the cluster permits stores", || async {
-        let status = admin(&addresses[0])
-            .status(v1::StatusRequest {})
-            .await
-            .ok()?
-            .into_inner();
+    eventually("the cluster permits stores", async || {
+        let status = status_of(&addresses[0]).await?;
         (status.feature_level >= 2).then_some(())
     })
     .await;
@@ -236,9 +232,9 @@ async fn events_that_fail_without_a_majority_are_noticed_as_lost() {
         cluster.restart(i).await;
     }
     let next = json!({"batches": [instance.batch("access", "l1", &[2])]});
-    eventually("events are accepted again", || async {
+    eventually("events are accepted again", async || {
         let (status, _) = call(ports[left], "POST", "/events", &next).await;
-        (status == 200).then_some(())
+        status == 200
     })
     .await;
     assert_eq!(placed(ports[left], "l1", 0..5).await, [2]);

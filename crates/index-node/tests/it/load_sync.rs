@@ -1,10 +1,11 @@
 //! Load reports and reservations reach the feed of every node, and aren't written to the log.
 
 use cairn_proto::v1::{self, feed_frame::Frame, soft_frame};
+use cairn_testkit::HANG;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::harness::{Cluster, TIMEOUT, channel};
+use crate::harness::{Cluster, channel};
 
 fn router(n: u64) -> v1::SoftFrames {
     let workers = vec![v1::WorkerReservation {
@@ -46,7 +47,7 @@ async fn published_frames_reach_the_feed_of_every_node() {
         let mut stream = client.follow(v1::FollowRequest::default()).await.unwrap().into_inner();
         let begun = std::time::Instant::now();
         loop {
-            assert!(begun.elapsed() < TIMEOUT, "the frame doesn't arrive");
+            assert!(begun.elapsed() < HANG, "the frame doesn't arrive");
             n += 1;
             sender.try_send(router(n)).ok();
             match stream.message().await.unwrap().unwrap().frame.unwrap() {

@@ -1,9 +1,10 @@
 //! Members are added, removed and replaced during writes.
 
 use cairn_proto::v1;
+use cairn_testkit::eventually;
 
 use crate::agent::Agent;
-use crate::harness::{Cluster, admin, eventually};
+use crate::harness::{Cluster, admin, all_vote, members_of};
 
 fn add(id: u64, address: String) -> v1::AddMemberRequest {
     v1::AddMemberRequest { id, address }
@@ -38,29 +39,12 @@ async fn cluster_grows_to_three_and_shrinks_during_writes() {
     agent.addresses = others.clone();
     let upto = agent.acked + 10;
     agent.push_until(upto, 8).await;
-    eventually("the removed node isn't listed anymore", || async {
-        let members = admin(&others[0])
-            .members(v1::MembersRequest {})
-            .await
-            .ok()?
-            .into_inner()
-            .members;
+    eventually("the removed node isn't listed anymore", async || {
+        let members = members_of(&others[0]).await?;
         (members.len() == 2 && members.iter().all(|m| m.id != 1)).then_some(())
     })
     .await;
     cluster.agree().await;
-}
-
-async fn roles(address: &str) -> Option<Vec<String>> {
-    let reply = admin(address).members(v1::MembersRequest {}).await.ok()?;
-    Some(
-        reply
-            .into_inner()
-            .members
-            .into_iter()
-            .map(|member| member.role)
-            .collect(),
-    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -77,11 +61,7 @@ async fn nodes_that_join_together_all_become_voters() {
     });
     added.0.unwrap();
     added.1.unwrap();
-    eventually("all nodes vote", || async {
-        let roles = roles(&first).await?;
-        (roles.len() == 3 && !roles.iter().any(|role| role == "learner")).then_some(())
-    })
-    .await;
+    all_vote(&first, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -91,17 +71,13 @@ async fn node_whose_addition_was_interrupted_becomes_a_voter() {
     let joining = cluster.joining_node(2, "two").await;
     let joining = cluster.address(joining);
     // The operator gives up as soon as the node is listed.
-    eventually("the node is listed", || async {
+    eventually("the node is listed", async || {
         let adding = async { admin(&first).add_member(add(2, joining.clone())).await };
         let _ = tokio::time::timeout(std::time::Duration::from_millis(20), adding).await;
-        (roles(&first).await?.len() == 2).then_some(())
+        (members_of(&first).await?.len() == 2).then_some(())
     })
     .await;
-    eventually("it votes", || async {
-        let roles = roles(&first).await?;
-        (roles.len() == 2 && !roles.iter().any(|role| role == "learner")).then_some(())
-    })
-    .await;
+    all_vote(&first, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -138,16 +114,7 @@ async fn invalid_member_changes_are_rejected_with_the_reason() {
     rejected(admin(&address).replace_member(replace).await, "isn't a voter");
     admin(&address).add_member(add(4, fresh.clone())).await.unwrap();
     admin(&address).add_member(add(4, fresh)).await.unwrap();
-    assert_eq!(
-        admin(&address)
-            .members(v1::MembersRequest {})
-            .await
-            .unwrap()
-            .into_inner()
-            .members
-            .len(),
-        4
-    );
+    assert_eq!(members_of(&address).await.unwrap().len(), 4);
     let alone = Cluster::start(1).await;
     rejected(
         admin(&alone.address(0))

@@ -4,8 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use cairn_index_node::start;
+use cairn_testkit::eventually;
 
-use crate::harness::{eventually, node_config};
+use crate::harness::node_config;
 
 /// Copies a directory with its subdirectories.
 fn copy(from: &Path, to: &Path) {

@@ -3,22 +3,17 @@
 use cairn_net::security::Security;
 use cairn_proto::v1;
 
-use crate::harness::{Cluster, TIMEOUT, token_and_certificate};
+use crate::harness::{Cluster, token_and_certificate};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_with_token_and_tls_rejects_other_callers() {
     let (_directory, security) = token_and_certificate();
-    let starting = Cluster::start_with(3, |config| config.security = security.clone());
-    let cluster = tokio::time::timeout(TIMEOUT, starting).await.unwrap();
+    let cluster = Cluster::start_with(3, |config| config.security = security.clone()).await;
     cluster.agree().await;
-    let call = |security: Security| {
-        let address = cluster.address(0);
-        async move {
-            let channel = security.load().unwrap().client_channel(&address).unwrap();
-            v1::admin_client::AdminClient::new(channel)
-                .members(v1::MembersRequest {})
-                .await
-        }
+    let call = async |security: Security| {
+        let channel = security.load().unwrap().client_channel(&cluster.address(0)).unwrap();
+        let mut admin = v1::admin_client::AdminClient::new(channel);
+        admin.members(v1::MembersRequest {}).await
     };
     assert_eq!(call(security.clone()).await.unwrap().into_inner().members.len(), 3);
     let no_token = Security {

@@ -1,29 +1,15 @@
 //! Nodes start in any order, at new addresses, or without their data, and find each other.
 
-use std::time::Duration;
-
 use cairn_index_node::{Config, Running, start, start_on};
 use cairn_net::HeldPort;
 use cairn_proto::v1;
+use cairn_testkit::{bounded, eventually};
 use tokio::net::TcpListener;
 
 use crate::agent::Agent;
-use crate::harness::{Cluster, TIMEOUT, admin, eventually, initial_members, node_config};
+use crate::harness::{Cluster, admin, all_vote, initial_members, members_of, node_config};
 
 const BLOCKS: u64 = 8;
-
-async fn members(address: &str) -> Option<Vec<v1::Member>> {
-    let reply = admin(address).members(v1::MembersRequest {}).await.ok()?;
-    Some(reply.into_inner().members)
-}
-
-async fn voters(address: &str) -> usize {
-    let members = members(address).await.unwrap_or_default();
-    members
-        .iter()
-        .filter(|m| m.role == "leader" || m.role == "follower")
-        .count()
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_form_a_cluster_each_after_the_one_before_is_ready() {
@@ -37,16 +23,16 @@ async fn nodes_form_a_cluster_each_after_the_one_before_is_ready() {
         };
         let listener = TcpListener::bind(port.address()).await.unwrap();
         let node = start_on(config, listener).await.unwrap();
-        eventually("the node is ready", || async { node.ready().ok() }).await;
+        eventually("the node is ready", async || node.ready().ok()).await;
         nodes.push(node);
     }
     let first = ports[0].address().to_string();
-    eventually("all nodes vote", || async { (voters(&first).await == 3).then_some(()) }).await;
+    all_vote(&first, 3).await;
     let mut agent = Agent::register(vec![first], "a").await;
     agent.push_until(10, BLOCKS).await;
     for port in &ports {
         let address = port.address().to_string();
-        eventually("the node has the last batch", || async {
+        eventually("the node has the last batch", async || {
             let cached = agent.cached_tokens(&address, 10, BLOCKS).await.ok()?;
             (u64::from(cached) == BLOCKS * 16).then_some(())
         })
@@ -113,8 +99,8 @@ async fn wrong_address_of_a_member_is_corrected_when_it_runs() {
 
 async fn expect_recorded_addresses(cluster: &Cluster) {
     let expected: Vec<String> = (0..3).map(|i| cluster.address(i)).collect();
-    eventually("the membership has the new addresses", || async {
-        let members = members(&cluster.address(0)).await?;
+    eventually("the membership has the new addresses", async || {
+        let members = members_of(&cluster.address(0)).await?;
         let found: Vec<&String> = members.iter().map(|member| &member.address).collect();
         expected.iter().all(|address| found.contains(&address)).then_some(())
     })
@@ -132,10 +118,7 @@ async fn node_that_lost_its_data_joins_again() {
         std::fs::remove_dir_all(&cluster.configs[victim].data_dir).unwrap();
         cluster.restart(victim).await;
         let other = cluster.address((victim + 1) % 3);
-        eventually("the node votes again", || async {
-            (voters(&other).await == 3).then_some(())
-        })
-        .await;
+        all_vote(&other, 3).await;
         let upto = agent.acked + 10;
         agent.push_until(upto, BLOCKS).await;
         cluster.agree().await;
@@ -152,17 +135,14 @@ async fn node_with_a_replaced_data_directory_says_so() {
     std::fs::rename(&data_dir, &saved).unwrap();
     cluster.restart(victim).await;
     let other = cluster.address((victim + 1) % 3);
-    eventually("the node votes again", || async {
-        (voters(&other).await == 3).then_some(())
-    })
-    .await;
+    all_vote(&other, 3).await;
     let find = |(i, node): (usize, &Running)| (i == victim).then(|| node.ready());
-    eventually("it is ready", || async { cluster.running().find_map(find)?.ok() }).await;
+    eventually("it is ready", async || cluster.running().find_map(find)?.ok()).await;
     cluster.stop(victim).await;
     std::fs::remove_dir_all(&data_dir).unwrap();
     std::fs::rename(&saved, &data_dir).unwrap();
     cluster.restart(victim).await;
-    eventually("it names the cause", || async {
+    eventually("it names the cause", async || {
         let reason = cluster.running().find_map(find)?.err()?;
         reason.contains("another data directory").then_some(())
     })
@@ -181,7 +161,7 @@ async fn second_node_with_the_same_id_stops_and_names_it() {
         ..cluster.configs[0].clone()
     };
     let mut copy = start(copied).await.unwrap();
-    let ended = tokio::time::timeout(TIMEOUT, copy.wait()).await.unwrap();
+    let ended = bounded("the node stops", copy.wait()).await;
     let words = ended.unwrap_err().to_string();
     assert!(words.contains("node_id") && words.contains("is node 1"), "{words}");
     copy.stop().await;
@@ -201,9 +181,9 @@ async fn node_says_what_it_waits_for() {
     };
     let node = start(config).await.unwrap();
     let first = ports[0].address().to_string();
-    eventually("the node names the missing one", || async {
+    eventually("the node names the missing one", async || {
         let reason = node.ready().unwrap_err();
-        let members = members(&node.address.to_string()).await?;
+        let members = members_of(&node.address.to_string()).await?;
         let is_named = |text: &str| text.contains("node 1") && text.contains(&first);
         (is_named(&reason) && members.len() == 1 && is_named(&members[0].disk_alarm)).then_some(())
     })
@@ -224,12 +204,10 @@ async fn lone_new_cluster_gives_way_to_the_older_one() {
     std::fs::remove_dir_all(&cluster.configs[0].data_dir).unwrap();
     cluster.restart(0).await;
     let mut lone = cluster.nodes[0].take().unwrap();
-    eventually("it creates a new cluster", || async { lone.ready().ok() }).await;
+    eventually("it creates a new cluster", async || lone.ready().ok()).await;
     cluster.restart(1).await;
     cluster.restart(2).await;
-    let ended = tokio::time::timeout(Duration::from_secs(60), lone.wait())
-        .await
-        .unwrap();
+    let ended = bounded("the node stops", lone.wait()).await;
     let words = ended.unwrap_err().to_string();
     assert!(words.contains("older cluster") && words.contains("data_dir"), "{words}");
     lone.stop().await;

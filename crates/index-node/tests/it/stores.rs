@@ -2,9 +2,10 @@
 
 use cairn_index::RegisterOutcome;
 use cairn_proto::v1;
+use cairn_testkit::{assert_contains, eventually};
 
 use crate::agent::{register, spec};
-use crate::harness::{Cluster, admin, channel, eventually};
+use crate::harness::{Cluster, admin, channel};
 
 fn store_spec() -> v1::SourceSpec {
     let mut spec = spec("a", "agent");
@@ -34,14 +35,11 @@ async fn store_is_registered_once_all_subscribers_can_read_it() {
     let RegisterOutcome::Invalid { reason } = register(&addresses, &store_spec(), 0).await.outcome else {
         panic!("the old router can't read the registration");
     };
-    assert!(
-        reason.contains("feature level 2") && reason.contains("upgrade subscriber old-router"),
-        "{reason}"
-    );
+    assert_contains!(reason, "feature level 2", "upgrade subscriber old-router");
     drop(frames);
-    eventually("the store is registered after the old router is gone", || async {
+    eventually("the store is registered after the old router is gone", async || {
         let answer = register(&addresses, &store_spec(), 0).await;
-        matches!(answer.outcome, RegisterOutcome::Registered { .. }).then_some(())
+        matches!(answer.outcome, RegisterOutcome::Registered { .. })
     })
     .await;
     let request = v1::StatusRequest {};

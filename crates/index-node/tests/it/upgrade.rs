@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use cairn_net::HeldPort;
 use cairn_proto::v1;
+use cairn_testkit::eventually;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::agent::Agent;
-use crate::harness::{admin, channel, eventually};
+use crate::harness::{admin, channel};
 use crate::process;
 use crate::watch::{Watch, exceeds};
 

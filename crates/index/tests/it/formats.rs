@@ -1,15 +1,13 @@
 //! Golden files of the stored formats. `CAIRN_BLESS=1` writes them; a released file never changes.
 
-use crate::support;
-
-use std::path::Path;
-
-use crate::support::{spec, store_spec};
 use cairn_blocks::{BlockKey, ClusterSeed, Depth};
 use cairn_index::codec::{check_supported, decode_command, decode_snapshot, encode_command, encode_snapshot};
 use cairn_index::{
     Batch, Command, FeatureLevel, HolderId, Incarnation, IndexState, LogIndex, Op, Reach, Reply, Seq, SourceId, Tier,
 };
+use cairn_testkit::{assert_contains, golden};
+
+use crate::support::{self, spec, store_spec};
 
 /// A state with one source that holds a chain of blocks, and with a store if the level allows it.
 fn state(level: FeatureLevel) -> IndexState {
@@ -62,15 +60,10 @@ fn snapshots_of_all_versions_are_read_and_written_unchanged() {
         (2, FeatureLevel(1)),
         (3, FeatureLevel::STORES),
     ] {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/snapshot_v{version}.bin"));
         let (state, written) = (state(level), encoded(&state(level)));
-        if std::env::var_os("CAIRN_BLESS").is_some() {
-            std::fs::write(&path, &written).unwrap();
-        }
-        let golden = std::fs::read(&path).unwrap();
-        assert_eq!(golden[8], version);
-        assert!(golden == written, "the encoding of version {version} changed");
-        let read = decode_snapshot(&golden[..]).unwrap();
+        golden(format!("tests/golden/snapshot_v{version}.bin"), &written);
+        assert_eq!(written[8], version);
+        let read = decode_snapshot(&written[..]).unwrap();
         assert_eq!(read.digest(), state.digest());
         assert_eq!(read.registry().feature_level, level);
     }
@@ -86,10 +79,7 @@ fn formats_of_newer_versions_are_named() {
         level: FeatureLevel(FeatureLevel::LATEST.0 + 1),
     });
     let message = check_supported(&next).unwrap_err().to_string();
-    assert!(
-        message.contains("feature level") && message.contains("supports"),
-        "{message}"
-    );
+    assert_contains!(message, "feature level", "supports");
     for newer in [[known[0] + 1, known[1]], [known[0], 200]] {
         check_supported(&newer).unwrap_err();
     }
@@ -101,14 +91,9 @@ fn formats_of_newer_versions_are_named() {
 
 #[test]
 fn registration_of_a_store_is_written_unchanged() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/register_store.bin");
     let spec = store_spec(2, 256, Tier::Cpu, Reach::Host("host-1".into()));
     let command = Command::RegisterSource { spec, resume: None };
     let written = encode_command(&command);
-    if std::env::var_os("CAIRN_BLESS").is_some() {
-        std::fs::write(&path, &written).unwrap();
-    }
-    let golden = std::fs::read(&path).unwrap();
-    assert!(golden == written, "the encoding changed");
-    assert_eq!(decode_command(&golden).unwrap(), command);
+    golden("tests/golden/register_store.bin", &written);
+    assert_eq!(decode_command(&written).unwrap(), command);
 }

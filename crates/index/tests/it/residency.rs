@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use cairn_blocks::{BlockKey, Depth};
 use cairn_index::oracle::Oracle;
 use cairn_index::{HolderId, Residency};
+use cairn_testkit::env_or;
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -314,8 +315,8 @@ fn shrink_and_keep(mut steps: Vec<Step>) -> String {
 #[test]
 fn a_million_random_changes_match_model() {
     const STEPS: usize = 2_000;
-    let worlds: u64 = std::env::var("CAIRN_FUZZ_WORLDS").map_or(500, |n| n.parse().unwrap());
-    let first: u64 = std::env::var("CAIRN_FUZZ_SEED").map_or(0, |n| n.parse().unwrap());
+    let worlds: u64 = env_or("CAIRN_FUZZ_WORLDS", 500);
+    let first: u64 = env_or("CAIRN_FUZZ_SEED", 0);
     for seed in first..first + worlds {
         let mut rng = SmallRng::seed_from_u64(seed);
         // Some cases mostly add blocks, some mostly remove them, and some have a single holder.

@@ -1,16 +1,14 @@
 //! The state machine: registrations, incarnations, sequence numbers and digests.
 
-use crate::support::*;
 use cairn_blocks::{BlockSize, ClusterSeed, Depth};
 use cairn_index::{
     BatchOutcome, Command, DegradedReason, FeatureLevel, HolderSpec, Incarnation, IndexState, LeaseState, LogIndex, Op,
     Query, Reach, RegisterOutcome, Reply, Seq, SourceId, SourceSpec, SyncState, Tier, WorkerId,
 };
+use cairn_testkit::assert_contains;
+use cairn_testkit::sources::apply;
 
-fn apply(state: &mut IndexState, command: &Command) -> Reply {
-    let at = LogIndex(state.applied().0 + 1);
-    state.apply(at, command)
-}
+use crate::support::*;
 
 fn gpu_tokens(state: &IndexState, worker: WorkerId, range: std::ops::Range<u64>) -> u32 {
     let keys = keys(range);
@@ -492,10 +490,7 @@ fn store_is_rejected_until_the_feature_level_is_on() {
     let RegisterOutcome::Invalid { reason } = outcome(&mut state, spec.clone(), None) else {
         panic!("an old member would not understand the store");
     };
-    assert!(
-        reason.contains("feature level 2") && reason.contains("upgrade"),
-        "{reason}"
-    );
+    assert_contains!(reason, "feature level 2", "upgrade");
     let level = FeatureLevel::STORES;
     apply(&mut state, &Command::SetFeatureLevel { level });
     register(&mut state, spec);

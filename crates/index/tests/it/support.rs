@@ -1,49 +1,21 @@
 //! Registrations and batches for the tests of the state machine.
 
-use cairn_blocks::{BlockKey, BlockSize, Depth};
+use cairn_blocks::{BlockKey, Depth};
 use cairn_index::{
-    Batch, BatchOutcome, Command, FeatureLevel, HolderId, HolderSpec, Incarnation, IndexState, LogIndex, Op, PoolSpec,
-    Reach, RegisterOutcome, Reply, Role, Seq, SourceId, SourceSpec, Tier, WorkerId, WorkerSpec,
+    Batch, BatchOutcome, Command, FeatureLevel, HolderId, HolderSpec, Incarnation, IndexState, LogIndex, Op, Reach,
+    RegisterOutcome, Reply, Role, Seq, SourceId, SourceSpec, Tier, WorkerId, WorkerSpec,
 };
+use cairn_testkit::sources;
 
 pub fn spec(n: u32) -> SourceSpec {
-    SourceSpec {
-        name: format!("http://10.0.0.{n}:8000#0"),
-        agent: format!("agent-{n}"),
-        pool: PoolSpec {
-            name: "llama".into(),
-            models: vec!["llama".into()],
-            block_size: BlockSize::new(16).unwrap(),
-            max_model_len: Some(32_768),
-            model_root: None,
-        },
-        worker: WorkerSpec {
-            engine_url: format!("http://10.0.0.{n}:8000"),
-            rank: 0,
-            ranks: 1,
-            host: format!("host-{}", n / 2),
-            role: Role::Both,
-            engine_kind: "vllm".into(),
-            engine_block_size: 16,
-            capacity_blocks: 1024,
-            max_num_seqs: 8,
-            max_batched_tokens: 2048,
-            adapters: vec![],
-            bootstrap: None,
-        },
-        holders: vec![
-            HolderSpec {
-                tier: Tier::Gpu,
-                fetch_unit: 16,
-                reach: Reach::Worker,
-            },
-            HolderSpec {
-                tier: Tier::Cpu,
-                fetch_unit: 16,
-                reach: Reach::Worker,
-            },
-        ],
-    }
+    let mut spec = sources::engine(&format!("http://10.0.0.{n}:8000"), "llama", 16, &[Tier::Gpu, Tier::Cpu]);
+    spec.agent = format!("agent-{n}");
+    spec.pool.max_model_len = Some(32_768);
+    spec.worker.host = format!("host-{}", n / 2);
+    spec.worker.capacity_blocks = 1024;
+    spec.worker.max_num_seqs = 8;
+    spec.worker.max_batched_tokens = 2048;
+    spec
 }
 
 /// A store with chunks of `tokens` tokens. Its content is separate from that of other stores.
@@ -88,8 +60,7 @@ pub struct Registered {
 }
 
 pub fn outcome(state: &mut IndexState, spec: SourceSpec, resume: Option<Incarnation>) -> RegisterOutcome {
-    let at = LogIndex(state.applied().0 + 1);
-    match state.apply(at, &Command::RegisterSource { spec, resume }) {
+    match sources::apply(state, &Command::RegisterSource { spec, resume }) {
         Reply::Register(outcome) => outcome,
         other => panic!("{other:?}"),
     }
@@ -121,14 +92,13 @@ pub fn registered(outcome: RegisterOutcome) -> Registered {
 }
 
 pub fn push(state: &mut IndexState, of: &Registered, seq: u64, ops: Vec<Op>) -> BatchOutcome {
-    let at = LogIndex(state.applied().0 + 1);
     let batch = Batch {
         source: of.source,
         incarnation: of.incarnation,
         seq: Seq(seq),
         ops,
     };
-    match state.apply(at, &Command::Batches(vec![batch])) {
+    match sources::apply(state, &Command::Batches(vec![batch])) {
         Reply::Batches(mut outcomes) => outcomes.pop().unwrap(),
         other => panic!("{other:?}"),
     }

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use cairn_blocks::{BlockSize, ClusterSeed, chunk_key};
+use cairn_blocks::{ClusterSeed, chunk_key};
 use cairn_index::{
-    BatchOutcome, Command, DegradedReason, FeatureLevel, HolderDigest, HolderSpec, IndexState, LogIndex, Op, PoolSpec,
-    Reach, RegisterOutcome, Reply, Role, SourceSpec, SyncState, Tier, WorkerSpec,
+    BatchOutcome, Command, DegradedReason, FeatureLevel, HolderDigest, IndexState, Op, Reach, Reply, SyncState, Tier,
 };
-use cairn_ingest::{AuditOutcome, ChunkId, ChunkPart, ChunkSource, Effect, HolderAudit, Millis, Registration};
+use cairn_ingest::{AuditOutcome, ChunkId, ChunkPart, ChunkSource, Effect, HolderAudit, Millis};
+use cairn_testkit::sources;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -45,7 +45,6 @@ fn complete(keys: &BTreeSet<Key>) -> BTreeSet<u64> {
 
 struct Rig {
     index: IndexState,
-    log: u64,
     source: ChunkSource,
     /// Batches that the index hasn't answered.
     stores: usize,
@@ -56,55 +55,23 @@ impl Rig {
     fn new() -> Self {
         let mut rig = Self {
             index: IndexState::new(),
-            log: 0,
             source: ChunkSource::new(POOL),
             stores: 0,
             clears: 0,
         };
         let cluster = "test".to_owned();
-        rig.apply(&Command::InitCluster { cluster, seed: SEED });
-        rig.apply(&Command::SetFeatureLevel {
-            level: FeatureLevel::LATEST,
-        });
+        sources::apply(&mut rig.index, &Command::InitCluster { cluster, seed: SEED });
+        sources::apply(
+            &mut rig.index,
+            &Command::SetFeatureLevel {
+                level: FeatureLevel::LATEST,
+            },
+        );
         rig
     }
 
-    fn apply(&mut self, command: &Command) -> Reply {
-        self.log += 1;
-        self.index.apply(LogIndex(self.log), command)
-    }
-
     fn register(&mut self, resume: bool) {
-        let spec = SourceSpec {
-            name: "redis://store:6379".into(),
-            agent: "agent".into(),
-            pool: PoolSpec {
-                name: POOL.into(),
-                models: vec!["model".into()],
-                block_size: BlockSize::DEFAULT,
-                max_model_len: None,
-                model_root: None,
-            },
-            worker: WorkerSpec {
-                engine_url: "redis://store:6379".into(),
-                rank: 0,
-                ranks: 1,
-                host: "host".into(),
-                role: Role::Store,
-                engine_kind: "lmcache; chunk=256; hash=builtin".into(),
-                engine_block_size: 256,
-                capacity_blocks: 0,
-                max_num_seqs: 0,
-                max_batched_tokens: 0,
-                adapters: Vec::new(),
-                bootstrap: None,
-            },
-            holders: vec![HolderSpec {
-                tier: Tier::Shared,
-                fetch_unit: 256,
-                reach: Reach::Pool,
-            }],
-        };
+        let spec = sources::store("store", POOL, Tier::Shared, Reach::Pool);
         let known = self
             .index
             .registry()
@@ -113,24 +80,7 @@ impl Rig {
             .next()
             .map(|source| source.incarnation);
         let resume = known.filter(|_| resume);
-        let Reply::Register(RegisterOutcome::Registered {
-            source,
-            incarnation,
-            holders,
-            seq,
-            resumed,
-            ..
-        }) = self.apply(&Command::RegisterSource { spec, resume })
-        else {
-            panic!("the registration was rejected");
-        };
-        let registration = Registration {
-            source,
-            incarnation,
-            holders,
-            seq,
-            resumed,
-        };
+        let (_, registration) = sources::register(&mut self.index, spec, resume);
         self.source.registered(registration, SEED);
     }
 
@@ -140,7 +90,7 @@ impl Rig {
             self.stores += batch.ops.iter().filter(|op| matches!(op, Op::Store { .. })).count();
             self.clears += batch.ops.iter().filter(|op| matches!(op, Op::Clear { .. })).count();
             let (incarnation, seq) = (batch.incarnation, batch.seq);
-            let Reply::Batches(outcomes) = self.apply(&Command::Batches(vec![batch])) else {
+            let Reply::Batches(outcomes) = sources::apply(&mut self.index, &Command::Batches(vec![batch])) else {
                 panic!()
             };
             if random.random_bool(0.1) {
@@ -286,7 +236,7 @@ fn emptied_store_needs_one_op() {
     while let Some(batch) = rig.source.next_batch().cloned() {
         assert!(batch.ops.len() <= 2, "{} ops", batch.ops.len());
         let (incarnation, seq) = (batch.incarnation, batch.seq);
-        rig.apply(&Command::Batches(vec![batch]));
+        sources::apply(&mut rig.index, &Command::Batches(vec![batch]));
         let applied = BatchOutcome::Applied {
             unknown_anchors: vec![],
         };

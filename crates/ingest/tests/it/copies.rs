@@ -1,11 +1,10 @@
 //! Copy counts per tier, and the limits of mirror and quarantine.
 
-use std::time::Duration;
-
-use crate::rig::{Options, Rig, batch, hashes, offload, remove, remove_from, store, stored, tokens};
 use cairn_index::{DegradedReason, SyncState, Tier};
 use cairn_ingest::{AuditOutcome, EngineEvent, Medium, RefusalReason, Removed, Stored};
-use cairn_testkit::computation::computed_within;
+use cairn_testkit::instructions;
+
+use crate::rig::{Options, Rig, batch, hashes, offload, remove, remove_from, store, stored, tokens};
 
 #[test]
 fn block_stays_until_its_last_copy_is_removed() {
@@ -259,16 +258,14 @@ fn quarantine_is_bounded_and_counts_dropped_blocks() {
 }
 
 #[test]
-fn many_blocks_below_an_unknown_one_are_placed_in_linear_time() {
-    const BLOCKS: u32 = 60_000;
+#[ignore = "needs valgrind"]
+fn many_blocks_below_an_unknown_one_are_placed_in_linear_time_needs_valgrind() {
     let question = |i: u32| store(&[u64::from(i) + 2], Some(1), &tokens(i * 16 + 16, 16), 16);
-    let orphans = batch(0, (0..BLOCKS).map(question).collect());
-    let parent = batch(1, vec![store(&[1], None, &tokens(0, 16), 16)]);
-    let blocks = computed_within(Duration::from_millis(500), "placing the blocks", || {
-        let mut rig = Rig::with_defaults();
-        rig.live(0, orphans.clone());
-        rig.live(0, parent.clone());
-        rig.members[0].source.stats().blocks
+    let orphans = |blocks| (0..blocks as u32).map(question).collect::<Vec<_>>();
+    instructions::assert_linear(4_000, orphans, |orphans| {
+        let (mut rig, blocks) = (Rig::with_defaults(), orphans.len() as u64);
+        rig.live(0, batch(0, orphans));
+        rig.live(0, batch(1, vec![store(&[1], None, &tokens(0, 16), 16)]));
+        assert_eq!(rig.members[0].source.stats().blocks, blocks + 1);
     });
-    assert_eq!(blocks, u64::from(BLOCKS) + 1);
 }

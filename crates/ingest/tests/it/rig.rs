@@ -2,13 +2,13 @@
 
 use cairn_blocks::{BlockKey, BlockSize, Chain, ClusterSeed, MediaSpan, Namespace, Token};
 use cairn_index::{
-    BatchOutcome, Command, HolderSpec, IndexState, LogIndex, PoolSpec, Query, Reach, RegisterOutcome, Reply, Role, Seq,
-    SourceSpec, SyncState, Tier, WorkerId, WorkerOverlap, WorkerSpec,
+    BatchOutcome, Command, IndexState, Query, Reply, Seq, SourceSpec, SyncState, Tier, WorkerId, WorkerOverlap,
 };
 use cairn_ingest::{
-    AuditOutcome, Effect, EngineEvent, EngineHash, EventBatch, HolderAudit, Medium, Millis, Registration, Removed,
-    ReplayEnd, Source, SourceConfig, Stored,
+    AuditOutcome, Effect, EngineEvent, EngineHash, EventBatch, HolderAudit, Medium, Millis, Removed, ReplayEnd, Source,
+    SourceConfig, Stored,
 };
+use cairn_testkit::sources;
 
 pub const SEED: ClusterSeed = ClusterSeed(7);
 pub const POOL: &str = "pool";
@@ -29,7 +29,6 @@ pub struct Rig {
     /// Ops and batches that were sent.
     pub ops: usize,
     pub batches: usize,
-    at: u64,
     block_size: BlockSize,
 }
 
@@ -74,13 +73,15 @@ impl Rig {
             now: Millis(1_000),
             ops: 0,
             batches: 0,
-            at: 0,
             block_size: BlockSize::new(options.block_size).unwrap(),
         };
-        rig.apply(&Command::InitCluster {
-            cluster: "test".into(),
-            seed: SEED,
-        });
+        sources::apply(
+            &mut rig.index,
+            &Command::InitCluster {
+                cluster: "test".into(),
+                seed: SEED,
+            },
+        );
         rig.join(options);
         rig
     }
@@ -101,35 +102,12 @@ impl Rig {
         i
     }
 
-    fn apply(&mut self, command: &Command) -> Reply {
-        self.at += 1;
-        self.index.apply(LogIndex(self.at), command)
-    }
-
     pub fn register(&mut self, i: usize) {
         let resume = self.members[i].source.resume();
         let spec = self.members[i].spec.clone();
-        match self.apply(&Command::RegisterSource { spec, resume }) {
-            Reply::Register(RegisterOutcome::Registered {
-                source,
-                incarnation,
-                worker,
-                holders,
-                seq,
-                resumed,
-            }) => {
-                self.members[i].worker = worker;
-                let registration = Registration {
-                    source,
-                    incarnation,
-                    holders,
-                    seq,
-                    resumed,
-                };
-                self.members[i].source.registered(self.now, registration);
-            }
-            other => panic!("registration failed: {other:?}"),
-        }
+        let (worker, registration) = sources::register(&mut self.index, spec, resume);
+        self.members[i].worker = worker;
+        self.members[i].source.registered(self.now, registration);
     }
 
     /// Connects to an engine that hasn't sent a message yet.
@@ -191,7 +169,7 @@ impl Rig {
                 let (incarnation, seq) = (batch.incarnation, batch.seq);
                 self.batches += 1;
                 self.ops += batch.ops.len();
-                let Reply::Batches(outcomes) = self.apply(&Command::Batches(vec![batch])) else {
+                let Reply::Batches(outcomes) = sources::apply(&mut self.index, &Command::Batches(vec![batch])) else {
                     panic!("no answer")
                 };
                 assert!(
@@ -305,40 +283,11 @@ pub fn config(options: &Options) -> SourceConfig {
 }
 
 fn spec(i: usize, options: &Options) -> SourceSpec {
-    SourceSpec {
-        name: format!("http://engine-{i}:8000#0"),
-        agent: "agent".into(),
-        pool: PoolSpec {
-            name: POOL.into(),
-            models: vec!["model".into()],
-            block_size: BlockSize::new(options.block_size).unwrap(),
-            max_model_len: None,
-            model_root: None,
-        },
-        worker: WorkerSpec {
-            engine_url: format!("http://engine-{i}:8000"),
-            rank: 0,
-            ranks: 1,
-            host: "host".into(),
-            role: Role::Both,
-            engine_kind: "vllm".into(),
-            engine_block_size: options.block_size,
-            capacity_blocks: options.capacity,
-            max_num_seqs: 0,
-            max_batched_tokens: 0,
-            adapters: Vec::new(),
-            bootstrap: None,
-        },
-        holders: options
-            .tiers
-            .iter()
-            .map(|tier| HolderSpec {
-                tier: *tier,
-                fetch_unit: 1,
-                reach: Reach::Worker,
-            })
-            .collect(),
-    }
+    let url = format!("http://engine-{i}:8000");
+    let mut spec = sources::engine(&url, POOL, options.block_size, &options.tiers);
+    spec.worker.capacity_blocks = options.capacity;
+    spec.holders.iter_mut().for_each(|holder| holder.fetch_unit = 1);
+    spec
 }
 
 /// A message whose content hash depends on its number.

@@ -1,14 +1,13 @@
 //! Tests complete replays: they are reproducible, and policies rank as their cache use suggests.
 #![allow(clippy::print_stderr)]
 
-use cairn_testkit::computation;
-
 use std::ops::ControlFlow;
 
 use cairn_replay::engine_model::Micros;
 use cairn_replay::trace::{ReadOptions, Trace, read, synthetic};
 use cairn_replay::{Model, Options, Report, Scenario};
 use cairn_routing::PolicyConfig;
+use cairn_testkit::instructions;
 
 fn run(trace: &Trace, policies: &[&str], options: &Options) -> Report {
     let runs = policies.iter().map(|name| {
@@ -319,29 +318,21 @@ fn html_report_is_self_contained_and_escaped() {
 }
 
 #[test]
-fn mooncake_conversation_replays_within_seconds() {
-    let Ok(folder) = std::env::var("CAIRN_DATA") else {
-        use std::io::Write as _;
-        // Writes to stderr directly, because `eprintln!` is captured in passing tests.
-        let _ = writeln!(
-            std::io::stderr(),
-            "SKIPPED: mooncake_conversation_replays_within_seconds: set CAIRN_DATA=<folder of traces>"
-        );
-        return;
-    };
-    let file = std::fs::File::open(format!("{folder}/mooncake_conversation.jsonl.gz")).unwrap();
-    let trace = read("mooncake_conversation", file, &ReadOptions::default())
-        .unwrap()
-        .faster(2.0);
+#[ignore = "needs CAIRN_DATA"]
+fn mooncake_conversation_has_its_known_reuse_needs_data() {
+    let trace = crate::targets::data("mooncake_conversation.jsonl.gz").faster(2.0);
     assert_eq!((trace.rows.len(), trace.block), (12_031, 512));
     let options = Options {
         model: Model::Reference,
         ..Options::default()
     };
-    let limit = std::time::Duration::from_secs(5);
-    let report = computation::computed_within(limit, "replaying the conversation trace", || {
-        run(&trace, &["kv"], &options)
-    });
+    let report = run(&trace, &["kv"], &options);
     eprintln!("{}", report.table());
     assert!((report.oracle_hit - 0.374).abs() < 0.01, "{}", report.oracle_hit);
+}
+
+#[test]
+#[ignore = "needs valgrind"]
+fn work_grows_linearly_with_requests_needs_valgrind() {
+    instructions::assert_linear(500, contexts, |trace| run(&trace, &["kv"], &options()));
 }

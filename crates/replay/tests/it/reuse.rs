@@ -4,17 +4,15 @@
 use std::sync::Arc;
 
 use cairn_blocks::{BlockSize, Chain, ClusterSeed, Namespace, Token};
-use cairn_index::{
-    Command, HolderSpec, IndexState, LogIndex, PoolSpec, Query, Reach, RegisterOutcome, Reply, Role, SourceSpec,
-    SyncState, Tier, WorkerSpec,
-};
+use cairn_index::{Command, IndexState, LogIndex, Query, Reply, SourceSpec, SyncState, Tier};
 use cairn_ingest::{
-    Effect, EngineEvent, EngineHash, EngineReuse, EventBatch, Millis, Registration, Removed, ReplayEnd, Source,
-    SourceConfig, SpecKind, Stored,
+    Effect, EngineEvent, EngineHash, EngineReuse, EventBatch, Millis, Removed, ReplayEnd, Source, SourceConfig,
+    SpecKind, Stored,
 };
 use cairn_replay::engine_model::{
     CacheEvent, Completion, CpuStorePolicy, CpuTierConfig, EngineModel, Medium, Micros, ModelConfig, Request, RequestId,
 };
+use cairn_testkit::sources;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -51,7 +49,7 @@ impl Rig {
             config,
             is_described,
             source: Source::new(source_config(), NOW),
-            spec: source_spec(),
+            spec: sources::engine("http://engine:8000", POOL, BLOCK, &[Tier::Gpu, Tier::Cpu]),
             reuse: EngineReuse::default(),
             index,
             now: Micros(0),
@@ -63,34 +61,12 @@ impl Rig {
         rig
     }
 
-    fn apply(&mut self, command: &Command) -> Reply {
-        let at = LogIndex(self.index.applied().0 + 1);
-        self.index.apply(at, command)
-    }
-
     fn register(&mut self) {
         self.reuse = self.source.reuse();
         let mut spec = self.spec.clone();
         self.reuse.describe(&mut spec);
         let resume = self.source.resume();
-        let Reply::Register(RegisterOutcome::Registered {
-            source,
-            incarnation,
-            holders,
-            seq,
-            resumed,
-            ..
-        }) = self.apply(&Command::RegisterSource { spec, resume })
-        else {
-            panic!("the registration failed")
-        };
-        let registration = Registration {
-            source,
-            incarnation,
-            holders,
-            seq,
-            resumed,
-        };
+        let (_, registration) = sources::register(&mut self.index, spec, resume);
         self.source.registered(NOW, registration);
     }
 
@@ -110,7 +86,7 @@ impl Rig {
         }
         while let Some(batch) = self.source.next_batch(NOW).cloned() {
             let (incarnation, seq) = (batch.incarnation, batch.seq);
-            let Reply::Batches(outcomes) = self.apply(&Command::Batches(vec![batch])) else {
+            let Reply::Batches(outcomes) = sources::apply(&mut self.index, &Command::Batches(vec![batch])) else {
                 panic!("no outcome")
             };
             self.source.acked(NOW, incarnation, seq, &outcomes[0]);
@@ -244,40 +220,6 @@ fn source_config() -> SourceConfig {
         multimodal: false,
         replay: true,
         events: true,
-    }
-}
-
-fn source_spec() -> SourceSpec {
-    let holder = |tier| HolderSpec {
-        tier,
-        fetch_unit: BLOCK,
-        reach: Reach::Worker,
-    };
-    SourceSpec {
-        name: "http://engine:8000#0".into(),
-        agent: "agent".into(),
-        pool: PoolSpec {
-            name: POOL.into(),
-            models: vec!["model".into()],
-            block_size: BlockSize::new(BLOCK).unwrap(),
-            max_model_len: None,
-            model_root: None,
-        },
-        worker: WorkerSpec {
-            engine_url: "http://engine:8000".into(),
-            rank: 0,
-            ranks: 1,
-            host: "host".into(),
-            role: Role::Both,
-            engine_kind: "vllm".into(),
-            engine_block_size: BLOCK,
-            capacity_blocks: 0,
-            max_num_seqs: 0,
-            max_batched_tokens: 0,
-            adapters: Vec::new(),
-            bootstrap: None,
-        },
-        holders: vec![holder(Tier::Gpu), holder(Tier::Cpu)],
     }
 }
 

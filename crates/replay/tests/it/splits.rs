@@ -5,6 +5,7 @@
 use cairn_replay::trace::{ReadOptions, Trace, read, synthetic};
 use cairn_replay::{Options, SplitRule};
 use cairn_routing::PolicyConfig;
+use cairn_testkit::fixture;
 
 /// Mean time to first token with 2 prefill and 6 decode engines.
 fn mean_ttft(trace: &Trace, split: SplitRule) -> f64 {
@@ -45,23 +46,15 @@ fn router_beats_the_best_threshold_by_a_fifth_on_mixed_load() {
 }
 
 #[test]
-fn splits_cost_at_most_three_percent_on_public_traces() {
-    let Ok(folder) = std::env::var("CAIRN_DATA") else {
-        use std::io::Write as _;
-        // Writes to stderr directly, because `eprintln!` is captured in passing tests.
-        let _ = writeln!(
-            std::io::stderr(),
-            "SKIPPED: splits_cost_at_most_three_percent_on_public_traces: set CAIRN_DATA=<folder of traces>"
-        );
-        return;
-    };
+#[ignore = "needs CAIRN_DATA"]
+fn splits_cost_at_most_three_percent_on_public_traces_needs_data() {
     for (file, speed) in [
         ("mooncake_conversation_10min.jsonl.gz", 1.0),
         ("mooncake_synthetic.jsonl.gz", 1.0),
         ("claudecode_60min_b512.jsonl.gz", 1.0),
         ("taubench_airline_b16.jsonl.gz", 20.0),
     ] {
-        let opened = std::fs::File::open(format!("{folder}/{file}")).unwrap();
+        let opened = std::fs::File::open(fixture("CAIRN_DATA").join(file)).unwrap();
         let trace = read(file, opened, &ReadOptions::default()).unwrap().faster(speed);
         let run = |split| {
             let options = Options {

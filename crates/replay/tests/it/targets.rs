@@ -5,16 +5,12 @@ use cairn_replay::trace::{ReadOptions, Trace, read, synthetic};
 use cairn_replay::{Model, Options, Run, Scenario};
 use cairn_routing::PolicyConfig;
 use cairn_routing::policy::{Prefix, Sticky};
+use cairn_testkit::fixture;
 
-fn data(test: &str, file: &str) -> Option<Trace> {
-    let Ok(folder) = std::env::var("CAIRN_DATA") else {
-        use std::io::Write as _;
-        // Writes to stderr directly, because `eprintln!` is captured in passing tests.
-        let _ = writeln!(std::io::stderr(), "SKIPPED: {test}: set CAIRN_DATA=<folder of traces>");
-        return None;
-    };
-    let opened = std::fs::File::open(format!("{folder}/{file}")).unwrap();
-    Some(read(file, opened, &ReadOptions::default()).unwrap())
+/// A public trace.
+pub fn data(file: &str) -> Trace {
+    let opened = std::fs::File::open(fixture("CAIRN_DATA").join(file)).unwrap();
+    read(file, opened, &ReadOptions::default()).unwrap()
 }
 
 fn one(trace: &Trace, policy: &PolicyConfig, options: &Options) -> Run {
@@ -57,11 +53,9 @@ fn prefix_policy_reproduces_published_results() {
 }
 
 #[test]
-fn kv_beats_tuned_policies_on_conversation_trace() {
-    let test = "kv_beats_tuned_policies_on_conversation_trace";
-    let Some(trace) = data(test, "mooncake_conversation.jsonl.gz") else {
-        return;
-    };
+#[ignore = "needs CAIRN_DATA"]
+fn kv_beats_tuned_policies_on_conversation_trace_needs_data() {
+    let trace = data("mooncake_conversation.jsonl.gz");
     let (trace, options) = (trace.faster(2.0), reference());
     let kv = one(&trace, &named("kv"), &options);
     // Best parameters found by `cairn replay --tune` on this trace.
@@ -118,11 +112,9 @@ fn kv_beats_tuned_policies_on_conversation_trace() {
 }
 
 #[test]
-fn kv_beats_other_policies_on_half_idle_shared_prefix_trace() {
-    let test = "kv_beats_other_policies_on_half_idle_shared_prefix_trace";
-    let Some(tau) = data(test, "taubench_airline_b16.jsonl.gz") else {
-        return;
-    };
+#[ignore = "needs CAIRN_DATA"]
+fn kv_beats_other_policies_on_half_idle_shared_prefix_trace_needs_data() {
+    let tau = data("taubench_airline_b16.jsonl.gz");
     // (speed, maximum P90 relative to lmetric). With idle engines, policies differ little.
     for (speed, margin) in [(20.0, 0.97), (40.0, 0.9), (90.0, 0.9)] {
         for options in [reference(), Options::default()] {
@@ -138,11 +130,9 @@ fn kv_beats_other_policies_on_half_idle_shared_prefix_trace() {
 }
 
 #[test]
-fn kv_spreads_hot_prefix_while_max_hit_overloads_one_engine() {
-    let test = "kv_spreads_hot_prefix_while_max_hit_overloads_one_engine";
-    let Some(tau) = data(test, "taubench_airline_b16.jsonl.gz") else {
-        return;
-    };
+#[ignore = "needs CAIRN_DATA"]
+fn kv_spreads_hot_prefix_while_max_hit_overloads_one_engine_needs_data() {
+    let tau = data("taubench_airline_b16.jsonl.gz");
     let (tau, options) = (tau.faster(90.0), reference());
     let batched = one(&tau, &named("kv"), &Options::default());
     assert!(batched.utilisation > 0.4 && batched.work_max_over_mean <= 1.06);
@@ -152,9 +142,7 @@ fn kv_spreads_hot_prefix_while_max_hit_overloads_one_engine() {
     );
     assert!(kv.utilisation > 0.4 && kv.work_max_over_mean <= 1.06);
     assert!(greedy.work_max_over_mean > 7.0 && greedy.ttft_ms.p90 > 20.0 * kv.ttft_ms.p90);
-    let Some(conversation) = data(test, "mooncake_conversation.jsonl.gz") else {
-        return;
-    };
+    let conversation = data("mooncake_conversation.jsonl.gz");
     let hot = Scenario::HotPrefix.shape(conversation.faster(2.0));
     let run = one(&hot, &named("kv"), &options);
     assert!(run.utilisation > 0.4 && run.work_max_over_mean <= 1.06);
@@ -162,14 +150,15 @@ fn kv_spreads_hot_prefix_while_max_hit_overloads_one_engine() {
 
 #[test]
 fn hit_rate_reaches_oracle_with_enough_capacity() {
-    let test = "hit_rate_reaches_oracle_with_enough_capacity";
-    let mut traces: Vec<Trace> = ["longctx", "rag", "agent"]
-        .iter()
-        .filter_map(|name| synthetic(name, 0))
-        .collect();
-    traces.extend(data(test, "claudecode_60min_b512.jsonl.gz"));
-    for trace in traces {
-        let run = one(&trace, &named("kv"), &reference());
-        assert!(run.oracle_fraction >= 0.98, "{}", trace.name);
+    for name in ["longctx", "rag", "agent"] {
+        let run = one(&synthetic(name, 0).unwrap(), &named("kv"), &reference());
+        assert!(run.oracle_fraction >= 0.98, "{name}");
     }
+}
+
+#[test]
+#[ignore = "needs CAIRN_DATA"]
+fn hit_rate_reaches_oracle_on_coding_sessions_needs_data() {
+    let run = one(&data("claudecode_60min_b512.jsonl.gz"), &named("kv"), &reference());
+    assert!(run.oracle_fraction >= 0.98);
 }

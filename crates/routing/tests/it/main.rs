@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod cost_model;
-mod decision_cost;
 mod faults;
 mod fixtures;
 mod herd;

@@ -1,18 +1,19 @@
 //! Holds the JSON form of decision records against records written by earlier builds of the same version.
 
-use crate::fixtures;
-
 use std::path::Path;
 
-use crate::fixtures::{POOL, core, keys, request, workers};
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId};
 use cairn_routing::{
     CandidateTerms, DecisionRecord, Ending, IneligibleReason, KeySource, LoadReport, Micros, PolicyConfig,
     RequestFacts, Reuse, Routing, WorkerFacts,
 };
+use cairn_testkit::golden;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
+
+use crate::fixtures;
+use crate::fixtures::{POOL, core, keys, request, workers};
 
 fn ms(ms: u64) -> Micros {
     Micros::from_ms(ms)
@@ -157,19 +158,11 @@ fn records() -> Vec<Value> {
 #[test]
 fn records_keep_their_json_form() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let path = folder.join("decision_records_v5.jsonl");
     let written: String = records().iter().map(|record| format!("{record}\n")).collect();
-    if std::env::var_os("CAIRN_BLESS").is_some_and(|v| v == "1") {
-        std::fs::write(&path, &written).unwrap();
-    }
-    let golden = std::fs::read_to_string(&path).unwrap();
-    for (line, (now, before)) in written.lines().zip(golden.lines()).enumerate() {
-        assert_eq!(now, before, "line {} of {}", line + 1, path.display());
-    }
-    assert_eq!(written.lines().count(), golden.lines().count());
+    golden(folder.join("decision_records_v5.jsonl"), &written);
     // Written by the first release.
     let older = std::fs::read_to_string(folder.join("decision_records_v4.jsonl")).unwrap();
-    for line in golden.lines().chain(older.lines()) {
+    for line in written.lines().chain(older.lines()) {
         let entry: Value = serde_json::from_str(line).unwrap();
         let record: DecisionRecord = serde_json::from_value(entry["record"].clone()).unwrap();
         assert_eq!(record.verify(), Ok(()), "{line}");

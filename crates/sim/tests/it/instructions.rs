@@ -3,14 +3,10 @@
 //!
 //! `instructions.txt` has the expected counts; `CAIRN_BLESS=1` rewrites it. The test fails if a count exceeds the
 //! expected one by more than [`GROWTH`]. Counts don't vary between processors, but between compiler versions and builds.
-
-#![allow(clippy::print_stderr, clippy::print_stdout)]
+#![cfg(target_arch = "x86_64")]
 
 use std::collections::VecDeque;
-use std::fmt::Write as _;
 use std::hint::black_box;
-use std::io::Write as _;
-use std::process::Command;
 
 use cairn_blocks::{BlockKey, BlockSize, Chain, ClusterSeed, Depth, Token};
 use cairn_index::{
@@ -21,14 +17,12 @@ use cairn_ingest::{
     EngineEvent, EngineHash, EventBatch, Millis, Registration, Removed, ReplayEnd, Source, SourceConfig, Stored,
 };
 use cairn_routing::{Ending, Micros, RequestFacts, RouterName, Routing, RoutingConfig, WorkerFacts};
+use cairn_testkit::instructions::{Counter, counting};
+use cairn_testkit::{env_or, metric};
 
 /// Permitted ratio of measured to expected count. What the compiler inlines can depend on unrelated code and on the
 /// folder of the build, which changes counts by up to a tenth.
 const GROWTH: f64 = 1.25;
-/// Environment variable that selects the operation of the child process.
-const OPERATION: &str = "CAIRN_COUNTED";
-/// Names of the operations.
-const OPERATIONS: [&str; 6] = ["keys", "ingest", "random", "mirror", "match", "choose"];
 
 /// A deterministic pseudo-random generator.
 struct Numbers(u64);
@@ -56,13 +50,6 @@ fn chain(family: u64, shared: u64, len: u64) -> Vec<BlockKey> {
 const ROOT: BlockKey = BlockKey(77);
 const HOLDERS: u32 = 64;
 
-/// Valgrind counts only the instructions within this function. Returns the number of operations, the divisor of the
-/// count.
-#[inline(never)]
-fn counted_here(counting: impl FnOnce() -> u64) -> u64 {
-    black_box(counting())
-}
-
 fn residency() -> Residency {
     let mut residency = Residency::new();
     (0..HOLDERS).for_each(|holder| residency.add_holder(HolderId(holder)));
@@ -70,10 +57,10 @@ fn residency() -> Residency {
 }
 
 /// Stores and removes prompts: the last blocks one at a time, the rest at once. Counted per block.
-fn ingest() -> u64 {
+fn ingest(counter: &mut Counter) -> (u64, u64) {
     let mut residency = residency();
     let chains: Vec<_> = (0..600).map(|family| chain(family, 40, 120)).collect();
-    counted_here(|| {
+    counter.count(|| {
         let mut blocks = 0;
         let mut held = VecDeque::new();
         for (n, keys) in chains.iter().enumerate() {
@@ -106,14 +93,14 @@ fn ingest() -> u64 {
 }
 
 /// Removes and stores single blocks at random positions. Counted per block.
-fn random() -> u64 {
+fn random(counter: &mut Counter) -> (u64, u64) {
     let mut residency = residency();
     let chains: Vec<_> = (0..400).map(|family| chain(family, 0, 120)).collect();
     for (n, keys) in chains.iter().enumerate() {
         residency.store(HolderId(n as u32 % 4), ROOT, Depth(0), 0, keys);
     }
     let mut numbers = Numbers(5);
-    counted_here(|| {
+    counter.count(|| {
         let mut blocks = 0;
         for _ in 0..20_000 {
             let n = numbers.below(400) as usize;
@@ -200,10 +187,10 @@ fn messages() -> (Vec<EventBatch>, u64) {
 }
 
 /// Processes event batches in an agent's mirror. Counted per block.
-fn mirror() -> u64 {
+fn mirror(counter: &mut Counter) -> (u64, u64) {
     let mut source = source();
     let (messages, blocks) = messages();
-    counted_here(|| {
+    counter.count(|| {
         for message in messages {
             source.live(Millis(1), message);
             while let Some(batch) = source.next_batch(Millis(1)) {
@@ -219,17 +206,17 @@ fn mirror() -> u64 {
 }
 
 /// Computes the block keys of a long prompt. Counted per block.
-fn keys() -> u64 {
+fn keys(counter: &mut Counter) -> (u64, u64) {
     let tokens: Vec<Token> = (0..128_000).collect();
     let mut chain = Chain::default();
-    counted_here(|| {
+    counter.count(|| {
         chain.extend(ROOT, BlockSize::DEFAULT, black_box(&tokens), &[]);
         chain.keys.len() as u64
     })
 }
 
 /// Matches prompts of 500 blocks, of which every holder has a prefix. Counted per prompt.
-fn matches() -> u64 {
+fn matches(counter: &mut Counter) -> (u64, u64) {
     let mut residency = residency();
     let prompts: Vec<_> = (0..32).map(|family| chain(family, 60, 500)).collect();
     let mut numbers = Numbers(9);
@@ -244,7 +231,7 @@ fn matches() -> u64 {
         }
     }
     let mut out = Vec::with_capacity(HOLDERS as usize);
-    counted_here(|| {
+    counter.count(|| {
         for keys in prompts.iter().cycle().take(1_000) {
             residency.match_prefix(black_box(keys), &mut out);
         }
@@ -253,7 +240,7 @@ fn matches() -> u64 {
 }
 
 /// Routes requests to 64 workers, including reservation and release. Counted per request.
-fn choose() -> u64 {
+fn choose(counter: &mut Counter) -> (u64, u64) {
     let config = RoutingConfig {
         router: RouterName("counted".into()),
         boot: 1,
@@ -275,7 +262,7 @@ fn choose() -> u64 {
         })
         .collect();
     let mut held = VecDeque::new();
-    counted_here(|| {
+    counter.count(|| {
         for i in 0..400u64 {
             let now = Micros(i * 2_000);
             let facts = RequestFacts {
@@ -299,90 +286,30 @@ fn choose() -> u64 {
     })
 }
 
-/// Runs in the child process: the operation that [`OPERATION`] selects. Prints the number of operations.
 #[test]
-#[ignore = "started by the test below in a child process"]
-fn counted_operation() {
-    let operations = match std::env::var(OPERATION).as_deref() {
-        Ok("keys") => keys(),
-        Ok("ingest") => ingest(),
-        Ok("random") => random(),
-        Ok("mirror") => mirror(),
-        Ok("match") => matches(),
-        Ok("choose") => choose(),
-        other => panic!("{OPERATION} is {other:?}; expected one of {OPERATIONS:?}"),
-    };
-    println!("operations: {operations}");
-}
-
-/// The number after `label` in `text`.
-fn number_after(text: &str, label: &str) -> Option<f64> {
-    let rest = text.split(label).nth(1)?.trim_start();
-    rest.split_whitespace().next()?.replace(',', "").parse().ok()
-}
-
-/// Runs a child process under valgrind. Returns the instructions per operation.
-fn count(operation: &str) -> f64 {
-    let output = Command::new("valgrind")
-        .args([
-            "--tool=callgrind",
-            "--callgrind-out-file=/dev/null",
-            "--toggle-collect=*counted_here*",
-        ])
-        .arg(std::env::current_exe().unwrap())
-        .args([
-            "--exact",
-            "counted_operation",
-            "--ignored",
-            "--nocapture",
-            "--test-threads=1",
-        ])
-        .env(OPERATION, operation)
-        .output()
-        .unwrap();
-    let (out, err) = (
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr),
-    );
-    let of = || format!("{operation}: {}\n{out}\n{err}", output.status);
-    let instructions =
-        number_after(&err, "Collected :").unwrap_or_else(|| panic!("valgrind printed no count: {}", of()));
-    let operations = number_after(&out, "operations:")
-        .unwrap_or_else(|| panic!("the child printed no number of operations: {}", of()));
-    assert!(instructions > operations, "valgrind counted no instructions: {}", of());
-    instructions / operations
-}
-
-#[test]
-fn instruction_counts_stay_within_the_expected_range() {
-    if !cfg!(all(target_os = "linux", target_arch = "x86_64"))
-        || Command::new("valgrind").arg("--version").output().is_err()
-    {
-        // Written directly, since the test runner hides the output of passing tests.
-        let _ = writeln!(
-            std::io::stderr(),
-            "SKIPPED: instruction_counts_stay_within_the_expected_range: install valgrind, on x86-64 Linux"
-        );
-        return;
-    }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/instructions.txt");
-    let before = std::fs::read_to_string(path).unwrap_or_default();
-    let (mut text, mut grown) = (String::new(), String::new());
-    for operation in OPERATIONS {
-        let now = count(operation);
-        println!("{operation}: {now:.1} instructions");
-        writeln!(text, "{operation} {now:.1}").unwrap();
-        match number_after(&format!("\n{before}"), &format!("\n{operation} ")) {
-            Some(before) if now <= before * GROWTH => {}
-            other => writeln!(grown, "{operation}: {now:.1}, expected {other:?}").unwrap(),
+#[ignore = "needs valgrind"]
+fn instruction_counts_stay_within_the_expected_range_needs_valgrind() {
+    counting(|counter| {
+        let counts = [
+            ("keys", keys(counter)),
+            ("ingest", ingest(counter)),
+            ("random", random(counter)),
+            ("mirror", mirror(counter)),
+            ("match", matches(counter)),
+            ("choose", choose(counter)),
+        ];
+        let counts = counts.map(|(name, (operations, instructions))| (name, instructions as f64 / operations as f64));
+        let text = counts.map(|(name, count)| format!("{name} {count:.1}\n")).concat();
+        let path = "tests/instructions.txt";
+        if env_or("CAIRN_BLESS", 0) == 1 {
+            std::fs::write(path, &text).unwrap();
         }
-    }
-    if std::env::var_os("CAIRN_BLESS").is_some() {
-        std::fs::write(path, text).unwrap();
-    } else {
-        assert!(
-            grown.is_empty(),
-            "instruction counts exceed those in {path}; CAIRN_BLESS=1 rewrites it:\n{grown}"
-        );
-    }
+        let expected = std::fs::read_to_string(path).unwrap();
+        for (name, count) in counts {
+            assert!(
+                count <= metric(&expected, name) * GROWTH,
+                "{name} exceeds {path}:\n{text}"
+            );
+        }
+    });
 }

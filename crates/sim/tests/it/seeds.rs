@@ -8,6 +8,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use cairn_sim::{Plan, Report, run};
+use cairn_testkit::env_or;
 
 /// Number of seeds, unless `CAIRN_SIM_SEEDS` is set.
 const SEEDS: u64 = 1_000;
@@ -26,14 +27,6 @@ fn kept() -> Vec<u64> {
     let text = std::fs::read_to_string(kept_path()).unwrap_or_default();
     let seed = |line: &str| line.split('#').next().and_then(|s| s.trim().parse().ok());
     text.lines().filter_map(seed).collect()
-}
-
-fn number(name: &str, otherwise: u64) -> u64 {
-    std::env::var(name).map_or(otherwise, |text| {
-        text.trim()
-            .parse()
-            .unwrap_or_else(|_| panic!("{name} is {text:?}; expected a number, such as 1000"))
-    })
 }
 
 /// The last trace lines before the violation.
@@ -75,7 +68,10 @@ impl Sum {
 
 #[test]
 fn no_seed_violates_an_invariant() {
-    let (first, n) = (number("CAIRN_SIM_FIRST", 1), number("CAIRN_SIM_SEEDS", SEEDS));
+    let (first, n) = (
+        env_or::<u64>("CAIRN_SIM_FIRST", 1),
+        env_or::<u64>("CAIRN_SIM_SEEDS", SEEDS),
+    );
     let before = kept();
     let known: BTreeSet<u64> = before.iter().copied().collect();
     let fresh = (first..first.saturating_add(n)).filter(|seed| !known.contains(seed));

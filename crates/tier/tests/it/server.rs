@@ -2,10 +2,10 @@
 
 mod client;
 mod siblings;
-use cairn_testkit::watch;
 
 use std::path::Path;
 
+use cairn_testkit::eventually_blocking;
 use client::{Client, Reply, Server, content, ok};
 
 const PASSWORD: &str = "a-password-for-tests";
@@ -131,20 +131,6 @@ fn found_values_can_be_read_under_eviction_pressure() {
 }
 
 #[test]
-fn client_with_a_broken_lease_is_disconnected() {
-    let server = Server::start("memory_mib = 16\nlease_ms = 10");
-    let (mut client, mut other) = (server.client(), server.client());
-    assert_eq!(client.call(&[b"SET", b"a", &[1; 1 << 20]]), ok());
-    assert_eq!(client.words("EXISTS a"), Reply::Integer(1));
-    std::thread::sleep(std::time::Duration::from_millis(50));
-    for i in 0..40 {
-        other.call(&[b"SET", format!("b{i}").as_bytes(), &[1; 1 << 20]]);
-    }
-    assert_eq!(client.words("GET a"), Reply::Closed);
-    assert_eq!(server.client().words("GET a"), Reply::Nil);
-}
-
-#[test]
 fn users_need_a_password_and_have_separate_keys() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
@@ -189,18 +175,16 @@ fn users_need_a_password_and_have_separate_keys() {
     assert_eq!(client.words("GET a").text(), "one");
     // The file is read again, also when Windows wrote it.
     std::fs::write(at.join("default"), "\u{feff}another-password-for-tests\r\n").unwrap();
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-    while server.client().words("AUTH another-password-for-tests") != ok() {
-        assert!(std::time::Instant::now() < deadline);
-        std::thread::sleep(std::time::Duration::from_millis(100));
-    }
+    eventually_blocking("the new password works", || {
+        server.client().words("AUTH another-password-for-tests") == ok()
+    });
 }
 
 #[test]
 fn handshakes_of_known_clients_work() {
     let server = Server::start("memory_mib = 16");
     let mut client = server.client();
-    assert!(matches!(client.words("HELLO 3"), Reply::Error(error) if error.starts_with("NOPROTO")));
+    assert!(matches!(client.words("HELLO 4"), Reply::Error(error) if error.starts_with("NOPROTO")));
     assert!(matches!(client.words("HELLO 2 SETNAME me"), Reply::Array(fields) if fields.len() == 14));
     assert_eq!(client.words("CLIENT GETNAME").text(), "me");
     assert_eq!(client.words("CLIENT SETINFO LIB-NAME redis-py"), ok());

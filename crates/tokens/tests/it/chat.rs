@@ -1,11 +1,10 @@
 //! Tests that chats are rendered as engines render them.
 
-use cairn_testkit::computation;
+use std::sync::{Arc, OnceLock};
 
+use cairn_testkit::heap;
 use cairn_tokens::{ChatError, ChatRequest, ContentFormatOption, LoadOptions, ModelTokens, PromptEnd, WallClock};
 use serde_json::{Value, json};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 /// The embedded tokenizer, which accepts chat templates from requests here.
 fn trusting() -> &'static ModelTokens {
@@ -333,6 +332,8 @@ fn malicious_templates_are_stopped_without_panic() {
     for template in [
         "{% for a in range(100000) %}{% for b in range(100000) %}{% for c in range(100000) %}x{% endfor %}{% endfor %}{% endfor %}",
         "{% set ns = namespace(s='xxxxxxxxxxxxxxxx') %}{% for a in range(60) %}{% set ns.s = ns.s ~ ns.s %}{% endfor %}{{ ns.s | length }}",
+        // Five million steps are too many, even without output.
+        "{% for a in range(5000) %}{% for b in range(1000) %}{% endfor %}{% endfor %}x",
         "{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}",
         "{{ 'x' * 9999999999 }}",
         "{{ 'a'.rjust(4000000000) }}",
@@ -342,7 +343,7 @@ fn malicious_templates_are_stopped_without_panic() {
         &"x".repeat(1 << 20),
     ] {
         let name: String = template.chars().take(40).collect();
-        let error = computation::computed_within(Duration::from_secs(1), &name, || {
+        let error = heap::within(128 << 20, || {
             render_with(template, json!([{"role": "user", "content": "x"}])).unwrap_err()
         });
         assert!(

@@ -1,5 +1,6 @@
 //! Tests the embedded tokenizer, which demos and simulated engines use.
 
+use cairn_testkit::assert_contains;
 use cairn_tokens::{ChatRequest, ModelTokens, Pipeline, PromptEnd};
 use serde_json::json;
 
@@ -61,13 +62,13 @@ fn embedded_template_renders_tools_calls_and_results() {
         .render_chat(&ChatRequest::from_body(&body).unwrap())
         .unwrap()
         .text;
-    assert!(
-        text.contains("{\"name\": \"weather\", \"arguments\": {\"city\": \"Z\u{fc}rich\"}}"),
-        "{text}"
+    assert_contains!(
+        text,
+        "{\"name\": \"weather\", \"arguments\": {\"city\": \"Z\u{fc}rich\"}}"
     );
     assert!(text.contains("<tool_response>\nrain\n</tool_response>"), "{text}");
-    assert!(
-        text.contains("{\"type\": \"function\", \"function\": {\"name\": \"weather\", \"description\": null,"),
-        "{text}"
+    assert_contains!(
+        text,
+        "{\"type\": \"function\", \"function\": {\"name\": \"weather\", \"description\": null,"
     );
 }

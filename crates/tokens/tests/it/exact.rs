@@ -1,10 +1,12 @@
 //! Tests that encoding with segments, cache and fast encoder gives the ids of the reference encoder, for every kind of
 //! tokenizer file.
 
+use std::path::Path;
+
+use cairn_testkit::assert_contains;
 use cairn_tokens::{LoadOptions, ModelTokens, Pipeline};
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use std::path::Path;
 use tokenizers::Tokenizer;
 
 const LLAMA_3: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
@@ -380,10 +382,7 @@ fn load_error_names_missing_or_invalid_file() {
     let missing = ModelTokens::load(Path::new("/nonexistent/model"), LoadOptions::default())
         .unwrap_err()
         .to_string();
-    assert!(
-        missing.contains("/nonexistent/model/tokenizer.json") && missing.contains("give the directory"),
-        "{missing}"
-    );
+    assert_contains!(missing, "/nonexistent/model/tokenizer.json", "give the directory");
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("tokenizer.json"), "{\"version\": 1}").unwrap();
     let broken = ModelTokens::load(dir.path(), LoadOptions::default())

@@ -1,12 +1,11 @@
 //! Tests that chats of gpt-oss have the Harmony format that vLLM 0.32 makes. `tests/real/record_harmony.py` recorded it by
 //! calling vLLM's own code.
 
-use cairn_testkit::computation;
+use std::sync::Arc;
 
+use cairn_testkit::instructions;
 use cairn_tokens::{ChatRequest, ChatRules, LoadOptions, ModelTokens, WallClock};
 use serde_json::{Value, json};
-use std::sync::Arc;
-use std::time::Duration;
 
 /// Marks of the Harmony format.
 const MARKS: [&str; 5] = ["<|start|>", "<|channel|>", "<|message|>", "<|end|>", "<|call|>"];
@@ -88,28 +87,24 @@ fn marks_in_a_message_are_plain_text() {
 }
 
 #[test]
-fn time_grows_linearly_with_calls_and_schemas() {
-    let names: Vec<String> = (0..60_000).map(|at| format!("f{at}")).collect();
-    let user = json!({"role": "user", "content": "a"});
-    let call = |name: &String| json!({"id": name, "type": "function", "function": {"name": name, "arguments": "{}"}});
-    let calls: Vec<Value> = names.iter().map(call).collect();
-    let mut called = vec![user.clone(), json!({"role": "assistant", "tool_calls": calls})];
-    called.extend(
-        names
-            .iter()
-            .map(|name| json!({"role": "tool", "tool_call_id": name, "content": ""})),
-    );
-    let properties: Value = names.iter().map(|name| (name.clone(), json!({}))).collect();
-    let parameters = json!({"type": "object", "properties": properties, "required": names});
-    let tool = json!({"type": "function", "function": {"name": "f", "parameters": parameters}});
+#[ignore = "needs valgrind"]
+fn time_grows_linearly_with_calls_and_schemas_needs_valgrind() {
+    let body = |size| {
+        let names: Vec<String> = (0..size).map(|at| format!("f{at:05}")).collect();
+        let call = |name| json!({"id": name, "type": "function", "function": {"name": name, "arguments": "{}"}});
+        let calls = json!({"role": "assistant", "tool_calls": names.iter().map(call).collect::<Value>()});
+        let mut messages = vec![json!({"role": "user", "content": "a"}), calls];
+        let result = |name| json!({"role": "tool", "tool_call_id": name, "content": ""});
+        messages.extend(names.iter().map(result));
+        let properties: Value = names.iter().map(|name| (name.clone(), json!({}))).collect();
+        let parameters = json!({"type": "object", "properties": properties, "required": names});
+        let tool = json!({"type": "function", "function": {"name": "f", "parameters": parameters}});
+        json!({"messages": messages, "tools": [tool]})
+    };
     let tokens = harmony(LoadOptions::default(), &json!({"model_type": "gpt_oss"}));
-    for (what, body) in [
-        ("calls", json!({"messages": called})),
-        ("required properties", json!({"messages": [user], "tools": [tool]})),
-    ] {
-        let request = ChatRequest::from_body(&body).unwrap();
-        computation::computed_within(Duration::from_secs(3), what, || tokens.encode_chat(&request).unwrap());
-    }
+    instructions::assert_linear(1_000, body, |body| {
+        tokens.encode_chat(&ChatRequest::from_body(&body).unwrap()).unwrap()
+    });
 }
 
 #[test]

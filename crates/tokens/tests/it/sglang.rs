@@ -1,21 +1,23 @@
 //! Tests that chats follow the rules of SGLang 0.5.23, which are in its `protocol.py` and `serving_chat.py`.
 
-use cairn_testkit::computation;
-
+use cairn_testkit::instructions;
 use cairn_tokens::{ChatRequest, ChatRules, LoadOptions, ModelTokens};
 use serde_json::{Value, json};
-use std::time::Duration;
 
 /// What SGLang makes of a chat with this template.
 fn sglang(template: &str, body: &Value) -> Result<String, String> {
+    let tokens = with_template(template);
+    let request = ChatRequest::from_body(body).unwrap().with_rules(ChatRules::Sglang);
+    let rendered = tokens.render_chat(&request).map_err(|error| error.to_string())?;
+    Ok(rendered.text + "+" + &rendered.appended)
+}
+
+fn with_template(template: &str) -> ModelTokens {
     let options = LoadOptions {
         chat_template: Some(template.to_owned()),
         ..LoadOptions::default()
     };
-    let tokens = ModelTokens::embedded_with(options).unwrap();
-    let request = ChatRequest::from_body(body).unwrap().with_rules(ChatRules::Sglang);
-    let rendered = tokens.render_chat(&request).map_err(|error| error.to_string())?;
-    Ok(rendered.text + "+" + &rendered.appended)
+    ModelTokens::embedded_with(options).unwrap()
 }
 
 #[test]
@@ -128,11 +130,16 @@ fn sglang_passes_reasoning_options_and_only_documents_among_the_arguments() {
 }
 
 #[test]
-fn time_grows_linearly_with_types_in_a_schema() {
-    let names: Vec<String> = (0..60_000).map(|at| format!("t{at}")).collect();
-    let tool = json!({"type": "function", "function": {"name": "f", "parameters": {"type": names}}});
-    let body = json!({"messages": [{"role": "user", "content": "a"}], "tools": [tool]});
-    computation::computed_within(Duration::from_secs(3), "reading the types", || {
-        sglang("a", &body).unwrap()
+#[ignore = "needs valgrind"]
+fn time_grows_linearly_with_types_in_a_schema_needs_valgrind() {
+    let body = |size| {
+        let names: Vec<String> = (0..size).map(|at| format!("t{at}")).collect();
+        let tool = json!({"type": "function", "function": {"name": "f", "parameters": {"type": names}}});
+        json!({"messages": [{"role": "user", "content": "a"}], "tools": [tool]})
+    };
+    let tokens = with_template("a");
+    instructions::assert_linear(1_000, body, |body| {
+        let request = ChatRequest::from_body(&body).unwrap().with_rules(ChatRules::Sglang);
+        tokens.render_chat(&request).unwrap()
     });
 }

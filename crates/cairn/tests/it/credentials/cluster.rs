@@ -1,47 +1,15 @@
 //! Hosts with certificates and tokens, and the processes on them.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
 
 use cairn_net::security::{AuthChannel, Caller, Security};
 use cairn_proto::v1;
+use cairn_testkit::tls::Authority;
 
 use crate::support::RoleProcess;
 
-/// The authority of a cluster, which signs the certificates of its hosts.
-pub struct Authority {
-    issuer: rcgen::Issuer<'static, rcgen::KeyPair>,
-    pem: String,
-}
-
-impl Authority {
-    pub fn new() -> Self {
-        let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
-        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        let key = rcgen::KeyPair::generate().unwrap();
-        let pem = params.self_signed(&key).unwrap().pem();
-        Self {
-            issuer: rcgen::Issuer::new(params, key),
-            pem,
-        }
-    }
-
-    /// Writes a new certificate and its key.
-    pub fn certify(&self, host: &Path) {
-        self.certify_until(host, SystemTime::now() + Duration::from_secs(10 * 365 * 86_400));
-    }
-
-    /// Writes a certificate that ends at this time, and its key.
-    pub fn certify_until(&self, host: &Path, end: SystemTime) {
-        let key = rcgen::KeyPair::generate().unwrap();
-        let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
-        let mut cert = rcgen::CertificateParams::new(names).unwrap();
-        cert.not_after = end.into();
-        let cert = cert.signed_by(&key, &self.issuer).unwrap();
-        std::fs::write(host.join("cert.pem"), cert.pem()).unwrap();
-        std::fs::write(host.join("key.pem"), key.serialize_pem()).unwrap();
-    }
-}
+/// The names in the certificate of each host.
+pub const NAMES: &[&str] = &["localhost", "127.0.0.1"];
 
 pub fn token(role: &str, age: &str) -> String {
     format!("the-{age}-token-of-the-{role}-role")
@@ -57,11 +25,20 @@ impl Host {
     pub fn new(folder: &Path, name: &str, authority: &Authority, roles: &'static [&'static str]) -> Self {
         let path = folder.join(name);
         std::fs::create_dir(&path).unwrap();
-        authority.certify(&path);
-        std::fs::write(path.join("ca.pem"), &authority.pem).unwrap();
+        authority.certify(&path, NAMES);
         let host = Self { path, roles };
         host.write_tokens(&["old"]);
         host
+    }
+
+    /// Runs `cairn ARGS` through `run`, with the operators' token and the authority of this host.
+    pub fn operate<T>(&self, run: fn(&[&str]) -> T, args: &[&str]) -> T {
+        let (token, ca) = (self.file("operator"), self.file("ca.pem"));
+        run(&[args, &["--operator-token-file", &token, "--tls-ca-file", &ca]].concat())
+    }
+
+    pub fn file(&self, name: &str) -> String {
+        self.path.join(name).display().to_string()
     }
 
     pub fn write_tokens(&self, ages: &[&str]) {
@@ -85,8 +62,8 @@ impl Host {
 
     pub fn security_with_certificate(&self) -> Security {
         Security {
-            tls_cert_file: Some(self.path.join("cert.pem")),
-            tls_key_file: Some(self.path.join("key.pem")),
+            tls_cert_file: Some(self.path.join("host.pem")),
+            tls_key_file: Some(self.path.join("host.key")),
             ..self.security()
         }
     }
@@ -112,14 +89,6 @@ pub fn index_node(folder: &Path, id: usize, ports: &[u16], security: &Security) 
     RoleProcess::start(folder, &format!("index-{id}"), "index", &config)
 }
 
-pub fn engine(folder: &Path) -> (RoleProcess, String) {
-    let config = "listen = \"127.0.0.1:0\"\nmodel = \"cairn-demo\"\n[timing]\nspeed = 0.0\n\
-                  [events]\nendpoint = \"tcp://127.0.0.1:0\"\nreplay_endpoint = \"tcp://127.0.0.1:0\"\n";
-    let engine = RoleProcess::start(folder, "engine", "engine", config);
-    let url = engine.ready["http"].as_str().unwrap().to_owned();
-    (engine, url)
-}
-
 pub fn index_list(ports: &[u16]) -> String {
     let nodes: Vec<String> = ports
         .iter()
@@ -141,10 +110,6 @@ pub fn agent(folder: &Path, ports: &[u16], engine: &str, security: &Security) ->
 pub fn router(folder: &Path, ports: &[u16], security: &Security) -> RoleProcess {
     let config = format!("listen = \"127.0.0.1:0\"\n{}{}", index_list(ports), section(security));
     RoleProcess::start(folder, "router", "router", &config)
-}
-
-pub fn log(process: &RoleProcess) -> String {
-    std::fs::read_to_string(&process.log).unwrap()
 }
 
 pub fn admin(security: &Security, caller: Caller, port: u16) -> v1::admin_client::AdminClient<AuthChannel> {

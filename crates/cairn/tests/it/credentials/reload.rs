@@ -1,16 +1,17 @@
 //! Broken files and SIGHUP don't disturb a running process.
 
 use cairn_net::security::Security;
-use rustix::process::Signal;
+use cairn_testkit::tls::Authority;
+use cairn_testkit::{Signal, eventually_blocking, free_port};
 
-use crate::credentials::cluster::{ALL_ROLES, Authority, Host, agent, engine, index_node, log, router, section, token};
-use crate::support::{RoleProcess, eventually, free_port, get, metric, run_json, signal};
+use crate::credentials::cluster::{ALL_ROLES, Host, agent, index_node, router, section, token};
+use crate::support::{RoleProcess, get, metric_at, roles, run_json, signal};
 
 #[test]
 fn broken_files_are_logged_and_the_previous_ones_stay_in_force() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
-    let authority = Authority::new();
+    let authority = Authority::default();
     let (port, metrics_port) = (free_port(), free_port());
     let node = Host::new(at, "node", &authority, ALL_ROLES);
     let config = format!(
@@ -20,38 +21,22 @@ fn broken_files_are_logged_and_the_previous_ones_stay_in_force() {
     );
     let process = RoleProcess::start(at, "index", "index", &config);
     let operator = Host::new(at, "operator", &authority, &["operator"]);
-    let status = || {
-        run_json(&[
-            "status",
-            "--json",
-            "--index",
-            &format!("127.0.0.1:{port}"),
-            "--operator-token-file",
-            operator.path.join("operator").to_str().unwrap(),
-            "--tls-ca-file",
-            operator.path.join("ca.pem").to_str().unwrap(),
-        ])
-    };
-    let refused = || {
-        metric(
-            &get(&format!("http://127.0.0.1:{metrics_port}/metrics")).1,
-            "cairn_credentials_refused",
-        )
-    };
+    let status = || operator.operate(run_json, &["status", "--json", "--index", &format!("127.0.0.1:{port}")]);
+    let refused = || metric_at(&format!("http://127.0.0.1:{metrics_port}"), "cairn_credentials_refused");
     assert_eq!((refused(), status()["node"].as_u64()), (0.0, Some(1)));
-    let key = std::fs::read_to_string(node.path.join("key.pem")).unwrap();
+    let key = std::fs::read_to_string(node.path.join("host.key")).unwrap();
     for (file, setting, correct) in [
         ("operator", "operator_token_file", token("operator", "old")),
-        ("key.pem", "tls_key_file", key),
+        ("host.key", "tls_key_file", key),
     ] {
         std::fs::write(node.path.join(file), "half-a-file").unwrap();
-        eventually("the broken file is reported", || (refused() == 1.0).then_some(()));
-        let text = log(&process);
+        eventually_blocking("the broken file is reported", || refused() == 1.0);
+        let text = process.logged();
         assert!(text.contains("ERROR") && text.contains(setting), "{text}");
         assert!(!text.contains("half-a-file"), "{text}");
         assert_eq!(status()["node"], 1);
         std::fs::write(node.path.join(file), correct).unwrap();
-        eventually("the corrected file is read", || (refused() == 0.0).then_some(()));
+        eventually_blocking("the corrected file is read", || refused() == 0.0);
     }
 }
 
@@ -61,10 +46,10 @@ fn hangup_ends_no_role() {
     let at = folder.path();
     let port = free_port();
     let index = index_node(at, 1, &[port], &Security::default());
-    let (engine, url) = engine(at);
+    let (engine, url) = roles::engine(at, "engine", "[timing]\nspeed = 0.0\n");
     let agent = agent(at, &[port], &url, &Security::default());
     let router = router(at, &[port], &Security::default());
-    let router_url = router.ready["http"].as_str().unwrap().to_owned();
+    let router_url = router.url();
     let agent_url = format!("http://{}", agent.ready["ops"].as_str().unwrap());
     for process in [&index, &engine, &agent, &router] {
         signal(process.pid(), Signal::HUP);

@@ -2,9 +2,11 @@
 
 use cairn_net::security::{Caller, Security};
 use cairn_proto::v1;
+use cairn_testkit::tls::Authority;
+use cairn_testkit::{assert_contains, eventually_blocking, free_port};
 
-use crate::credentials::cluster::{ALL_ROLES, Authority, Host, admin, agent, engine, index_node, log};
-use crate::support::{eventually, free_port};
+use crate::credentials::cluster::{ALL_ROLES, Host, admin, agent, index_node};
+use crate::support::roles;
 
 /// The administrative calls that change something, and a Raft message.
 async fn forbidden_calls(security: &Security, caller: Caller, port: u16) -> Vec<(&'static str, tonic::Status)> {
@@ -46,7 +48,7 @@ async fn forbidden_calls(security: &Security, caller: Caller, port: u16) -> Vec<
 async fn tokens_of_agents_and_routers_admit_no_administration() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
-    let authority = Authority::new();
+    let authority = Authority::default();
     let port = free_port();
     let node = Host::new(at, "node", &authority, ALL_ROLES);
     let process = index_node(at, 1, &[port], &node.security_with_certificate());
@@ -59,27 +61,25 @@ async fn tokens_of_agents_and_routers_admit_no_administration() {
         );
         for (call, status) in forbidden_calls(&host.security(), caller, port).await {
             assert_eq!(status.code(), tonic::Code::PermissionDenied, "{call}: {status}");
-            for part in [call, role, "cluster_token_file"] {
-                assert!(status.message().contains(part), "expected {part} in: {status}");
-            }
+            assert_contains!(status.message(), call, role, "cluster_token_file");
         }
     }
     let operator = Host::new(at, "operator", &authority, &["operator"]);
     let mut client = admin(&operator.security(), Caller::Operator, port);
     let reply = client.status(v1::StatusRequest {}).await.unwrap();
     assert_eq!(reply.into_inner().node, 1);
-    assert!(log(&process).contains("rejected a call"), "{}", log(&process));
+    assert!(process.logged().contains("rejected a call"), "{}", process.logged());
 }
 
 #[test]
 fn agent_with_the_wrong_token_says_so() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
-    let authority = Authority::new();
+    let authority = Authority::default();
     let port = free_port();
     let node = Host::new(at, "node", &authority, ALL_ROLES);
     let _index = index_node(at, 1, &[port], &node.security_with_certificate());
-    let (_engine, url) = engine(at);
+    let (_engine, url) = roles::engine(at, "engine", "[timing]\nspeed = 0.0\n");
     let routers = Host::new(at, "router", &authority, &["router"]).security();
     let wrong = Security {
         agent_token_file: routers.router_token_file.clone(),
@@ -87,10 +87,10 @@ fn agent_with_the_wrong_token_says_so() {
         ..routers
     };
     let agent = agent(at, &[port], &url, &wrong);
-    eventually("the agent logs why it is refused", || {
-        let text = log(&agent);
+    eventually_blocking("the agent logs why it is refused", || {
+        let text = agent.logged();
         let is_logged =
             text.contains("rejects this agent") && text.contains("the routers' token doesn't admit Ingest.Push");
-        is_logged.then_some(())
+        is_logged
     });
 }

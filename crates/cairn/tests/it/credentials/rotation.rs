@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use cairn_net::security::{Caller, Security};
 use cairn_proto::v1;
-use rustix::process::Signal;
+use cairn_testkit::tls::Authority;
+use cairn_testkit::{Signal, eventually_blocking, free_port, metric};
 
-use crate::credentials::cluster::{ALL_ROLES, Authority, Host, admin, agent, engine, index_node, log, router};
-use crate::credentials::load::Load;
-use crate::support::{RoleProcess, eventually, free_port, get, metric, run_error, signal};
+use crate::credentials::cluster::{ALL_ROLES, Host, NAMES, admin, agent, index_node, router};
+use crate::support::load::Load;
+use crate::support::{RoleProcess, get, roles, run_error, signal};
 
 /// Written to a log by each process after it has read changed files.
 const READ_AGAIN: &str = "read changed tokens and certificates";
@@ -45,10 +46,7 @@ impl Operator {
             }
             seen
         };
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
+        let runtime = tokio::runtime::Runtime::new().unwrap();
         Self {
             stop,
             replies,
@@ -66,7 +64,7 @@ impl Operator {
 fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
-    let authority = Authority::new();
+    let authority = Authority::default();
     let ports = [free_port(), free_port(), free_port()];
     let host = |name: &str, roles: &'static [&'static str]| Host::new(at, name, &authority, roles);
     let nodes = [host("a", ALL_ROLES), host("b", ALL_ROLES), host("c", ALL_ROLES)];
@@ -80,15 +78,15 @@ fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
         let starting: Vec<_> = (1..).zip(&nodes).map(start).collect();
         starting.into_iter().map(|node| node.join().unwrap()).collect()
     });
-    let (_engine, engine) = engine(at);
+    let (_engine, engine) = roles::engine(at, "engine", "[timing]\nspeed = 0.0\n");
     processes.push(agent(at, &ports, &engine, &agents.security()));
     processes.push(router(at, &ports, &routers.security()));
     let agent_metrics = format!("http://{}/metrics", processes[3].ready["ops"].as_str().unwrap());
-    let router = processes[4].ready["http"].as_str().unwrap().to_owned();
+    let router = processes[4].url();
     let router_metrics = format!("{router}/metrics");
-    eventually("the worker is exact and the router has it", || {
+    eventually_blocking("the worker is exact and the router has it", || {
         let exact = metric(&get(&agent_metrics).1, "cairn_agent_exact") > 0.0;
-        (exact && get(&format!("{router}/ready")).0 == 200).then_some(())
+        exact && get(&format!("{router}/ready")).0 == 200
     });
     let disconnections = || {
         (
@@ -98,9 +96,7 @@ fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
     };
     let (before, load) = (disconnections(), Load::start(vec![router.clone()], 20));
     let operator = Operator::start(operators.security(), ports.to_vec());
-    eventually("operators get replies", || {
-        (operator.replies.load(Ordering::Relaxed) > 6).then_some(())
-    });
+    eventually_blocking("operators get replies", || operator.replies.load(Ordering::Relaxed) > 6);
 
     let hosts: Vec<&Host> = nodes.iter().chain([&agents, &routers]).collect();
     for (step, ages) in [&["old", "new"][..], &["new", "old"], &["new"]].into_iter().enumerate() {
@@ -108,7 +104,7 @@ fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
         for (process, host) in processes.iter().zip(&hosts) {
             host.write_tokens(ages);
             if step == 1 {
-                authority.certify(&host.path);
+                authority.certify(&host.path, NAMES);
             }
             // Without the signal, the process finds the change itself.
             if step != 1 {
@@ -116,14 +112,14 @@ fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
             }
         }
         for process in &processes {
-            eventually("the process has read its files again", || {
-                (log(process).matches(READ_AGAIN).count() > step).then_some(())
+            eventually_blocking("the process has read its files again", || {
+                process.logged().matches(READ_AGAIN).count() > step
             });
         }
         let (requests, replies) = (load.succeeded(), operator.replies.load(Ordering::Relaxed));
-        eventually("requests and calls succeed after this step", || {
+        eventually_blocking("requests and calls succeed after this step", || {
             let replied = operator.replies.load(Ordering::Relaxed) > replies + 10;
-            (replied && load.succeeded() > requests + 10).then_some(())
+            replied && load.succeeded() > requests + 10
         });
     }
     assert_eq!(disconnections(), before, "the agent or the router lost its index node");
@@ -133,19 +129,11 @@ fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
     assert_eq!(terms.len(), 1, "there was an election: {terms:?}");
 
     operators.write_tokens(&["old"]);
-    let error = run_error(&[
-        "status",
-        "--index",
-        &format!("127.0.0.1:{}", ports[0]),
-        "--operator-token-file",
-        operators.path.join("operator").to_str().unwrap(),
-        "--tls-ca-file",
-        operators.path.join("ca.pem").to_str().unwrap(),
-    ]);
+    let error = operators.operate(run_error, &["status", "--index", &format!("127.0.0.1:{}", ports[0])]);
     assert!(error.contains("wrong token"), "{error}");
     for process in &processes {
         assert!(
-            !log(process).contains("-token-of-the-"),
+            !process.logged().contains("-token-of-the-"),
             "{:?} contains a token",
             process.log
         );

@@ -1,26 +1,18 @@
 //! What one operator command prints, the others accept.
 
-use std::io::Write;
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::process::Stdio;
 
-use rustix::process::{Pid, Signal, kill_process};
+use cairn_testkit::{Process, Signal, assert_contains, eventually_blocking, free_port};
 
 use crate::operators::Report;
+use crate::support::hosts::Hosts;
 use crate::support::secrets::Secrets;
-use crate::support::watch::Watch;
-use crate::support::{
-    CAIRN, Cluster, RoleProcess, agent, chat, eventually, free_port, get, metric, run_error, run_json,
-};
+use crate::support::{CAIRN, Cluster, RoleProcess, agent, cairn, chat, metric_at, roles, run, run_error, run_json};
 
 /// Pastes the engine from `cairn status` into `cairn drain`.
 pub fn agree(cluster: &Cluster) {
     let index = cluster.index();
-    let output = Command::new(CAIRN)
-        .args(["status", "--index", &index])
-        .output()
-        .unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
+    let text = run(&["status", "--index", &index]);
     let shown = text.split_whitespace().find(|word| word.contains("#0")).unwrap();
     let drain = |engine: &str, more: &[&str]| {
         run_json(&[&["drain", engine, "--json", "--index", &index][..], more].concat())["workers"].clone()
@@ -78,10 +70,7 @@ fn options_environment_and_configuration_file_are_the_same_for_all() {
     for command in commands {
         let error = run_error(&[command, &["--tls-ca-file", ca]].concat());
         if command[0] != "index" {
-            assert!(
-                error.contains("--operator-token-file or --cluster-token-file"),
-                "{error}"
-            );
+            assert_contains!(error, "--operator-token-file or --cluster-token-file");
         }
         assert!(
             !error.contains("[security]") && !error.contains("cluster_token_file"),
@@ -94,18 +83,9 @@ fn options_environment_and_configuration_file_are_the_same_for_all() {
     let served = "no such decision";
     assert!(run_error(&[&explain[..], &["--operator-token-file", token]].concat()).contains(served));
 
-    let run = |args: &[&str], environment: &[(&str, &str)]| {
-        let output = Command::new(CAIRN)
-            .args(args)
-            .envs(environment.iter().copied())
-            .stdin(Stdio::null())
-            .output()
-            .unwrap();
-        format!(
-            "{}{}",
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr)
-        )
+    let printed = |args: &[&str], environment: &[(&str, &str)]| {
+        let output = cairn(args).envs(environment.iter().copied()).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
     let environment = [
         ("CAIRN_OPERATOR_TOKEN_FILE", token),
@@ -113,22 +93,22 @@ fn options_environment_and_configuration_file_are_the_same_for_all() {
         ("CAIRN_INDEX", index.as_str()),
     ];
     let status = ["status", "--json"];
-    eventually("the index has a leader", || {
-        run(&status, &environment).contains("\"leader\":1").then_some(())
+    eventually_blocking("the index has a leader", || {
+        printed(&status, &environment).contains("\"leader\":1")
     });
-    assert!(run(&["explain", "--last", "--router", &router], &environment).contains(served));
+    assert!(printed(&["explain", "--last", "--router", &router], &environment).contains(served));
     // `report` and `doctor` read all routers, and the other commands the first.
     let routers = format!("{router},http://127.0.0.1:1");
     let environment = [&environment[..], &[("CAIRN_ROUTER", routers.as_str())]].concat();
-    assert!(run(&["explain", "--last"], &environment).contains(served));
+    assert!(printed(&["explain", "--last"], &environment).contains(served));
     // The file of a role on this host has everything.
     for role in ["index", "router"] {
         let file = at.join(format!("{role}.toml"));
-        let shown = run(&["status", "--json", "--config", file.to_str().unwrap()], &[]);
+        let shown = printed(&["status", "--json", "--config", file.to_str().unwrap()], &[]);
         assert!(shown.contains("\"leader\":1"), "{role}: {shown}");
     }
     let file = at.join("router.toml");
-    assert!(run(&["explain", "--last", "--config", file.to_str().unwrap()], &[]).contains(served));
+    assert!(printed(&["explain", "--last", "--config", file.to_str().unwrap()], &[]).contains(served));
     // Routers have the operators' token outside [security], too.
     let (above, below) = config.split_once("[security]").unwrap();
     let below = below.replace("operator_token_file", "router_token_file");
@@ -138,7 +118,7 @@ fn options_environment_and_configuration_file_are_the_same_for_all() {
         format!("{above}operator_token_file = {token:?}\n[security]{below}"),
     )
     .unwrap();
-    assert!(run(&["explain", "--last", "--config", file.to_str().unwrap()], &[]).contains(served));
+    assert!(printed(&["explain", "--last", "--config", file.to_str().unwrap()], &[]).contains(served));
 
     // The metrics port of this agent requires TLS and a token.
     let (data, dead) = (at.join("agent"), free_port());
@@ -155,67 +135,46 @@ fn options_environment_and_configuration_file_are_the_same_for_all() {
 }
 
 #[test]
-fn index_node_on_this_host_is_found() {
-    let is_free = |port: u16| std::net::TcpListener::bind(("127.0.0.1", port)).is_ok();
-    if !is_free(7400) || !is_free(8100) {
-        let _ = writeln!(
-            std::io::stderr(),
-            "SKIPPED: index_node_on_this_host_is_found: ports 7400 and 8100 must be free"
-        );
-        return;
-    }
-    let folder = tempfile::tempdir().unwrap();
-    let error = run_error(&["status"]);
-    assert!(
-        error.contains("8100") && error.contains("7400") && error.contains("--index"),
-        "{error}"
-    );
-    let start = |name: &str, port: u16| {
-        let data = folder.path().join(name);
-        let config = format!("listen = \"127.0.0.1:{port}\"\ndata_dir = {data:?}\n");
-        RoleProcess::start(folder.path(), name, "index", &config)
+#[ignore = "needs root and network namespaces"]
+fn index_node_on_this_host_is_found_needs_netns() {
+    // The default ports are free on a host of its own.
+    let (hosts, folder) = (Hosts::create("defaults", 1), tempfile::tempdir().unwrap());
+    let status = |succeeds: bool| {
+        let output = hosts.output(0, CAIRN, &["status", "--json"]);
+        assert_eq!(output.status.success(), succeeds, "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
     };
-    let _default = start("default", 7400);
-    let output = Command::new(CAIRN).args(["status", "--json"]).output().unwrap();
-    assert!(output.status.success());
-    assert!(String::from_utf8_lossy(&output.stderr).contains("index node: 127.0.0.1:7400"));
-    let _up = start("up", 8100);
-    let output = Command::new(CAIRN).args(["status", "--json"]).output().unwrap();
-    assert!(String::from_utf8_lossy(&output.stderr).contains("index node: 127.0.0.1:8100"));
+    assert_contains!(status(false), "8100", "7400", "--index");
+    let _nodes = ["7400", "8100"].map(|port| {
+        let data = folder.path().join(port);
+        let config = format!("listen = \"127.0.0.1:{port}\"\ndata_dir = {data:?}\n");
+        let node = hosts.start(0, folder.path(), port, "index", &config);
+        assert_contains!(status(true), format!("index node: 127.0.0.1:{port}"));
+        node
+    });
 }
 
 #[test]
 fn interrupted_calibration_ends_at_once() {
     let folder = tempfile::tempdir().unwrap();
-    let engine = RoleProcess::start(folder.path(), "engine", "engine", "listen = \"127.0.0.1:0\"\n");
-    let (url, file) = (
-        engine.ready["http"].as_str().unwrap(),
-        folder.path().join("timing.json"),
-    );
-    let child = Command::new(CAIRN)
-        .args(["calibrate", "--repeat", "100", "--engine", url, "--output"])
-        .arg(&file)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    eventually("some prompts were measured", || {
-        (metric(&get(&format!("{url}/metrics")).1, "vllm:prompt_tokens_total") > 10_000.0).then_some(())
+    let (_engine, url) = roles::engine(folder.path(), "engine", "");
+    let file = folder.path().join("timing.json");
+    let mut command = cairn(&["calibrate", "--repeat", "100", "--engine", &url, "--output"]);
+    let mut child = Process::spawn(command.arg(&file).stderr(Stdio::piped()));
+    eventually_blocking("some prompts were measured", || {
+        metric_at(&url, "vllm:prompt_tokens_total") > 10_000.0
     });
-    let sent = Watch::start();
-    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
-    let output = child.wait_with_output().unwrap();
-    sent.within(Duration::from_secs(5), "the end of the calibration");
-    let errors = String::from_utf8_lossy(&output.stderr);
+    child.signal(Signal::INT);
+    let requests = || metric_at(&url, "vllm:time_to_first_token_seconds_count");
+    let (before, status) = (requests(), child.exit_status());
+    assert!(before > 0.0 && requests() < before + 10.0, "it went on measuring");
+    let errors = std::io::read_to_string(child.stderr.take().unwrap()).unwrap();
     // On a busy machine, the first results may be too inexact.
     assert!(
         errors.contains("interrupted") || errors.contains("explain only"),
         "{errors}"
     );
-    assert!(
-        !output.status.success() && !file.exists(),
-        "partial costs aren't written"
-    );
+    assert!(!status.success() && !file.exists(), "partial costs aren't written");
     assert!(
         !errors.contains('%') || errors.contains("explain only"),
         "no bar without a terminal: {errors}"

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use cairn_testkit::{eventually_blocking, free_port};
 use serde_json::json;
 
 use crate::operators::fake_engine::{Fault, start};
 use crate::operators::{Report, commands};
-use crate::support::{Cluster, RoleProcess, eventually, free_port, run_error};
+use crate::support::{Cluster, RoleProcess, run_error, texts};
 
 /// Each fault with the check that finds it, and a part of what to change.
 const FAULTS: [(Fault, &str, &str); 11] = [
@@ -58,21 +59,16 @@ const FAULTS: [(Fault, &str, &str); 11] = [
 #[test]
 fn healthy_fleet_and_engines_with_one_fault_each() {
     let cluster = Cluster::up(&["--engines", "sim:2", "--routers", "1"]);
-    let agents: Vec<&str> = cluster.ready["agents"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|agent| agent.as_str().unwrap())
-        .collect();
+    let agents = texts(&cluster.ready["agents"]);
     let (index, router, agents) = (cluster.index(), cluster.router(0), agents.join(","));
     let fleet = ["--index", &index, "--router", &router, "--agent", &agents];
-    eventually("all events have arrived", || {
+    eventually_blocking("all events have arrived", || {
         let status = cluster.status();
         let mut workers = status["workers"].as_array().unwrap().iter();
-        workers.all(|worker| worker["exact"] == true).then_some(())
+        workers.all(|worker| worker["exact"] == true)
     });
     // Routers load their tokenizers after they have started.
-    let healthy = eventually("the fleet has no finding", || {
+    let healthy = eventually_blocking("the fleet has no finding", || {
         let report = Report::of(&[&fleet[..], &["--probe"]].concat());
         (report.json["findings"] == json!([])).then_some(report)
     });

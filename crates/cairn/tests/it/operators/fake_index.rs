@@ -6,10 +6,10 @@ use cairn_proto::v1::{
     ReplaceMemberRequest, SetPolicyReply, SetPolicyRequest, SnapshotReply, SnapshotRequest, StatusReply, StatusRequest,
     UpdateMemberRequest,
 };
+use cairn_testkit::{eventually_blocking, free_port};
 use tonic::{Request, Response, Status};
 
 use crate::operators::Report;
-use crate::support::free_port;
 
 /// An index node that only returns its status.
 struct FakeIndex(StatusReply);
@@ -85,7 +85,7 @@ fn index_members_out_of_step_are_found() {
             .serve(address.parse().unwrap()),
     );
     let router = format!("http://127.0.0.1:{}", free_port());
-    let report = crate::support::eventually("the index replies", || {
+    let report = eventually_blocking("the index replies", || {
         let report = Report::of(&["--index", &address, "--router", &router]);
         (report.json["checked"]["index_nodes"] == 5).then_some(report)
     });

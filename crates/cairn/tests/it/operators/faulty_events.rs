@@ -3,19 +3,16 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use serde_json::{Value, json};
+use cairn_testkit::{eventually_blocking, free_port, write_file};
+use serde_json::json;
 
 use crate::operators::Report;
-use crate::support::{RoleProcess, agent, eventually, free_port, get, post, prose};
+use crate::support::{RoleProcess, agent, get_json, post, prose, roles};
 
 /// A simulated engine with these settings under `[events]`.
 fn engine(folder: &Path, name: &str, ranks: u32, events: &str) -> (RoleProcess, String) {
-    let config = format!(
-        "listen = \"127.0.0.1:0\"\nmodel = \"cairn-demo\"\nranks = {ranks}\n[timing]\nspeed = 0.0\n[events]\n{events}\n"
-    );
-    let process = RoleProcess::start(folder, name, "engine", &config);
-    let url = process.ready["http"].as_str().unwrap().to_owned();
-    (process, url)
+    let config = format!("ranks = {ranks}\n[timing]\nspeed = 0.0\n[events]\n{events}\n");
+    roles::engine(folder, name, &config)
 }
 
 /// Lets the second rank of an engine compute some prompts.
@@ -33,7 +30,7 @@ fn load_second_rank(engine: &str, seed: u64) {
 fn lost_events_and_another_chat_template_are_explained() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
-    let (wrong_port, bound_port, index_port) = (free_port(), free_port(), free_port());
+    let (wrong_port, bound_port) = (free_port(), free_port());
     let connecting = format!("bind = false\nendpoint = \"tcp://127.0.0.1:{bound_port}\"\ntopic = \"kv@one\"");
     let (_off, off) = engine(at, "off", 1, "enabled = false");
     let (_no_replay, no_replay) = engine(at, "no-replay", 1, "replay_endpoint = \"\"");
@@ -41,10 +38,7 @@ fn lost_events_and_another_chat_template_are_explained() {
     let (_topic, topic) = engine(at, "topic", 1, &connecting);
     let (_silent, silent) = engine(at, "silent", 2, "");
 
-    let data = at.join("index");
-    let index = format!("cluster = \"faults\"\nlisten = \"127.0.0.1:{index_port}\"\ndata_dir = {data:?}\n");
-    let _index = RoleProcess::start(at, "index", "index", &index);
-    let index = format!("127.0.0.1:{index_port}");
+    let (_index, index) = roles::index_node(at, "");
     let mut config = format!("data_dir = {:?}\nindex = [\"http://{index}\"]\n", at.join("agent"));
     for (url, events) in [
         (&off, String::new()),
@@ -64,30 +58,26 @@ fn lost_events_and_another_chat_template_are_explained() {
     }
     let agent = RoleProcess::start(at, "agent", "agent", &config);
     let agent = agent.ready["ops"].as_str().unwrap().to_owned();
-    eventually("all ranks are registered", || {
-        let status: Value = serde_json::from_str(&get(&format!("http://{agent}/status")).1).unwrap();
+    eventually_blocking("all ranks are registered", || {
+        let status = get_json(&format!("http://{agent}/status"));
         let sources = status["sources"].as_object().unwrap();
-        (sources.len() == 6 && sources.values().all(|source| source["state"] == "registered")).then_some(())
+        sources.len() == 6 && sources.values().all(|source| source["state"] == "registered")
     });
     let lose = json!({"batches": null, "from_replay": true});
     assert_eq!(post(&format!("{silent}/sim/drop_events"), &lose).0, 200);
 
-    let template = at.join("template.jinja");
-    std::fs::write(
-        &template,
-        "{% for m in messages %}[{{ m.role }}] {{ m.content }}\n{% endfor %}",
-    )
-    .unwrap();
+    let template = "{% for m in messages %}[{{ m.role }}] {{ m.content }}\n{% endfor %}";
+    let template = write_file(at, "template.jinja", template);
     let router = format!(
         "listen = \"127.0.0.1:0\"\nindex = [\"{index}\"]\n[[pool]]\nname = \"cairn-demo\"\nchat_template = {template:?}\n"
     );
     let router = RoleProcess::start(at, "router", "router", &router);
-    let router = router.ready["http"].as_str().unwrap().to_owned();
+    let router = router.url();
 
     let fleet = ["--index", &index, "--router", &router, "--agent", &agent];
     // A rank counts as silent if it computes prompts for ten seconds without an event.
     let mut seeds = 0..;
-    let report = eventually("the silent rank and the router are found", || {
+    let report = eventually_blocking("the silent rank and the router are found", || {
         load_second_rank(&silent, seeds.next()?);
         let report = Report::of(&fleet);
         (!report.at(&format!("{silent}#1")).is_empty() && !report.at(&router).is_empty()).then_some(report)

@@ -1,8 +1,9 @@
 //! `cairn members force-new-cluster` refuses while a majority is up, and a removed node is shown as removed.
 
+use cairn_testkit::{assert_contains, eventually_blocking, free_port};
 use serde_json::Value;
 
-use crate::support::{RoleProcess, eventually, free_port, run_error, run_json};
+use crate::support::{RoleProcess, items, run_error, run_json};
 
 #[test]
 fn working_cluster_is_not_replaced_and_removed_nodes_are_shown() {
@@ -32,29 +33,20 @@ fn working_cluster_is_not_replaced_and_removed_nodes_are_shown() {
     let recover = |id: usize| run_error(&["members", "recover-alone", "--config", &file(id)]);
 
     let (first, second, third) = (start(1), start(2), start(3));
-    eventually("all three nodes are members", || is_complete(&status(1)).then_some(()));
+    eventually_blocking("all three nodes are members", || is_complete(&status(1)));
     assert!(third.stop().success());
     let error = recover(3);
-    assert!(
-        error.contains("the cluster works") && error.contains("nodes 1, 2"),
-        "{error}"
-    );
+    assert_contains!(error, "the cluster works", "nodes 1, 2");
     let third = start(3);
-    eventually("the third node is back", || is_complete(&status(1)).then_some(()));
+    eventually_blocking("the third node is back", || is_complete(&status(1)));
 
     run_json(&["members", "--json", "--index", &address(1), "remove", "3"]);
-    eventually("the removed node says so", || {
+    eventually_blocking("the removed node says so", || {
         let members = status(3)["members"].as_array().unwrap().clone();
         let own = members.iter().find(|member| member["id"] == 3)?;
         (own["role"] == "removed").then_some(())
     });
-    assert!(
-        status(1)["members"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .all(|member| member["id"] != 3)
-    );
+    assert!(items(&status(1)["members"]).all(|member| member["id"] != 3));
     third.crash();
 
     assert!(second.stop().success());
@@ -64,7 +56,5 @@ fn working_cluster_is_not_replaced_and_removed_nodes_are_shown() {
     let recovered = run_json(&["members", "force-new-cluster", "--config", &file(2), "--json"]);
     assert_eq!(recovered["recovered"], true);
     let _second = start(2);
-    eventually("the node leads a cluster of its own", || {
-        (status(2)["leader"] == 2).then_some(())
-    });
+    eventually_blocking("the node leads a cluster of its own", || status(2)["leader"] == 2);
 }

@@ -1,7 +1,6 @@
 //! Network namespaces that stand for hosts. Each has a link to the first one; 10.77.N.2 is host N, and 10.77.N.1 the first host on that
 //! link.
 
-use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
@@ -17,23 +16,16 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Creates `count` hosts. `None` if this machine doesn't permit it, which is reported.
-    pub fn create(test: &str, count: usize) -> Option<Self> {
+    /// Creates `count` hosts. Needs root and the program `ip`.
+    pub fn create(test: &str, count: usize) -> Self {
         let mut hosts = Self {
             names: Vec::new(),
             curl_options: Vec::new(),
         };
         for host in 0..count {
             let name = format!("cairn-{}-{test}-{host}", std::process::id());
-            let added = Command::new("ip").args(["netns", "add", &name]).output();
-            if !added.is_ok_and(|output| output.status.success()) {
-                // Written directly, since the test runner hides the output of passing tests.
-                let _ = writeln!(
-                    std::io::stderr(),
-                    "SKIPPED: {test}: needs root and the program `ip`, to create network namespaces"
-                );
-                return None;
-            }
+            let added = Command::new("ip").args(["netns", "add", &name]).status();
+            assert!(added.unwrap().success(), "can't create a network namespace");
             hosts.names.push(name);
             hosts.ip(host, "link set lo up");
         }
@@ -45,7 +37,7 @@ impl Hosts {
             hosts.ip(0, &format!("link set to{host} up"));
             hosts.ip(host, "link set eth0 up");
         }
-        Some(hosts)
+        hosts
     }
 
     /// Runs `ip COMMAND` on a host.

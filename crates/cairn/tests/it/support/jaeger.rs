@@ -1,15 +1,16 @@
 //! A real Jaeger, for tests.
 
 use std::collections::HashMap;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use cairn_testkit::{Process, eventually_blocking, fixture, free_port};
 use serde_json::Value;
 
-use crate::support::{agent, eventually, free_port};
+use crate::support::{agent, items, responds};
 
 /// A Jaeger process, killed when this is dropped.
 pub struct Jaeger {
-    child: Child,
+    _process: Process,
     query: u16,
     /// OTLP endpoint, over gRPC.
     pub otlp: String,
@@ -35,9 +36,8 @@ exporters:
 ";
 
 impl Jaeger {
-    /// Starts the program in `JAEGER_BIN`. `None` if it isn't set.
-    pub fn start() -> Option<Self> {
-        let binary = std::env::var("JAEGER_BIN").ok()?;
+    /// Starts the program in `JAEGER_BIN`.
+    pub fn start() -> Self {
         let (query, grpc, otlp) = (free_port(), free_port(), free_port());
         let config = tempfile::Builder::new().suffix(".yaml").tempfile().unwrap();
         let text = JAEGER_CONFIG
@@ -45,28 +45,17 @@ impl Jaeger {
             .replace("GRPC", &grpc.to_string())
             .replace("OTLP", &otlp.to_string());
         std::fs::write(config.path(), text).unwrap();
-        let child = Command::new(&binary)
-            .arg("--config")
-            .arg(config.path())
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap_or_else(|e| panic!("JAEGER_BIN={binary}: {e}"));
+        let mut command = Command::new(fixture("JAEGER_BIN"));
         let jaeger = Self {
-            child,
+            _process: Process::spawn(command.arg("--config").arg(config.path()).stdin(Stdio::null())),
             query,
             otlp: format!("http://127.0.0.1:{otlp}"),
             _config: config,
         };
-        eventually("Jaeger is ready", || {
-            agent()
-                .get(format!("http://127.0.0.1:{query}/api/services"))
-                .call()
-                .ok()
-                .filter(|r| r.status() == 200)
+        eventually_blocking("Jaeger is ready", || {
+            responds(&format!("http://127.0.0.1:{query}/api/services"))
         });
-        Some(jaeger)
+        jaeger
     }
 
     /// The spans of each trace that a query such as `/traces/ID` finds.
@@ -106,20 +95,9 @@ fn spans(trace: &Value) -> Vec<Span> {
             parent: text(&span["references"][0]["spanID"]),
             name: text(&span["operationName"]),
             service: text(&trace["processes"][span["processID"].as_str().unwrap()]["serviceName"]),
-            tags: span["tags"]
-                .as_array()
-                .unwrap()
-                .iter()
+            tags: items(&span["tags"])
                 .map(|tag| (text(&tag["key"]), tag["value"].clone()))
                 .collect(),
         })
         .collect()
-}
-
-impl Drop for Jaeger {
-    fn drop(&mut self) {
-        // Fails if the process has exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }

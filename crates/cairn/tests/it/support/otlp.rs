@@ -135,28 +135,16 @@ impl Receiver {
         };
         let store = SpanStore::default();
         let spans = store.0.clone();
-        let (started, address) = std::sync::mpsc::channel();
-        std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .unwrap();
-            runtime.block_on(async move {
-                let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-                started.send(listener.local_addr().unwrap()).unwrap();
-                let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
-                let mut server = tonic::transport::Server::builder();
-                if let Some(identity) = identity {
-                    server = server.tls_config(ServerTlsConfig::new().identity(identity)).unwrap();
-                }
-                server
-                    .add_service(TraceServiceServer::new(store))
-                    .serve_with_incoming(incoming)
-                    .await
-                    .unwrap();
-            });
-        });
-        let port = address.recv().unwrap().port();
+        let mut server = tonic::transport::Server::builder();
+        if let Some(identity) = identity {
+            server = server.tls_config(ServerTlsConfig::new().identity(identity)).unwrap();
+        }
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
+        let server = server.add_service(TraceServiceServer::new(store));
+        std::thread::spawn(move || runtime.block_on(server.serve_with_incoming(incoming)).unwrap());
         Self {
             endpoint: format!("{scheme}:{port}"),
             spans,

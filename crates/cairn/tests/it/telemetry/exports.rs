@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use cairn_testkit::{eventually_blocking, free_port};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
+use crate::support::otlp::Receiver;
 use crate::support::secrets::Secrets;
-use crate::support::{RoleProcess, eventually, free_port, post};
+use crate::support::{RoleProcess, post};
 use crate::telemetry::chat;
-use crate::telemetry::otlp::Receiver;
 
 #[test]
 fn sampler_of_other_programs_matters_only_with_a_collector() {
@@ -62,7 +63,7 @@ fn environment_configures_exports_over_tls() {
         let _engine = RoleProcess::start_with(at, &name, "engine", &config, &env);
         let url = format!("http://127.0.0.1:{port}/v1/chat/completions");
         assert_eq!(post(&url, &chat("hello", false)).0, 200);
-        let spans = eventually(protocol, || {
+        let spans = eventually_blocking(protocol, || {
             Some(receiver.spans(None)).filter(|spans| !spans.is_empty())
         });
         let span = &spans[0];

@@ -1,27 +1,26 @@
 //! Access logs as input of `cairn replay`, and `cairn report`.
 
 use std::io::{BufRead, BufReader, Write};
-use std::process::Command;
 
+use cairn_testkit::{assert_contains, eventually_blocking, write_file};
 use serde_json::{Value, json};
 
-use crate::support::{self, agent, eventually, prose, run_error, run_json};
-use crate::telemetry::{chat, engine, router};
+use crate::support::{agent, prose, roles, run, run_error, run_json};
+use crate::telemetry::chat;
 
 #[test]
 fn replay_reads_access_logs_and_report_shows_savings() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
     let more = "[timing]\nspeed = 0.0\n[responses]\nprompt_tokens_details = true\n";
-    let (_engine, engine) = engine(at, "engine", more);
-    let key = at.join("team.key");
-    std::fs::write(&key, "key-of-the-team").unwrap();
+    let (_engine, engine) = roles::engine(at, "engine", more);
+    let key = write_file(at, "team.key", "key-of-the-team");
     for format in ["text", "json"] {
         let config = format!(
             "access_log = true\n[[engine]]\nurl = \"{engine}\"\n[[tenant]]\nname = \"team\"\napi_key_file = {key:?}\n\
              [telemetry]\nlog = \"error\"\nlog_format = \"{format}\"\n"
         );
-        let (process, router) = router(at, 1, &config);
+        let (process, router) = roles::router(at, 1, &config);
         let log = process.log.clone();
         let send = |id: &str, body: &Value| {
             let request = agent().post(format!("{router}/v1/chat/completions"));
@@ -39,11 +38,12 @@ fn replay_reads_access_logs_and_report_shows_savings() {
         let refused = send("refused", &json!({"model": "unknown", "messages": []}));
         assert_eq!(refused.status(), 404);
         assert_eq!(refused.headers()["x-request-id"], "refused");
-        let text = eventually("all access log lines", || {
+        let text = eventually_blocking("all access log lines", || {
             let text = std::fs::read_to_string(&log).ok()?;
             (text.matches("prompt_tokens").count() >= 5 && text.contains("refused")).then_some(text)
         });
-        for field in [
+        assert_contains!(
+            text,
             "request-3",
             "team",
             "cairn-demo",
@@ -51,9 +51,7 @@ fn replay_reads_access_logs_and_report_shows_savings() {
             "cached_tokens",
             "duration_ms",
             "first_token_ms",
-        ] {
-            assert!(text.contains(field), "{field} is missing: {text}");
-        }
+        );
         let own_log = at.join(format!("access-{format}.log"));
         std::fs::write(&own_log, &text).unwrap();
         let trace = ["replay", "--json", "--trace", own_log.to_str().unwrap()];
@@ -61,7 +59,7 @@ fn replay_reads_access_logs_and_report_shows_savings() {
         assert_eq!(replayed["summary"]["requests"], 5, "{replayed}");
 
         // The last request may be counted shortly after its line was written.
-        let report = eventually("all requests are counted", || {
+        let report = eventually_blocking("all requests are counted", || {
             let report = run_json(&["report", "--json", "--router", &router]);
             (report["accounts"][0]["requests"] == 5.0).then_some(report)
         });
@@ -126,11 +124,16 @@ fn report_compares_prometheus_data_of_routers_and_engines() {
     let report = run_json(&[&args[..], &["--json"]].concat());
     assert_eq!(report["accounts"][0]["saved_tokens"], 6_000.0, "{report}");
     assert_eq!(report["comparison"][0]["difference"], 300.0, "{report}");
-    let printed = Command::new(support::CAIRN).args(args).output().unwrap();
-    let printed = String::from_utf8(printed.stdout).unwrap();
-    for expected in ["1 h 0 min", "llama", "6,000", "60.0 %", "1 min 30 s", "300 (4.8 %)"] {
-        assert!(printed.contains(expected), "{expected} is missing:\n{printed}");
-    }
+    let printed = run(&args);
+    assert_contains!(
+        printed,
+        "1 h 0 min",
+        "llama",
+        "6,000",
+        "60.0 %",
+        "1 min 30 s",
+        "300 (4.8 %)"
+    );
     let error = run_error(&["report", "--since", "soon"]);
     assert!(error.contains("such as 24h"), "{error}");
 }

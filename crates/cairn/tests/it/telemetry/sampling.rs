@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use cairn_testkit::eventually_blocking;
 use serde_json::{Value, json};
 
-use crate::support::{self, agent, eventually, post, prose};
-use crate::telemetry::jaeger::Jaeger;
-use crate::telemetry::{chat, engine, router};
+use crate::support::jaeger::Jaeger;
+use crate::support::{agent, post, prose, roles};
+use crate::telemetry::chat;
 
 /// The fields of all access log lines in JSON.
 fn access_lines(log: &Path) -> Vec<Value> {
@@ -18,20 +19,18 @@ fn access_lines(log: &Path) -> Vec<Value> {
 }
 
 #[test]
-fn failed_and_slowest_requests_are_traced_at_ten_percent_sampling() {
-    let Some(jaeger) = Jaeger::start() else {
-        support::skipped("sampled requests in Jaeger", "JAEGER_BIN to a Jaeger v2 binary");
-        return;
-    };
+#[ignore = "needs JAEGER_BIN"]
+fn failed_and_slowest_requests_are_traced_at_ten_percent_sampling_needs_jaeger() {
+    let jaeger = Jaeger::start();
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
-    let (_engine, engine) = engine(at, "engine", "[timing]\nspeed = 0.0\n");
+    let (_engine, engine) = roles::engine(at, "engine", "[timing]\nspeed = 0.0\n");
     let config = format!(
         "access_log = true\n[[engine]]\nurl = \"{engine}\"\n\
          [telemetry]\notlp_endpoint = \"{}\"\nsample_ratio = 0.1\nlog_format = \"json\"\n",
         jaeger.otlp
     );
-    let (process, router) = router(at, 1, &config);
+    let (process, router) = roles::router(at, 1, &config);
     let client = agent();
     for i in 0..1_000_u64 {
         let fails = i % 25 == 7;
@@ -48,7 +47,7 @@ fn failed_and_slowest_requests_are_traced_at_ten_percent_sampling() {
         let text = response.body_mut().read_to_string().unwrap();
         assert_eq!(text.contains("\"error\""), fails, "{text}");
     }
-    let lines = eventually("every request has an access log line", || {
+    let lines = eventually_blocking("every request has an access log line", || {
         Some(access_lines(&process.log)).filter(|lines| lines.len() == 1_000)
     });
     let trace_of = |line: &Value| line["trace_id"].as_str().unwrap().to_owned();
@@ -63,7 +62,7 @@ fn failed_and_slowest_requests_are_traced_at_ten_percent_sampling() {
             .total_cmp(&a["duration_ms"].as_f64().unwrap())
     });
     wanted.extend(by_duration[..10].iter().map(|line| trace_of(line)));
-    let traces = eventually("Jaeger has all notable traces", || {
+    let traces = eventually_blocking("Jaeger has all notable traces", || {
         let traces = jaeger.traces("/traces?service=cairn-router&operation=router.request&limit=1500");
         let found: BTreeSet<String> = traces.iter().map(|spans| spans[0].trace.clone()).collect();
         wanted.is_subset(&found).then_some(traces)

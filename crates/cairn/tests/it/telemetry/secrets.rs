@@ -1,11 +1,11 @@
 //! Prompts, salts, keys and tokens stay out of everything that operators see.
 
-use rustix::process::Signal;
+use cairn_testkit::{Signal, eventually_blocking, free_port, write_file};
 use serde_json::{Value, json};
 
-use crate::support::{self, RoleProcess, agent, eventually, free_port, get, post, prose};
-use crate::telemetry::otlp::Receiver;
-use crate::telemetry::{chat, engine, index};
+use crate::support::otlp::Receiver;
+use crate::support::{self, RoleProcess, agent, get, post, prose, roles};
+use crate::telemetry::chat;
 
 #[test]
 fn secrets_reach_no_log_span_metric_or_crash_output() {
@@ -13,19 +13,15 @@ fn secrets_reach_no_log_span_metric_or_crash_output() {
     let at = folder.path();
     let receiver = Receiver::start();
     let canary = "cAnArY-4c1e";
-    let write = |name: &str, text: String| {
-        let path = at.join(name);
-        std::fs::write(&path, text).unwrap();
-        path
-    };
-    let key = write("team.key", format!("key-{canary}"));
-    let operator = write("operator.token", format!("operator-token-{canary}"));
+
+    let key = write_file(at, "team.key", format!("key-{canary}"));
+    let operator = write_file(at, "operator.token", format!("operator-token-{canary}"));
     let telemetry = format!(
         "[telemetry]\notlp_endpoint = \"{}\"\nlog = \"trace\"\n",
         receiver.endpoint
     );
-    let (engine_process, engine) = engine(at, "engine", &format!("[timing]\nspeed = 0.0\n{telemetry}"));
-    let ([index, agent_process], index_address) = index(at, &[(engine.as_str(), "both")], &telemetry);
+    let (engine_process, engine) = roles::engine(at, "engine", &format!("[timing]\nspeed = 0.0\n{telemetry}"));
+    let ([index, agent_process], index_address) = roles::index(at, &[(engine.as_str(), "both")], &telemetry);
     let port = free_port();
     let config = format!(
         "listen = \"127.0.0.1:{port}\"\nindex = [\"http://{index_address}\"]\naccess_log = true\n\
@@ -33,9 +29,7 @@ fn secrets_reach_no_log_span_metric_or_crash_output() {
     );
     let router_process = RoleProcess::start(at, "router", "router", &config);
     let router = format!("http://127.0.0.1:{port}");
-    eventually("the router is ready", || {
-        (get(&format!("{router}/readyz")).0 == 200).then_some(())
-    });
+    eventually_blocking("the router is ready", || get(&format!("{router}/readyz")).0 == 200);
     let send = |body: &Value| {
         let request = agent().post(format!("{router}/v1/chat/completions"));
         let request = request.header("authorization", format!("Bearer key-{canary}"));
@@ -60,7 +54,7 @@ fn secrets_reach_no_log_span_metric_or_crash_output() {
     post(&format!("{engine}/sim/unavailable"), &json!({"requests": null}));
     assert!([429, 503].contains(&send(&body(true))));
     assert_eq!(send(&json!({"model": format!("model-{canary}"), "messages": []})), 404);
-    let spans = eventually("the traces arrive", || {
+    let spans = eventually_blocking("the traces arrive", || {
         let spans = receiver.spans(None);
         let roots = spans.iter().filter(|span| span.span.name == "router.request").count();
         (roots == 5).then(|| format!("{spans:?}"))

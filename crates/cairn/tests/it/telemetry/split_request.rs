@@ -2,49 +2,39 @@
 
 use std::collections::HashMap;
 
+use cairn_testkit::eventually_blocking;
 use serde_json::json;
 
-use crate::support::{self, agent, eventually, post, prose, run_json};
-use crate::telemetry::jaeger::{Jaeger, Span};
-use crate::telemetry::{chat, engine, index, router};
+use crate::support::jaeger::{Jaeger, Span};
+use crate::support::{agent, explain, post, prose, roles};
+use crate::telemetry::chat;
 
 const CALLER: &str = "00f067aa0ba902b7";
 
 #[test]
-fn jaeger_returns_one_trace_for_a_split_request_with_a_retry() {
-    let Some(jaeger) = Jaeger::start() else {
-        support::skipped("a split request in Jaeger", "JAEGER_BIN to a Jaeger v2 binary");
-        return;
-    };
+#[ignore = "needs JAEGER_BIN"]
+fn jaeger_returns_one_trace_for_a_split_request_with_a_retry_needs_jaeger() {
+    let jaeger = Jaeger::start();
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
     let telemetry = format!("[telemetry]\notlp_endpoint = \"{}\"\n", jaeger.otlp);
     let more = format!("[timing]\nspeed = 5.0\n[transfer]\nenabled = true\nlisten = \"127.0.0.1:0\"\n{telemetry}");
-    let engines = ["prefill-1", "prefill-2", "decode"].map(|name| engine(at, name, &more));
+    let engines = ["prefill-1", "prefill-2", "decode"].map(|name| roles::engine(at, name, &more));
     let listed = [
         (engines[0].1.as_str(), "prefill"),
         (engines[1].1.as_str(), "prefill"),
         (engines[2].1.as_str(), "decode"),
     ];
-    let (_roles, index) = index(at, &listed, &telemetry);
-    let (_router, router) = router(at, 3, &format!("index = [\"http://{index}\"]\n{telemetry}"));
+    let (_roles, index) = roles::index(at, &listed, &telemetry);
+    let (_router, router) = roles::router(at, 3, &format!("index = [\"http://{index}\"]\n{telemetry}"));
     // With the prompt cached on the prefill engines, a transfer costs less than a prefill on the decode engine.
     let request = chat(&prose(78, 3_000), false);
     for (_, url) in &engines[..2] {
         assert_eq!(post(&format!("{url}/v1/chat/completions"), &request).0, 200);
     }
-    let file = at.join("body.json");
-    std::fs::write(&file, request.to_string()).unwrap();
-    let explain = [
-        "explain",
-        "--router",
-        &router,
-        "--json",
-        "--body",
-        file.to_str().unwrap(),
-    ];
-    let chosen = eventually("the router prefers disaggregation", || {
-        let decision = run_json(&explain);
+
+    let chosen = eventually_blocking("the router prefers disaggregation", || {
+        let decision = explain(&router, &request);
         let candidates = decision["candidates"].as_array()?;
         let warm = candidates
             .iter()
@@ -66,7 +56,7 @@ fn jaeger_returns_one_trace_for_a_split_request_with_a_retry() {
     assert_eq!(response.status(), 200);
 
     // Router and engines send their spans at different times, so some can arrive before their parents.
-    let spans = eventually("Jaeger has the whole trace", || {
+    let spans = eventually_blocking("Jaeger has the whole trace", || {
         let spans = jaeger.traces(&format!("/traces/{trace}")).pop()?;
         let count = |name: &str| spans.iter().filter(|span| span.name == name).count();
         let mut calls = spans.iter().filter(|span| span.name == "engine.request");

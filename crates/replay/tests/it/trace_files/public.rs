@@ -5,21 +5,12 @@ use std::io::Read;
 use std::path::PathBuf;
 
 use cairn_replay::trace::{Trace, read};
+use cairn_testkit::fixture;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 
 use crate::trace_files::{open, options};
-
-fn folder(test: &str) -> Option<PathBuf> {
-    let folder = std::env::var_os("CAIRN_DATA").map(PathBuf::from);
-    if folder.is_none() {
-        use std::io::Write as _;
-        // Writes to stderr directly, because `eprintln!` is captured in passing tests.
-        let _ = writeln!(std::io::stderr(), "SKIPPED: {test}: set CAIRN_DATA=<folder of traces>");
-    }
-    folder
-}
 
 fn trace(path: PathBuf) -> Trace {
     let file = File::open(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
@@ -27,10 +18,9 @@ fn trace(path: PathBuf) -> Trace {
 }
 
 #[test]
-fn public_traces_have_their_known_size() {
-    let Some(folder) = folder("public_traces_have_their_known_size") else {
-        return;
-    };
+#[ignore = "needs CAIRN_DATA"]
+fn public_traces_have_their_known_size_needs_data() {
+    let folder = fixture("CAIRN_DATA");
     for (file, requests, minutes, repeated) in [
         ("azure2023_code.csv.gz", 8_819, 57, None),
         ("azure2023_conv.csv.gz", 19_366, 58, None),
@@ -53,10 +43,9 @@ fn public_traces_have_their_known_size() {
 }
 
 #[test]
-fn shuffled_mooncake_trace_is_the_same_trace() {
-    let Some(folder) = folder("shuffled_mooncake_trace_is_the_same_trace") else {
-        return;
-    };
+#[ignore = "needs CAIRN_DATA"]
+fn shuffled_mooncake_trace_is_the_same_trace_needs_data() {
+    let folder = fixture("CAIRN_DATA");
     let mut text = String::new();
     let file = File::open(folder.join("mooncake_conversation_10min.jsonl.gz")).unwrap();
     flate2::read::GzDecoder::new(file).read_to_string(&mut text).unwrap();

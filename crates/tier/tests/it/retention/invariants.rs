@@ -2,8 +2,9 @@
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use cairn_testkit::instructions;
 use cairn_tier::retention::Retention;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -77,20 +78,26 @@ fn equal_calls_evict_equal_keys() {
     assert_eq!(evicted, run(7, 20_000));
 }
 
-#[test]
-fn million_keys_take_constant_time_each() {
-    let mut retention = Retention::new(1_000_000 << 20);
+/// Inserts twice as many keys as fit.
+fn overfill(capacity: u64) {
+    let mut retention = Retention::new(capacity << 20);
     let mut evicted = Vec::new();
-    let start = Instant::now();
-    for i in 0..2_000_000_u64 {
+    for i in 0..2 * capacity {
         let now = Duration::from_micros(i * 100);
         let key = i.wrapping_mul(0x9E37_79B9_7F4A_7C15);
         retention.miss(key, now);
         retention.insert(key, 1 << 20, now, &|_| false, &mut evicted);
     }
-    let taken = start.elapsed();
-    println!("{:.2} µs for a miss and an insertion", taken.as_secs_f64() * 1e6 / 2e6);
-    assert_eq!(retention.bytes(), 1_000_000 << 20);
-    assert_eq!(evicted.len(), 1_000_000);
-    assert!(taken < Duration::from_secs(60), "{taken:?}");
+    assert_eq!((retention.bytes(), evicted.len() as u64), (capacity << 20, capacity));
+}
+
+#[test]
+fn million_keys_fit() {
+    overfill(1_000_000);
+}
+
+#[test]
+#[ignore = "needs valgrind"]
+fn keys_take_constant_time_each_needs_valgrind() {
+    instructions::assert_linear(2_000, |keys| keys as u64, overfill);
 }

@@ -1,10 +1,11 @@
 //! Exact replays of public traces, in the directory that `CAIRN_DATA` names.
 
 use std::fs::File;
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::path::{Path, PathBuf};
+use std::io::{BufRead as _, BufReader};
+use std::path::Path;
 use std::time::Duration;
 
+use cairn_testkit::fixture;
 use flate2::read::GzDecoder;
 use serde::Deserialize;
 
@@ -15,18 +16,6 @@ struct Row {
     timestamp: u64,
     input_length: u64,
     hash_ids: Vec<u64>,
-}
-
-fn directory(test: &str) -> Option<PathBuf> {
-    let directory = std::env::var_os("CAIRN_DATA").map(PathBuf::from);
-    if directory.is_none() {
-        // Writes to stderr directly, because `eprintln!` is captured in passing tests.
-        let _ = writeln!(
-            std::io::stderr(),
-            "SKIPPED: {test}: set CAIRN_DATA=<directory of traces>"
-        );
-    }
-    directory
 }
 
 /// The requests of a trace. Where several have the same time, it is the start of the interval in which they came: they are spread over it.
@@ -53,10 +42,9 @@ fn read(path: &Path) -> Vec<Request> {
 }
 
 #[test]
-fn keeps_more_of_mooncake_conversation_than_lru() {
-    let Some(directory) = directory("keeps_more_of_mooncake_conversation_than_lru") else {
-        return;
-    };
+#[ignore = "needs CAIRN_DATA"]
+fn keeps_more_of_mooncake_conversation_than_lru_needs_data() {
+    let directory = fixture("CAIRN_DATA");
     let requests = read(&directory.join("mooncake_conversation.jsonl.gz"));
     let capacity = 3_000_000 / 512;
     let lru = replay::lru(&requests, 512, capacity);
@@ -69,16 +57,15 @@ fn keeps_more_of_mooncake_conversation_than_lru() {
     assert!(found_all > 17.2, "{found_all}");
     // The forecast starts empty: what it knows in the second half, it learned in the first.
     assert!(
-        (found - lru) / (optimum - lru) > 0.23,
+        (found - lru) / (optimum - lru) > 0.26,
         "{found} between {lru} and {optimum}"
     );
 }
 
 #[test]
-fn is_never_much_worse_than_lru() {
-    let Some(directory) = directory("is_never_much_worse_than_lru") else {
-        return;
-    };
+#[ignore = "needs CAIRN_DATA"]
+fn is_never_much_worse_than_lru_needs_data() {
+    let directory = fixture("CAIRN_DATA");
     for (name, block_tokens) in [
         ("claudecode_10min_b64", 64),
         ("claudecode_60min_b512", 512),

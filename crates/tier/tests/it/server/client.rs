@@ -2,11 +2,10 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::sync::Arc;
-use std::time::Duration;
+use std::path::Path;
 
+use cairn_testkit::{HANG, tls};
 use cairn_tier::{Config, Running};
-use rustls::pki_types::CertificateDer;
 use tokio::runtime::Runtime;
 
 /// A running tier, stopped when this is dropped.
@@ -46,8 +45,7 @@ impl Server {
         write!(stream, "GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
         let mut page = String::new();
         stream.read_to_string(&mut page).unwrap();
-        let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        line.unwrap_or_else(|| panic!("no {name} in {page}")).parse().unwrap()
+        cairn_testkit::metrics::value(&page, name).unwrap_or_else(|| panic!("no {name} in {page}"))
     }
 }
 
@@ -88,7 +86,7 @@ pub struct Client(BufReader<Box<dyn Stream>>);
 fn connect(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect(address).unwrap();
     stream.set_nodelay(true).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    stream.set_read_timeout(Some(HANG)).unwrap();
     stream
 }
 
@@ -97,21 +95,9 @@ impl Client {
         Self(BufReader::new(Box::new(connect(address))))
     }
 
-    /// Connects with TLS to a server whose certificate `authority` signed.
-    pub fn connect_tls(address: SocketAddr, authority: &CertificateDer<'static>) -> Self {
-        let mut roots = rustls::RootCertStore::empty();
-        roots.add(authority.clone()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = rustls::ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        let tls = rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();
-        Self(BufReader::new(Box::new(rustls::StreamOwned::new(
-            tls,
-            connect(address),
-        ))))
+    /// Connects with TLS to a server whose certificates are in `folder`.
+    pub fn connect_tls(address: SocketAddr, folder: &Path) -> Self {
+        Self(BufReader::new(Box::new(tls::connect(connect(address), folder, false))))
     }
 
     pub fn send(&mut self, bytes: &[u8]) {

@@ -2,12 +2,17 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
+
+use cairn_testkit::{eventually, eventually_blocking, tls, with_frozen_clock, write_file};
+use tokio::task::spawn_blocking;
 
 use crate::server::client::{Client, Reply, Server, content, ok};
-use crate::server::watch::Watch;
 
 const LEN: usize = 300_000;
+const DOWN: &str = "cairn_tier_siblings{state=\"down\"}";
 
 fn tier(siblings: &[SocketAddr]) -> Server {
     let siblings: Vec<String> = siblings.iter().map(ToString::to_string).collect();
@@ -25,11 +30,8 @@ fn set(client: &mut Client, keys: std::ops::Range<usize>) {
 
 /// Waits until `EXISTS` finds a key.
 fn found(client: &mut Client, key: &str) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while client.words(&format!("EXISTS {key}")) != Reply::Integer(1) {
-        assert!(Instant::now() < deadline, "{key} was never found");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let command = format!("EXISTS {key}");
+    eventually_blocking(&command, || client.words(&command) == Reply::Integer(1));
 }
 
 #[test]
@@ -81,14 +83,13 @@ fn tier_is_not_its_own_sibling() {
         "memory_mib = 16\nlisten = \"{address}\"\nsibling_refresh_ms = 100\n{siblings}"
     ));
     let count = |state: &str| server.metric(&format!("cairn_tier_siblings{{state=\"{state}\"}}"));
-    let deadline = Instant::now() + Duration::from_secs(20);
     let mut unchanged = 0;
-    while unchanged < 10 {
-        assert!(Instant::now() < deadline, "{} up, {} down", count("up"), count("down"));
+    eventually_blocking("only the other tier counts", || {
         std::thread::sleep(Duration::from_millis(50));
         let is_alone = (count("up") as u32, count("down") as u32) == (1, 0);
         unchanged = if is_alone { unchanged + 1 } else { 0 };
-    }
+        unchanged == 10
+    });
     assert_eq!(server.client().words("GET a"), Reply::Nil);
 }
 
@@ -102,20 +103,22 @@ fn name_without_an_address_counts_as_down() {
         "memory_mib = 16\nsiblings = [\"{}:6380\"]\n[[user]]\nname = \"default\"\npassword_file = {password:?}",
         "x".repeat(64)
     ));
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while server.metric("cairn_tier_siblings{state=\"down\"}") as u32 != 1 {
-        assert!(Instant::now() < deadline, "the sibling isn't counted");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    eventually_blocking("the sibling is counted", || server.metric(DOWN) == 1.0);
+}
+
+#[derive(Default)]
+struct Outage {
+    is_on: AtomicBool,
+    /// Requests for values that arrived meanwhile.
+    requests: AtomicU32,
 }
 
 /// A relay to a tier that stops forwarding on request, like a host that loses its network.
-fn relay(target: SocketAddr) -> (SocketAddr, std::sync::Arc<std::sync::atomic::AtomicBool>) {
-    use std::sync::atomic::{AtomicBool, Ordering};
-    let stopped = std::sync::Arc::new(AtomicBool::new(false));
+fn relay(target: SocketAddr) -> (SocketAddr, Arc<Outage>) {
+    let outage = Arc::new(Outage::default());
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let flag = stopped.clone();
+    let flag = outage.clone();
     std::thread::spawn(move || {
         for client in listener.incoming() {
             let client = client.unwrap();
@@ -124,11 +127,16 @@ fn relay(target: SocketAddr) -> (SocketAddr, std::sync::Arc<std::sync::atomic::A
                 (client.try_clone().unwrap(), server.try_clone().unwrap()),
                 (server, client),
             ] {
-                let stopped = flag.clone();
+                let outage = flag.clone();
                 std::thread::spawn(move || {
                     let mut buffer = [0; 65_536];
                     while let Ok(len @ 1..) = from.read(&mut buffer) {
-                        while stopped.load(Ordering::Relaxed) {
+                        if outage.is_on.load(Ordering::Relaxed)
+                            && buffer[..len].windows(9).any(|word| word == b"CAIRN.GET")
+                        {
+                            outage.requests.fetch_add(1, Ordering::Relaxed);
+                        }
+                        while outage.is_on.load(Ordering::Relaxed) {
                             std::thread::sleep(Duration::from_millis(10));
                         }
                         if to.write_all(&buffer[..len]).is_err() {
@@ -139,58 +147,68 @@ fn relay(target: SocketAddr) -> (SocketAddr, std::sync::Arc<std::sync::atomic::A
             }
         }
     });
-    (address, stopped)
+    (address, outage)
 }
 
 #[test]
-fn silent_sibling_delays_all_commands_by_less_than_a_second() {
+fn silent_sibling_delays_only_one_command() {
     let first = tier(&[]);
     set(&mut first.client(), 0..100);
-    let (address, stopped) = relay(first.address);
+    let (address, outage) = relay(first.address);
     let second = tier(&[address]);
     let mut client = second.client();
     found(&mut client, "0");
-    stopped.store(true, std::sync::atomic::Ordering::Relaxed);
-    let start = Watch::start();
+    outage.is_on.store(true, Ordering::Relaxed);
     for key in 1..100 {
         assert_eq!(client.words(&format!("EXISTS {key}")), Reply::Integer(0));
+        assert_eq!(second.metric(DOWN), 1.0);
     }
-    start.within(Duration::from_secs(1), "99 misses");
-    stopped.store(false, std::sync::atomic::Ordering::Relaxed);
+    assert!(outage.requests.load(Ordering::Relaxed) <= 1);
+    outage.is_on.store(false, Ordering::Relaxed);
     found(&mut client, "50");
     assert_eq!(client.words("GET 50"), Reply::Bulk(content("50", LEN)));
+}
+
+#[tokio::test]
+async fn command_waits_less_than_a_second_for_a_silent_sibling() {
+    let start = async |more: &str| {
+        let config = format!("listen = \"127.0.0.1:0\"\nmemory_mib = 16\nsibling_refresh_ms = 100\n{more}");
+        cairn_tier::start(toml::from_str(&config).unwrap()).await.unwrap()
+    };
+    let call = |address, command: &'static str| spawn_blocking(move || Client::connect(address).words(command));
+    let first = start("").await;
+    for command in ["SET a 1", "SET b 2"] {
+        assert_eq!(call(first.address, command).await.unwrap(), ok());
+    }
+    let (address, outage) = relay(first.address);
+    let second = start(&format!("siblings = [\"{address}\"]")).await;
+    let is_found = async || call(second.address, "EXISTS a").await.unwrap() == Reply::Integer(1);
+    eventually("the sibling is up", is_found).await;
+    let miss = async {
+        outage.is_on.store(true, Ordering::Relaxed);
+        let reply = call(second.address, "EXISTS b");
+        while outage.requests.load(Ordering::Relaxed) == 0 {
+            tokio::task::yield_now().await;
+        }
+        tokio::time::advance(Duration::from_millis(990)).await;
+        reply.await.unwrap()
+    };
+    assert_eq!(with_frozen_clock("the miss", miss).await, Reply::Integer(0));
 }
 
 #[test]
 fn clients_and_siblings_use_tls() {
     let folder = tempfile::tempdir().unwrap();
-    let key = rcgen::KeyPair::generate().unwrap();
-    let mut authority = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
-    authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let authority_cert = authority.self_signed(&key).unwrap();
-    let issuer = rcgen::Issuer::new(authority, key);
-    let host_key = rcgen::KeyPair::generate().unwrap();
-    let host = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
-    let host = host.signed_by(&host_key, &issuer).unwrap();
-    let write = |name: &str, text: String| {
-        let path = folder.path().join(name);
-        std::fs::write(&path, text).unwrap();
-        format!("{path:?}")
-    };
-    let section = format!(
-        "[[user]]\nname = \"default\"\npassword_file = {}\n[security]\ntls_cert_file = {}\ntls_key_file = {}\ntls_ca_file = {}\n",
-        write("password", "a-password-for-tests".to_owned()),
-        write("host.pem", host.pem()),
-        write("host.key", host_key.serialize_pem()),
-        write("ca.pem", authority_cert.pem()),
-    );
+    let certificate = tls::Authority::default().certify(folder.path(), &["localhost"]);
+    let password = write_file(&folder, "password", "a-password-for-tests");
+    let section = format!("[[user]]\nname = \"default\"\npassword_file = {password:?}\n[security]\n{certificate}");
     let first = Server::start(&format!("memory_mib = 64\n{section}"));
     let siblings = format!("siblings = [\"localhost:{}\"]", first.address.port());
     let second = Server::start(&format!(
         "memory_mib = 64\nsibling_refresh_ms = 100\n{siblings}\n{section}"
     ));
     let connect = |server: &Server| {
-        let mut client = Client::connect_tls(server.address, authority_cert.der());
+        let mut client = Client::connect_tls(server.address, folder.path());
         assert_eq!(client.words("AUTH a-password-for-tests"), ok());
         client
     };

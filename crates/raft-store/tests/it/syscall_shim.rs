@@ -13,7 +13,7 @@ use std::io::Write;
 use std::os::fd::IntoRawFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 
 use libc::{c_char, c_int, c_void, off64_t, size_t, ssize_t};
 
@@ -116,6 +116,13 @@ fn name_of(fd: c_int) -> Option<Vec<u8>> {
     below(path).map(<[u8]>::to_vec)
 }
 
+/// Other files must not take the lock: a process that another test forks would inherit it.
+fn record_in_order(kind: u8, name: &[u8], at: u64, bytes: &[u8]) -> MutexGuard<'static, ()> {
+    let order = ORDER.lock().unwrap();
+    record(kind, name, at, bytes);
+    order
+}
+
 fn record(kind: u8, name: &[u8], at: u64, bytes: &[u8]) {
     count_call(name);
     let journal = JOURNAL_FILE.load(Ordering::SeqCst);
@@ -184,10 +191,7 @@ unsafe extern "C" fn pwrite64(fd: c_int, bytes: *const c_void, count: size_t, at
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ftruncate64(fd: c_int, len: off64_t) -> c_int {
-    let _order = ORDER.lock();
-    if let Some(name) = name_of(fd) {
-        record(LENGTH, &name, len as u64, &[]);
-    }
+    let _order = name_of(fd).map(|name| record_in_order(LENGTH, &name, len as u64, &[]));
     unsafe { libc::syscall(libc::SYS_ftruncate, fd, len) as c_int }
 }
 
@@ -215,21 +219,17 @@ unsafe fn sync(fd: c_int, call: libc::c_long) -> c_int {
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
-    let _order = ORDER.lock();
     // SAFETY: both are C strings.
     let (old, new) = unsafe { (CStr::from_ptr(from).to_bytes(), CStr::from_ptr(to).to_bytes()) };
-    if let (Some(old), Some(new)) = (below(old), below(new)) {
-        record(RENAME, old, 0, new);
-    }
+    let names = below(old).zip(below(new));
+    let _order = names.map(|(old, new)| record_in_order(RENAME, old, 0, new));
     unsafe { libc::syscall(libc::SYS_renameat2, libc::AT_FDCWD, from, libc::AT_FDCWD, to, 0) as c_int }
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
-    let _order = ORDER.lock();
     // SAFETY: it is a C string.
-    if let Some(name) = below(unsafe { CStr::from_ptr(path).to_bytes() }) {
-        record(UNLINK, name, 0, &[]);
-    }
+    let name = below(unsafe { CStr::from_ptr(path).to_bytes() });
+    let _order = name.map(|name| record_in_order(UNLINK, name, 0, &[]));
     unsafe { libc::syscall(libc::SYS_unlinkat, libc::AT_FDCWD, path, 0) as c_int }
 }

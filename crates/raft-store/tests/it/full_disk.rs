@@ -1,25 +1,20 @@
 //! A node whose disk fills up: writes are rejected, reads continue, and it recovers by itself.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used, missing_docs)]
-
-#[path = "group/harness.rs"]
-#[allow(dead_code, reason = "shared with the tests of `group`")]
-mod harness;
-#[path = "engine/syscall_shim.rs"]
-#[allow(dead_code, reason = "shared with the tests of `engine`")]
-mod syscall_shim;
 
 use std::time::Duration;
 
 use cairn_raft_store::ProposeError;
-use harness::{Group, command, eventually};
+use cairn_testkit::eventually;
+
+use crate::harness::{Group, command, commit};
+use crate::syscall_shim;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_full_disk_serves_reads_and_recovers() {
     let group = Group::new();
     syscall_shim::enable(group.dir.path());
     let node = group.start_all(1).await.remove(0);
-    let committed = node.propose(command()).await.unwrap().wait().await.unwrap();
+    let committed = commit(&node).await;
     syscall_shim::set_free_space(0);
     // The first write may still be accepted, and fails on the disk.
     let rejected = loop {
@@ -30,7 +25,7 @@ async fn node_with_full_disk_serves_reads_and_recovers() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     };
     assert!(!rejected.is_empty());
-    eventually("the node reports the full disk", || {
+    eventually("the node reports the full disk", async || {
         node.view().paused.is_some_and(|reason| reason.contains("is full"))
     })
     .await;
@@ -43,12 +38,12 @@ async fn node_with_full_disk_serves_reads_and_recovers() {
     assert!(node.view().paused.is_some() && node.view().stopped.is_none());
 
     syscall_shim::set_free_space(i64::MAX);
-    eventually("the node is the leader again", || node.view().leads).await;
-    let next = node.propose(command()).await.unwrap().wait().await.unwrap();
+    eventually("the node is the leader again", async || node.view().leads).await;
+    let next = commit(&node).await;
     assert!(next.index > committed.index);
     group.stop(node).await;
     let node = group.start(1).await;
-    eventually("the restarted node has all entries", || {
+    eventually("the restarted node has all entries", async || {
         node.read(|state| state.applied().0) >= next.index
     })
     .await;

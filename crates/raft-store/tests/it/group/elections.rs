@@ -1,49 +1,34 @@
 //! Elections, hand-overs and changed addresses.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use cairn_raft_store::{ChangeError, Consensus, DiskLimits, ProposeError};
+use cairn_testkit::{bounded, eventually};
 
-use crate::harness::{Group, HEARTBEAT, command, eventually};
+use crate::harness::{Group, HEARTBEAT, command, commit};
 
-async fn write(member: &Consensus) {
-    member.propose(command()).await.unwrap().wait().await.unwrap();
-}
-
-/// Cuts a follower off for a while. Returns whether the leader stayed the same until after its return.
-async fn leader_outlasts_an_absent_follower() -> bool {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn returning_follower_does_not_depose_the_leader() {
     let group = Group::new();
     let members = group.start_all(3).await;
     let leader = &members[0];
-    write(leader).await;
+    commit(leader).await;
     let term = leader.view().term;
     let follower = members[1].identity().node;
     group.network.cut_off.lock().insert(follower);
     // Long enough for several elections of the follower alone.
     tokio::time::sleep(HEARTBEAT * 100).await;
-    let is_written = async || match leader.propose(command()).await {
-        Ok(pending) => pending.wait().await.is_ok(),
-        Err(_) => false,
-    };
-    let written = is_written().await;
+    commit(leader).await;
     let committed = leader.view().applied;
     assert!(members[1].read_age_ms() > 1_000, "the follower knows that it is behind");
     group.network.cut_off.lock().clear();
-    eventually("the follower catches up", || members[1].view().applied >= committed).await;
-    eventually("its reads are recent", || members[1].read_age_ms() < 1_000).await;
-    written && is_written().await && leader.view().term == term
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn returning_follower_does_not_depose_the_leader() {
-    // A machine that stands still for a second causes an election, too.
-    for _ in 0..5 {
-        if leader_outlasts_an_absent_follower().await {
-            return;
-        }
-    }
-    panic!("there was an election in each of five tries");
+    eventually("the follower catches up", async || {
+        members[1].view().applied >= committed
+    })
+    .await;
+    eventually("its reads are recent", async || members[1].read_age_ms() < 1_000).await;
+    commit(leader).await;
+    assert_eq!(leader.view().term, term, "there was an election");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -52,22 +37,13 @@ async fn cut_off_leader_is_replaced() {
     let members = group.start_all(3).await;
     group.network.cut_off.lock().insert(members[0].identity().node);
     // On a busy machine, the first new leader can be replaced before it commits the entry.
-    for attempt in 0.. {
-        assert!(attempt < 10, "no new leader commits an entry");
-        eventually("another member leads", || {
-            members[1..].iter().any(|member| member.view().leads)
-        })
-        .await;
-        let leader = members[1..].iter().find(|member| member.view().leads);
-        if let Some(leader) = leader
-            && let Ok(entry) = leader.propose(command()).await
-            && entry.wait().await.is_ok()
-        {
-            break;
-        }
-    }
+    eventually("a new leader commits an entry", async || {
+        let leader = members[1..].iter().find(|member| member.view().leads)?;
+        leader.propose(command()).await.ok()?.wait().await.ok()
+    })
+    .await;
     group.network.cut_off.lock().clear();
-    eventually("the old leader follows", || {
+    eventually("the old leader follows", async || {
         let leader = members[0].view().leader;
         leader.is_some_and(|node| node != members[0].identity().node)
     })
@@ -79,7 +55,7 @@ async fn leader_hands_over_before_it_stops() {
     let group = Group::new();
     let mut members = group.start_all(3).await;
     for _ in 0..5 {
-        write(&members[0]).await;
+        commit(&members[0]).await;
         let (old, term) = (members[0].clone(), members[0].view().term);
         assert!(old.hand_over(|_| true).await, "no member took over");
         assert_eq!(members[1..].iter().filter(|member| member.view().leads).count(), 1);
@@ -111,7 +87,7 @@ async fn leader_hands_over_to_members_that_store_slowly() {
 async fn quota_raises_an_alarm_and_rejects_writes() {
     let mut group = Group::new();
     let healthy = group.start_all(1).await.remove(0);
-    write(&healthy).await;
+    commit(&healthy).await;
     assert_eq!(healthy.disk_alarm(), None);
     group.stop(healthy).await;
     group.disk = DiskLimits {
@@ -119,7 +95,7 @@ async fn quota_raises_an_alarm_and_rejects_writes() {
         quota_bytes: Some(1),
     };
     let full = group.start(1).await;
-    eventually("the alarm is raised", || full.disk_alarm().is_some()).await;
+    eventually("the alarm is raised", async || full.disk_alarm().is_some()).await;
     let refused = full.propose(command()).await.err().unwrap();
     assert!(refused.to_string().contains("quota"), "{refused}");
     assert!(full.read(|state| state.registry().seed.is_some()), "reads continue");
@@ -134,7 +110,7 @@ async fn address_of_a_member_can_be_changed() {
     while members[0].update_member(follower, "elsewhere:1").await == Err(ChangeError::InProgress) {
         tokio::time::sleep(HEARTBEAT).await;
     }
-    eventually("all members know the new address", || {
+    eventually("all members know the new address", async || {
         let knows = |member: &Consensus| member.view().member(follower).unwrap().peer.address == "elsewhere:1";
         knows(&members[0]) && knows(&members[2])
     })
@@ -148,7 +124,5 @@ async fn address_of_a_member_can_be_changed() {
     let long = format!("{}:1", "x".repeat(2_000));
     let refused = members[0].update_member(follower, &long).await.unwrap_err();
     assert!(refused.to_string().contains("limit"), "{refused}");
-    tokio::time::timeout(Duration::from_secs(20), write(&members[0]))
-        .await
-        .unwrap();
+    bounded("the next write commits", commit(&members[0])).await;
 }

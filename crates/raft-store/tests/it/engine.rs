@@ -1,5 +1,4 @@
 //! Tests of the sled log engine: conformance, SIGKILL, power cuts, damaged files, full disks.
-#![allow(clippy::unwrap_used, clippy::print_stderr, missing_docs)]
 
 mod damage;
 mod kill;
@@ -7,9 +6,6 @@ mod kill;
 mod power_cut;
 #[cfg(target_os = "linux")]
 mod simulated_disk;
-#[cfg(target_os = "linux")]
-#[allow(dead_code, reason = "shared with other tests")]
-mod syscall_shim;
 mod writer;
 
 use std::path::Path;

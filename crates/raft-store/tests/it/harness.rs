@@ -4,24 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_blocks::ClusterSeed;
 use cairn_index::{Command, codec};
 use cairn_raft_store::{
-    AppliedEntry, ChunkReceiver, Consensus, DiskLimits, Observer, Options, Peer, PeerFuture, PeerTransport, Retention,
-    TransportError,
+    AppliedEntry, ChunkReceiver, Committed, Consensus, DiskLimits, Observer, Options, Peer, PeerFuture, PeerTransport,
+    Retention, TransportError,
 };
+use cairn_testkit::eventually;
 use parking_lot::Mutex;
 
 /// Heartbeat interval, which is also the time that openraft gives an append request.
 pub const HEARTBEAT: Duration = Duration::from_millis(50);
 /// Append requests above this size have entries.
 const HEARTBEAT_BYTES_MAX: usize = 160;
-const TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Nobody;
+pub struct Nobody;
 
 impl Observer for Nobody {
     fn applied(&self, _entry: &AppliedEntry<'_>) {}
@@ -118,12 +118,9 @@ pub fn command() -> Bytes {
     codec::encode_command(&command).into()
 }
 
-pub async fn eventually(what: &str, check: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !check() {
-        assert!(begun.elapsed() < TIMEOUT, "timed out: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+/// Commits [`command`].
+pub async fn commit(leader: &Consensus) -> Committed {
+    leader.propose(command()).await.unwrap().wait().await.unwrap()
 }
 
 pub struct Group {
@@ -156,9 +153,9 @@ impl Group {
         }
     }
 
-    /// Starts a member. Snapshots are taken early, and no log is kept behind them.
-    pub async fn start(&self, id: u64) -> Consensus {
-        let options = Options {
+    /// The options of a member. Snapshots are taken early, and no log is kept behind them.
+    pub fn options(&self, id: u64) -> Options {
+        Options {
             heartbeat: HEARTBEAT,
             election: HEARTBEAT * 20,
             disk: self.disk,
@@ -171,12 +168,15 @@ impl Group {
                 ..Retention::default()
             },
             ..Options::new(self.data_dir(id), "c", id, 100 + id)
-        };
+        }
+    }
+
+    pub async fn start(&self, id: u64) -> Consensus {
         let link = Arc::new(Link {
             network: self.network.clone(),
             from: id,
         });
-        let member = Consensus::open(options, link, Arc::new(Nobody)).await.unwrap();
+        let member = Consensus::open(self.options(id), link, Arc::new(Nobody)).await.unwrap();
         self.network
             .members
             .lock()
@@ -185,7 +185,6 @@ impl Group {
     }
 
     /// Stops a member and closes its data directory.
-    #[allow(dead_code, reason = "only the full-disk test uses it")]
     pub async fn stop(&self, member: Consensus) {
         let address = Self::peer(member.identity().node).address;
         self.network.members.lock().remove(&address);
@@ -200,7 +199,7 @@ impl Group {
         }
         let peers = (1..=size).map(|id| (id, Self::peer(id))).collect();
         members[0].initialise(peers).await.unwrap();
-        eventually("a leader is elected", || {
+        eventually("a leader is elected", async || {
             members.iter().any(|member| member.view().leads)
         })
         .await;

@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use cairn_raft_store::{LogEngine, Record};
+use cairn_testkit::env_or;
 
-use crate::{append, open, try_open};
+use super::{append, open, try_open};
 
 /// Creates a small database and closes it. Returns the length of the used part of its file.
 fn small(dir: &Path) -> u64 {
@@ -50,7 +51,7 @@ fn open_damaged(dir: &Path, what: &str) -> Option<u64> {
 
 #[test]
 fn damaged_log_end_gives_intact_prefix_or_clear_error() {
-    let step: u64 = std::env::var("CAIRN_TORN_STEP").map_or(211, |step| step.parse().unwrap());
+    let step: u64 = env_or("CAIRN_TORN_STEP", 211);
     let whole = tempfile::tempdir().unwrap();
     let end = small(whole.path());
     let bytes = std::fs::read(whole.path().join("db")).unwrap();

@@ -3,36 +3,27 @@
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 
+use cairn_testkit::env_or;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::simulated_disk::{Disk, Loss};
+use super::simulated_disk::{Disk, Loss};
+use super::writer::{Acknowledged, spawn};
 use crate::syscall_shim::{FREE_SPACE, JOURNAL};
-use crate::writer::{Acknowledged, spawn};
 
 /// Lets a child write until it has reported `until` acknowledgements, and kills it. Returns the disk with its writes.
 fn write_and_kill(dir: &Path, acknowledged: &mut Acknowledged, mut disk: Disk, until: u64) -> Disk {
     let journal_dir = tempfile::tempdir().unwrap();
     let journal = journal_dir.path().join("journal");
-    let (mut child, mut lines) = spawn(dir, &[(JOURNAL, journal.display().to_string())]);
-    let mut count = 0;
-    while count < until {
-        let line = lines.next().expect("the child writes until it is killed").unwrap();
-        count += u64::from(acknowledged.record(&line));
-    }
-    child.kill().unwrap();
-    for line in lines.map_while(Result::ok) {
-        acknowledged.record(&line);
-    }
-    child.wait().unwrap();
+    acknowledged.write_and_kill(dir, &[(JOURNAL, journal.display().to_string())], until);
     disk.replay(&std::fs::read(&journal).unwrap_or_default());
     disk
 }
 
 #[test]
 fn power_cut_loses_no_acknowledged_record() {
-    let rounds: u64 = std::env::var("CAIRN_POWER_ROUNDS").map_or(10, |rounds| rounds.parse().unwrap());
-    let seed: u64 = std::env::var("CAIRN_POWER_SEED").map_or(7, |seed| seed.parse().unwrap());
+    let rounds: u64 = env_or("CAIRN_POWER_ROUNDS", 10);
+    let seed: u64 = env_or("CAIRN_POWER_SEED", 7);
     let mut dir = tempfile::tempdir().unwrap();
     let mut acknowledged = Acknowledged::default();
     let mut unsynced = 0;
@@ -87,5 +78,5 @@ fn full_disk_is_reported_and_loses_no_acknowledged_record() {
         );
         acknowledged.check(dir.path());
     }
-    crate::open(dir.path());
+    super::open(dir.path());
 }

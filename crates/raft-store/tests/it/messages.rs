@@ -1,12 +1,9 @@
 //! Messages between index nodes and log entries: valid ones are written as they are read, and damaged ones give an error in
 //! limited memory.
-#![allow(clippy::unwrap_used, missing_docs)]
-
-use cairn_testkit::damage;
-use cairn_testkit::heap;
 
 use bytes::Bytes;
 use cairn_raft_store::testing::{Encoded, recode};
+use cairn_testkit::{damage, heap};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 

@@ -1,8 +1,4 @@
 //! openraft's storage test suite, and snapshots of a state that changes during the build.
-#![allow(clippy::unwrap_used, missing_docs)]
-
-#[path = "group/commands.rs"]
-mod commands;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,17 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use cairn_index::{Command, Incarnation, codec};
 use cairn_raft_store::testing::{LogStore, Machine, Payload, SnapshotDir, TypeConfig};
 use cairn_raft_store::{AppliedEntry, DataDir, Observer, SledEngine};
-use commands::{next_batch, registration};
 use openraft::storage::RaftStateMachine;
 use openraft::testing::{StoreBuilder, Suite};
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, RaftSnapshotBuilder, StorageError};
 
-struct Nobody;
-
-impl Observer for Nobody {
-    fn applied(&self, _entry: &AppliedEntry<'_>) {}
-    fn installed(&self, _index: u64, _digest: u64) {}
-}
+use crate::commands::{next_batch, registration};
+use crate::harness::Nobody;
 
 /// Creates stores. A forked process writes snapshots of states from this size on, in bytes.
 struct Builder(u64);

@@ -4,25 +4,23 @@
 //! of the other members. `CAIRN_SNAPSHOT_CRASH_STEPS=all` tests every step; by default a fixed random selection is
 //! tested. `CAIRN_CRASH_ROUNDS` is the least number of kills, with further random selections if one isn't enough.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used, clippy::print_stderr, missing_docs)]
 
-#[path = "../group/commands.rs"]
-mod commands;
 mod socket;
-#[path = "../engine/syscall_shim.rs"]
-#[allow(dead_code, reason = "shared with the tests of `engine`")]
-mod syscall_shim;
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cairn_index::{Incarnation, RegisterOutcome, Reply, codec};
-use cairn_raft_store::{AppliedEntry, Consensus, DiskLimits, Observer, Options, Peer, Retention};
+use cairn_raft_store::{Consensus, DiskLimits, Options, Peer, Retention};
+use cairn_testkit::{Process, env_or, eventually, fixture};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+
+use crate::harness::Nobody;
+use crate::{commands, syscall_shim};
 
 /// Environment variables of the child: the directory of the group, and the step at which it is killed.
 const DIR: &str = "CAIRN_TEST_CRASH_DIR";
@@ -31,14 +29,6 @@ const STEP: &str = "CAIRN_TEST_CRASH_STEP";
 const VICTIM: u64 = 3;
 /// More entries than a snapshot needs, so that the log before is purged.
 const WRITES: u64 = 45;
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-struct Nobody;
-
-impl Observer for Nobody {
-    fn applied(&self, _entry: &AppliedEntry<'_>) {}
-    fn installed(&self, _index: u64, _digest: u64) {}
-}
 
 fn socket(dir: &Path, id: u64) -> PathBuf {
     dir.join(format!("{id}.socket"))
@@ -68,54 +58,26 @@ async fn start(dir: &Path, id: u64) -> Consensus {
     member
 }
 
-/// The body of the child: runs the victim until it is killed. Does nothing in a normal test run.
-#[test]
-fn child_member() {
-    let Ok(dir) = std::env::var(DIR) else { return };
-    let dir = PathBuf::from(dir);
+/// The body of the child: runs the victim until it is killed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "other tests start it"]
+async fn child_process() {
+    let dir = fixture(DIR);
     let data = dir.join(VICTIM.to_string());
     std::fs::create_dir_all(&data).unwrap();
     syscall_shim::enable(&data);
     if let Ok(step) = std::env::var(STEP) {
         syscall_shim::kill_after(step.parse().unwrap(), "snapshots/");
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .unwrap();
-    runtime.block_on(async {
-        let _member = start(&dir, VICTIM).await;
-        std::future::pending::<()>().await;
-    });
+
+    let _member = start(&dir, VICTIM).await;
+    std::future::pending::<()>().await;
 }
 
-/// The victim's process; killed on drop.
-struct Victim(Child);
-
-impl Victim {
-    fn start(dir: &Path, step: Option<u32>) -> Self {
-        let mut command = Command::new(std::env::current_exe().unwrap());
-        command
-            .args(["--exact", "child_member", "--nocapture", "--test-threads=1"])
-            .env(DIR, dir)
-            .stdout(Stdio::null());
-        if let Some(step) = step {
-            command.env(STEP, step.to_string());
-        }
-        Self(command.spawn().unwrap())
-    }
-
-    fn has_ended(&mut self) -> bool {
-        self.0.try_wait().unwrap().is_some()
-    }
-}
-
-impl Drop for Victim {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+fn start_victim(dir: &Path, step: Option<u32>) -> Process {
+    let mut command = cairn_testkit::child_process(module_path!());
+    command.env(DIR, dir).envs(step.map(|step| (STEP, step.to_string())));
+    Process::spawn(command.stdout(Stdio::null()))
 }
 
 struct Group {
@@ -150,16 +112,12 @@ impl Group {
 
     async fn commit(&self, command: &cairn_index::Command) -> Reply {
         let bytes = Bytes::from(codec::encode_command(command));
-        let begun = Instant::now();
-        loop {
-            for member in self.members.iter().filter(|member| member.view().leads) {
-                if let Ok(committed) = member.propose(bytes.clone()).await.unwrap().wait().await {
-                    return committed.reply;
-                }
-            }
-            assert!(begun.elapsed() < TIMEOUT, "no write commits");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually("a write commits", async || {
+            let leaders = self.members.iter().filter(|member| member.view().leads);
+            let leader = leaders.max_by_key(|member| member.view().term)?;
+            Some(leader.propose(bytes.clone()).await.unwrap().wait().await.ok()?.reply)
+        })
+        .await
     }
 
     async fn write(&mut self, count: u64) {
@@ -171,31 +129,30 @@ impl Group {
     }
 
     /// Waits until the victim has the state of the other members. Returns `false` if it was killed before.
-    async fn victim_catches_up(&self, victim: &mut Victim) -> bool {
-        let begun = Instant::now();
+    async fn victim_catches_up(&self, victim: &mut Process) -> bool {
         let address = socket(self.dir.path(), VICTIM).display().to_string();
-        loop {
+        eventually("the member catches up", async || {
             let states = self
                 .members
                 .iter()
                 .map(|member| member.read(|s| (s.applied().0, s.digest().0)));
             let newest = states.max().unwrap();
             match socket::status(&address).await {
-                Ok(state) if state == newest => return true,
+                Ok(state) if state == newest => return Some(true),
                 Ok((applied, digest)) => assert!(applied != newest.0 || digest == newest.1, "the digests differ"),
-                Err(_) if victim.has_ended() => return false,
+                Err(_) if victim.try_wait().unwrap().is_some() => return Some(false),
                 Err(_) => {}
             }
-            assert!(begun.elapsed() < TIMEOUT, "the member doesn't catch up");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+            None
+        })
+        .await
     }
 
     /// Starts the victim twice. Writes in between show records that should have been purged: the second start finds a
     /// gap.
     async fn check_restarts(&mut self, what: &str) {
         for start in ["first", "second"] {
-            let mut victim = Victim::start(self.dir.path(), None);
+            let mut victim = start_victim(self.dir.path(), None);
             let caught_up = self.victim_catches_up(&mut victim).await;
             assert!(caught_up, "the member fails at the {start} start {what}");
             self.write(3).await;
@@ -208,7 +165,7 @@ impl Group {
 async fn kill_at_each_step(scenario: &str, behind: bool) {
     let all = std::env::var("CAIRN_SNAPSHOT_CRASH_STEPS").is_ok_and(|steps| steps == "all");
     // A slow victim can outlive the time in which the test waits for its next step.
-    let rounds: u32 = std::env::var("CAIRN_CRASH_ROUNDS").map_or(3, |rounds| rounds.parse().unwrap());
+    let rounds: u32 = env_or("CAIRN_CRASH_ROUNDS", 3);
     let mut rng = SmallRng::seed_from_u64(11);
     let mut group = Group::start().await;
     group.check_restarts("before any kill").await;
@@ -218,7 +175,7 @@ async fn kill_at_each_step(scenario: &str, behind: bool) {
             // The log is purged before the victim starts, so that it needs a snapshot.
             group.write(WRITES).await;
         }
-        let mut victim = Victim::start(group.dir.path(), Some(step));
+        let mut victim = start_victim(group.dir.path(), Some(step));
         if !behind {
             // The victim builds a snapshot of its own.
             group.victim_catches_up(&mut victim).await;
@@ -228,7 +185,7 @@ async fn kill_at_each_step(scenario: &str, behind: bool) {
         // A purge or the build can follow after the last entry was applied.
         let begun = Instant::now();
         while survived && begun.elapsed() < Duration::from_millis(300) {
-            survived = !victim.has_ended();
+            survived = victim.try_wait().unwrap().is_none();
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         drop(victim);

@@ -1,16 +1,16 @@
 //! Replication, elections and snapshot transfers between members, with slow disks and broken connections.
-#![allow(clippy::unwrap_used, missing_docs)]
 
 mod elections;
-mod harness;
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cairn_blocks::{BlockKey, Depth};
 use cairn_index::{Batch, Command, HolderId, Incarnation, Op, Seq, SourceId, codec};
 use cairn_raft_store::{COMMAND_BYTES_MAX, ProposeError};
-use harness::{Group, HEARTBEAT, command, eventually};
+use cairn_testkit::{HANG, bounded, eventually};
+
+use crate::harness::{Group, HEARTBEAT, commit};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_commit_on_disks_slower_than_a_heartbeat() {
@@ -21,9 +21,7 @@ async fn writes_commit_on_disks_slower_than_a_heartbeat() {
     group.network.store_delay_ms.store(delay_ms, Ordering::Relaxed);
     for _ in 0..3 {
         let begun = Instant::now();
-        let pending = members[0].propose(command()).await.unwrap();
-        let committed = tokio::time::timeout(Duration::from_secs(20), pending.wait()).await;
-        committed.expect("the write commits").unwrap();
+        bounded("the write commits", commit(&members[0])).await;
         assert!(begun.elapsed() >= delay, "the delay has no effect");
     }
 }
@@ -33,23 +31,23 @@ async fn broken_snapshot_transfer_leaves_no_file() {
     let group = Group::new();
     let leader = group.start_all(1).await.remove(0);
     for _ in 0..60 {
-        leader.propose(command()).await.unwrap().wait().await.unwrap();
+        commit(&leader).await;
     }
-    eventually("the log is purged", || leader.view().purged > 0).await;
+    eventually("the log is purged", async || leader.view().purged > 0).await;
     group.network.break_snapshots.store(true, Ordering::Relaxed);
     let joining = group.start(2).await;
     let adding = tokio::spawn({
         let leader = leader.clone();
-        async move { leader.add_member(2, Group::peer(2), Duration::from_secs(60)).await }
+        async move { leader.add_member(2, Group::peer(2), HANG).await }
     });
     let broken = || group.network.broken_snapshots.load(Ordering::Relaxed);
-    eventually("two transfers break", || broken() >= 2).await;
+    eventually("two transfers break", async || broken() >= 2).await;
     let snapshots = group.data_dir(2).join("snapshots");
     let files = || std::fs::read_dir(&snapshots).unwrap().count();
-    eventually("the files of broken transfers are removed", || files() == 0).await;
+    eventually("the files of broken transfers are removed", async || files() == 0).await;
     group.network.break_snapshots.store(false, Ordering::Relaxed);
     adding.await.unwrap().unwrap();
-    eventually("the new member has the snapshot", || joining.view().snapshot > 0).await;
+    eventually("the new member has the snapshot", async || joining.view().snapshot > 0).await;
     assert_eq!(files(), 1);
 }
 
@@ -58,12 +56,12 @@ async fn nodes_that_join_at_the_same_time_become_voters() {
     let group = Group::new();
     let leader = group.start_all(1).await.remove(0);
     let _joining = [group.start(2).await, group.start(3).await];
-    let add = async |id| leader.add_member(id, Group::peer(id), Duration::from_secs(60)).await;
+    let add = async |id| leader.add_member(id, Group::peer(id), HANG).await;
     let (second, third) = tokio::join!(add(2), add(3));
     second.unwrap();
     third.unwrap();
     let voters = || leader.view().members.iter().filter(|member| member.voter).count();
-    eventually("all three vote", || voters() == 3).await;
+    eventually("all three vote", async || voters() == 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -72,7 +70,7 @@ async fn failed_snapshot_build_is_retried_and_the_node_continues() {
     let node = group.start_all(1).await.remove(0);
     let write = async |count| {
         for _ in 0..count {
-            node.propose(command()).await.unwrap().wait().await.unwrap();
+            commit(&node).await;
         }
     };
     // A file in place of the directory makes every build fail.
@@ -80,13 +78,13 @@ async fn failed_snapshot_build_is_retried_and_the_node_continues() {
     std::fs::rename(&snapshots, &aside).unwrap();
     std::fs::write(&snapshots, b"").unwrap();
     write(30).await;
-    eventually("a build fails", || node.snapshot_error().is_some()).await;
+    eventually("a build fails", async || node.snapshot_error().is_some()).await;
     write(30).await;
     assert!(node.view().leads && node.view().snapshot == 0);
     std::fs::remove_file(&snapshots).unwrap();
     std::fs::rename(&aside, &snapshots).unwrap();
-    eventually("the next build succeeds", || node.view().snapshot > 0).await;
-    eventually("the error is cleared", || node.snapshot_error().is_none()).await;
+    eventually("the next build succeeds", async || node.view().snapshot > 0).await;
+    eventually("the error is cleared", async || node.snapshot_error().is_none()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,34 +3,32 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{ChildStdout, Stdio};
 
 use cairn_raft_store::{LogEngine, Record};
+use cairn_testkit::{Process, fixture};
 
-use crate::{append, open, put, record, try_open};
+use super::{append, open, put, record, try_open};
 
 /// Environment variable with the log directory of the child.
 pub(crate) const CHILD: &str = "CAIRN_TEST_ENGINE_DIR";
 
 /// Starts a child that writes to a directory, with additional environment variables.
-pub(crate) fn spawn(dir: &Path, variables: &[(&str, String)]) -> (Child, Lines<BufReader<ChildStdout>>) {
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "writer::child_writer", "--nocapture", "--test-threads=1"])
-        .env(CHILD, dir)
-        .envs(variables.iter().map(|(name, value)| (name, value)))
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+pub(crate) fn spawn(dir: &Path, variables: &[(&str, String)]) -> (Process, Lines<BufReader<ChildStdout>>) {
+    let mut command = cairn_testkit::child_process(module_path!());
+    command.env(CHILD, dir).envs(variables.iter().cloned());
+    let mut child = Process::spawn(command.stdout(Stdio::piped()));
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();
     (child, lines)
 }
 
-/// The body of the child: writes until it is killed, and prints what is durable. Does nothing in a normal test run.
+/// The body of the child: writes until it is killed, and prints what is durable.
 #[test]
-fn child_writer() {
-    let Ok(dir) = std::env::var(CHILD) else { return };
+#[ignore = "other tests start it"]
+fn child_process() {
+    let dir = fixture(CHILD);
     #[cfg(target_os = "linux")]
-    crate::syscall_shim::enable_from_environment(Path::new(&dir));
+    crate::syscall_shim::enable_from_environment(&dir);
     let say = |line: String| {
         let mut out = std::io::stdout().lock();
         writeln!(out, "{line}").unwrap();
@@ -38,7 +36,7 @@ fn child_writer() {
     };
     // Ends the line that the test harness has begun.
     say(String::new());
-    let engine = match try_open(Path::new(&dir)) {
+    let engine = match try_open(&dir) {
         Ok(engine) => engine,
         Err(error) => return say(format!("E {error}")),
     };
@@ -81,6 +79,20 @@ pub(crate) struct Acknowledged {
 }
 
 impl Acknowledged {
+    /// Lets a child write until it has reported `until` acknowledgements, and kills it.
+    pub(crate) fn write_and_kill(&mut self, dir: &Path, variables: &[(&str, String)], until: u64) {
+        let (child, mut lines) = spawn(dir, variables);
+        let mut count = 0;
+        while count < until {
+            let line = lines.next().expect("the child writes until it is killed").unwrap();
+            count += u64::from(self.record(&line));
+        }
+        drop(child);
+        for line in lines.map_while(Result::ok) {
+            self.record(&line);
+        }
+    }
+
     /// Processes one output line of the child. Returns whether the line acknowledges records.
     pub(crate) fn record(&mut self, line: &str) -> bool {
         let words: Vec<&str> = line.split(' ').collect();
