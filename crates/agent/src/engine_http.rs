@@ -1,18 +1,15 @@
 //! HTTP client for an engine's API, with a timeout and a size limit on every response.
 
-mod access;
-
 use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_net::cause_text;
-use http::{Method, Request, StatusCode, Uri, header};
-use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
+use cairn_net::http::{Client, Error, Limits, bearer};
+use cairn_net::security::Reloaded;
+use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
 use serde_json::Value;
 
-use access::EngineAccess;
+use crate::access::{AccessFiles, FileError};
 
 /// Timeout of one request. A busy engine's API thread can be blocked for a scheduler step or two.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -35,36 +32,15 @@ pub enum EngineHttpError {
         fault: String,
     },
     /// A file named in the configuration can't be read or has invalid content.
-    #[error("cannot use {path}: {fault}")]
-    File {
-        /// Path of the file.
-        path: String,
-        /// What is wrong.
-        fault: String,
-    },
-    /// The connection failed.
-    #[error("{path}: {}", cause_text(source))]
-    Connect {
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// There is no complete response.
+    #[error("{path}: {cause}")]
+    Failed {
         /// Method and path of the request.
         path: String,
         /// The cause.
-        source: hyper_util::client::legacy::Error,
-    },
-    /// The connection failed in the middle of the response.
-    #[error("{path}: the connection failed during the response: {source}")]
-    Body {
-        /// Method and path of the request.
-        path: String,
-        /// The cause.
-        source: hyper::Error,
-    },
-    /// The response didn't arrive in time.
-    #[error("{path}: no response within {ms} ms")]
-    Timeout {
-        /// Method and path of the request.
-        path: String,
-        /// The timeout in milliseconds.
-        ms: u64,
+        cause: Error,
     },
     /// The response has another status than 200.
     #[error("{path}: HTTP {status}{}", remedy(*status))]
@@ -73,14 +49,6 @@ pub enum EngineHttpError {
         path: String,
         /// HTTP status of the response.
         status: StatusCode,
-    },
-    /// The response is too large.
-    #[error("{path}: the response is larger than {limit} bytes")]
-    TooLong {
-        /// Method and path of the request.
-        path: String,
-        /// The limit in bytes.
-        limit: usize,
     },
     /// The response isn't valid JSON.
     #[error("{path}: the response is not valid JSON: {source}")]
@@ -110,19 +78,7 @@ impl EngineHttpError {
     /// The engine listens, but didn't answer in time or closed the connection early. It may be busy.
     #[must_use]
     pub fn is_late(&self) -> bool {
-        match self {
-            Self::Timeout { .. } | Self::Body { .. } => true,
-            Self::Connect { source, .. } => !source.is_connect(),
-            Self::Url { .. } | Self::File { .. } | Self::Status { .. } | Self::TooLong { .. } | Self::Json { .. } => {
-                false
-            }
-        }
-    }
-
-    /// The engine may have got another API key or certificate.
-    fn is_refusal(&self) -> bool {
-        let is_status = matches!(self, Self::Status { status, .. } if matches!(status.as_u16(), 401 | 403));
-        is_status || matches!(self, Self::Connect { .. })
+        matches!(self, Self::Failed { cause, .. } if matches!(cause, Error::Timeout(_) | Error::Broken(_)))
     }
 }
 
@@ -145,7 +101,8 @@ impl Call<'_> {
 /// HTTP client for one engine; cheap to clone.
 #[derive(Clone)]
 pub struct EngineHttp {
-    access: EngineAccess,
+    /// The client and the `authorization` header.
+    access: Reloaded<AccessFiles<(Client, Option<HeaderValue>)>>,
     base: String,
     host: String,
 }
@@ -170,11 +127,13 @@ impl EngineHttp {
             .filter(|h| !h.is_empty())
             .ok_or_else(|| bad("it has no host"))?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        Ok(Self {
-            access: EngineAccess::new(api_key_file, ca_file)?,
-            base,
-            host,
-        })
+        let access = AccessFiles::load(api_key_file, ca_file, move |key, tls| {
+            if key.is_some_and(<[u8]>::is_empty) {
+                return Err("it is empty; write the engine's --api-key into it");
+            }
+            Ok((Client::new(tls, Some(REQUEST_TIMEOUT)), key.map(bearer).transpose()?))
+        })?;
+        Ok(Self { access, base, host })
     }
 
     /// Base URL without a trailing slash.
@@ -262,26 +221,8 @@ impl EngineHttp {
     async fn send(
         &self,
         call: Call<'_>,
-        time_limit: Duration,
-        size_limit: usize,
-        take: &mut (impl FnMut(&[u8]) + Send),
-    ) -> Result<Option<String>, EngineHttpError> {
-        let ms = u64::try_from(time_limit.as_millis()).unwrap_or(u64::MAX);
-        let path = call.name();
-        let outcome = tokio::time::timeout(time_limit, self.send_without_timeout(call, size_limit, take))
-            .await
-            .map_err(|_| EngineHttpError::Timeout { path, ms })?;
-        if outcome.as_ref().is_err_and(EngineHttpError::is_refusal) {
-            // The next request uses what has changed.
-            self.access.read_changed_files();
-        }
-        outcome
-    }
-
-    async fn send_without_timeout(
-        &self,
-        call: Call<'_>,
-        limit: usize,
+        time: Duration,
+        bytes: usize,
         take: &mut (impl FnMut(&[u8]) + Send),
     ) -> Result<Option<String>, EngineHttpError> {
         let path = call.name();
@@ -294,47 +235,31 @@ impl EngineHttp {
         if let Some(rank) = call.rank {
             builder = builder.header("x-data-parallel-rank", rank);
         }
-        let (client, authorization) = self.access.current();
+        let (client, authorization) = (**self.access.current()).clone();
         if let Some(authorization) = authorization {
             builder = builder.header(header::AUTHORIZATION, authorization);
         }
-        let request = builder.body(Full::new(call.body)).map_err(|e| EngineHttpError::Url {
-            url: self.base.clone(),
-            fault: e.to_string(),
-        })?;
-        let response = client
-            .request(request)
-            .await
-            .map_err(|source| EngineHttpError::Connect {
-                path: path.clone(),
-                source,
-            })?;
-        if response.status() != StatusCode::OK {
-            return Err(EngineHttpError::Status {
-                path,
-                status: response.status(),
-            });
+        let sent = client.send(builder, call.body, Limits { time, bytes }).await;
+        if sent
+            .as_ref()
+            .map_or(true, |response| matches!(response.status.as_u16(), 401 | 403))
+        {
+            // The engine may have got another API key or certificate. The next request uses what has changed.
+            self.access.read_again();
         }
-        let date = response.headers().get(header::DATE);
-        let date = date.and_then(|date| date.to_str().ok()).map(str::to_owned);
-        let mut body: Incoming = response.into_body();
-        let mut received = 0usize;
-        while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|source| EngineHttpError::Body {
-                path: path.clone(),
-                source,
-            })?;
-            let Ok(data) = frame.into_data() else { continue };
-            received += data.len();
-            if received > limit {
-                return Err(EngineHttpError::TooLong {
-                    path: path.clone(),
-                    limit,
-                });
-            }
+        let failed = |cause| EngineHttpError::Failed {
+            path: path.clone(),
+            cause,
+        };
+        let mut response = sent.map_err(failed)?;
+        let status = response.status;
+        if status != StatusCode::OK {
+            return Err(EngineHttpError::Status { path, status });
+        }
+        while let Some(data) = response.chunk().await.map_err(failed)? {
             take(&data);
         }
-        Ok(date)
+        Ok(response.date())
     }
 }
 
@@ -344,5 +269,56 @@ fn get(path: &str) -> Call<'_> {
         path,
         body: Bytes::new(),
         rank: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::EngineHttp;
+
+    /// An engine that accepts requests with this API key.
+    async fn serve(listener: tokio::net::TcpListener, key: &'static str) {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                request.push(stream.read_u8().await.unwrap());
+            }
+            let request = String::from_utf8(request).unwrap();
+            let status = if request.contains(&format!("Bearer {key}\r\n")) {
+                "200 OK"
+            } else {
+                "401 Unauthorized"
+            };
+            let response = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn changed_api_key_is_used_after_a_refusal() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("key");
+        std::fs::write(&file, "old").unwrap();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(serve(listener, "new"));
+        let http = EngineHttp::new(&url, Some(&file), None).unwrap();
+        assert!(http.probe("/health").await.is_err());
+        std::fs::write(&file, "new\n").unwrap();
+        assert!(
+            http.probe("/health").await.is_err(),
+            "the old key should be sent once more"
+        );
+        http.probe("/health").await.unwrap();
+        for broken in ["", "\n"] {
+            std::fs::write(&file, broken).unwrap();
+            http.access.read_again();
+            http.probe("/health").await.unwrap();
+        }
+        std::fs::remove_file(&file).unwrap();
+        http.access.read_again();
+        http.probe("/health").await.unwrap();
     }
 }

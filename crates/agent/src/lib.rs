@@ -9,6 +9,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
+mod access;
 mod advertise;
 mod checkpoint;
 mod clock;
@@ -29,7 +30,6 @@ mod running;
 mod source;
 mod status;
 mod store;
-mod tls;
 mod uplink;
 pub mod wire;
 pub mod zmtp;
@@ -48,5 +48,5 @@ pub mod testing {
     pub use crate::discovery::kubernetes::engines_of_watch;
     pub use crate::prometheus_text::{MAX_LABELS, MAX_LINE_BYTES, Reader, Sample};
     pub use crate::store::key::{StoreKey, parse as parse_store_key};
-    pub use crate::store::resp::{Value as RespValue, decode as decode_resp};
+    pub use cairn_net::redis::{Value as RespValue, decode as decode_resp};
 }

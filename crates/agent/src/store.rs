@@ -12,7 +12,6 @@ pub mod key;
 mod models;
 mod pools;
 mod reports;
-pub mod resp;
 mod session;
 
 use std::time::Duration;
@@ -22,12 +21,13 @@ use cairn_net::security::Reloaded;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::access::AccessFiles;
 use crate::clock::Backoff;
 use crate::config::{EngineConfig, StoreAddress, StoreConfig};
 use crate::engine::EngineContext;
 use crate::source::SourceContext;
 
-use connection::{Access, StoreError, StoreFiles};
+use connection::{Access, StoreError};
 pub use models::ModelPools;
 use pools::StorePools;
 use session::{Message, Session};
@@ -80,7 +80,7 @@ struct Follower {
     name: String,
     address: StoreAddress,
     /// The password and certificate authorities, once they could be read.
-    files: Option<Reloaded<StoreFiles>>,
+    files: Option<Reloaded<AccessFiles<Access>>>,
     pools: StorePools,
     /// When the last session ended.
     lost_at: Option<Instant>,
@@ -183,10 +183,7 @@ impl Follower {
             files.read_again();
             return Ok(Access::clone(&files.current()));
         }
-        let files = Reloaded::load(StoreFiles {
-            config: self.config.clone(),
-            address: self.address.clone(),
-        })?;
+        let files = Access::load(&self.config, &self.address)?;
         let access = Access::clone(&files.current());
         self.files = Some(files);
         Ok(access)

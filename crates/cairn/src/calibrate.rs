@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use ::http::{Method, Request, StatusCode};
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use cairn_cli::http::{self, HttpClient};
+use cairn_cli::http;
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::progress::Progress;
 use cairn_cli::{RandomPrompts, output};
+use cairn_net::http::{Client, Limits};
 use cairn_net::security::read_text_file;
 use cairn_replay::engine_model::Timing;
 use cairn_replay::{Sample, fit};
 use clap::Args;
 use futures::future::try_join_all;
-use http_body_util::{BodyExt, Full};
 use serde_json::{Value, json};
 
 use crate::inspect::block_on;
@@ -33,6 +33,8 @@ const EDGE_TOKENS: usize = 8;
 const EXPLAINED_MIN: f64 = 0.5;
 /// Longest wait for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Largest accepted response.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// Arguments of `cairn calibrate`.
 #[derive(Args, Debug)]
@@ -120,7 +122,7 @@ pub fn run(args: CalibrateArgs) -> anyhow::Result<()> {
 }
 
 struct Engine {
-    client: HttpClient,
+    client: Client,
     url: String,
     key: Option<String>,
     model: String,
@@ -158,7 +160,7 @@ async fn measure(args: &CalibrateArgs, samples: &mut Vec<Sample>) -> anyhow::Res
         }
     };
     let engine = Engine {
-        client: http::client(access)?,
+        client: http::client(&url, access)?,
         url: format!("{url}/v1/completions"),
         key,
         model,
@@ -242,48 +244,34 @@ impl Engine {
         if let Some(key) = &self.key {
             request = request.header("authorization", format!("Bearer {key}"));
         }
-        let request = request
-            .body(Full::new(Bytes::from(body.to_string())))
-            .with_context(|| format!("`{}` is not a valid URL; use http://host:port", self.url))?;
-        let read = async {
-            let sent = Instant::now();
-            let response = self
-                .client
-                .request(request)
-                .await
-                .with_context(|| format!("the request to {} failed", self.url))?;
-            let status = response.status();
-            let mut body = response.into_body();
-            let (mut times, mut text, mut read) = (Vec::new(), Vec::new(), 0);
-            while let Some(frame) = body.frame().await {
-                let Ok(data) = frame
-                    .with_context(|| format!("cannot read the response of {}", self.url))?
-                    .into_data()
-                else {
-                    continue;
-                };
-                text.extend_from_slice(&data);
-                let at = sent.elapsed().as_secs_f64();
-                while let Some(end) = text[read..].iter().position(|byte| *byte == b'\n') {
-                    if text[read..read + end].starts_with(b"data: {") {
-                        times.push(at);
-                    }
-                    read += end + 1;
+        let failed = || format!("the request to {} failed", self.url);
+        let (time, bytes) = (RESPONSE_TIMEOUT, RESPONSE_BYTES_MAX);
+        let sending = self
+            .client
+            .send(request, body.to_string().into(), Limits { time, bytes });
+        let sent = Instant::now();
+        let mut response = sending.await.with_context(failed)?;
+        let status = response.status;
+        let (mut times, mut text, mut read) = (Vec::new(), Vec::new(), 0);
+        while let Some(data) = response.chunk().await.with_context(failed)? {
+            text.extend_from_slice(&data);
+            let at = sent.elapsed().as_secs_f64();
+            while let Some(end) = text[read..].iter().position(|byte| *byte == b'\n') {
+                if text[read..read + end].starts_with(b"data: {") {
+                    times.push(at);
                 }
+                read += end + 1;
             }
-            if status != StatusCode::OK {
-                bail!(
-                    "{} returned {status}: {}",
-                    self.url,
-                    String::from_utf8_lossy(&text).trim()
-                );
-            }
-            // Some engines send the finish reason as a chunk of its own.
-            times.truncate(output_tokens as usize);
-            Ok(times)
-        };
-        tokio::time::timeout(RESPONSE_TIMEOUT, read)
-            .await
-            .with_context(|| format!("{} did not respond within {RESPONSE_TIMEOUT:?}", self.url))?
+        }
+        if status != StatusCode::OK {
+            bail!(
+                "{} returned {status}: {}",
+                self.url,
+                String::from_utf8_lossy(&text).trim()
+            );
+        }
+        // Some engines send the finish reason as a chunk of its own.
+        times.truncate(output_tokens as usize);
+        Ok(times)
     }
 }

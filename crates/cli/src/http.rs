@@ -3,26 +3,23 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, StatusCode};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use cairn_net::http::{Client, Error, Limits, bearer};
+use cairn_net::tls;
+use http::{Method, Request, StatusCode};
+use rustls::RootCertStore;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::Value;
 
-/// Longest wait for a response.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Limits of a response.
+const LIMITS: Limits = Limits {
+    time: Duration::from_secs(15),
+    bytes: 64 << 20,
+};
 /// Length to which an error message that isn't JSON is cut.
 const MESSAGE_BYTES_MAX: usize = 500;
-/// Largest accepted response body.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
-
-/// A client for plain HTTP and TLS.
-pub type HttpClient = Client<hyper_rustls::HttpsConnector<HttpConnector>, Full<Bytes>>;
 
 /// Credentials for a server.
 #[derive(Clone, Copy, Debug, Default)]
@@ -81,38 +78,28 @@ pub async fn request_dated_json(
     access: Access<'_>,
     body: Bytes,
 ) -> anyhow::Result<(Value, Option<String>)> {
-    let client = client(access)?;
+    let client = client(url, access)?;
     let mut request = Request::builder()
         .method(method)
         .uri(url)
         .header("content-type", "application/json");
     if let Some(token) = access.token {
-        let value = HeaderValue::from_str(&format!("Bearer {token}"));
-        request = request.header(
-            "authorization",
-            value.context("the token has characters other than printable ASCII")?,
-        );
+        let value =
+            bearer(token.as_bytes()).map_err(|_| anyhow!("the token has characters other than printable ASCII"));
+        request = request.header("authorization", value?);
     }
-    let request = request
-        .body(Full::new(body))
-        .with_context(|| format!("`{url}` is not a valid URL; use http://host:port"))?;
-    let (status, date, text) = tokio::time::timeout(RESPONSE_TIMEOUT, async {
-        let response = client.request(request).await.map_err(|error| {
-            let hint = hint(url, error.is_connect());
-            anyhow::Error::new(error).context(format!("the request to {url} failed: {hint}"))
-        })?;
-        let status = response.status();
-        let date = response.headers().get(http::header::DATE);
-        let date = date.and_then(|date| date.to_str().ok()).map(str::to_owned);
-        let bytes = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
-            .collect()
-            .await
-            .map_err(|error| anyhow::anyhow!("cannot read the response of {url}: {error}"))?
-            .to_bytes();
-        anyhow::Ok((status, date, bytes))
-    })
-    .await
-    .with_context(|| format!("{url} did not respond within {RESPONSE_TIMEOUT:?}"))??;
+    let failed = |error: Error| {
+        let context = match error {
+            Error::Invalid(_) => format!("`{url}` is not a valid URL; use http://host:port"),
+            Error::Connect(_) => format!("the request to {url} failed: {}", hint(url, true)),
+            Error::Broken(_) => format!("the request to {url} failed: {}", hint(url, false)),
+            Error::Timeout(limit) => return anyhow!("{url} did not respond within {limit:?}"),
+            Error::TooLarge(_) => format!("cannot read the response of {url}"),
+        };
+        anyhow!(error).context(context)
+    };
+    let mut response = client.send(request, body, LIMITS).await.map_err(failed)?;
+    let (status, text) = (response.status, response.bytes().await.map_err(failed)?);
     let value: Value = match serde_json::from_slice(&text) {
         Ok(value) => value,
         Err(_) if status != StatusCode::OK => {
@@ -136,7 +123,7 @@ pub async fn request_dated_json(
             message.map_or_else(|| value.to_string(), str::to_owned)
         );
     }
-    Ok((value, date))
+    Ok((value, response.date()))
 }
 
 /// Like [`request_json`] with GET; `CAIRN_TLS_CA_FILE` names the CA certificate of an `https` server.
@@ -175,27 +162,19 @@ fn hint(url: &str, connecting: bool) -> String {
     }
 }
 
-/// A client that trusts the CA of `access`, and presents its certificate. The token is for the caller to send.
+/// A client for `url` that trusts the CA of `access`, and presents its certificate. The token is for the caller to send.
 ///
 /// # Errors
 /// A certificate or key can't be read.
-pub fn client(access: Access<'_>) -> anyhow::Result<HttpClient> {
-    let mut roots = rustls::RootCertStore::empty();
+pub fn client(url: &str, access: Access<'_>) -> anyhow::Result<Client> {
+    let mut roots = RootCertStore::empty();
     if let Some(path) = access.tls_ca_file {
         let pem = std::fs::read(path).with_context(|| format!("cannot read the CA certificate {}", path.display()))?;
-        for certificate in CertificateDer::pem_slice_iter(&pem) {
-            let certificate = certificate
-                .map_err(|error| anyhow::anyhow!("the CA certificate {} is invalid: {error:?}", path.display()))?;
-            roots
-                .add(certificate)
-                .with_context(|| format!("the CA certificate {} is invalid", path.display()))?;
+        if !url.starts_with("http:") {
+            roots = tls::authorities(&pem).map_err(|fault| anyhow!("the CA certificate {} {fault}", path.display()))?;
         }
     }
-    let tls =
-        rustls::ClientConfig::builder_with_provider(std::sync::Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .context("cannot set up TLS")?
-            .with_root_certificates(roots);
+    let tls = tls::trusting(roots);
     let tls = match access.tls_cert_and_key_file {
         None => tls.with_no_client_auth(),
         Some((cert, key)) => with_client_certificate(tls, cert, key).with_context(|| {
@@ -206,15 +185,7 @@ pub fn client(access: Access<'_>) -> anyhow::Result<HttpClient> {
             )
         })?,
     };
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    connector.enforce_http(false);
-    let connector = hyper_rustls::HttpsConnectorBuilder::new()
-        .with_tls_config(tls)
-        .https_or_http()
-        .enable_http1()
-        .wrap_connector(connector);
-    Ok(Client::builder(TokioExecutor::new()).build(connector))
+    Ok(Client::new(tls.into(), None))
 }
 
 fn with_client_certificate(

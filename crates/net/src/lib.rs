@@ -1,10 +1,16 @@
 //! What the connections of all roles share.
 //!
-//! [`security`] has tokens and TLS for all ports. [`HeldPort`] reserves a port for a process that isn't running.
+//! [`security`] has tokens and TLS for all ports. [`http`] and [`redis`] are the clients for these protocols.
+//! [`HeldPort`] reserves a port for a process that isn't running.
 
 mod cause;
+pub mod http;
 mod port;
+pub mod redis;
 pub mod security;
+mod socket;
+pub mod tls;
 
 pub use cause::{cause_of, cause_text, innermost, is_from_http_server, why_not_listening};
 pub use port::HeldPort;
+pub use socket::{Socket, within};

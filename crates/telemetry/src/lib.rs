@@ -17,6 +17,6 @@ pub use credential_metrics::credential_metrics;
 pub use init::{ACCESS_LOG, Guard, InitError, init};
 pub use metrics::SharedRegistry;
 pub use opentelemetry::KeyValue;
-pub use ops::{Admits, CurrentTls, OpsGuard, OpsServer, OpsState, serve_ops};
+pub use ops::{OpsGuard, OpsServer, OpsState, serve_ops};
 pub use propagation::TraceContext;
 pub use tail_sampling::NOTABLE;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_net::security::{Admits, CurrentTls};
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -18,7 +19,6 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls;
 
 use crate::SharedRegistry;
 
@@ -35,12 +35,6 @@ const READY: &str = "/readyz";
 /// The names of the probes in the first release.
 const LIVE_OLD: &str = "/live";
 const READY_OLD: &str = "/ready";
-
-/// Returns the TLS configuration for the next connection, since certificates are replaced while the process runs.
-pub type CurrentTls = Box<dyn Fn() -> Arc<rustls::ServerConfig> + Send + Sync>;
-/// Checks a request by its `authorization` header, and by whether the client has a valid certificate. The error says what is
-/// missing.
-pub type Admits = Box<dyn Fn(Option<&[u8]>, bool) -> Result<(), &'static str> + Send + Sync>;
 
 /// TLS and token check of a metrics port that is reachable from other hosts.
 pub struct OpsGuard {

@@ -3,7 +3,6 @@
 //! Each sibling publishes a filter of its keys, so only those that may have a key get a request. One that doesn't respond is left out
 //! until it does.
 
-mod connection;
 mod peer;
 
 use std::collections::BTreeMap;
@@ -12,17 +11,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_net::redis::{Client, Value as Reply};
 use cairn_net::security::{Credentials, is_link_local};
 use parking_lot::RwLock;
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::connection::{Connection, Target};
 use self::peer::{Live, Peer};
 use crate::config::{Config, host_and_port};
-use crate::filter::Filter;
-use crate::memory::{Memory, Value};
+use crate::filter::{FILTER_BYTES_MAX, Filter};
+use crate::memory::{Memory, VALUE_BYTES_MAX, Value};
 use crate::partition::UserId;
 use crate::users::Users;
 
@@ -130,25 +129,38 @@ impl Siblings {
         None
     }
 
+    /// Gets a value that the sibling itself has. The error is [`io::ErrorKind::OutOfMemory`] if this tier has no space for it.
     async fn get(&self, peer: &Peer, live: &Live, user: UserId, name: &[u8]) -> io::Result<Option<Value>> {
         let mut connection = self.connection(peer, live, user).await?;
-        let value = connection.get(name, &self.memory).await?;
+        connection.send(&[b"CAIRN.GET", name]).await?;
+        let mut value = None;
+        if let Some(len) = connection.value_length(VALUE_BYTES_MAX).await? {
+            let buffer = self.memory.reserve_within(len, self.timeout / 2).await;
+            let mut buffer = buffer.ok_or(io::ErrorKind::OutOfMemory)?;
+            while buffer.missing() > 0 {
+                let received = connection.value_part(&mut buffer.free_slices()).await?;
+                buffer.advance(received);
+            }
+            connection.value_end().await?;
+            value = buffer.finish();
+        }
         live.keep_idle(user, connection);
         Ok(value)
     }
 
-    async fn connection(&self, peer: &Peer, live: &Live, user: UserId) -> io::Result<Connection> {
+    async fn connection(&self, peer: &Peer, live: &Live, user: UserId) -> io::Result<Client> {
         if let Some(connection) = live.take_idle(user) {
             return Ok(connection);
         }
-        Connection::open(Target {
-            address: peer.address,
-            host: peer.host.clone(),
-            tls: self.tls.then(|| self.credentials.engine_tls()),
-            credentials: self.users.credentials(user),
-            stall_max: self.timeout / 2,
-        })
-        .await
+        let tls = self.tls.then(|| self.credentials.engine_tls());
+        let mut connection = Client::connect(&[peer.address], &peer.host, tls, self.timeout / 2).await?;
+        if let Some((name, password)) = self.users.credentials(user)
+            && let Reply::Error(error) = connection.call(&[b"AUTH", name.as_bytes(), &password]).await?
+        {
+            let problem = format!("{error}; all tiers need the same users and passwords");
+            return Err(io::Error::other(problem));
+        }
+        Ok(connection)
     }
 
     /// Finds siblings and follows their keys, until the future is dropped.
@@ -235,19 +247,33 @@ impl Siblings {
             let user = UserId::try_from(user).unwrap_or_default();
             let mut connection = self.connection(peer, live, user).await?;
             let known = live.version(user);
-            let reply = connection.filter(known).await?;
-            if reply.instance == self.instance.as_bytes() {
+            let (instance, version, bytes) = filter(&mut connection, known).await?;
+            if instance == self.instance.as_bytes() {
                 return Ok(false);
             }
             live.keep_idle(user, connection);
-            if known != Some(reply.version) {
-                let filter = Filter::read(reply.bytes)
+            if known != Some(version) {
+                let filter = Filter::read(bytes)
                     .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the filter of its keys is damaged"))?;
-                live.set_filter(user, reply.version, filter);
+                live.set_filter(user, version, filter);
             }
         }
         Ok(true)
     }
+}
+
+/// What identifies a sibling's process, the version of its filter, and the filter unless that version is `known`.
+async fn filter(connection: &mut Client, known: Option<u64>) -> io::Result<(Vec<u8>, u64, Vec<u8>)> {
+    let known = known.map(|version| version.to_string()).unwrap_or_default();
+    connection.send(&[b"CAIRN.FILTER", known.as_bytes()]).await?;
+    let mut reply = connection.reply(FILTER_BYTES_MAX).await?;
+    if let Reply::List(parts) = &mut reply
+        && let [Reply::Text(instance), Reply::Text(version), Reply::Text(bytes)] = &mut parts[..]
+        && let Ok(version) = String::from_utf8_lossy(version).parse()
+    {
+        return Ok((std::mem::take(instance), version, std::mem::take(bytes)));
+    }
+    Err(reply.unexpected("a filter"))
 }
 
 async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {

@@ -1,14 +1,12 @@
-//! A connection with or without TLS, at either end. Large values are read straight into their memory, and written from there.
+//! The connection of a client. Large values are read straight into their memory, and written from there.
 
 use std::io::{self, IoSlice};
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsStream;
+pub use cairn_net::Socket;
+use cairn_net::within;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::memory::{Buffer, Value};
 use crate::resp;
@@ -17,61 +15,6 @@ use crate::resp;
 const INPUT_BYTES: usize = 8 << 10;
 /// Output that waits until all received commands are handled.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
-
-/// The socket.
-pub enum Socket {
-    /// Without TLS.
-    Plain(TcpStream),
-    /// With TLS.
-    Tls(Box<TlsStream<TcpStream>>),
-}
-
-impl AsyncRead for Socket {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
-            Self::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
-        }
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
-            Self::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
-        }
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
-            Self::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
-        }
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_flush(cx),
-            Self::Tls(stream) => Pin::new(stream).poll_flush(cx),
-        }
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
-            Self::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
-        }
-    }
-}
 
 /// A connection with its buffers.
 pub struct Wire {
@@ -82,13 +25,6 @@ pub struct Wire {
     pub input: BytesMut,
     /// Replies that weren't sent yet.
     pub output: BytesMut,
-}
-
-async fn within<T>(limit: Duration, io: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    match tokio::time::timeout(limit, io).await {
-        Ok(result) => result,
-        Err(_) => Err(io::ErrorKind::TimedOut.into()),
-    }
 }
 
 impl Wire {
@@ -122,34 +58,14 @@ impl Wire {
         let copied = buffer.copy(&self.input);
         self.input.advance(copied);
         while buffer.missing() > 0 {
-            let received = self.receive_into(&mut buffer).await?;
+            let received = self
+                .socket
+                .receive_into(&mut buffer.free_slices(), self.stall_max)
+                .await?;
             buffer.advance(received);
         }
         self.receive_line_end().await?;
         buffer.finish().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
-    }
-
-    async fn receive_into(&mut self, buffer: &mut Buffer) -> io::Result<usize> {
-        let mut slices = buffer.free_slices();
-        let received = match &mut self.socket {
-            Socket::Plain(stream) => loop {
-                // The first attempt usually succeeds, and needs no timer.
-                match stream.try_read_vectored(&mut slices) {
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                        within(self.stall_max, stream.readable()).await?;
-                    }
-                    result => break result?,
-                }
-            },
-            Socket::Tls(stream) => match slices.first_mut() {
-                Some(slice) => within(self.stall_max, stream.read(slice)).await?,
-                None => 0,
-            },
-        };
-        match received {
-            0 => Err(io::ErrorKind::UnexpectedEof.into()),
-            received => Ok(received),
-        }
     }
 
     async fn receive_line_end(&mut self) -> io::Result<()> {

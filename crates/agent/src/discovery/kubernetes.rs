@@ -6,7 +6,6 @@
 //! table.
 
 mod api;
-mod client;
 mod events;
 mod pod;
 mod table;

@@ -48,9 +48,9 @@ mod tests {
     fn late_answers_count_only_without_other_signs_of_life() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let late = EngineHttpError::Timeout {
+        let late = EngineHttpError::Failed {
             path: "/metrics".to_owned(),
-            ms: 3_000,
+            cause: cairn_net::http::Error::Timeout(Duration::from_secs(3)),
         };
         let refused = EngineHttpError::Status {
             path: "/metrics".to_owned(),

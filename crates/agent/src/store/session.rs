@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cairn_net::redis::Value;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::connection::{Access, Connection, StoreError};
-use super::resp::Value;
 use crate::config::StoreAddress;
 
 /// Keys per page of a listing. The store handles one page in less than a millisecond.

@@ -11,7 +11,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-use super::{Connection, Credentials, handshake_error};
+use super::{Credentials, handshake_error};
+use crate::Socket;
 
 /// Maximum time for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,7 +25,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 impl Credentials {
     /// The connections to a gRPC port, for `serve_with_incoming` of a [`Credentials::server_builder`]. Dropping the stream
     /// closes the port.
-    pub fn incoming(&self, listener: TcpListener) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
+    pub fn incoming(&self, listener: TcpListener) -> impl Stream<Item = io::Result<Socket>> + Send + use<> {
         let port = Port {
             listener,
             credentials: self.clone(),
@@ -37,11 +38,11 @@ impl Credentials {
 struct Port {
     listener: TcpListener,
     credentials: Credentials,
-    handshakes: JoinSet<Option<Connection>>,
+    handshakes: JoinSet<Option<Socket>>,
 }
 
 impl Port {
-    async fn accept(&mut self) -> Connection {
+    async fn accept(&mut self) -> Socket {
         loop {
             let accepted = tokio::select! {
                 Some(finished) = self.handshakes.join_next() => match finished {
@@ -68,7 +69,7 @@ impl Port {
                 .as_ref()
                 .map(|server| server.grpc.clone());
             match tls {
-                None => return Connection::plain(stream),
+                None => return Socket::Plain(stream),
                 Some(tls) => self
                     .handshakes
                     .spawn(handshake(self.credentials.clone(), tls, stream, client)),
@@ -82,9 +83,9 @@ async fn handshake(
     tls: Arc<ServerConfig>,
     stream: TcpStream,
     client: SocketAddr,
-) -> Option<Connection> {
+) -> Option<Socket> {
     let error = match tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await {
-        Ok(Ok(stream)) => return Some(Connection::tls(stream.into())),
+        Ok(Ok(stream)) => return Some(Socket::Tls(Box::new(stream.into()))),
         Ok(Err(error)) => error,
         Err(_) => io::Error::from(io::ErrorKind::TimedOut),
     };

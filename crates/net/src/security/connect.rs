@@ -15,7 +15,8 @@ use tonic::codegen::http::uri::{Authority, Uri};
 use tonic::codegen::{Service, StdError};
 
 use super::tls::ClientTls;
-use super::{Connection, Credentials, handshake_error};
+use super::{Credentials, handshake_error};
+use crate::Socket;
 
 /// How long a server that requested a certificate may take to reject it. It normally responds within a round trip.
 const REFUSAL_TIME: Duration = Duration::from_millis(500);
@@ -38,7 +39,7 @@ impl Connector {
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Connection>;
+    type Response = TokioIo<Socket>;
     type Error = StdError;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, StdError>> + Send>>;
 
@@ -53,7 +54,7 @@ impl Service<Uri> for Connector {
             let stream = connecting.await?.into_inner();
             let tls = credentials.loaded().tls.client.clone();
             let Some(tls) = tls else {
-                return Ok(TokioIo::new(Connection::plain(stream)));
+                return Ok(TokioIo::new(Socket::Plain(stream)));
             };
             let host = uri.host().unwrap_or_default();
             match handshake(&tls, host, stream).await {
@@ -72,7 +73,7 @@ impl Service<Uri> for Connector {
     }
 }
 
-async fn handshake(tls: &ClientTls, host: &str, stream: TcpStream) -> io::Result<Connection> {
+async fn handshake(tls: &ClientTls, host: &str, stream: TcpStream) -> io::Result<Socket> {
     let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
     let name = ServerName::try_from(host).map_err(io::Error::other)?;
     let mut stream = TlsConnector::from(tls.config.clone()).connect(name, stream).await?;
@@ -88,5 +89,5 @@ async fn handshake(tls: &ClientTls, host: &str, stream: TcpStream) -> io::Result
             ));
         }
     }
-    Ok(Connection::tls(stream.into()))
+    Ok(Socket::Tls(Box::new(stream.into())))
 }

@@ -7,14 +7,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::CryptoProvider;
+use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, SignatureScheme};
 
 use super::files::Files;
 use super::{Security, SecurityError, expiry};
+use crate::tls::{authorities, certificates, trusting};
 
 /// The configurations of one set of files.
 pub(super) struct Tls {
@@ -72,7 +73,9 @@ impl Tls {
             ("tls_client_ca_file", end_of_authorities(&files.client_authorities)),
         ];
         let roots = |setting, path: &Option<std::path::PathBuf>, pem: &Option<Vec<u8>>| match (path, pem) {
-            (Some(path), Some(pem)) => authorities(setting, path, pem).map(Some),
+            (Some(path), Some(pem)) => authorities(pem)
+                .map(|roots| Some(Arc::new(roots)))
+                .map_err(|problem| content(setting, path, problem)),
             (_, _) => Ok(None),
         };
         let fleet = roots("tls_ca_file", &security.tls_ca_file, &files.authorities)?;
@@ -103,16 +106,15 @@ impl Tls {
         let client = match &fleet {
             None => None,
             Some(roots) => Some(ClientTls {
-                config: client_config(&provider, roots, &own_cert, &[b"h2"])?,
+                config: client_config(roots, &own_cert, &[b"h2"]),
                 own_cert: own_cert.clone(),
             }),
         };
         let engines = client_config(
-            &provider,
             &fleet.unwrap_or_else(|| Arc::new(RootCertStore::empty())),
             &own_cert,
             &[],
-        )?;
+        );
         Ok(Self {
             server,
             client,
@@ -170,7 +172,7 @@ fn own_key(
     let (Some(cert), Some(key)) = (&files.cert, &files.key) else {
         return Ok(None);
     };
-    let chain = certificates("tls_cert_file", cert_path, cert)?;
+    let chain = certificates(cert).map_err(|problem| content("tls_cert_file", cert_path, problem))?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| {
         let problem = match String::from_utf8_lossy(key).contains("ENCRYPTED") {
             true => "has a key with a pass phrase; write it without one: openssl pkey -in OLD -out NEW",
@@ -213,19 +215,10 @@ fn server_config(
     Ok(Arc::new(config))
 }
 
-fn client_config(
-    provider: &Arc<CryptoProvider>,
-    roots: &Arc<RootCertStore>,
-    own_cert: &Arc<OwnCertificate>,
-    alpn: &[&[u8]],
-) -> Result<Arc<ClientConfig>, SecurityError> {
-    let mut config = ClientConfig::builder_with_provider(provider.clone())
-        .with_safe_default_protocol_versions()
-        .map_err(failed)?
-        .with_root_certificates(roots.clone())
-        .with_client_cert_resolver(own_cert.clone());
+fn client_config(roots: &Arc<RootCertStore>, own_cert: &Arc<OwnCertificate>, alpn: &[&[u8]]) -> Arc<ClientConfig> {
+    let mut config = trusting(roots.clone()).with_client_cert_resolver(own_cert.clone());
     config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
-    Ok(Arc::new(config))
+    Arc::new(config)
 }
 
 fn content(setting: &'static str, path: &Path, problem: &str) -> SecurityError {
@@ -236,31 +229,6 @@ fn content(setting: &'static str, path: &Path, problem: &str) -> SecurityError {
     }
 }
 
-fn certificates(setting: &'static str, path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, SecurityError> {
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match chain {
-        Ok(chain) if !chain.is_empty() => Ok(chain),
-        Ok(_) | Err(_) => Err(content(setting, path, "has no valid PEM certificate")),
-    }
-}
-
 fn end_of_authorities(pem: &Option<Vec<u8>>) -> Option<u64> {
-    let authorities: Vec<_> = CertificateDer::pem_slice_iter(pem.as_deref()?)
-        .filter_map(Result::ok)
-        .collect();
-    expiry::end_of_authorities(&authorities)
-}
-
-fn authorities(setting: &'static str, path: &Path, pem: &[u8]) -> Result<Arc<RootCertStore>, SecurityError> {
-    let mut roots = RootCertStore::empty();
-    // Bundles may have certificates that rustls can't use. The others count.
-    let (usable, _) = roots.add_parsable_certificates(certificates(setting, path, pem)?);
-    if usable == 0 {
-        return Err(content(
-            setting,
-            path,
-            "has no certificate that can be used as an authority",
-        ));
-    }
-    Ok(Arc::new(roots))
+    expiry::end_of_authorities(&certificates(pem.as_deref()?).ok()?)
 }

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use cairn_net::cause_text;
+use cairn_net::redis::Client;
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
-use super::connection::Connection;
 use crate::filter::Filter;
 use crate::partition::UserId;
 
@@ -20,7 +20,7 @@ const IDLE_MAX: usize = 16;
 pub struct Live {
     /// Filter and its version by user.
     filters: Vec<RwLock<Option<(u64, Filter)>>>,
-    idle: Mutex<Vec<(UserId, Connection)>>,
+    idle: Mutex<Vec<(UserId, Client)>>,
     /// Cancelled when the sibling fails, so that nobody waits for it any longer.
     pub failed: CancellationToken,
 }
@@ -54,14 +54,14 @@ impl Live {
     }
 
     /// An unused connection of a user.
-    pub fn take_idle(&self, user: UserId) -> Option<Connection> {
+    pub fn take_idle(&self, user: UserId) -> Option<Client> {
         let mut idle = self.idle.lock();
         let at = idle.iter().rposition(|(owner, _)| *owner == user)?;
         Some(idle.swap_remove(at).1)
     }
 
     /// Keeps a connection whose last reply is complete.
-    pub fn keep_idle(&self, user: UserId, connection: Connection) {
+    pub fn keep_idle(&self, user: UserId, connection: Client) {
         let mut idle = self.idle.lock();
         if idle.len() >= IDLE_MAX {
             idle.remove(0);

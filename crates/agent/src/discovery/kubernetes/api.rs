@@ -6,29 +6,36 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cairn_net::innermost;
+use bytes::Bytes;
+use cairn_net::http::{Client, Error, Limits, Response, bearer};
 use cairn_net::security::Reloaded;
 use http::{HeaderValue, Request, StatusCode, header};
-use http_body_util::{BodyExt, Empty};
-use hyper::body::Incoming;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::client::Authorities;
 use super::events::{EventReader, PodEvent};
 use super::pod::Pod;
+use crate::access::{AccessFiles, FileError};
 use crate::config::KubernetesConfig;
 
 /// Timeout of a list, and of the start of a watch.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The API server ends a watch after this time. The next one continues at the same position.
 const WATCH_TIME: Duration = Duration::from_secs(300);
 /// Pods per page of a list.
 const PAGE_PODS: u32 = 250;
 /// Maximum number of Pods per query. An agent serves a few hundred engines at most.
 const PODS_MAX: usize = 10_000;
-/// Maximum size of a page. Kubernetes stores objects of up to 1.5 MiB.
-const PAGE_BYTES_MAX: usize = 256 << 20;
+/// Limits of a page. Kubernetes stores objects of up to 1.5 MiB.
+const PAGE: Limits = Limits {
+    time: REQUEST_TIMEOUT,
+    bytes: 256 << 20,
+};
+/// Limits of a watch. Its reader limits each event.
+const WATCH: Limits = Limits {
+    time: WATCH_TIME.saturating_add(REQUEST_TIMEOUT),
+    bytes: usize::MAX,
+};
 /// Maximum size of an error response that is read for its message.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 
@@ -44,27 +51,19 @@ pub enum ApiError {
         fault: String,
     },
     /// The CA certificate can't be used.
-    #[error("can't use the CA certificate {path}: {fault}; set kubernetes.ca_file")]
-    Certificate {
-        /// Path of the file.
-        path: String,
-        /// What is wrong.
-        fault: String,
-    },
+    #[error("{0}; set kubernetes.ca_file")]
+    Certificate(FileError),
     /// The connection failed.
-    #[error("the Kubernetes API at {server} is unreachable: {}", innermost(.source))]
+    #[error("the Kubernetes API at {server} is unreachable: {cause}")]
     Connect {
         /// URL of the API server.
         server: String,
         /// The cause.
-        source: hyper_util::client::legacy::Error,
+        cause: Error,
     },
-    /// The connection broke during the response.
-    #[error("the connection to the Kubernetes API broke: {0}")]
-    Body(hyper::Error),
-    /// No response arrived in time.
-    #[error("the Kubernetes API didn't respond in time")]
-    Timeout,
+    /// The response is incomplete.
+    #[error("can't read the response of the Kubernetes API: {0}")]
+    Body(Error),
     /// The API server rejected the request.
     #[error("the Kubernetes API returned status {status}: {message}{}", advice(*.status))]
     Status {
@@ -96,9 +95,7 @@ impl ApiError {
     /// Whether a watch can continue at its position. Otherwise the Pods have to be listed again.
     pub(super) fn keeps_position(&self) -> bool {
         match self {
-            Self::Token { .. } | Self::Certificate { .. } | Self::Connect { .. } | Self::Body(_) | Self::Timeout => {
-                true
-            }
+            Self::Token { .. } | Self::Certificate { .. } | Self::Connect { .. } | Self::Body(_) => true,
             Self::Status { status, .. } => status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS,
             Self::Expired | Self::Unusable(_) => false,
         }
@@ -149,7 +146,7 @@ impl PodQuery {
 
 /// The client.
 pub(super) struct PodApi {
-    client: Reloaded<Authorities>,
+    client: Reloaded<AccessFiles<Client>>,
     server: String,
     /// `None` for a server without TLS, which is `kubectl proxy` on loopback.
     token_file: Option<PathBuf>,
@@ -162,9 +159,11 @@ impl PodApi {
     /// When the CA certificate can't be used.
     pub(super) fn new(server: &str, token_file: &Path, ca_file: &Path) -> Result<Self, ApiError> {
         let secure = server.starts_with("https://");
-        let client = Reloaded::load(Authorities(secure.then(|| ca_file.to_owned())))?;
+        let client = AccessFiles::load(None, secure.then_some(ca_file), |_, tls| {
+            Ok(Client::new(tls, Some(REQUEST_TIMEOUT)))
+        });
         Ok(Self {
-            client,
+            client: client.map_err(ApiError::Certificate)?,
             server: server.to_owned(),
             token_file: secure.then(|| token_file.to_owned()),
         })
@@ -182,14 +181,8 @@ impl PodApi {
             if !rest.is_empty() {
                 parameters.push(("continue", rest.as_str()));
             }
-            let page = async {
-                let response = self.get(&query.with(&parameters)).await?;
-                read_all(response, PAGE_BYTES_MAX).await
-            };
-            let page = tokio::time::timeout(REQUEST_TIMEOUT, page)
-                .await
-                .map_err(|_| ApiError::Timeout)??;
-            let page: PodList = parse(&page)?;
+            let mut page = self.get(&query.with(&parameters), PAGE).await?;
+            let page: PodList = parse(&page.bytes().await.map_err(ApiError::Body)?)?;
             pods.extend(page.items.unwrap_or_default());
             if pods.len() > PODS_MAX {
                 return Err(ApiError::Unusable(format!(
@@ -215,42 +208,42 @@ impl PodApi {
             ("resourceVersion", position),
             ("timeoutSeconds", &seconds),
         ]);
-        let body = tokio::time::timeout(REQUEST_TIMEOUT, self.get(&path))
+        let body = tokio::time::timeout(REQUEST_TIMEOUT, self.get(&path, WATCH))
             .await
-            .map_err(|_| ApiError::Timeout)??;
+            .map_err(|_| ApiError::Body(Error::Timeout(REQUEST_TIMEOUT)))??;
         Ok(PodEvents {
             body,
             reader: EventReader::default(),
         })
     }
 
-    async fn get(&self, path: &str) -> Result<Incoming, ApiError> {
+    async fn get(&self, path: &str, limits: Limits) -> Result<Response, ApiError> {
         let mut request = Request::get(format!("{}{path}", self.server)).header(header::ACCEPT, "application/json");
         if let Some(file) = &self.token_file {
             request = request.header(header::AUTHORIZATION, read_token(file)?);
         }
-        let request = request
-            .body(Empty::new())
-            .map_err(|error| ApiError::Unusable(error.to_string()))?;
         let client = self.client.current().clone();
-        let response = client.request(request).await.map_err(|source| {
+        let mut response = client.send(request, Bytes::new(), limits).await.map_err(|cause| {
             // The server may have a certificate from another authority now. The next request uses what has changed.
             self.client.read_again();
             ApiError::Connect {
                 server: self.server.clone(),
-                source,
+                cause,
             }
         })?;
-        let status = response.status();
+        let status = response.status;
         if status == StatusCode::OK {
-            return Ok(response.into_body());
+            return Ok(response);
         }
         if status == StatusCode::GONE {
             return Err(ApiError::Expired);
         }
-        let body = read_all(response.into_body(), ERROR_BYTES_MAX)
-            .await
-            .unwrap_or_default();
+        let mut body = Vec::new();
+        while body.len() < ERROR_BYTES_MAX
+            && let Ok(Some(data)) = response.chunk().await
+        {
+            body.extend_from_slice(&data);
+        }
         let message = parse::<Failure>(&body)
             .map(|failure| failure.message)
             .unwrap_or_default();
@@ -265,23 +258,7 @@ fn read_token(path: &Path) -> Result<HeaderValue, ApiError> {
         fault,
     };
     let token = std::fs::read_to_string(path).map_err(|error| failed(error.to_string()))?;
-    let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
-        .map_err(|_| failed("it has characters that are invalid in an HTTP header".to_owned()))?;
-    value.set_sensitive(true);
-    Ok(value)
-}
-
-async fn read_all(mut body: Incoming, limit: usize) -> Result<Vec<u8>, ApiError> {
-    let mut bytes = Vec::new();
-    while let Some(frame) = body.frame().await {
-        if let Ok(data) = frame.map_err(ApiError::Body)?.into_data() {
-            if bytes.len() + data.len() > limit {
-                return Err(ApiError::Unusable(format!("it is larger than {limit} bytes")));
-            }
-            bytes.extend_from_slice(&data);
-        }
-    }
-    Ok(bytes)
+    bearer(token.as_bytes()).map_err(|fault| failed(fault.to_owned()))
 }
 
 pub(super) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
@@ -312,7 +289,7 @@ pub(super) struct Failure {
 
 /// The changes that a watch returns.
 pub(super) struct PodEvents {
-    body: Incoming,
+    body: Response,
     reader: EventReader,
 }
 
@@ -326,12 +303,9 @@ impl PodEvents {
             if let Some(event) = self.reader.next()? {
                 return Ok(Some(event));
             }
-            let frame = tokio::time::timeout(WATCH_TIME + REQUEST_TIMEOUT, self.body.frame())
-                .await
-                .map_err(|_| ApiError::Timeout)?;
-            let Some(frame) = frame else { return Ok(None) };
-            if let Ok(data) = frame.map_err(ApiError::Body)?.into_data() {
-                self.reader.push(&data);
+            match self.body.chunk().await.map_err(ApiError::Body)? {
+                Some(data) => self.reader.push(&data),
+                None => return Ok(None),
             }
         }
     }
@@ -398,13 +372,13 @@ mod tests {
         let new_authority = new.cert.pem();
         tokio::spawn(serve(listener, new));
         let api = PodApi::new(&url, &token, &authority).unwrap();
-        api.get("/").await.unwrap_err();
+        api.get("/", PAGE).await.unwrap_err();
         for broken in ["", "-----BEGIN CERTIFICATE-----"] {
             std::fs::write(&authority, broken).unwrap();
-            api.get("/").await.unwrap_err();
+            api.get("/", PAGE).await.unwrap_err();
         }
         std::fs::write(&authority, new_authority).unwrap();
-        api.get("/").await.unwrap_err();
-        drop(api.get("/").await.unwrap());
+        api.get("/", PAGE).await.unwrap_err();
+        drop(api.get("/", PAGE).await.unwrap());
     }
 }

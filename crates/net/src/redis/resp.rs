@@ -1,16 +1,13 @@
 //! Decodes replies of a store in the Redis serialization protocol (RESP), version 2.
-//!
-//! An own decoder, because a general client would buffer events without a limit while the agent is busy. The agent needs eight
-//! commands.
 
 use bytes::{Buf, BytesMut};
 
 /// Longest text in a reply. Keys of LMCache have some hundred bytes.
-const TEXT_BYTES_MAX: usize = 1 << 20;
+pub(super) const TEXT_BYTES_MAX: usize = 1 << 20;
 /// Largest number of elements of a list. A page of a listing has some thousand keys.
 const ELEMENTS_MAX: usize = 1 << 17;
-/// Largest reply.
-const REPLY_BYTES_MAX: usize = 16 << 20;
+/// Largest reply, without its longest text.
+const REPLY_BYTES_MAX: usize = 15 << 20;
 /// Deepest nesting of lists. The slots of a cluster have four levels.
 const DEPTH_MAX: u32 = 8;
 
@@ -52,20 +49,29 @@ impl Value {
 /// # Errors
 /// What is wrong with it. The connection is of no use then.
 pub fn decode(buffer: &mut BytesMut) -> Result<Option<Value>, &'static str> {
-    let mut reader = Reader { bytes: buffer, at: 0 };
+    decode_up_to(buffer, TEXT_BYTES_MAX)
+}
+
+/// Like [`decode`], for a reply with a text of up to `text_max` bytes.
+pub(super) fn decode_up_to(buffer: &mut BytesMut, text_max: usize) -> Result<Option<Value>, &'static str> {
+    let mut reader = Reader {
+        bytes: buffer,
+        at: 0,
+        text_max,
+    };
     match reader.value(0) {
         Ok(value) => {
             let read = reader.at;
             buffer.advance(read);
             Ok(Some(value))
         }
-        Err(Stop::Incomplete) if buffer.len() > REPLY_BYTES_MAX => Err("the reply is too large"),
+        Err(Stop::Incomplete) if buffer.len() > REPLY_BYTES_MAX + text_max => Err("the reply is too large"),
         Err(Stop::Incomplete) => Ok(None),
         Err(Stop::Invalid(fault)) => Err(fault),
     }
 }
 
-enum Stop {
+pub(super) enum Stop {
     Incomplete,
     Invalid(&'static str),
 }
@@ -73,6 +79,7 @@ enum Stop {
 struct Reader<'a> {
     bytes: &'a [u8],
     at: usize,
+    text_max: usize,
 }
 
 impl<'a> Reader<'a> {
@@ -80,10 +87,15 @@ impl<'a> Reader<'a> {
         let (kind, line) = self.line()?;
         match kind {
             b'+' => Ok(Value::Text(line.to_vec())),
-            b'-' => Ok(Value::Error(String::from_utf8_lossy(line).into_owned())),
+            b'-' => {
+                let mut message = String::from_utf8_lossy(line).into_owned();
+                // Redis repeats the arguments of a command that it doesn't know, such as the password after a disabled AUTH.
+                message.truncate(message.find(", with args").unwrap_or(message.len()));
+                Ok(Value::Error(message))
+            }
             b':' => number(line).map(Value::Number),
             b'$' => {
-                let Some(length) = length(line, TEXT_BYTES_MAX)? else {
+                let Some(length) = length(line, self.text_max)? else {
                     return Ok(Value::Nil);
                 };
                 let rest = &self.bytes[self.at..];
@@ -139,7 +151,7 @@ fn number(line: &[u8]) -> Result<i64, Stop> {
 }
 
 /// The length of a text or list; `None` for nothing.
-fn length(line: &[u8], max: usize) -> Result<Option<usize>, Stop> {
+pub(super) fn length(line: &[u8], max: usize) -> Result<Option<usize>, Stop> {
     match number(line)? {
         -1 => Ok(None),
         length => match usize::try_from(length) {

@@ -1,0 +1,34 @@
+//! Which servers a TLS client trusts.
+
+use std::sync::Arc;
+
+use rustls::client::WantsClientCert;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
+
+/// The certificates in a PEM file. The error continues a sentence that begins with the file's name.
+pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
+    match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
+        Ok(chain) if !chain.is_empty() => Ok(chain),
+        Ok(_) | Err(_) => Err("has no valid PEM certificate"),
+    }
+}
+
+/// The authorities in a PEM file, with errors as those of [`certificates`].
+pub fn authorities(pem: &[u8]) -> Result<RootCertStore, &'static str> {
+    let mut roots = RootCertStore::empty();
+    // Bundles may have certificates that rustls can't use. The others count.
+    match roots.add_parsable_certificates(certificates(pem)?) {
+        (0, _) => Err("has no certificate that can be used as an authority"),
+        _ => Ok(roots),
+    }
+}
+
+/// The settings of a client that trusts only these authorities.
+pub fn trusting(roots: impl Into<Arc<RootCertStore>>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+        .with_safe_default_protocol_versions()
+        .expect("ring has cipher suites for the default versions of TLS")
+        .with_root_certificates(roots)
+}
