@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use cairn_net::security::{CredentialFiles, Reloaded, read_text_file};
 use cairn_net::tls;
@@ -22,6 +23,7 @@ pub(crate) struct AccessFiles<T> {
     secret: Option<PathBuf>,
     authorities: Option<PathBuf>,
     make: Box<Make<T>>,
+    has_trusted: AtomicBool,
 }
 
 impl<T: Send + Sync + 'static> AccessFiles<T> {
@@ -35,6 +37,7 @@ impl<T: Send + Sync + 'static> AccessFiles<T> {
             secret: secret.map(Path::to_owned),
             authorities: authorities.map(Path::to_owned),
             make: Box::new(make),
+            has_trusted: AtomicBool::new(false),
         })
     }
 }
@@ -53,8 +56,12 @@ impl<T: Send + Sync + 'static> CredentialFiles for AccessFiles<T> {
     }
 
     fn parse(&self, [secret, pem]: &Self::Content) -> Result<T, FileError> {
-        let roots = pem.as_deref().map_or(Ok(RootCertStore::empty()), tls::authorities);
+        let roots = match (&self.authorities, pem) {
+            (Some(path), Some(pem)) => tls::authorities_or_none(path, pem, !self.has_trusted.load(Ordering::Relaxed)),
+            (_, _) => Ok(RootCertStore::empty()),
+        };
         let roots = roots.map_err(|fault| invalid(&self.authorities, format!("it {fault}")))?;
+        self.has_trusted.store(!roots.is_empty(), Ordering::Relaxed);
         let tls = tls::trusting(roots).with_no_client_auth().into();
         (self.make)(secret.as_deref().map(<[u8]>::trim_ascii), tls).map_err(|fault| invalid(&self.secret, fault))
     }

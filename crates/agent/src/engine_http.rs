@@ -1,11 +1,12 @@
 //! HTTP client for an engine's API, with a timeout and a size limit on every response.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_net::http::{Client, Error, Limits, bearer};
-use cairn_net::security::Reloaded;
+use cairn_net::security::{Reloaded, trim_secret};
 use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
 use serde_json::Value;
 
@@ -127,8 +128,11 @@ impl EngineHttp {
             .filter(|h| !h.is_empty())
             .ok_or_else(|| bad("it has no host"))?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        let had_key = AtomicBool::new(false);
         let access = AccessFiles::load(api_key_file, ca_file, move |key, tls| {
-            if key.is_some_and(<[u8]>::is_empty) {
+            // An engine without a key may have an empty file. One that becomes empty is probably being replaced.
+            let key = key.map(trim_secret).filter(|key| !key.is_empty());
+            if had_key.fetch_or(key.is_some(), Ordering::Relaxed) && key.is_none() {
                 return Err("it is empty; write the engine's --api-key into it");
             }
             Ok((Client::new(tls, Some(REQUEST_TIMEOUT)), key.map(bearer).transpose()?))
@@ -300,13 +304,17 @@ mod tests {
     async fn changed_api_key_is_used_after_a_refusal() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("key");
-        std::fs::write(&file, "old").unwrap();
+        std::fs::write(&file, "").unwrap();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(serve(listener, "new"));
-        let http = EngineHttp::new(&url, Some(&file), None).unwrap();
+        let no_authority = dir.path().join("ca.crt");
+        std::fs::write(&no_authority, "").unwrap();
+        let http = EngineHttp::new(&url, Some(&file), Some(&no_authority)).unwrap();
+        assert_eq!(http.access.current().1, None);
+        std::fs::write(&file, "old").unwrap();
         assert!(http.probe("/health").await.is_err());
-        std::fs::write(&file, "new\n").unwrap();
+        std::fs::write(&file, "new\u{a0}\n").unwrap();
         assert!(
             http.probe("/health").await.is_err(),
             "the old key should be sent once more"

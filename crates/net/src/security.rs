@@ -37,7 +37,7 @@ pub use credentials::Credentials;
 pub use link_local::{is_link_local, names_link_local};
 pub use metrics_port::{Admits, CurrentTls};
 pub use reloaded::{CredentialFiles, Reloaded};
-pub use text_file::read_text_file;
+pub use text_file::{read_text_file, trim_secret};
 pub use token::equals_secret;
 
 /// Shortest accepted token in bytes. 16 random bytes can't be guessed over the network.

@@ -1,5 +1,6 @@
 //! Which servers a TLS client trusts.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use rustls::client::WantsClientCert;
@@ -22,6 +23,17 @@ pub fn authorities(pem: &[u8]) -> Result<RootCertStore, &'static str> {
     match roots.add_parsable_certificates(certificates(pem)?) {
         (0, _) => Err("has no certificate that can be used as an authority"),
         _ => Ok(roots),
+    }
+}
+
+/// Like [`authorities`]. With `may_lack`, a file without any gives a warning and trusts nobody, so that a role can start with it.
+pub fn authorities_or_none(path: &Path, pem: &[u8], may_lack: bool) -> Result<RootCertStore, &'static str> {
+    match authorities(pem) {
+        Err(fault) if may_lack => {
+            tracing::warn!("{} {fault}; TLS connections fail until it has one", path.display());
+            Ok(RootCertStore::empty())
+        }
+        roots => roots,
     }
 }
 

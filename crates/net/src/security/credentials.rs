@@ -1,6 +1,7 @@
 //! The current content of the files in [`Security`].
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -47,6 +48,7 @@ pub(super) struct Shared {
 pub(super) struct SecurityFiles {
     security: Security,
     caller: Caller,
+    is_loaded: AtomicBool,
 }
 
 /// What the last valid files contained.
@@ -68,7 +70,8 @@ impl CredentialFiles for SecurityFiles {
     }
 
     fn parse(&self, files: &Files) -> Result<Loaded, SecurityError> {
-        Loaded::new(&self.security, self.caller, files)
+        let is_start = !self.is_loaded.swap(true, Ordering::Relaxed);
+        Loaded::new(&self.security, self.caller, files, is_start)
     }
 
     fn describe(&self, loaded: &Loaded) -> String {
@@ -77,7 +80,7 @@ impl CredentialFiles for SecurityFiles {
 }
 
 impl Loaded {
-    fn new(security: &Security, caller: Caller, files: &Files) -> Result<Self, SecurityError> {
+    fn new(security: &Security, caller: Caller, files: &Files, is_start: bool) -> Result<Self, SecurityError> {
         let mut tokens = [const { None }; 4];
         for ((parsed, content), of) in tokens.iter_mut().zip(&files.tokens).zip(Caller::ALL) {
             if let (Some(path), Some(content)) = (security.token_file(of), content) {
@@ -91,7 +94,7 @@ impl Loaded {
         let sent = own(caller).or(own(Caller::IndexNode));
         Ok(Self {
             header: sent.and_then(Tokens::header),
-            tls: Tls::new(security, files)?,
+            tls: Tls::new(security, files, is_start)?,
             tokens,
         })
     }
@@ -125,7 +128,11 @@ fn check_distinct(tokens: &[Option<Tokens>; 4]) -> Result<(), SecurityError> {
 impl Credentials {
     pub(super) fn load(security: Security, caller: Caller) -> Result<Self, SecurityError> {
         let shared = Shared {
-            files: Reloaded::load(SecurityFiles { security, caller })?,
+            files: Reloaded::load(SecurityFiles {
+                security,
+                caller,
+                is_loaded: AtomicBool::new(false),
+            })?,
             others: Mutex::default(),
             refused_calls: LogLimit::default(),
             refused_clients: LogLimit::default(),

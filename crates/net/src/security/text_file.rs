@@ -14,6 +14,12 @@ pub fn read_text_file(path: &Path) -> io::Result<Vec<u8>> {
     std::fs::read(path).map(plain)
 }
 
+/// A token or key without white space at its ends, such as the no-break space of a copy from a web page.
+#[must_use]
+pub fn trim_secret(secret: &[u8]) -> &[u8] {
+    std::str::from_utf8(secret).map_or(secret.trim_ascii(), |text| text.trim().as_bytes())
+}
+
 fn plain(content: Vec<u8>) -> Vec<u8> {
     let decoded = |unit: fn([u8; 2]) -> u16| {
         let pairs = content.chunks_exact(2).skip(1);

@@ -15,7 +15,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig, SignatureScheme};
 
 use super::files::Files;
 use super::{Security, SecurityError, expiry};
-use crate::tls::{authorities, certificates, trusting};
+use crate::tls::{authorities_or_none, certificates, trusting};
 
 /// The configurations of one set of files.
 pub(super) struct Tls {
@@ -61,7 +61,7 @@ impl Tls {
     ///
     /// # Errors
     /// [`SecurityError::Content`] if a file has no certificate or key, [`SecurityError::Tls`] if they don't fit together.
-    pub(super) fn new(security: &Security, files: &Files) -> Result<Self, SecurityError> {
+    pub(super) fn new(security: &Security, files: &Files, is_start: bool) -> Result<Self, SecurityError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let key = own_key(security, files, &provider)?;
         let ends = [
@@ -73,7 +73,7 @@ impl Tls {
             ("tls_client_ca_file", end_of_authorities(&files.client_authorities)),
         ];
         let roots = |setting, path: &Option<std::path::PathBuf>, pem: &Option<Vec<u8>>| match (path, pem) {
-            (Some(path), Some(pem)) => authorities(pem)
+            (Some(path), Some(pem)) => authorities_or_none(path, pem, is_start && certificates(pem).is_ok())
                 .map(|roots| Some(Arc::new(roots)))
                 .map_err(|problem| content(setting, path, problem)),
             (_, _) => Ok(None),

@@ -28,7 +28,7 @@ impl Tokens {
             path: path.to_owned(),
             problem,
         };
-        let lines = content.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+        let lines = content.split(|byte| *byte == b'\n').map(super::trim_secret);
         let tokens: Vec<Box<[u8]>> = lines.filter(|line| !line.is_empty()).map(Box::from).collect();
         if tokens.is_empty() {
             return Err(problem(format!(
@@ -44,7 +44,7 @@ impl Tokens {
         for token in &tokens {
             // Routers have always accepted an operator token with any bytes that fit into an HTTP header.
             let fits = |byte: &u8| match caller {
-                Caller::Operator => !byte.is_ascii_control(),
+                Caller::Operator => !byte.is_ascii_control() || *byte == b'\t',
                 Caller::IndexNode | Caller::Agent | Caller::Router => byte.is_ascii_graphic(),
             };
             if !token.iter().all(fits) {
@@ -158,6 +158,8 @@ mod tests {
             assert!(error.contains(word) && error.contains("cluster_token_file"), "{error}");
             assert!(!error.contains(text.trim()) || text.trim().is_empty(), "{error}");
         }
-        parse(Caller::Operator, "a pass phrase of an operator").unwrap();
+        parse(Caller::Operator, "a pass phrase\tof an operator").unwrap();
+        let copied = parse(Caller::Agent, &format!("\u{b}{FIRST}\u{a0}")).unwrap();
+        assert!(copied.matches(FIRST.as_bytes()));
     }
 }
