@@ -40,7 +40,8 @@ pub use config::{
 };
 pub use engine_http::EngineHttpError;
 pub use running::{Running, StartError, start};
-pub use status::{EngineStatus, SourceStatus, StorePoolStatus, StoreStatus};
+pub use status::{EngineStatus, SourceStatus, StorePoolStatus, StoreStatus, UnsafeClients};
+pub use store::read_unsafe_clients;
 
 /// Private parsers, for the property tests and the fuzz targets.
 #[doc(hidden)]

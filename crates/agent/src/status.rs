@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// State of one engine.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -77,9 +77,20 @@ pub struct StoreStatus {
     pub ignored_keys: u64,
     /// Some of the models that no engine of this agent serves.
     pub unknown_models: Vec<String>,
+    /// Only `cairn tier` counts them.
+    pub unsafe_clients: Option<UnsafeClients>,
     /// The current problem; `None` if there is none.
     #[serde(rename = "trouble")]
     pub last_error: Option<String>,
+}
+
+/// Connections to a tier from LMCache's native client.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnsafeClients {
+    /// From engines with a `resp://` URL.
+    pub resp_url: u64,
+    /// From multiprocess servers with an L2 of the type `resp`.
+    pub resp_adapter: u64,
 }
 
 /// State of the chunks that a store has for one pool.

@@ -3,10 +3,12 @@
 //! A session (`session`) passes on the store's keyspace events, and a listing of all keys. `pools` finds the pool of each key:
 //! `key` reads the model's name in it, and [`ModelPools`] has the pools of the agent's engines. The chunks of a pool are one
 //! source of the index (`reports`). After a lost connection, a new session lists all keys again, and the index gets the difference.
+//! Regular listings find the changes that no event announced.
 //!
 //! If several agents follow the same store, the first one that registers a source reports it. The others close their session and
 //! wait until its lease expires.
 
+mod cluster;
 mod connection;
 pub mod key;
 mod models;
@@ -26,8 +28,10 @@ use crate::clock::Backoff;
 use crate::config::{EngineConfig, StoreAddress, StoreConfig};
 use crate::engine::EngineContext;
 use crate::source::SourceContext;
+use crate::status::UnsafeClients;
 
-use connection::{Access, StoreError};
+use cluster::KnownNodes;
+use connection::{Access, Connection, StoreError};
 pub use models::ModelPools;
 use pools::StorePools;
 use session::{Message, Session};
@@ -40,6 +44,24 @@ const GONE_AFTER: Duration = Duration::from_secs(10);
 /// The number of keys is checked regularly. After this many consecutive checks that find too few, all keys are listed again. One
 /// isn't enough, because events of removed keys may be on their way.
 const SHORT_CHECKS: u32 = 2;
+/// Keys per second that regular listings read on average: two pages, whatever the size of the store.
+const LISTED_KEYS_PER_S: u64 = 2_000;
+/// Directory for the checkpoints of stores. They have their own, because those of engines are deleted with their Pods.
+const CHECKPOINTS: &str = "stores";
+
+/// Reads the unsafe clients of a tier once; `None` if the store doesn't count them.
+///
+/// # Errors
+/// Why the store can't be read.
+pub async fn read_unsafe_clients(config: &StoreConfig) -> Result<Option<UnsafeClients>, String> {
+    let address = config.address()?;
+    let read = async {
+        let access = Access::clone(&Access::load(config, &address)?.current());
+        let mut connection = Connection::open(&access, &address.host, address.port).await?;
+        connection.unsafe_clients().await
+    };
+    read.await.map_err(|error| error.to_string())
+}
 
 /// Runs the task of one store until `stop` is cancelled. With `only_stores`, the agent has no engines, and a pool has the name of
 /// its model.
@@ -54,7 +76,12 @@ pub async fn run(
         return;
     };
     let contexts = (context.clone(), engine_context.clone());
+    let directory = context.checkpoints.join(CHECKPOINTS);
+    if let Err(error) = std::fs::create_dir_all(&directory) {
+        tracing::warn!(path = %directory.display(), %error, "can't create the directory for checkpoints of stores");
+    }
     let mut follower = Follower {
+        nodes: KnownNodes::read(&directory, &config.url),
         name: config.url.trim_end_matches('/').to_owned(),
         address,
         pools: StorePools::new(config.clone(), rule, contexts, only_stores, stop.clone()),
@@ -79,6 +106,7 @@ struct Follower {
     /// The store's name in status and logs.
     name: String,
     address: StoreAddress,
+    nodes: KnownNodes,
     /// The password and certificate authorities, once they could be read.
     files: Option<Reloaded<AccessFiles<Access>>>,
     pools: StorePools,
@@ -91,8 +119,13 @@ impl Follower {
     async fn follow(&mut self) {
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_LAST);
         loop {
-            let error = match self.follow_session(&mut backoff).await {
+            let ended = self.follow_session(&mut backoff).await;
+            self.context
+                .board
+                .store(&self.name, |status| status.unsafe_clients = None);
+            let error = match ended {
                 Ok(()) => {
+                    self.pools.lost(false);
                     self.pools.stand_by().await;
                     continue;
                 }
@@ -117,7 +150,8 @@ impl Follower {
     async fn follow_session(&mut self, backoff: &mut Backoff) -> Result<(), StoreError> {
         self.advertise().await?;
         let access = self.access()?;
-        let mut session = Session::open(&access, &self.address).await?;
+        let topology = self.nodes.topology(&access, &self.address).await?;
+        let mut session = Session::open(&access, topology).await?;
         let mut model_changes = self.context.models.changes();
         tracing::info!(store = %self.name, nodes = session.nodes(), "following a store");
         self.context.board.store(&self.name, |status| {
@@ -125,8 +159,9 @@ impl Follower {
             status.nodes = session.nodes();
             status.last_error = None;
         });
-        self.lost_at = None;
         self.pools.begin_listing();
+        self.pools.set_proof(session.proof());
+        let mut listed_at = Instant::now();
         let (mut unlisted, mut short_checks) = (session.nodes(), 0);
         let mut sizes: Vec<Option<u64>> = vec![None; session.nodes()];
         loop {
@@ -145,9 +180,17 @@ impl Follower {
                         if unlisted == 0 {
                             self.pools.end_listing();
                             backoff.reset();
+                            (self.lost_at, listed_at) = (None, Instant::now());
                         }
                     }
-                    Message::Size { node, keys } => {
+                    Message::FirstEvent(node) => {
+                        session.has_event_of(node);
+                        self.pools.set_proof(session.proof());
+                    }
+                    Message::Checked { node, keys, clients } => {
+                        self.context
+                            .board
+                            .store(&self.name, |status| status.unsafe_clients = clients);
                         sizes[node] = Some(keys);
                         if unlisted == 0 && node == 0 {
                             short_checks = if self.pools.has_more_than(&sizes) {
@@ -160,20 +203,22 @@ impl Follower {
                 }
             }
             self.pools.notify();
-            if short_checks >= SHORT_CHECKS {
-                // Commands such as FLUSHALL remove keys without an event.
-                tracing::info!(store = %self.name, "the store has fewer keys than its events said; listing them again");
-                must_list = true;
+            if unlisted > 0 {
+                continue;
             }
-            if must_list {
-                short_checks = 0;
-                self.pools.begin_listing();
-                session.list_again();
-                unlisted = session.nodes();
-            }
-            if unlisted == 0 && self.pools.is_held() {
+            if self.pools.is_held() && !must_list {
                 return Ok(());
             }
+            let pause_s = sizes.iter().flatten().copied().fold(0, u64::saturating_add) / LISTED_KEYS_PER_S;
+            if must_list {
+                self.pools.begin_listing();
+            } else if short_checks >= SHORT_CHECKS || listed_at.elapsed().as_secs() > pause_s {
+                self.pools.begin_comparison();
+            } else {
+                continue;
+            }
+            session.list_again();
+            (unlisted, short_checks) = (session.nodes(), 0);
         }
     }
 

@@ -14,6 +14,7 @@ mod index;
 mod probe;
 mod report;
 mod routers;
+mod stores;
 mod targets;
 mod tokens;
 
@@ -45,6 +46,9 @@ pub struct DoctorArgs {
     /// Base URL of an engine to check in addition to those that the index knows; repeat for more.
     #[arg(long, value_name = "URL", value_delimiter = ',')]
     engine: Vec<String>,
+    /// A tier to check for unsafe clients in addition to those that the index knows, as redis://HOST:PORT; repeat for more.
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    store: Vec<String>,
     /// File with the API key of the engines (their --api-key).
     #[arg(long, value_name = "FILE")]
     engine_api_key_file: Option<PathBuf>,
@@ -71,6 +75,7 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
     engines::check(&fleet, &mut findings);
     events::check(&fleet, &mut findings);
     caches::check(&fleet, &mut findings);
+    stores::check(&fleet, &mut findings);
     tokens::check(&fleet, &mut findings);
     probe::check(&fleet, &mut findings);
     clocks::check(&fleet, &mut findings);

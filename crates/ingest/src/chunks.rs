@@ -34,6 +34,17 @@ pub struct ChunkPart {
     pub count: u16,
 }
 
+/// What shows that a store sends events.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum EventProof {
+    /// The settings of all its nodes.
+    Settings,
+    /// An event from each node whose settings can't be read. Other kinds of events may still be missing.
+    Received,
+    /// Nothing yet.
+    Missing,
+}
+
 /// Counters and gauges of a chunk source.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ChunkStats {
@@ -75,6 +86,22 @@ impl ChunkSource {
     /// Starts a listing of all keys. Call it after subscribing to the store's events, so that no change is missed.
     pub fn begin_listing(&mut self) {
         self.stored.begin_listing();
+    }
+
+    /// Starts a listing that should find no difference, so that the source keeps its state meanwhile. Pass on the events of all
+    /// changes that it may have seen before [`ChunkSource::end_listing`]: other differences show that events are missing.
+    pub fn begin_comparison(&mut self) {
+        self.stored.begin_comparison();
+    }
+
+    /// Says what shows that the store sends events. At first, its settings do.
+    pub fn set_event_proof(&mut self, proof: EventProof) {
+        self.stored.proof = proof;
+    }
+
+    /// Says whether the chunks have other names than routers compute for their prompts.
+    pub fn set_mismatch(&mut self, is_mismatch: bool) {
+        self.stored.is_mismatch = is_mismatch;
     }
 
     /// The listing found a key. If an event has already said something about the key since the listing began, the event counts.

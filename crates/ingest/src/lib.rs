@@ -21,7 +21,7 @@ mod source;
 mod time;
 
 pub use checkpoint::CheckpointError;
-pub use chunks::{ChunkId, ChunkPart, ChunkSource, ChunkStats};
+pub use chunks::{ChunkId, ChunkPart, ChunkSource, ChunkStats, EventProof};
 pub use event::{BlockExtra, EngineEvent, EngineHash, EventBatch, ExtraValue, Medium, Removed, SpecKind, Stored};
 pub use refusal::{RefusalCounts, RefusalReason};
 pub use source::{

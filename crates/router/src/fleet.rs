@@ -10,6 +10,7 @@ pub(crate) mod health_checks;
 pub(crate) mod load_sync;
 pub(crate) mod pool;
 pub(crate) mod registry;
+pub(crate) mod store_check;
 pub(crate) mod target;
 pub(crate) mod view;
 

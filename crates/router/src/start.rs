@@ -17,6 +17,7 @@ use crate::access::tenants::Tenants;
 use crate::assemble::assemble;
 use crate::config::{Config, ConfigError};
 use crate::fleet::registry;
+use crate::fleet::store_check;
 use crate::fleet::view::{FeedSubscriber, LoadSink};
 use crate::front::Front;
 use crate::front::listener::{self, Shutdown};
@@ -178,6 +179,7 @@ fn spawn_background(
             metrics: front.proxy.metrics.clone(),
         };
         tasks.spawn(subscriber.run());
+        tasks.spawn(store_check::run(cluster.clone(), load_sync.clone()));
         tasks.spawn(Arc::clone(load_sync).publish(config.index.clone(), credentials));
     }
 }

@@ -1,5 +1,6 @@
 //! A connection to a store.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use tokio::net::lookup_host;
 
 use crate::access::{AccessFiles, FileError};
 use crate::config::{StoreAddress, StoreConfig};
+use crate::status::UnsafeClients;
 
 /// Time limit for a connection with its handshake, and for a reply.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +53,7 @@ pub enum StoreError {
     /// The store sends no events for changed keys.
     #[error(
         "{node} sends no keyspace events, so its content can't be followed; turn them on with \
-         `redis-cli -h {host} -p {port} config set notify-keyspace-events {wanted}`, and set the same in its configuration file"
+         `redis-cli -h {host} -p {port} config set notify-keyspace-events '{wanted}'`, and set the same in its configuration file"
     )]
     EventsOff {
         /// Host and port.
@@ -152,6 +154,42 @@ impl Connection {
             }),
             reply => Ok(reply),
         }
+    }
+
+    /// Like [`Connection::call`]; `None` if the store lacks or forbids the command.
+    pub async fn call_if_allowed(&mut self, arguments: &[&[u8]]) -> Result<Option<Value>, StoreError> {
+        let is_temporary = |message: &str| {
+            ["NOAUTH", "LOADING", "BUSY"]
+                .iter()
+                .any(|code| message.starts_with(code))
+        };
+        match self.call(arguments).await {
+            Err(StoreError::Rejected { message, .. }) if !is_temporary(&message) => Ok(None),
+            reply => reply.map(Some),
+        }
+    }
+
+    /// The lines `name:value` in the reply to a command such as `INFO`; none if the command isn't allowed.
+    pub async fn fields(&mut self, arguments: &[&[u8]]) -> Result<BTreeMap<String, String>, StoreError> {
+        let reply = self.call_if_allowed(arguments).await?;
+        let text = String::from_utf8_lossy(reply.as_ref().and_then(Value::text).unwrap_or_default());
+        let fields = text.lines().filter_map(|line| line.split_once(':'));
+        Ok(fields
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .collect())
+    }
+
+    /// The unsafe clients of a tier; `None` if the store doesn't count them.
+    pub async fn unsafe_clients(&mut self) -> Result<Option<UnsafeClients>, StoreError> {
+        let info = self.fields(&[b"INFO", b"clients"]).await?;
+        let count = |name: &str| info.get(name)?.parse().ok();
+        let counts = count("lmcache_resp_url_clients").zip(count("lmcache_resp_adapter_clients"));
+        Ok(counts.map(|(resp_url, resp_adapter)| UnsafeClients { resp_url, resp_adapter }))
+    }
+
+    /// Sends a command without waiting for its reply.
+    pub async fn send(&mut self, arguments: &[&[u8]]) -> Result<(), StoreError> {
+        self.client.send(arguments).await.map_err(|error| self.failed(error))
     }
 
     /// Waits for the next reply or event.

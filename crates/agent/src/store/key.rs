@@ -8,7 +8,7 @@
 //! - from a multiprocess server: `MODEL@RANK@GROUP@HASH`, with `@SALT` for the cache salt of a request, and `PREFIX@` if one is
 //!   configured.
 
-use cairn_blocks::parse_chunk_hash;
+use cairn_blocks::{ChunkHash, parse_chunk_hash};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Longest key. Names of models have at most some hundred bytes.
@@ -17,6 +17,8 @@ const KEY_BYTES_MAX: usize = 4096;
 const WORKERS_MAX: u16 = 8192;
 /// Length of a server's rank: four numbers of two hexadecimal digits. The first one can be longer.
 const RANK_DIGITS_MIN: usize = 8;
+/// Length of a digest of 256 bits.
+const DIGEST_DIGITS: usize = 64;
 
 /// What a key says about its value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,6 +35,26 @@ pub struct StoreKey<'a> {
     pub position: u16,
     /// Number of keys of a complete chunk.
     pub count: u16,
+    form: Form,
+}
+
+/// Who wrote a key, and how it has the hash.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Form {
+    Engine,
+    ServerWithDigest,
+    ServerWithNumber,
+}
+
+impl StoreKey<'_> {
+    /// The default hash function of the key's writer with its name, if the `configured` one can't have made the key.
+    pub(super) fn other_hash(&self, configured: ChunkHash) -> Option<(ChunkHash, &'static str)> {
+        match (self.form, configured) {
+            (Form::ServerWithDigest, ChunkHash::Builtin { .. }) => Some((ChunkHash::Blake3, "blake3")),
+            (Form::Engine, ChunkHash::Blake3) => Some((ChunkHash::Builtin { seed: 0 }, "builtin")),
+            _ => None,
+        }
+    }
 }
 
 /// Why a key isn't followed.
@@ -92,6 +114,7 @@ fn from_engine(key: &str) -> Option<Result<StoreKey<'_>, Unused>> {
         layout: xxh3_64(format!("{workers} {values} {data_type}").as_bytes()),
         position: worker * values + value,
         count: workers * values,
+        form: Form::Engine,
     }))
 }
 
@@ -105,7 +128,8 @@ fn from_server(key: &str) -> Option<Result<StoreKey<'_>, Unused>> {
         None => (second, rank(fields.next()?)?),
     };
     let group = u32::from_str_radix(fields.next()?, 16).ok()?;
-    let hash = parse_chunk_hash(fields.next()?)?;
+    let digits = fields.next()?;
+    let hash = parse_chunk_hash(digits)?;
     let salt = fields.next().filter(|salt| !salt.is_empty());
     let (position, count) = rank;
     if fields.next().is_some() || model.is_empty() {
@@ -121,6 +145,10 @@ fn from_server(key: &str) -> Option<Result<StoreKey<'_>, Unused>> {
         layout: u64::from(count),
         position,
         count,
+        form: match digits.len() {
+            DIGEST_DIGITS => Form::ServerWithDigest,
+            _ => Form::ServerWithNumber,
+        },
     }))
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cairn_blocks::ChunkRule;
 use cairn_index::{HolderSpec, PoolSpec, Reach, Role, SourceSpec, Tier, WorkerSpec};
-use cairn_ingest::{ChunkId, ChunkPart, ChunkSource};
+use cairn_ingest::{ChunkId, ChunkPart, ChunkSource, EventProof};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -25,9 +25,19 @@ const MAX_UNKNOWN_MODELS: usize = 8;
 
 /// The chunks of one pool.
 struct Pool {
+    name: String,
     chunks: Arc<SharedChunks>,
     /// Hashes of the layouts, by their number.
     layouts: Vec<u64>,
+}
+
+/// The listing that runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Listing {
+    /// The keys aren't known.
+    First,
+    /// The keys should be known.
+    Comparison,
 }
 
 /// The pools of a store.
@@ -44,14 +54,16 @@ pub(super) struct StorePools {
     is_local: bool,
     /// The agent has no engines, and a pool has the name of its model.
     only_stores: bool,
-    /// Name of the pool of each model that a key has named; `None` if no engine of this agent serves it.
-    models: BTreeMap<String, Option<String>>,
+    /// The pool of each model that a key has named; `None` if no engine of this agent serves it.
+    models: BTreeMap<String, Option<PoolSpec>>,
+    /// By the name of the pool. Chunks with another hash function than the configured one are apart, as `POOL@HASH`.
     pools: BTreeMap<String, Pool>,
     /// Names of the pools that another agent reports.
     held: watch::Sender<BTreeSet<String>>,
     tasks: JoinSet<()>,
     stop: CancellationToken,
-    is_listing: bool,
+    listing: Option<Listing>,
+    proof: EventProof,
     /// Keys in the current listing that no router can use.
     ignored: u64,
 }
@@ -80,7 +92,8 @@ impl StorePools {
             held: watch::Sender::new(BTreeSet::new()),
             tasks: JoinSet::new(),
             stop,
-            is_listing: false,
+            listing: None,
+            proof: EventProof::Missing,
             ignored: 0,
             config,
             rule,
@@ -101,7 +114,7 @@ impl StorePools {
 
     /// The next listing of the store's keys begins.
     pub(super) fn begin_listing(&mut self) {
-        self.is_listing = true;
+        self.listing = Some(Listing::First);
         self.ignored = 0;
         self.models.retain(|_, pool| pool.is_some());
         for pool in self.pools.values() {
@@ -109,9 +122,26 @@ impl StorePools {
         }
     }
 
+    /// A listing begins that should find no difference.
+    pub(super) fn begin_comparison(&mut self) {
+        self.listing = Some(Listing::Comparison);
+        self.ignored = 0;
+        for pool in self.pools.values() {
+            pool.chunks.change(ChunkSource::begin_comparison);
+        }
+    }
+
+    /// Says what shows that the store sends events.
+    pub(super) fn set_proof(&mut self, proof: EventProof) {
+        self.proof = proof;
+        for pool in self.pools.values() {
+            pool.chunks.change(|chunks| chunks.set_event_proof(proof));
+        }
+    }
+
     /// All keys have been listed.
     pub(super) fn end_listing(&mut self) {
-        self.is_listing = false;
+        let is_first = self.listing.take() == Some(Listing::First);
         let mut keys = 0;
         for pool in self.pools.values() {
             pool.chunks.change(ChunkSource::end_listing);
@@ -124,8 +154,14 @@ impl StorePools {
             .map(|(model, _)| model.clone())
             .take(MAX_UNKNOWN_MODELS)
             .collect();
-        tracing::info!(store = %self.name, keys, ignored = self.ignored, "listed the keys of a store");
-        if !unknown.is_empty() {
+        if is_first {
+            tracing::info!(store = %self.name, keys, ignored = self.ignored, "listed the keys of a store");
+        }
+        let is_news = self
+            .context
+            .board
+            .store(&self.name, |status| status.unknown_models != unknown);
+        if is_news && !unknown.is_empty() {
             tracing::warn!(
                 store = %self.name, models = unknown.join(", "),
                 "no engine of this agent serves the model of some chunks; follow the store with an agent of these engines, or set pool"
@@ -158,11 +194,11 @@ impl StorePools {
     /// Waits until this agent reports a pool. Other agents do so now.
     pub(super) async fn stand_by(&mut self) {
         tracing::info!(store = %self.name, "another agent reports this store; waiting until its lease expires");
-        for (name, pool) in &self.pools {
+        for pool in self.pools.values() {
             // Chunks that aren't followed would be outdated when this agent takes over.
             pool.chunks.change(|chunks| {
                 if chunks.registration().is_none() {
-                    *chunks = ChunkSource::new(name);
+                    *chunks = ChunkSource::new(&pool.name);
                 }
             });
         }
@@ -228,14 +264,17 @@ impl StorePools {
                 return None;
             }
             let pool = self.pool_spec(key.model);
-            self.models
-                .insert(key.model.to_owned(), pool.as_ref().map(|pool| pool.name.clone()));
-            if let Some(pool) = pool {
-                self.start(pool);
-            }
+            self.models.insert(key.model.to_owned(), pool);
         }
-        let name = self.models.get(key.model)?.as_ref()?;
-        self.pools.get_mut(name)
+        let pool = self.models.get(key.model)?.as_ref()?;
+        let (name, hash) = match key.other_hash(self.rule.hash) {
+            Some((hash, name)) => (format!("{}@{name}", pool.name), hash),
+            None => (pool.name.clone(), self.rule.hash),
+        };
+        if !self.pools.contains_key(&name) && self.pools.len() < MAX_POOLS {
+            self.start(&name, pool.clone(), ChunkRule { hash, ..self.rule });
+        }
+        self.pools.get_mut(&name)
     }
 
     fn pool_spec(&self, model: &str) -> Option<PoolSpec> {
@@ -256,23 +295,24 @@ impl StorePools {
         })
     }
 
-    /// Starts the task that reports a pool, unless it runs.
-    fn start(&mut self, pool: PoolSpec) {
-        if self.pools.contains_key(&pool.name) || self.pools.len() >= MAX_POOLS {
-            return;
-        }
+    /// Starts the task that reports a pool.
+    fn start(&mut self, name: &str, pool: PoolSpec, rule: ChunkRule) {
         let chunks = Arc::new(SharedChunks::new(&pool.name));
         chunks.change(|chunks| {
             chunks.begin_listing();
-            if !self.is_listing {
+            chunks.set_event_proof(self.proof);
+            if self.listing != Some(Listing::First) {
                 // The last listing has found no key of this pool.
                 chunks.end_listing();
             }
+            if self.listing == Some(Listing::Comparison) {
+                chunks.begin_comparison();
+            }
         });
-        let name = pool.name.clone();
-        let spec = self.spec(pool);
+        let spec = self.spec(name, pool.clone(), rule);
         let reports = PoolReports::new(
             &self.name,
+            name,
             spec,
             chunks.clone(),
             self.context.clone(),
@@ -280,14 +320,21 @@ impl StorePools {
         );
         self.tasks.spawn(reports.run(self.stop.clone()));
         let layouts = Vec::new();
-        self.pools.insert(name, Pool { chunks, layouts });
+        self.pools.insert(
+            name.to_owned(),
+            Pool {
+                name: pool.name,
+                chunks,
+                layouts,
+            },
+        );
     }
 
     /// The registration of a pool's chunks. Each pool has a URL of its own, because a worker belongs to one pool.
-    fn spec(&self, pool: PoolSpec) -> SourceSpec {
+    fn spec(&self, name: &str, pool: PoolSpec, rule: ChunkRule) -> SourceSpec {
         let host = &self.engine_context.host;
         let base = registered_url(&self.advertised, self.is_local, &self.config, host);
-        let url = format!("{base}#{}", pool.name);
+        let url = format!("{base}#{name}");
         let (tier, reach) = if self.is_local {
             (Tier::Cpu, Reach::Host(host.clone()))
         } else {
@@ -303,7 +350,7 @@ impl StorePools {
                 ranks: 1,
                 host: host.clone(),
                 role: Role::Store,
-                engine_kind: format!("lmcache; {}", self.rule),
+                engine_kind: format!("lmcache; {rule}"),
                 engine_block_size: self.rule.tokens,
                 capacity_blocks: 0,
                 max_num_seqs: 0,

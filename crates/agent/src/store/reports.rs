@@ -54,6 +54,8 @@ impl SharedChunks {
 /// The task of one pool.
 pub struct PoolReports {
     store: String,
+    /// Name of the chunks among those of the store.
+    name: String,
     spec: Arc<SourceSpec>,
     chunks: Arc<SharedChunks>,
     context: SourceContext,
@@ -70,10 +72,11 @@ pub struct PoolReports {
 }
 
 impl PoolReports {
-    /// The reports of `chunks` as the source `spec`. `store` is the store's name in the status. `held` gets the
+    /// The reports of `chunks` as the source `spec`. `store` and `name` are their place in the status. `held` gets the
     /// names of pools that another agent reports.
     pub fn new(
         store: &str,
+        name: &str,
         spec: SourceSpec,
         chunks: Arc<SharedChunks>,
         context: SourceContext,
@@ -83,16 +86,13 @@ impl PoolReports {
             source: spec.name.clone(),
         };
         let settings = format!("{} {:?}", spec.worker.engine_kind, spec.holders);
-        // In a directory of their own, because those of engines are deleted with their Pods.
-        let directory = context.checkpoints.join("stores");
-        if let Err(error) = std::fs::create_dir_all(&directory) {
-            tracing::warn!(path = %directory.display(), %error, "can't create the directory for checkpoints of stores");
-        }
+        let directory = context.checkpoints.join(super::CHECKPOINTS);
         let checkpoint = CheckpointFile::new(&directory, &spec.name, &settings, 1024);
         let saved = checkpoint.read().ok().flatten();
         let resume = saved.and_then(|saved| Some(Incarnation(u64::from_le_bytes(saved.body.try_into().ok()?))));
         Self {
             store: store.to_owned(),
+            name: name.to_owned(),
             writer: BatchWriter::new(&context, &spec.pool.name),
             spec: Arc::new(spec),
             chunks,
@@ -158,7 +158,7 @@ impl PoolReports {
     fn registration_finished(&mut self, result: Option<RegisterResult>) {
         let finished = self.registration.finish(&self.spec.name, result);
         let is_held = self.registration.state().0 == "held";
-        let pool = &self.spec.pool.name;
+        let pool = &self.name;
         self.held.send_if_modified(|held| {
             if is_held {
                 held.insert(pool.clone())
@@ -217,8 +217,9 @@ impl PoolReports {
                         self.context.metrics.index_mismatches.get_or_create(&self.label).inc();
                     }
                 }
-                // A store's events say which chunks it has, so nothing is learned from engines.
-                IndexMessage::CachedPrefix { .. } | IndexMessage::MissedBlock(_) => {}
+                // Routers report whether the store has the chunks of their prompts under the names that they compute.
+                IndexMessage::CachedPrefix { .. } => self.chunks.change(|chunks| chunks.set_mismatch(false)),
+                IndexMessage::MissedBlock(_) => self.chunks.change(|chunks| chunks.set_mismatch(true)),
             }
             next = self.registration.try_next_message();
         }
@@ -243,8 +244,8 @@ impl PoolReports {
             .update(stats.window_full, &m.window_full.get_or_create(&self.label));
         let last_error = self.registration.last_error();
         self.context.board.store(&self.store, |status| {
-            status.pools.insert(
-                self.spec.pool.name.clone(),
+let before = status.pools.insert(
+                self.name.clone(),
                 StorePoolStatus {
                     state,
                     exact: reason.is_none(),
@@ -253,8 +254,11 @@ impl PoolReports {
                     pending: stats.outbox,
                     unacked: stats.unacked,
                     last_error,
-                },
-            );
+});
+let has_changed = before.and_then(|before| before.reason) != reason.map(DegradedReason::as_str);
+if has_changed && reason == Some(DegradedReason::Silent) {
+tracing::warn!(source = %self.spec.name, "keys of a store change without events; set its notify-keyspace-events to E$gxe");
+}
         });
     }
 }

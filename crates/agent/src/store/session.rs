@@ -1,22 +1,25 @@
 //! One session with a store: subscribes to the events of all its nodes, lists their keys, and passes both on.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::time::Duration;
 
+use cairn_ingest::EventProof;
 use cairn_net::redis::Value;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::connection::{Access, Connection, StoreError};
-use crate::config::StoreAddress;
+use super::cluster::{Node, Topology, slots};
+use super::connection::{Access, Connection, StoreError, TIMEOUT};
+use crate::status::UnsafeClients;
 
 /// Keys per page of a listing. The store handles one page in less than a millisecond.
 const PAGE_KEYS: &[u8] = b"1000";
 /// Messages that wait to be processed, each with a page of keys at most. When this and the socket's buffers are full, the store
 /// closes the connection, and everything is listed again.
 const QUEUE_MESSAGES: usize = 256;
-/// Interval at which the nodes' numbers of keys are read.
+/// Interval at which the nodes' settings, numbers of keys and slots are read.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The events that are needed: of all keys, for generic commands, strings, expired and evicted keys.
 const WANTED_EVENTS: &str = "E$gxe";
@@ -30,69 +33,102 @@ pub enum Message {
     Removed(Vec<u8>),
     /// Keys that a listing found.
     Listed(Vec<Vec<u8>>),
-    /// The listing of a node is complete.
+    /// The listing of a node is complete, and so are the events up to its end.
     ListingEnded,
-    /// Number of keys of a node, also those that aren't chunks.
-    Size {
+    /// The node at this position has announced a write for the first time.
+    FirstEvent(usize),
+    /// The result of a node's regular check.
+    Checked {
         /// Position of the node.
         node: usize,
-        /// Number of its keys.
+        /// Number of its keys, also those that aren't chunks.
         keys: u64,
+        /// Its unsafe clients, if it counts them.
+        clients: Option<UnsafeClients>,
     },
 }
+
+/// A task of a session ends only with an error.
+type Ended = Result<Infallible, StoreError>;
 
 /// A session. Dropping it closes all connections.
 pub struct Session {
     messages: mpsc::Receiver<Message>,
     /// One sender for each node.
     list_again: Vec<mpsc::Sender<()>>,
-    tasks: JoinSet<StoreError>,
+    tasks: JoinSet<Ended>,
+    /// Whether the settings of all nodes can be read.
+    has_settings: bool,
+    /// Nodes whose settings can't be read, and that have sent no event yet.
+    unproven: BTreeSet<usize>,
 }
 
 impl Session {
-    /// Connects to all nodes and subscribes to their events. The listing begins at once.
+    /// Connects to all primaries and subscribes to their events. The listing begins at once.
     ///
     /// # Errors
     /// [`StoreError`] if a node can't be used.
-    pub async fn open(access: &Access, address: &StoreAddress) -> Result<Self, StoreError> {
-        let mut first = Connection::open(access, &address.host, address.port).await?;
-        let slots = slots(&mut first).await?;
-        let nodes = match &slots {
-            Some(slots) => primaries(slots, &first.node)?,
-            None => BTreeSet::from([(address.host.clone(), address.port)]),
-        };
+    pub async fn open(access: &Access, topology: Topology) -> Result<Self, StoreError> {
         let (sender, messages) = mpsc::channel(QUEUE_MESSAGES);
-        let (mut list_again, mut tasks) = (Vec::new(), JoinSet::new());
+        let (mut list_again, mut tasks, mut unproven) = (Vec::new(), JoinSet::new(), BTreeSet::new());
         let mut opened = Vec::new();
-        for (host, port) in nodes {
-            let mut commands = Connection::open(access, &host, port).await?;
-            check_events(&mut commands, &host, port).await?;
-            let mut events = Connection::open(access, &host, port).await?;
+        for (position, node) in topology.nodes.into_iter().filter(|node| !node.is_replica).enumerate() {
+            let mut connection = Connection::open(access, &node.host, node.port).await?;
+            let has_settings = check_events(&mut connection, &node).await?;
+            if !has_settings {
+                tracing::info!(node = %connection.node, "can't read notify-keyspace-events; the store isn't exact until events arrive");
+                unproven.insert(position);
+            }
+            let mut events = Connection::open(access, &node.host, node.port).await?;
             // The pattern ends with `:*`, for all kinds of events.
             let pattern = format!("__keyevent@{}__:*", access.database());
             events.call(&[b"PSUBSCRIBE", pattern.as_bytes()]).await?;
+            let commands = Commands {
+                connection,
+                node,
+                position,
+                has_settings,
+                counts_clients: true,
+                messages: sender.clone(),
+            };
             opened.push((commands, events));
         }
         // No node is listed before all are subscribed: a key may move from one to another.
-        for (node, (commands, events)) in opened.into_iter().enumerate() {
-            tasks.spawn(read_events(events, sender.clone()));
-            let (again, wanted) = mpsc::channel(1);
+        for (commands, events) in opened {
+            let ((again, wanted), (ended, listed)) = (mpsc::channel(1), mpsc::channel(1));
             list_again.push(again);
-            tasks.spawn(list(commands, node, wanted, sender.clone()));
+            tasks.spawn(read_events(events, commands.position, listed, sender.clone()));
+            tasks.spawn(commands.run(wanted, ended));
         }
-        if let Some(slots) = slots {
-            tasks.spawn(watch_slots(first, slots));
+        if let Some(slots) = topology.slots {
+            tasks.spawn(watch_slots(topology.connection, slots));
         }
         Ok(Self {
             messages,
             list_again,
             tasks,
+            has_settings: unproven.is_empty(),
+            unproven,
         })
     }
 
     /// Number of nodes. Each sends [`Message::ListingEnded`].
     pub fn nodes(&self) -> usize {
         self.list_again.len()
+    }
+
+    /// Notes a [`Message::FirstEvent`].
+    pub fn has_event_of(&mut self, node: usize) {
+        self.unproven.remove(&node);
+    }
+
+    /// What shows that all nodes send events.
+    pub fn proof(&self) -> EventProof {
+        match (self.has_settings, self.unproven.is_empty()) {
+            (true, _) => EventProof::Settings,
+            (false, true) => EventProof::Received,
+            (false, false) => EventProof::Missing,
+        }
     }
 
     /// Lists all keys once more.
@@ -111,82 +147,69 @@ impl Session {
         let mut messages = Vec::new();
         tokio::select! {
             1..=QUEUE_MESSAGES = self.messages.recv_many(&mut messages, QUEUE_MESSAGES) => Ok(messages),
-            Some(ended) = self.tasks.join_next() => Err(ended.unwrap_or_else(|error| StoreError::Protocol {
-                node: "the store's task".to_owned(),
-                fault: error.to_string(),
-            })),
+            Some(ended) = self.tasks.join_next() => Err(match ended {
+                Ok(Err(error)) => error,
+                Err(error) => StoreError::Protocol { node: "the store's task".to_owned(), fault: error.to_string() },
+            }),
         }
     }
 }
 
-/// The slots of a cluster; `None` if the store isn't one.
-async fn slots(connection: &mut Connection) -> Result<Option<Value>, StoreError> {
-    match connection.call(&[b"CLUSTER", b"SLOTS"]).await {
-        Ok(slots) => Ok(Some(slots)),
-        // Other stores reject the command.
-        Err(StoreError::Rejected { .. }) => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-/// Host and port of the nodes that own slots. Each entry is `[first, last, [host, port, ...], replicas...]`.
-fn primaries(slots: &Value, node: &str) -> Result<BTreeSet<(String, u16)>, StoreError> {
-    let own_host = node.rsplit_once(':').map_or(node, |(host, _)| host);
-    let primary = |slot: &Value| {
-        let primary = slot.list()?.get(2)?.list()?;
-        let host = String::from_utf8(primary.first()?.text()?.to_vec()).ok()?;
-        let Value::Number(port) = primary.get(1)? else {
-            return None;
-        };
-        // An empty name stands for the node that replied.
-        let host = if host.is_empty() { own_host.to_owned() } else { host };
-        Some((host, u16::try_from(*port).ok()?))
+/// Fails if the node's setting turns events off. `false` if it can't be read, as on many managed stores.
+async fn check_events(connection: &mut Connection, node: &Node) -> Result<bool, StoreError> {
+    let setting = connection
+        .call_if_allowed(&[b"CONFIG", b"GET", b"notify-keyspace-events"])
+        .await?;
+    let Some(value) = setting.as_ref().and_then(|pair| pair.list()?.get(1)?.text()) else {
+        return Ok(false);
     };
-    let nodes: Option<BTreeSet<_>> = slots.list().and_then(|slots| slots.iter().map(primary).collect());
-    match nodes {
-        Some(nodes) if !nodes.is_empty() => Ok(nodes),
-        Some(_) | None => Err(StoreError::Protocol {
-            node: node.to_owned(),
-            fault: "the cluster has no slots, or an unknown reply to CLUSTER SLOTS".to_owned(),
-        }),
-    }
-}
-
-/// Fails if the node sends no events.
-async fn check_events(connection: &mut Connection, host: &str, port: u16) -> Result<(), StoreError> {
-    let setting = match connection.call(&[b"CONFIG", b"GET", b"notify-keyspace-events"]).await {
-        Ok(setting) => setting,
-        // Some operators of managed stores forbid the command.
-        Err(StoreError::Rejected { .. }) => {
-            tracing::info!(node = %connection.node, "can't read notify-keyspace-events; assuming that it has {WANTED_EVENTS}");
-            return Ok(());
-        }
-        Err(error) => return Err(error),
-    };
-    let value = setting.list().and_then(|pair| pair.get(1)?.text()).unwrap_or_default();
     let has = |flag: char| value.contains(&(flag as u8)) || flag != 'E' && value.contains(&b'A');
     if WANTED_EVENTS.chars().all(has) {
-        return Ok(());
+        return Ok(true);
     }
     Err(StoreError::EventsOff {
         node: connection.node.clone(),
-        host: host.to_owned(),
-        port,
+        host: node.host.clone(),
+        port: node.port,
         wanted: WANTED_EVENTS,
     })
 }
 
-/// Passes on events until the connection fails.
-async fn read_events(mut connection: Connection, messages: mpsc::Sender<Message>) -> StoreError {
+/// Passes on the events of a node, and the end of each listing that `listed` reports.
+///
+/// The reply to a `PING` follows the events of all changes that the listing has seen. It also shows that the connection works.
+async fn read_events(
+    mut connection: Connection,
+    node: usize,
+    mut listed: mpsc::Receiver<()>,
+    messages: mpsc::Sender<Message>,
+) -> Ended {
+    let (mut awaits_reply, mut is_first) = (false, true);
     loop {
-        let event = match connection.read().await {
-            Ok(event) => event,
-            Err(error) => return error,
+        let value = if awaits_reply {
+            let read = timeout(TIMEOUT, connection.read()).await;
+            read.map_err(|_| connection.invalid("the connection for events doesn't respond"))??
+        } else {
+            tokio::select! {
+                value = connection.read() => value?,
+                Some(()) = listed.recv() => {
+                    connection.send(&[b"PING"]).await?;
+                    awaits_reply = true;
+                    continue;
+                }
+            }
         };
-        if let Some(message) = message(event)
-            && messages.send(message).await.is_err()
-        {
-            return connection.invalid("the session has ended");
+        // Sending fails only once the session is dropped, which ends this task too.
+        if value.list().and_then(|parts| parts.first()?.text()) != Some(b"pmessage") {
+            // An error will do as well, from a store that forbids the command.
+            if std::mem::take(&mut awaits_reply) {
+                let _ = messages.send(Message::ListingEnded).await;
+            }
+        } else if let Some(message) = message(value) {
+            if matches!(message, Message::Stored(_)) && std::mem::take(&mut is_first) {
+                let _ = messages.send(Message::FirstEvent(node)).await;
+            }
+            let _ = messages.send(message).await;
         }
     }
 }
@@ -202,60 +225,70 @@ fn message(event: Value) -> Option<Message> {
         .rposition(|byte| *byte == b':')
         .map(|at| &channel[at + 1..])?;
     match name {
-        b"set" | b"restore" | b"rename_to" | b"copy_to" | b"setrange" | b"append" => Some(Message::Stored(key)),
+        b"set" | b"restore" | b"rename_to" | b"copy_to" | b"move_to" | b"setrange" | b"append" => {
+            Some(Message::Stored(key))
+        }
         b"del" | b"evicted" | b"expired" | b"rename_from" | b"move_from" => Some(Message::Removed(key)),
         _ => None,
     }
 }
 
-/// Lists all keys of a node, then checks their number, until another listing is wanted.
-async fn list(
-    mut connection: Connection,
-    node: usize,
-    mut wanted: mpsc::Receiver<()>,
+/// The connection to a node on which it gets commands.
+struct Commands {
+    connection: Connection,
+    node: Node,
+    position: usize,
+    /// What a node doesn't reveal isn't requested again, since stores log forbidden commands.
+    has_settings: bool,
+    counts_clients: bool,
     messages: mpsc::Sender<Message>,
-) -> StoreError {
-    loop {
-        let mut cursor = b"0".to_vec();
-        loop {
-            let page = match connection.call(&[b"SCAN", &cursor, b"COUNT", PAGE_KEYS]).await {
-                Ok(page) => page,
-                Err(error) => return error,
-            };
-            let Some((next, keys)) = page_of(page) else {
-                return connection.invalid("an unknown reply to SCAN");
-            };
-            if messages.send(Message::Listed(keys)).await.is_err() {
-                return connection.invalid("the session has ended");
-            }
-            if next == b"0" {
-                break;
-            }
-            cursor = next;
-        }
-        if messages.send(Message::ListingEnded).await.is_err() {
-            return connection.invalid("the session has ended");
-        }
+}
+
+impl Commands {
+    /// Lists all keys, then checks the node until another listing is wanted.
+    async fn run(mut self, mut wanted: mpsc::Receiver<()>, ended: mpsc::Sender<()>) -> Ended {
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            tokio::select! {
-                again = wanted.recv() => match again {
-                    Some(()) => break,
-                    None => return connection.invalid("the session has ended"),
-                },
-                _ = ticks.tick() => {}
-            }
-            let size = match connection.call(&[b"DBSIZE"]).await {
-                Ok(size) => size,
-                Err(error) => return error,
-            };
-            if let Value::Number(keys) = size {
-                let keys = u64::try_from(keys).unwrap_or(0);
-                // If the queue is full, the next number comes in a second.
-                let _ = messages.try_send(Message::Size { node, keys });
+            self.list().await?;
+            let _ = ended.send(()).await;
+            loop {
+                tokio::select! {
+                    Some(()) = wanted.recv() => break,
+                    _ = ticks.tick() => self.check().await?,
+                }
             }
         }
+    }
+
+    async fn list(&mut self) -> Result<(), StoreError> {
+        let mut cursor = b"0".to_vec();
+        loop {
+            let page = self.connection.call(&[b"SCAN", &cursor, b"COUNT", PAGE_KEYS]).await?;
+            let (next, keys) = page_of(page).ok_or_else(|| self.connection.invalid("an unknown reply to SCAN"))?;
+            let _ = self.messages.send(Message::Listed(keys)).await;
+            if next == b"0" {
+                return Ok(());
+            }
+            cursor = next;
+        }
+    }
+
+    async fn check(&mut self) -> Result<(), StoreError> {
+        if self.has_settings && !check_events(&mut self.connection, &self.node).await? {
+            return Err(self.connection.invalid("its settings can't be read any more"));
+        }
+        let clients = match self.counts_clients {
+            true => self.connection.unsafe_clients().await?,
+            false => None,
+        };
+        self.counts_clients = clients.is_some();
+        let Value::Number(keys) = self.connection.call(&[b"DBSIZE"]).await? else {
+            return Err(self.connection.invalid("an unknown reply to DBSIZE"));
+        };
+        let (node, keys) = (self.position, u64::try_from(keys).unwrap_or(0));
+        let _ = self.messages.send(Message::Checked { node, keys, clients }).await;
+        Ok(())
     }
 }
 
@@ -272,15 +305,11 @@ fn page_of(page: Value) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
 }
 
 /// Ends when the slots have changed.
-async fn watch_slots(mut connection: Connection, known: Value) -> StoreError {
-    loop {
-        tokio::time::sleep(CHECK_INTERVAL * 5).await;
-        match slots(&mut connection).await {
-            Ok(Some(slots)) if slots == known => {}
-            Ok(_) => return StoreError::SlotsMoved,
-            Err(error) => return error,
-        }
+async fn watch_slots(mut connection: Connection, known: Value) -> Ended {
+    while slots(&mut connection).await?.as_ref() == Some(&known) {
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
+    Err(StoreError::SlotsMoved)
 }
 
 #[cfg(test)]
@@ -305,19 +334,5 @@ mod tests {
         assert_eq!(message(Value::Nil), None);
         let confirmation = Value::List(vec![text("psubscribe"), text("p:x"), Value::Number(1)]);
         assert_eq!(message(confirmation), None);
-    }
-
-    #[test]
-    fn primaries_of_a_cluster_are_found_once() {
-        let slot = |host: &str, port| {
-            let node = Value::List(vec![text(host), Value::Number(port), text("id")]);
-            let replica = Value::List(vec![text("replica"), Value::Number(1), text("id")]);
-            Value::List(vec![Value::Number(0), Value::Number(99), node, replica])
-        };
-        let slots = Value::List(vec![slot("10.0.0.5", 7000), slot("", 7001), slot("10.0.0.5", 7000)]);
-        let expected = [("10.0.0.5".to_owned(), 7000), ("10.0.0.9".to_owned(), 7001)];
-        assert_eq!(primaries(&slots, "10.0.0.9:7001").unwrap(), BTreeSet::from(expected));
-        assert!(primaries(&Value::List(vec![]), "x:1").is_err());
-        assert!(primaries(&text("OK"), "x:1").is_err());
     }
 }

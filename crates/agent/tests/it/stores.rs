@@ -1,5 +1,7 @@
 //! The agent follows real Redis servers that have keys as LMCache writes them.
 
+mod needs_redis;
+
 use cairn_agent::{Config, Running, StoreConfig, StoreStatus};
 use cairn_blocks::chunk_key;
 use cairn_index::{Command, FeatureLevel, Reach, Role, Tier};
@@ -27,7 +29,6 @@ fn one_value(chunk: u64) -> String {
     format!("{MODEL}@1@0@{chunk:x}@bfloat16")
 }
 
-#[ignore = "needs redis-server"]
 async fn index() -> Index {
     let index = Index::start().await;
     let level = FeatureLevel::LATEST;
@@ -186,7 +187,7 @@ async fn store_without_events_is_reported_with_the_remedy_needs_redis() {
     redis.call_all([set(&one_value(1))]);
     let agent = follow(&index, &redis.url(), dir.path(), "one").await;
     let remedy = format!(
-        "redis-cli -h 127.0.0.1 -p {} config set notify-keyspace-events {EVENTS}",
+        "redis-cli -h 127.0.0.1 -p {} config set notify-keyspace-events '{EVENTS}'",
         redis.port
     );
     eventually("the remedy in the status", async || {

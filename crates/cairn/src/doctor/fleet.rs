@@ -7,7 +7,7 @@ use ::http::Method;
 use anyhow::Context;
 use bytes::Bytes;
 use cairn_agent::inspection::{EngineClient, InspectError, Inspection};
-use cairn_agent::{EngineConfig, EngineHttpError};
+use cairn_agent::{EngineConfig, EngineHttpError, UnsafeClients, read_unsafe_clients};
 use cairn_cli::RandomPrompts;
 use cairn_cli::http::{base_url, without_path};
 use cairn_cli::progress::Progress;
@@ -21,7 +21,7 @@ use super::DoctorArgs;
 use super::certificates::Certificate;
 use super::clocks::Clock;
 use super::probe::{self, Probe};
-use super::targets::{RoleFile, Target, targets};
+use super::targets::{RoleFile, Target, stores, targets};
 use super::tokens::{self, Samples};
 use crate::inspect::IndexAccess;
 use crate::inspect::access::{DEFAULT_ROUTER, Server};
@@ -78,6 +78,8 @@ pub struct Fleet {
     pub engines: Vec<Engine>,
     /// Engines that don't respond, although the user named them or the index has no live worker for them, with the error.
     pub dead: Vec<(String, String)>,
+    /// Those of the tiers that this host can read, by URL.
+    pub unsafe_clients: Vec<(String, UnsafeClients)>,
     pub clocks: Vec<Clock>,
     /// Those of index nodes, routers and agents.
     pub certificates: Vec<Certificate>,
@@ -93,6 +95,13 @@ impl Fleet {
         let router_urls = args.index.access.routers(&args.router)?;
         for url in &args.engine {
             base_url("--engine", url)?;
+        }
+        for url in &args.store {
+            let is_valid = (url.starts_with("redis://") || url.starts_with("rediss://")) && !url.contains('@');
+            anyhow::ensure!(
+                is_valid,
+                "--store must be redis://HOST:PORT; for a tier with a password, use --config with its agent's configuration"
+            );
         }
         if let Some(file) = &args.engine_api_key_file {
             std::fs::File::open(file)
@@ -125,6 +134,7 @@ impl Fleet {
         fleet.routers = fleet.keep(routers, "name another one with --router URL", is_expected);
         fleet.agents = fleet.keep(agents, "name another one with --agent HOST:PORT", |_| true);
         fleet.read_engines(args, &file).await;
+        fleet.read_stores(args, &file).await;
         Ok(fleet)
     }
 
@@ -207,6 +217,25 @@ impl Fleet {
         }
     }
 
+    async fn read_stores(&mut self, args: &DoctorArgs, file: &RoleFile) {
+        let known = self.index.as_ref().map_or(&[][..], |index| &index.stores);
+        let reads = futures::stream::iter(stores(args, file, &self.agents, known))
+            .map(|store| async move { (read_unsafe_clients(&store).await, store.url) });
+        for (read, url) in reads.buffered(ENGINES_AT_ONCE).collect::<Vec<_>>().await {
+            match read {
+                Ok(clients) => self.unsafe_clients.extend(clients.map(|clients| (url, clients))),
+                Err(error) => {
+                    // Without the address at its start, equal errors of many stores are one entry.
+                    let cause = error.split_once(": ").map_or(&*error, |(_, cause)| cause);
+                    let reason = format!("this host can't read the store's clients ({cause})");
+                    let remedy =
+                        "name its agent with --agent HOST:PORT, or the agent's configuration with --config FILE";
+                    self.skip(&url, &reason, remedy, args.store.contains(&url));
+                }
+            }
+        }
+    }
+
     /// Decides whether an engine that can't be read is dead, or only out of reach of this host.
     fn not_read(&mut self, target: &Target, error: &Unread) {
         let is_live = self
@@ -279,7 +308,9 @@ async fn read_engine(target: &Target, seed: Option<u64>) -> Result<(Engine, Opti
 async fn read_index(access: &IndexAccess) -> anyhow::Result<StatusReply> {
     let read = || access.call(|mut admin| async move { admin.status(StatusRequest {}).await });
     let status: StatusReply = read().await?;
-    if !status.workers.iter().any(|worker| worker.reason == "replaying") {
+    let of_stores = status.stores.iter().map(|store| &store.reason);
+    let mut reasons = status.workers.iter().map(|worker| &worker.reason).chain(of_stores);
+    if !reasons.any(|reason| reason == "replaying") {
         return Ok(status);
     }
     tokio::time::sleep(REPLAY_TIME).await;

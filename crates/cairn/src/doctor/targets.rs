@@ -1,12 +1,13 @@
-//! Which engines to check, and with which settings.
+//! Which engines and stores to check, and with which settings.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Context;
-use cairn_agent::EngineConfig;
+use cairn_agent::{EngineConfig, StoreConfig};
 use cairn_cli::config_file;
 use cairn_cli::http::without_path;
+use cairn_proto::v1::StoreStatus;
 
 use super::DoctorArgs;
 use super::fleet::Service;
@@ -25,6 +26,7 @@ pub struct Target {
 #[derive(Default)]
 pub struct RoleFile {
     engines: Vec<EngineConfig>,
+    stores: Vec<StoreConfig>,
     api_key_file: Option<PathBuf>,
     /// Base URL of the agent's metrics port.
     pub agent: Option<String>,
@@ -44,6 +46,7 @@ impl RoleFile {
             return Ok(Self {
                 agent: (listen.port() != 0).then(|| format!("{scheme}://{}", reachable(&listen.to_string()))),
                 engines: config.engines,
+                stores: config.stores,
                 api_key_file: config.engine_api_key_file,
             });
         }
@@ -92,4 +95,27 @@ pub fn targets(args: &DoctorArgs, file: &RoleFile, agents: &[Service], known: Ve
         });
     }
     targets.into_values().collect()
+}
+
+/// The stores to query: those that the user or an agent's configuration names, and the `known` ones whose agent wasn't read.
+pub fn stores(args: &DoctorArgs, file: &RoleFile, agents: &[Service], known: &[StoreStatus]) -> Vec<StoreConfig> {
+    let is_read = |store: &StoreStatus| agents.iter().any(|agent| agent.status["agent"] == *store.agent);
+    let known = known
+        .iter()
+        .filter(|store| store.url.starts_with("redis") && !is_read(store));
+    let known = known.filter_map(|store| store.url.split(['?', '#']).next());
+    let at = |url| StoreConfig {
+        ca_file: args
+            .index
+            .access
+            .security()
+            .ok()
+            .and_then(|security| security.tls_ca_file),
+        ..StoreConfig::at(url)
+    };
+    let named = known.chain(args.store.iter().map(String::as_str)).map(at);
+    let by_url = named
+        .chain(file.stores.iter().cloned())
+        .map(|store| (store.url.clone(), store));
+    by_url.collect::<BTreeMap<_, _>>().into_values().collect()
 }

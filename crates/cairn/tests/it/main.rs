@@ -16,6 +16,7 @@ mod operators;
 mod quick_start;
 mod release_4ebd320;
 mod replay_logs;
+mod store_checks;
 mod stores;
 mod support;
 mod telemetry;

@@ -6,7 +6,7 @@ use cairn_blocks::{BlockKey, ClusterSeed, Depth, chunk_key, chunk_root};
 use cairn_index::{DegradedReason, HolderDigest, HolderId, Op, SyncState};
 use smallvec::SmallVec;
 
-use super::{ChunkId, ChunkPart};
+use super::{ChunkId, ChunkPart, EventProof};
 use crate::mirror::{Changes, Slot};
 use crate::outbox::ReportedBlocks;
 
@@ -53,6 +53,30 @@ struct Names {
     root: BlockKey,
 }
 
+/// Whether a store announces one kind of change.
+#[derive(Debug, Default)]
+struct Announcements {
+    /// An event has arrived since the last comparison.
+    has_event: bool,
+    are_missing: bool,
+}
+
+impl Announcements {
+    /// A comparison has ended. One without a difference proves nothing unless there was such a change.
+    fn compared(&mut self, differs: bool) {
+        let has_event = std::mem::take(&mut self.has_event);
+        self.are_missing = differs || self.are_missing && !has_event;
+    }
+}
+
+/// A listing that should find no difference.
+#[derive(Debug)]
+struct Comparison {
+    was_full: bool,
+    /// Keys that it found before any event named them.
+    unknown: Vec<(ChunkId, ChunkPart)>,
+}
+
 #[derive(Debug)]
 pub(super) struct StoredChunks {
     chunks: HashMap<ChunkId, Chunk>,
@@ -62,6 +86,12 @@ pub(super) struct StoredChunks {
     /// Whether a listing has been completed. Before that, nothing is reported.
     is_listed: bool,
     is_listing: bool,
+    /// Set if the current listing is a comparison.
+    comparison: Option<Comparison>,
+    writes: Announcements,
+    removals: Announcements,
+    pub(super) proof: EventProof,
+    pub(super) is_mismatch: bool,
     /// Keys about which an event has said something since the listing began.
     changed: HashSet<(ChunkId, ChunkPart)>,
     /// Chunks were left out because of the limit.
@@ -88,6 +118,11 @@ impl StoredChunks {
             complete: 0,
             is_listed: false,
             is_listing: false,
+            comparison: None,
+            writes: Announcements::default(),
+            removals: Announcements::default(),
+            proof: EventProof::Settings,
+            is_mismatch: false,
             changed: HashSet::new(),
             is_full: false,
             names: None,
@@ -107,10 +142,16 @@ impl StoredChunks {
     }
 
     pub(super) fn sync_state(&self) -> SyncState {
-        if self.is_listing || !self.is_listed {
+        if self.is_listing && self.comparison.is_none() || !self.is_listed {
             SyncState::Degraded(DegradedReason::Replaying)
-        } else if self.is_full {
+        } else if self.is_mismatch {
+            SyncState::Degraded(DegradedReason::Mismatch)
+        } else if self.is_full || self.comparison.as_ref().is_some_and(|comparison| comparison.was_full) {
             SyncState::Degraded(DegradedReason::Bounded)
+        } else if self.proof != EventProof::Settings && (self.writes.are_missing || self.removals.are_missing) {
+            SyncState::Degraded(DegradedReason::Silent)
+        } else if self.proof == EventProof::Missing {
+            SyncState::Degraded(DegradedReason::NoEvents)
         } else {
             SyncState::Exact
         }
@@ -124,7 +165,14 @@ impl StoredChunks {
         });
     }
 
+    pub(super) fn begin_comparison(&mut self) {
+        let (was_full, unknown) = (self.is_full, Vec::new());
+        self.begin_listing();
+        self.comparison = Some(Comparison { was_full, unknown });
+    }
+
     pub(super) fn begin_listing(&mut self) {
+        self.comparison = None;
         self.is_listing = true;
         self.is_full = false;
         self.changed.clear();
@@ -135,14 +183,21 @@ impl StoredChunks {
 
     pub(super) fn listed(&mut self, id: &ChunkId, part: ChunkPart) {
         if self.is_listing && !self.changed.contains(&(id.clone(), part)) {
+            let known = self.keys;
             self.set(id, part, true);
+            if let Some(comparison) = &mut self.comparison
+                && self.keys > known
+                && !comparison.was_full
+            {
+                comparison.unknown.push((id.clone(), part));
+            }
         }
     }
 
     pub(super) fn end_listing(&mut self) {
         self.is_listing = false;
         self.is_listed = true;
-        self.changed = HashSet::new();
+        let changed = std::mem::take(&mut self.changed);
         let mut gone = Vec::new();
         for (id, chunk) in &self.chunks {
             gone.extend(
@@ -153,12 +208,18 @@ impl StoredChunks {
                     .map(|key| (id.clone(), key.part)),
             );
         }
+        if let Some(Comparison { unknown, .. }) = self.comparison.take() {
+            self.writes.compared(unknown.iter().any(|key| !changed.contains(key)));
+            self.removals.compared(!gone.is_empty());
+        }
         for (id, part) in gone {
             self.set(&id, part, false);
         }
     }
 
     pub(super) fn event(&mut self, id: &ChunkId, part: ChunkPart, exists: bool) {
+        self.writes.has_event |= exists;
+        self.removals.has_event |= !exists;
         if self.is_listing {
             if self.changed.len() < self.max_chunks {
                 self.changed.insert((id.clone(), part));

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod checkpoint_format;
+mod chunk_comparison;
 mod chunks;
 mod connector;
 mod copies;

@@ -13,6 +13,7 @@ use crate::config::Config;
 use crate::fleet::Fleet;
 use crate::fleet::engines::{Engine, Engines};
 use crate::fleet::health_checks;
+use crate::fleet::store_check::StoreCheck;
 use crate::fleet::view::View;
 use crate::proxy::upstream::Upstream;
 
@@ -21,6 +22,7 @@ pub(crate) struct Cluster {
     view: Arc<View>,
     engines: Arc<Engines>,
     fleet: ArcSwap<Fleet>,
+    store_check: StoreCheck,
     /// Notified when the fleet has to be rebuilt.
     changed: Arc<Notify>,
 }
@@ -33,6 +35,7 @@ impl Cluster {
             view: Arc::new(View::new(Arc::clone(&changed))),
             engines: Arc::new(Engines::new(keys)),
             fleet: ArcSwap::from_pointee(Fleet::default()),
+            store_check: StoreCheck::default(),
             changed,
         }
     }
@@ -40,6 +43,11 @@ impl Cluster {
     /// The view of the index.
     pub(crate) fn view(&self) -> &Arc<View> {
         &self.view
+    }
+
+    /// The check of the stores' chunk rules.
+    pub(crate) fn store_check(&self) -> &StoreCheck {
+        &self.store_check
     }
 
     /// The current fleet.

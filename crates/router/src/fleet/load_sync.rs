@@ -14,7 +14,7 @@ use cairn_proto::v1;
 use cairn_proto::v1::soft_client::SoftClient;
 use cairn_routing::{LoadReport, Micros, RemoteReservation, RouterFrame, RouterName, SpeculativePrefix, ViewState};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::fleet::cluster::Cluster;
@@ -45,6 +45,7 @@ pub(crate) struct LoadSync {
     metrics: Metrics,
     /// Sent with the next frame.
     reuse_reports: Mutex<Vec<v1::Reused>>,
+    frame_wanted: Notify,
 }
 
 impl LoadSync {
@@ -55,6 +56,7 @@ impl LoadSync {
             routing,
             metrics,
             reuse_reports: Mutex::default(),
+            frame_wanted: Notify::new(),
         }
     }
 
@@ -70,6 +72,12 @@ impl LoadSync {
         } else {
             self.count_limit("reused");
         }
+    }
+
+    /// Like [`LoadSync::report_reuse`], without waiting for the next change of a reservation.
+    pub(crate) fn report_at_once(&self, report: v1::Reused) {
+        self.report_reuse(report);
+        self.frame_wanted.notify_one();
     }
 
     fn count_limit(&self, reason: &'static str) {
@@ -107,7 +115,10 @@ impl LoadSync {
         let mut repeat = true;
         loop {
             let wait = if repeat { FRAME_REPEAT } else { IDLE_WAIT };
-            let _ = tokio::time::timeout(wait, self.routing.reservations_changed()).await;
+            tokio::select! {
+                _ = tokio::time::timeout(wait, self.routing.reservations_changed()) => {}
+                () = self.frame_wanted.notified() => {}
+            }
             let frame = {
                 let mut routing = self.routing.lock();
                 // After the last reservation has ended, one frame without reservations informs the others.

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::body::Endpoint;
 use crate::error::ApiError;
 use crate::fleet::engines::Health;
+use crate::fleet::store_check::StoreCheck;
 use crate::front::response::{self, ResponseBody};
 use crate::operator::Operator;
 use crate::operator::console;
@@ -312,13 +313,13 @@ pub(crate) fn status(operator: &Operator) -> Value {
         },
         "pools": pools,
         "workers": workers,
-        "stores": stores(&view.index()),
+        "stores": stores(&view.index(), operator.cluster.store_check()),
         "savings": operator.metrics.savings.json(Instant::now(), None),
     })
 }
 
 /// The stores of KV chunks that workers can read.
-fn stores(index: &IndexState) -> Vec<Value> {
+fn stores(index: &IndexState, check: &StoreCheck) -> Vec<Value> {
     let registry = index.registry();
     let stores = registry.workers.values().filter(|worker| worker.is_store());
     let described = stores.filter_map(|worker| {
@@ -329,6 +330,7 @@ fn stores(index: &IndexState) -> Vec<Value> {
             Reach::Host(host) => Some(host),
             Reach::Worker | Reach::Pool => None,
         };
+        let evidence = check.evidence(source.worker, source.incarnation);
         Some(json!({
             "store": worker.spec.engine_url,
             "pool": worker.pool,
@@ -340,6 +342,8 @@ fn stores(index: &IndexState) -> Vec<Value> {
             "source": source.name,
             "applied_seq": source.seq.0,
             "sync_state": source.effective_sync_state().as_str(),
+            "detected_chunks": evidence.detected.map(|rule| rule.to_string()),
+            "ignores_salt": evidence.ignores_salt,
         }))
     });
     described.collect()

@@ -189,6 +189,9 @@ impl Preparer {
         }
         let token_ids = options.token_ids.then(|| tokens.prompts.clone());
         let adapter = target.adapter.or_else(|| pool.adapter(fields.adapter.as_deref()?));
+        if !pool.chunk_rules.is_empty() && adapter.is_none() {
+            self.cluster.store_check().offer(&pool.name, &salt, &tokens.prompts);
+        }
         let mut request = RoutingRequest::new(fleet, pool, adapter.unwrap_or_default(), &salt, tokens);
         if fields.computes_whole_prompt {
             // Nothing is reused, wherever the request goes.
