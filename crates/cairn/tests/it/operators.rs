@@ -2,7 +2,6 @@
 
 mod commands;
 mod doctor;
-mod fake_engine;
 mod fake_index;
 mod faulty_events;
 mod recovery;

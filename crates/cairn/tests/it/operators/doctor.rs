@@ -1,13 +1,45 @@
 //! `cairn doctor` on a healthy fleet, and with engines that each have one fault.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use cairn_testkit::engine::{Engine, Seen};
+use cairn_testkit::http::Response;
 use cairn_testkit::{eventually_blocking, free_port};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::operators::fake_engine::{Fault, start};
 use crate::operators::{Report, commands};
 use crate::support::{Cluster, RoleProcess, run_error, texts};
+
+/// What is wrong with an engine.
+#[derive(Clone, Copy)]
+enum Fault {
+    Version(&'static str),
+    /// A part of the metrics page, and what it is replaced with.
+    Metrics(&'static str, &'static str),
+    NoMetrics,
+    ClockAhead(Duration),
+    /// The prompts that it tokenizes in another way.
+    Tokens(fn(&Value) -> bool),
+}
+
+impl Fault {
+    /// Changes the response of a healthy engine.
+    fn apply(self, request: &Seen, response: &mut Response) {
+        match (self, request.path.as_str()) {
+            (Self::Version(version), "/version") => response.body = json!({"version": version}).to_string(),
+            (Self::Metrics(from, to), "/metrics") => response.body = response.body.replace(from, to),
+            (Self::NoMetrics, "/metrics") => response.status = 404.try_into().unwrap(),
+            (Self::ClockAhead(ahead), _) => {
+                let date = httpdate::fmt_http_date(SystemTime::now() + ahead);
+                response.headers.insert("date", date.parse().unwrap());
+            }
+            (Self::Tokens(differs), "/tokenize") if differs(&request.json()) => {
+                response.body = response.body.replace(r#""tokens":["#, r#""tokens":[7,"#);
+            }
+            _ => {}
+        }
+    }
+}
 
 /// Each fault with the check that finds it, and a part of what to change.
 const FAULTS: [(Fault, &str, &str); 11] = [
@@ -82,12 +114,15 @@ fn healthy_fleet_and_engines_with_one_fault_each() {
     let sglang = RoleProcess::start(folder.path(), "sglang", "engine", sglang);
     let sglang = sglang.ready["http"].as_str().unwrap();
     let dead = format!("http://127.0.0.1:{}", free_port());
-    let urls: Vec<String> = FAULTS
-        .iter()
-        .map(|(fault, ..)| start(&cluster.engine(0), *fault))
-        .collect();
+    let (runtime, mut faulty) = (tokio::runtime::Runtime::new().unwrap(), Vec::new());
+    let upstream = cluster.engine(0).trim_start_matches("http://").parse().unwrap();
+    let mut start = |fault: Fault| {
+        faulty.push(runtime.block_on(Engine::relaying(upstream, move |seen, reply| fault.apply(seen, reply))));
+        faulty.last().unwrap().url()
+    };
+    let urls = FAULTS.map(|(fault, ..)| start(fault));
     // Its version says nothing about what it supports.
-    let built_from_source = start(&cluster.engine(0), Fault::Version("0.1.dev123+g4ebd320"));
+    let built_from_source = start(Fault::Version("0.1.dev123+g4ebd320"));
     let engines = format!("{},{sglang},{built_from_source},{dead}", urls.join(","));
     let report = Report::of(&[&fleet[..], &["--engine", &engines]].concat());
     assert_eq!(report.code, 1);
