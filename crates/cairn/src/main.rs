@@ -14,9 +14,12 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
+/// Version, commit and build profile.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("CAIRN_BUILD"), ")");
+
 /// KV-cache-aware router for LLM inference.
 #[derive(Parser)]
-#[command(name = "cairn", version, about, arg_required_else_help = true)]
+#[command(name = "cairn", version = VERSION, about, arg_required_else_help = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
