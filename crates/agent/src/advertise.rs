@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use cairn_net::security::is_link_local;
+use cairn_telemetry::ConfigWarning;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
@@ -31,17 +32,6 @@ pub enum AdvertiseError {
         url: String,
         /// Why the address isn't known.
         cause: String,
-    },
-    /// The engine doesn't listen on this host's own address.
-    #[error(
-        "the engine listens on loopback only, so routers on other hosts can't reach it at {advertised}; start it with \
-         --host 0.0.0.0, or, if all routers run on this host, set advertise = \"{url}\" under its [[engine]]"
-    )]
-    LoopbackOnly {
-        /// URL of the engine.
-        url: String,
-        /// The URL that routers would use.
-        advertised: String,
     },
 }
 
@@ -99,26 +89,25 @@ impl Advertiser {
         }
     }
 
-    /// Checks that an engine on this host listens at its advertised URL, unless that URL was configured.
+    /// Like [`Advertiser::url`] for a running engine. One that listens on loopback only keeps its URL, with a warning.
     ///
     /// # Errors
-    /// When it listens on loopback only.
-    pub async fn check(&self, engine: &EngineConfig, advertised: &str) -> Result<(), AdvertiseError> {
-        let url = engine.url.trim_end_matches('/');
-        if engine.advertise.is_some() || !self.configured.is_empty() || advertised == url {
-            return Ok(());
+    /// As [`Advertiser::url`].
+    pub async fn reachable_url(&self, engine: &EngineConfig) -> Result<String, AdvertiseError> {
+        let (url, advertised) = (engine.url.trim_end_matches('/'), self.url(engine).await?);
+        let setting = format!("engine {url}");
+        let is_derived = engine.advertise.is_none() && self.configured.is_empty() && advertised != url;
+        // An engine that has just stopped refuses both.
+        if is_derived && refuses(&advertised).await && !refuses(url).await {
+            let problem = "listens on loopback only, so routers on other hosts can't reach it";
+            let remedy = format!(
+                "start it with --host 0.0.0.0, or, if all routers run on this host, set advertise = \"{url}\" under its [[engine]]"
+            );
+            ConfigWarning::new(setting, problem, remedy).costly().report();
+            return Ok(url.to_owned());
         }
-        let address = Url::parse(advertised).ok();
-        let address = address.and_then(|url| Some((bare_host(&url)?, url.port_or_known_default()?)));
-        let Some((host, port)) = address else { return Ok(()) };
-        match timeout(CONNECT_TIMEOUT, TcpStream::connect((host.as_str(), port))).await {
-            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Err(AdvertiseError::LoopbackOnly {
-                url: url.to_owned(),
-                advertised: advertised.to_owned(),
-            }),
-            // A firewall may drop connections from the host to itself, so silence is no evidence.
-            Ok(_) | Err(_) => Ok(()),
-        }
+        ConfigWarning::withdraw(&setting);
+        Ok(advertised)
     }
 
     /// This host's addresses on the routes to the index nodes; none if all of these are on loopback. The error says why they
@@ -191,6 +180,16 @@ fn with_host(mut url: Url, host: &str) -> String {
     };
     debug_assert!(changed, "the configuration check accepts only hosts");
     url.as_str().trim_end_matches('/').to_owned()
+}
+
+/// Whether a connection to `url` is refused. A firewall may drop those from a host to itself, so silence is no evidence.
+async fn refuses(url: &str) -> bool {
+    let address = Url::parse(url)
+        .ok()
+        .and_then(|url| Some((bare_host(&url)?, url.port_or_known_default()?)));
+    let Some(address) = address else { return false };
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+    matches!(connected, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 mod default_text;
 mod engine;
 mod kubernetes;
+mod lenient;
 mod store;
 
 use std::net::SocketAddr;
@@ -266,6 +267,29 @@ impl Config {
                     &format!("store[{i}].url"),
                     &format!("{:?} is listed twice", store.url),
                 ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the files of stores and Pods can be read. A running agent needs them only later, and tries again.
+    pub(crate) fn check_late_files(&self) -> Result<(), ConfigError> {
+        let stores = self.stores.iter().flat_map(|store| {
+            [
+                ("store.password_file", &store.password_file),
+                ("store.ca_file", &store.ca_file),
+            ]
+        });
+        let pods = self.kubernetes.iter().flat_map(|pods| {
+            [
+                ("kubernetes.engine.api_key_file", &pods.engine.api_key_file),
+                ("kubernetes.engine.ca_file", &pods.engine.ca_file),
+            ]
+        });
+        for (name, file) in stores.chain(pods) {
+            if let Some(file) = file {
+                std::fs::File::open(file)
+                    .map_err(|error| field(name, &format!("can't read {}: {error}", file.display())))?;
             }
         }
         Ok(())

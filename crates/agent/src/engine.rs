@@ -312,8 +312,7 @@ fn health_path(engine_type: EngineType) -> &'static str {
 async fn find(http: EngineHttp, config: EngineConfig, advertiser: Arc<Advertiser>) -> Result<Found, DiscoveryError> {
     reject_link_local(&http, &config).await?;
     let facts = discover(&http, &config).await?;
-    let advertised = advertiser.url(&config).await?;
-    advertiser.check(&config, &advertised).await?;
+    let advertised = advertiser.reachable_url(&config).await?;
     Ok(Found { facts, advertised })
 }
 

@@ -85,6 +85,8 @@ pub struct Inspection {
     pub hash_algorithm: Option<String>,
     /// Metrics that the agent needs and the engine lacks.
     pub missing_metrics: Vec<&'static str>,
+    /// `config_warnings` of a simulated engine; null for others.
+    pub config_warnings: Value,
     /// The `date` header of the last response.
     pub date: Option<String>,
 }
@@ -134,6 +136,7 @@ impl EngineClient {
             prefix_caching: None,
             hash_algorithm: None,
             missing_metrics: Vec::new(),
+            config_warnings: self.http.json("/version").await.unwrap_or_default()["config_warnings"].clone(),
             date: None,
         };
         match inspection.engine_type {

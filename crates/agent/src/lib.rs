@@ -39,7 +39,7 @@ pub use config::{
     MetricsConfig, Poll, RoleConfig, StoreConfig, StoreReach,
 };
 pub use engine_http::EngineHttpError;
-pub use running::{Running, StartError, start};
+pub use running::{Running, StartError, check, start};
 pub use status::{EngineStatus, SourceStatus, StorePoolStatus, StoreStatus, UnsafeClients};
 pub use store::read_unsafe_clients;
 

@@ -140,7 +140,8 @@ impl PodEngines {
         let mut served: Vec<String> = ready.keys().filter(|url| !replaced.contains(*url)).cloned().collect();
         for engine in self.configured.values() {
             match self.engine_context.advertiser.url(engine).await {
-                Ok(url) => served.push(url),
+                // One that listens on loopback only is registered at its own URL.
+                Ok(url) => served.extend(BTreeSet::from([url, engine.url.trim_end_matches('/').to_owned()])),
                 // The index may have this engine from an earlier run.
                 Err(_) => return,
             }

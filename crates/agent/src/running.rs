@@ -81,7 +81,25 @@ pub fn start(config: Config) -> Pin<Box<dyn Future<Output = Result<Running, Star
     Box::pin(open(config))
 }
 
-async fn open(mut config: Config) -> Result<Running, StartError> {
+/// Checks a configuration and the files that it names. Opens no port and writes nothing.
+///
+/// # Errors
+/// As [`start`].
+pub fn check(mut config: Config) -> Result<(), StartError> {
+    prepare(&mut config)?;
+    let credentials = config.security.load_for(Caller::Agent)?;
+    credentials.operators_guard(config.metrics.listen)?;
+    for node in &config.index {
+        credentials.check_address(node)?;
+    }
+    for engine in &config.engines {
+        EngineHttp::new(&engine.url, engine.api_key_file.as_deref(), engine.ca_file.as_deref())?;
+    }
+    Ok(config.check_late_files()?)
+}
+
+/// Validates and completes the configuration. Returns whether it has engines.
+fn prepare(config: &mut Config) -> Result<bool, StartError> {
     config.validate()?;
     config.apply_engine_api_key();
     let has_engines = !config.engines.is_empty() || config.kubernetes.is_some();
@@ -92,6 +110,11 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
         )
         .into());
     }
+    Ok(has_engines)
+}
+
+async fn open(mut config: Config) -> Result<Running, StartError> {
+    let has_engines = prepare(&mut config)?;
     // A Pod's own name changes with every update. The node's name is the same for the next agent there, so that it takes
     // over the engines at once.
     let node = config

@@ -143,6 +143,7 @@ struct Board {
     host: String,
     index_node: String,
     index_connected: bool,
+    config_warnings: Vec<cairn_telemetry::ConfigWarning>,
     engines: BTreeMap<String, EngineStatus>,
     sources: BTreeMap<String, SourceStatus>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -237,6 +238,7 @@ impl StatusBoard {
     #[must_use]
     pub fn json(&self, index_node: String, index_connected: bool) -> String {
         let mut board = self.0.lock();
+        board.config_warnings = cairn_telemetry::ConfigWarning::all();
         board.index_node = index_node;
         board.index_connected = index_connected;
         serde_json::to_string(&*board).unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))

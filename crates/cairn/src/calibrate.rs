@@ -29,7 +29,7 @@ const DECODE_BATCHES: [(u32, u32); 5] = [(1, 64), (1, 2_048), (4, 64), (8, 64), 
 const OUTPUT_TOKENS: u32 = 48;
 /// Output tokens to ignore at both ends of a response, while some requests of the batch aren't decoding.
 const EDGE_TOKENS: usize = 8;
-/// Smallest share of the measured times that the costs have to explain.
+/// Costs that explain a smaller share of the measured times get a warning.
 const EXPLAINED_MIN: f64 = 0.5;
 /// Longest wait for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -84,11 +84,11 @@ pub fn run(args: CalibrateArgs) -> anyhow::Result<()> {
         fitted => fitted?,
     };
     if fitted.explained < EXPLAINED_MIN {
-        bail!(
-            "the fitted costs explain only {:.0} % of the measured times, so they aren't written; check that the engine serves no \
-             other requests and that the network to it is fast, then raise --repeat",
+        output::note(format!(
+            "warning: the fitted costs explain only {:.0} % of the measured times; check that the engine serves no other requests \
+             and that the network to it is fast, then raise --repeat",
             fitted.explained * 100.0
-        );
+        ));
     }
     if let Some(file) = args.output.as_ref().filter(|_| !interrupt.is_requested()) {
         std::fs::write(file, serde_json::to_string_pretty(&fitted.timing)?)

@@ -6,6 +6,7 @@
 mod caches;
 mod certificates;
 mod clocks;
+mod configs;
 mod engines;
 mod events;
 mod finding;
@@ -43,6 +44,9 @@ pub struct DoctorArgs {
     /// Address of an agent's metrics port; repeat for more. Agents know why events don't arrive.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     agent: Vec<String>,
+    /// Address of a tier's metrics port; repeat for more.
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    tier: Vec<String>,
     /// Base URL of an engine to check in addition to those that the index knows; repeat for more.
     #[arg(long, value_name = "URL", value_delimiter = ',')]
     engine: Vec<String>,
@@ -78,6 +82,7 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
     stores::check(&fleet, &mut findings);
     tokens::check(&fleet, &mut findings);
     probe::check(&fleet, &mut findings);
+    configs::check(&fleet, &mut findings);
     clocks::check(&fleet, &mut findings);
     certificates::check(&fleet, &mut findings);
     let findings = findings.sorted();

@@ -72,6 +72,12 @@ enum Command {
 
 fn main() -> ExitCode {
     let outcome = run(Cli::parse().command);
+    // A role has logged its warnings.
+    if !tracing::dispatcher::has_been_set() {
+        for warning in cairn_telemetry::ConfigWarning::all() {
+            cairn_cli::output::note(format!("warning: {warning}"));
+        }
+    }
     match outcome.and_then(|code| cairn_cli::output::check().map(|()| code)) {
         Ok(code) => code,
         Err(error) => {

@@ -1,5 +1,6 @@
 //! Runs one role in this process: reads its configuration, prints a ready line and handles shutdown.
 
+pub mod lenient;
 mod roles;
 
 use std::path::{Path, PathBuf};
@@ -7,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use cairn_cli::{config_file, output};
-use cairn_telemetry::TelemetryConfig;
+use cairn_telemetry::{ConfigWarning, TelemetryConfig};
 use clap::Args;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -20,11 +21,15 @@ pub use roles::{AgentRole, EngineRole, IndexRole, RouterRole, TierRole};
 #[derive(Args, Debug)]
 pub struct RoleArgs {
     /// Configuration file (TOML), or `-` for standard input.
-    #[arg(long, value_name = "FILE", required_unless_present = "print_config")]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["print_config", "check_config"])]
     config: Option<PathBuf>,
     /// Print the default configuration with comments, and exit.
     #[arg(long)]
     print_config: bool,
+    /// Check the configuration (FILE, or that of --config), the files that it names and the environment, and exit. Also fails
+    /// for what is only a warning at start. Opens no port and writes nothing.
+    #[arg(long, value_name = "FILE", conflicts_with = "print_config")]
+    check_config: Option<Option<PathBuf>>,
     /// File with the cluster token; overrides `security.cluster_token_file`. An agent or router with a token file of its own
     /// sends that one.
     #[arg(long, alias = "cluster-token", value_name = "FILE", env = "CAIRN_CLUSTER_TOKEN_FILE")]
@@ -73,6 +78,10 @@ pub trait Role {
     }
     /// Overrides the file of the cluster token.
     fn set_cluster_token_file(config: &mut Self::Config, file: PathBuf);
+    /// Reports a [`ConfigWarning`] for each wrong setting that must not end the role, and corrects it if necessary.
+    fn tolerate(_config: &mut Self::Config) {}
+    /// Finds the errors of a start that need no port, connection or data directory.
+    fn check(config: Self::Config) -> anyhow::Result<()>;
     /// Starts the role.
     fn start(config: Self::Config) -> impl Future<Output = anyhow::Result<Self::Running>>;
 }
@@ -106,7 +115,7 @@ fn run_with<R: Role>(args: RoleArgs, change: impl FnOnce(&mut R::Config)) -> any
         output::line(R::commented_default().trim_end());
         return Ok(());
     }
-    let Some(path) = &args.config else {
+    let Some(path) = args.check_config.iter().flatten().chain(&args.config).next() else {
         bail!("--config FILE is missing; --print-config prints a configuration to start from")
     };
     let mut config: R::Config = read_config::<R>(path)?;
@@ -115,18 +124,41 @@ fn run_with<R: Role>(args: RoleArgs, change: impl FnOnce(&mut R::Config)) -> any
     if let Some(file) = &args.cluster_token_file {
         R::set_cluster_token_file(&mut config, file.clone());
     }
+    R::tolerate(&mut config);
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if R::THREADS > 0 {
         runtime.worker_threads(R::THREADS);
     }
     let runtime = runtime.enable_all().build().context("cannot start the async runtime")?;
+    if args.check_config.is_some() {
+        let _inside = runtime.enter();
+        return check::<R>(config, path, args.json);
+    }
     let outcome = runtime.block_on(serve::<R>(config, &args));
     runtime.shutdown_timeout(Duration::from_millis(500));
     outcome
 }
 
+fn check<R: Role>(config: R::Config, path: &Path, json: bool) -> anyhow::Result<()> {
+    cairn_telemetry::check(R::telemetry(&config))?;
+    R::check(config)?;
+    let warnings = ConfigWarning::all();
+    if json {
+        output::line(serde_json::json!({"valid": warnings.is_empty(), "config_warnings": warnings}).to_string());
+    } else if warnings.is_empty() {
+        output::line(format!("{} is valid", path.display()));
+    }
+    if !warnings.is_empty() {
+        bail!("the {} would start, but with the warnings above", R::NAME);
+    }
+    Ok(())
+}
+
 pub fn read_config<R: Role>(path: &Path) -> anyhow::Result<R::Config> {
     let text = config_file::text(path)?;
+    if let Ok(table) = toml::from_str(&text) {
+        lenient::home_paths("", &toml::Value::Table(table));
+    }
     config_file::parse(&text, &R::commented_default()).with_context(|| {
         format!(
             "the configuration {} is invalid; `cairn {} --print-config` lists all keys",

@@ -51,7 +51,6 @@ fn decode(bytes: &[u8]) -> anyhow::Result<String> {
 
 /// Parses a configuration. `default` is the commented default configuration of the role, which has all of its keys.
 pub fn parse<T: DeserializeOwned>(text: &str, default: &str) -> anyhow::Result<T> {
-    check_home(text)?;
     toml::from_str(text).map_err(|error| {
         let message = error.message();
         match explained(&error, text, default) {
@@ -59,25 +58,6 @@ pub fn parse<T: DeserializeOwned>(text: &str, default: &str) -> anyhow::Result<T
             None => error.into(),
         }
     })
-}
-
-/// Only shells replace `~`. A program would make a directory of that name.
-fn check_home(text: &str) -> anyhow::Result<()> {
-    for (line, content) in text.lines().enumerate() {
-        let is_comment = content.trim_start().starts_with('#');
-        if !is_comment
-            && ["\"~/", "'~/", "\"~\"", "'~'"]
-                .iter()
-                .any(|home| content.contains(home))
-        {
-            bail!(
-                "line {}: ~ doesn't stand for the home directory in this file; write the whole path: {}",
-                line + 1,
-                content.trim()
-            );
-        }
-    }
-    Ok(())
 }
 
 /// A message that says what to write instead; `None` if the parser's own does.
@@ -225,7 +205,6 @@ mod tests {
             ("zzz = 1\n", "line 1", "no key `zzz` here"),
             ("listen = “x”\n", "line 1", "U+201C"),
             ("size\u{a0}= 1\n", "line 1", "U+00A0"),
-            ("size = 1\nlisten = \"~/x\"\n", "line 2", "write the whole path"),
         ] {
             let problem = problem(text);
             assert!(

@@ -132,8 +132,12 @@ async fn route(engine: &Arc<Engine>, call: &Call) -> Result<Reply, Failure> {
         "/readyz" | "/ready" if get => Ok(health::ready(engine)),
         "/ping" if get || post => Ok(ok()),
         "/version" if get => {
-            let version = engine.config.events.event_format.engine_version();
-            Ok(json_reply(StatusCode::OK, &json!({"version": version})))
+            let mut body = json!({"version": engine.config.events.event_format.engine_version()});
+            let warnings = cairn_telemetry::ConfigWarning::all();
+            if !warnings.is_empty() {
+                body["config_warnings"] = json!(warnings);
+            }
+            Ok(json_reply(StatusCode::OK, &body))
         }
         "/load" if get => {
             let load = engine.load.load(Ordering::Relaxed);

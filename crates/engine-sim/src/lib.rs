@@ -22,4 +22,4 @@ pub use config::{
     ADAPTERS_MAX, AdapterConfig, CacheConfig, Config, ConfigError, EventsConfig, Profile, RANKS_MAX, ResponsesConfig,
     SchedulerConfig, TimingConfig, TransferConfig,
 };
-pub use running::{EventEndpoints, Running, StartError, start};
+pub use running::{EventEndpoints, Running, StartError, check, start};

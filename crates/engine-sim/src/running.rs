@@ -81,6 +81,19 @@ pub fn start(config: Config) -> Pin<Box<dyn Future<Output = Result<Running, Star
     Box::pin(open(config))
 }
 
+/// Checks a configuration and the files that it names. Opens no port and writes nothing.
+///
+/// # Errors
+/// As [`start`].
+pub fn check(config: &Config) -> Result<(), StartError> {
+    config.validate()?;
+    config.security.load()?;
+    if let Some(directory) = &config.tokenizer {
+        ModelTokens::load(directory, LoadOptions::default())?;
+    }
+    Ok(())
+}
+
 async fn open(config: Config) -> Result<Running, StartError> {
     config.validate()?;
     let credentials = config.security.load()?;

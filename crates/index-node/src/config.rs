@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use cairn_blocks::ChunkRule;
 use cairn_net::security::{Security, SecurityError};
-use cairn_telemetry::TelemetryConfig;
+use cairn_telemetry::{ConfigWarning, TelemetryConfig};
 use serde::{Deserialize, Serialize};
 
 pub use environment::KeySeed;
@@ -233,6 +233,22 @@ impl Config {
         Ok(())
     }
 
+    /// Warns of wrong settings with which the node runs.
+    pub fn tolerate(&self) {
+        let listen = self.listen.to_string();
+        let at_listen = self
+            .initial_members
+            .iter()
+            .find(|member| bare_address(&member.address) == listen);
+        if let Some(other) = at_listen.filter(|other| !self.join && other.id != self.node_id) {
+            let (own, other) = (self.node_id, other.id);
+            let problem = format!("is {own}, but initial_members has node {other} at this node's address {listen}");
+            ConfigWarning::new("node_id", problem, "give every node its own node_id")
+                .costly()
+                .report();
+        }
+    }
+
     /// The rule in `lmcache_chunks`.
     pub(crate) fn lmcache_rule(&self) -> Result<ChunkRule, ConfigError> {
         let rule = self.lmcache_chunks.parse::<ChunkRule>();
@@ -282,15 +298,6 @@ impl Config {
                 self.node_id
             );
             return Err(invalid("initial_members", problem));
-        }
-        let at_listen = by_address.get(self.listen.to_string().as_str());
-        if let Some(other) = at_listen.filter(|other| !self.join && **other != self.node_id) {
-            let problem = format!(
-                "{}, but in initial_members this node's `listen` address {} is that of node {other}; every node needs its own \
-                 node_id",
-                self.node_id, self.listen
-            );
-            return Err(invalid("node_id", problem));
         }
         if !self.advertise.is_empty() {
             check_address("advertise", &self.advertise)?;
@@ -490,10 +497,6 @@ mod tests {
         );
         check_rejected(|c| c.node_id = 9, &["initial_members", "9", "join"]);
         check_rejected(|c| c.advertise = "10.0.0.1:7401".to_owned(), &["advertise"]);
-        check_rejected(
-            |c| c.listen = "127.0.0.1:7402".parse().unwrap(),
-            &["`node_id`: 1", "127.0.0.1:7402", "node 2"],
-        );
         check_rejected(
             |c| c.initial_members[1].address = format!("{}:1", "x".repeat(300)),
             &["initial_members", "253"],

@@ -165,6 +165,14 @@ impl Node {
         let address = view
             .member(view.node)
             .map_or_else(|| self.config.advertise.clone(), |m| m.peer.address.clone());
+        let warnings = cairn_telemetry::ConfigWarning::all()
+            .into_iter()
+            .map(|warning| v1::ConfigWarning {
+                setting: warning.setting,
+                problem: warning.problem,
+                remedy: warning.remedy,
+                costly: warning.costly,
+            });
         v1::Member {
             id: view.node,
             address,
@@ -172,6 +180,7 @@ impl Node {
             term: view.term,
             applied_index: applied,
             digest: format!("{digest:016x}"),
+            config_warnings: warnings.collect(),
             log_bytes: self.consensus.log_bytes(),
             disk_alarm: self.consensus.disk_alarm().or(self.waiting()).unwrap_or_default(),
         }

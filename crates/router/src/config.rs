@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use cairn_index::Role;
 use cairn_routing::PolicyConfig;
-use cairn_telemetry::TelemetryConfig;
+use cairn_telemetry::{ConfigWarning, TelemetryConfig};
 use cairn_tokens::ContentFormatOption;
 use serde::{Deserialize, Serialize};
 
@@ -172,6 +172,30 @@ impl PoolConfig {
         policy.build().map_err(|e| e.to_string())?;
         Ok(policy)
     }
+
+    /// Why `options` have no effect, if they have none. `default` is the router's policy.
+    fn options_problem(&self, default: &str) -> Option<String> {
+        let uses_all = |name: &str| {
+            let parameters = self
+                .with_options(name)
+                .ok()
+                .and_then(|policy| toml::Table::try_from(policy).ok());
+            parameters.is_some_and(|parameters| self.options.keys().all(|key| parameters.contains_key(key)))
+        };
+        // Without a policy of its own, the pool has that of the cluster, which may be any.
+        let (name, are_used) = match self.policy.as_str() {
+            "" => (default, PolicyConfig::NAMES.into_iter().any(uses_all)),
+            own => (own, uses_all(own)),
+        };
+        match self.with_options(name) {
+            Err(error) => Some(format!(
+                "the policy {name} rejects them ({}), so the pool uses kv instead",
+                error.trim().replace('\n', " ")
+            )),
+            Ok(_) if are_used => None,
+            Ok(_) => Some(format!("the policy {name} has no such options, so they are ignored")),
+        }
+    }
 }
 
 /// A tenant under `[[tenant]]`.
@@ -251,6 +275,25 @@ impl Config {
     #[must_use]
     pub fn commented_default() -> String {
         format!("{COMMENTED}\n{}\n{}", SECURITY_COMMENTED, TelemetryConfig::COMMENTED)
+    }
+
+    /// Warns of wrong settings with which the router runs.
+    pub fn tolerate(&mut self) {
+        for (i, pool) in self.pool.iter_mut().enumerate() {
+            if pool.options.is_empty() || PolicyConfig::by_name(&pool.policy).is_err() {
+                continue;
+            }
+            let Some(problem) = pool.options_problem(&self.policy) else {
+                continue;
+            };
+            ConfigWarning::new(format!("pool[{i}].options"), problem, "correct or remove them")
+                .costly()
+                .report();
+            if !pool.policy.is_empty() && pool.with_options(&pool.policy).is_err() {
+                pool.policy = "kv".into();
+                pool.options.clear();
+            }
+        }
     }
 
     /// Checks all fields without using the network or reading files.
@@ -344,12 +387,6 @@ impl Config {
             }
             if let Err(error) = PolicyConfig::by_name(&pool.policy) {
                 return wrong(&format!("pool[{i}].policy"), error.to_string());
-            }
-            // Without a policy of its own, the pool has that of the cluster, which may be any.
-            if !pool.policy.is_empty()
-                && let Err(error) = pool.with_options(&pool.policy)
-            {
-                return wrong(&format!("pool[{i}].options"), error);
             }
         }
         for (field, value, min) in [
@@ -559,10 +596,6 @@ mod tests {
         }
         check("policy = \"fastest\"", "policy");
         check("[[pool]]\nname = \"p\"\npolicy = \"bogus\"", "pool[0].policy");
-        for options in ["prefix_lenght = 8192", "prefix_length = 1"] {
-            let text = format!("[[pool]]\nname = \"p\"\npolicy = \"prefix\"\noptions = {{ {options} }}");
-            check(&text, "pool[0].options");
-        }
         check("max_body_bytes = 3", "max_body_bytes");
         check(
             "cors_origins = [\"https://a.example\", \"a.example\"]",

@@ -24,4 +24,4 @@ pub mod testing;
 mod tokenize;
 
 pub use config::{Config, ConfigError, EngineConfig, PoolConfig, TenantConfig};
-pub use start::{Running, StartError, start};
+pub use start::{Running, StartError, check, start};

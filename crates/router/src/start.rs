@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use cairn_net::security::{Caller, Credentials, SecurityError};
 use cairn_net::why_not_listening;
 use cairn_routing::{PolicyConfig, RouterName, Routing, RoutingConfig, ViewState};
-use cairn_telemetry::{OpsGuard, OpsServer, OpsState, credential_metrics, serve_ops};
+use cairn_telemetry::{ConfigWarning, OpsGuard, OpsServer, OpsState, credential_metrics, serve_ops};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -100,9 +100,7 @@ async fn open(config: Config) -> Result<Running, StartError> {
     let address = parse_address("listen", &config.listen)?;
     config.security.check_bind(address)?;
     let credentials = load_credentials(&config)?;
-    for node in &config.index {
-        credentials.check_address(node)?;
-    }
+    warn_of_unusable_nodes(&config, &credentials);
     let bind_error = |source| StartError::Bind {
         address: config.listen.clone(),
         field: "listen",
@@ -137,6 +135,42 @@ async fn open(config: Config) -> Result<Running, StartError> {
         _io_threads: io_threads,
         _ops: ops,
     })
+}
+
+/// Checks a configuration and the files that it names. Opens no port and writes nothing.
+///
+/// # Errors
+/// As [`start`].
+pub fn check(config: &Config) -> Result<(), StartError> {
+    config.validate()?;
+    for address in [&config.listen, &config.metrics_listen]
+        .into_iter()
+        .flat_map(|text| text.parse())
+    {
+        config.security.check_bind(address)?;
+    }
+    let credentials = load_credentials(config)?;
+    if let Ok(address) = config.metrics_listen.parse() {
+        credentials.operators_guard(address)?;
+    }
+    warn_of_unusable_nodes(config, &credentials);
+    check_sources(config)?;
+    build(config.clone(), &credentials).map(drop)
+}
+
+/// The router works with the other index nodes, or with the engines that it knows.
+fn warn_of_unusable_nodes(config: &Config, credentials: &Credentials) {
+    for (i, node) in config.index.iter().enumerate() {
+        let (problem, remedy) = match credentials.check_address(node) {
+            Ok(()) => continue,
+            Err(SecurityError::Address { problem, .. }) => (problem, "write host:port"),
+            Err(error) => (error.to_string(), "correct that, or remove the node"),
+        };
+        let problem = format!("this index node isn't used ({problem})");
+        ConfigWarning::new(format!("index[{i}]"), problem, remedy)
+            .costly()
+            .report();
+    }
 }
 
 fn parse_address(field: &str, text: &str) -> Result<SocketAddr, ConfigError> {

@@ -1,8 +1,10 @@
 //! Where traces go and which are sampled: the configuration first, then OpenTelemetry's environment variables.
+//!
+//! Platforms inject these variables for other programs, so a wrong one is a warning and never an error.
 
 use opentelemetry_sdk::trace::Sampler;
 
-use crate::{InitError, TelemetryConfig};
+use crate::{ConfigWarning, InitError, TelemetryConfig};
 
 /// Variables of <https://opentelemetry.io/docs/specs/otel/protocol/exporter/>, the one for traces before the general one.
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
@@ -11,6 +13,14 @@ const AUTHORITIES: [&str; 2] = [
     "OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE",
     "OTEL_EXPORTER_OTLP_CERTIFICATE",
 ];
+const INSECURE: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_INSECURE", "OTEL_EXPORTER_OTLP_INSECURE"];
+const HEADERS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS"];
+const COMPRESSIONS: [&str; 2] = [
+    "OTEL_EXPORTER_OTLP_TRACES_COMPRESSION",
+    "OTEL_EXPORTER_OTLP_COMPRESSION",
+];
+/// Spans in one export, as in the specification.
+const BATCH_SPANS: usize = 512;
 /// Path of traces below an OTLP/HTTP base URL.
 const HTTP_PATH: &str = "/v1/traces";
 /// Port on which collectors accept OTLP over HTTP.
@@ -21,7 +31,8 @@ pub(crate) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Reads a variable of this process.
 pub(crate) fn process_env(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.trim().is_empty())
+    let value = std::env::var_os(name)?.to_string_lossy().into_owned();
+    Some(value).filter(|value| !value.trim().is_empty())
 }
 
 /// How spans are sent.
@@ -36,6 +47,8 @@ pub(crate) enum Protocol {
 /// The receiver of spans.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Collector {
+    /// The key or variable that names it.
+    pub setting: &'static str,
     /// Its URL, with the path if the protocol needs one.
     pub url: String,
     /// The protocol.
@@ -48,29 +61,36 @@ impl Collector {
     /// The collector that the configuration or the environment names. `None`: traces aren't exported.
     ///
     /// # Errors
-    /// The URL or the protocol is invalid.
+    /// The URL or the protocol in the configuration is invalid.
     pub(crate) fn find(config: &TelemetryConfig, env: Env<'_>) -> Result<Option<Self>, InitError> {
-        let is = |name, value: &str| env(name).is_some_and(|text| text.trim().eq_ignore_ascii_case(value));
+        let is = |name: &str, value: &str| env(name).is_some_and(|text| text.trim().eq_ignore_ascii_case(value));
         let (setting, endpoint) = if config.otlp_endpoint.is_empty() {
             if is("OTEL_SDK_DISABLED", "true") || is("OTEL_TRACES_EXPORTER", "none") {
                 return Ok(None);
             }
             match first(env, ENDPOINTS) {
-                Some(found) => found,
+                Some((name, value)) => (name, with_scheme(name, value.trim(), env)),
                 None => return Ok(None),
             }
         } else {
             ("telemetry.otlp_endpoint", config.otlp_endpoint.clone())
         };
-        let invalid = || InitError::Endpoint {
-            setting,
-            endpoint: endpoint.clone(),
-        };
         let url = endpoint.trim().trim_end_matches('/');
-        let uri: http::Uri = url.parse().map_err(|_| invalid())?;
-        let has_host = uri.host().is_some_and(|host| !host.is_empty());
-        if !matches!(uri.scheme_str(), Some("http" | "https")) || !has_host {
-            return Err(invalid());
+        let uri = url.parse::<http::Uri>().ok().filter(|uri| {
+            matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some_and(|host| !host.is_empty())
+        });
+        let Some(uri) = uri else {
+            if !config.otlp_endpoint.is_empty() {
+                return Err(InitError::Endpoint { endpoint });
+            }
+            // The value may have a password.
+            let problem = "is not an http or https URL, so traces aren't exported";
+            ConfigWarning::new(setting, problem, "use a URL such as http://127.0.0.1:4317").report();
+            return Ok(None);
+        };
+        if let Some((name, value)) = first(env, COMPRESSIONS).filter(|(name, _)| !is(name, "none")) {
+            let problem = format!("`{value}` is not supported, so spans aren't compressed");
+            ConfigWarning::new(name, problem, "use none").report();
         }
         let protocol = protocol(config, env)?.unwrap_or(match uri.port_u16() {
             Some(HTTP_PORT) => Protocol::Http,
@@ -83,6 +103,7 @@ impl Collector {
             Protocol::Http | Protocol::Grpc => "",
         };
         Ok(Some(Self {
+            setting,
             url: format!("{url}{path}"),
             protocol,
             ca_file: first(env, AUTHORITIES).map(|(_, file)| file),
@@ -94,6 +115,22 @@ fn first(env: Env<'_>, names: [&'static str; 2]) -> Option<(&'static str, String
     names.into_iter().find_map(|name| Some((name, env(name)?)))
 }
 
+/// Completes `host:port`. Collectors that are named so rarely have TLS, but headers may have a key that needs it.
+fn with_scheme(name: &str, endpoint: &str, env: Env<'_>) -> String {
+    let uri = format!("http://{endpoint}").parse::<http::Uri>().ok();
+    let Some(port) = uri.and_then(|uri| uri.port_u16()).filter(|_| !endpoint.contains("://")) else {
+        return endpoint.to_owned();
+    };
+    let is_tls = match first(env, INSECURE) {
+        Some((_, insecure)) => !insecure.trim().eq_ignore_ascii_case("true"),
+        None => port == 443 || first(env, AUTHORITIES).or(first(env, HEADERS)).is_some(),
+    };
+    let scheme = if is_tls { "https" } else { "http" };
+    let problem = format!("has no scheme, so {scheme}:// is assumed");
+    ConfigWarning::new(name, problem, "begin it with http:// or https://").report();
+    format!("{scheme}://{endpoint}")
+}
+
 /// The configured protocol; `None` if there is none.
 fn protocol(config: &TelemetryConfig, env: Env<'_>) -> Result<Option<Protocol>, InitError> {
     let named = match config.otlp_protocol.as_str() {
@@ -101,11 +138,28 @@ fn protocol(config: &TelemetryConfig, env: Env<'_>) -> Result<Option<Protocol>, 
         name => Some(("telemetry.otlp_protocol", name.to_owned())),
     };
     let Some((setting, name)) = named else { return Ok(None) };
-    match name.trim().to_ascii_lowercase().as_str() {
-        "grpc" => Ok(Some(Protocol::Grpc)),
-        "http/protobuf" => Ok(Some(Protocol::Http)),
-        _ => Err(InitError::Protocol { setting, name }),
-    }
+    let (protocol, instead) = match name.trim().to_ascii_lowercase().as_str() {
+        "grpc" => return Ok(Some(Protocol::Grpc)),
+        "http/protobuf" => return Ok(Some(Protocol::Http)),
+        _ if !config.otlp_protocol.is_empty() => return Err(InitError::Protocol { name }),
+        // Collectors accept both encodings on one port. An endpoint in the file may be another port than the platform's.
+        "http/json" | "http" if config.otlp_endpoint.is_empty() => (Some(Protocol::Http), "http/protobuf is used"),
+        _ => (None, "the endpoint's port decides"),
+    };
+    let problem = format!("`{name}` is not supported, so {instead}");
+    ConfigWarning::new(setting, problem, "use grpc or http/protobuf").report();
+    Ok(protocol)
+}
+
+/// Number of spans in one export. The SDK would accept 0, with which it exports nothing.
+pub(crate) fn batch_spans(env: Env<'_>) -> usize {
+    const NAME: &str = "OTEL_BSP_MAX_EXPORT_BATCH_SIZE";
+    let Some(text) = env(NAME) else { return BATCH_SPANS };
+    text.trim().parse().ok().filter(|spans| *spans > 0).unwrap_or_else(|| {
+        let problem = format!("`{text}` is invalid, so {BATCH_SPANS} is used");
+        ConfigWarning::new(NAME, problem, "use a number from 1").report();
+        BATCH_SPANS
+    })
 }
 
 /// Which traces are exported.
@@ -120,16 +174,13 @@ pub(crate) struct Sampling {
 /// The sampling by `sample_ratio` or, if that has its default, by `OTEL_TRACES_SAMPLER`.
 ///
 /// # Errors
-/// The ratio or the sampler's name is invalid.
+/// `sample_ratio` is invalid.
 pub(crate) fn sampling(config: &TelemetryConfig, env: Env<'_>) -> Result<Sampling, InitError> {
     const NAME: &str = "OTEL_TRACES_SAMPLER";
     const ARGUMENT: &str = "OTEL_TRACES_SAMPLER_ARG";
     let ratio = config.sample_ratio;
     if !(0.0..=1.0).contains(&ratio) {
-        return Err(InitError::Ratio {
-            setting: "telemetry.sample_ratio",
-            value: ratio.to_string(),
-        });
+        return Err(InitError::Ratio(ratio));
     }
     let parent_based = |root| Sampler::ParentBased(Box::new(root));
     let Some(name) = env(NAME).filter(|_| ratio >= 1.0) else {
@@ -138,28 +189,37 @@ pub(crate) fn sampling(config: &TelemetryConfig, env: Env<'_>) -> Result<Samplin
             tail: config.tail_sampling,
         });
     };
-    let argument = || match env(ARGUMENT) {
-        None => Ok(Sampler::TraceIdRatioBased(1.0)),
-        Some(text) => match text.trim().parse::<f64>() {
-            Ok(ratio) if (0.0..=1.0).contains(&ratio) => Ok(Sampler::TraceIdRatioBased(ratio)),
-            Ok(_) | Err(_) => Err(InitError::Ratio {
-                setting: ARGUMENT,
-                value: text,
-            }),
-        },
+    let argument = || {
+        let text = env(ARGUMENT).unwrap_or_else(|| "1".to_owned());
+        let ratio = text.trim().parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
+        Sampler::TraceIdRatioBased(ratio.unwrap_or_else(|| {
+            let problem = format!("`{text}` is not a ratio, so 1 is used");
+            ConfigWarning::new(ARGUMENT, problem, "use a number from 0 to 1").report();
+            1.0
+        }))
     };
-    let head = match name.trim() {
+    let lower = name.trim().to_ascii_lowercase();
+    if lower != name.trim() {
+        ConfigWarning::new(NAME, format!("`{name}` is read as `{lower}`"), "write it in lower case").report();
+    }
+    let head = match lower.as_str() {
         "always_on" => Sampler::AlwaysOn,
         "always_off" => Sampler::AlwaysOff,
-        "traceidratio" => argument()?,
+        "traceidratio" => argument(),
         "parentbased_always_on" => parent_based(Sampler::AlwaysOn),
         "parentbased_always_off" => parent_based(Sampler::AlwaysOff),
-        "parentbased_traceidratio" => parent_based(argument()?),
-        _ => return Err(InitError::Sampler { name }),
+        "parentbased_traceidratio" => parent_based(argument()),
+        _ => {
+            let problem = format!("`{name}` is not supported, so all new traces are sampled");
+            let remedy = "use always_on, always_off or traceidratio, also with parentbased_ before it, or lower \
+                          telemetry.sample_ratio";
+            ConfigWarning::new(NAME, problem, remedy).report();
+            parent_based(Sampler::AlwaysOn)
+        }
     };
     Ok(Sampling {
         head,
-        tail: config.tail_sampling && !name.trim().ends_with("always_off"),
+        tail: config.tail_sampling && !lower.ends_with("always_off"),
     })
 }
 
@@ -219,19 +279,26 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_setting() {
-        for (name, value) in [
-            (ENDPOINTS[1], "collector:4317"),
-            (ENDPOINTS[0], "ftp://a"),
-            (PROTOCOLS[1], "http/json"),
+    fn only_the_file_can_be_an_error() {
+        let none = TelemetryConfig::default();
+        let (json, key) = ((PROTOCOLS[1], "http/json"), (HEADERS[1], "key=1"));
+        for (given, more, expected) in [
+            ("a:4317", &[][..], Some("http://a:4317")),
+            ("a:443", &[], Some("https://a:443")),
+            ("a:1", &[key], Some("https://a:1")),
+            ("a:1", &[key, (INSECURE[1], "TRUE")], Some("http://a:1")),
+            ("a:1", &[(INSECURE[1], "false")], Some("https://a:1")),
+            ("a:1", &[json], Some("http://a:1/v1/traces")),
+            ("ftp://a:1", &[], None),
+            ("nowhere", &[], None),
         ] {
-            let error = find(
-                &TelemetryConfig::default(),
-                &[(name, value), (ENDPOINTS[1], "http://a:1")],
-            )
-            .unwrap_err();
-            assert!(error.contains(name) && error.contains(value), "{error}");
+            let found = find(&none, &[&[(ENDPOINTS[1], given)], more].concat()).unwrap();
+            assert_eq!(found.map(|(url, _)| url).as_deref(), expected, "{given} {more:?}");
         }
+        assert_eq!(
+            find(&endpoint("http://a:4317"), &[json]).unwrap().unwrap().1,
+            Protocol::Grpc
+        );
         let error = find(&endpoint("nowhere"), &[]).unwrap_err();
         assert!(error.contains("telemetry.otlp_endpoint"), "{error}");
     }
@@ -260,12 +327,12 @@ mod tests {
             sampler(0.5, "always_off", ""),
             expected("ParentBased(TraceIdRatioBased(0.5))", true)
         );
-        assert!(
-            sampler(1.0, "traceidratio", "2")
-                .unwrap_err()
-                .contains("OTEL_TRACES_SAMPLER_ARG")
+        assert_eq!(
+            sampler(1.0, "traceidratio", "2"),
+            expected("TraceIdRatioBased(1.0)", true)
         );
-        assert!(sampler(1.0, "xray", "").unwrap_err().contains("xray"));
+        assert_eq!(sampler(1.0, "xray", ""), expected("ParentBased(AlwaysOn)", true));
+        assert_eq!(sampler(1.0, "ALWAYS_OFF", ""), expected("AlwaysOff", false));
         assert!(sampler(2.0, "", "").unwrap_err().contains("telemetry.sample_ratio"));
     }
 }

@@ -14,10 +14,10 @@ use tracing_subscriber::layer::{Context, Filter, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
-use crate::collector::{Collector, Sampling, process_env, sampling};
+use crate::collector::{Collector, Sampling, batch_spans, process_env, sampling};
 use crate::exporter::exporter;
 use crate::tail_sampling::{TailProcessor, TailSampler};
-use crate::{LogFormat, TelemetryConfig};
+use crate::{ConfigWarning, LogFormat, TelemetryConfig, config_warning};
 
 /// Target of access log lines. The log filter doesn't apply to them.
 pub const ACCESS_LOG: &str = "cairn_router::access";
@@ -41,27 +41,15 @@ pub enum InitError {
         #[source]
         source: tracing_subscriber::filter::ParseError,
     },
-    /// The filter has no level, but a word that may be meant as one. It would switch all messages off.
-    #[error(
-        "telemetry.log: `{word}` is not a level; use error, warn, info, debug, trace or off, or for one module `info,cairn_router=debug`"
-    )]
-    Level {
-        /// The word.
-        word: String,
-    },
     /// The endpoint isn't a URL.
-    #[error("{setting}: `{endpoint}` is not an http or https URL; use one such as http://127.0.0.1:4317")]
+    #[error("telemetry.otlp_endpoint: `{endpoint}` is not an http or https URL; use one such as http://127.0.0.1:4317")]
     Endpoint {
-        /// The key or variable.
-        setting: &'static str,
         /// Its value.
         endpoint: String,
     },
     /// The protocol isn't supported.
-    #[error("{setting}: `{name}` is not supported; use grpc or http/protobuf")]
+    #[error("telemetry.otlp_protocol: `{name}` is not supported; use grpc or http/protobuf")]
     Protocol {
-        /// The key or variable.
-        setting: &'static str,
         /// Its value.
         name: String,
     },
@@ -82,23 +70,9 @@ pub enum InitError {
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// A sample ratio is outside 0 to 1.
-    #[error("{setting} is {value}; expected a number from 0 to 1")]
-    Ratio {
-        /// The key or variable.
-        setting: &'static str,
-        /// Its value.
-        value: String,
-    },
-    /// The sampler isn't supported.
-    #[error(
-        "OTEL_TRACES_SAMPLER: `{name}` is not supported; use always_on, always_off or traceidratio, also with \
-         parentbased_ before it"
-    )]
-    Sampler {
-        /// The value.
-        name: String,
-    },
+    /// The sample ratio is outside 0 to 1.
+    #[error("telemetry.sample_ratio is {0}; expected a number from 0 to 1")]
+    Ratio(f64),
     /// The process already has a tracing subscriber.
     #[error("telemetry is already initialized in this process")]
     Twice(#[source] tracing_subscriber::util::TryInitError),
@@ -136,20 +110,7 @@ impl Drop for Guard {
 /// Exported spans have the service name `service`, unless the environment names another one, and the instance id
 /// `instance`, which distinguishes processes of the same role. With an endpoint, call this inside a tokio runtime.
 pub fn init(service: &str, instance: &str, config: &TelemetryConfig) -> Result<Guard, InitError> {
-    let collector = Collector::find(config, &process_env)?;
-    // Without a collector, a sampler in the environment is for other programs.
-    let sampling = match &collector {
-        Some(_) => sampling(config, &process_env)?,
-        None => sampling(config, &|_| None)?,
-    };
-    if let Some(word) = unknown_level(&config.log) {
-        return Err(InitError::Level { word: word.to_owned() });
-    }
-    let filter = format!("openraft=off,{},cairn::trace=off,{ACCESS_LOG}=info", config.log);
-    let filter = EnvFilter::try_new(filter).map_err(|source| InitError::Filter {
-        filter: config.log.clone(),
-        source,
-    })?;
+    let filter = log_filter(&config.log)?;
     let fmt = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());
@@ -160,10 +121,7 @@ pub fn init(service: &str, instance: &str, config: &TelemetryConfig) -> Result<G
             .with_writer(std::io::stderr)
             .boxed(),
     };
-    let provider = match &collector {
-        None => None,
-        Some(collector) => Some(provider(service, instance, collector, sampling)?),
-    };
+    let provider = traces(service, instance, config)?;
     // The log filter doesn't apply to traces: `sample_ratio` selects traces, `log` selects log lines.
     let otel = provider.as_ref().map(|provider| {
         tracing_opentelemetry::layer()
@@ -183,16 +141,71 @@ pub fn init(service: &str, instance: &str, config: &TelemetryConfig) -> Result<G
         .with(fmt.with_filter(EventsOf(filter)))
         .try_init()
         .map_err(InitError::Twice)?;
+    ConfigWarning::all().iter().for_each(ConfigWarning::log);
     Ok(Guard { provider })
 }
 
-/// The first word of a filter without any level. The filter's parser takes such words for modules.
-fn unknown_level(filter: &str) -> Option<&str> {
+/// Finds the errors and warnings of [`init`], but installs and sends nothing. Call this inside a tokio runtime.
+pub fn check(config: &TelemetryConfig) -> Result<(), InitError> {
+    log_filter(&config.log)?;
+    traces("", "", config).map(drop)
+}
+
+fn log_filter(configured: &str) -> Result<EnvFilter, InitError> {
+    let mut filter = configured.to_owned();
+    if let Some((word, level)) = unknown_level(configured) {
+        let problem = format!("`{word}` is not a level, so {level} is used");
+        let remedy = "use error, warn, info, debug, trace or off, or for one module `info,cairn_router=debug`";
+        ConfigWarning::new("telemetry.log", problem, remedy).report();
+        filter = format!("{level},{filter}");
+    }
+    let warnings = config_warning::TARGET;
+    let filter = format!("openraft=off,{filter},cairn::trace=off,{ACCESS_LOG}=info,{warnings}=warn");
+    EnvFilter::try_new(filter).map_err(|source| InitError::Filter {
+        filter: configured.to_owned(),
+        source,
+    })
+}
+
+/// A word that is meant as the filter's level, and the nearest level. The filter's parser takes such a word for a module,
+/// and switches all other messages off.
+fn unknown_level(filter: &str) -> Option<(&str, &'static str)> {
     let mut words = filter.split(',').map(str::trim).filter(|word| !word.is_empty());
-    let is_known =
-        |word: &str| word.parse::<LevelFilter>().is_ok() || word.contains(['=', '[', ':']) || word.starts_with("cairn");
-    let first = words.clone().next()?;
-    (!words.any(is_known)).then_some(first)
+    if words.clone().any(|word| word.parse::<LevelFilter>().is_ok()) {
+        return None;
+    }
+    let word = words.find(|word| !word.contains(['=', '[', ':']) && !word.starts_with("cairn"))?;
+    let level = match word.to_ascii_lowercase().as_str() {
+        "warning" | "warnings" => "warn",
+        "err" | "errors" | "critical" | "fatal" => "error",
+        "none" | "quiet" | "silent" => "off",
+        _ => "info",
+    };
+    Some((word, level))
+}
+
+/// The provider that exports traces; `None` if there is no usable collector.
+fn traces(service: &str, instance: &str, config: &TelemetryConfig) -> Result<Option<SdkTracerProvider>, InitError> {
+    let Some(collector) = Collector::find(config, &process_env)? else {
+        // Without a collector, a sampler in the environment is for other programs.
+        return sampling(config, &|_| None).map(|_| None);
+    };
+    let warning = match provider(service, instance, &collector, sampling(config, &process_env)?) {
+        Ok(provider) => return Ok(Some(provider)),
+        Err(InitError::Authorities { problem }) => ConfigWarning::new(
+            "OTEL_EXPORTER_OTLP_CERTIFICATE",
+            format!("{problem}, so traces aren't exported"),
+            "name a PEM file with the authority of the collector's certificate",
+        ),
+        Err(InitError::Exporter { source, .. }) => ConfigWarning::new(
+            collector.setting,
+            format!("can't be used ({source}), so traces aren't exported"),
+            "use a URL such as http://127.0.0.1:4317",
+        ),
+        Err(error) => return Err(error),
+    };
+    warning.report();
+    Ok(None)
 }
 
 /// Log filter that ignores spans. Log lines don't need them, and creating them would cost time in every request.
@@ -224,6 +237,7 @@ fn provider(
 ) -> Result<SdkTracerProvider, InitError> {
     let batch = BatchConfigBuilder::default()
         .with_max_queue_size(SPAN_QUEUE_MAX)
+        .with_max_export_batch_size(batch_spans(&process_env))
         .with_scheduled_delay(SPAN_EXPORT_INTERVAL)
         .build();
     let exporting = BatchSpanProcessor::builder(exporter(collector)?)

@@ -4,6 +4,7 @@
 
 mod collector;
 mod config;
+mod config_warning;
 mod credential_metrics;
 mod exporter;
 mod init;
@@ -13,8 +14,9 @@ pub mod propagation;
 mod tail_sampling;
 
 pub use config::{LogFormat, TelemetryConfig};
+pub use config_warning::ConfigWarning;
 pub use credential_metrics::credential_metrics;
-pub use init::{ACCESS_LOG, Guard, InitError, init};
+pub use init::{ACCESS_LOG, Guard, InitError, check, init};
 pub use metrics::SharedRegistry;
 pub use opentelemetry::KeyValue;
 pub use ops::{OpsGuard, OpsServer, OpsState, serve_ops};

@@ -26,4 +26,4 @@ mod users;
 mod wire;
 
 pub use config::{Config, ConfigError, MetricsConfig, UserConfig};
-pub use running::{Running, StartError, start};
+pub use running::{Running, StartError, check, start};

@@ -82,6 +82,18 @@ pub fn start(config: Config) -> Pin<Box<dyn Future<Output = Result<Running, Star
     Box::pin(open(config))
 }
 
+/// Checks a configuration and the files that it names. Opens no port and writes nothing.
+///
+/// # Errors
+/// As [`start`].
+pub fn check(config: &Config) -> Result<(), StartError> {
+    config.validate()?;
+    let credentials = config.security.load_for(Caller::Operator)?;
+    credentials.operators_guard(config.metrics.listen)?;
+    Users::load(&config.users, &credentials)?;
+    Ok(())
+}
+
 async fn open(config: Config) -> Result<Running, StartError> {
     config.validate()?;
     let credentials = config.security.load_for(Caller::Operator)?;
@@ -180,7 +192,8 @@ fn status(tier: &Tier) -> serde_json::Value {
             "evictions": usage.evictions,
         })
     });
-    json!({"users": users.collect::<Vec<_>>(), "siblings": tier.siblings.status()})
+    json!({"users": users.collect::<Vec<_>>(), "siblings": tier.siblings.status(),
+           "config_warnings": cairn_telemetry::ConfigWarning::all()})
 }
 
 async fn accept(tier: Arc<Tier>, listener: TcpListener, stop: CancellationToken, tasks: TaskTracker) {

@@ -230,12 +230,6 @@ impl EngineConfig {
             let advertised = http_url(&name("advertise"), advertised)?;
             self.check_link_local(&name("advertise"), advertised.host_str())?;
         }
-        if let Some(base) = self.url.trim_end_matches('/').strip_suffix("/v1") {
-            return Err(field(
-                &name("url"),
-                &format!("ends with /v1, which is a part of the engine's API; write {base:?}"),
-            ));
-        }
         if url.scheme() == "https" && self.ca_file.is_none() {
             return Err(field(
                 &name("ca_file"),

@@ -99,7 +99,13 @@ impl Ranks {
                 }
                 _ => {
                     if let Some(old) = self.running.remove(&rank) {
-                        stop(old).await;
+                        // The name changes when an engine begins or ceases to listen outside loopback.
+                        match old.plan.name == plan.name {
+                            true => {
+                                stop(old).await;
+                            }
+                            false => self.remove(old).await,
+                        }
                     }
                     self.start(rank, plan, spec, start);
                 }

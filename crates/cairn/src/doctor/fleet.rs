@@ -35,7 +35,7 @@ const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A replay of lost events normally takes less than this.
 const REPLAY_TIME: Duration = Duration::from_secs(2);
 
-/// A router or an agent.
+/// A router, an agent or a tier.
 pub struct Service {
     /// Base URL.
     pub url: String,
@@ -75,6 +75,7 @@ pub struct Fleet {
     pub index: Option<StatusReply>,
     pub routers: Vec<Service>,
     pub agents: Vec<Service>,
+    pub tiers: Vec<Service>,
     pub engines: Vec<Engine>,
     /// Engines that don't respond, although the user named them or the index has no live worker for them, with the error.
     pub dead: Vec<(String, String)>,
@@ -107,12 +108,13 @@ impl Fleet {
             std::fs::File::open(file)
                 .with_context(|| format!("--engine-api-key-file: cannot read {}", file.display()))?;
         }
-        let (index, routers, agents) = tokio::join!(
+        let (index, routers, agents, tiers) = tokio::join!(
             read_index(&args.index),
             read_services(args, Server::Router, router_urls),
-            read_services(args, Server::Agent, agent_urls(args, &file))
+            read_services(args, Server::Agent, metrics_urls(args.agent.iter().chain(&file.agent))),
+            read_services(args, Server::Agent, metrics_urls(args.tier.iter()))
         );
-        let services = routers.iter().chain(&agents).map(|(url, _)| url.as_str());
+        let services = routers.iter().chain(&agents).chain(&tiers).map(|(url, _)| url.as_str());
         let members = index.as_ref().map_or(&[][..], |index| &index.members);
         fleet.certificates = read_certificates(&args.index, members, services).await;
         match index {
@@ -133,6 +135,7 @@ impl Fleet {
         let is_expected = |url: &str| url != DEFAULT_ROUTER || !args.router.is_empty();
         fleet.routers = fleet.keep(routers, "name another one with --router URL", is_expected);
         fleet.agents = fleet.keep(agents, "name another one with --agent HOST:PORT", |_| true);
+        fleet.tiers = fleet.keep(tiers, "name its metrics port with --tier HOST:PORT", |_| true);
         fleet.read_engines(args, &file).await;
         fleet.read_stores(args, &file).await;
         Ok(fleet)
@@ -363,7 +366,7 @@ async fn read_certificates<'a>(
 /// A status page and the clock of its server.
 type Read = anyhow::Result<(Value, Option<Clock>)>;
 
-fn agent_urls(args: &DoctorArgs, file: &RoleFile) -> Vec<String> {
+fn metrics_urls<'a>(addresses: impl Iterator<Item = &'a String>) -> Vec<String> {
     let scheme = |address: &String| match address.contains("://") {
         true => address.clone(),
         // The metrics port has TLS outside loopback.
@@ -372,7 +375,7 @@ fn agent_urls(args: &DoctorArgs, file: &RoleFile) -> Vec<String> {
         }
         false => format!("https://{address}"),
     };
-    args.agent.iter().chain(&file.agent).map(scheme).collect()
+    addresses.map(scheme).collect()
 }
 
 async fn read_services(args: &DoctorArgs, server: Server, urls: Vec<String>) -> Vec<(String, Read)> {

@@ -40,7 +40,8 @@ impl RoleFile {
         };
         let text = config_file::text(path)?;
         // Files of other roles have keys that an agent's can't have.
-        if let Ok(config) = toml::from_str::<cairn_agent::Config>(&text) {
+        if let Ok(mut config) = toml::from_str::<cairn_agent::Config>(&text) {
+            config.tolerate();
             let listen = config.metrics.listen;
             let scheme = if listen.ip().is_loopback() { "http" } else { "https" };
             return Ok(Self {

@@ -99,8 +99,10 @@ impl RoleConfig {
         } else {
             "http"
         };
+        let mut index: Vec<String> = index.map(str::to_owned).collect();
+        crate::role::lenient::index_paths(&mut index);
         Ok(Self {
-            index: index.map(str::to_owned).collect(),
+            index,
             router: listen.map(|listen| format!("{scheme}://{}", reachable(listen))),
             security,
         })

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cairn_telemetry::TelemetryConfig;
 use serde_json::{Value, json};
 
-use super::{Role, RunningRole};
+use super::{Role, RunningRole, lenient};
 
 /// `cairn index`.
 pub struct IndexRole;
@@ -35,6 +35,16 @@ impl Role for IndexRole {
 
     fn set_cluster_token_file(config: &mut Self::Config, file: PathBuf) {
         config.security.cluster_token_file = Some(file);
+    }
+
+    fn tolerate(config: &mut Self::Config) {
+        config.tolerate();
+    }
+
+    fn check(config: Self::Config) -> anyhow::Result<()> {
+        config.validate()?;
+        config.security.load()?;
+        Ok(())
     }
 
     async fn start(config: Self::Config) -> anyhow::Result<Self::Running> {
@@ -82,6 +92,15 @@ impl Role for AgentRole {
 
     fn set_cluster_token_file(config: &mut Self::Config, file: PathBuf) {
         config.security.cluster_token_file = Some(file);
+    }
+
+    fn tolerate(config: &mut Self::Config) {
+        lenient::index_paths(&mut config.index);
+        config.tolerate();
+    }
+
+    fn check(config: Self::Config) -> anyhow::Result<()> {
+        Ok(cairn_agent::check(config)?)
     }
 
     async fn start(config: Self::Config) -> anyhow::Result<Self::Running> {
@@ -134,6 +153,15 @@ impl Role for RouterRole {
         config.security.cluster_token_file = Some(file);
     }
 
+    fn tolerate(config: &mut Self::Config) {
+        lenient::index_paths(&mut config.index);
+        config.tolerate();
+    }
+
+    fn check(config: Self::Config) -> anyhow::Result<()> {
+        Ok(cairn_router::check(&config)?)
+    }
+
     async fn start(config: Self::Config) -> anyhow::Result<Self::Running> {
         Ok(cairn_router::start(config).await?)
     }
@@ -180,6 +208,10 @@ impl Role for EngineRole {
         config.security.cluster_token_file = Some(file);
     }
 
+    fn check(config: Self::Config) -> anyhow::Result<()> {
+        Ok(cairn_engine_sim::check(&config)?)
+    }
+
     async fn start(config: Self::Config) -> anyhow::Result<Self::Running> {
         Ok(cairn_engine_sim::start(config).await?)
     }
@@ -223,6 +255,10 @@ impl Role for TierRole {
 
     fn set_cluster_token_file(config: &mut Self::Config, file: PathBuf) {
         config.security.cluster_token_file = Some(file);
+    }
+
+    fn check(config: Self::Config) -> anyhow::Result<()> {
+        Ok(cairn_tier::check(&config)?)
     }
 
     async fn start(config: Self::Config) -> anyhow::Result<Self::Running> {

@@ -248,9 +248,8 @@ fn data_dir(wanted: Option<&Path>) -> anyhow::Result<(PathBuf, Option<tempfile::
     let (path, temporary) = match wanted {
         Some(path) => {
             if path.starts_with("~") {
-                bail!(
-                    "--data {}: the shell doesn't replace ~ here; write the whole path",
-                    path.display()
+                output::note(
+                    "warning: --data: ~ is a directory of that name here, not the home directory; write the whole path",
                 );
             }
             std::fs::create_dir_all(path)

@@ -3,9 +3,10 @@
 use std::fmt;
 
 use cairn_blocks::ClusterSeed;
+use cairn_telemetry::ConfigWarning;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Config, ConfigError, invalid};
+use super::{Config, ConfigError, check_address, invalid};
 
 /// Seed of the block keys, written as 16 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,7 +39,7 @@ impl Config {
     /// `node_id_from_hostname` is set.
     ///
     /// # Errors
-    /// [`ConfigError`], with the variable or the setting.
+    /// The host name has no number. An invalid variable is ignored with a warning.
     pub fn apply_environment(&mut self) -> Result<(), ConfigError> {
         let hostname = || rustix::system::uname().nodename().to_string_lossy().into_owned();
         self.apply(|name| std::env::var(name).ok(), hostname)
@@ -49,22 +50,38 @@ impl Config {
         variable: impl Fn(&str) -> Option<String>,
         hostname: impl Fn() -> String,
     ) -> Result<(), ConfigError> {
-        if let Some(text) = variable("CAIRN_NODE_ID") {
-            let id = text.trim().parse();
-            self.node_id = id.map_err(|_| invalid("CAIRN_NODE_ID", format!("`{text}` is not a number")))?;
+        let id = |text: &str| text.parse().ok().filter(|id| *id > 0);
+        if let Some(id) = parsed(&variable, "CAIRN_NODE_ID", "a number from 1", id) {
+            self.node_id = id;
         } else if self.node_id_from_hostname {
             self.node_id = node_id(&hostname())?;
         }
-        if let Some(text) = variable("CAIRN_LISTEN") {
-            let address = text.trim().parse();
-            self.listen =
-                address.map_err(|_| invalid("CAIRN_LISTEN", format!("`{text}` is not an address; write IP:PORT")))?;
+        if let Some(address) = parsed(&variable, "CAIRN_LISTEN", "IP:PORT", |text| text.parse().ok()) {
+            self.listen = address;
         }
-        if let Some(text) = variable("CAIRN_ADVERTISE") {
-            text.trim().clone_into(&mut self.advertise);
+        let address =
+            |text: &str| (text.is_empty() || check_address("advertise", text).is_ok()).then(|| text.to_owned());
+        if let Some(address) = parsed(&variable, "CAIRN_ADVERTISE", "HOST:PORT", address) {
+            self.advertise = address;
         }
         Ok(())
     }
+}
+
+/// The value of a variable, if it is set and valid.
+fn parsed<T>(
+    variable: impl Fn(&str) -> Option<String>,
+    name: &str,
+    form: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Option<T> {
+    let text = variable(name)?;
+    let value = parse(text.trim());
+    if value.is_none() {
+        let problem = format!("`{text}` is invalid, so the configuration file decides");
+        ConfigWarning::new(name, problem, format!("write {form}")).report();
+    }
+    value
 }
 
 /// The number at the end of the first part of a host name, plus 1.
@@ -115,8 +132,11 @@ mod tests {
             (config.node_id, config.listen.port(), config.advertise.as_str()),
             (7, 99, "me:99")
         );
-        let error = config.apply(|_| Some("x".to_owned()), String::new).unwrap_err();
-        assert!(error.to_string().contains("CAIRN_NODE_ID"), "{error}");
+        config.apply(|_| Some("x".to_owned()), || "a-4".to_owned()).unwrap();
+        assert_eq!(
+            (config.node_id, config.listen.port(), &*config.advertise),
+            (5, 99, "me:99")
+        );
     }
 
     #[test]

@@ -304,6 +304,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
         "draining": operator.admission.is_draining(),
         "in_flight": operator.admission.in_flight(),
         "reservations": reservations,
+        "config_warnings": cairn_telemetry::ConfigWarning::all(),
         "view": {
             "state": format!("{:?}", view.state()).to_lowercase(),
             "node": view.node(),

@@ -1,0 +1,77 @@
+//! Wrong settings with which a process runs all the same, because an earlier release did or a platform injects them.
+//!
+//! Like its log, the list belongs to the process. Each role serves it in its status, `cairn doctor` repeats it, and
+//! `--check-config` fails unless it is empty.
+
+use std::fmt;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+/// Target of the log lines. The log filter doesn't apply to them, because it may be the wrong setting.
+pub(crate) const TARGET: &str = "cairn::config";
+
+/// At most one for each setting.
+static WARNINGS: Mutex<Vec<ConfigWarning>> = Mutex::new(Vec::new());
+
+/// A wrong setting that doesn't end the process.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[must_use = "report it"]
+pub struct ConfigWarning {
+    /// Key in the configuration file, or environment variable.
+    pub setting: String,
+    /// What is wrong, and what the process does instead. Never has a secret.
+    pub problem: String,
+    /// What to change.
+    pub remedy: String,
+    /// Whether it can cost requests or cache hits.
+    pub costly: bool,
+}
+
+impl ConfigWarning {
+    /// A warning that costs neither requests nor cache hits.
+    pub fn new(setting: impl Into<String>, problem: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self {
+            setting: setting.into(),
+            problem: problem.into(),
+            remedy: remedy.into(),
+            costly: false,
+        }
+    }
+
+    /// Marks it as one that can cost requests or cache hits.
+    pub fn costly(self) -> Self {
+        Self { costly: true, ..self }
+    }
+
+    /// Makes this the warning of its setting, and logs it if it is new. [`crate::init`] logs those from before it.
+    pub fn report(self) {
+        let mut warnings = WARNINGS.lock();
+        if !warnings.contains(&self) {
+            self.log();
+            warnings.retain(|known| known.setting != self.setting);
+            warnings.push(self);
+        }
+    }
+
+    /// Removes the warning of a setting.
+    pub fn withdraw(setting: &str) {
+        WARNINGS.lock().retain(|known| known.setting != setting);
+    }
+
+    /// The warnings of this process.
+    #[must_use]
+    pub fn all() -> Vec<Self> {
+        WARNINGS.lock().clone()
+    }
+
+    pub(crate) fn log(&self) {
+        tracing::warn!(target: TARGET, "{self}");
+    }
+}
+
+impl fmt::Display for ConfigWarning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}; {}", self.setting, self.problem, self.remedy)
+    }
+}
