@@ -80,8 +80,12 @@ fn engines_on_several_hosts_are_found_at_their_own_addresses_needs_netns() {
     let closed = "listen = \"127.0.0.1:8000\"\nmodel = \"cairn-demo\"\n";
     processes.push(hosts.start(3, at, "engine-3", "engine", closed));
     let third = start_agent(3);
-    let expected = ["http://10.77.1.2:8000", "http://10.77.2.2:8000"];
-    eventually_blocking("both workers are exact", || {
+    let expected = [
+        "http://10.77.1.2:8000",
+        "http://10.77.2.2:8000",
+        "http://127.0.0.1:8000",
+    ];
+    eventually_blocking("all workers are exact", || {
         let workers = workers(&hosts, &secrets);
         let mut exact: Vec<&str> = workers
             .iter()
@@ -91,11 +95,10 @@ fn engines_on_several_hosts_are_found_at_their_own_addresses_needs_netns() {
         exact.sort_unstable();
         exact == expected
     });
-    eventually_blocking("the third agent says why its engine is missing", || {
+    eventually_blocking("the third agent warns", || {
         let log = third.logged();
         log.contains("listens on loopback only") && log.contains("--host 0.0.0.0")
     });
-    assert_eq!(workers(&hosts, &secrets).len(), 2);
 
     let router = format!(
         "listen = \"127.0.0.1:8080\"\nindex = [\"https://127.0.0.1:7400\"]\npolicy = \"round-robin\"\n\
@@ -106,7 +109,7 @@ fn engines_on_several_hosts_are_found_at_their_own_addresses_needs_netns() {
     eventually_blocking("the router reaches both engines", || {
         let status = hosts.json(0, "https://127.0.0.1:8080/cairn/status", None)?;
         let workers = status["workers"].as_array()?;
-        (workers.len() == 2 && workers.iter().all(|worker| worker["eligible"] == true)).then_some(())
+        (workers.iter().filter(|worker| worker["eligible"] == true).count() == 2).then_some(())
     });
     for seed in 0..4 {
         let body = chat("system", &prose(seed, 50), false);

@@ -69,44 +69,6 @@ fn non_loopback_listen_requires_token_and_tls() {
 }
 
 #[test]
-fn settings_that_would_silently_do_something_else_are_rejected() {
-    let index = "listen = \"127.0.0.1:0\"\n";
-    // `verbose` would be taken for the name of a module, and every message be switched off.
-    assert_rejected(
-        "index",
-        &format!("{index}[telemetry]\nlog = \"verbose\"\n"),
-        &["verbose", "debug"],
-    );
-    // A directory with the name `~` would be made.
-    assert_rejected(
-        "index",
-        &format!("{index}data_dir = \"~/data\"\n"),
-        &["line 2", "~", "whole path"],
-    );
-    assert_contains!(
-        run_error(&["up", "--port", "0", "--data", "~/cairn"]),
-        "~/cairn",
-        "whole path"
-    );
-    assert_contains!(
-        run_error(&["index", "snapshot", "save", "-", "--index", "127.0.0.1:1"]),
-        "name"
-    );
-}
-
-#[test]
-fn router_with_an_unusable_index_address_doesnt_start() {
-    for (address, remedy) in [
-        ("http://127.0.0.1", "port"),
-        ("http://127.0.0.1:7400/v1", "host:port"),
-        ("https://10.99.0.1:7400", "cluster_token_file"),
-    ] {
-        let config = format!("listen = \"127.0.0.1:0\"\nindex = [\"{address}\"]\n");
-        assert_rejected("router", &config, &[remedy]);
-    }
-}
-
-#[test]
 fn configuration_and_trace_can_come_from_standard_input() {
     use std::io::Write;
     use std::process::Stdio;

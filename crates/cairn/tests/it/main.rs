@@ -4,6 +4,7 @@
 mod backup;
 mod bench_cluster;
 mod bench_live;
+mod config_warnings;
 mod credentials;
 mod engine_load;
 mod engines;
@@ -22,3 +23,4 @@ mod support;
 mod telemetry;
 mod tier;
 mod traces;
+mod version;

@@ -107,17 +107,17 @@ fn interrupted_replay_prints_a_partial_result() {
 }
 
 #[test]
-fn calibrate_writes_no_costs_that_explain_too_little() {
+fn calibrate_warns_of_costs_that_explain_too_little() {
     let folder = tempfile::tempdir().unwrap();
     // All steps take no time, so only the network and the HTTP server are measured.
     let config = "[timing]\nspeed = 0.0\n[events]\nenabled = false\n";
     let (_engine, url) = roles::engine(folder.path(), "engine", config);
     let file = folder.path().join("timing.json");
-    let output = file.to_str().unwrap();
-    let error = run_error(&["calibrate", "--engine", &url, "--repeat", "1", "--output", output]);
-    assert!(
-        error.contains("explain only") || error.contains("measure decoding"),
-        "{error}"
-    );
-    assert!(!file.exists());
+    let mut command = crate::support::cairn(&["calibrate", "--engine", &url, "--repeat", "1", "--output"]);
+    let output = command.arg(&file).output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    // Tokens that arrive all at once give no costs at all.
+    let has_costs = !error.contains("measure decoding");
+    let outcome = [output.status.success(), file.exists(), error.contains("explain only")];
+    assert_eq!(outcome, [has_costs; 3], "{error}");
 }
