@@ -1,6 +1,5 @@
 //! The agent's configuration: its engines, index nodes, intervals and limits.
 
-mod default_text;
 mod engine;
 mod kubernetes;
 mod lenient;
@@ -11,6 +10,7 @@ use std::path::PathBuf;
 
 use cairn_net::security::{Security, SecurityError};
 use cairn_telemetry::TelemetryConfig;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use engine::{EngineConfig, EngineTypeConfig, EventsAt, EventsConfig, RoleConfig};
@@ -23,34 +23,37 @@ pub const MAX_ENGINES: usize = 256;
 pub const MAX_INDEX_NODES: usize = 64;
 
 /// The agent's configuration file.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Directory for the agent's id and its checkpoints.
+    /// Directory for the agent's id and its checkpoints. Each agent needs its own.
     pub data_dir: PathBuf,
     /// Index nodes as `http://host:port`. The agent uses one at a time and switches to the next one if it fails.
     pub index: Vec<String>,
     /// File with the API key of all engines that have no `api_key_file` of their own.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(example = "/etc/cairn/engine-key")]
     pub engine_api_key_file: Option<PathBuf>,
     /// The agent's id and host name.
     pub agent: Identity,
-    /// The engines whose events and load the agent reports.
+    /// The engines whose events and load the agent reports. `url` is enough: the agent reads the rest from the engine.
     #[serde(rename = "engine")]
     pub engines: Vec<EngineConfig>,
-    /// Stores of KV chunks that engines share.
+    /// Stores of KV chunks that engines write to through LMCache: `cairn tier`, Redis or Valkey, also as a cluster. One agent
+    /// is enough for each store. It needs the store's keyspace events: `notify-keyspace-events E$gxe`.
     #[serde(rename = "store", skip_serializing_if = "Vec::is_empty")]
     pub stores: Vec<StoreConfig>,
-    /// Which Pods are engines. `None`: the agent serves the configured engines only.
+    /// Finds engines among the Pods of a Kubernetes cluster. The section alone is enough in a Pod whose service account may
+    /// list and watch Pods. Only Pods that are ready get requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<KubernetesConfig>,
-    /// Intervals.
+    /// Intervals in milliseconds.
     pub poll: Poll,
     /// Memory and disk limits.
     pub limits: Limits,
-    /// Cluster token and TLS files.
+    /// Tokens and TLS. Required if the metrics port or an index node isn't on a loopback address.
     pub security: Security,
-    /// Metrics port. `[ops]` is the older name of the section.
+    /// Metrics port.
     #[serde(alias = "ops")]
     pub metrics: MetricsConfig,
     /// Logs and traces.
@@ -58,7 +61,7 @@ pub struct Config {
 }
 
 /// The `[agent]` section.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Identity {
     /// Stable id. Empty: the host name plus a random part that is kept in `data_dir`.
@@ -71,7 +74,7 @@ pub struct Identity {
 }
 
 /// The `[poll]` section: intervals in milliseconds. The names without `_interval` are older ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Poll {
     /// Interval at which each engine's metrics and health are read.
@@ -100,7 +103,7 @@ impl Default for Poll {
 }
 
 /// The `[limits]` section.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
     /// Maximum size of an event message in bytes. Larger ones are skipped and counted.
@@ -123,7 +126,7 @@ impl Default for Limits {
 }
 
 /// The `[metrics]` section.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct MetricsConfig {
     /// Address of the HTTP port for `/metrics`, `/livez`, `/readyz` and `/status`. Port 0: any free port.
@@ -174,12 +177,6 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// The default configuration as TOML, with a comment on each setting.
-    #[must_use]
-    pub fn commented_default() -> String {
-        default_text::commented()
-    }
-
     /// Checks all values. Opens no file and no connection.
     ///
     /// # Errors
@@ -397,14 +394,6 @@ mod tests {
     }
 
     #[test]
-    fn commented_default_equals_default() {
-        let text = Config::commented_default();
-        let config: Config = toml::from_str(&text).unwrap();
-        assert_eq!(config, Config::default());
-        config.validate().unwrap();
-    }
-
-    #[test]
     fn engine_sections_are_read() {
         let config: Config = toml::from_str(
             r#"
@@ -526,13 +515,5 @@ mod tests {
         assert_eq!((poll.audit_interval_ms, poll.checkpoint_interval_ms), (303, 404));
         assert_eq!(config.metrics.listen, SocketAddr::from(([127, 0, 0, 1], 9)));
         check_rejected("[poll]\nload_ms = 101\nload_interval_ms = 102", "duplicate field");
-    }
-
-    #[test]
-    fn printed_config_has_only_new_names() {
-        let text = Config::commented_default();
-        for name in ["load_ms", "discovery_ms", "audit_ms", "checkpoint_ms", "[ops]"] {
-            assert!(!text.contains(name), "{name}");
-        }
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use cairn_cli::{config_file, output};
+use cairn_cli::{config_file, output, settings};
 use cairn_telemetry::{ConfigWarning, TelemetryConfig};
 use clap::Args;
 use serde::de::DeserializeOwned;
@@ -59,12 +59,10 @@ pub trait Role {
     /// Worker threads of the runtime; 0: one per core.
     const THREADS: usize;
     /// Its configuration.
-    type Config: DeserializeOwned;
+    type Config: DeserializeOwned + schemars::JsonSchema;
     /// The role once started.
     type Running: RunningRole;
 
-    /// The default configuration with comments.
-    fn commented_default() -> String;
     /// The telemetry section of a configuration.
     fn telemetry(config: &Self::Config) -> &TelemetryConfig;
     /// Name of this process in traces, unique among processes of the same role.
@@ -112,7 +110,7 @@ pub fn run<R: Role>(args: RoleArgs) -> anyhow::Result<()> {
 /// Runs a role whose arguments change its configuration.
 fn run_with<R: Role>(args: RoleArgs, change: impl FnOnce(&mut R::Config)) -> anyhow::Result<()> {
     if args.print_config {
-        output::line(R::commented_default().trim_end());
+        output::line(settings::commented::<R::Config>().trim_end());
         return Ok(());
     }
     let Some(path) = args.check_config.iter().flatten().chain(&args.config).next() else {
@@ -159,7 +157,7 @@ pub fn read_config<R: Role>(path: &Path) -> anyhow::Result<R::Config> {
     if let Ok(table) = toml::from_str(&text) {
         lenient::home_paths("", &toml::Value::Table(table));
     }
-    config_file::parse(&text, &R::commented_default()).with_context(|| {
+    config_file::parse(&text, &settings::commented::<R::Config>()).with_context(|| {
         format!(
             "the configuration {} is invalid; `cairn {} --print-config` lists all keys",
             path.display(),

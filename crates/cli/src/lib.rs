@@ -8,6 +8,7 @@ pub mod output;
 pub mod progress;
 mod random_prompt;
 pub mod role_process;
+pub mod settings;
 mod tokenizer;
 mod trace;
 

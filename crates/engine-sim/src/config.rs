@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use cairn_net::security::{Security, SecurityError};
 use cairn_replay::engine_model::{CpuStorePolicy, CpuTierConfig, InvalidModel, ModelConfig, Timing};
 use cairn_telemetry::TelemetryConfig;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::events::{EventFormat, HashFormat};
@@ -31,7 +32,7 @@ const LOOPBACK_EVENTS: &str = "a loopback address: this socket supports neither 
 const KEY_FOR_REMOTE: &str = "false, or a key in [security] cluster_token_file that other hosts have to send";
 
 /// Configuration of a simulated engine.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Address of the OpenAI and control endpoints. Port 0 picks a free port.
@@ -41,7 +42,8 @@ pub struct Config {
     pub allow_remote: bool,
     /// Model name that requests use.
     pub model: String,
-    /// Directory with `tokenizer.json` and the other tokenizer files. `None`: a small built-in tokenizer.
+    /// Directory with `tokenizer.json` and the other tokenizer files. Unset: a small built-in tokenizer.
+    #[schemars(example = "/models/llama")]
     pub tokenizer: Option<PathBuf>,
     /// Whether `/v1/chat/completions/render` returns the token ids of chats (vLLM's `--enable-scale-out`).
     pub scale_out: bool,
@@ -69,14 +71,15 @@ pub struct Config {
     pub transfer: TransferConfig,
     /// LoRA adapters loaded at startup.
     pub adapters: Vec<AdapterConfig>,
-    /// Cluster token and TLS files.
+    /// Token, certificate and key. Required if `listen` isn't a loopback address. Clients send the token as the engine's API
+    /// key.
     pub security: Security,
     /// Log and trace settings.
     pub telemetry: TelemetryConfig,
 }
 
 /// KV cache of each rank.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct CacheConfig {
     /// Block size in tokens.
@@ -85,9 +88,10 @@ pub struct CacheConfig {
     pub gpu_blocks: u32,
     /// Blocks of the host-memory tier. 0: no such tier.
     pub cpu_blocks: u32,
-    /// When blocks are copied to the host-memory tier.
+    /// When blocks are copied to the host-memory tier: `on-store`, `on-second-use` or `on-eviction`.
+    #[schemars(with = "String")]
     pub cpu_store: CpuStorePolicy,
-    /// Blocks that the host-memory tier stores and loads at once.
+    /// Blocks that the host-memory tier stores and loads at once, like `blocks_per_chunk` of vLLM's offloading connector.
     pub cpu_chunk_blocks: u32,
     /// Whether requests reuse cached prefixes.
     pub prefix_caching: bool,
@@ -98,7 +102,7 @@ pub struct CacheConfig {
 }
 
 /// Scheduler limits.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct SchedulerConfig {
     /// Maximum number of tokens computed per step.
@@ -121,39 +125,44 @@ pub enum Profile {
 }
 
 /// Speed of the simulated hardware.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct TimingConfig {
-    /// Hardware to simulate.
+    /// Hardware to simulate: `llama-8b-h100` or `llama-70b-8gpu`.
+    #[schemars(with = "String")]
     pub profile: Profile,
     /// Speed relative to that hardware. 0: responses take no time.
     pub speed: f64,
-    /// Costs that replace those of the profile.
+    /// Costs in seconds that replace those of the profile.
+    #[schemars(with = "serde_json::Value", example = Timing::llama_8b_h100())]
     pub custom: Option<Timing>,
 }
 
 /// Length and content of responses.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ResponsesConfig {
     /// Minimum output length in tokens.
     pub tokens_min: u32,
-    /// Maximum output length in tokens.
+    /// Maximum output length in tokens. The prompt determines the length between both.
     pub tokens_max: u32,
     /// Whether responses include `usage.prompt_tokens_details`.
     pub prompt_tokens_details: bool,
 }
 
 /// KV event publishing.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct EventsConfig {
     /// Whether the engine publishes KV events.
     pub enabled: bool,
-    /// Engine version whose event format is used.
+    /// Engine version whose event format is used: `vllm-0.9`, `vllm-0.10.2`, `vllm-0.14`, `vllm-0.17`, `vllm-0.20`, `vllm-0.22`
+    /// to `vllm-0.24`, `vllm-0.26`, `vllm-0.27`, `vllm-0.29` to `vllm-0.33`, `sglang-0.5.23` or `dynamo-1.6.1`.
     #[serde(alias = "wire")]
+    #[schemars(with = "String")]
     pub event_format: EventFormat,
-    /// Encoding of block hashes.
+    /// Encoding of block hashes: `int` (64 bits) or `bytes` (32 bytes).
+    #[schemars(with = "String")]
     pub hashes: HashFormat,
     /// Endpoint on which rank 0 publishes. Rank r uses this port plus r. Port 0 picks a free port for each rank.
     pub endpoint: String,
@@ -171,7 +180,7 @@ pub struct EventsConfig {
 }
 
 /// KV transfers between prefill and decode engines.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct TransferConfig {
     /// Whether requests with `kv_transfer_params` transfer KV blocks.
@@ -184,10 +193,11 @@ pub struct TransferConfig {
 }
 
 /// A LoRA adapter.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AdapterConfig {
     /// Model name that requests use for the adapter.
+    #[schemars(example = &"sql")]
     pub name: String,
     /// Path of its weights. The simulator reports the path and never reads it.
     #[serde(default)]
@@ -224,12 +234,6 @@ impl Config {
         let config: Self = toml::from_str(text).map_err(Box::new)?;
         config.validate()?;
         Ok(config)
-    }
-
-    /// The default configuration as commented TOML.
-    #[must_use]
-    pub fn commented_default() -> String {
-        default::commented()
     }
 
     /// Checks value ranges, listener addresses, and that the longest request fits into the cache.
@@ -380,15 +384,12 @@ impl Config {
 mod tests {
     use super::*;
 
-    /// Checks that a field can be set under its `old` and its `new` name, and that only `new` is documented. `file`
+    /// Checks that a field can be set under its `old` and its `new` name. `file`
     /// returns a configuration file that uses the given name.
     fn check_alias(old: &str, new: &str, file: impl Fn(&str) -> String) {
         let config = Config::from_toml(&file(old)).unwrap();
         assert_eq!(config, Config::from_toml(&file(new)).unwrap());
         assert_ne!(config, Config::default());
-        let documented = Config::commented_default();
-        assert!(documented.lines().any(|line| line.starts_with(new)));
-        assert!(!documented.lines().any(|line| line.starts_with(old)));
     }
 
     #[test]

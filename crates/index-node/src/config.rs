@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use cairn_blocks::ChunkRule;
 use cairn_net::security::{Security, SecurityError};
 use cairn_telemetry::{ConfigWarning, TelemetryConfig};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use environment::KeySeed;
@@ -21,47 +22,54 @@ const HOST_BYTES_MAX: usize = 253;
 const CLUSTER_BYTES_MAX: usize = 128;
 
 /// A member of a new cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InitialMember {
     /// Its node id.
+    #[schemars(example = 1)]
     pub id: u64,
     /// Address at which other nodes reach it: `host:port`.
+    #[schemars(example = "127.0.0.1:7400")]
     pub address: String,
 }
 
 /// Configuration of an index node. The aliases are the names of earlier versions.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// Name of the cluster. A data directory belongs to one cluster forever.
     pub cluster: String,
-    /// Id of this node, from 1.
+    /// Id of this node, from 1. `CAIRN_NODE_ID` overrides it.
     pub node_id: u64,
     /// Take the id from the number at the end of the host name, plus 1: host `cairn-index-2` is node 3.
     pub node_id_from_hostname: bool,
-    /// gRPC address for agents, routers, tools and other index nodes.
+    /// gRPC address for agents, routers, tools and other index nodes. `CAIRN_LISTEN` overrides it.
     pub listen: SocketAddr,
-    /// Address at which others reach `listen`, `host:port`. Empty: the address of this node in `initial_members`, or
-    /// the bound address if it isn't listed.
+    /// Address at which others reach `listen`, `host:port`. Empty: the address of this node in `initial_members`, or the bound
+    /// address if it isn't listed. `CAIRN_ADVERTISE` overrides it.
     pub advertise: String,
     /// Directory for log and snapshots.
     pub data_dir: PathBuf,
-    /// Address of `/metrics`, `/livez` and `/readyz`. `None`: not served.
+    /// Address of `/metrics`, `/livez` and `/readyz`. Unset: not served.
     #[serde(alias = "ops_listen")]
+    #[schemars(example = "127.0.0.1:7401")]
     pub metrics_listen: Option<SocketAddr>,
-    /// Address of the coordinator API for LMCache's servers. `None`: not served.
+    /// Address of the coordinator API for LMCache's servers. Unset: not served. Start them with `--coordinator-url
+    /// http://127.0.0.1:9300 --coordinator-event-reporting`. With files under `[security]`, the URL is
+    /// `https://lmcache:TOKEN@HOST:9300` with the agents' token.
+    #[schemars(example = "127.0.0.1:9300")]
     pub lmcache_listen: Option<SocketAddr>,
-    /// How LMCache's servers divide prompts into chunks, and name them.
+    /// `--chunk-size` and `--hash-algorithm` of LMCache's servers.
     pub lmcache_chunks: String,
-    /// The members of the cluster, including this node; empty for a cluster of one node. They form the cluster in any order
-    /// of starting, and find each other here if their addresses changed.
+    /// The members of the cluster, including this node; empty for a cluster of one node. They form the cluster in any order of
+    /// starting, and find each other here if their addresses changed. A node that isn't a member yet joins the running cluster.
     #[serde(alias = "peers")]
     pub initial_members: Vec<InitialMember>,
     /// A new node waits until `cairn members add` adds it to a running cluster, instead of forming or joining one.
     pub join: bool,
-    /// Seed of the block keys of a new cluster. `None`: random. With the seed of a lost cluster, a new one accepts the
-    /// agents' mirrors.
+    /// Seed of the block keys of a new cluster, 16 hexadecimal digits. Unset: random. `cairn index snapshot status` prints the
+    /// seed of a saved index; with it, a new cluster accepts the agents' mirrors.
+    #[schemars(with = "Option<String>", example = "00c0ffee00c0ffee")]
     pub key_seed: Option<KeySeed>,
     /// The lease of an agent expires after this time without a message, in milliseconds.
     pub lease_ms: u32,
@@ -69,14 +77,14 @@ pub struct Config {
     pub lease_grace_ms: u32,
     /// Longest time that the leader collects batches for one log entry, in milliseconds.
     pub batch_window_ms: u64,
-    /// Interval of the leader's heartbeats, in milliseconds.
+    /// Interval of the leader's heartbeats, in milliseconds (20 to 250).
     #[serde(alias = "heartbeat_ms")]
     pub heartbeat_interval_ms: u64,
     /// Time without a heartbeat after which a follower starts an election, in milliseconds. The actual timeout is
     /// random, between this value and twice this value.
     #[serde(alias = "election_ms")]
     pub election_timeout_ms: u64,
-    /// Log newer than this is kept after a snapshot, in seconds.
+    /// Log newer than this is kept after a snapshot, in seconds (at least 60).
     #[serde(alias = "keep_log_s")]
     pub log_retention_s: u64,
     /// Above this size the oldest log is purged after a snapshot even if it is newer, in MiB.
@@ -95,7 +103,7 @@ pub struct Config {
     /// New formats are written once all members and routers have supported them for this long, in seconds. Until then, the
     /// previous release can be started again.
     pub feature_level_delay_s: u64,
-    /// Cluster token and TLS.
+    /// Tokens and TLS. Required outside loopback. All index nodes have the same cluster token.
     pub security: Security,
     /// Traces and logs.
     pub telemetry: TelemetryConfig,
@@ -360,90 +368,7 @@ impl Config {
         }
         Ok(())
     }
-
-    /// A configuration file with every setting, its default value and a comment.
-    #[must_use]
-    pub fn commented_default() -> String {
-        format!("{COMMENTED}\n{}", TelemetryConfig::COMMENTED)
-    }
 }
-
-const COMMENTED: &str = r#"# Name of the cluster. A data directory belongs to one cluster forever.
-cluster = "cairn"
-# Id of this node, from 1. CAIRN_NODE_ID overrides it.
-node_id = 1
-# true: take the id from the number at the end of the host name, plus 1, so that host cairn-index-2 is node 3.
-node_id_from_hostname = false
-# gRPC address for agents, routers, tools and other index nodes. Outside loopback, [security] must be complete.
-# CAIRN_LISTEN overrides it.
-listen = "127.0.0.1:7400"
-# Address at which others reach it, host:port. Empty: the address of this node in initial_members, or the bound address.
-# CAIRN_ADVERTISE overrides it.
-advertise = ""
-# Directory for log and snapshots.
-data_dir = "cairn-index-data"
-# Address of /metrics, /livez and /readyz. Not served by default.
-# metrics_listen = "127.0.0.1:7401"
-# Address of the coordinator API for LMCache's multiprocess servers, so that they report their caches. Not served by default.
-# Start them with --coordinator-url http://127.0.0.1:9300 --coordinator-event-reporting. With files under [security], the
-# URL is https://lmcache:TOKEN@HOST:9300 with the agents' token.
-# lmcache_listen = "127.0.0.1:9300"
-# --chunk-size and --hash-algorithm of these servers.
-lmcache_chunks = "chunk=256; hash=blake3"
-# true: a new node waits until `cairn members add` adds it to a running cluster, instead of forming or joining one.
-join = false
-# Seed of the block keys of a new cluster, 16 hexadecimal digits. Random by default. `cairn index snapshot status` prints
-# the seed of a saved index; with it, a new cluster accepts the agents' mirrors.
-# key_seed = "00c0ffee00c0ffee"
-# The lease of an agent expires after this time without a message, in milliseconds.
-lease_ms = 10000
-# Time between the expiry of a lease and the removal of the agent's blocks, in milliseconds.
-lease_grace_ms = 60000
-# Longest time that the leader collects batches for one log entry, in milliseconds.
-batch_window_ms = 5
-# Interval of the leader's heartbeats, in milliseconds (20 to 250).
-heartbeat_interval_ms = 200
-# Time without a heartbeat after which a follower starts an election, in milliseconds. The actual timeout is random,
-# between this value and twice this value.
-election_timeout_ms = 1000
-# A snapshot is taken after this much log, in MiB.
-snapshot_threshold_mib = 256
-# Log newer than this is kept after a snapshot, in seconds (at least 60).
-log_retention_s = 90
-# Above this size the oldest log is purged after a snapshot even if it is newer, in MiB.
-log_retention_max_mib = 1024
-# With less free disk space, the node doesn't start and accepts no writes, in MiB.
-min_free_disk_mib = 64
-# The node accepts no writes when its data directory has this size, in MiB. 0: no limit.
-disk_quota_mib = 0
-# /readyz succeeds while reads on this node lack nothing that was committed earlier than this, in milliseconds.
-max_read_lag_ms = 2000
-# New formats are written once all members and routers have supported them for this long, in seconds. Until then, the
-# previous release can be started again.
-feature_level_delay_s = 60
-
-# The members of the cluster, including this node. Not needed for a cluster of one node. They can start in any order. A node
-# that isn't a member yet joins the running cluster.
-# [[initial_members]]
-# id = 1
-# address = "127.0.0.1:7400"
-
-[security]
-# All files here are read again when they change, without a restart.
-# File with the cluster token, the same on every index node. It admits every call. A token has at least 16 printable
-# characters. A token file may have several, one a line: all are accepted, and the first one is sent.
-# cluster_token_file = "/etc/cairn/token"
-# Tokens that admit only what agents, routers and operators need. Without them, all use the cluster token.
-# agent_token_file = "/etc/cairn/agent-token"
-# router_token_file = "/etc/cairn/router-token"
-# operator_token_file = "/etc/cairn/operator-token"
-# TLS certificate and key of this node, and the authorities for the certificates of others; PEM files.
-# tls_cert_file = "/etc/cairn/tls.pem"
-# tls_key_file = "/etc/cairn/tls.key"
-# tls_ca_file = "/etc/cairn/ca.pem"
-# true: all callers need a client certificate that an authority in tls_ca_file signed.
-tls_require_client_cert = false
-"#;
 
 #[cfg(test)]
 mod tests {
@@ -464,19 +389,12 @@ mod tests {
 
     fn check_rejected(change: impl FnOnce(&mut Config), words: &[&str]) {
         let mut config = three();
+        config.validate().unwrap();
         change(&mut config);
         let message = config.validate().unwrap_err().to_string();
         for word in words {
             assert!(message.contains(word), "{message} should contain {word}");
         }
-    }
-
-    #[test]
-    fn commented_default_equals_the_default() {
-        let parsed: Config = toml::from_str(&Config::commented_default()).unwrap();
-        assert_eq!(parsed, Config::default());
-        parsed.validate().unwrap();
-        three().validate().unwrap();
     }
 
     #[test]

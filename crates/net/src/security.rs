@@ -27,6 +27,7 @@ mod watch;
 
 use std::path::{Path, PathBuf};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use access::Guarded;
@@ -50,26 +51,38 @@ pub const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The `[security]` section of every role's configuration.
 ///
 /// A token file has one token a line. All are accepted, and the first one is sent.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Security {
-    /// File with the cluster token, which admits every call.
+    /// File with the cluster token, which admits every call. A token has at least 16 printable characters. A token file may
+    /// have several, one a line: all are accepted, and the first one is sent. All files of this section are read again when
+    /// they change.
+    #[schemars(example = "/etc/cairn/token")]
     pub cluster_token_file: Option<PathBuf>,
     /// File with the agents' token. Agents send it instead of the cluster token; index nodes accept it.
+    #[schemars(example = "/etc/cairn/agent-token")]
     pub agent_token_file: Option<PathBuf>,
     /// File with the routers' token. Routers send it instead of the cluster token; index nodes accept it.
+    #[schemars(example = "/etc/cairn/router-token")]
     pub router_token_file: Option<PathBuf>,
-    /// File with the operators' token, for operator commands and the metrics port.
+    /// File with the operators' token, for operator commands and for the metrics port, which also accepts the cluster token.
+    #[schemars(example = "/etc/cairn/operator-token")]
     pub operator_token_file: Option<PathBuf>,
-    /// PEM certificate chain of this host.
+    /// PEM certificate chain of this host, for its ports and for servers that require a client certificate.
+    #[schemars(example = "/etc/cairn/tls.pem")]
     pub tls_cert_file: Option<PathBuf>,
     /// PEM private key of that certificate.
+    #[schemars(example = "/etc/cairn/tls.key")]
     pub tls_key_file: Option<PathBuf>,
-    /// PEM certificates of the authorities that sign the certificates of other hosts.
+    /// PEM certificates of the authorities for other hosts: index nodes, a router's https engines, a tier's siblings.
+    #[schemars(example = "/etc/cairn/ca.pem")]
     pub tls_ca_file: Option<PathBuf>,
-    /// Whether ports for other Cairn processes require a client certificate that an authority in `tls_ca_file` signed.
+    /// Whether an index node's port and metrics ports require a client certificate that an authority in `tls_ca_file` signed.
+    /// `/livez` and `/readyz` need none.
     pub tls_require_client_cert: bool,
-    /// Routers: PEM certificates of authorities. If set, `listen` requires a client certificate that one of them signed.
+    /// Routers only: PEM certificates of authorities. If set, `listen` requires a client certificate that one of them signed,
+    /// also for `/livez` and `/readyz`.
+    #[schemars(example = "/etc/cairn/clients.pem")]
     pub tls_client_ca_file: Option<PathBuf>,
 }
 

@@ -7,17 +7,19 @@ use cairn_index::Role;
 use cairn_routing::PolicyConfig;
 use cairn_telemetry::{ConfigWarning, TelemetryConfig};
 use cairn_tokens::ContentFormatOption;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::runtime::io_threads::IO_THREADS_MAX;
 
 /// The configuration of a router.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Address for client connections.
     pub listen: String,
-    /// Address of the metrics port; empty for none. `listen` serves the same paths.
+    /// Address of the metrics port (`/metrics`, `/status`, `/livez`, `/readyz`); empty for none. `listen` serves all but
+    /// `/status`, too.
     #[serde(alias = "ops_listen")]
     pub metrics_listen: String,
     /// Name of this router in logs and reservations; empty for a random one.
@@ -28,28 +30,32 @@ pub struct Config {
     pub index: Vec<String>,
     /// Engines that get requests even if they aren't registered in the index.
     pub engine: Vec<EngineConfig>,
-    /// File with the API key of engines without one under `engine`; empty for none.
+    /// File with the API key of engines without one under `engine`; empty for none. The router uses it for its own requests and
+    /// those of tenants. Other clients send the engines' key themselves.
     pub engine_api_key_file: String,
-    /// Settings of single pools.
+    /// Settings of single pools. Those for chat templates change the tokens of a chat, so they must equal the engines' flags.
     pub pool: Vec<PoolConfig>,
-    /// Tenants. If there are none, the router uses `cache_salt` as clients send it.
+    /// Tenants. The router replaces the `cache_salt` of their requests by one that no other tenant can get. If there are none,
+    /// it uses `cache_salt` as clients send it.
     pub tenant: Vec<TenantConfig>,
-    /// Tokenizer directory of pools without one under `pool`; empty to search for it.
+    /// Directory with the `tokenizer.json` of pools without one under `pool`. Empty: the engines' model directory, if it exists
+    /// on this host, or the local cache of Hugging Face.
     pub tokenizer: String,
     /// Routing policy of pools for which neither `pool` nor the cluster sets one.
     pub policy: String,
-    /// A policy that is evaluated and recorded for each request, but never used to route; empty for none.
+    /// A policy that is evaluated and recorded for each request, but never used to route; empty for none. Options follow its
+    /// name, as in `prefix:prefix_length=8192`.
     #[serde(alias = "shadow")]
     pub shadow_policy: String,
     /// Whether the header `x-cairn-policy` may select the policy of a request.
     pub allow_policy_header: bool,
     /// Directory for state that survives a restart (the last known engines); empty for none.
     pub data_dir: String,
-    /// File with the operator token. Without it, only loopback clients may use the operator endpoints.
+    /// File with the operators' token for `/cairn/...` and `/metrics`. Empty: only clients on this host may use these paths.
     pub operator_token_file: String,
     /// Whether operators get routing details in response headers if they send `x-cairn-debug: 1`.
     pub decision_headers: bool,
-    /// Whether to log a line for each request.
+    /// Whether to log a line for each request, with its tokens, times and retries, in the format of `log_format`.
     pub access_log: bool,
     /// Largest accepted request body in bytes.
     pub max_body_bytes: usize,
@@ -59,11 +65,12 @@ pub struct Config {
     pub body_timeout_ms: u64,
     /// Maximum number of client connections; further ones wait to be accepted.
     pub max_connections: usize,
-    /// Time in ms after which an idle client connection is closed.
+    /// Time in ms after which an idle client connection is closed. Keep it longer than the idle time of a load balancer before
+    /// the router, which is 60 s for most.
     pub idle_timeout_ms: u64,
     /// Origins whose web pages may send requests, such as `https://chat.example`; `*` for all.
     pub cors_origins: Vec<String>,
-    /// Number of I/O threads; 0 for one per core.
+    /// Number of I/O threads; 0 for one per core. Each has its own connections to clients and engines.
     #[serde(alias = "lanes")]
     pub io_threads: usize,
     /// Timeout in ms for connecting to an engine.
@@ -81,17 +88,18 @@ pub struct Config {
     pub disaggregation: bool,
     /// Maximum time in ms for running requests to finish when the router is stopped.
     pub drain_grace_ms: u64,
-    /// Cluster token and TLS certificates.
+    /// Tokens and TLS. Required if `listen`, `metrics_listen` or an index node isn't on a loopback address.
     pub security: cairn_net::security::Security,
     /// Logs and traces.
     pub telemetry: TelemetryConfig,
 }
 
 /// An engine under `[[engine]]`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EngineConfig {
     /// Base URL, `http://host:port`.
+    #[schemars(example = "http://127.0.0.1:8000")]
     pub url: String,
     /// `both`, `prefill` or `decode`.
     #[serde(default = "both")]
@@ -132,10 +140,11 @@ impl EngineConfig {
 }
 
 /// Settings of one pool under `[[pool]]`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct PoolConfig {
     /// The pool's name.
+    #[schemars(example = "my-model")]
     pub name: String,
     /// Directory with `tokenizer.json` and `tokenizer_config.json`; empty to search for it.
     pub tokenizer: String,
@@ -143,7 +152,9 @@ pub struct PoolConfig {
     pub policy: String,
     /// File with the chat template of its engines (vLLM's `--chat-template`); empty for the model's own.
     pub chat_template: String,
-    /// In which form its engines pass message content to the template (vLLM's `--chat-template-content-format`).
+    /// In which form its engines pass message content to the template (vLLM's `--chat-template-content-format`). `auto`,
+    /// `string` or `openai`.
+    #[schemars(with = "String")]
     pub chat_template_content_format: ContentFormatOption,
     /// Whether its engines accept a chat template in a request (vLLM's `--trust-request-chat-template`).
     pub trust_request_chat_template: bool,
@@ -152,7 +163,8 @@ pub struct PoolConfig {
     /// Whether its engines hide tools from the model if `tool_choice` is `none` (vLLM's
     /// `--exclude-tools-when-tool-choice-none`).
     pub exclude_tools_when_tool_choice_none: bool,
-    /// Parameters of the policy.
+    /// Parameters of the policy, such as `{ prefix_length = 8192 }` for `prefix`.
+    #[schemars(with = "serde_json::Value")]
     pub options: std::collections::BTreeMap<String, toml::Value>,
 }
 
@@ -199,16 +211,19 @@ impl PoolConfig {
 }
 
 /// A tenant under `[[tenant]]`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TenantConfig {
     /// Unique name, used in error messages.
+    #[schemars(example = "team-a")]
     pub name: String,
     /// File with the API key that its clients send as `Authorization: Bearer` or `x-api-key`; several during a rotation, one
     /// a line.
+    #[schemars(example = "/etc/cairn/team-a.key")]
     pub api_key_file: PathBuf,
     /// File with the secret that its cache salts are derived with. Without it, the secret is derived from the first API key.
     #[serde(default)]
+    #[schemars(example = "/etc/cairn/team-a.secret")]
     pub secret_file: Option<PathBuf>,
 }
 
@@ -271,12 +286,6 @@ impl ConfigError {
 }
 
 impl Config {
-    /// All fields with their defaults, as commented TOML.
-    #[must_use]
-    pub fn commented_default() -> String {
-        format!("{COMMENTED}\n{}\n{}", SECURITY_COMMENTED, TelemetryConfig::COMMENTED)
-    }
-
     /// Warns of wrong settings with which the router runs.
     pub fn tolerate(&mut self) {
         for (i, pool) in self.pool.iter_mut().enumerate() {
@@ -434,126 +443,9 @@ fn check_url(field: &str, text: &str) -> Result<(), ConfigError> {
     })
 }
 
-const SECURITY_COMMENTED: &str = "\
-[security]
-# Required if `listen`, `metrics_listen` or an index node isn't on a loopback address. All files here are read again when
-# they change.
-# File with the token for the index nodes: router_token_file if they have one, otherwise cluster_token_file.
-# router_token_file = \"/etc/cairn/router-token\"
-# cluster_token_file = \"/etc/cairn/token\"
-# TLS certificate and key of `listen` and `metrics_listen`, also for index nodes that require a client certificate.
-# tls_cert_file = \"/etc/cairn/tls.pem\"
-# tls_key_file = \"/etc/cairn/tls.key\"
-# Authorities for the certificates of index nodes and https engines.
-# tls_ca_file = \"/etc/cairn/ca.pem\"
-# Authorities for the certificates of API clients. If set, `listen` requires one, also for /livez and /readyz.
-# tls_client_ca_file = \"/etc/cairn/clients.pem\"
-# true: `metrics_listen` requires a client certificate that an authority in tls_ca_file signed, except for /livez
-# and /readyz.
-tls_require_client_cert = false
-";
-
-const COMMENTED: &str = r#"# Address for client connections.
-listen = "127.0.0.1:8080"
-# Address of the metrics port, which serves /metrics, /status, /livez and /readyz. Empty: none. `listen` serves /metrics,
-# /livez and /readyz too.
-metrics_listen = ""
-# Name of this router in logs and reservations. Empty: a random name for each start.
-name = ""
-# Name of the cluster that the index nodes must belong to. Empty: any.
-cluster = ""
-# Addresses of the index nodes. Empty: the router uses the engines under [[engine]] only.
-index = []                      # ["http://127.0.0.1:7400"]
-# Directory with the tokenizer.json of pools without one under [[pool]]. Empty: the engines' model directory, if it exists on
-# this host, or the local cache of Hugging Face.
-tokenizer = ""
-# Routing policy of pools for which neither [[pool]] nor the cluster (`cairn policy`) sets one.
-policy = "kv"
-# Shadow policy: evaluated and recorded for each request, never used to route. Options follow its name, as in
-# "prefix:prefix_length=8192". Empty: off.
-shadow_policy = ""
-# Whether the header x-cairn-policy may select the policy of a request.
-allow_policy_header = false
-# Directory for state that survives a restart (the last known engines). Empty: none is kept.
-data_dir = ""
-# File with the operators' token for /cairn/... and /metrics. Empty: only clients on this host may use these paths.
-operator_token_file = ""
-# Whether operators get routing details in response headers if they send `x-cairn-debug: 1`.
-decision_headers = true
-# Access log: one line per request, with its tokens, times and retries, in the format of `log_format`.
-access_log = false
-# File with the API key of engines (--api-key) that have none under [[engine]]. The router uses it for its own requests,
-# and for those of tenants. Other clients send the engines' key themselves. Empty: none.
-engine_api_key_file = ""
-# Largest accepted request body in bytes.
-max_body_bytes = 67108864
-# Maximum memory in bytes for all bodies that are being received or wait for an engine.
-body_memory_bytes = 536870912
-# Maximum time in ms for a request body to arrive.
-body_timeout_ms = 30000
-# Maximum number of client connections. Further ones wait to be accepted.
-max_connections = 8192
-# Time in ms after which an idle client connection is closed. Keep it longer than the idle time of a load balancer before
-# the router, which is 60 s for most.
-idle_timeout_ms = 75000
-# Origins whose web pages may send requests. "*" allows all. Empty: none.
-cors_origins = []               # ["https://chat.example"]
-# Number of I/O threads. Each has its own connections to clients and engines. 0: one per core.
-io_threads = 0
-# Timeout in ms for connecting to an engine.
-connect_timeout_ms = 1000
-# Time in ms between two health checks of an engine.
-health_check_interval_ms = 1000
-# Maximum time for tokenizing a request, in ms plus µs per KiB of text. After that, the router uses the tokens that are
-# known so far.
-tokenize_budget_ms = 50
-tokenize_budget_us_per_kib = 400
-# Whether requests may be disaggregated: one engine computes the prompt (prefill), another one the output (decode).
-disaggregation = true
-# Maximum time in ms for running requests to finish when the router is stopped.
-drain_grace_ms = 30000
-
-# Engines that get requests even if they aren't registered in the index.
-# [[engine]]
-# url = "http://127.0.0.1:8000"
-# role = "both"                 # or "prefill", "decode"
-# ranks = 1                     # data-parallel ranks
-# pool = ""                     # empty: the name of its model
-# allow_link_local = false      # whether the URL may have a link-local or metadata address
-# api_key_file = ""             # file with its --api-key; empty: engine_api_key_file
-
-# Settings of single pools.
-# [[pool]]
-# name = "my-model"
-# tokenizer = "/models/my-model"
-# policy = "kv"
-# options = {}                  # parameters of the policy, such as { prefix_length = 8192 } for "prefix"
-# The engines' values of vLLM's --chat-template (a file), --chat-template-content-format,
-# --trust-request-chat-template, --exclude-tools-when-tool-choice-none and --default-chat-template-kwargs. They change the
-# tokens of a chat, so the router must use the same ones.
-# chat_template = "/etc/cairn/my-model.jinja"
-# chat_template_content_format = "auto"    # or "string", "openai"
-# trust_request_chat_template = false
-# exclude_tools_when_tool_choice_none = false
-# default_chat_template_kwargs = { enable_thinking = false }
-
-# Tenants. The router replaces the cache_salt of their requests by one that no other tenant can get.
-# [[tenant]]
-# name = "team-a"
-# api_key_file = "/etc/cairn/team-a.key"       # the key of its clients; during a rotation also the new one, one a line
-# secret_file = "/etc/cairn/team-a.secret"     # for the salts; without it, they follow from the first key
-"#;
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn printed_config_equals_the_default() {
-        let parsed: Config = toml::from_str(&Config::commented_default()).unwrap();
-        assert_eq!(parsed, Config::default());
-        parsed.validate().unwrap();
-    }
 
     #[test]
     fn old_names_load_to_the_same_config() {
@@ -568,9 +460,6 @@ mod tests {
             let load = |name: &str| toml::from_str::<Config>(&format!("{name} = {value}")).unwrap();
             assert_eq!(load(old), load(new), "{old}");
             assert_ne!(load(new), Config::default(), "{new}");
-            let printed = Config::commented_default();
-            assert!(printed.contains(&format!("\n{new} = ")), "{new} isn't printed");
-            assert!(!printed.contains(&format!("\n{old} = ")), "{old} is printed");
         }
     }
 

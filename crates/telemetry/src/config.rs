@@ -1,5 +1,6 @@
 //! The `[telemetry]` section of every role's configuration.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Format of log lines.
@@ -14,22 +15,24 @@ pub enum LogFormat {
 }
 
 /// Log and trace settings.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct TelemetryConfig {
-    /// OTLP endpoint for traces, such as `http://127.0.0.1:4317`. Empty: that of `OTEL_EXPORTER_OTLP_ENDPOINT`; without
-    /// either, traces aren't exported.
+    /// OTLP endpoint for traces, such as `http://127.0.0.1:4317`, also with https. Empty: that of
+    /// `OTEL_EXPORTER_OTLP_ENDPOINT`; without either, traces aren't exported.
     pub otlp_endpoint: String,
-    /// `grpc` or `http/protobuf`. Empty: that of `OTEL_EXPORTER_OTLP_PROTOCOL`, else by the port.
+    /// `grpc` or `http/protobuf`. Empty: that of `OTEL_EXPORTER_OTLP_PROTOCOL`, else HTTP for port 4318 and gRPC for others.
     pub otlp_protocol: String,
     /// Fraction of new traces that are sampled, from 0 to 1. A request with a `traceparent` header keeps its sampling
     /// flag. At 1, `OTEL_TRACES_SAMPLER` applies if it is set.
     pub sample_ratio: f64,
-    /// Whether traces of notable requests are exported even if they weren't sampled.
+    /// Whether routers also export the traces of slow, failed, overflowed and mispredicted requests that weren't sampled. Costs
+    /// CPU time for every request.
     pub tail_sampling: bool,
-    /// Log filter, such as `info` or `info,cairn_router=debug`.
+    /// Log filter: `error`, `warn`, `info`, `debug` or `trace`, optionally per module (`info,cairn_router=debug`).
     pub log: String,
-    /// Format of log lines.
+    /// Format of log lines: `text` or `json`. Logs are written to standard error.
+    #[schemars(with = "String")]
     pub log_format: LogFormat,
 }
 
@@ -44,26 +47,4 @@ impl Default for TelemetryConfig {
             log_format: LogFormat::Text,
         }
     }
-}
-
-impl TelemetryConfig {
-    /// The section with its default values as commented TOML.
-    pub const COMMENTED: &str = "\
-[telemetry]
-# OTLP endpoint for traces, such as \"http://127.0.0.1:4317\", also with https. Empty: that of OTEL_EXPORTER_OTLP_ENDPOINT.
-# Without either, traces aren't exported.
-otlp_endpoint = \"\"
-# \"grpc\" or \"http/protobuf\". Empty: that of OTEL_EXPORTER_OTLP_PROTOCOL, else HTTP for port 4318 and gRPC for others.
-otlp_protocol = \"\"
-# Fraction of new traces that are sampled, from 0 to 1. Requests with a traceparent header keep their sampling flag. At 1.0,
-# OTEL_TRACES_SAMPLER applies if it is set.
-sample_ratio = 1.0
-# Whether routers also export the traces of slow, failed, overflowed and mispredicted requests that weren't sampled. Costs
-# CPU time for every request.
-tail_sampling = true
-# Log filter: \"error\", \"warn\", \"info\", \"debug\" or \"trace\", optionally per module (\"info,cairn_router=debug\").
-log = \"info\"
-# Format of log lines: \"text\" or \"json\". Logs are written to standard error.
-log_format = \"text\"
-";
 }

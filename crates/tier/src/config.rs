@@ -1,13 +1,12 @@
 //! The tier's configuration.
 
-mod default_text;
-
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use cairn_net::security::{Security, SecurityError, names_link_local};
 use cairn_telemetry::TelemetryConfig;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::memory::Memory;
@@ -22,24 +21,27 @@ const MEMORY_MIB_MIN: u64 = 16;
 const MEMORY_MIB_MAX: u64 = 64 << 20;
 
 /// The tier's configuration file.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Address for engines.
+    /// Address for engines. Outside loopback, it needs a `[[user]]` section.
     pub listen: SocketAddr,
-    /// Whether that port uses TLS if `[security]` has a certificate.
+    /// Whether that port uses TLS if `[security]` has a certificate. LMCache's native client can't use TLS.
     pub tls: bool,
-    /// Memory for all values in MiB.
+    /// Memory for values in MiB: stored ones and, up to an eighth, those that are being received or sent. The process needs
+    /// about 100 MiB more.
     pub memory_mib: u64,
-    /// How long a value that `EXISTS` found is kept for the `GET` that follows.
+    /// How long a value that `EXISTS` found is kept for the `GET` that follows. At most half of the memory can be reserved in
+    /// this way; beyond that, `EXISTS` reports values as missing.
     pub lease_ms: u64,
-    /// Tiers of other hosts as `host:port`. All addresses of a DNS name are used.
+    /// Tiers of other hosts as `host:port`, to look up missing values. All addresses of a DNS name are used, except this host's
+    /// own.
     pub siblings: Vec<String>,
     /// Interval at which the addresses of siblings and the filters of their keys are read again.
     pub sibling_refresh_ms: u64,
     /// Longest delay of a command by siblings.
     pub sibling_timeout_ms: u64,
-    /// The users. Each has keys of its own.
+    /// The users. Each has keys of its own. Without any, everybody on this host is the user `default`.
     #[serde(rename = "user")]
     pub users: Vec<UserConfig>,
     /// Metrics port.
@@ -51,24 +53,27 @@ pub struct Config {
 }
 
 /// A user of the tier.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UserConfig {
     /// Name for `AUTH`. `default` is the user of clients that send only a password.
+    #[schemars(example = &"default")]
     pub name: String,
-    /// File with the password; two during a rotation, one a line. The first one is sent to siblings.
+    /// File with a password of at least 16 characters; two during a rotation, one a line. The first one is sent to siblings.
+    #[schemars(example = "/etc/cairn/tier-password")]
     pub password_file: PathBuf,
     /// Memory that only this user's values may use, and all that they may use, in MiB. Without it, the user shares the rest
     /// with other users.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = 1024)]
     pub memory_mib: Option<u64>,
 }
 
 /// The `[metrics]` section.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct MetricsConfig {
-    /// Address of the HTTP port for `/metrics`, `/livez`, `/readyz` and `/status`.
+    /// Address of the HTTP port for `/metrics`, `/livez`, `/readyz` and `/status`. Port 0: any free port.
     pub listen: SocketAddr,
 }
 
@@ -122,12 +127,6 @@ pub(crate) fn field(field: impl Into<String>, fault: impl Into<String>) -> Confi
 }
 
 impl Config {
-    /// The default configuration as TOML, with a comment on each setting.
-    #[must_use]
-    pub fn commented_default() -> String {
-        default_text::commented()
-    }
-
     /// Checks all values. Opens no file and no connection.
     ///
     /// # Errors
@@ -275,13 +274,6 @@ mod tests {
         let config: Config = toml::from_str(text).unwrap();
         let error = config.validate().expect_err(text).to_string();
         assert!(error.contains(part), "{text}: {error}");
-    }
-
-    #[test]
-    fn commented_default_is_the_default() {
-        let config: Config = toml::from_str(&Config::commented_default()).unwrap();
-        assert_eq!(config, Config::default());
-        config.validate().unwrap();
     }
 
     #[test]

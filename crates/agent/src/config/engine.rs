@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use cairn_blocks::BlockSize;
 use cairn_index::{EngineType, Role};
 use cairn_net::security::names_link_local;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{ConfigError, field, is_host};
@@ -12,54 +13,66 @@ use crate::engine_metrics::MAX_RANKS;
 use crate::zmtp::Endpoint;
 
 /// One engine.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EngineConfig {
     /// Base URL of the engine's HTTP API.
     #[serde(default)]
+    #[schemars(example = "http://127.0.0.1:8000")]
     pub url: String,
     /// Base URL at which routers reach the engine, if it isn't `url`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = "http://10.0.0.9:8000")]
     pub advertise: Option<String>,
-    /// Engine type: `auto` or a name such as `vllm`.
+    /// Engine type: `auto` (detect it), `vllm` or `sglang`.
     #[serde(default)]
+    #[schemars(with = "String")]
     pub kind: EngineTypeConfig,
     /// Pool that the engine serves. Empty: the model's name.
     #[serde(default)]
     pub pool: String,
-    /// Whether the engine serves prefill, decode or both.
+    /// `both`, `prefill`, `decode`, or `auto`: the role that the engine reports, otherwise `both`.
     #[serde(default)]
+    #[schemars(with = "String")]
     pub role: RoleConfig,
-    /// Where the engine publishes its KV events.
+    /// Where rank 0 publishes its KV events; rank `n` adds `n` to the ports. Instead of this table, write `events = "off"` for
+    /// none, or `events = "auto"` (the default) for the sockets that the engine reports.
     #[serde(default)]
+    #[schemars(with = "EventsAt")]
     pub events: EventsConfig,
     /// Block size of the pool in tokens, the same for all its engines.
     #[serde(default = "default_block_size")]
     pub block_size: u32,
     /// The engine's own block size in tokens, if it doesn't report one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = 16)]
     pub engine_block_size: Option<u32>,
     /// Number of data-parallel ranks, if the engine doesn't report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = 1)]
     pub ranks: Option<u32>,
     /// Hosts of the data-parallel ranks, if they run on several: one for each rank, or one for each group of as many successive
     /// ranks. Their event sockets are there. Empty: all ranks run on the host in `url`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(example = ["10.0.0.9", "10.0.0.10"])]
     pub rank_hosts: Vec<String>,
     /// Whether prompts may contain images or other media.
     #[serde(default)]
     pub multimodal: bool,
     /// File with the engine's API key, if it requires one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = "/etc/cairn/engine-key")]
     pub api_key_file: Option<PathBuf>,
-    /// PEM file with the CA certificate for an https engine.
+    /// PEM file with the CA certificate; required for an https engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = "/etc/cairn/engine-ca.pem")]
     pub ca_file: Option<PathBuf>,
     /// Address (`host:port`) at which other engines fetch KV blocks: the bootstrap server of an SGLang prefill engine, if the
     /// engine doesn't report it, or the `p2p` tier of a vLLM engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = "10.0.0.5:8998")]
     pub bootstrap: Option<String>,
-    /// Allow a link-local address for the engine.
+    /// Allow a link-local address (169.254.0.0/16, fe80::/10) for the engine.
     #[serde(default)]
     pub allow_link_local: bool,
 }
@@ -143,13 +156,15 @@ pub enum EventsConfig {
 }
 
 /// Configured event sockets of rank 0. Rank `n` uses the same endpoints with `n` added to the ports.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EventsAt {
     /// Endpoint on which the engine publishes, or on which the agent listens if `bind` is set.
+    #[schemars(example = "tcp://127.0.0.1:5557")]
     pub endpoint: String,
     /// The engine's replay socket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = "tcp://127.0.0.1:5657")]
     pub replay_endpoint: Option<String>,
     /// Topic of the engine's messages. It identifies the engine if several connect to the same endpoint.
     #[serde(default)]

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{ConfigError, EngineConfig, EventsConfig, field};
@@ -16,7 +17,7 @@ pub const MAX_POD_QUERIES: usize = 64;
 const SAMPLE_URL: &str = "http://127.0.0.1:8000";
 
 /// Which Pods are engines, and how the agent reaches the Kubernetes API.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct KubernetesConfig {
     /// Label selectors. A Pod is an engine if it matches one of them.
@@ -35,6 +36,7 @@ pub struct KubernetesConfig {
     /// PEM file with the CA certificate of the API server.
     pub ca_file: PathBuf,
     /// Settings for all found engines, as in `[[engine]]`, without `url`.
+    #[schemars(with = "serde_json::Value", example = serde_json::json!({"kind": "auto"}))]
     pub engine: EngineConfig,
 }
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use cairn_blocks::{BlockSize, ChunkRule};
 use cairn_net::security::names_link_local;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
@@ -16,24 +17,30 @@ pub const MAX_STORES: usize = 64;
 const DEFAULT_PORT: u16 = 6379;
 
 /// One store of KV chunks: `cairn tier`, Redis or Valkey.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StoreConfig {
     /// URL of the store: `redis://HOST:PORT`, or `rediss://` for TLS. A path such as `/2` selects a database.
+    #[schemars(example = "redis://127.0.0.1:6379")]
     pub url: String,
     /// User name for the store, if it has users.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = &"cairn")]
     pub username: Option<String>,
     /// File with the store's password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = "/etc/cairn/store-password")]
     pub password_file: Option<PathBuf>,
     /// PEM file with the CA certificate for a `rediss` store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = "/etc/cairn/store-ca.pem")]
     pub ca_file: Option<PathBuf>,
-    /// Which engines read the store.
+    /// Which engines read the store: `host` (those of this host), `pool` (all), or `auto` (`host` for a loopback address).
     #[serde(default)]
+    #[schemars(with = "String")]
     pub reach: StoreReach,
-    /// How the engines' KV connector divides prompts into chunks, and names them.
+    /// LMCache's `chunk_size` and `pre_caching_hash_algorithm` (`builtin`, `sha256_cbor` or `blake3`). With `PYTHONHASHSEED=N`
+    /// on the engines, add `; seed=N`.
     #[serde(default = "default_chunks")]
     pub chunks: String,
     /// Pool of all chunks in the store. Empty: the pool of the engines that serve the model in a chunk's key.

@@ -17,10 +17,6 @@ impl Role for IndexRole {
     type Config = cairn_index_node::Config;
     type Running = cairn_index_node::Running;
 
-    fn commented_default() -> String {
-        cairn_index_node::Config::commented_default()
-    }
-
     fn telemetry(config: &Self::Config) -> &TelemetryConfig {
         &config.telemetry
     }
@@ -78,10 +74,6 @@ impl Role for AgentRole {
     type Config = cairn_agent::Config;
     type Running = cairn_agent::Running;
 
-    fn commented_default() -> String {
-        cairn_agent::Config::commented_default()
-    }
-
     fn telemetry(config: &Self::Config) -> &TelemetryConfig {
         &config.telemetry
     }
@@ -132,10 +124,6 @@ impl Role for RouterRole {
     const THREADS: usize = 2;
     type Config = cairn_router::Config;
     type Running = cairn_router::Running;
-
-    fn commented_default() -> String {
-        cairn_router::Config::commented_default()
-    }
 
     fn telemetry(config: &Self::Config) -> &TelemetryConfig {
         &config.telemetry
@@ -192,10 +180,6 @@ impl Role for EngineRole {
     type Config = cairn_engine_sim::Config;
     type Running = cairn_engine_sim::Running;
 
-    fn commented_default() -> String {
-        cairn_engine_sim::Config::commented_default()
-    }
-
     fn telemetry(config: &Self::Config) -> &TelemetryConfig {
         &config.telemetry
     }
@@ -240,10 +224,6 @@ impl Role for TierRole {
     const THREADS: usize = 0;
     type Config = cairn_tier::Config;
     type Running = cairn_tier::Running;
-
-    fn commented_default() -> String {
-        cairn_tier::Config::commented_default()
-    }
 
     fn telemetry(config: &Self::Config) -> &TelemetryConfig {
         &config.telemetry

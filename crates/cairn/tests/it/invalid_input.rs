@@ -190,38 +190,6 @@ fn up_names_the_missing_key_of_an_engine() {
 }
 
 #[test]
-fn printed_default_configs_are_valid() {
-    for role in ["index", "agent", "router", "tier", "engine"] {
-        let text = run(&[role, "--print-config"]);
-        assert!(text.contains('#') && text.contains('='), "{role}: {text}");
-        let value: toml::Table = toml::from_str(&text).unwrap_or_else(|e| panic!("{role}: {e}"));
-        assert!(value.contains_key("telemetry"), "{role}");
-        validated(role, &text).unwrap_or_else(|e| panic!("{role}: {e}"));
-    }
-}
-
-/// Parses and validates a configuration as its role does.
-fn validated(role: &str, text: &str) -> Result<(), String> {
-    fn read<C: serde::de::DeserializeOwned>(text: &str) -> Result<C, String> {
-        toml::from_str(text).map_err(|e| e.to_string())
-    }
-    match role {
-        "index" => read::<cairn_index_node::Config>(text)?
-            .validate()
-            .map_err(|e| e.to_string()),
-        "agent" => read::<cairn_agent::Config>(text)?.validate().map_err(|e| e.to_string()),
-        "router" => read::<cairn_router::Config>(text)?
-            .validate()
-            .map_err(|e| e.to_string()),
-        "tier" => read::<cairn_tier::Config>(text)?.validate().map_err(|e| e.to_string()),
-        "engine" => read::<cairn_engine_sim::Config>(text)?
-            .validate()
-            .map_err(|e| e.to_string()),
-        other => Err(format!("there is no role {other}")),
-    }
-}
-
-#[test]
 fn port_in_use_error_names_the_remedy() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();

@@ -17,6 +17,7 @@ mod operators;
 mod quick_start;
 mod release_4ebd320;
 mod replay_logs;
+mod settings;
 mod store_checks;
 mod stores;
 mod support;
