@@ -3,6 +3,7 @@
 mod builder;
 mod clock;
 mod conversation;
+mod date;
 mod decision_log;
 mod decode;
 mod dynamo;
@@ -21,7 +22,6 @@ mod sessions;
 mod summary;
 mod synthetic;
 mod table;
-mod tar;
 mod unpack;
 mod values;
 mod vllm_log;

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use super::clock::parse_date_time;
+use super::date::parse_date_time;
 use super::error::TraceError;
 use super::lines::Lines;
 use super::reading::Reading;

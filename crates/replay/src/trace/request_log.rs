@@ -5,7 +5,8 @@ use std::collections::HashMap;
 
 use serde_json::{Map, Value};
 
-use super::clock::{Arrival, TimeUnit, parse_date_time};
+use super::clock::{Arrival, TimeUnit};
+use super::date::parse_date_time;
 use super::error::{TraceError, invalid};
 use super::names::{Field, field};
 use super::prompt::Prompt;

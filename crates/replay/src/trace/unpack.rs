@@ -1,12 +1,15 @@
 //! Finds the trace files in a stream: unpacks gzip, Zstandard, zip and tar, also inside each other.
 
+use std::cell::Cell;
 use std::io::{BufRead, BufReader, Cursor, ErrorKind, Read};
+use std::rc::Rc;
 
 use super::error::{READ_BYTES_MAX, TraceError, invalid};
-use super::tar;
 
 /// Largest zip archive that is read, in compressed bytes. The list of its files is at its end, so it is read into memory.
 const ZIP_BYTES_MAX: u64 = 1 << 30;
+/// Most bytes between two files of a tar archive. Long names and attributes are there, which are read into memory.
+const TAR_HEADER_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of formats inside each other, such as a gzip file in a zip archive.
 const NESTING_MAX: u32 = 4;
 /// Size of the buffers between two formats, and the number of bytes that format detection sees.
@@ -63,16 +66,37 @@ fn unpack(name: Option<&str>, mut input: Content<'_>, nesting: u32, take: &mut T
             return Err(invalid(0, "the file", problem));
         }
     }
-    if tar::is_archive(start) {
-        return tar::each_member(input, |member, content| {
-            if is_trace(member) {
-                member_error(member, unpack(Some(member), content, nesting - 1, take))
-            } else {
-                Ok(())
-            }
-        });
+    if start.len() >= 512 && start[257..].starts_with(b"ustar") {
+        return untar(input, nesting - 1, take);
     }
     take(name, limited(input))
+}
+
+fn untar(input: Content<'_>, nesting: u32, take: &mut TakeFile<'_>) -> Result<(), TraceError> {
+    let left = Rc::new(Cell::new(TAR_HEADER_BYTES_MAX));
+    let problem = "a header is larger than 1 MiB".to_owned();
+    let mut archive = tar::Archive::new(Limited {
+        input,
+        left: Rc::clone(&left),
+        problem,
+    });
+    let broken = |error| {
+        invalid(
+            0,
+            "the tar archive",
+            format!("can't be read: {error}; copy the whole file again"),
+        )
+    };
+    for file in archive.entries().map_err(broken)? {
+        let file = file.map_err(broken)?;
+        let size = file.header().entry_size().map_err(broken)?;
+        left.set(size.min(file.size()).saturating_add(TAR_HEADER_BYTES_MAX));
+        let name = String::from_utf8_lossy(&file.path_bytes()).into_owned();
+        if file.header().entry_type().is_file() && is_trace(&name) {
+            member_error(&name, unpack(Some(&name), limited(file), nesting, take))?;
+        }
+    }
+    Ok(())
 }
 
 fn unzip(input: Content<'_>, nesting: u32, take: &mut TakeFile<'_>) -> Result<(), TraceError> {
@@ -124,30 +148,24 @@ fn failed(source: std::io::Error) -> TraceError {
 }
 
 fn limited<'a>(input: impl Read + 'a) -> Content<'a> {
-    Box::new(BufReader::with_capacity(
-        BUFFER,
-        Limited {
-            input,
-            left: READ_BYTES_MAX,
-        },
-    ))
+    let (left, limit) = (Rc::new(Cell::new(READ_BYTES_MAX)), READ_BYTES_MAX >> 30);
+    let problem = format!("the file has more than {limit} GiB when unpacked; replay a part of it");
+    Box::new(BufReader::with_capacity(BUFFER, Limited { input, left, problem }))
 }
 
-/// Fails once more than [`READ_BYTES_MAX`] bytes were read.
+/// Fails with `problem` once more bytes were read than are left.
 struct Limited<R> {
     input: R,
-    left: u64,
+    left: Rc<Cell<u64>>,
+    problem: String,
 }
 
 impl<R: Read> Read for Limited<R> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let count = self.input.read(buffer)?;
-        self.left = self.left.checked_sub(count as u64).ok_or_else(|| {
-            let limit = READ_BYTES_MAX >> 30;
-            std::io::Error::other(format!(
-                "the file has more than {limit} GiB when unpacked; replay a part of it"
-            ))
-        })?;
+        let left = self.left.get().checked_sub(count as u64);
+        self.left
+            .set(left.ok_or_else(|| std::io::Error::other(self.problem.clone()))?);
         Ok(count)
     }
 }

@@ -3,7 +3,8 @@
 
 use std::collections::HashMap;
 
-use super::clock::{Arrival, days, parse_date_time, parse_time};
+use super::clock::Arrival;
+use super::date::parse_date_time;
 use super::error::{TraceError, invalid};
 use super::lines::Lines;
 use super::prompt::Prompt;
@@ -171,17 +172,11 @@ impl LogTime {
 
     /// Parses `MM-DD HH:MM:SS`.
     fn without_year(&mut self, date: &str, time: &str) -> Option<i64> {
-        let (month, day) = date.split_once('-')?;
-        let (month, day) = (month.parse().ok()?, day.parse().ok()?);
-        if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
-            return None;
-        }
-        let time = parse_time(time)?;
-        if self.month == 12 && month == 1 {
-            self.year += 1;
-        }
-        self.month = month;
-        Some(days(YEAR + self.year, month, day) * 86_400_000_000 + time)
+        let month = date.split_once('-')?.0.parse().ok()?;
+        let year = self.year + i64::from(self.month == 12 && month == 1);
+        let time = parse_date_time(&format!("{}-{date} {time}", YEAR + year))?.ok()?;
+        (self.year, self.month) = (year, month);
+        Some(time)
     }
 }
 
