@@ -26,8 +26,10 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
     }
     let options = args.options()?;
     let policies = args.policies()?;
-    if let Some(file) = &args.html {
-        output_file::check("--html", file)?;
+    match &args.html {
+        Some(_) if args.advise => output::note("warning: --advise writes no page, so --html is ignored"),
+        Some(file) => output_file::check("--html", file)?,
+        None => {}
     }
     let trace = args.open()?;
     let interrupt = Interrupt::watch()?;

@@ -98,6 +98,8 @@ pub struct Origin {
     pub format: String,
     /// Whether the file shows which prompts begin with the same tokens. If not, no prompt shares anything.
     pub prefixes_known: bool,
+    /// Unit of the times, if they are numbers and neither the user nor the file named it.
+    pub assumed_time_unit: Option<TimeUnit>,
     /// Assumptions, and requests that were left out.
     pub notes: Vec<String>,
 }

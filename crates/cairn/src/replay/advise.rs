@@ -78,6 +78,7 @@ fn collect(
     advice.metrics.insert("trace".into(), json!(trace.name));
     advice.metrics.insert("requests".into(), json!(trace.rows.len()));
     advice.metrics.insert("oracle_hit".into(), json!(trace.oracle_hit()));
+    advice.metrics.insert("summary".into(), json!(summary));
     let kv = PolicyConfig::default();
     let simulate = |task, options: &Options| one(trace, task, &kv, options, interrupt);
     let Some(current) = simulate("simulating the fleet as it is", options)? else {
@@ -95,6 +96,12 @@ fn collect(
     advice.metrics.insert("twice_the_capacity".into(), figures(&doubled));
     advice.limits = Some(limits(&current, &doubled, summary.repeated));
 
+    // The JSON output always has this object. It describes the present tier unless a larger one is simulated below.
+    let mut present = figures(&current);
+    let host_tokens = options.cpu_tokens.saturating_mul(options.engines_per_host.into());
+    present["gib_per_host"] = json!(host_tokens.saturating_mul(args.kv_bytes_per_token) >> 30);
+    present["tokens_per_engine"] = json!(options.cpu_tokens);
+    advice.metrics.insert("cpu_tier".into(), present);
     // Without known prefixes, no cache can be judged.
     if summary.repeated.is_some() {
         let tokens = |gib: u64| (gib << 30) / args.kv_bytes_per_token;
@@ -168,7 +175,7 @@ fn collect(
         run,
     });
 
-    if !advice.knows_prefixes {
+    if !advice.knows_prefixes && !args.json {
         return Ok(());
     }
     let prefix = PolicyConfig::by_name("prefix")?;
@@ -183,7 +190,7 @@ fn collect(
     else {
         anyhow::bail!("tuning the prefix policy returned another policy");
     };
-    advice.prefix = Some(format!(
+    advice.prefix = advice.knows_prefixes.then(|| format!(
         "best parameters for SageMaker's prefix-aware routing: PrefixLength {prefix_length}, ConcurrencyThreshold \
          {concurrency_threshold}, with P90 {:.0} ms and {:.1} % hits; kv: P90 {:.0} ms ({:.0} % lower) and {:.1} % hits",
         best_prefix.ttft_ms.p90,

@@ -11,7 +11,7 @@ use cairn_replay::engine_model::{Micros, Timing};
 use cairn_replay::trace::{TimeUnit, Trace};
 use cairn_replay::{Model, Options, Scenario, SplitRule};
 use cairn_routing::PolicyConfig;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
 
 /// Maximum number of seeds: more would hardly narrow the confidence intervals.
@@ -42,8 +42,8 @@ pub struct ReplayArgs {
     /// Request rate relative to the recorded one.
     #[arg(long, value_name = "X", default_value_t = 1.0)]
     speed: f64,
-    /// Unit of the trace's times if they are numbers: s, ms, us or ns. Needed only if the file doesn't show it.
-    #[arg(long, value_name = "UNIT", value_parser = time_unit())]
+    /// Unit of the trace's times if they are numbers: s, ms, us or ns. By default, the report's first line names the assumed one.
+    #[arg(long, value_name = "UNIT")]
     time_unit: Option<TimeUnit>,
     /// Directory with the model's tokenizer.json, for logs that contain prompts. By default, prompts are compared with a general
     /// tokenizer.
@@ -124,7 +124,7 @@ pub struct ReplayArgs {
     pub compare: Option<String>,
     /// Report what limits this workload, and what a CPU tier, a shared store, prefill and decode engines, or one more engine would
     /// bring; with the smallest sizes that bring most of the gain.
-    #[arg(long, conflicts_with_all = ["compare", "policies", "tune", "html"])]
+    #[arg(long, conflicts_with_all = ["compare", "policies", "tune"])]
     pub advise: bool,
     /// Repeat the routing decisions of this file and report differences. The file has JSON lines, or the response of a
     /// router's /cairn/decisions.
@@ -271,13 +271,6 @@ fn split_rule(text: &str) -> Result<SplitRule, String> {
             .map(SplitRule::Above)
             .map_err(|_| "use auto, never, or a number of tokens".to_owned()),
     }
-}
-
-fn time_unit() -> impl TypedValueParser<Value = TimeUnit> {
-    PossibleValuesParser::new(TimeUnit::ALL.map(|(name, _)| name)).map(|given| {
-        let found = TimeUnit::ALL.into_iter().find(|(name, _)| *name == given);
-        found.map_or(TimeUnit::Seconds, |(_, unit)| unit)
-    })
 }
 
 fn read_timing(file: &Path) -> anyhow::Result<Timing> {

@@ -4,6 +4,7 @@ use std::fs::OpenOptions;
 use std::path::Path;
 
 use anyhow::{Context, bail};
+use cairn_cli::output;
 
 /// Rejects `-`: a file of this name would surprise everybody.
 pub fn not_stdout(option: &str, file: &Path) -> anyhow::Result<()> {
@@ -15,8 +16,12 @@ pub fn not_stdout(option: &str, file: &Path) -> anyhow::Result<()> {
 
 /// Fails if `file` can't be written. An existing file keeps its content, and no new one is left behind.
 pub fn check(option: &str, file: &Path) -> anyhow::Result<()> {
-    not_stdout(option, file)?;
-    let existed = file.exists();
+    if file.as_os_str() == "-" {
+        output::note(format!(
+            "warning: {option} - writes a file named `-`, not to standard output"
+        ));
+    }
+    let existed = file.symlink_metadata().is_ok();
     OpenOptions::new()
         .append(true)
         .create(true)

@@ -122,7 +122,7 @@ impl Builder {
             origin: Origin {
                 format: "generated workload".to_owned(),
                 prefixes_known: true,
-                notes: Vec::new(),
+                ..Origin::default()
             },
             block,
             rows: self.rows,

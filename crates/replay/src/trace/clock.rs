@@ -1,5 +1,6 @@
 //! Arrival times: finds the unit of times that are plain numbers, and makes up missing times.
 
+use super::Row;
 use super::error::{TraceError, invalid};
 use super::synthetic::SeededRandom;
 use crate::engine_model::Micros;
@@ -17,14 +18,30 @@ pub enum TimeUnit {
     Nanoseconds,
 }
 
+impl std::str::FromStr for TimeUnit {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "s" => Ok(Self::Seconds),
+            "ms" => Ok(Self::Milliseconds),
+            "us" => Ok(Self::Microseconds),
+            "ns" => Ok(Self::Nanoseconds),
+            _ => Err("use s, ms, us or ns"),
+        }
+    }
+}
+
 impl TimeUnit {
-    /// All units with the names that `--time-unit` takes.
-    pub const ALL: [(&'static str, Self); 4] = [
-        ("s", Self::Seconds),
-        ("ms", Self::Milliseconds),
-        ("us", Self::Microseconds),
-        ("ns", Self::Nanoseconds),
-    ];
+    /// The name in words.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Seconds => "seconds",
+            Self::Milliseconds => "milliseconds",
+            Self::Microseconds => "microseconds",
+            Self::Nanoseconds => "nanoseconds",
+        }
+    }
 
     fn micros(self) -> f64 {
         match self {
@@ -67,20 +84,17 @@ const INTERVAL_MEAN_S: f64 = 1.0;
 const TURN_MEAN_S: f64 = 30.0;
 /// Random seed of these intervals.
 const INTERVAL_SEED: u64 = 11;
-/// Number of requests from which their rate shows whether the format's unit is plausible.
-const PLAUSIBLE_FROM: usize = 50;
-/// Highest rate that is accepted without a unit from the user. Recorded traces have up to some ten requests per second, so
-/// seconds that are read as milliseconds give a higher rate.
-const RATE_MAX: f64 = 300.0;
+/// Latest start of a trace in microseconds. Half of the range is left for its duration.
+const START_MAX: u64 = u64::MAX / 2;
 
 /// Converts the arrival times of a trace to microseconds.
 pub(super) struct Clock {
-    /// The unit that the user gave.
+    /// The unit that the user gave, or else the name of a column or field.
     given: Option<TimeUnit>,
-    /// The unit that the format or a column's name defines.
-    format: Option<TimeUnit>,
-    /// The times of files with numbers, one for each request.
-    numbers: Vec<f64>,
+    /// The usual unit of the format.
+    format: TimeUnit,
+    /// The times that are numbers, each with the index of its request.
+    numbers: Vec<(usize, f64)>,
     /// Kind of the first request's time; all others have to be of the same kind.
     kind: Option<&'static str>,
     random: SeededRandom,
@@ -96,7 +110,7 @@ impl Clock {
     pub(super) fn new(given: Option<TimeUnit>) -> Self {
         Self {
             given,
-            format: None,
+            format: TimeUnit::Milliseconds,
             numbers: Vec::new(),
             kind: None,
             random: SeededRandom::new(INTERVAL_SEED),
@@ -105,9 +119,14 @@ impl Clock {
         }
     }
 
-    /// Sets the unit that the format defines.
+    /// Sets the unit that the name of a column or field has.
     pub(super) fn set_unit(&mut self, unit: TimeUnit) {
-        self.format = Some(unit);
+        self.given.get_or_insert(unit);
+    }
+
+    /// Sets the usual unit of a format that doesn't have milliseconds.
+    pub(super) fn assume_unit(&mut self, unit: TimeUnit) {
+        self.format = unit;
     }
 
     /// Whether times are made up because the file has none.
@@ -115,8 +134,8 @@ impl Clock {
         self.kind == Some(MISSING)
     }
 
-    /// Adds the time of the next request. The result is final only for dates.
-    pub(super) fn add(&mut self, line: usize, arrival: Arrival) -> Result<Micros, TraceError> {
+    /// Adds the time of the request `index`. The result is final only for dates.
+    pub(super) fn add(&mut self, line: usize, index: usize, arrival: Arrival) -> Result<Micros, TraceError> {
         let kind = match arrival {
             Arrival::Date(_) => "a date",
             Arrival::Number(_) => "a number",
@@ -129,11 +148,8 @@ impl Clock {
         }
         match arrival {
             Arrival::Date(micros) => Ok(Micros(micros.max(0) as u64)),
-            Arrival::Number(number) if number < 0.0 => {
-                Err(invalid(line, "time", format!("is {number}; it has to be 0 or more")))
-            }
             Arrival::Number(number) => {
-                self.numbers.push(number);
+                self.numbers.push((index, number));
                 Ok(Micros(0))
             }
             Arrival::Unknown => {
@@ -148,57 +164,15 @@ impl Clock {
         }
     }
 
-    /// Returns the time of each request, if the times are numbers.
-    pub(super) fn finish(self) -> Result<Option<Vec<Micros>>, TraceError> {
-        if self.numbers.is_empty() {
-            return Ok(None);
+    /// Sets the times that are numbers. Returns their unit if it is an assumption.
+    pub(super) fn finish(self, rows: &mut [Row]) -> Option<TimeUnit> {
+        let first = self.numbers.iter().map(|(_, number)| *number).reduce(f64::min)?;
+        let unit = self.given.or(TimeUnit::of_unix_time(first)).unwrap_or(self.format);
+        let micros = |number: f64| (number * unit.micros()).round() as u64;
+        for (index, number) in self.numbers {
+            // In two parts, so that large numbers keep their last digits.
+            rows[index].at = Micros(micros(first).min(START_MAX).saturating_add(micros(number - first)));
         }
-        let first = self.numbers.iter().copied().fold(f64::INFINITY, f64::min);
-        let last = self.numbers.iter().copied().fold(0.0, f64::max);
-        let rate = |unit: TimeUnit| self.numbers.len() as f64 / ((last - first) * unit.micros() / 1e6).max(1e-6);
-        let is_plausible =
-            |unit: &TimeUnit| self.numbers.len() < PLAUSIBLE_FROM || last == first || rate(*unit) <= RATE_MAX;
-        let known = self.given.or(TimeUnit::of_unix_time(first));
-        let Some(unit) = known.or(self.format.filter(is_plausible)) else {
-            return Err(TraceError::TimeUnit {
-                first,
-                last,
-                seconds: rate(TimeUnit::Seconds),
-                milliseconds: rate(TimeUnit::Milliseconds),
-            });
-        };
-        // Relative to the first one, so that large numbers keep their last digits.
-        let micros = |number: &f64| Micros(((number - first) * unit.micros()).round() as u64);
-        Ok(Some(self.numbers.iter().map(micros).collect()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unit_comes_from_the_user_the_epoch_or_the_format() {
-        let at = |given, format: Option<TimeUnit>, numbers: &[f64]| {
-            let mut clock = Clock::new(given);
-            clock.format = format;
-            for number in numbers {
-                clock.add(1, Arrival::Number(*number)).unwrap();
-            }
-            clock.finish().map(|times| times.unwrap()[1].0)
-        };
-        assert_eq!(at(Some(TimeUnit::Seconds), None, &[0.0, 2.5]).unwrap(), 2_500_000);
-        assert_eq!(at(None, Some(TimeUnit::Milliseconds), &[0.0, 2.5]).unwrap(), 2_500);
-        assert_eq!(at(None, None, &[1.7e12, 1.7e12 + 2.0]).unwrap(), 2_000);
-        assert_eq!(at(None, None, &[1.7e9, 1.7e9 + 2.0]).unwrap(), 2_000_000);
-        assert!(
-            at(None, None, &[0.0, 2.5])
-                .unwrap_err()
-                .to_string()
-                .contains("--time-unit")
-        );
-        // As milliseconds, this would be a thousand requests per second.
-        let seconds: Vec<f64> = (0..100).map(f64::from).collect();
-        assert!(at(None, Some(TimeUnit::Milliseconds), &seconds).is_err());
+        self.given.is_none().then_some(unit)
     }
 }

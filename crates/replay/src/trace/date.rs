@@ -31,10 +31,16 @@ pub(super) fn parse_date_time(text: &str) -> Option<Result<i64, String>> {
             }
             (one, other) => one.or(other)?,
         },
+        _ if has_short_year(text) => parse_day(&format!("20{date}"), "%Y-%m-%d")?,
         _ => return None,
     };
     let wrong = || format!("is {text:?}; write it like 2024-05-10 13:04:05.250 or 2024-05-10T13:04:05Z");
     Some(parse_time(time).map(|time| day + time).ok_or_else(wrong))
+}
+
+/// Whether a date has the form `24-05-10`. It is read with the year first.
+pub(super) fn has_short_year(text: &str) -> bool {
+    matches!(text.as_bytes(), [_, _, b'-', _, _, b'-', _, _, b' ' | b'T', ..])
 }
 
 /// The start of a day in microseconds. A day that its month doesn't have, as in generated files, is in the next month.

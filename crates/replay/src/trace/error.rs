@@ -13,7 +13,9 @@ pub(super) const RECORD_BYTES_MAX: usize = 256 << 20;
 /// Longest accepted prompt or output in tokens.
 pub(super) const LENGTH_MAX: u64 = 1 << 24;
 /// Longest trace. A replay simulates the time between requests too, and longer traces have wrong times.
-pub(super) const DURATION_MAX: Micros = Micros(400 * DAY_US);
+pub(super) const DURATION_MAX: Micros = Micros(1_500 * DAY_US);
+/// Duration above which a note asks to check the times.
+pub(super) const DURATION_USUAL_MAX: Micros = Micros(400 * DAY_US);
 const DAY_US: u64 = 86_400_000_000;
 
 /// Why a trace can't be read.
@@ -57,20 +59,9 @@ pub enum TraceError {
         /// Its prompt tokens.
         input: u32,
     },
-    /// The times are numbers in an unknown unit.
-    #[error(
-        "the unit of the times isn't known: they are numbers from {first} to {last}, which gives {seconds:.3} requests per second if they are seconds, and {milliseconds:.1} if they are milliseconds; set the unit with --time-unit s, ms, us or ns"
-    )]
-    TimeUnit {
-        /// The first time.
-        first: f64,
-        /// The last time.
-        last: f64,
-        /// Requests per second if the times are seconds.
-        seconds: f64,
-        /// Requests per second if the times are milliseconds.
-        milliseconds: f64,
-    },
+    /// A file is in none of the known formats.
+    #[error(transparent)]
+    Format(Box<TraceError>),
     /// The requests arrive over a longer time than any log covers.
     #[error(
         "the requests arrive over {days:.0} days, with {gap:.0} days between request {before} and the next one in order of time; correct wrong times, or their unit with --time-unit (the limit is {limit} days)"

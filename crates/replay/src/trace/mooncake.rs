@@ -1,5 +1,5 @@
 //! Reads the JSON lines of Mooncake traces: `timestamp` (ms), `input_length`, `output_length`, `hash_ids`, and
-//! optionally `session_id`.
+//! optionally `session_id`. Alibaba's Bailian traces add `chat_id` and `parent_chat_id`, and have times in seconds.
 
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -9,6 +9,9 @@ use super::clock::{Arrival, TimeUnit};
 use super::error::{LENGTH_MAX, TraceError, invalid, json};
 use super::reading::Reading;
 use crate::engine_model::Micros;
+
+/// Name of Alibaba's format.
+pub(super) const BAILIAN: &str = "Bailian trace";
 
 /// Fields as raw JSON, so that an error can name the invalid one.
 #[derive(Deserialize)]
@@ -23,12 +26,25 @@ struct Fields<'a> {
     hash_ids: Option<&'a RawValue>,
     #[serde(borrow)]
     session_id: Option<&'a RawValue>,
+    #[serde(borrow)]
+    chat_id: Option<&'a RawValue>,
+    #[serde(borrow)]
+    parent_chat_id: Option<&'a RawValue>,
 }
 
 pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<(), TraceError> {
-    reading.origin.set_format("Mooncake trace");
-    reading.clock.set_unit(TimeUnit::Milliseconds);
     let fields: Fields<'_> = json(line, text)?;
+    let mut session = fields.session_id.map(unquoted);
+    // The parent of a first turn may be `null`, which reads like a missing field.
+    if let Some(chat) = fields.chat_id.filter(|_| text.contains("\"parent_chat_id\"")) {
+        reading.origin.set_format(BAILIAN);
+        reading.clock.assume_unit(TimeUnit::Seconds);
+        if session.is_none() {
+            session = Some(unquoted(chat));
+            reading.continue_chat(unquoted(chat), fields.parent_chat_id.map_or("", unquoted));
+        }
+    }
+    reading.origin.set_format("Mooncake trace");
     let ids: Vec<u64> = match fields.hash_ids {
         None => Vec::new(),
         Some(ids) if ids.get() == "null" => Vec::new(),
@@ -46,18 +62,19 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
         input: length(line, "input_length", fields.input_length)?,
         output: length(line, "output_length", fields.output_length)?,
         last: 0,
-        session: match fields.session_id.map(RawValue::get) {
-            None | Some("null") => 0,
-            Some(text) => reading.builder.session(text.trim_matches('"')),
-        },
+        session: session.map_or(0, |name| reading.builder.session(name)),
     };
     reading.add_with_ids(line, arrival, row, &ids)
+}
+
+fn unquoted(value: &RawValue) -> &str {
+    value.get().trim_matches('"')
 }
 
 /// Parses a number; some programs write it as a string.
 fn number(line: usize, field: &'static str, value: Option<&RawValue>) -> Result<f64, TraceError> {
     let value = value.ok_or_else(|| invalid(line, field, "is missing"))?;
-    let number: Option<f64> = value.get().trim_matches('"').parse().ok();
+    let number: Option<f64> = unquoted(value).parse().ok();
     number
         .filter(|n| n.is_finite() && *n >= 0.0)
         .ok_or_else(|| invalid(line, field, format!("is {}; it has to be a number from 0", value.get())))

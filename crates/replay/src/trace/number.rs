@@ -38,16 +38,16 @@ pub(super) fn time(text: &str, comma_separates: bool) -> Result<f64, String> {
             "is {text:?}, which can be read in two ways; write it without separators"
         ));
     }
-    if let Some((mantissa, exponent)) = text.split_once(['e', 'E']) {
-        let digits = mantissa.bytes().filter(u8::is_ascii_digit).count();
-        let exponent: usize = exponent.trim_start_matches('+').parse().unwrap_or(0);
-        if exponent >= ROUNDED_EXPONENT && digits <= exponent {
-            return Err(format!(
-                "is {text:?}, which a spreadsheet rounded; export the column with all digits"
-            ));
-        }
-    }
     Ok(value)
+}
+
+/// Whether a spreadsheet rounded a time, as in `1.72E+12`.
+pub(super) fn is_rounded(text: &str) -> bool {
+    text.split_once(['e', 'E']).is_some_and(|(mantissa, exponent)| {
+        let digits = mantissa.bytes().filter(u8::is_ascii_digit).count();
+        let exponent: usize = exponent.trim().parse().unwrap_or(0);
+        exponent >= ROUNDED_EXPONENT && digits <= exponent
+    })
 }
 
 /// Parses a number with a decimal point or comma.
@@ -107,14 +107,14 @@ mod tests {
     }
 
     #[test]
-    fn times_with_two_readings_or_rounded_digits_are_rejected() {
+    fn times_with_two_readings_or_rounded_digits_are_noticed() {
         assert_eq!(time("27.5", true), Ok(27.5));
         assert_eq!(time("27,5", true), Ok(27.5));
         assert_eq!(time("12,345", false), Ok(12.345));
         assert_eq!(time("12.345", true), Ok(12.345));
         assert_eq!(time("1.944012E7", true), Ok(19_440_120.0));
         assert!(time("12,345", true).unwrap_err().contains("two ways"));
-        assert!(time("1.72E+12", true).unwrap_err().contains("spreadsheet"));
+        assert!(is_rounded("1.72E+12") && !is_rounded("1.944012E7"));
         assert!(time("inf", true).is_err() && time("1.234.567", true).is_err());
     }
 }

@@ -23,6 +23,29 @@ impl Builder {
         self.renumber_sessions();
     }
 
+    /// Makes one session of each that `links` connect. A link has the numbers of a later and an earlier turn's session.
+    pub(super) fn join_sessions(&mut self, links: &[(u32, u32)]) {
+        fn root(parents: &mut [u32], mut at: u32) -> u32 {
+            while parents[at as usize] != at {
+                parents[at as usize] = parents[parents[at as usize] as usize];
+                at = parents[at as usize];
+            }
+            at
+        }
+        if links.is_empty() {
+            return;
+        }
+        let mut parents: Vec<u32> = (0..=self.sessions.len() as u32).collect();
+        for (later, earlier) in links {
+            let (later, earlier) = (root(&mut parents, *later), root(&mut parents, *earlier));
+            parents[later as usize] = earlier;
+        }
+        for row in &mut self.rows {
+            row.session = root(&mut parents, row.session);
+        }
+        self.renumber_sessions();
+    }
+
     fn renumber_blocks(&mut self) {
         let old = std::mem::replace(&mut self.chains, Chains { blocks: vec![(0, 0)] });
         let mut numbers = vec![0u32; old.blocks.len()];

@@ -18,7 +18,7 @@ use super::{table, unpack, vllm_log};
 pub struct ReadOptions<'a> {
     /// Tokens per block. `None`: from the file, or inferred from the number of ids.
     pub block: Option<u32>,
-    /// Unit of times that are numbers. `None`: from the file, if it shows it.
+    /// Unit of times that are numbers. `None`: from the file if it shows it, or else milliseconds.
     pub time_unit: Option<TimeUnit>,
     /// Tokenizer for prompts that are texts. `None`: only their lengths are used.
     pub tokenizer: Option<&'a dyn PromptTokenizer>,
@@ -29,8 +29,23 @@ pub struct ReadOptions<'a> {
 /// Reads a trace. Compression, archives, encoding and format are recognised by their content.
 pub fn read(name: &str, input: impl Read, options: &ReadOptions<'_>) -> Result<Trace, TraceError> {
     let mut reading = Reading::new(options);
-    unpack::each_file(input, &mut |_, content| reading.file(content))?;
-    reading.finish(name)
+    let mut unknown = None;
+    unpack::each_file(input, &mut |member, content| match (member, reading.file(content)) {
+        // Archives often have notes or statistics too.
+        (Some(member), Err(TraceError::Format(source))) => {
+            reading.note("files in an unknown format were left out", || {
+                format!("{member}: {source}")
+            });
+            let member = member.to_owned();
+            unknown.get_or_insert(TraceError::Member { member, source });
+            Ok(())
+        }
+        (_, result) => result,
+    })?;
+    match unknown {
+        Some(error) if reading.builder.rows().is_empty() => Err(error),
+        Some(_) | None => reading.finish(name),
+    }
 }
 
 /// Calls `take` with the text of each file in `input`: unpacked, and in UTF-8, as [`read`] sees it.
@@ -71,6 +86,8 @@ struct FormatFields<'a> {
     #[serde(borrow)]
     conversations: Option<&'a RawValue>,
     #[serde(borrow)]
+    timestamp: Option<&'a RawValue>,
+    #[serde(borrow)]
     input_length: Option<&'a RawValue>,
     #[serde(borrow)]
     output_length: Option<&'a RawValue>,
@@ -87,6 +104,13 @@ impl Format {
             Self::Sessions
         } else if is_object(fields.event) {
             Self::Dynamo
+        } else if fields
+            .timestamp
+            .and(fields.input_length)
+            .and(fields.output_length)
+            .is_some()
+        {
+            Self::Mooncake
         } else if is_object(fields.record) || is_list(fields.candidates) || is_list(fields.decisions) {
             Self::Decisions
         } else if is_list(fields.conversations) {
@@ -117,6 +141,9 @@ impl Reading<'_> {
         };
         if is_json {
             self.json(text)
+        } else if table::starts_with_header(start) {
+            // Its cells may have the words by which logs are recognised.
+            table::read(text, self)
         } else if vllm_log::is_log(start) {
             vllm_log::read(text, self)
         } else if key_values::is_log(start) {

@@ -2,7 +2,7 @@
 
 use super::builder::DISTINCT_BLOCKS_MAX;
 use super::clock::{Arrival, Clock};
-use super::error::{LENGTH_MAX, TraceError, invalid};
+use super::error::{DURATION_USUAL_MAX, LENGTH_MAX, TraceError, invalid};
 use super::prompt::{Prompt, PromptTokenizer, block_ids};
 use super::read::{ReadOptions, SESSIONS};
 use super::{Builder, Origin, Row, Trace, request_log, sessions};
@@ -58,6 +58,12 @@ pub(super) struct Reading<'a> {
     /// Prompts that couldn't be tokenized, and the first error.
     not_tokenized: (usize, String),
     tokenized: bool,
+    /// Doubts about the file, each with its first example.
+    notes: Vec<(&'static str, String)>,
+    /// Sessions that continue another one.
+    links: Vec<(u32, u32)>,
+    /// Whether block ids come from a column of a table, which can do without them.
+    pub(super) ids_are_optional: bool,
 }
 
 impl<'a> Reading<'a> {
@@ -81,6 +87,9 @@ impl<'a> Reading<'a> {
             ratio: None,
             not_tokenized: (0, String::new()),
             tokenized: false,
+            notes: Vec::new(),
+            links: Vec::new(),
+            ids_are_optional: false,
         }
     }
 
@@ -92,7 +101,7 @@ impl<'a> Reading<'a> {
 
     /// Adds a request whose blocks are known.
     pub(super) fn add(&mut self, line: usize, arrival: Arrival, row: Row, rank: u64) -> Result<(), TraceError> {
-        let at = self.clock.add(line, arrival)?;
+        let at = self.clock.add(line, self.builder.rows.len(), arrival)?;
         self.builder.push(Row { at, ..row });
         self.ranks.push(rank);
         self.builder.check_size(line)
@@ -245,6 +254,21 @@ impl<'a> Reading<'a> {
         }
     }
 
+    /// Adds a note to the report, with its first example.
+    pub(super) fn note(&mut self, note: &'static str, example: impl FnOnce() -> String) {
+        if self.notes.iter().all(|(known, _)| *known != note) {
+            self.notes.push((note, example()));
+        }
+    }
+
+    /// Puts a request of a Bailian trace into the session of its parent. First turns have the parent -1, or none.
+    pub(super) fn continue_chat(&mut self, chat: &str, parent: &str) {
+        if !parent.is_empty() && !parent.starts_with('-') {
+            self.links
+                .push((self.builder.session(chat), self.builder.session(parent)));
+        }
+    }
+
     /// Skips a log message that isn't about a request.
     pub(super) fn skip_message(&mut self) {
         self.has_messages = true;
@@ -264,41 +288,42 @@ impl<'a> Reading<'a> {
         }
         let block = match self.options.block.or(self.block) {
             Some(block) => block,
-            None if self.infer => infer(&self.builder)?,
+            None if self.infer => match infer(&self.builder) {
+                Err(error) if self.ids_are_optional => {
+                    self.note("the block ids are ignored", || error.to_string());
+                    self.builder.rows.iter_mut().for_each(|row| row.last = 0);
+                    self.origin.prefixes_known = false;
+                    BLOCKS[0]
+                }
+                block => block?,
+            },
             None => BLOCKS[0],
         };
         let mut origin = std::mem::take(&mut self.origin);
         self.describe(&mut origin);
         let is_made_up = self.clock.is_made_up();
-        if let Some(times) = self.clock.finish()? {
-            if times.len() != self.builder.rows.len() {
-                return Err(invalid(
-                    0,
-                    "the archive",
-                    "has files of different formats; replay them one by one",
-                ));
-            }
-            self.builder
-                .rows
-                .iter_mut()
-                .zip(times)
-                .for_each(|(row, at)| row.at = at);
-        }
+        origin.assumed_time_unit = self.clock.finish(&mut self.builder.rows);
+        self.builder.join_sessions(&self.links);
         // The times of sessions follow from their order in the file.
         if !is_made_up && origin.format != SESSIONS {
             self.builder.arrange(&self.ranks);
         }
-        let trace = Trace {
+        let mut trace = Trace {
             origin,
             ..self.builder.build(name, block)
         };
         trace.check_duration()?;
+        if trace.rows.last().is_some_and(|row| row.at > DURATION_USUAL_MAX) {
+            let note = "the trace lasts more than a year, so its replay is slow; check its times and their unit";
+            trace.origin.notes.push(note.into());
+        }
         Ok(trace)
     }
 
     /// Adds a note for everything that is missing in the file, or that was left out.
     fn describe(&self, origin: &mut Origin) {
         let notes = &mut origin.notes;
+        notes.extend(self.notes.iter().map(|(note, example)| format!("{note} ({example})")));
         if self.clock.is_made_up() {
             notes.push(
                 "the file has no times, so arrivals are random, with a mean of one per second; change it with --speed"

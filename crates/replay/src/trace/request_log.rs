@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use serde_json::{Map, Value};
 
 use super::clock::{Arrival, TimeUnit};
-use super::date::parse_date_time;
+use super::date::{has_short_year, parse_date_time};
 use super::error::{TraceError, invalid};
 use super::names::{Field, field};
 use super::prompt::Prompt;
@@ -200,7 +200,7 @@ fn request(line: usize, found: &Found<'_>, reading: &mut Reading<'_>) -> Result<
             if let Some(unit) = unit {
                 reading.clock.set_unit(unit);
             }
-            arrival(line, value)?
+            arrival(line, value, reading)?
         }
     };
     let is_finished = |messages: &[Value]| messages.last().is_some_and(|last| last["role"] == "assistant");
@@ -247,9 +247,9 @@ fn token_ids(value: &Value) -> Option<Vec<u32>> {
     ids.map(|id| id.as_u64().and_then(|id| id.try_into().ok())).collect()
 }
 
-fn arrival(line: usize, value: &Value) -> Result<Arrival, TraceError> {
+fn arrival(line: usize, value: &Value, reading: &mut Reading<'_>) -> Result<Arrival, TraceError> {
     match value {
-        Value::String(text) => parse_arrival(text, true).map_err(|problem| invalid(line, "time", problem)),
+        Value::String(text) => parse_arrival(text, true, reading).map_err(|problem| invalid(line, "time", problem)),
         other => match other.as_f64() {
             Some(number) => Ok(Arrival::Number(number)),
             None => Err(invalid(
@@ -262,7 +262,17 @@ fn arrival(line: usize, value: &Value) -> Result<Arrival, TraceError> {
 }
 
 /// Parses a time that is a date or a number. `comma_separates` as in [`number::time`].
-pub(super) fn parse_arrival(text: &str, comma_separates: bool) -> Result<Arrival, String> {
+pub(super) fn parse_arrival(text: &str, comma_separates: bool, reading: &mut Reading<'_>) -> Result<Arrival, String> {
+    if number::is_rounded(text) {
+        reading.note(
+            "times look rounded by a spreadsheet; export them with all digits",
+            || text.to_owned(),
+        );
+    } else if has_short_year(text) {
+        reading.note("dates without a century are read as year, month, day", || {
+            text.to_owned()
+        });
+    }
     match parse_date_time(text) {
         Some(date) => date.map(Arrival::Date),
         None => number::time(text, comma_separates)

@@ -23,6 +23,8 @@ pub struct TraceSummary {
     pub prompt_tokens: u64,
     /// Share of prompt tokens that repeat the start of an earlier prompt. `None` if the trace doesn't show it.
     pub repeated: Option<f64>,
+    /// Unit of the times in words, if they are numbers and neither the user nor the file named it.
+    pub assumed_time_unit: Option<String>,
     /// Assumptions, and requests that were left out.
     pub notes: Vec<String>,
 }
@@ -45,6 +47,7 @@ impl Trace {
             },
             prompt_tokens: self.prompt_tokens(),
             repeated: self.origin.prefixes_known.then(|| self.oracle_hit()),
+            assumed_time_unit: self.origin.assumed_time_unit.map(|unit| unit.name().to_owned()),
             notes: self.origin.notes.clone(),
         }
     }
@@ -75,6 +78,9 @@ impl fmt::Display for TraceSummary {
                 f,
                 "and the trace doesn't show how many of them repeat earlier ones, so every prompt counts as new"
             )?,
+        }
+        if let Some(unit) = &self.assumed_time_unit {
+            write!(f, "; times are assumed to be {unit} (--time-unit changes it)")?;
         }
         self.notes.iter().try_for_each(|note| write!(f, "\nnote: {note}"))
     }
@@ -125,6 +131,7 @@ mod tests {
             rate_rps: 3.4,
             prompt_tokens: 1_234_567,
             repeated: Some(0.374),
+            assumed_time_unit: None,
             notes: vec!["3 requests that failed were left out".into()],
         };
         assert_eq!(

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::clock::{Arrival, TimeUnit};
 use super::error::{RECORD_BYTES_MAX, TraceError, invalid};
+use super::mooncake::BAILIAN;
 use super::names::{Field, field, plain};
 use super::number;
 use super::prompt::Prompt;
@@ -34,6 +35,7 @@ struct Columns {
     prompt: Option<(usize, usize)>,
     status: Option<(usize, usize)>,
     proxy_cache_hit: Option<(usize, usize)>,
+    parent_chat: Option<(usize, usize)>,
     unit: Option<TimeUnit>,
     format: &'static str,
     /// The header as it is in the file.
@@ -58,6 +60,7 @@ impl Columns {
             () if has("contexttokens") && has("generatedtokens") => AZURE,
             () if has("requesttokens") && has("responsetokens") => BURST_GPT,
             () if has("calltype") && has("starttime") => LITELLM,
+            () if has("chatid") && has("parentchatid") => BAILIAN,
             () if has("hashids") => "Mooncake trace",
             () => "table",
         };
@@ -86,12 +89,19 @@ impl Columns {
                 *column = Some((rank, at));
             }
         }
-        match columns.format {
-            BURST_GPT => columns.unit = columns.unit.or(Some(TimeUnit::Seconds)),
-            "Mooncake trace" => columns.unit = columns.unit.or(Some(TimeUnit::Milliseconds)),
-            _ => {}
+        let position = |wanted: &str| columns.names.iter().position(|name| plain(name) == wanted);
+        if columns.session.map(|(_, at)| at) == position("chatid") {
+            columns.parent_chat = position("parentchatid").map(|at| (0, at));
         }
         columns
+    }
+
+    /// The names of the necessary columns, if the table has others that could have been meant.
+    fn choice(&self) -> Option<String> {
+        let chosen = [self.time, self.input, self.output].into_iter().flatten();
+        let chosen: Vec<&str> = chosen.map(|(_, at)| self.names[at].as_str()).collect();
+        let fits = |name: &&String| matches!(field(name), Some((Field::Time(_) | Field::Input | Field::Output, _)));
+        (self.names.iter().filter(fits).count() > chosen.len()).then(|| chosen.join(", "))
     }
 
     /// A problem with a cell, with the name of its column.
@@ -120,6 +130,11 @@ struct Header {
     end: usize,
 }
 
+/// Whether the first line of a text names all necessary columns.
+pub(super) fn starts_with_header(text: &[u8]) -> bool {
+    find_header(&text[..memchr::memchr2(b'\n', b'\r', text).unwrap_or(text.len())]).is_ok()
+}
+
 /// Adds the requests of a table.
 pub(super) fn read(mut input: Content<'_>, reading: &mut Reading<'_>) -> Result<(), TraceError> {
     let failed = |line| move |source| TraceError::Read { line, source };
@@ -131,11 +146,21 @@ pub(super) fn read(mut input: Content<'_>, reading: &mut Reading<'_>) -> Result<
     if head.trim_ascii().is_empty() {
         return Ok(());
     }
-    let header = find_header(&head)?;
+    let header = find_header(&head).map_err(|error| TraceError::Format(Box::new(error)))?;
     reading.origin.set_format(header.columns.format);
     if let Some(unit) = header.columns.unit {
         reading.clock.set_unit(unit);
     }
+    if matches!(header.columns.format, BURST_GPT | BAILIAN) {
+        reading.clock.assume_unit(TimeUnit::Seconds);
+    }
+    if let Some(chosen) = header.columns.choice() {
+        reading.note(
+            "several columns could be the time or a length; to use another, rename these",
+            || chosen,
+        );
+    }
+    reading.ids_are_optional |= header.columns.ids.is_some();
     // Old Mac files have no line feeds, which the CSV reader counts.
     let counts_lines = head.contains(&b'\n');
     let watched = Rc::new(Watched::default());
@@ -269,7 +294,8 @@ fn add_row(line: usize, row: &ByteRecord, header: &Header, reading: &mut Reading
     };
     let wrong_time = |problem: &str| invalid(line, "time", columns.explain(columns.time, problem));
     let time = cell(columns.time).ok_or_else(|| wrong_time("is missing; complete the row, or remove it"))?;
-    let arrival: Arrival = parse_arrival(&time, header.separator == b',').map_err(|problem| wrong_time(&problem))?;
+    let arrival: Arrival =
+        parse_arrival(&time, header.separator == b',', reading).map_err(|problem| wrong_time(&problem))?;
     let (input, output) = (count("input", columns.input)?, count("output", columns.output)?);
     if columns.format == BURST_GPT && output == Some(0) {
         reading.leave_out("that failed (no response tokens)");
@@ -283,23 +309,29 @@ fn add_row(line: usize, row: &ByteRecord, header: &Header, reading: &mut Reading
     let ids = match cell(columns.ids) {
         None => Vec::new(),
         Some(ids) if ids.is_empty() => Vec::new(),
-        Some(ids) => serde_json::from_str(&ids).map_err(|error| {
-            invalid(
-                line,
-                "hash_ids",
-                format!("has to be a list of whole numbers from 0: {error}"),
-            )
-        })?,
+        Some(ids) => serde_json::from_str(&ids).unwrap_or_else(|_| {
+            reading.note("hash_ids that aren't a list like \"[1, 2]\" are ignored", || {
+                format!("line {line}")
+            });
+            Vec::new()
+        }),
     };
     let messages: Option<Value> = match cell(columns.messages) {
         Some(text) if text.starts_with('[') => match serde_json::from_str::<Value>(&text) {
             Ok(messages) => Some(json!({ "messages": messages })),
+            Err(_) if input.is_some() => {
+                reading.note("messages that aren't JSON are ignored", || format!("line {line}"));
+                None
+            }
             Err(error) => return Err(invalid(line, "messages", format!("is not valid JSON: {error}"))),
         },
         Some(_) | None => None,
     };
     let text = cell(columns.prompt).filter(|text| !text.is_empty());
     let session = cell(columns.session);
+    if let (Some(chat), Some(parent)) = (&session, cell(columns.parent_chat)) {
+        reading.continue_chat(chat, &parent);
+    }
     let facts = Facts {
         arrival,
         input,
