@@ -90,14 +90,14 @@ pub fn run(args: &ClusterBenchArgs) -> anyhow::Result<()> {
     match measured {
         Some(measured) => measured?,
         None => {
-            output::line(measured_only(&report).to_string());
+            crate::version::print_json(&measured_only(&report))?;
             return interrupt.check();
         }
     }
     if args.json {
-        output::line(json!(report).to_string());
-        return Ok(());
+        return crate::version::print_json(&report);
     }
+    crate::version::print()?;
     print(&report);
     Ok(())
 }

@@ -54,8 +54,9 @@ pub fn run(args: &DecideBenchArgs) -> anyhow::Result<()> {
     }
     progress.clear();
     if args.json {
-        output::line(json!({ "rows": rows }).to_string());
+        crate::version::print_json(&json!({ "rows": rows }))?;
     } else {
+        crate::version::print()?;
         rows.iter().for_each(print);
     }
     interrupt.check()

@@ -5,11 +5,13 @@
 
 mod cluster;
 mod decide;
+mod events;
 mod live;
 mod other_routers;
 mod router;
 mod stats;
 mod tier;
+mod version;
 
 use std::net::{Ipv4Addr, TcpListener};
 

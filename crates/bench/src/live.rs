@@ -15,7 +15,7 @@ use cairn_cli::interrupt::Interrupt;
 use cairn_cli::progress::Progress;
 use cairn_cli::{TraceOptions, open_trace, output};
 use cairn_replay::engine_model::Micros;
-use cairn_replay::trace::Trace;
+use cairn_replay::trace::{TimeUnit, Trace};
 use cairn_replay::{FirstToken, Options};
 use cairn_routing::PolicyConfig;
 use clap::Args;
@@ -67,6 +67,9 @@ pub struct LiveBenchArgs {
     /// Speed of the trace and of the engines relative to real time. With --compare, engines compute in real time.
     #[arg(long, value_name = "X", default_value_t = 10.0)]
     speed: f64,
+    /// Unit of the times of traces, as for `cairn replay`: s, ms, us or ns.
+    #[arg(long, value_name = "UNIT")]
+    time_unit: Option<TimeUnit>,
     /// Use only the first N requests of each trace [default: all; with --compare 1000].
     #[arg(long, value_name = "N")]
     requests: Option<NonZeroUsize>,
@@ -79,6 +82,20 @@ pub struct LiveBenchArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+}
+
+impl LiveBenchArgs {
+    /// Reads the first requests of a trace, and prints what was read.
+    fn open(&self, source: &str, requests: Option<NonZeroUsize>) -> anyhow::Result<Trace> {
+        let reading = TraceOptions {
+            requests,
+            time_unit: self.time_unit,
+            ..TraceOptions::default()
+        };
+        let trace = open_trace(source, self.speed, &reading)?;
+        output::note(trace.summary().to_string());
+        Ok(trace)
+    }
 }
 
 /// Results of one policy.
@@ -116,11 +133,7 @@ pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
     let Some(trace) = &args.trace else {
         return compare::run(args);
     };
-    let reading = TraceOptions {
-        requests: args.requests,
-        ..TraceOptions::default()
-    };
-    let trace = open_trace(trace, args.speed, &reading)?;
+    let trace = args.open(trace, args.requests)?;
     let policies = policies(args.policies.as_deref().unwrap_or("kv,prefix,random"))?;
     let options = options(args, &trace);
     options.validate()?;
@@ -145,8 +158,9 @@ pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
     }
     progress.clear();
     if args.json {
-        output::line(serde_json::to_string(&report)?);
+        crate::version::print_json(&report)?;
     } else {
+        crate::version::print()?;
         print(&report);
     }
     interrupt.check()?;

@@ -1,69 +1,173 @@
-//! Other public routers to compare with, installed from PyPI into a virtual environment. By default they use their cache-aware
-//! policies.
+//! Other public routers to compare with, each installed from PyPI into a virtual environment of its own.
 
-use std::path::Path;
-use std::process::Stdio;
-use std::time::Duration;
+pub mod dynamo;
+mod process;
+
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use cairn_cli::http::get_json;
-use tokio::process::{Child, Command};
+use cairn_cli::output;
+use cairn_replay::engine_model::ModelConfig;
+use tokio::process::Command;
 
-use crate::free_port;
+pub use self::process::RouterProcess;
 use crate::router::MODEL;
+use crate::{free_port, version};
 
-/// How to start another router.
-#[derive(Clone, Copy, Debug)]
+/// How to install and start another router.
+#[derive(Debug, PartialEq)]
 pub struct OtherRouter {
-    /// Name in the results.
+    /// Name in the results, and of its environment.
     pub name: &'static str,
-    /// PyPI package and version.
-    pub package: &'static str,
-    program: &'static str,
-    subcommand: &'static [&'static str],
+    /// The settings that a comparison tries, as `POLICY[:option=value...]`. The first is the router's cache-aware default.
+    pub settings: &'static [&'static str],
+    python: &'static str,
+    /// PyPI packages, in the versions that the settings are for.
+    packages: &'static str,
+    /// Commands that start it and that print its version. Their programs are in the environment.
+    launch: &'static [&'static str],
+    version: &'static [&'static str],
+    /// The name that the program prints before its version.
+    calls_itself: &'static str,
 }
 
-/// The routers, in the versions that the documented results are for.
-pub const OTHER_ROUTERS: [OtherRouter; 3] = [
-    OtherRouter {
-        name: "sglang-router",
-        package: "sglang-router==0.3.2",
-        program: "sglang-router",
-        subcommand: &["launch"],
-    },
-    OtherRouter {
-        name: "smg",
-        package: "smg==1.13.0",
-        program: "smg",
-        subcommand: &["launch"],
-    },
-    OtherRouter {
-        name: "vllm-router",
-        package: "vllm-router==0.1.17",
-        program: "vllm-router",
-        subcommand: &[],
-    },
+/// With the defaults, a request follows a match of 30 % of its prompt, until its engine has 64 requests more than others.
+const CACHE_AWARE: [&str; 4] = [
+    "cache_aware",
+    "cache_aware:balance-abs-threshold=8",
+    "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
+    "power_of_two",
 ];
 
-/// Longest wait for the first response.
-const START_TIMEOUT: Duration = Duration::from_secs(40);
+/// All routers.
+pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
+    &OtherRouter {
+        name: "sglang-router",
+        settings: &CACHE_AWARE,
+        python: "python3",
+        packages: "sglang-router==0.3.2",
+        launch: &["sglang-router", "launch"],
+        version: &["sglang-router", "--version"],
+        calls_itself: "sgl-model-gateway",
+    },
+    &OtherRouter {
+        name: "smg",
+        settings: &CACHE_AWARE,
+        python: "python3",
+        packages: "smg==1.13.0",
+        launch: &["smg", "launch"],
+        version: &["smg", "--version"],
+        calls_itself: "smg",
+    },
+    &OtherRouter {
+        name: "vllm-router",
+        settings: &["cache_aware", KV_AWARE, "power_of_two", "round_robin"],
+        python: "python3",
+        packages: "vllm-router==0.1.17",
+        launch: &["vllm-router"],
+        // It has no --version.
+        version: &[
+            "python",
+            "-c",
+            "import vllm_router as r; print('vllm-router', r.__version__)",
+        ],
+        calls_itself: "vllm-router",
+    },
+    DYNAMO,
+];
+
+/// Dynamo's frontend. It needs engines with KV events.
+pub const DYNAMO: &OtherRouter = &OtherRouter {
+    name: "dynamo",
+    settings: &[
+        "kv",
+        "kv:router-prefill-load-scale=4",
+        "kv:router-prefill-load-scale=16:router-kv-overlap-score-credit=2",
+        "kv:no-router-track-active-blocks",
+    ],
+    python: "python3.10",
+    packages: "ai-dynamo==1.6.1 aiohttp",
+    launch: &["python"],
+    version: &["python", "-m", "dynamo.frontend", "--version"],
+    calls_itself: "Dynamo",
+};
+
 /// The policy of vLLM's router that follows KV events.
 const KV_AWARE: &str = "kv_aware";
 
-/// The process of a router or relay, killed when this is dropped.
-pub struct RouterProcess {
-    /// Base URL.
-    pub url: String,
-    /// Process id.
-    pub pid: u32,
-    _process: Child,
+/// A router that was found in its environment.
+#[derive(Clone, Debug)]
+pub struct Installed {
+    /// Which one.
+    pub router: &'static OtherRouter,
+    /// Name and version, as the program reports them.
+    pub version: String,
+    bin: PathBuf,
 }
 
-/// The options that name the engines' event sockets to vLLM's router; none for policies that don't follow events.
-pub async fn event_options(policy: &str, engines: &[String], block_size: u32) -> anyhow::Result<Vec<String>> {
-    if policy != KV_AWARE {
-        return Ok(Vec::new());
+impl OtherRouter {
+    /// Finds the router in the environment `dir/NAME`, or else in the environment `dir`, and checks that it is the right program:
+    /// the package `sglang-router` also installs a script named `smg`.
+    pub fn find(&'static self, dir: &Path) -> anyhow::Result<Installed> {
+        let (name, own) = (self.name, dir.join(self.name));
+        let (python, venv, packages) = (self.python, own.display(), self.packages);
+        let remedy = format!("install it with: {python} -m venv {venv} && {venv}/bin/pip install {packages}");
+        let mut places = [own.join("bin"), dir.join("bin")].into_iter();
+        let bin = places.find(|bin| bin.join(self.launch[0]).exists());
+        let bin = bin.with_context(|| format!("{name} is missing; {remedy}"))?;
+        let version = match version::reported(&bin.join(self.version[0]), &self.version[1..]) {
+            Ok(version) if version.starts_with(self.calls_itself) => version,
+            Ok(version) => bail!("{name} in {} is another program, {version}; {remedy}", bin.display()),
+            Err(error) => {
+                output::note(format!("warning: {name} reports no version ({error:#}); {remedy}"));
+                "unknown version".to_owned()
+            }
+        };
+        Ok(Installed {
+            router: self,
+            version,
+            bin,
+        })
     }
+}
+
+impl Installed {
+    /// Starts the router with a `setting` in front of `engines`. `model` is their configuration, if they publish KV events.
+    pub async fn start(
+        &self,
+        setting: &str,
+        engines: &[String],
+        model: Option<&ModelConfig>,
+    ) -> anyhow::Result<RouterProcess> {
+        let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
+        let mut options = setting.split(':');
+        let policy = options.next().unwrap_or_default();
+        let mut command = Command::new(self.bin.join(self.router.launch[0]));
+        command.args(&self.router.launch[1..]);
+        let model = model.with_context(|| format!("{policy} needs engines with KV events; use `cairn bench live`"));
+        if self.router == DYNAMO {
+            command.args(dynamo::prepare(dir.path(), policy, model?)?);
+        } else {
+            command.args(["--host", "127.0.0.1", "--policy", policy, "--log-level", "error"]);
+            command.args([
+                "--prometheus-host",
+                "127.0.0.1",
+                "--prometheus-port",
+                &free_port()?.to_string(),
+            ]);
+            if policy == KV_AWARE {
+                command.args(event_options(engines, model?.block_size).await?);
+            }
+        }
+        command.args(options.map(|option| format!("--{option}")));
+        command.arg("--worker-urls").args(engines).env("HF_HUB_OFFLINE", "1");
+        RouterProcess::start(self.router.name, command, dir).await
+    }
+}
+
+/// The options that name the engines' event sockets to vLLM's router.
+async fn event_options(engines: &[String], block_size: u32) -> anyhow::Result<Vec<String>> {
     let mut options = vec![
         format!("--kv-event-model={MODEL}"),
         format!("--kv-event-block-size={block_size}"),
@@ -80,62 +184,4 @@ pub async fn event_options(policy: &str, engines: &[String], block_size: u32) ->
         }
     }
     Ok(options)
-}
-
-impl OtherRouter {
-    /// Starts the router from the virtual environment `venv`, in front of `engines` and with its own `policy` and `options`.
-    pub async fn start(
-        &self,
-        venv: &Path,
-        policy: &str,
-        options: &[String],
-        engines: &[String],
-    ) -> anyhow::Result<RouterProcess> {
-        let program = venv.join("bin").join(self.program);
-        if !program.exists() {
-            let (venv, package) = (venv.display(), self.package);
-            bail!(
-                "{} is missing; install it with: python3 -m venv {venv} && {venv}/bin/pip install {package}",
-                program.display()
-            );
-        }
-        let (port, metrics) = (free_port()?, free_port()?);
-        let mut command = Command::new(&program);
-        command
-            .args(self.subcommand)
-            .args(["--host", "127.0.0.1", "--port", &port.to_string()]);
-        command.args(["--policy", policy, "--log-level", "error"]).args(options);
-        command.args([
-            "--prometheus-host",
-            "127.0.0.1",
-            "--prometheus-port",
-            &metrics.to_string(),
-        ]);
-        command.arg("--worker-urls").args(engines);
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .kill_on_drop(true);
-        let child = command
-            .spawn()
-            .with_context(|| format!("cannot start {}", program.display()))?;
-        let url = format!("http://127.0.0.1:{port}");
-        RouterProcess::wait_until_serving(self.name, url, child, START_TIMEOUT).await
-    }
-}
-
-impl RouterProcess {
-    /// Waits until `process` serves requests at `url`.
-    pub async fn wait_until_serving(name: &str, url: String, process: Child, within: Duration) -> anyhow::Result<Self> {
-        let pid = process.id().with_context(|| format!("{name} exited immediately"))?;
-        crate::router::wait_until_serving(&url, within)
-            .await
-            .with_context(|| format!("{name} is not serving requests"))?;
-        Ok(Self {
-            url,
-            pid,
-            _process: process,
-        })
-    }
 }

@@ -26,7 +26,7 @@ use self::load::Shape;
 pub use self::prompts::MODEL;
 use self::prompts::Sharing;
 use self::target::Target;
-use crate::other_routers::OTHER_ROUTERS;
+use crate::other_routers::{DYNAMO, Installed, OTHER_ROUTERS};
 
 /// Number of mock engines behind each router.
 const ENGINES: usize = 4;
@@ -39,7 +39,7 @@ pub struct RouterBenchArgs {
     /// Also measure other routers (sglang-router, smg, vllm-router) and a plain TCP relay.
     #[arg(long, alias = "peers")]
     compare: bool,
-    /// Python virtual environment with the packages of the other routers.
+    /// Directory with a Python virtual environment for each other router, such as DIR/smg.
     #[arg(
         long,
         alias = "peers-dir",
@@ -139,8 +139,9 @@ pub fn run(args: RouterBenchArgs) -> anyhow::Result<()> {
     extra.insert("runs".into(), Value::Array(runs));
     let report = Value::Object(extra);
     if args.json {
-        output::line(serde_json::to_string(&report)?);
+        crate::version::print_json(&report)?;
     } else {
+        crate::version::print()?;
         print(&report);
     }
     interrupt.check()
@@ -153,7 +154,15 @@ async fn measure(
     calibration: &mut Calibration,
     extra: &mut serde_json::Map<String, Value>,
 ) -> anyhow::Result<()> {
-    let mut setup = Setup::start(args, Duration::ZERO).await?;
+    let others = OTHER_ROUTERS
+        .into_iter()
+        .filter(|router| args.compare && *router != DYNAMO);
+    let others: Vec<Installed> = others
+        .map(|router| router.find(&args.compare_venv))
+        .collect::<Result<_, _>>()?;
+    let versions = others.iter().map(|other| (other.router.name, other.version.as_str()));
+    extra.insert("other_versions".into(), versions.collect());
+    let mut setup = Setup::start(args, &others, Duration::ZERO).await?;
     let seconds = if args.quick { 1 } else { 5 };
     extra.insert(
         "idle_cpu_ms_per_s".into(),
@@ -170,7 +179,7 @@ async fn measure(
     if args.wants_paced() {
         // Stop the first set of routers before starting the next: idle ones use CPU too.
         drop(setup);
-        setup = Setup::start(args, CHUNK_GAP).await?;
+        setup = Setup::start(args, &others, CHUNK_GAP).await?;
         let shape = Shape {
             bytes: 2048,
             stream: true,
@@ -196,14 +205,13 @@ struct Setup {
 }
 
 impl Setup {
-    async fn start(args: &RouterBenchArgs, gap: Duration) -> anyhow::Result<Self> {
+    async fn start(args: &RouterBenchArgs, others: &[Installed], gap: Duration) -> anyhow::Result<Self> {
         let engines = mock::Mocks::start(ENGINES, gap)?;
         let mut targets = vec![Target::cairn(&engines.urls).await?];
         if args.compare {
             targets.push(Target::relay(&engines.urls).await?);
-            for router in OTHER_ROUTERS {
-                let (venv, policy) = (&args.compare_venv, &args.compare_policy);
-                targets.push(Target::other(router, venv, policy, &engines.urls).await?);
+            for other in others {
+                targets.push(Target::other(other, &args.compare_policy, &engines.urls).await?);
             }
         }
         Ok(Self { engines, targets })
@@ -296,6 +304,9 @@ fn print(report: &Value) {
         );
     }
     output::table(&rows);
+    for (name, version) in report["other_versions"].as_object().into_iter().flatten() {
+        output::line(format!("{name} reports the version {version}"));
+    }
     output::line(format!(
         "idle router: {} ms CPU per second; tokenizer: {} MB/s; calibration loop: {} ms, {} times its fastest run",
         report["idle_cpu_ms_per_s"], report["tokenised_mb_per_s"], report["calibration_ms"], report["slowdown"]

@@ -121,6 +121,7 @@ pub fn run(args: &TierBenchArgs) -> anyhow::Result<()> {
     if args.json {
         output::line(serde_json::to_string(&report)?);
     } else {
+        crate::version::print()?;
         print(&report);
     }
     interrupt.check()
@@ -130,6 +131,7 @@ fn summary(server: &Server, result: Results) -> Value {
     let milliseconds = |latency: &[Duration], p| percentile(latency, p).as_secs_f64() * 1e3;
     json!({
         "server": server.name,
+        "version": server.version,
         "set_bytes_per_s": median(result.set),
         "set_p50_ms": milliseconds(&result.set_latency, 0.5),
         "set_p99_ms": milliseconds(&result.set_latency, 0.99),
@@ -170,11 +172,12 @@ fn print(report: &[Value]) {
     for other in others {
         let ratio = |name| number(tier, name) / number(other, name);
         output::line(format!(
-            "cairn tier / {}: SET {:.2}, GET {:.2}, memory {:.2}",
+            "cairn tier / {}: SET {:.2}, GET {:.2}, memory {:.2} ({})",
             other["server"].as_str().unwrap_or_default(),
             ratio("set_bytes_per_s"),
             ratio("get_bytes_per_s"),
             ratio("memory_per_value_byte"),
+            other["version"].as_str().unwrap_or_default(),
         ));
     }
 }

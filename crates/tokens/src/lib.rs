@@ -28,6 +28,7 @@ mod sglang;
 mod small_map;
 mod template;
 
+pub use embedded::EMBEDDED_FILES;
 pub use encoder::Pipeline;
 pub use error::{ChatError, EncodeError, LoadError};
 pub use format::ContentFormat;

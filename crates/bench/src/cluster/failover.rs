@@ -57,9 +57,10 @@ pub fn run(args: &FailoverBenchArgs) -> anyhow::Result<()> {
             (!gaps.is_empty()).then(|| json!({"p50_ms": p50, "p95_ms": p95, "max_ms": max}))
         };
         let report = json!({"rounds": gaps[1].len(), "killed": value(&gaps[0]), "stopped": value(&gaps[1])});
-        output::line(report.to_string());
+        crate::version::print_json(&report)?;
         return interrupt.check();
     }
+    crate::version::print()?;
     let measured = ["killed", "stopped with SIGTERM"].into_iter().zip(&gaps);
     for (what, gaps) in measured.filter(|(_, gaps)| !gaps.is_empty()) {
         let (rounds, [p50, p95, max]) = (gaps.len(), summary(gaps));

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use super::LOAD_INTERVAL_MS;
 use crate::free_port;
-use crate::other_routers::{OtherRouter, RouterProcess, event_options};
+use crate::other_routers::{Installed, RouterProcess};
 use crate::router::MODEL;
 
 /// Longest wait until every router can reach every engine and knows its cache.
@@ -40,11 +40,9 @@ pub enum Front<'a> {
     /// Another router.
     Other {
         /// Which one.
-        router: OtherRouter,
-        /// Virtual environment with its package.
-        venv: &'a Path,
-        /// The routing policy, under the router's own name for it.
-        policy: &'a str,
+        router: Installed,
+        /// Its policy and options.
+        setting: &'a str,
     },
 }
 
@@ -76,9 +74,9 @@ impl Shape {
     fn engine_config(&self) -> anyhow::Result<String> {
         let model = &self.model;
         let timing = toml::to_string(&self.timing).context("cannot write the engine's costs")?;
-        // With `scale_out`, vLLM's router can query the token ids of chats.
+        // With `scale_out`, vLLM's router can query the token ids of chats. Dynamo needs equal block hashes, so one `seed`.
         Ok(format!(
-            "listen = \"127.0.0.1:0\"\nmodel = \"{MODEL}\"\nmax_model_len = {}\nscale_out = true\n\n\
+            "listen = \"127.0.0.1:0\"\nmodel = \"{MODEL}\"\nmax_model_len = {}\nscale_out = true\nseed = 1\n\n\
              [cache]\nblock_size = {}\ngpu_blocks = {}\n\n\
              [scheduler]\nmax_batched_tokens = {}\nmax_num_seqs = {}\n\n[responses]\ntokens_min = {OUTPUT_TOKENS_MAX}\n\
              tokens_max = {OUTPUT_TOKENS_MAX}\n\n[telemetry]\nlog = \"warn\"\n\n[timing.custom]\n{timing}",
@@ -122,9 +120,8 @@ impl Cluster {
         let engines = self.start_engines(shape).await?;
         match front {
             Front::Cairn { policy } => self.start_cairn(shape, policy, &engines).await,
-            Front::Other { router, venv, policy } => {
-                let options = event_options(policy, &engines, shape.model.block_size).await?;
-                let router = router.start(venv, policy, &options, &engines).await?;
+            Front::Other { router, setting } => {
+                let router = router.start(setting, &engines, Some(&shape.model)).await?;
                 self.routers.push(router.url.clone());
                 self.other = Some(router);
                 Ok(())

@@ -3,12 +3,12 @@
 
 mod cpu_use;
 mod report;
+mod targets;
 mod text;
 mod workload;
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,18 +18,18 @@ use cairn_cli::output;
 use cairn_cli::progress::Progress;
 use cairn_replay::Options;
 use cairn_replay::engine_model::Timing;
-use cairn_routing::PolicyConfig;
 use clap::Args;
 use futures::future::join_all;
 use tokio::time::Instant;
 
 use self::cpu_use::CpuUse;
 use self::report::{LoadResults, Report};
+use self::targets::{Compared, Target};
 use self::text::Words;
 use self::workload::Workload;
-use super::cluster::{Cluster, Front, Shape};
+use super::cluster::{Cluster, Shape};
 use super::{LiveBenchArgs, load};
-use crate::other_routers::{OTHER_ROUTERS, OtherRouter};
+use crate::other_routers::{DYNAMO, dynamo};
 
 /// Default number of requests of each load.
 const REQUESTS: usize = 1_000;
@@ -38,6 +38,8 @@ const REQUESTS: usize = 1_000;
 const CAPACITY_TOKENS: u64 = 64_000;
 /// Tokens per engine block, the default of vLLM.
 const BLOCK_SIZE: u32 = 16;
+/// Engines accept at least this length, for the request that shows whether a router serves.
+const FIRST_REQUEST_TOKENS: u32 = 2_200;
 /// Time between the last router's start and the first request. Some routers serve before they know all engines.
 const SETTLE: Duration = Duration::from_secs(2);
 /// Delay of each router's requests after those of the router before it, so that equal requests don't wait for the same CPU.
@@ -46,8 +48,8 @@ const STAGGER: Duration = Duration::from_millis(5);
 /// Arguments of `cairn bench live --compare`.
 #[derive(Args, Debug)]
 pub struct CompareArgs {
-    /// Compare Cairn with these routers: sglang-router, smg or vllm-router, each optionally with its own name of a routing policy,
-    /// such as smg/power_of_two or vllm-router/kv_aware. Each router gets its own engines and the same requests.
+    /// Compare Cairn with these routers: sglang-router, smg, vllm-router or dynamo. Each runs with its default and three other
+    /// settings, and the best one counts. Or name a policy and options of the router, as in smg/cache_aware:cache-threshold=0.5.
     #[arg(long, value_name = "ROUTER[/POLICY],...", value_delimiter = ',')]
     compare: Vec<Compared>,
     /// Traces to compare with: the same values as for --trace.
@@ -59,7 +61,7 @@ pub struct CompareArgs {
         default_values = ["synthetic:system-prompts", "synthetic:unique"]
     )]
     load: Vec<String>,
-    /// Python virtual environment with the packages of the other routers.
+    /// Directory with a Python virtual environment for each other router, such as DIR/smg.
     #[arg(
         long,
         value_name = "DIR",
@@ -74,33 +76,6 @@ pub struct CompareArgs {
     /// Measure one router after the other instead of all at the same time. It takes longer and needs fewer CPUs.
     #[arg(long, requires = "compare")]
     one_by_one: bool,
-}
-
-/// Another router and its routing policy, given as `ROUTER[/POLICY]`.
-#[derive(Clone, Debug)]
-struct Compared {
-    router: OtherRouter,
-    policy: String,
-}
-
-impl FromStr for Compared {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (name, policy) = text.split_once('/').unwrap_or((text, "cache_aware"));
-        let Some(router) = OTHER_ROUTERS.into_iter().find(|router| router.name == name) else {
-            let names = OTHER_ROUTERS.map(|router| router.name).join(", ");
-            return Err(format!("unknown router {name:?}; use {names}"));
-        };
-        let policy = policy.to_owned();
-        Ok(Self { router, policy })
-    }
-}
-
-/// A measured router.
-struct Target<'a> {
-    name: String,
-    front: Front<'a>,
 }
 
 /// Engines that compute 5,000 prompt tokens per second, such as those of a large model on few GPUs.
@@ -129,17 +104,23 @@ pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
         ..Options::default()
     };
     options.validate()?;
+    if compare.compare.iter().any(|other| other.router == DYNAMO) {
+        dynamo::leave_network()?;
+    }
+    let targets = targets::all(&policies, &compare.compare, &compare.compare_venv)?;
+    let mut rounds = targets::rounds(&targets);
+    let together = if compare.one_by_one { 1 } else { targets.len() };
     let requests = args.requests.or(NonZeroUsize::new(REQUESTS));
     let words = Words::embedded()?;
     let loads = compare
         .load
         .iter()
-        .map(|source| Workload::open(source, args.speed, requests, &options, compare.utilization, &words))
+        .map(|source| args.open(source, requests))
+        .map(|trace| Ok(Workload::new(trace?, args.speed, &options, compare.utilization, &words)))
         .collect::<anyhow::Result<Vec<_>>>()?;
-    let targets = targets(compare, &policies);
     let mut results: Vec<LoadResults> = loads
         .iter()
-        .map(|load| LoadResults::new(&load.facts, targets.iter().map(|target| target.name.clone())))
+        .map(|load| LoadResults::new(&load.facts, &targets))
         .collect();
     let runtime = super::runtime()?;
     let interrupt = Interrupt::watch()?;
@@ -150,13 +131,11 @@ pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
     ));
     'runs: for run in 0..args.runs as usize {
         // Another order in each run: the first router's requests arrive a little earlier than the others'.
-        let mut order: Vec<usize> = (0..targets.len()).collect();
-        order.rotate_left(run % targets.len());
+        rounds.iter_mut().for_each(|round| round.rotate_left(run.min(1)));
         for (load, results) in loads.iter().zip(&mut results) {
             output::note(format!("{}: run {} of {}", load.facts.name, run + 1, args.runs));
-            let shape = Shape::for_longest(load.longest, &options);
-            let together = if compare.one_by_one { 1 } else { order.len() };
-            for group in order.chunks(together) {
+            let shape = Shape::for_longest(load.longest.max(FIRST_REQUEST_TOKENS), &options);
+            for group in rounds.iter().flat_map(|round| round.chunks(together)) {
                 let members: Vec<(usize, &Target<'_>)> = group.iter().map(|at| (*at, &targets[*at])).collect();
                 match runtime.block_on(interrupt.or(measure(&shape, load, &members, &progress))) {
                     Some(measured) => {
@@ -177,27 +156,12 @@ pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
     }
     let report = Report::new(&options, args.speed, args.runs, results);
     if args.json {
-        output::line(serde_json::to_string(&report)?);
+        crate::version::print_json(&report)?;
     } else {
+        crate::version::print()?;
         output::line(report.to_markdown());
     }
     interrupt.check()
-}
-
-fn targets<'a>(compare: &'a CompareArgs, policies: &'a [PolicyConfig]) -> Vec<Target<'a>> {
-    let cairn = policies.iter().map(|policy| Target {
-        name: format!("cairn/{}", policy.name()),
-        front: Front::Cairn { policy: policy.name() },
-    });
-    let others = compare.compare.iter().map(|other| Target {
-        name: format!("{}/{}", other.router.name, other.policy),
-        front: Front::Other {
-            router: other.router,
-            venv: &compare.compare_venv,
-            policy: &other.policy,
-        },
-    });
-    cairn.chain(others).collect()
 }
 
 /// Sends the load through all `targets` at the same time. Returns the results by the targets' numbers.
@@ -232,20 +196,4 @@ async fn measure(
         outcomes.push((*number, outcome.context("a client panicked")??));
     }
     Ok((outcomes, cpu))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn router_may_have_a_policy() {
-        let parse = |text: &str| text.parse::<Compared>().map(|c| (c.router.name, c.policy));
-        assert_eq!(parse("smg"), Ok(("smg", "cache_aware".to_owned())));
-        assert_eq!(
-            parse("vllm-router/round_robin"),
-            Ok(("vllm-router", "round_robin".to_owned()))
-        );
-        assert!(parse("nginx").unwrap_err().contains("sglang-router, smg, vllm-router"));
-    }
 }

@@ -12,9 +12,10 @@ use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+
+use crate::events::Events;
 
 /// Longest wait for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -119,41 +120,29 @@ async fn send(client: HttpClient, url: Arc<str>, body: Bytes) -> anyhow::Result<
             .with_context(|| format!("the request to {url} failed"))?;
         let status = response.status();
         let mut body = response.into_body();
-        let (mut text, mut first) = (Vec::new(), None);
+        if status != StatusCode::OK {
+            bail!(
+                "{url} returned {status}: {}",
+                String::from_utf8_lossy(&body.collect().await?.to_bytes()).trim()
+            );
+        }
+        let (mut events, mut first) = (Events::default(), None);
         while let Some(frame) = body.frame().await {
-            if let Ok(data) = frame
-                .with_context(|| format!("cannot read the response of {url}"))?
-                .into_data()
-            {
-                first.get_or_insert_with(|| sent.elapsed());
-                text.extend_from_slice(&data);
+            let frame = frame.with_context(|| format!("cannot read the response of {url}"))?;
+            if frame.data_ref().is_some_and(|data| events.push(data)) {
+                first = Some(sent.elapsed());
             }
         }
-        let text = String::from_utf8_lossy(&text);
-        if status != StatusCode::OK {
-            bail!("{url} returned {status}: {}", text.trim());
-        }
-        let usage = usage(&text).with_context(|| format!("the response of {url} contains no usage"))?;
+        let usage = events
+            .usage()
+            .with_context(|| format!("the response of {url} contains no usage"))?;
         Ok(Response {
             prompt_tokens: usage.0,
             cached_tokens: usage.1,
-            first_token: first.unwrap_or_default(),
+            first_token: first.with_context(|| format!("the response of {url} contains no token"))?,
         })
     };
     tokio::time::timeout(RESPONSE_TIMEOUT, read)
         .await
         .with_context(|| format!("{url} did not respond within {RESPONSE_TIMEOUT:?}"))?
-}
-
-/// Prompt tokens and cached prompt tokens, from the last event of a stream that reports usage.
-fn usage(text: &str) -> Option<(u64, u64)> {
-    let events = text.lines().rev().filter_map(|line| line.strip_prefix("data: {"));
-    let usage = events
-        .filter_map(|event| serde_json::from_str::<Value>(&format!("{{{event}")).ok())
-        .find_map(|event| event.get("usage").filter(|usage| usage.is_object()).cloned())?;
-    let cached = usage.pointer("/prompt_tokens_details/cached_tokens");
-    Some((
-        usage["prompt_tokens"].as_u64()?,
-        cached.and_then(Value::as_u64).unwrap_or(0),
-    ))
 }

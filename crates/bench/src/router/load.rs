@@ -11,6 +11,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
 use super::prompts::{Prompts, Sharing};
+use crate::events::Events;
 
 /// Longest wait for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,7 +32,7 @@ pub struct Shape {
 /// Results of a run.
 #[derive(Default, Debug)]
 pub struct Outcome {
-    /// Times until the end of each response, or until the first byte of a stream.
+    /// Times until the end of each response, or until the first token of a stream.
     pub latencies_us: Vec<f64>,
     /// Requests that failed or had an incomplete response.
     pub errors: u64,
@@ -132,7 +133,7 @@ async fn connect(address: &str) -> anyhow::Result<SendRequest<Full<Bytes>>> {
 }
 
 struct Response {
-    /// Arrival of the first byte of a stream, or of the last byte of any other response.
+    /// Arrival of the first token of a stream, or of the last byte of any other response.
     received: Instant,
     chunks: u64,
 }
@@ -151,21 +152,22 @@ async fn send(
     let response = connection.send_request(request).await?;
     let status = response.status();
     let mut body = response.into_body();
-    let (mut first, mut chunks, mut tail) = (None, 0, Vec::new());
+    let (mut first, mut chunks, mut events) = (None, 0, Events::default());
     while let Some(frame) = body.frame().await {
         if let Some(data) = frame?.data_ref() {
-            first.get_or_insert_with(Instant::now);
+            let now = Instant::now();
+            if stream && events.push(data) {
+                first = Some(now);
+            }
             chunks += 1;
-            tail.clear();
-            tail.extend_from_slice(&data[data.len().saturating_sub(16)..]);
         }
     }
-    if status != 200 || (stream && !tail.ends_with(b"[DONE]\n\n")) {
+    if status != 200 || (stream && !events.is_complete()) {
         bail!("{address} returned {status} or an incomplete response");
     }
     Ok(Response {
         received: if stream {
-            first.unwrap_or_else(Instant::now)
+            first.context("the response contains no token")?
         } else {
             Instant::now()
         },

@@ -1,19 +1,14 @@
 //! A plain TCP relay as a lower bound: the cost of forwarding bytes without parsing or routing them.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 
-use crate::free_port;
 use crate::other_routers::RouterProcess;
 
-/// Longest wait for the first response through the relay.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Buffer size per direction; a whole request of the benchmark fits.
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -63,15 +58,9 @@ pub async fn start(engines: &[String]) -> anyhow::Result<RouterProcess> {
     let to = engines[0]
         .strip_prefix("http://")
         .context("the engine's URL does not start with http://")?;
-    let port = free_port()?;
     let binary = std::env::current_exe().context("cannot find this program's own file")?;
-    let child = Command::new(binary)
-        .args(["bench", "tcp-relay", "--port", &port.to_string(), "--to", to])
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .kill_on_drop(true)
-        .spawn()
-        .context("cannot start the relay")?;
-    RouterProcess::wait_until_serving("tcp-relay", format!("http://127.0.0.1:{port}"), child, START_TIMEOUT).await
+    let mut command = Command::new(binary);
+    command.args(["bench", "tcp-relay", "--to", to]);
+    let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
+    RouterProcess::start("tcp-relay", command, dir).await
 }

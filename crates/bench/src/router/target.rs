@@ -9,7 +9,7 @@ use cairn_cli::role_process::{RoleProcess, RoleSpec};
 use super::cached_prefixes::CachedPrefixes;
 use super::relay;
 use crate::free_port;
-use crate::other_routers::{OtherRouter, RouterProcess};
+use crate::other_routers::{Installed, RouterProcess};
 
 /// Longest wait for the first response of Cairn's router.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -75,11 +75,11 @@ impl Target {
         })
     }
 
-    /// Another router, from the virtual environment `venv` and with its own `policy`.
-    pub async fn other(router: OtherRouter, venv: &Path, policy: &str, engines: &[String]) -> anyhow::Result<Self> {
+    /// Another router, with its own policy and options.
+    pub async fn other(other: &Installed, setting: &str, engines: &[String]) -> anyhow::Result<Self> {
         Ok(Self::running(
-            router.name,
-            router.start(venv, policy, &[], engines).await?,
+            other.router.name,
+            other.start(setting, engines, None).await?,
         ))
     }
 

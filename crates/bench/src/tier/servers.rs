@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use cairn_cli::role_process::{RoleProcess, RoleSpec};
 
-use crate::free_port;
+use crate::{free_port, version};
 
 /// Longest wait until a server accepts connections.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -22,6 +22,8 @@ enum Process {
 pub struct Server {
     /// Its program.
     pub name: String,
+    /// As the program reports it.
+    pub version: String,
     /// Where it listens.
     pub address: SocketAddr,
     process: Process,
@@ -37,6 +39,7 @@ impl Server {
         let process = RoleProcess::start(RoleSpec::write(dir, "tier", "tier", &config)?).await?;
         Ok(Self {
             name: "cairn tier".to_owned(),
+            version: version::own()?,
             address,
             process: Process::Tier(Box::new(process)),
         })
@@ -44,6 +47,8 @@ impl Server {
 
     /// Starts `redis-server` or a program with the same options, without persistence.
     pub fn other(program: &str, dir: &Path) -> anyhow::Result<Self> {
+        let version =
+            version::reported(Path::new(program), &["--version"]).unwrap_or_else(|_| "unknown version".into());
         let port = free_port()?;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let mut child = Command::new(program)
@@ -76,6 +81,7 @@ impl Server {
         }
         Ok(Self {
             name: program.to_owned(),
+            version,
             address,
             process: Process::Other(child),
         })

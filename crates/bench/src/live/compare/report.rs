@@ -6,6 +6,7 @@ use cairn_replay::{FirstToken, Options};
 use serde::Serialize;
 
 use super::cpu_use::CpuUse;
+use super::targets::Target;
 use super::workload::Facts;
 use crate::live::load::Outcome;
 use crate::stats::median;
@@ -41,6 +42,8 @@ impl Spread {
 #[derive(Debug, Default)]
 struct Runs {
     router: String,
+    row: String,
+    version: String,
     hits: Vec<f64>,
     first_token_ms: Vec<FirstToken>,
     errors: u64,
@@ -54,13 +57,16 @@ pub struct LoadResults {
 }
 
 impl LoadResults {
-    pub fn new(facts: &Facts, routers: impl Iterator<Item = String>) -> Self {
+    pub fn new(facts: &Facts, targets: &[Target<'_>]) -> Self {
         Self {
             facts: facts.clone(),
             cpu: CpuUse::default(),
-            routers: routers
-                .map(|router| Runs {
-                    router,
+            routers: targets
+                .iter()
+                .map(|target| Runs {
+                    router: target.name.clone(),
+                    row: target.row.clone(),
+                    version: target.version.clone(),
                     ..Runs::default()
                 })
                 .collect(),
@@ -109,6 +115,12 @@ struct LoadReport {
 #[derive(Serialize)]
 struct RouterReport {
     router: String,
+    #[serde(skip)]
+    row: String,
+    /// As the program reports it.
+    version: String,
+    /// Whether it is the router's setting with the fewest errors, and among those with the lowest p50.
+    best: bool,
     hit: Spread,
     ttft_ms: Percentiles,
     /// Sum over all runs.
@@ -133,11 +145,11 @@ impl Report {
         }
     }
 
-    /// One table per load, and a summary if there are several loads.
+    /// One table per load with all settings, and a summary with the best ones.
     pub fn to_markdown(&self) -> String {
         let (engines, capacity, runs) = (self.engines, self.capacity_tokens, self.runs);
         let mut text = format!(
-            "{engines} engines with caches of {capacity} tokens behind each router; median{} of {runs} run{}. Times to first token \
+            "{engines} simulated engines with caches of {capacity} tokens behind each router; median{} of {runs} run{}. Times to first token \
              (TTFT) are in ms. Requests arrive {} times as fast as recorded.\n",
             if runs > 1 { " (and range)" } else { "" },
             if runs > 1 { "s" } else { "" },
@@ -147,22 +159,30 @@ impl Report {
             // Writing to a string does not fail.
             let _ = write!(text, "\n{}", load.to_markdown());
         }
-        if self.loads.len() > 1 {
-            let _ = write!(text, "\nTTFT p50 / p90 in ms:\n\n{}", self.summary());
-        }
+        text.push_str("\n### Summary\n\nTTFT p50 / p90 in ms with simulated engines, and each other router's best setting for each load:\n\n");
+        text.push_str(&self.summary());
         text.truncate(text.trim_end().len());
         text
     }
 
     fn summary(&self) -> String {
-        let mut rows = vec![vec!["router".to_owned()]];
+        let mut rows = vec![vec!["router".to_owned(), "version".to_owned()]];
         rows[0].extend(self.loads.iter().map(|load| load.facts.name.clone()));
-        for (number, router) in self.loads[0].routers.iter().enumerate() {
-            let cells = self.loads.iter().map(|load| {
-                let ttft = &load.routers[number].ttft_ms;
-                format!("{:.0} / {:.0}", ttft.p50.median, ttft.p90.median)
+        for router in self.loads[0].routers.iter().filter(|router| router.best) {
+            let all = self.loads.iter().flat_map(|load| &load.routers);
+            let cells = all.filter(|other| other.best && other.row == router.row).map(|best| {
+                let times = format!("{:.0} / {:.0}", best.ttft_ms.p50.median, best.ttft_ms.p90.median);
+                match best.errors {
+                    0 => times,
+                    errors => format!("{times} ({errors} errors)"),
+                }
             });
-            rows.push(std::iter::once(router.router.clone()).chain(cells).collect());
+            rows.push(
+                [router.row.clone(), router.version.clone()]
+                    .into_iter()
+                    .chain(cells)
+                    .collect(),
+            );
         }
         markdown_table(&rows)
     }
@@ -174,7 +194,7 @@ impl LoadReport {
             cpu_busy_mean: results.cpu.mean(),
             cpu_busy_p90: results.cpu.busiest_tenth(),
             cpu_too_busy: results.cpu.is_too_high(),
-            routers: results.routers.iter().map(RouterReport::new).collect(),
+            routers: RouterReport::all(&results.routers),
             facts: results.facts,
         }
     }
@@ -211,10 +231,24 @@ impl LoadReport {
 }
 
 impl RouterReport {
+    fn all(runs: &[Runs]) -> Vec<Self> {
+        let mut all: Vec<Self> = runs.iter().map(Self::new).collect();
+        for at in 0..all.len() {
+            // Failed requests have no time, so a setting that rejects the slow ones would look quick.
+            let rank = |at: usize| (all[at].errors, all[at].ttft_ms.p50.median, at);
+            let is_beaten = (0..all.len()).any(|other| all[other].row == all[at].row && rank(other) < rank(at));
+            all[at].best = !is_beaten;
+        }
+        all
+    }
+
     fn new(runs: &Runs) -> Self {
         let spread = |of: fn(&FirstToken) -> f64| Spread::of(&runs.first_token_ms.iter().map(of).collect::<Vec<_>>());
         Self {
             router: runs.router.clone(),
+            row: runs.row.clone(),
+            version: runs.version.clone(),
+            best: false,
             hit: Spread::of(&runs.hits),
             ttft_ms: Percentiles {
                 p50: spread(|ttft| ttft.p50),
@@ -267,6 +301,25 @@ mod tests {
     fn range_is_shown_only_if_runs_differ() {
         assert_eq!(Spread::of(&[3.0]).text(0), "3");
         assert_eq!(Spread::of(&[212.2, 230.0, 205.0]).text(0), "212 (205–230)");
+    }
+
+    #[test]
+    fn best_setting_is_the_quickest_without_errors() {
+        let runs = [
+            ("a", 90.0, 0),
+            ("a", 5.0, 1),
+            ("a", 40.0, 0),
+            ("a", 40.0, 0),
+            ("b", 500.0, 3),
+        ];
+        let runs = runs.map(|(row, ms, errors)| Runs {
+            row: row.to_owned(),
+            first_token_ms: vec![FirstToken::of(vec![ms])],
+            errors,
+            ..Runs::default()
+        });
+        let best: Vec<bool> = RouterReport::all(&runs).iter().map(|router| router.best).collect();
+        assert_eq!(best, [false, false, true, false, true]);
     }
 
     #[test]

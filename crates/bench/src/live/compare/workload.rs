@@ -1,12 +1,9 @@
 //! One load of the comparison: the requests of a trace, fitted to what the simulated engines can compute in real time.
 
-use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::bail;
 use bytes::Bytes;
-use cairn_cli::{TraceOptions, open_trace};
 use cairn_replay::Options;
 use cairn_replay::engine_model::{Micros, Timing};
 use cairn_replay::trace::Trace;
@@ -49,24 +46,9 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Reads the first requests of the trace `source`. They arrive `speed` times as fast as recorded, and outputs are as many
+    /// The requests of a trace that is `speed` times as fast as recorded. Outputs are as many
     /// times shorter. The lengths of prompts are multiplied by one factor, so that the engines reach `utilization`.
-    pub fn open(
-        source: &str,
-        speed: f64,
-        requests: Option<NonZeroUsize>,
-        options: &Options,
-        utilization: f64,
-        words: &Words,
-    ) -> anyhow::Result<Self> {
-        let reading = TraceOptions {
-            requests,
-            ..TraceOptions::default()
-        };
-        let mut trace = open_trace(source, speed, &reading)?;
-        if trace.rows.is_empty() {
-            bail!("the trace {source} has no requests");
-        }
+    pub fn new(mut trace: Trace, speed: f64, options: &Options, utilization: f64, words: &Words) -> Self {
         within_one_run(&mut trace);
         let work = Work::new(&trace, options);
         let factor = work.length_factor(utilization);
@@ -85,7 +67,7 @@ impl Workload {
             .rows
             .iter()
             .map(|row| scaled(row.input, factor) + output(row.output));
-        Ok(Self {
+        Self {
             requests: bodies.collect(),
             longest: lengths.max().unwrap_or_default() + TEMPLATE_TOKENS,
             facts: Facts {
@@ -97,7 +79,7 @@ impl Workload {
                 length_factor: factor,
                 ideal_utilization: work.utilization(factor),
             },
-        })
+        }
     }
 }
 
@@ -167,8 +149,9 @@ mod tests {
     fn load_fits_the_engines() {
         let (options, words) = (Options::default(), Words::embedded().unwrap());
         let open = |requests: usize, utilization| {
-            let requests = NonZeroUsize::new(requests);
-            Workload::open("synthetic:unique", 10.0, requests, &options, utilization, &words).unwrap()
+            let mut trace = cairn_replay::trace::synthetic("unique", 0).unwrap().faster(10.0);
+            trace.rows.truncate(requests);
+            Workload::new(trace, 10.0, &options, utilization, &words)
         };
         let load = open(300, 0.3);
         assert_eq!(load.requests.len(), 300);

@@ -1,0 +1,84 @@
+//! Reads a streamed response of the OpenAI API: when its first token arrived, and its usage.
+
+use serde_json::Value;
+
+/// The server-sent events of one response so far.
+#[derive(Default)]
+pub struct Events {
+    text: Vec<u8>,
+    /// Length of the complete lines that were searched for a token.
+    searched: usize,
+    has_token: bool,
+}
+
+impl Events {
+    /// Adds the next bytes. Returns whether they complete the first token's event. Routers may send keep-alive comments and the
+    /// role long before it.
+    pub fn push(&mut self, data: &[u8]) -> bool {
+        self.text.extend_from_slice(data);
+        while !self.has_token
+            && let Some(length) = self.text[self.searched..].iter().position(|byte| *byte == b'\n')
+        {
+            self.has_token = event(&self.text[self.searched..][..length]).is_some_and(|event| is_token(&event));
+            self.searched += length + 1;
+            if self.has_token {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Prompt tokens and cached prompt tokens, from the last event that reports usage.
+    pub fn usage(&self) -> Option<(u64, u64)> {
+        let mut events = self.text.rsplit(|byte| *byte == b'\n').filter_map(event);
+        let usage = &events.find(|event| event["usage"].is_object())?["usage"];
+        let cached = usage["prompt_tokens_details"]["cached_tokens"].as_u64();
+        Some((usage["prompt_tokens"].as_u64()?, cached.unwrap_or(0)))
+    }
+
+    /// Whether the stream has its regular end.
+    pub fn is_complete(&self) -> bool {
+        self.text.trim_ascii_end().ends_with(b"[DONE]")
+    }
+}
+
+fn event(line: &[u8]) -> Option<Value> {
+    serde_json::from_slice(line.strip_prefix(b"data:")?).ok()
+}
+
+/// Whether an event has text, or ends an output whose tokens had none.
+fn is_token(event: &Value) -> bool {
+    let choice = &event["choices"][0];
+    let fields = [&choice["delta"]["content"], &choice["text"], &choice["finish_reason"]];
+    fields
+        .iter()
+        .any(|field| field.as_str().is_some_and(|text| !text.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keep_alive_and_role_are_not_the_first_token() {
+        let before = ": keep-alive\n\ndata: {\"choices\":[{\"delta\":{\"role\":\"assistant\",\"content\":\"\"}}]}\n\n";
+        let usage = r#"{"choices":[],"usage":{"prompt_tokens":40,"prompt_tokens_details":{"cached_tokens":32}}}"#;
+        for choice in [
+            r#""delta":{"content":"é"}"#,
+            r#""text":" a""#,
+            r#""finish_reason":"length""#,
+        ] {
+            let token = format!("data:{{\"choices\":[{{{choice}}}]}}\r\n");
+            let stream = format!("{before}{token}\r\n{token}\r\ndata: {usage}\n\ndata: [DONE]\n\n");
+            for size in [1, 7, stream.len()] {
+                let mut events = Events::default();
+                let chunks = stream.as_bytes().chunks(size).enumerate();
+                let first: Vec<usize> = chunks
+                    .filter_map(|(at, data)| events.push(data).then_some(at))
+                    .collect();
+                assert_eq!(first, [(before.len() + token.len() - 1) / size]);
+                assert_eq!((events.usage(), events.is_complete()), (Some((40, 32)), true));
+            }
+        }
+    }
+}
