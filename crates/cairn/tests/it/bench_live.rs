@@ -60,13 +60,24 @@ fn live_hit_rate_matches_the_replay() {
     assert_eq!(prefix["live_hits"].as_array().unwrap().len(), 1);
 }
 
-/// Installs a program with the options of `vllm-router` that relays everything to the first engine.
-fn install_relay(venv: &Path) {
-    let program = venv.join("bin/vllm-router");
-    std::fs::create_dir(venv.join("bin")).unwrap();
+/// Installs a program with the options of `smg` that relays everything to the first engine. It reports `version`, and notes its
+/// options in the file `started`.
+fn install_relay(venv: &Path, version: &str) {
+    let program = venv.join("bin/smg");
+    std::fs::create_dir_all(venv.join("bin")).unwrap();
     let script = format!(
-        "#!/bin/sh\nwhile [ $# -gt 0 ]; do\n  case $1 in\n    --port) port=$2 ;;\n    --worker-urls) to=${{2#http://}} ;;\n  esac\n  \
-         shift\ndone\nexec {CAIRN} bench tcp-relay --port \"$port\" --to \"$to\"\n"
+        r#"#!/bin/sh
+echo "$*" >> "$(dirname "$0")/started"
+while [ $# -gt 0 ]; do
+  case $1 in
+    --version) exec echo {version} ;;
+    --port) port=$2 ;;
+    --worker-urls) to=${{2#http://}} ;;
+  esac
+  shift
+done
+exec {CAIRN} bench tcp-relay --port "$port" --to "$to"
+"#
     );
     std::fs::write(&program, script).unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -75,12 +86,13 @@ fn install_relay(venv: &Path) {
 #[test]
 fn comparison_sends_the_same_load_through_every_router() {
     let venv = tempfile::tempdir().unwrap();
-    install_relay(venv.path());
+    install_relay(venv.path(), "sgl-model-gateway 0.3.2");
+    install_relay(&venv.path().join("smg"), "smg 9.9");
     let report = run_json(&[
         "bench",
         "live",
         "--compare",
-        "vllm-router",
+        "smg/cache_aware,smg/random:seed=1",
         "--compare-venv",
         venv.path().to_str().unwrap(),
         "--load",
@@ -98,7 +110,17 @@ fn comparison_sends_the_same_load_through_every_router() {
     let repeated = load["repeated"].as_f64().unwrap();
     let routers = load["routers"].as_array().unwrap();
     let names: Vec<&str> = routers.iter().map(|r| r["router"].as_str().unwrap()).collect();
-    assert_eq!(names, ["cairn/kv", "cairn/round-robin", "vllm-router/cache_aware"]);
+    assert_eq!(
+        names,
+        ["cairn/kv", "cairn/round-robin", "smg/cache_aware", "smg/random:seed=1"]
+    );
+    let started = std::fs::read_to_string(venv.path().join("smg/bin/started")).unwrap();
+    let last = started.lines().last().unwrap();
+    assert!(last.contains("--policy random") && last.contains("--seed=1"), "{last}");
+    assert_eq!(routers[2]["version"], "smg 9.9");
+    assert_ne!(routers[2]["best"], routers[3]["best"]);
+    let version = std::process::Command::new(CAIRN).arg("--version").output().unwrap();
+    assert_eq!(report["version"], String::from_utf8_lossy(&version.stdout).trim());
     for router in routers {
         assert_eq!(router["errors"], 0, "{router}");
         assert!(router["ttft_ms"]["p50"]["median"].as_f64().unwrap() > 1.0, "{router}");
@@ -107,6 +129,16 @@ fn comparison_sends_the_same_load_through_every_router() {
     // One engine gets all requests, so it can cache whatever the trace repeats, except what is in progress.
     let relayed = routers[2]["hit"]["median"].as_f64().unwrap();
     assert!(relayed > repeated - 0.15, "{relayed} of {repeated}");
+}
+
+#[test]
+fn script_of_another_package_is_not_measured_as_smg() {
+    let venv = tempfile::tempdir().unwrap();
+    install_relay(venv.path(), "sgl-model-gateway 0.3.2");
+    let dir = venv.path().to_str().unwrap();
+    let error = run_error(&["bench", "live", "--compare", "smg", "--compare-venv", dir]);
+    assert!(error.contains("another program, sgl-model-gateway 0.3.2"), "{error}");
+    assert!(error.contains("smg/bin/pip install smg=="), "{error}");
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod multi_host;
 mod operators;
 mod quick_start;
 mod release_4ebd320;
+mod replay_compat;
 mod replay_logs;
 mod settings;
 mod store_checks;

@@ -1,6 +1,7 @@
 //! Tests the formats of traces and logs, and the forms in which people save them.
 
 use cairn_testkit::damage;
+mod assumptions;
 mod damaged;
 mod formats;
 mod forms;

@@ -1,8 +1,6 @@
 //! One small file of each format, in the form in which its source publishes or writes it.
 
-use cairn_replay::trace::TimeUnit;
-
-use crate::trace_files::{open, open_in, rows};
+use crate::trace_files::{open, rows};
 
 pub const MOONCAKE: &str = r#"{"timestamp": 0, "input_length": 700, "output_length": 5, "hash_ids": [0, 1]}
 {"timestamp": 0, "input_length": 600, "output_length": 6, "hash_ids": [0, 2]}
@@ -198,24 +196,4 @@ fn log_of_a_cairn_router_is_read_in_both_forms() {
         let error = open(log.as_bytes()).unwrap_err().to_string();
         assert!(error.contains("access_log"), "{error}");
     }
-}
-
-#[test]
-fn unknown_unit_of_times_is_asked_for() {
-    let table = "time,prompt_tokens,completion_tokens\n0,10,1\n5,10,1\n";
-    let error = open(table.as_bytes()).unwrap_err().to_string();
-    assert!(error.contains("--time-unit"), "{error}");
-    assert_eq!(open_in(TimeUnit::Seconds, table.as_bytes()).rows[1].at.0, 5_000_000);
-    assert_eq!(open_in(TimeUnit::Milliseconds, table.as_bytes()).rows[1].at.0, 5_000);
-    let named = table.replace("time", "time_ms");
-    assert_eq!(open(named.as_bytes()).unwrap().rows[1].at.0, 5_000);
-    // A Mooncake-shaped file in seconds: 0.4 requests per second would become 400.
-    let seconds = (0..60).map(|at| {
-        format!(
-            "{{\"timestamp\":{},\"input_length\":9,\"output_length\":1}}\n",
-            at * 5 / 2
-        )
-    });
-    let error = open(seconds.collect::<String>().as_bytes()).unwrap_err().to_string();
-    assert!(error.contains("--time-unit"), "{error}");
 }

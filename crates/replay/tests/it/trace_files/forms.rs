@@ -251,7 +251,7 @@ fn wrong_times_are_rejected_instead_of_simulating_decades() {
     assert_named(
         "time 0 among others",
         trace("0").as_bytes(),
-        &["20514 days", "request 1", "--time-unit", "400 days"],
+        &["20514 days", "request 1", "--time-unit", "1500 days"],
     );
     assert_eq!(
         open(trace("1772445590000").as_bytes()).unwrap().rows[1].at.0,

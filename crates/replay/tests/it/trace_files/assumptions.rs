@@ -1,0 +1,121 @@
+//! Doubtful input that can be read is read, and the report names each assumption.
+
+use cairn_replay::trace::{TimeUnit, Trace};
+
+use super::{open, open_in, rows};
+
+const TWO_ROWS: [(u64, u32, u32); 2] = [(0, 10, 1), (1_500, 20, 2)];
+const MOONCAKE: &str = r#"{"timestamp":0,"input_length":10,"output_length":1,"conversations":[]}
+{"timestamp":1500,"input_length":20,"output_length":2}"#;
+
+fn assumes(trace: &Trace, unit: &str) -> bool {
+    let summary = trace.summary().to_string();
+    summary
+        .lines()
+        .next()
+        .unwrap()
+        .contains(&format!("assumed to be {unit}"))
+}
+
+fn tar(files: &[(&str, &str)]) -> Vec<u8> {
+    let mut archive = tar::Builder::new(Vec::new());
+    for (name, text) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(text.len() as u64);
+        archive.append_data(&mut header, name, text.as_bytes()).unwrap();
+    }
+    archive.into_inner().unwrap()
+}
+
+#[test]
+fn first_line_names_an_assumed_unit() {
+    for (column, first, second, unit) in [
+        ("timestamp", "0", "1500", Some("milliseconds")),
+        ("arrived", "-500", "1000", Some("milliseconds")),
+        ("time", "1700000000000", "1700000001500", Some("milliseconds")),
+        ("time", "1700000000", "1700000001.5", Some("seconds")),
+        ("time_ms", "1700000000", "1700001500", None),
+        ("time_s", "0", "1.5", None),
+        ("time", "1900-01-01 00:00:00", "1900-01-01 00:00:01.5", None),
+    ] {
+        let table = format!("{column},input,output\n{first},10,1\n{second},20,2\n");
+        let trace = open(table.as_bytes()).unwrap();
+        assert_eq!(rows(&trace), TWO_ROWS, "{table}");
+        assert_eq!(assumes(&trace, unit.unwrap_or("")), unit.is_some(), "{table}");
+    }
+    let given = open_in(TimeUnit::Seconds, b"time_ms,input,output\n0,10,1\n1.5,20,2\n");
+    assert!(rows(&given) == TWO_ROWS && !assumes(&given, ""));
+}
+
+#[test]
+fn mooncake_trace_may_have_500_requests_per_second() {
+    let lines = (0..=500).map(|at| format!(r#"{{"timestamp":{},"input_length":9,"output_length":1}}"#, at * 2));
+    let trace = open(lines.collect::<String>().as_bytes()).unwrap();
+    assert!(rows(&trace)[500].0 == 1_000 && assumes(&trace, "milliseconds"));
+}
+
+#[test]
+fn bailian_trace_has_seconds_and_sessions() {
+    let requests = [(9, 7, 61.114), (3, -1, 0.0), (4, -1, 0.5), (7, 3, 30.0)];
+    let json = requests.map(|(chat, parent, at)| {
+        format!(r#"{{"chat_id":{chat},"parent_chat_id":{parent},"timestamp":{at},"input_length":20,"output_length":1,"hash_ids":[1,{chat}]}}"#)
+    });
+    let table = requests.map(|(chat, parent, at)| format!("\n{chat},{parent},{at},20,1,\"[1,{chat}]\""));
+    let header = "chat_id,parent_chat_id,timestamp,input_length,output_length,hash_ids".to_owned();
+    for text in [
+        json.concat(),
+        json.concat().replace("-1", "null"),
+        header + &table.concat(),
+    ] {
+        let trace = open(text.as_bytes()).unwrap();
+        let read: Vec<_> = trace.rows.iter().map(|row| (row.at.0 / 1_000, row.session)).collect();
+        assert_eq!(read, [(0, 1), (500, 2), (30_000, 1), (61_114, 1)], "{text}");
+        assert_eq!((trace.origin.format.as_str(), trace.block), ("Bailian trace", 16));
+        assert!(assumes(&trace, "seconds"));
+    }
+}
+
+#[test]
+fn further_columns_never_make_a_table_unreadable() {
+    for (column, cell, note) in [
+        ("hash_ids", "1 2 3", "hash_ids"),
+        ("hash_ids", "\"[1,2,3]\"", "--trace-block-size"),
+        ("messages", "[redacted]", "messages"),
+        ("request_time", "0.3", "(timestamp, input, output)"),
+        ("line", "\"POST /v1/completions\"", "(table)"),
+    ] {
+        let table = format!("timestamp,input,output,{column}\n0,10,1,{cell}\n1500,20,2,{cell}\n");
+        let trace = open(table.as_bytes()).unwrap();
+        assert_eq!(rows(&trace), TWO_ROWS, "{table}");
+        assert!(trace.summary().to_string().contains(note), "{}", trace.summary());
+    }
+}
+
+#[test]
+fn doubtful_times_get_a_note() {
+    for (first, second, ms, note) in [
+        ("1.72E+12", "1.720001E+12", 1_000_000, "spreadsheet"),
+        ("23-11-30 23:59:59", "23-12-01 00:00:00", 1_000, "century"),
+        ("0", "40000000000", 40_000_000_000, "more than a year"),
+    ] {
+        let trace = open(format!("time,input,output\n{first},1,1\n{second},1,1").as_bytes()).unwrap();
+        assert_eq!(rows(&trace)[1].0, ms);
+        assert!(trace.origin.notes[0].contains(note), "{}", trace.summary());
+    }
+}
+
+#[test]
+fn archive_may_have_notes_long_names_and_two_formats() {
+    let (notes, name) = (("notes.txt", "From Monday."), "folder/".repeat(20) + "a.jsonl");
+    let trace = open(&tar(&[notes, (&name, MOONCAKE), ("stats.csv", "time,gpu\n1,2")])).unwrap();
+    assert_eq!(rows(&trace), TWO_ROWS);
+    assert!(trace.origin.notes[0].contains("notes.txt"));
+    let session = r#"{"requests":[{"t":0,"in":9,"out":1,"hash_ids":[]}]}"#;
+    let mixed = open(&tar(&[("a.json", session), ("b.jsonl", MOONCAKE)])).unwrap();
+    assert_eq!((mixed.rows.len(), &rows(&mixed)[..2]), (3, &TWO_ROWS[..]));
+
+    let error = |bytes: &[u8]| open(bytes).unwrap_err().to_string();
+    assert!(error(&tar(&[notes])).contains("notes.txt: the file is neither"));
+    assert!(error(&tar(&[notes])[..600]).contains("copy the whole file"));
+    assert!(error(&tar(&[(&"a".repeat(2 << 20), "")])).contains("larger than 1 MiB"));
+}
