@@ -7,22 +7,20 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use cairn_cli::output;
 use cairn_cli::progress::Progress;
-use http::{Method, Request, StatusCode};
-use http_body_util::{BodyExt, Full};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use cairn_net::http::{Client, Limits};
+use http::{Request, StatusCode};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::events::Events;
 
-/// Longest wait for one response.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Limits of one response.
+const LIMITS: Limits = Limits {
+    time: Duration::from_secs(300),
+    bytes: 256 << 20,
+};
 /// Maximum number of failures whose error is printed.
 const FAILURES_PRINTED: u64 = 3;
-
-type HttpClient = Client<HttpConnector, Full<Bytes>>;
 
 /// Results of one run, or of several.
 #[derive(Default)]
@@ -83,9 +81,7 @@ pub async fn run(
     start: Instant,
     progress: &Progress,
 ) -> anyhow::Result<Outcome> {
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    let client: HttpClient = Client::builder(TokioExecutor::new()).build(connector);
+    let client = Client::plain();
     let urls: Vec<Arc<str>> = routers.iter().map(|url| format!("{url}{path}").into()).collect();
     let mut outcome = Outcome::default();
     let mut pending: JoinSet<anyhow::Result<Response>> = JoinSet::new();
@@ -93,7 +89,8 @@ pub async fn run(
         let due = start + at;
         tokio::time::sleep_until(due).await;
         outcome.behind_ms_max = outcome.behind_ms_max.max(due.elapsed().as_secs_f64() * 1e3);
-        pending.spawn(send(client.clone(), urls[index % urls.len()].clone(), body));
+        let (client, url) = (client.clone(), urls[index % urls.len()].clone());
+        pending.spawn(async move { send(&client, &url, body).await.context(url) });
         progress.add(1);
         while let Some(response) = pending.try_join_next() {
             outcome.add(response.context("a request's task panicked")?);
@@ -105,44 +102,24 @@ pub async fn run(
     Ok(outcome)
 }
 
-async fn send(client: HttpClient, url: Arc<str>, body: Bytes) -> anyhow::Result<Response> {
-    let request = Request::builder()
-        .method(Method::POST)
-        .uri(&*url)
-        .header("content-type", "application/json")
-        .body(Full::new(body))
-        .with_context(|| format!("`{url}` is not a valid URL"))?;
-    let read = async {
-        let sent = Instant::now();
-        let response = client
-            .request(request)
-            .await
-            .with_context(|| format!("the request to {url} failed"))?;
-        let status = response.status();
-        let mut body = response.into_body();
-        if status != StatusCode::OK {
-            bail!(
-                "{url} returned {status}: {}",
-                String::from_utf8_lossy(&body.collect().await?.to_bytes()).trim()
-            );
+async fn send(client: &Client, url: &str, body: Bytes) -> anyhow::Result<Response> {
+    let request = Request::post(url).header("content-type", "application/json");
+    let sent = Instant::now();
+    let mut response = client.send(request, body, LIMITS).await?;
+    if response.status != StatusCode::OK {
+        let text = response.bytes().await?;
+        bail!("status {}: {}", response.status, String::from_utf8_lossy(&text).trim());
+    }
+    let (mut events, mut first) = (Events::default(), None);
+    while let Some(data) = response.chunk().await? {
+        if events.push(&data) {
+            first = Some(sent.elapsed());
         }
-        let (mut events, mut first) = (Events::default(), None);
-        while let Some(frame) = body.frame().await {
-            let frame = frame.with_context(|| format!("cannot read the response of {url}"))?;
-            if frame.data_ref().is_some_and(|data| events.push(data)) {
-                first = Some(sent.elapsed());
-            }
-        }
-        let usage = events
-            .usage()
-            .with_context(|| format!("the response of {url} contains no usage"))?;
-        Ok(Response {
-            prompt_tokens: usage.0,
-            cached_tokens: usage.1,
-            first_token: first.with_context(|| format!("the response of {url} contains no token"))?,
-        })
-    };
-    tokio::time::timeout(RESPONSE_TIMEOUT, read)
-        .await
-        .with_context(|| format!("{url} did not respond within {RESPONSE_TIMEOUT:?}"))?
+    }
+    let (prompt_tokens, cached_tokens) = events.usage().context("the response contains no usage")?;
+    Ok(Response {
+        prompt_tokens,
+        cached_tokens,
+        first_token: first.context("the response contains no token")?,
+    })
 }

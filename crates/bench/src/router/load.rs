@@ -1,4 +1,5 @@
-//! Closed-loop client: a fixed number of connections, each with one request at a time.
+//! Closed-loop client: a fixed number of connections, each with one request at a time. It uses bare connections, because a
+//! pool would add its own microseconds and decide on their number.
 
 use std::time::{Duration, Instant};
 
