@@ -2,7 +2,7 @@
 //!
 //! `session` handles a client's connection, `resp` is its protocol. `tier` has the commands on keys: values are in a
 //! `partition`, whose [`retention`] decides which of them to keep and whose `leases` protect those that a client is about to
-//! read. `siblings` gets missing values from other hosts.
+//! read. `siblings` gets missing values from other hosts. `lmcache` recognises LMCache's keys and its native client.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
@@ -11,6 +11,7 @@ mod events;
 mod filter;
 mod host_memory;
 mod leases;
+mod lmcache;
 mod memory;
 mod metrics;
 mod partition;

@@ -7,6 +7,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Unit;
 
+use crate::lmcache::NativeClients;
 use crate::partition::UserId;
 use crate::siblings::Siblings;
 use crate::store::Store;
@@ -20,7 +21,7 @@ pub enum Outcome {
     FoundOnSibling,
     /// `EXISTS` found no value.
     NotFound,
-    /// `EXISTS` reported a value as missing, because too many others are leased.
+    /// `EXISTS` reported a value as missing, because it can't be leased.
     NoLease,
     /// `GET` sent a value.
     Sent,
@@ -28,7 +29,7 @@ pub enum Outcome {
     SentFromSibling,
     /// `GET` found no value.
     Missing,
-    /// `GET` found no value although `EXISTS` had, and the connection was closed.
+    /// `GET` found no value although `EXISTS` had.
     Broken,
     /// `SET` stored a value.
     Stored,
@@ -101,6 +102,8 @@ pub struct Metrics {
     users: Vec<UserMetrics>,
     /// Open connections of clients.
     pub connections: Gauge,
+    /// Those of LMCache's native client.
+    pub native: NativeClients,
     leases: Gauge,
     siblings: Family<StateLabel, Gauge>,
 }
@@ -116,6 +119,7 @@ impl Metrics {
         let evictions = Family::<UserLabel, Counter>::default();
         let (connections, leases, memory) = (Gauge::default(), Gauge::default(), Gauge::<i64>::default());
         let siblings = Family::<StateLabel, Gauge>::default();
+        let native = Family::<[(&str, &str); 1], Gauge>::default();
         memory.set(clamp(capacity));
         registry.with(|r| {
             r.register(
@@ -142,6 +146,11 @@ impl Metrics {
                 leases.clone(),
             );
             r.register("cairn_tier_connections", "Open connections of clients", connections.clone());
+            r.register(
+                "cairn_tier_native_connections",
+                "Open connections of LMCache's native client, which isn't safe. resp_url: in an engine; resp_adapter: in LMCache's server",
+                native.clone(),
+            );
             r.register("cairn_tier_siblings", "Tiers of other hosts by state", siblings.clone());
         });
         let users = users.iter().map(|user| {
@@ -162,14 +171,18 @@ impl Metrics {
         Self {
             users: users.collect(),
             connections,
+            native: NativeClients {
+                resp_url: native.get_or_create_owned(&[("client", "resp_url")]),
+                resp_adapter: native.get_or_create_owned(&[("client", "resp_adapter")]),
+            },
             leases,
             siblings,
         }
     }
 
-    /// Counts a command.
-    pub fn count(&self, user: UserId, outcome: Outcome) {
-        self.users[usize::from(user)].outcomes[outcome as usize].inc();
+    /// Counts a command. Returns how many have ended in this way.
+    pub fn count(&self, user: UserId, outcome: Outcome) -> u64 {
+        self.users[usize::from(user)].outcomes[outcome as usize].inc() + 1
     }
 
     /// Counts a value that was received from a client.

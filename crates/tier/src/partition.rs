@@ -1,5 +1,8 @@
 //! The values that share a capacity: those of one user with a quota, or those of all users without one.
+//!
+//! The two keys of an LMCache pair are one entry, under the key of the content. So they are leased, evicted and deleted together.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -11,12 +14,13 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::events::{Change, Event, Subscribers};
 use crate::leases::Leases;
+use crate::lmcache::{self, Client, METADATA_BYTES_MAX};
 use crate::memory::{Memory, Value};
 use crate::retention::Retention;
 
 /// Memory per value beyond its content and its name: entry, retention, lease, allocator.
 const ENTRY_BYTES: u64 = 320;
-/// Names that one step of a scan returns are at most this long in total, and one name longer.
+/// Names that one step of a scan returns are at most this long in total, and one entry longer.
 const SCAN_BYTES_MAX: usize = 1 << 20;
 /// Hashes have 63 bits: they are the cursors of `SCAN`, and some clients read those as signed integers.
 const HASH_MASK: u64 = u64::MAX >> 1;
@@ -40,7 +44,7 @@ pub enum Read {
 pub enum Lookup {
     /// The value is there, and leased to the client.
     Leased,
-    /// The value is there, but too many others are leased.
+    /// The value is there, but too many others are leased, or the client may expect another length.
     NoLease,
     /// There is no value.
     Missing,
@@ -74,11 +78,35 @@ struct Entry {
     user: UserId,
     name: Arc<[u8]>,
     value: Arc<Value>,
+    /// The other value of a pair, once it is stored.
+    metadata: Option<Arc<Value>>,
+    /// Whether an engine has sent a value of another length. With `resp://` it would misread this one. With `redis://` it goes on to
+    /// send metadata that doesn't describe this one.
+    disputed: bool,
+}
+
+/// Where the value of a key is.
+struct Place<'a> {
+    key: u64,
+    user: UserId,
+    /// Name of the entry.
+    name: Cow<'a, [u8]>,
+    is_metadata: bool,
 }
 
 impl Entry {
     fn bytes(&self) -> u64 {
-        occupied(self.name.len(), self.value.len())
+        occupied(&self.name, self.value.len())
+    }
+
+    /// The keys that clients see.
+    fn names(&self) -> impl Iterator<Item = Arc<[u8]>> {
+        let metadata = self.metadata.as_ref().and_then(|_| lmcache::metadata_of(&self.name));
+        std::iter::once(self.name.clone()).chain(metadata.map(Arc::from))
+    }
+
+    fn is(&self, place: &Place<'_>) -> bool {
+        self.user == place.user && *self.name == *place.name
     }
 }
 
@@ -99,8 +127,13 @@ pub struct Partition {
 }
 
 /// Memory that a value needs with all overhead.
-pub fn occupied(name_len: usize, value_len: usize) -> u64 {
-    Memory::occupied(value_len) + name_len as u64 + ENTRY_BYTES
+fn occupied(name: &[u8], value_len: usize) -> u64 {
+    let metadata = if lmcache::is_content(name) {
+        METADATA_BYTES_MAX
+    } else {
+        0
+    };
+    Memory::occupied(value_len) + (name.len() + metadata) as u64 + ENTRY_BYTES
 }
 
 impl Partition {
@@ -124,47 +157,66 @@ impl Partition {
         self.capacity
     }
 
-    /// The largest value that a key of this length can have. A larger one could never be leased, so `EXISTS` wouldn't find it.
-    pub fn value_max(&self, name_len: usize) -> usize {
-        Memory::largest((self.capacity / 2).saturating_sub(occupied(name_len, 0)))
+    /// The largest value that a key can have. A larger one could never be leased, so `EXISTS` wouldn't find it.
+    pub fn value_max(&self, name: &[u8]) -> usize {
+        match lmcache::content_of(name) {
+            Some(_) => METADATA_BYTES_MAX,
+            None => Memory::largest((self.capacity / 2).saturating_sub(occupied(name, 0))),
+        }
     }
 
-    fn hash(&self, user: UserId, name: &[u8]) -> u64 {
-        xxh3_64_with_seed(name, self.seed ^ u64::from(user).wrapping_mul(0x9E37_79B9_7F4A_7C15)) & HASH_MASK
+    fn place<'a>(&self, user: UserId, name: &'a [u8]) -> Place<'a> {
+        let content = lmcache::content_of(name);
+        let is_metadata = content.is_some();
+        let name = content.map_or(Cow::Borrowed(name), Cow::Owned);
+        let key = xxh3_64_with_seed(&name, self.seed ^ u64::from(user).wrapping_mul(0x9E37_79B9_7F4A_7C15)) & HASH_MASK;
+        Place {
+            key,
+            user,
+            name,
+            is_metadata,
+        }
     }
 
-    /// Reads a value, for `GET`.
-    pub fn read(&self, user: UserId, name: &[u8], now: Duration) -> Read {
-        let key = self.hash(user, name);
+    /// Reads a value, for `GET`. The lease of a pair ends when its content is read.
+    pub fn read(&self, user: UserId, name: &[u8], client: Client, now: Duration) -> Read {
+        let place = self.place(user, name);
+        let key = place.key;
         let state = &mut *self.state.lock();
-        if let Some(entry) = state.entries.get(&key).filter(|entry| entry.is(user, name)) {
-            let value = entry.value.clone();
-            // The lookup that leased the value has counted this use.
-            if !state.leases.holds(key, now) {
-                state.retention.hit(key, now);
-            }
-            state.leases.read(key);
-            return Read::Found(value);
+        let Some((bytes, value)) = state.get(&place).map(|(entry, value)| (entry.bytes(), value.clone())) else {
+            state.retention.miss(key, now);
+            return if state.leases.take_broken(key) {
+                Read::Broken
+            } else {
+                Read::Missing
+            };
+        };
+        // The lookup that leased the value has counted this use.
+        if !state.leases.holds(key, now) {
+            state.retention.hit(key, now);
         }
-        state.retention.miss(key, now);
-        if state.leases.take_broken(key) {
-            Read::Broken
-        } else {
-            Read::Missing
+        state.leases.read(key, client);
+        if place.is_metadata && !state.leases.grant(key, bytes, client, now) {
+            return Read::Missing;
         }
+        Read::Found(value)
     }
 
     /// Looks for a value and leases it, for `EXISTS`.
-    pub fn find(&self, user: UserId, name: &[u8], now: Duration) -> Lookup {
-        let key = self.hash(user, name);
+    pub fn find(&self, user: UserId, name: &[u8], client: Client, now: Duration) -> Lookup {
+        let place = self.place(user, name);
+        let key = place.key;
         let state = &mut *self.state.lock();
-        let Some(entry) = state.entries.get(&key).filter(|entry| entry.is(user, name)) else {
+        let Some((bytes, disputed)) = state.get(&place).map(|(entry, _)| (entry.bytes(), entry.disputed)) else {
             state.retention.miss(key, now);
             state.leases.take_broken(key);
             return Lookup::Missing;
         };
+        if disputed && client == Client::RespUrl {
+            return Lookup::NoLease;
+        }
         state.retention.hit(key, now);
-        if state.leases.grant(key, entry.bytes(), now) {
+        if state.leases.grant(key, bytes, client, now) {
             Lookup::Leased
         } else {
             Lookup::NoLease
@@ -173,42 +225,52 @@ impl Partition {
 
     /// The value of a key, if it is there. Not a use: no lease begins or ends.
     pub fn peek(&self, user: UserId, name: &[u8]) -> Option<Arc<Value>> {
-        let key = self.hash(user, name);
-        let state = self.state.lock();
-        let entry = state.entries.get(&key).filter(|entry| entry.is(user, name))?;
-        Some(entry.value.clone())
+        let place = self.place(user, name);
+        self.state.lock().get(&place).map(|(_, value)| value.clone())
     }
 
     /// Reads a value for a sibling, whose clients have leases there.
     pub fn share(&self, user: UserId, name: &[u8], now: Duration) -> Option<Arc<Value>> {
         let value = self.peek(user, name)?;
-        self.state.lock().retention.hit(self.hash(user, name), now);
+        self.state.lock().retention.hit(self.place(user, name).key, now);
         Some(value)
     }
 
-    /// Stores a value. It may be evicted at once, unless it is `leased` to a client that looked for it.
-    pub fn store(&self, user: UserId, name: &[u8], value: Arc<Value>, leased: bool, now: Duration) -> Stored {
-        let key = self.hash(user, name);
-        let bytes = occupied(name.len(), value.len());
-        let state = &mut *self.state.lock();
-        match state
-            .entries
-            .get(&key)
-            .map(|entry| (entry.is(user, name), entry.value.len()))
-        {
-            Some((true, len)) if len != value.len() => return Stored::OtherLength(len),
-            // Another key with the same hash has to give way. With 63 bits, that doesn't happen by chance.
-            Some((false, _)) => drop(state.remove(key, Some(Change::Evicted))),
-            Some((true, _)) | None => {}
+    /// An engine has sent a value of another length for this key.
+    pub fn dispute(&self, user: UserId, name: &[u8]) {
+        let place = self.place(user, name);
+        if let Some(entry) = self.state.lock().entries.get_mut(&place.key) {
+            entry.disputed = true;
         }
-        if leased && !state.leases.grant(key, bytes, now) {
+    }
+
+    /// Stores a value. It may be evicted at once, unless it is leased to a `reader` that looked for it.
+    pub fn store(&self, user: UserId, name: &[u8], value: Arc<Value>, reader: Option<Client>, now: Duration) -> Stored {
+        let place = self.place(user, name);
+        let (key, leased) = (place.key, reader.is_some());
+        let bytes = occupied(name, value.len());
+        let state = &mut *self.state.lock();
+        if let Some((_, stored)) = state.get(&place).filter(|(_, stored)| stored.len() != value.len()) {
+            return Stored::OtherLength(stored.len());
+        }
+        if place.is_metadata {
+            return state.complete_pair(&place, name, value);
+        }
+        // Another key with the same hash has to give way. With 63 bits, that doesn't happen by chance.
+        if state.entries.get(&key).is_some_and(|entry| !entry.is(&place)) {
+            state.remove(key, Some(Change::Evicted));
+        }
+        if reader.is_some_and(|client| !state.leases.grant(key, bytes, client, now)) {
             return Stored::NotKept;
         }
         let name: Arc<[u8]> = Arc::from(name);
+        let before = state.entries.get(&key);
         let entry = Entry {
             user,
             name: name.clone(),
             value,
+            metadata: before.and_then(|entry| entry.metadata.clone()),
+            disputed: before.is_some_and(|entry| entry.disputed),
         };
         let replaced = state.entries.insert(key, entry);
         let usage = state.usage.entry(user).or_default();
@@ -239,14 +301,13 @@ impl Partition {
 
     /// Deletes a value. Returns whether it was there.
     pub fn delete(&self, user: UserId, name: &[u8]) -> bool {
-        let key = self.hash(user, name);
+        let place = self.place(user, name);
         let state = &mut *self.state.lock();
-        state.leases.deleted(key);
-        let found = state.entries.get(&key).is_some_and(|entry| entry.is(user, name));
-        found && state.remove(key, Some(Change::Del)).is_some()
+        state.leases.deleted(place.key);
+        state.get(&place).is_some() && state.remove(place.key, Some(Change::Del)).is_some()
     }
 
-    /// Up to `count` names of a user, from a cursor on; 0 is the start. Returns the next cursor, 0 at the end.
+    /// The names of up to `count` entries of a user, from a cursor on; 0 is the start. Returns the next cursor, 0 at the end.
     pub fn scan(&self, user: UserId, cursor: u64, count: usize) -> (u64, Vec<Arc<[u8]>>) {
         let state = self.state.lock();
         let (mut names, mut bytes) = (Vec::new(), 0);
@@ -260,8 +321,7 @@ impl Partition {
                 return (*key, names);
             }
             if entry.user == user {
-                bytes += entry.name.len();
-                names.push(entry.name.clone());
+                names.extend(entry.names().inspect(|name| bytes += name.len()));
             }
         }
         (0, names)
@@ -283,19 +343,38 @@ impl Partition {
     }
 }
 
-impl Entry {
-    fn is(&self, user: UserId, name: &[u8]) -> bool {
-        self.user == user && *self.name == *name
-    }
-}
-
 impl State {
+    fn get(&self, place: &Place<'_>) -> Option<(&Entry, &Arc<Value>)> {
+        let entry = self.entries.get(&place.key).filter(|entry| entry.is(place))?;
+        let value = if place.is_metadata {
+            entry.metadata.as_ref()?
+        } else {
+            &entry.value
+        };
+        Some((entry, value))
+    }
+
+    /// Stores the metadata of a pair whose content is there.
+    fn complete_pair(&mut self, place: &Place<'_>, name: &[u8], metadata: Arc<Value>) -> Stored {
+        let Some(entry) = self.entries.get_mut(&place.key).filter(|entry| entry.is(place)) else {
+            return Stored::NotKept;
+        };
+        if entry.disputed || metadata.len() > METADATA_BYTES_MAX {
+            return Stored::NotKept;
+        }
+        let usage = self.usage.entry(place.user).or_default();
+        usage.keys += u64::from(entry.metadata.replace(metadata).is_none());
+        usage.changes += 1;
+        self.publish(place.user, Change::Set, &Arc::from(name));
+        Stored::Kept
+    }
+
     /// Removes an entry and announces `change`.
     fn remove(&mut self, key: u64, change: Option<Change>) -> Option<Entry> {
         let entry = self.entries.remove(&key)?;
         self.retention.remove(key);
         let usage = self.usage.entry(entry.user).or_default();
-        usage.keys -= 1;
+        usage.keys -= 1 + u64::from(entry.metadata.is_some());
         usage.bytes -= entry.bytes();
         usage.changes += 1;
         if change == Some(Change::Evicted) {
@@ -303,7 +382,9 @@ impl State {
             self.leases.evicted(key);
         }
         if let Some(change) = change {
-            self.publish(entry.user, change, &entry.name);
+            for name in entry.names() {
+                self.publish(entry.user, change, &name);
+            }
         }
         Some(entry)
     }
@@ -317,6 +398,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use super::Client::Ordinary;
     use super::*;
 
     const NOW: Duration = Duration::from_secs(1);
@@ -331,7 +413,7 @@ mod tests {
 
     /// A partition for ten values of 10 KiB, and memory for many more.
     fn partition() -> (Partition, Arc<Memory>) {
-        let capacity = 10 * occupied(2, 10 * KIB);
+        let capacity = 10 * occupied(b"00", 10 * KIB);
         (Partition::new(capacity, LEASE, 3), Memory::new(64 << 20))
     }
 
@@ -342,69 +424,69 @@ mod tests {
     #[tokio::test]
     async fn found_value_stays_until_it_is_read() {
         let (partition, memory) = partition();
-        let stored = partition.store(0, b"00", value(&memory, 10 * KIB).await, false, NOW);
+        let stored = partition.store(0, b"00", value(&memory, 10 * KIB).await, None, NOW);
         assert_eq!(stored, Stored::Kept);
-        let other = partition.store(0, b"00", value(&memory, 9 * KIB).await, false, NOW);
+        let other = partition.store(0, b"00", value(&memory, 9 * KIB).await, None, NOW);
         assert_eq!(other, Stored::OtherLength(10 * KIB));
-        assert_eq!(partition.find(0, b"00", NOW), Lookup::Leased);
+        assert_eq!(partition.find(0, b"00", Ordinary, NOW), Lookup::Leased);
         for i in 1..40 {
-            partition.store(0, &name(i), value(&memory, 10 * KIB).await, false, NOW);
+            partition.store(0, &name(i), value(&memory, 10 * KIB).await, None, NOW);
         }
-        assert!(matches!(partition.read(0, b"00", NOW), Read::Found(_)));
+        assert!(matches!(partition.read(0, b"00", Ordinary, NOW), Read::Found(_)));
         for i in 40..60 {
-            partition.store(0, &name(i), value(&memory, 10 * KIB).await, false, NOW);
+            partition.store(0, &name(i), value(&memory, 10 * KIB).await, None, NOW);
         }
-        assert!(matches!(partition.read(0, b"00", NOW), Read::Missing));
+        assert!(matches!(partition.read(0, b"00", Ordinary, NOW), Read::Missing));
         assert!(partition.usage(0).bytes <= partition.capacity());
     }
 
     #[tokio::test]
     async fn largest_value_can_be_leased() {
         let (partition, memory) = partition();
-        let len = partition.value_max(2);
-        assert!(occupied(2, len + 1) > partition.capacity() / 2);
-        partition.store(0, b"00", value(&memory, len).await, false, NOW);
-        assert_eq!(partition.find(0, b"00", NOW), Lookup::Leased);
+        let len = partition.value_max(b"00");
+        assert!(occupied(b"00", len + 1) > partition.capacity() / 2);
+        partition.store(0, b"00", value(&memory, len).await, None, NOW);
+        assert_eq!(partition.find(0, b"00", Ordinary, NOW), Lookup::Leased);
     }
 
     #[tokio::test]
     async fn broken_promise_is_reported_once() {
         let (partition, memory) = partition();
-        partition.store(0, b"00", value(&memory, 10 * KIB).await, false, NOW);
-        assert_eq!(partition.find(0, b"00", NOW), Lookup::Leased);
+        partition.store(0, b"00", value(&memory, 10 * KIB).await, None, NOW);
+        assert_eq!(partition.find(0, b"00", Ordinary, NOW), Lookup::Leased);
         let later = NOW + LEASE;
         for i in 1..40 {
-            partition.store(0, &name(i), value(&memory, 10 * KIB).await, false, later);
+            partition.store(0, &name(i), value(&memory, 10 * KIB).await, None, later);
         }
-        assert!(matches!(partition.read(0, b"00", later), Read::Broken));
-        assert!(matches!(partition.read(0, b"00", later), Read::Missing));
+        assert!(matches!(partition.read(0, b"00", Ordinary, later), Read::Broken));
+        assert!(matches!(partition.read(0, b"00", Ordinary, later), Read::Missing));
     }
 
     #[tokio::test]
     async fn at_most_half_of_the_capacity_is_leased() {
         let (partition, memory) = partition();
         for i in 0..10 {
-            partition.store(0, &name(i), value(&memory, 10 * KIB).await, false, NOW);
+            partition.store(0, &name(i), value(&memory, 10 * KIB).await, None, NOW);
         }
-        let found: Vec<Lookup> = (0..10).map(|i| partition.find(0, &name(i), NOW)).collect();
+        let found: Vec<Lookup> = (0..10).map(|i| partition.find(0, &name(i), Ordinary, NOW)).collect();
         assert_eq!(found.iter().filter(|found| **found == Lookup::Leased).count(), 5);
         assert_eq!(found[9], Lookup::NoLease);
         assert_eq!(partition.leases(NOW), 5);
-        let stored = partition.store(0, b"new", value(&memory, 10 * KIB).await, true, NOW);
+        let stored = partition.store(0, b"new", value(&memory, 10 * KIB).await, Some(Ordinary), NOW);
         assert_eq!(stored, Stored::NotKept);
-        assert_eq!(partition.find(0, &name(9), NOW + LEASE), Lookup::Leased);
+        assert_eq!(partition.find(0, &name(9), Ordinary, NOW + LEASE), Lookup::Leased);
     }
 
     #[tokio::test]
     async fn leased_value_finds_space_while_all_others_are_sent() {
         let (partition, memory) = partition();
         for i in 0..10 {
-            partition.store(0, &name(i), value(&memory, 10 * KIB).await, false, NOW);
+            partition.store(0, &name(i), value(&memory, 10 * KIB).await, None, NOW);
         }
-        let sent: Vec<Read> = (0..10).map(|i| partition.read(0, &name(i), NOW)).collect();
+        let sent: Vec<Read> = (0..10).map(|i| partition.read(0, &name(i), Ordinary, NOW)).collect();
         assert!(sent.iter().all(|read| matches!(read, Read::Found(_))));
         for new in [b"a1", b"a2"] {
-            let stored = partition.store(0, new, value(&memory, 10 * KIB).await, true, NOW);
+            let stored = partition.store(0, new, value(&memory, 10 * KIB).await, Some(Ordinary), NOW);
             assert_eq!(stored, Stored::Kept);
             assert!(partition.usage(0).bytes <= partition.capacity());
         }
@@ -413,8 +495,8 @@ mod tests {
     #[tokio::test]
     async fn users_have_separate_keys() {
         let (partition, memory) = partition();
-        partition.store(0, b"00", value(&memory, 5).await, false, NOW);
-        partition.store(1, b"00", value(&memory, 6).await, false, NOW);
+        partition.store(0, b"00", value(&memory, 5).await, None, NOW);
+        partition.store(1, b"00", value(&memory, 6).await, None, NOW);
         assert_eq!(partition.peek(0, b"00").unwrap().len(), 5);
         assert_eq!(partition.peek(1, b"00").unwrap().len(), 6);
         assert!(partition.delete(0, b"00") && !partition.delete(0, b"00"));
@@ -427,7 +509,7 @@ mod tests {
         let (partition, memory) = partition();
         let mut events = partition.subscribe(0).unwrap();
         for i in 0..100 {
-            partition.store(0, &name(i % 37), value(&memory, 10 * KIB).await, false, NOW);
+            partition.store(0, &name(i % 37), value(&memory, 10 * KIB).await, None, NOW);
             if i % 5 == 0 {
                 partition.delete(0, &name((i * 7) % 37));
             }

@@ -1,4 +1,4 @@
-//! The protocol of Redis (RESP2): a parser of commands without I/O, and the encoding of replies.
+//! The protocol of Redis (RESP2 and RESP3): a parser of commands without I/O, and the encoding of replies.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -258,6 +258,15 @@ fn inline(input: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
     Ok(Some(words))
 }
 
+/// The version of the protocol that a client has chosen with `HELLO`. Commands are the same in both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// The version at the start of a connection.
+    Resp2 = 2,
+    /// It has types of its own for nil, maps and messages.
+    Resp3 = 3,
+}
+
 /// Encodes replies.
 pub trait Reply {
     /// A short text such as `OK`.
@@ -269,7 +278,11 @@ pub trait Reply {
     /// Bytes.
     fn bulk(&mut self, bytes: &[u8]);
     /// No value.
-    fn nil(&mut self);
+    fn nil(&mut self, protocol: Protocol);
+    /// The head of a map; `len` keys follow, each with its value.
+    fn map(&mut self, len: usize, protocol: Protocol);
+    /// The head of a message for a subscriber; `len` replies follow.
+    fn message(&mut self, len: usize, protocol: Protocol);
     /// The head of an array; `len` replies follow.
     fn array(&mut self, len: usize);
 }
@@ -295,8 +308,25 @@ impl Reply for BytesMut {
         self.extend_from_slice(b"\r\n");
     }
 
-    fn nil(&mut self) {
-        self.extend_from_slice(b"$-1\r\n");
+    fn nil(&mut self, protocol: Protocol) {
+        match protocol {
+            Protocol::Resp2 => self.extend_from_slice(b"$-1\r\n"),
+            Protocol::Resp3 => self.extend_from_slice(b"_\r\n"),
+        }
+    }
+
+    fn map(&mut self, len: usize, protocol: Protocol) {
+        match protocol {
+            Protocol::Resp2 => self.array(2 * len),
+            Protocol::Resp3 => self.extend_from_slice(format!("%{len}\r\n").as_bytes()),
+        }
+    }
+
+    fn message(&mut self, len: usize, protocol: Protocol) {
+        match protocol {
+            Protocol::Resp2 => self.array(len),
+            Protocol::Resp3 => self.extend_from_slice(format!(">{len}\r\n").as_bytes()),
+        }
     }
 
     fn array(&mut self, len: usize) {

@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cairn_net::security::{Caller, Credentials, SecurityError};
@@ -38,6 +39,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Idle time after which a client's host is probed.
 const KEEPALIVE: Duration = Duration::from_secs(60);
+/// How long a shutdown serves engines that use `resp://`. Kubernetes waits 30 seconds by default.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(25);
+/// Interval at which a shutdown looks whether these engines have left.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a shutdown waits for commands that are running.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -69,8 +74,10 @@ pub struct Running {
     /// Address of the metrics port.
     pub ops: SocketAddr,
     stop: CancellationToken,
+    stop_accepting: CancellationToken,
     tasks: TaskTracker,
-    _ops: OpsServer,
+    tier: Arc<Tier>,
+    ops_server: OpsServer,
 }
 
 /// Starts a tier.
@@ -124,6 +131,7 @@ async fn open(config: Config) -> Result<Running, StartError> {
         tls: config.uses_tls().then(|| credentials.clone()),
         siblings: Arc::new(siblings),
         port: address.port(),
+        draining: AtomicBool::new(false),
     });
     let ops = open_metrics_port(&config, &credentials, registry, tier.clone()).await?;
     if !is_loopback(address.ip()) && !config.uses_tls() {
@@ -138,20 +146,21 @@ async fn open(config: Config) -> Result<Running, StartError> {
         );
     }
     let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-    let until_stopped = |task: Pin<Box<dyn Future<Output = ()> + Send>>| {
-        tasks.spawn(stop.clone().run_until_cancelled_owned(task));
-    };
     if !config.siblings.is_empty() {
-        until_stopped(Box::pin(tier.siblings.clone().run()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(tier.siblings.clone().run()));
     }
-    until_stopped(Box::pin(accept(tier, listener, stop.clone(), tasks.clone())));
+    let stop_accepting = CancellationToken::new();
+    let accepting = accept(tier.clone(), listener, stop.clone(), tasks.clone());
+    tasks.spawn(stop_accepting.clone().run_until_cancelled_owned(accepting));
     tracing::info!(%address, metrics = %ops.addr, memory_mib = config.memory_mib, "tier started");
     Ok(Running {
         address,
         ops: ops.addr,
         stop,
         tasks,
-        _ops: ops,
+        stop_accepting,
+        tier,
+        ops_server: ops,
     })
 }
 
@@ -244,8 +253,22 @@ impl Running {
         self.stop.cancelled().await;
     }
 
-    /// Closes all connections and stops the tier.
+    /// Closes the ports, then all connections. Engines that use `resp://` get time to read what they have found, because they take a
+    /// closed connection for a value.
     pub async fn stop(self) {
+        self.tier.draining.store(true, Ordering::Relaxed);
+        self.stop_accepting.cancel();
+        drop(self.ops_server);
+        let engines = &self.tier.metrics.native.resp_url;
+        if engines.get() > 0 {
+            tracing::warn!(
+                "engines use resp://; serving their pending loads for up to {DRAIN_TIMEOUT:?} before the tier exits"
+            );
+        }
+        let deadline = tokio::time::Instant::now() + DRAIN_TIMEOUT;
+        while engines.get() > 0 && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(DRAIN_INTERVAL).await;
+        }
         self.stop.cancel();
         self.tasks.close();
         // Tasks end at their next wait, so this is quick.

@@ -12,10 +12,11 @@ use bytes::Bytes;
 
 use self::subscriptions::{PATTERN_BYTES_MAX, Subscriptions};
 use self::table::Command;
+use crate::lmcache::{self, Client};
 use crate::partition::UserId;
 use crate::pattern;
-use crate::resp::{ARGUMENT_BYTES_MAX, Parsed, Parser, Reply};
-use crate::tier::{Got, Tier, broken_lease};
+use crate::resp::{ARGUMENT_BYTES_MAX, Parsed, Parser, Protocol, Reply};
+use crate::tier::Tier;
 use crate::users::DEFAULT_USER;
 use crate::wire::{Socket, Wire};
 
@@ -43,6 +44,17 @@ pub struct Session {
     id: i64,
     name: Bytes,
     subscriptions: Subscriptions,
+    protocol: Protocol,
+    /// Known from the first command after `AUTH`.
+    client: Option<Client>,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        if let Some(client) = self.client {
+            self.tier.metrics.native.closed(client);
+        }
+    }
 }
 
 impl Session {
@@ -60,6 +72,8 @@ impl Session {
             id,
             name: Bytes::new(),
             subscriptions: Subscriptions::default(),
+            protocol: Protocol::Resp2,
+            client: None,
         };
         session.set_user(user);
         session.serve().await?;
@@ -70,6 +84,19 @@ impl Session {
     fn set_user(&mut self, user: Option<UserId>) {
         self.user = user;
         self.parser.set_authenticated(user.is_some());
+    }
+
+    /// Who sends a command on this key.
+    fn recognise(&mut self, name: &[u8]) -> Client {
+        *self.client.get_or_insert_with(|| {
+            let client = Client::by_first_key(name);
+            self.tier.metrics.native.opened(client);
+            if client == Client::RespUrl {
+                // The tier must never close this connection. TCP's keepalive ends it if the host is gone.
+                self.wire.stall_max = Duration::MAX;
+            }
+            client
+        })
     }
 
     async fn serve(&mut self) -> io::Result<()> {
@@ -113,9 +140,9 @@ impl Session {
                 tracing::debug!(client = self.id, "subscriber is too slow; closing its connection");
                 return Ok(Next::Close);
             };
-            self.subscriptions.write(&event, &mut self.wire.output);
+            self.subscriptions.write(&event, self.protocol, &mut self.wire.output);
             while let Some(event) = self.subscriptions.try_next() {
-                self.subscriptions.write(&event, &mut self.wire.output);
+                self.subscriptions.write(&event, self.protocol, &mut self.wire.output);
                 self.wire.flush_if_full().await?;
             }
             self.wire.flush().await?;
@@ -132,6 +159,7 @@ impl Session {
             self.wire.skip_value(len).await?;
             return Ok(Next::Stay);
         };
+        let client = self.recognise(name);
         let stored = match self.tier.check_set(user, name, len) {
             Ok(()) => {
                 let buffer = self.tier.store.memory.reserve(len).await;
@@ -144,8 +172,12 @@ impl Session {
             }
         };
         match stored {
-            Ok(()) => self.wire.output.status("OK"),
-            Err(error) => self.wire.output.error(&error.to_string()),
+            // After an error, the native client misreads all further replies. LMCache's other clients in an engine reuse the buffers of
+            // the whole batch, while they are still sending them.
+            Err(error) if !client.is_native() && !lmcache::is_from_engine(name) => {
+                self.wire.output.error(&error.to_string())
+            }
+            Ok(()) | Err(_) => self.wire.output.status("OK"),
         }
         Ok(Next::Stay)
     }
@@ -167,6 +199,9 @@ impl Session {
             self.wire.output.error(&error);
             return Ok(Next::Stay);
         }
+        if !matches!(name, "auth" | "get" | "exists" | "del") {
+            self.client.get_or_insert(Client::Ordinary);
+        }
         if command.open {
             return Ok(self.open_command(name, arguments));
         }
@@ -175,7 +210,9 @@ impl Session {
             return Ok(Next::Stay);
         };
         let output = &mut self.wire.output;
-        if self.subscriptions.is_active() && !matches!(name, "ping") && !name.ends_with("subscribe") {
+        // In RESP2, a client can't tell replies from messages.
+        let only_messages = self.subscriptions.is_active() && self.protocol == Protocol::Resp2;
+        if only_messages && !matches!(name, "ping") && !name.ends_with("subscribe") {
             output.error(&format!(
                 "ERR Can't execute '{name}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
             ));
@@ -193,7 +230,7 @@ impl Session {
             "select" => output.error("ERR DB index is out of range"),
             "echo" => output.bulk(&arguments[0]),
             "ping" => match arguments {
-                _ if self.subscriptions.is_active() => {
+                _ if only_messages => {
                     output.array(2);
                     output.bulk(b"pong");
                     output.bulk(arguments.first().map_or(b"", |text| &text[..]));
@@ -203,11 +240,14 @@ impl Session {
             },
             "subscribe" | "psubscribe" => {
                 let subscribe = || self.tier.values(user).subscribe(user);
-                if let Err(error) = self.subscriptions.add(name, arguments, subscribe, output) {
+                if let Err(error) = self
+                    .subscriptions
+                    .add(name, arguments, subscribe, self.protocol, output)
+                {
                     output.error(error);
                 }
             }
-            "unsubscribe" | "punsubscribe" => self.subscriptions.remove(name, arguments, output),
+            "unsubscribe" | "punsubscribe" => self.subscriptions.remove(name, arguments, self.protocol, output),
             "info" => self.info(user, arguments),
             "config" => self.config(user, arguments),
             "client" => self.client(arguments),
@@ -225,6 +265,7 @@ impl Session {
             ("hello", _) => self.hello(arguments),
             ("reset", _) => {
                 self.subscriptions = Subscriptions::default();
+                self.protocol = Protocol::Resp2;
                 self.set_user(self.tier.users.anonymous());
                 self.wire.output.status("RESET");
             }
@@ -251,25 +292,24 @@ impl Session {
     }
 
     async fn key_command(&mut self, user: UserId, command: &str, names: &[Bytes]) -> io::Result<Next> {
+        let client = self.recognise(&names[0]);
         let values = self.tier.values(user);
         let peek = || values.peek(user, &names[0]);
         match command {
-            "get" => match self.tier.get(user, &names[0]).await {
-                Got::Value(value) => self.wire.send_value(&value).await?,
-                Got::Missing => self.wire.output.nil(),
-                Got::Broken => {
-                    self.wire.flush().await?;
-                    return Err(broken_lease());
-                }
+            "get" => match self.tier.get(user, &names[0], client).await {
+                Some(value) => self.wire.send_value(&value).await?,
+                // The native client waits for more after a nil. In an engine, that ends as a miss; the server would wait forever.
+                None if client == Client::RespAdapter => return Ok(Next::Close),
+                None => self.wire.output.nil(self.protocol),
             },
             "cairn.get" => match values.share(user, &names[0], self.tier.store.now()) {
                 Some(value) => self.wire.send_value(&value).await?,
-                None => self.wire.output.nil(),
+                None => self.wire.output.nil(self.protocol),
             },
             "exists" => {
                 let mut found = 0;
                 for name in names {
-                    found += i64::from(self.tier.exists(user, name).await);
+                    found += i64::from(self.tier.exists(user, name, client).await);
                 }
                 self.wire.output.integer(found);
             }

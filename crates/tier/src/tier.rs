@@ -1,11 +1,12 @@
 //! What all connections of a tier share, and the commands on keys.
 
-use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use cairn_net::security::Credentials;
 
 use crate::filter::PublishedFilter;
+use crate::lmcache::{self, Client};
 use crate::memory::Value;
 use crate::metrics::{Metrics, Outcome};
 use crate::partition::{Lookup, Partition, Read, Stored, UserId};
@@ -31,6 +32,8 @@ pub struct Tier {
     pub metrics: Metrics,
     /// The port for engines, as `INFO` reports it.
     pub port: u16,
+    /// Whether the tier is about to stop, and so leases no more values.
+    pub draining: AtomicBool,
 }
 
 /// Why a value isn't stored.
@@ -59,17 +62,6 @@ pub enum SetError {
     },
 }
 
-/// The reply to `GET`.
-pub enum Got {
-    /// The value.
-    Value(Arc<Value>),
-    /// There is none.
-    Missing,
-    /// There is none, although `EXISTS` returned 1. The client may wait forever for the value, so the connection has to be
-    /// closed.
-    Broken,
-}
-
 impl Tier {
     /// The values of a user.
     pub fn values(&self, user: UserId) -> &Partition {
@@ -77,17 +69,19 @@ impl Tier {
     }
 
     /// `EXISTS`: if true, the value stays until it is read or the lease expires.
-    pub async fn exists(&self, user: UserId, name: &[u8]) -> bool {
-        let outcome = match self.values(user).find(user, name, self.store.now()) {
+    pub async fn exists(&self, user: UserId, name: &[u8], client: Client) -> bool {
+        let lookup = match self.draining.load(Ordering::Relaxed) {
+            true => Lookup::NoLease,
+            false => self.values(user).find(user, name, client, self.store.now()),
+        };
+        let outcome = match lookup {
             Lookup::Leased => Outcome::Found,
             Lookup::NoLease => Outcome::NoLease,
             // The value is fetched now, because the sibling may be gone when the client reads it.
-            Lookup::Missing => match self.siblings.fetch(user, name).await {
+            Lookup::Missing => match self.copy(user, name, Some(client)).await {
                 None => Outcome::NotFound,
-                Some(value) => match self.keep(user, name, Arc::new(value), true) {
-                    true => Outcome::FoundOnSibling,
-                    false => Outcome::NoLease,
-                },
+                Some((_, Stored::Kept)) => Outcome::FoundOnSibling,
+                Some((_, Stored::NotKept | Stored::OtherLength(_))) => Outcome::NoLease,
             },
         };
         self.metrics.count(user, outcome);
@@ -95,29 +89,39 @@ impl Tier {
     }
 
     /// `GET`.
-    pub async fn get(&self, user: UserId, name: &[u8]) -> Got {
-        let (outcome, got) = match self.values(user).read(user, name, self.store.now()) {
-            Read::Found(value) => (Outcome::Sent, Got::Value(value)),
-            missing => match self.siblings.fetch(user, name).await {
-                Some(value) => {
-                    let value = Arc::new(value);
-                    self.keep(user, name, value.clone(), false);
-                    (Outcome::SentFromSibling, Got::Value(value))
-                }
-                None if matches!(missing, Read::Broken) => (Outcome::Broken, Got::Broken),
-                None => (Outcome::Missing, Got::Missing),
+    pub async fn get(&self, user: UserId, name: &[u8], client: Client) -> Option<Arc<Value>> {
+        let (outcome, value) = match self.values(user).read(user, name, client, self.store.now()) {
+            Read::Found(value) => (Outcome::Sent, Some(value)),
+            missing => match self.copy(user, name, None).await {
+                Some((value, _)) => (Outcome::SentFromSibling, Some(value)),
+                None if matches!(missing, Read::Broken) => (Outcome::Broken, None),
+                None => (Outcome::Missing, None),
             },
         };
         self.metrics.count(user, outcome);
-        if let Got::Value(value) = &got {
-            self.metrics.sent(user, value.len());
-        }
-        got
+        value.inspect(|value| self.metrics.sent(user, value.len()))
     }
 
-    /// Stores a value of a sibling.
-    fn keep(&self, user: UserId, name: &[u8], value: Arc<Value>, leased: bool) -> bool {
-        self.values(user).store(user, name, value, leased, self.store.now()) == Stored::Kept
+    /// Gets a value from a sibling and stores it, with a lease for `reader`. The metadata of a pair comes only with its content.
+    async fn copy(&self, user: UserId, name: &[u8], reader: Option<Client>) -> Option<(Arc<Value>, Stored)> {
+        let keep = |name: &[u8], value: Value, reader| {
+            let value = Arc::new(value);
+            let stored = self
+                .values(user)
+                .store(user, name, value.clone(), reader, self.store.now());
+            (value, stored)
+        };
+        let Some(content_name) = lmcache::content_of(name) else {
+            return Some(keep(name, self.siblings.fetch(user, name).await?, reader));
+        };
+        let (metadata, content) = tokio::join!(
+            self.siblings.fetch(user, name),
+            self.siblings.fetch(user, &content_name)
+        );
+        let metadata = metadata?;
+        // Whoever wants the metadata reads the content next.
+        let (_, stored) = keep(&content_name, content?, reader.or(Some(Client::Ordinary)));
+        (stored == Stored::Kept).then(|| keep(name, metadata, None))
     }
 
     /// Whether a value of `len` bytes may be stored. Checked before it is received.
@@ -125,19 +129,26 @@ impl Tier {
     /// # Errors
     /// Says why not.
     pub fn check_set(&self, user: UserId, name: &[u8], len: usize) -> Result<(), SetError> {
-        let max = self
-            .store
-            .memory
-            .value_max()
-            .min(self.values(user).value_max(name.len()));
+        let max = self.store.memory.value_max().min(self.values(user).value_max(name));
         let stored = self.values(user).peek(user, name).map(|value| value.len());
         let error = match stored {
             _ if len > max => SetError::TooLarge { len, max },
             Some(stored) if stored != len => SetError::Length { stored, new: len },
             Some(_) | None => return Ok(()),
         };
-        self.metrics.count(user, Outcome::Rejected);
-        Err(error)
+        Err(self.reject(user, name, error))
+    }
+
+    fn reject(&self, user: UserId, name: &[u8], error: SetError) -> SetError {
+        if lmcache::is_from_engine(name) {
+            self.values(user).dispute(user, name);
+        }
+        // Some clients never see the error.
+        let count = self.metrics.count(user, Outcome::Rejected);
+        if count.is_power_of_two() {
+            tracing::warn!(count, %error, "rejected a value");
+        }
+        error
     }
 
     /// `SET`: stores a received value.
@@ -148,13 +159,13 @@ impl Tier {
         let new = value.len();
         self.metrics.received(user, new);
         let now = self.store.now();
-        let (outcome, result) = match self.values(user).store(user, name, Arc::new(value), false, now) {
-            Stored::Kept => (Outcome::Stored, Ok(())),
-            Stored::NotKept => (Outcome::NotAdmitted, Ok(())),
-            Stored::OtherLength(stored) => (Outcome::Rejected, Err(SetError::Length { stored, new })),
+        let outcome = match self.values(user).store(user, name, Arc::new(value), None, now) {
+            Stored::Kept => Outcome::Stored,
+            Stored::NotKept => Outcome::NotAdmitted,
+            Stored::OtherLength(stored) => return Err(self.reject(user, name, SetError::Length { stored, new })),
         };
         self.metrics.count(user, outcome);
-        result
+        Ok(())
     }
 
     /// Checks a name and a password.
@@ -172,12 +183,4 @@ impl Tier {
             .authenticate(name, password)
             .ok_or("WRONGPASS invalid username-password pair or user is disabled.")
     }
-}
-
-/// The error that ends a connection after [`Got::Broken`].
-pub fn broken_lease() -> io::Error {
-    io::Error::new(
-        io::ErrorKind::ConnectionAborted,
-        "a value was evicted after EXISTS had found it; raise lease_ms or memory_mib if this happens often",
-    )
 }

@@ -129,7 +129,7 @@ impl Wire {
     }
 
     /// Sends the output and closes the connection.
-    pub async fn close(mut self) {
+    pub async fn close(&mut self) {
         // The client may have left already.
         if self.flush().await.is_ok() {
             let _ = within(self.stall_max, self.socket.shutdown()).await;

@@ -7,7 +7,7 @@ use super::table::{COMMANDS, Command};
 use crate::metrics::Outcome;
 use crate::partition::UserId;
 use crate::pattern;
-use crate::resp::Reply;
+use crate::resp::{Protocol, Reply};
 
 /// The version of Redis whose commands these are. Some clients look at it.
 const REDIS_VERSION: &str = "7.0.0";
@@ -32,7 +32,12 @@ impl Session {
             tier.port,
             tier.store.now().as_secs(),
         );
-        let clients = format!("connected_clients:{}\r\n", tier.metrics.connections.get());
+        let clients = format!(
+            "connected_clients:{}\r\nlmcache_resp_url_clients:{}\r\nlmcache_resp_adapter_clients:{}\r\n",
+            tier.metrics.connections.get(),
+            tier.metrics.native.resp_url.get(),
+            tier.metrics.native.resp_adapter.get()
+        );
         let memory = format!(
             "used_memory:{}\r\nmaxmemory:{}\r\nmaxmemory_policy:allkeys-lru\r\n",
             usage.bytes,
@@ -91,7 +96,7 @@ impl Session {
             patterns.any(|pattern| pattern::matches(&pattern.to_ascii_lowercase(), name.as_bytes()))
         };
         let found: Vec<_> = settings.iter().filter(|(name, _)| wanted(name)).collect();
-        output.array(found.len() * 2);
+        output.map(found.len(), self.protocol);
         for (name, value) in found {
             output.bulk(name.as_bytes());
             output.bulk(value.as_bytes());
@@ -124,7 +129,7 @@ impl Session {
             for command in commands {
                 match command {
                     Some(command) => command.describe(output),
-                    None => output.nil(),
+                    None => output.nil(self.protocol),
                 }
             }
         };
@@ -132,7 +137,7 @@ impl Session {
         match arguments {
             [] => describe(&all(), output),
             [count] if is(count, "count") => output.integer(COMMANDS.len() as i64),
-            [docs, ..] if is(docs, "docs") => output.array(0),
+            [docs, ..] if is(docs, "docs") => output.map(0, self.protocol),
             [info] if is(info, "info") => describe(&all(), output),
             [info, names @ ..] if is(info, "info") => {
                 let found: Vec<_> = names.iter().map(|name| Command::find(name)).collect();
@@ -142,16 +147,18 @@ impl Session {
         }
     }
 
-    /// `HELLO [2 [AUTH NAME PASSWORD] [SETNAME NAME]]`.
+    /// `HELLO [VERSION [AUTH NAME PASSWORD] [SETNAME NAME]]`.
     pub(super) fn hello(&mut self, arguments: &[Bytes]) {
         let (version, mut options) = match arguments {
             [] => (None, arguments),
             [version, options @ ..] => (Some(version), options),
         };
-        if version.is_some_and(|version| &**version != b"2") {
-            self.wire.output.error("NOPROTO unsupported protocol version");
-            return;
-        }
+        let protocol = match version.map(|version| &version[..]) {
+            None => self.protocol,
+            Some(b"2") => Protocol::Resp2,
+            Some(b"3") => Protocol::Resp3,
+            Some(_) => return self.wire.output.error("NOPROTO unsupported protocol version"),
+        };
         loop {
             options = match options {
                 [] => break,
@@ -178,13 +185,14 @@ impl Session {
                 .error("NOAUTH HELLO must be called with the client already authenticated, or with AUTH NAME PASSWORD");
             return;
         }
-        output.array(14);
+        self.protocol = protocol;
+        output.map(7, protocol);
         for (name, value) in [("server", "redis"), ("version", REDIS_VERSION)] {
             output.bulk(name.as_bytes());
             output.bulk(value.as_bytes());
         }
         output.bulk(b"proto");
-        output.integer(2);
+        output.integer(protocol as i64);
         output.bulk(b"id");
         output.integer(self.id);
         for (name, value) in [("mode", "standalone"), ("role", "master")] {

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 
 use crate::events::Event;
 use crate::pattern;
-use crate::resp::Reply;
+use crate::resp::{Protocol, Reply};
 
 /// Maximum number of channels and patterns of a connection.
 const SUBSCRIPTIONS_MAX: usize = 256;
@@ -51,6 +51,7 @@ impl Subscriptions {
         command: &str,
         wanted: &[Bytes],
         subscribe: impl FnOnce() -> Option<mpsc::Receiver<Event>>,
+        protocol: Protocol,
         output: &mut BytesMut,
     ) -> Result<(), &'static str> {
         let count = self.channels.len() + self.patterns.len() + wanted.len();
@@ -66,23 +67,23 @@ impl Subscriptions {
                 // Not a part of the received command, which would stay in memory.
                 list.push(Bytes::copy_from_slice(name));
             }
-            self.confirm(command, Some(name), output);
+            self.confirm(command, Some(name), protocol, output);
         }
         Ok(())
     }
 
     /// Handles `UNSUBSCRIBE` or `PUNSUBSCRIBE`; without names, for all.
-    pub fn remove(&mut self, command: &str, names: &[Bytes], output: &mut BytesMut) {
+    pub fn remove(&mut self, command: &str, names: &[Bytes], protocol: Protocol, output: &mut BytesMut) {
         let names = match names {
             [] => std::mem::take(self.list(command)),
             names => names.to_vec(),
         };
         if names.is_empty() {
-            self.confirm(command, None, output);
+            self.confirm(command, None, protocol, output);
         }
         for name in names {
             self.list(command).retain(|other| *other != name);
-            self.confirm(command, Some(&name), output);
+            self.confirm(command, Some(&name), protocol, output);
         }
         if self.channels.is_empty() && self.patterns.is_empty() {
             self.events = None;
@@ -97,35 +98,35 @@ impl Subscriptions {
         }
     }
 
-    fn confirm(&self, command: &str, name: Option<&Bytes>, output: &mut BytesMut) {
-        output.array(3);
+    fn confirm(&self, command: &str, name: Option<&Bytes>, protocol: Protocol, output: &mut BytesMut) {
+        output.message(3, protocol);
         output.bulk(command.as_bytes());
         match name {
             Some(name) => output.bulk(name),
-            None => output.nil(),
+            None => output.nil(protocol),
         }
         output.integer(i64::try_from(self.channels.len() + self.patterns.len()).unwrap_or(i64::MAX));
     }
 
     /// Writes the messages about an event: one for each subscription that fits.
-    pub fn write(&self, event: &Event, output: &mut BytesMut) {
+    pub fn write(&self, event: &Event, protocol: Protocol, output: &mut BytesMut) {
         let change = event.change.name().as_bytes();
         let by_change = [b"__keyevent@0__:", change].concat();
-        self.write_channel(&by_change, &event.name, output);
+        self.write_channel(&by_change, &event.name, protocol, output);
         let name: &Arc<[u8]> = &event.name;
         let by_key = [b"__keyspace@0__:", &name[..]].concat();
-        self.write_channel(&by_key, change, output);
+        self.write_channel(&by_key, change, protocol, output);
     }
 
-    fn write_channel(&self, channel: &[u8], message: &[u8], output: &mut BytesMut) {
+    fn write_channel(&self, channel: &[u8], message: &[u8], protocol: Protocol, output: &mut BytesMut) {
         if self.channels.iter().any(|wanted| wanted == channel) {
-            output.array(3);
+            output.message(3, protocol);
             output.bulk(b"message");
             output.bulk(channel);
             output.bulk(message);
         }
         for pattern in self.patterns.iter().filter(|wanted| pattern::matches(wanted, channel)) {
-            output.array(4);
+            output.message(4, protocol);
             output.bulk(b"pmessage");
             output.bulk(pattern);
             output.bulk(channel);

@@ -1,6 +1,7 @@
 //! A tier as its clients see it.
 
 mod client;
+mod lmcache;
 mod siblings;
 
 use std::path::Path;

@@ -1,0 +1,149 @@
+//! What the tier knows about LMCache: the forms of its keys, and its native client. ADR 10 says why it has to.
+
+use prometheus_client::metrics::gauge::Gauge;
+
+/// `redis://` stores a chunk as a pair of keys. It writes this one first, and reads it last.
+const CONTENT: &[u8] = b"kv_bytes";
+/// The other key of a pair. It is the only one that LMCache looks up.
+const METADATA: &[u8] = b"metadata";
+/// Space that each pair has for its metadata. LMCache needs 8 bytes, and 20 for each group of layers.
+pub const METADATA_BYTES_MAX: usize = 1 << 10;
+
+/// The key with the content of a pair, if `name` is that of its metadata.
+pub fn content_of(name: &[u8]) -> Option<Vec<u8>> {
+    stem(name, METADATA).map(|stem| [stem, CONTENT].concat())
+}
+
+/// The key with the metadata of a pair, if `name` is that of its content.
+pub fn metadata_of(name: &[u8]) -> Option<Vec<u8>> {
+    stem(name, CONTENT).map(|stem| [stem, METADATA].concat())
+}
+
+/// Whether a key has the content of a pair.
+pub fn is_content(name: &[u8]) -> bool {
+    stem(name, CONTENT).is_some()
+}
+
+fn stem<'a>(name: &'a [u8], suffix: &[u8]) -> Option<&'a [u8]> {
+    name.strip_suffix(suffix).filter(|stem| is_from_engine(stem))
+}
+
+/// Whether LMCache in an engine's process has made a key: `MODEL@WORKERS@WORKER@HASH@TYPE`, and possibly more.
+pub fn is_from_engine(name: &[u8]) -> bool {
+    let is_count = |field: &[u8]| (1..=4).contains(&field.len()) && field.iter().all(u8::is_ascii_digit);
+    has_fields(name, |[workers, worker, hash, _]| {
+        is_count(workers) && is_count(worker) && is_hex(hash.strip_prefix(b"-").unwrap_or(hash))
+    })
+}
+
+/// Whether LMCache's server has made a key: `MODEL@RANK@GROUP@HASH`, and possibly more.
+fn is_from_server(name: &[u8]) -> bool {
+    has_fields(name, |[rank, group, hash]| {
+        rank.len() >= 8 && is_hex(rank) && is_hex(group) && is_hex(hash)
+    })
+}
+
+/// Whether `N` adjacent fields after the model fit. The model's name may contain the separator.
+fn has_fields<const N: usize>(name: &[u8], fit: impl Fn([&[u8]; N]) -> bool) -> bool {
+    let mut last: [&[u8]; N] = [b""; N];
+    name.split(|byte| *byte == b'@').skip(1).any(|field| {
+        last.rotate_left(1);
+        last[N - 1] = field;
+        fit(last)
+    })
+}
+
+fn is_hex(field: &[u8]) -> bool {
+    !field.is_empty() && field.iter().all(u8::is_ascii_hexdigit)
+}
+
+/// Who is at the other end of a connection.
+///
+/// LMCache's native client parses no reply: it reads as many bytes as a successful one has. It never reconnects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Client {
+    /// A client that parses replies.
+    Ordinary,
+    /// The native client in an engine's process (`resp://`). If a `GET` fails, the engine uses what was in the buffer before.
+    RespUrl,
+    /// The native client in LMCache's server (the L2 adapter `resp`). If a `GET` fails, the chunk is a miss.
+    RespAdapter,
+}
+
+impl Client {
+    /// Recognises a client by the key of its first command. All of LMCache's other clients begin with a handshake.
+    pub fn by_first_key(name: &[u8]) -> Self {
+        if name.ends_with(CONTENT) || name.ends_with(METADATA) {
+            Self::Ordinary
+        } else if is_from_engine(name) {
+            Self::RespUrl
+        } else if is_from_server(name) {
+            Self::RespAdapter
+        } else {
+            Self::Ordinary
+        }
+    }
+
+    /// Whether it is LMCache's native client.
+    pub fn is_native(self) -> bool {
+        self != Self::Ordinary
+    }
+}
+
+/// The open connections of LMCache's native client.
+pub struct NativeClients {
+    /// Those of [`Client::RespUrl`].
+    pub resp_url: Gauge,
+    /// Those of [`Client::RespAdapter`].
+    pub resp_adapter: Gauge,
+}
+
+impl NativeClients {
+    /// Counts a connection, and warns if it is the only one of its kind.
+    pub fn opened(&self, client: Client) {
+        let (open, problem) = match client {
+            Client::Ordinary => return,
+            Client::RespUrl => (
+                &self.resp_url,
+                "an engine uses LMCache with resp://, which can load the KV cache of another prompt when this tier exits",
+            ),
+            Client::RespAdapter => (
+                &self.resp_adapter,
+                "an LMCache server uses the L2 adapter \"resp\", which doesn't reconnect when this tier restarts",
+            ),
+        };
+        if open.inc() == 0 {
+            tracing::warn!("{problem}; use LMCache's server with the L2 adapter \"valkey\" (docs/tiering.md)");
+        }
+    }
+
+    /// A connection has ended.
+    pub fn closed(&self, client: Client) {
+        match client {
+            Client::Ordinary => return,
+            Client::RespUrl => self.resp_url.dec(),
+            Client::RespAdapter => self.resp_adapter.dec(),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_are_recognised_by_their_keys() {
+        for (key, client) in [
+            ("org/model@1@0@7f3a@bfloat16", Client::RespUrl),
+            ("/models/a@v2@8@7@-7f3a@half@3@tag%x", Client::RespUrl),
+            ("org/model@01000100@0@7f3a", Client::RespAdapter),
+            ("org/model@01000100@0@7f3a@tenant", Client::RespAdapter),
+            ("org/model@1@0@7f3a@bfloat16metadata", Client::Ordinary),
+            ("someone@example.org", Client::Ordinary),
+            ("@@@@@", Client::Ordinary),
+            ("", Client::Ordinary),
+        ] {
+            assert_eq!(Client::by_first_key(key.as_bytes()), client, "{key}");
+        }
+    }
+}
