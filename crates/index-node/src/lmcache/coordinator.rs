@@ -42,6 +42,8 @@ pub(super) struct Stream {
     pub(super) sources: Sources,
     /// Whether the last events weren't committed, or only in part.
     pub(super) has_failed: bool,
+    /// A run of which the index has missed events, so that its new sources aren't exact.
+    pub(super) incomplete_run: Option<u64>,
 }
 
 pub(super) struct Coordinator {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cairn_blocks::{BlockKey, ClusterSeed, Depth, chunk_root};
-use cairn_index::{Batch, BatchOutcome, HolderId, IndexState, RegisterOutcome, Seq, SyncState};
+use cairn_index::{Batch, BatchOutcome, DegradedReason, HolderId, IndexState, RegisterOutcome, Seq, SyncState};
 use tonic::Status;
 
 use super::coordinator::{Coordinator, Stream};
@@ -24,6 +24,44 @@ struct Work {
     after_gap: bool,
     /// Commit a batch even without changes, so that other nodes see who handles the instance now.
     takes_over: bool,
+    /// The chunks don't follow the configured rule.
+    mismatch: bool,
+    redis: Option<Redis>,
+}
+
+/// An L2 that evicts chunks without telling LMCache.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Redis {
+    /// An agent reports its chunks, so LMCache's events are left out.
+    Followed,
+    /// LMCache's events are all that the index has.
+    Unfollowed,
+}
+
+/// The state of a source with chunks of [`Redis::Unfollowed`].
+const WITHOUT_EVICTIONS: SyncState = SyncState::Degraded(DegradedReason::NoEvents);
+const MISMATCH: SyncState = SyncState::Degraded(DegradedReason::Mismatch);
+
+impl Work {
+    /// Whether an agent has taken over the chunks of a source.
+    fn hands_over(&self, before: SyncState) -> bool {
+        self.redis == Some(Redis::Followed) && before == WITHOUT_EVICTIONS
+    }
+
+    /// The state of the source after this work. What the operator has to correct comes before a gap.
+    fn state(&self, before: SyncState) -> SyncState {
+        if self.mismatch {
+            MISMATCH
+        } else if self.hands_over(before) {
+            SyncState::Exact
+        } else if self.redis == Some(Redis::Unfollowed) && before != MISMATCH {
+            WITHOUT_EVICTIONS
+        } else if self.after_gap && before == SyncState::Exact {
+            AFTER_GAP
+        } else {
+            before
+        }
+    }
 }
 
 impl Coordinator {
@@ -48,8 +86,11 @@ impl Coordinator {
         // After a failure, this node itself may have changed the sources.
         let was_current = self.refresh(id, &mut stream) || stream.has_failed;
         let is_new_here = stream.position.begin(batches[0].incarnation, batches[0].seq);
+        if is_new_here && batches[0].seq > 1 && stream.sources.is_empty() {
+            stream.incomplete_run = Some(batches[0].incarnation);
+        }
         let before = stream.position;
-        let (mut work, counts) = self.plan(batches, &mut stream, was_current, seed);
+        let (mut work, counts) = self.plan(&instance.registration, batches, &mut stream, was_current, seed);
         if is_new_here && let Some(key) = stream.sources.keys().next() {
             work.entry(key.clone()).or_default().takes_over = true;
         }
@@ -69,6 +110,7 @@ impl Coordinator {
     /// Decides what the batches change.
     fn plan(
         &self,
+        of: &Registration,
         batches: &[EventBatch],
         stream: &mut Stream,
         was_current: bool,
@@ -95,6 +137,7 @@ impl Coordinator {
                         instance = %batch.instance_id, seq = batch.seq,
                         "events of an LMCache server were lost; its L1 counts as empty until chunks are read or stored"
                     );
+                    stream.incomplete_run = Some(batch.incarnation);
                     for key in stream.sources.keys() {
                         work.entry(key.clone()).or_default();
                     }
@@ -117,7 +160,16 @@ impl Coordinator {
             let translated = translate(batch, seed, self.rule, pool_of);
             let cache = Cache::new(batch.tier, batch.shared, batch.incarnation);
             for (pool, changes) in translated.changes {
-                work.entry((cache, pool)).or_default().changes.extend(changes);
+                let redis = batch.is_of_redis().then(|| self.redis(of, &pool));
+                let key = (cache, pool);
+                if redis != Some(Redis::Followed) {
+                    let work = work.entry(key).or_default();
+                    work.changes.extend(changes);
+                    work.mismatch |= translated.mismatch.is_some();
+                    work.redis = redis.or(work.redis);
+                } else if stream.sources.contains_key(&key) {
+                    work.entry(key).or_default().redis.get_or_insert(Redis::Followed);
+                }
             }
             for model in translated.unknown_models {
                 self.log_once(format!(
@@ -129,6 +181,18 @@ impl Coordinator {
             }
         }
         (work, counts)
+    }
+
+    fn redis(&self, of: &Registration, pool: &str) -> Redis {
+        let consensus = &self.service.node.consensus;
+        if consensus.read(|state| registry::has_followed_store(state.registry(), pool, &of.ip)) {
+            return Redis::Followed;
+        }
+        self.log_once(format!(
+            "LMCache doesn't report what its L2 evicts, so the index may list chunks of pool {pool} that are gone; let an agent follow \
+             that store with [[store]]"
+        ));
+        Redis::Unfollowed
     }
 
     /// Commits the work, and removes the L1 of earlier runs.
@@ -149,17 +213,19 @@ impl Coordinator {
             stream.sources.remove(&key);
         }
         for _ in 0..ATTEMPTS {
-            let mut batches = Vec::new();
+            let (mut batches, mut states) = (Vec::new(), BTreeMap::new());
             for (key, work) in &work {
                 let Some(source) = self.source(of, stream, key).await? else {
                     continue;
                 };
-                let state = match (work.after_gap, source.seq == Seq(0)) {
-                    (true, _) => Some(AFTER_GAP),
-                    (false, true) => Some(SyncState::Exact),
-                    (false, false) => work.takes_over.then_some(source.state),
-                };
-                let clear = work.after_gap && matches!(key.0, Cache::L1 { .. });
+                let state = work.state(match source.seq {
+                    Seq(0) if stream.incomplete_run == Some(run) => AFTER_GAP,
+                    Seq(0) => SyncState::Exact,
+                    _ => source.state,
+                });
+                states.insert(source.id, state);
+                let state = (state != source.state || source.seq == Seq(0) || work.takes_over).then_some(state);
+                let clear = work.after_gap && matches!(key.0, Cache::L1 { .. }) || work.hands_over(source.state);
                 let root = chunk_root(seed, &key.1);
                 let groups = self.service.node.consensus.read(|index| {
                     let is_held = |chunk| is_held(index, source.holder, chunk);
@@ -189,6 +255,9 @@ impl Coordinator {
                 }
             }
             if is_complete {
+                for source in stream.sources.values_mut() {
+                    source.state = states.remove(&source.id).unwrap_or(source.state);
+                }
                 return Ok(());
             }
             // Another node has changed these sources since. Changes can be applied twice.

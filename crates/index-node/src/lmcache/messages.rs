@@ -1,7 +1,8 @@
-//! The JSON bodies of LMCache's coordinator API, as LMCache 0.5.6 sends and expects them (`v1/mp_coordinator/schemas.py` and
+//! The JSON bodies of LMCache's coordinator API, as LMCache 0.5.6 and 0.5.7 send and expect them (`v1/mp_coordinator/schemas.py` and
 //! `api.py`).
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 
 use cairn_blocks::parse_chunk_hash;
 use serde::{Deserialize, Serialize};
@@ -56,6 +57,13 @@ pub struct InstanceEntry {
     pub p2p_advertised_url: String,
     /// As registered.
     pub mq_port: u16,
+}
+
+/// Body of `PUT /config/chunk-size`, and the response.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChunkSize {
+    /// Tokens in a chunk, as the server has agreed with its first engine.
+    pub chunk_size: NonZeroU32,
 }
 
 /// Body of `POST /events`.
@@ -120,6 +128,16 @@ pub struct EventBatch {
     /// Whether several instances use the store.
     #[serde(default)]
     pub shared: bool,
+    /// Of an L2: the type of its adapter.
+    #[serde(default)]
+    pub backend: String,
+}
+
+impl EventBatch {
+    /// Whether the keys are in a tier, Valkey or Redis. These evict values without telling LMCache.
+    pub(super) fn is_of_redis(&self) -> bool {
+        self.tier == CacheTier::L2 && matches!(&*self.backend, "valkey" | "resp")
+    }
 }
 
 /// One key in a batch.

@@ -105,6 +105,25 @@ pub(super) fn host_of(registry: &Registry, pool: &str, ip: &str) -> Option<Strin
     }
 }
 
+/// Whether an agent follows a store that the server at `ip` can read.
+pub(super) fn has_followed_store(registry: &Registry, pool: &str, ip: &str) -> bool {
+    let own = host_of(registry, pool, ip).map(Reach::Host);
+    let is_store = |worker| {
+        registry
+            .workers
+            .get(worker)
+            .is_some_and(|worker| worker.is_store() && worker.pool == pool)
+    };
+    let stores = registry
+        .sources
+        .values()
+        .filter(|source| source.agent != AGENT && is_store(&source.worker));
+    stores
+        .flat_map(|source| &source.holders)
+        .filter_map(|holder| registry.holders.get(holder))
+        .any(|holder| holder.spec.reach == Reach::Pool || own.as_ref() == Some(&holder.spec.reach))
+}
+
 /// The description of a cache of an instance.
 pub(super) fn spec(of: &Registration, cache: Cache, pool: PoolSpec, host: String, rule: ChunkRule) -> SourceSpec {
     let ip = if of.ip.contains(':') {

@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 
 use super::coordinator::Coordinator;
 use super::lookup::lookup;
-use super::messages::{Events, InstanceEntry, Lookup, Registration, check_instance};
+use super::messages::{ChunkSize, Events, InstanceEntry, Lookup, Registration, check_instance};
 
 /// Maximum number of open connections. Each server has two.
 const CONNECTIONS_MAX: usize = 4096;
@@ -190,6 +190,17 @@ async fn route(port: &Port, method: &Method, path: &str, request: Request<Incomi
             *reply.status_mut() = StatusCode::NO_CONTENT;
             Ok(reply)
         }
+        ("PUT", ["config", "chunk-size"]) => {
+            let (size, _memory) = body::<ChunkSize>(port, request).await?;
+            // An error would keep the server's engines from starting, although they work without the index.
+            if size.chunk_size.get() != coordinator.rule.tokens {
+                coordinator.log_once(format!(
+                    "routers can't use the chunks of an LMCache server: they have {} tokens, not {}; correct lmcache_chunks",
+                    size.chunk_size, coordinator.rule.tokens
+                ));
+            }
+            Ok(json(StatusCode::OK, &size))
+        }
         ("POST", ["events"]) => {
             let (events, _memory) = body::<Events>(port, request).await?;
             check_events(&events)?;
@@ -206,7 +217,7 @@ async fn route(port: &Port, method: &Method, path: &str, request: Request<Incomi
             Ok(json(StatusCode::OK, &found.map_err(Status::invalid_argument)?))
         }
         _ => Err(Status::not_found(
-            "unknown path; available: /instances, /events, /directory/lookup, /healthz",
+            "unknown path; available: /instances, /events, /config/chunk-size, /directory/lookup, /healthz",
         )),
     }
 }

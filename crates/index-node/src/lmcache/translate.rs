@@ -113,6 +113,7 @@ mod tests {
             tier: CacheTier::L1,
             entries,
             shared: false,
+            backend: "dram".to_owned(),
         }
     }
 

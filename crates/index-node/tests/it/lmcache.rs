@@ -367,3 +367,61 @@ async fn port_requires_tls_and_the_token_if_they_are_configured() {
     let basic = "authorization: Basic bG1jYWNoZTphLXRva2VuLW9mLW1vcmUtdGhhbi0xNi1jaGFyYWN0ZXJz\r\n";
     assert_eq!(call(basic).await, (200, json!({"instances": []})));
 }
+
+/// Why the instance's cache in this tier isn't exact; empty if it is.
+async fn reason(cluster: &Cluster, tier: &str) -> String {
+    let status = status_of(&cluster.address(0)).await.unwrap();
+    let mut stores = status.stores.into_iter();
+    stores
+        .find(|store| store.url.contains(&format!("/{tier}")))
+        .unwrap()
+        .reason
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_chunk_size_lets_engines_start_but_another_one_isnt_exact() {
+    let (cluster, ports) = cluster(1).await;
+    let bind = async |size: i64| call(ports[0], "PUT", "/config/chunk-size", &json!({"chunk_size": size})).await;
+    for size in [256, 512] {
+        assert_eq!(bind(size).await, (200, json!({"chunk_size": size})));
+    }
+    assert_eq!((bind(0).await.0, bind(-1).await.0), (422, 422));
+    let mut instance = Instance { run: 7, seq: 0 };
+    register_instance(ports[0]).await;
+    let mut stored = instance.batch("store", "l1", &[1]);
+    stored["entries"][0]["token_ids"] = vec![5; 512].into();
+    send(ports[0], &[stored]).await;
+    send(ports[0], &[instance.batch("access", "l1", &[1])]).await;
+    assert_eq!(reason(&cluster, "l1").await, "mismatch");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_that_ran_before_the_index_isnt_exact_until_it_restarts() {
+    let (cluster, ports) = cluster(1).await;
+    register_instance(ports[0]).await;
+    for (run, seq, expected) in [(7, 40, "gap"), (8, 0, "")] {
+        let mut instance = Instance { run, seq };
+        send(ports[0], &[instance.batch("config", "l1", &[])]).await;
+        send(ports[0], &[instance.batch("store", "l1", &[1])]).await;
+        assert_eq!(reason(&cluster, "l1").await, expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn l2_that_evicts_on_its_own_isnt_exact_and_is_left_to_an_agent() {
+    let (cluster, ports) = cluster(1).await;
+    let mut instance = Instance { run: 7, seq: 0 };
+    register_instance(ports[0]).await;
+    let mut store = async |chunk| {
+        let mut stored = instance.batch("store", "l2", &[chunk]);
+        stored["backend"] = "valkey".into();
+        send(ports[0], &[stored]).await;
+        (placed(ports[0], "l2", 0..5).await, reason(&cluster, "l2").await)
+    };
+    assert_eq!(store(1).await, (vec![1], "no_events".to_owned()));
+    let mut followed = crate::stores::store_spec();
+    followed.name = "store".to_owned();
+    followed.worker.as_mut().unwrap().engine_url = "redis://a:6380".to_owned();
+    register(&[cluster.address(0)], &followed, 0).await;
+    assert_eq!(store(2).await, (vec![], String::new()));
+}

@@ -7,7 +7,7 @@ use cairn_testkit::{assert_contains, eventually};
 use crate::agent::{register, spec};
 use crate::harness::{Cluster, admin, channel};
 
-fn store_spec() -> v1::SourceSpec {
+pub fn store_spec() -> v1::SourceSpec {
     let mut spec = spec("a", "agent");
     if let Some(worker) = &mut spec.worker {
         worker.role = v1::Role::Store.into();
