@@ -73,15 +73,16 @@ agent:
   pod:
     tolerations: [{key: nvidia.com/gpu, operator: Exists}]
 
-# A store for KV blocks in the CPU memory of each node, for engines that use LMCache. docs/tiering.md has the engines' settings.
+# A store for KV blocks in the CPU memory of each node, as the L2 of LMCache's server with the adapter "valkey". docs/tiering.md has its
+# settings. Don't use resp://: it can load the KV cache of another prompt.
 tier:
   enabled: false
   # Memory for blocks on each node. The Pod's memory request and limit follow from it.
   memoryMiB: 16384
   # Secret of yours whose key `password` has at least 16 characters. Empty: the chart generates one, named like the DaemonSet.
   passwordSecret: ""
-  # LMCache's chunk_size and pre_caching_hash_algorithm, by which agents recognise the blocks. With PYTHONHASHSEED=N on the engines, add
-  # "; seed=N".
+  # LMCache's chunk size and hash, by which agents recognise the blocks. They detect blake3, the default of LMCache's server. With
+  # PYTHONHASHSEED=N on the engines, add "; seed=N".
   chunks: chunk=256; hash=builtin
   config: ""
   volumes: []

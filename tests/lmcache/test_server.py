@@ -1,0 +1,132 @@
+"""The recommended set-up, with LMCache's real server and the adapters of its connector for vLLM."""
+
+import itertools
+import json
+import os
+import random
+import subprocess
+
+import pytest
+from lmcache_processes import VERSIONS, KvEngine, MainSetUp
+from processes import MODEL, Process, free_ports
+from testkit import HANG_SECONDS, cairn_binary, wait_until
+
+SEED = int(os.environ.get("CAIRN_SEED", "1"))
+CHUNK, CHUNKS_WANTED, ROUNDS = 256, 10_000, 2
+prompt_numbers = itertools.count(1)
+
+
+@pytest.fixture(scope="module", params=VERSIONS)
+def fleet(request, start, tmp_path_factory):
+    engine = start(KvEngine(request.param))
+    directory = tmp_path_factory.mktemp("lmcache")
+    # A simulated engine stands for it in the cluster.
+    address, config = f"127.0.0.1:{free_ports(1)[0]}", directory / "engine.toml"
+    config.write_text(f'listen = "{address}"\nmodel = "{MODEL}"\n')
+    simulated = start(Process("engine", [cairn_binary(), "engine", "--config", config], directory))
+    simulated.url = f"http://{address}"
+    fleet = MainSetUp(request.param, directory, start)
+    fleet.follow([simulated])
+    fleet.wait()
+    engine.call("connect", f"tcp://127.0.0.1:{fleet.port}")
+    fleet.engine = engine
+    return fleet
+
+
+def cache_new_prompt(fleet, chunks, salt=""):
+    """Stores new prompts until one is loaded completely from the tier, and returns it."""
+
+    def attempt():
+        prompt = (next(prompt_numbers), chunks, salt)
+        fleet.engine.call("store", *prompt)
+        # The server writes to the tier in the background, and serves the chunks from its L1 until then.
+        for _ in range(3):
+            before = fleet.tier.count("get", "hit")
+            if fleet.engine.load(*prompt) == chunks <= fleet.tier.count("get", "hit") - before:
+                return prompt
+
+    return wait_until("caching to work", attempt)
+
+
+def test_tenants_are_isolated_and_credited(fleet):
+    number, chunks, _ = cache_new_prompt(fleet, 4, "tenant-a")
+    tokens = [number] * (chunks * CHUNK + 50)
+    wait_until("the router to credit the chunks", lambda: fleet.credited(tokens, "tenant-a") == chunks * CHUNK)
+    for other in ("tenant-b", ""):
+        assert (fleet.engine.load(number, chunks, other), fleet.credited(tokens, other)) == (0, 0)
+
+
+def late_load(fleet, prompt, skip):
+    evicted = fleet.tier.before("GET", fleet.tier.fill_after_lease, skip)
+    loaded = fleet.engine.load(*prompt)
+    assert evicted.result(HANG_SECONDS) and loaded < prompt[1]
+
+
+def eviction(fleet, prompt, skip):
+    filled = fleet.tier.before("SET", fleet.tier.fill, skip)
+    fleet.engine.call("store", next(prompt_numbers), prompt[1])
+    while not filled.done():
+        fleet.engine.load(*prompt)
+    filled.result()
+    assert fleet.tier.client.info()["evicted_keys"]
+
+
+def rejected_set(fleet, prompt, skip):
+    before, new = fleet.tier.count("set", "rejected"), (next(prompt_numbers), prompt[1])
+    fleet.tier.before("SET", fleet.tier.occupy, skip)
+    fleet.engine.call("store", *new)
+    wait_until("the rejection", lambda: fleet.tier.count("set", "rejected") > before)
+    wait_until("the other value to be a miss", lambda: fleet.engine.load(*new) < new[1])
+
+
+def outage(fleet, prompt, skip, stop):
+    """The tier stops during a load, and again during a store."""
+    stopped = fleet.tier.before("GET", stop, skip)
+    assert fleet.engine.load(*prompt) < prompt[1]
+    stopped.result(HANG_SECONDS)
+    assert fleet.engine.load(*prompt) == 0
+    fleet.tier.restart()
+    cache_new_prompt(fleet, prompt[1])
+    stopped, new = fleet.tier.before("SET", stop, skip), (next(prompt_numbers), prompt[1])
+    fleet.engine.call("store", *new)
+    stopped.result(HANG_SECONDS)
+    fleet.tier.restart()
+    fleet.engine.load(*new)
+
+
+def sigterm(fleet, prompt, skip):
+    outage(fleet, prompt, skip, fleet.tier.terminate)
+
+
+def sigkill(fleet, prompt, skip):
+    outage(fleet, prompt, skip, fleet.tier.stop)
+
+
+def test_loads_are_right_or_misses_under_faults_and_caching_resumes(fleet):
+    rng, prompts, loaded = random.Random(SEED), [], 0
+    faults = [late_load, eviction, rejected_set, sigterm, sigkill] * ROUNDS
+    rng.shuffle(faults)
+    plan = [(fault, rng.randint(16, 32), rng.randrange(16)) for fault in faults]
+    for step, (fault, chunks, skip) in enumerate(plan, 1):
+        print(f"seed {SEED}: {fault.__name__} at chunk {skip} of {chunks}, after {loaded} loaded chunks")
+        prompts.append(cache_new_prompt(fleet, chunks))
+        fault(fleet, prompts[-1], skip)
+        while loaded < CHUNKS_WANTED * step // len(plan):
+            prompts.append(cache_new_prompt(fleet, rng.randint(16, 32)))
+            loaded += prompts[-1][1] + sum(fleet.engine.load(*prompt) for prompt in rng.choices(prompts[-16:], k=4))
+    assert fleet.server.alive()
+
+
+def test_index_forgets_what_the_tier_has_lost(fleet):
+    def chunks_in_index():
+        fleet.engine.call("empty_l1")
+        status = subprocess.check_output([cairn_binary(), "status", "--json", "--index", f"127.0.0.1:{fleet.cluster.index_ports[0]}"])
+        return sum(store["chunks"] for store in json.loads(status)["stores"])
+
+    number, chunks, _ = cache_new_prompt(fleet, 4)
+    tokens = [number] * (chunks * CHUNK + 50)
+    wait_until("the router to credit the chunks", lambda: fleet.credited(tokens) == chunks * CHUNK)
+    fleet.tier.restart()
+    cache_new_prompt(fleet, 4)
+    wait_until("the index to have what the tier has", lambda: chunks_in_index() == fleet.tier.client.dbsize())
+    wait_until("the router to credit nothing", lambda: fleet.credited(tokens) == 0)
