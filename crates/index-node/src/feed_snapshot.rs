@@ -42,17 +42,16 @@ pub(crate) struct FeedSnapshots {
 }
 
 impl FeedSnapshots {
-    /// Returns a snapshot. `reaches` returns whether the feed has all entries after a log position; a reused snapshot
-    /// needs that.
+    /// Returns a snapshot. `is_usable` says whether one at that log position may be reused.
     pub(crate) async fn get(
         &self,
         consensus: &Consensus,
-        reaches: impl Fn(u64) -> bool,
+        is_usable: impl Fn(u64) -> bool,
     ) -> Result<Arc<FeedSnapshot>, String> {
         let mut latest = self.latest.lock().await;
         if let Some(snapshot) = &*latest
             && snapshot.made.elapsed() < REUSED_FOR
-            && reaches(snapshot.state.index)
+            && is_usable(snapshot.state.index)
         {
             return Ok(snapshot.clone());
         }

@@ -10,6 +10,7 @@ mod lookup;
 pub mod messages;
 mod names;
 mod registry;
+pub(crate) mod restored;
 mod server;
 mod stream;
 mod translate;

@@ -1,7 +1,7 @@
 //! State shared by all services of an index node.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cairn_index::{Command, Reply, codec};
@@ -25,6 +25,9 @@ use crate::peers::{FORWARDED, Peers};
 
 /// How long a call waits for a leader, so that most callers don't notice an election.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a call waits until this node has applied everything that was committed before the call.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a call waits for its command to commit.
 pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -63,6 +66,26 @@ pub(crate) enum Target {
 }
 
 impl Node {
+    /// Waits until this node has applied everything that was committed before the call, or the entry `enough`.
+    pub(crate) async fn catch_up(&self, enough: Option<u64>) -> Result<(), Status> {
+        let (begun, logged) = (Instant::now(), self.consensus.view().last_log);
+        loop {
+            let applied = self.feed.applied();
+            // A new leader has a quorum before it has applied the entries of earlier terms.
+            let is_complete = u128::from(self.consensus.read_age_ms()) <= begun.elapsed().as_millis()
+                && (applied >= logged || !self.consensus.view().leads);
+            if is_complete || enough.is_some_and(|entry| applied >= entry) {
+                return Ok(());
+            }
+            if begun.elapsed() > CATCH_UP_TIMEOUT {
+                return Err(Status::unavailable(
+                    "this node has no contact to a majority of the index nodes, or is catching up; use another one",
+                ));
+            }
+            tokio::time::sleep(CATCH_UP_INTERVAL).await;
+        }
+    }
+
     pub(crate) fn current_leadership(&self) -> Leadership {
         self.leadership.borrow().clone()
     }

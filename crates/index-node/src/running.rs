@@ -128,7 +128,7 @@ pub async fn recover(config: Config) -> Result<(), StartError> {
 ///
 /// # Errors
 /// [`StartError`], with cause and remedy.
-pub async fn restore(config: Config, state: IndexState) -> Result<(), StartError> {
+pub async fn restore(config: Config, mut state: IndexState) -> Result<(), StartError> {
     config.validate()?;
     let saved = &state.registry().cluster;
     if *saved != config.cluster {
@@ -140,6 +140,7 @@ pub async fn restore(config: Config, state: IndexState) -> Result<(), StartError
         .into());
     }
     let advertise = advertised(&config, config.listen);
+    crate::lmcache::restored::mark_gap(&mut state);
     cairn_raft_store::restore(options(&config), &advertise, state).await?;
     Ok(())
 }

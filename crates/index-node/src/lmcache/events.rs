@@ -261,7 +261,7 @@ impl Coordinator {
                 return Ok(());
             }
             // Another node has changed these sources since. Changes can be applied twice.
-            link::catch_up(&self.service).await?;
+            self.service.node.catch_up(None).await?;
             let node = &self.service.node;
             stream.sources = node
                 .consensus
@@ -283,7 +283,7 @@ impl Coordinator {
             return Ok(Some(*source));
         }
         // Another node may have registered it.
-        link::catch_up(&self.service).await?;
+        self.service.node.catch_up(None).await?;
         let node = &self.service.node;
         let (known, pool, host) = node.consensus.read(|state| {
             let registry = state.registry();

@@ -1,7 +1,5 @@
 //! Sends registrations and batches of LMCache's caches to the leader, which may be this node.
 
-use std::time::{Duration, Instant};
-
 use cairn_index::{Batch, BatchOutcome, Incarnation, SourceId, SourceSpec};
 use cairn_proto::{BatchAnswer, RegisterAnswer, v1};
 use tokio::sync::mpsc;
@@ -11,10 +9,6 @@ use crate::batcher::{Outcome, Submission};
 use crate::node::{COMMIT_TIMEOUT, Target};
 use crate::peers::forwarded;
 use crate::service::Service;
-
-/// How long a call waits until this node has applied everything that was committed before the call.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Registers a source.
 pub(super) async fn register(service: &Service, spec: SourceSpec) -> Result<RegisterAnswer, Status> {
@@ -142,18 +136,4 @@ async fn push_to(
             "the leader closed the stream before it had confirmed everything; retry",
         ))
     }
-}
-
-/// Waits until this node has applied everything that was committed before the call.
-pub(super) async fn catch_up(service: &Service) -> Result<(), Status> {
-    let begun = Instant::now();
-    while u128::from(service.node.consensus.read_age_ms()) > begun.elapsed().as_millis() {
-        if begun.elapsed() > CATCH_UP_TIMEOUT {
-            return Err(Status::unavailable(
-                "this node has no contact to a majority of the index nodes, or is catching up; use another one",
-            ));
-        }
-        tokio::time::sleep(CATCH_UP_INTERVAL).await;
-    }
-    Ok(())
 }

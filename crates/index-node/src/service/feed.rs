@@ -62,6 +62,7 @@ impl v1::feed_server::Feed for Service {
                 level.0, needed.0
             )));
         }
+        self.reach_subscriber(&message).await?;
         let (frames, stream) = mpsc::channel(FRAMES_QUEUED_MAX);
         let subscriber = Subscriber {
             node: self.node.clone(),
@@ -112,6 +113,30 @@ impl v1::feed_server::Feed for Service {
                 workers,
             }))
         })
+    }
+}
+
+impl Service {
+    /// Waits until this node has the subscriber's last entry, or knows that the cluster never committed it. So a
+    /// subscriber gets a snapshot that is older than its state only if it followed another history (ADR 11).
+    async fn reach_subscriber(&self, request: &v1::FollowRequest) -> Result<(), Status> {
+        let node = &self.node;
+        let is_ahead = || request.applied_index > node.feed.applied();
+        if is_ahead() && node.consensus.quorum_age_ms() > node.config.max_read_lag_ms {
+            return Err(Status::unavailable(
+                "this node is behind the subscriber and has no contact to a majority; use another one",
+            ));
+        }
+        node.catch_up(Some(request.applied_index)).await?;
+        if is_ahead() {
+            tracing::warn!(
+                subscriber = request.follower,
+                entry = request.applied_index,
+                "a subscriber has entries that this index lacks, as after a restore; sending it the whole index. \
+                 A router older than 0.3.0 needs a restart"
+            );
+        }
+        Ok(())
     }
 }
 
@@ -172,7 +197,8 @@ impl Subscriber {
         if index > 0 && node.feed.confirms(index, digest) {
             self.position = index;
         } else {
-            self.send_snapshot().await?;
+            let oldest = if index <= node.feed.applied() { index } else { 0 };
+            self.send_snapshot(oldest).await?;
         }
         self.send(Frame::Idle(v1::Idle {})).await?;
         for part in known.chunks(LOADS_PER_FRAME) {
@@ -230,11 +256,12 @@ impl Subscriber {
         }
     }
 
-    async fn send_snapshot(&mut self) -> Result<(), End> {
+    /// Sends the state at entry `oldest` or a later one.
+    async fn send_snapshot(&mut self, oldest: u64) -> Result<(), End> {
         let node = self.node.clone();
         let snapshot = node
             .snapshots
-            .get(&node.consensus, |index| node.feed.reaches(index))
+            .get(&node.consensus, |index| index >= oldest && node.feed.reaches(index))
             .await;
         let failed = |error: String| End(Some(Status::internal(format!("can't create a snapshot: {error}"))));
         let snapshot = snapshot.map_err(failed)?;

@@ -31,8 +31,8 @@ const FILE: &str = "engines.commands";
 /// Largest accepted registry file; 10,000 workers take a few MB.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
-/// The incarnation of each worker's event source at the last rebuild.
-type Incarnations = BTreeMap<WorkerId, u64>;
+/// Name and incarnation of each worker's event source at the last rebuild.
+type Incarnations = BTreeMap<WorkerId, (String, u64)>;
 
 /// The parts that follow the registry.
 pub(crate) struct Followers {
@@ -48,11 +48,14 @@ pub(crate) struct Followers {
 pub(crate) async fn sync(parts: Arc<Followers>, last_registry: Registry) {
     let mut incarnations = Incarnations::new();
     let mut tasks = JoinSet::new();
-    let mut saved: Option<(u64, Instant)> = None;
+    let mut saved: Option<((u64, u64), Instant)> = None;
     loop {
         while tasks.try_join_next().is_some() {}
         let view = parts.cluster.view();
+        // A restored index uses the same versions for other registries.
+        let snapshots = view.snapshots();
         let current = view.registry();
+        let version = (snapshots, current.version);
         // The previous run's registry is used until the first snapshot arrives.
         let registry = if view.applied() == 0 && current.workers.is_empty() {
             &last_registry
@@ -62,11 +65,9 @@ pub(crate) async fn sync(parts: Arc<Followers>, last_registry: Registry) {
         rebuild(&parts, registry, &mut incarnations, &mut tasks);
         load_tokenizers(&parts, &mut tasks);
         verify_tokenizers(&parts, &mut tasks);
-        if view.applied() > 0
-            && saved.is_none_or(|(version, at)| version != current.version && at.elapsed() >= SAVE_INTERVAL)
-        {
+        if view.applied() > 0 && saved.is_none_or(|(saved, at)| saved != version && at.elapsed() >= SAVE_INTERVAL) {
             save(&parts, &current);
-            saved = Some((current.version, Instant::now()));
+            saved = Some((version, Instant::now()));
         }
         tokio::time::sleep(REBUILD_INTERVAL).await;
         let _ = tokio::time::timeout(IDLE_INTERVAL, parts.cluster.changed()).await;
@@ -90,10 +91,16 @@ fn rebuild(parts: &Followers, registry: &Registry, incarnations: &mut Incarnatio
 
 fn update_routing(parts: &Followers, routing: &mut Routing, fleet: &Fleet, incarnations: &mut Incarnations) {
     let now = parts.routing.now();
+    // A restored or rebuilt index may give a worker's id to another engine.
+    let is_same = |worker: &Worker| {
+        incarnations
+            .get(&worker.id)
+            .is_none_or(|(source, _)| *source == worker.source)
+    };
     let removed: Vec<WorkerId> = routing
         .workers()
         .map(|facts| facts.worker)
-        .filter(|id| fleet.worker(*id).is_none())
+        .filter(|id| !fleet.worker(*id).is_some_and(|(_, worker)| is_same(worker)))
         .collect();
     for id in removed {
         routing.remove_worker(now, id);
@@ -105,8 +112,8 @@ fn update_routing(parts: &Followers, routing: &mut Routing, fleet: &Fleet, incar
             routing.forget_cache(worker.id);
         }
         routing.set_worker(now, facts(pool, worker));
-        let before = incarnations.insert(worker.id, worker.incarnation);
-        if before.is_some_and(|before| before != worker.incarnation) {
+        let before = incarnations.insert(worker.id, (worker.source.clone(), worker.incarnation));
+        if before.is_some_and(|(_, before)| before != worker.incarnation) {
             routing.forget_cache(worker.id);
         }
     }

@@ -1,9 +1,11 @@
 //! The view: the router's copy of the index, built from the feed of any index node.
 //!
-//! A view never goes back to an older log index. If its node fails, falls silent or loses the quorum, it subscribes to
-//! the next node and continues after its own applied index. If no node is reachable, it keeps its last state and
-//! reports that.
+//! If its node fails, falls silent or loses the quorum, the view subscribes to the next node. That node continues after
+//! the view's log index if it had the same digest there, and sends a snapshot otherwise. The view installs the snapshot
+//! or leaves the node, so it never applies entries of one history to the state of another (ADR 11). If no node is
+//! reachable, it keeps its last state and reports that.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -33,6 +35,9 @@ const BACKOFF_MS: (u64, u64) = (50, 1_000);
 const LOGGED_ROUNDS: u32 = 3;
 /// Timeout for opening a feed.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long agents get to register with a restored or rebuilt index before the view gives up a pool that this index
+/// lacks. Agents try a node at least every two seconds.
+const REGISTRATION_GRACE: Duration = Duration::from_secs(10);
 /// Largest accepted snapshot; 100 million block locations take about 1 GB.
 const SNAPSHOT_BYTES_MAX: usize = 8 << 30;
 
@@ -42,11 +47,15 @@ pub(crate) struct View {
     started: Instant,
     /// Log index that was applied last.
     applied: AtomicU64,
+    /// Number of installed snapshots.
+    snapshots: AtomicU64,
     /// When the last frame arrived, in ms after `started`.
     last_frame_ms: AtomicU64,
     /// Age of the node's last contact with a quorum, from the last frame.
     quorum_age_ms: AtomicU64,
     node: parking_lot::Mutex<String>,
+    /// When the [`REGISTRATION_GRACE`] began; `None` while the view is current.
+    grace_began: parking_lot::Mutex<Option<Instant>>,
     /// A [`ViewState`].
     state: AtomicU8,
     registry_changed: Arc<Notify>,
@@ -67,9 +76,11 @@ impl View {
             index: RwLock::new(IndexState::new()),
             started: Instant::now(),
             applied: AtomicU64::new(0),
+            snapshots: AtomicU64::new(0),
             last_frame_ms: AtomicU64::new(0),
             quorum_age_ms: AtomicU64::new(0),
             node: parking_lot::Mutex::new(String::new()),
+            grace_began: parking_lot::Mutex::new(None),
             state: AtomicU8::new(0),
             registry_changed,
         }
@@ -83,6 +94,11 @@ impl View {
     /// The log index that was applied last; 0 before the first snapshot.
     pub(crate) fn applied(&self) -> u64 {
         self.applied.load(Ordering::Acquire)
+    }
+
+    /// How often a snapshot has replaced the index.
+    pub(crate) fn snapshots(&self) -> u64 {
+        self.snapshots.load(Ordering::Acquire)
     }
 
     /// Age of the view's data in ms: the time since the last frame plus the age of the node's last contact with a
@@ -125,6 +141,9 @@ impl View {
             ViewState::Last => 1,
             ViewState::Current => 2,
         };
+        if state == ViewState::Current {
+            *self.grace_began.lock() = None;
+        }
         if self.state.swap(code, Ordering::AcqRel) != code {
             sink.on_view_state(state);
         }
@@ -172,15 +191,36 @@ impl View {
         }
     }
 
-    /// Replaces the index with that of a snapshot taken at log index `at`, unless it is older and of the same cluster.
-    fn install(&self, at: u64, snapshot: IndexState) {
-        let mut index = self.index.write();
-        let same_cluster = index.registry().seed == snapshot.registry().seed;
-        if same_cluster && (at < self.applied() || snapshot.applied().0 < self.applied()) {
-            return;
+    /// Checks that routing may continue with a snapshot, if that doesn't continue the view.
+    fn admit(&self, snapshot: &IndexState, has_quorum: bool, now: Instant) -> Result<(), FeedError> {
+        let index = self.index.read();
+        let (own, new) = (index.registry(), snapshot.registry());
+        if own.seed.is_none() || (own.seed == new.seed && snapshot.applied() >= index.applied()) {
+            return Ok(());
         }
+        if !has_quorum || new.seed.is_none() {
+            return Err(FeedError::Behind);
+        }
+        let served: BTreeSet<&String> = new.engines().map(|(_, worker)| &worker.pool).collect();
+        if let Some((_, worker)) = own.engines().find(|(_, worker)| !served.contains(&worker.pool))
+            && now < *self.grace_began.lock().get_or_insert(now) + REGISTRATION_GRACE
+        {
+            return Err(FeedError::Incomplete(worker.pool.clone()));
+        }
+        tracing::warn!(
+            view_entry = index.applied().0,
+            index_entry = snapshot.applied().0,
+            "the index doesn't continue this router's view, as after a restore; loading it anew"
+        );
+        Ok(())
+    }
+
+    /// Replaces the index with a snapshot.
+    fn install(&self, snapshot: IndexState) {
+        let mut index = self.index.write();
         let old = std::mem::replace(&mut *index, snapshot);
-        self.applied.store(index.applied().0.max(at), Ordering::Release);
+        self.applied.store(index.applied().0, Ordering::Release);
+        self.snapshots.fetch_add(1, Ordering::Release);
         drop(index);
         // Freed after the lock is released, because freeing a large index takes long.
         drop(old);
@@ -201,6 +241,10 @@ enum FeedError {
     Silent,
     #[error("the node's last contact with a quorum was {0} ms ago")]
     Stale(u64),
+    #[error("the node lacks what the view has, and no quorum confirms its state")]
+    Behind,
+    #[error("the index was replaced, and no engine of pool {0} has registered with it yet")]
+    Incomplete(String),
     #[error("a command can't be decoded: {0}")]
     Entry(String),
     #[error("a snapshot can't be used: {0}")]
@@ -216,6 +260,8 @@ impl FeedError {
             Self::Closed => "closed",
             Self::Silent => "silent",
             Self::Stale(_) => "stale",
+            Self::Behind => "behind",
+            Self::Incomplete(_) => "incomplete",
             Self::Entry(_) | Self::Snapshot(_) => "unreadable",
         }
     }
@@ -265,7 +311,7 @@ impl FeedSubscriber {
                 self.view.set_state(self.view.state_without_feed(), &*self.sink);
             }
             at = (at + 1) % self.nodes.len();
-            let progressed = self.view.applied() > before;
+            let progressed = self.view.applied() != before;
             failures = if progressed { 0 } else { failures + 1 };
             if matches!(error, FeedError::Stale(_)) && failures as usize >= self.nodes.len() {
                 all_stale = Some(Instant::now());
@@ -318,15 +364,15 @@ impl FeedSubscriber {
                 Ok(Ok(None)) => return FeedError::Closed,
                 Ok(Ok(Some(frame))) => frame,
             };
-            self.view.record_frame(&frame);
-            if let Err(error) = self.on_frame(node, &frame.frame, &mut snapshot).await {
+            if let Err(error) = self.on_frame(node, &frame, &mut snapshot).await {
                 return error;
+            }
+            if snapshot.is_empty() {
+                self.view.record_frame(&frame);
+                self.view.skip_to(frame.applied_index);
             }
             if let Some(v1::feed_frame::Frame::Soft(frames)) = frame.frame {
                 self.sink.on_frames(frames);
-            }
-            if snapshot.is_empty() {
-                self.view.skip_to(frame.applied_index);
             }
             if frame.quorum_age_ms <= STALE_MS {
                 // The view isn't current before a snapshot is complete.
@@ -344,14 +390,9 @@ impl FeedSubscriber {
         }
     }
 
-    async fn on_frame(
-        &self,
-        node: &str,
-        frame: &Option<v1::feed_frame::Frame>,
-        snapshot: &mut Vec<u8>,
-    ) -> Result<(), FeedError> {
+    async fn on_frame(&self, node: &str, frame: &v1::FeedFrame, snapshot: &mut Vec<u8>) -> Result<(), FeedError> {
         use v1::feed_frame::Frame;
-        match frame {
+        match &frame.frame {
             Some(Frame::Entries(entries)) => self.view.apply(entries)?,
             Some(Frame::Snapshot(chunk)) => {
                 if snapshot.len() + chunk.data.len() > SNAPSHOT_BYTES_MAX {
@@ -362,7 +403,11 @@ impl FeedSubscriber {
                 snapshot.extend_from_slice(&chunk.data);
                 if chunk.last {
                     let bytes = std::mem::take(snapshot);
-                    self.install(chunk.snapshot_index, chunk.digest, bytes).await?;
+                    let mut index = Self::decode(chunk.digest, bytes).await?;
+                    index.skip_to(LogIndex(chunk.snapshot_index));
+                    self.view
+                        .admit(&index, frame.quorum_age_ms <= STALE_MS, Instant::now())?;
+                    self.view.install(index);
                 }
             }
             Some(Frame::Idle(_) | Frame::Soft(_)) | None => {}
@@ -374,7 +419,7 @@ impl FeedSubscriber {
         Ok(())
     }
 
-    async fn install(&self, at: u64, digest: u64, bytes: Vec<u8>) -> Result<(), FeedError> {
+    async fn decode(digest: u64, bytes: Vec<u8>) -> Result<IndexState, FeedError> {
         let decoded = tokio::task::spawn_blocking(move || {
             let index = codec::decode_snapshot(std::io::BufReader::new(bytes.as_slice())).map_err(|e| e.to_string())?;
             let found = index.digest().0;
@@ -383,11 +428,55 @@ impl FeedSubscriber {
             }
             Ok(index)
         });
-        let index = decoded
+        decoded
             .await
             .map_err(|e| FeedError::Snapshot(e.to_string()))?
-            .map_err(FeedError::Snapshot)?;
-        self.view.install(at, index);
-        Ok(())
+            .map_err(FeedError::Snapshot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_blocks::ClusterSeed;
+    use cairn_index::Command;
+
+    use super::*;
+
+    /// An index with engines, and a view that has followed it for 100 more entries.
+    fn backup_and_view() -> (IndexState, View) {
+        let bytes = include_bytes!(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../index/tests/golden/snapshot_v1.bin"
+        ));
+        let backup = codec::decode_snapshot(&bytes[..]).unwrap();
+        let view = View::new(Arc::default());
+        view.install(backup.clone());
+        view.skip_to(view.applied() + 100);
+        (backup, view)
+    }
+
+    #[test]
+    fn older_snapshot_needs_a_quorum_and_a_cluster() {
+        let (mut backup, view) = backup_and_view();
+        let admit =
+            |index: &IndexState, has_quorum| view.admit(index, has_quorum, Instant::now()).map_err(|e| e.label());
+        assert_eq!(admit(&backup, true), Ok(()));
+        assert_eq!(admit(&backup, false), Err("behind"));
+        assert_eq!(admit(&IndexState::new(), true), Err("behind"));
+        backup.skip_to(LogIndex(view.applied()));
+        assert_eq!(admit(&backup, false), Ok(()));
+    }
+
+    #[test]
+    fn index_without_a_known_pool_waits_for_its_agents() {
+        let (_, view) = backup_and_view();
+        let mut rebuilt = IndexState::new();
+        let (cluster, seed) = ("new".to_owned(), ClusterSeed(4711));
+        rebuilt.apply(LogIndex(view.applied() + 1), &Command::InitCluster { cluster, seed });
+        let start = Instant::now();
+        let admit = |after| view.admit(&rebuilt, true, start + after).map_err(|e| e.label());
+        assert_eq!(admit(Duration::ZERO), Err("incomplete"));
+        assert_eq!(admit(REGISTRATION_GRACE / 2), Err("incomplete"));
+        assert_eq!(admit(REGISTRATION_GRACE), Ok(()));
     }
 }

@@ -141,8 +141,9 @@ pub(crate) struct Savings {
 }
 
 /// The counters in a load report.
-#[derive(Clone, Copy)]
 struct Reported {
+    /// Name of the source. A restored index may give the worker's id to another one.
+    source: String,
     /// Start time of the agent, and number of the report.
     version: (u64, u64),
     /// Queried and cached tokens.
@@ -272,11 +273,12 @@ impl Savings {
         }
         let counters = [load.prefix_queries, load.prefix_hits];
         let reported = Reported {
+            source: load.source.clone(),
             version: (load.boot, load.n),
             tokens: counters,
         };
         let mut engines = self.engines.lock();
-        let Some(last) = engines.last.get_mut(&worker) else {
+        let Some(last) = engines.last.get_mut(&worker).filter(|last| last.source == load.source) else {
             if engines.last.len() >= RANKS_MAX {
                 engines.last.clear();
             }
