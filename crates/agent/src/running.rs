@@ -24,7 +24,7 @@ use crate::load_sync::LoadPublisher;
 use crate::metrics::Metrics;
 use crate::nodes::IndexNodes;
 use crate::pod_engines::PodEngines;
-use crate::source::SourceContext;
+use crate::source::{SourceContext, old_urls};
 use crate::status::{EngineStatus, SourceStatus, StatusBoard, StoreStatus};
 use crate::store::{self, ModelPools};
 use crate::uplink::Uplink;
@@ -160,6 +160,7 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
         metrics,
         board: board.clone(),
         models: ModelPools::default(),
+        renumbered: Arc::default(),
         checkpoints: data_dir.checkpoints(),
         sample_ratio: config.telemetry.sample_ratio,
     };
@@ -179,6 +180,14 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
     if let Some(pods) = pods {
         let pod_engines = PodEngines::new(context.clone(), engine_context.clone(), config.engines.clone());
         engines.spawn(pod_engines.run(pods, stop.clone()));
+    } else {
+        let (context, engine_context) = (context.clone(), engine_context.clone());
+        engines.spawn(old_urls::run(
+            config.engines.clone(),
+            context,
+            engine_context,
+            stop.clone(),
+        ));
     }
     for (engine, http) in config.engines.into_iter().zip(clients) {
         let run = engine::run(engine, http, context.clone(), engine_context.clone(), stop.clone());

@@ -3,6 +3,7 @@
 pub(crate) mod batch_writer;
 mod description;
 mod event_reader;
+pub(crate) mod old_urls;
 mod persistence;
 mod publishing;
 pub(crate) mod registration;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use cairn_blocks::BlockSize;
 use cairn_index::{DegradedReason, SourceSpec, Tier};
 use cairn_ingest::{AuditOutcome, Effect, Served, Source, SourceConfig};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
@@ -94,6 +95,8 @@ pub struct SourceContext {
     pub board: StatusBoard,
     /// Pools of the engines' models.
     pub models: ModelPools,
+    /// Notified when the index has given a source another id than before.
+    pub renumbered: Arc<Notify>,
     /// Directory of checkpoints.
     pub checkpoints: std::path::PathBuf,
     /// Sampling ratio of traces, 0 to 1.
@@ -284,13 +287,22 @@ impl SourceTask {
             self.reader = EventReader::new(&self.plan, &self.context);
         }
         let previous = self.core.as_ref().and_then(Source::registration);
-        if let Some(previous) = previous.filter(|previous| previous.source != registration.source) {
-            self.registration.remove_previous(&self.plan.name, previous);
+        if previous.is_some_and(|previous| previous.source != registration.source) {
+            self.context.renumbered.notify_one();
         }
+        // Both numbers go back with a restored index.
+        self.writer.last_batch = (registration.seq.0 > 0).then_some((registration.incarnation, registration.seq));
         let config = self.config(seed);
         let core = self.core.get_or_insert_with(|| Source::new(config, now));
         core.set_rank(self.plan.rank);
+        let repairs = core.stats().full_repairs;
         core.registered(now, registration);
+        if core.stats().full_repairs > repairs {
+            tracing::info!(
+                source = %self.plan.name,
+                "the index doesn't continue where this source stopped; sending all blocks again"
+            );
+        }
         self.dirty = true;
         self.engine_changed();
     }

@@ -10,6 +10,8 @@ use crate::{AuditOutcome, HolderAudit, Millis, Registration};
 
 /// Most batches without an acknowledgement. At 20 ms per round trip, full batches carry 3 M keys/s.
 const MAX_WINDOW: usize = 16;
+/// Batches whose digests are kept for audits: the window, and those that are acknowledged while an audit's reply travels.
+const MAX_AUDITABLE: usize = 4 * MAX_WINDOW;
 /// Shortest time between two full repairs after audits.
 const REPAIR_INTERVAL_MS: u64 = 10_000;
 
@@ -61,6 +63,9 @@ pub(crate) struct Outbox {
     unsent: usize,
     /// Number of the last batch that was built.
     last_seq: Seq,
+    /// What the index must hold after each of the latest batches that left no change unreported. A busy source is always
+    /// some batches ahead of an audit.
+    auditable: VecDeque<(Seq, SmallVec<[HolderDigest; 2]>)>,
     /// The sync state that the agent last reported.
     sync_state: Option<SyncState>,
     /// When all blocks were last reported again after an audit.
@@ -127,7 +132,11 @@ impl Outbox {
     /// The index accepted a registration. Sends again what the index lacks: the rest of the window, or all blocks if the
     /// index doesn't continue where this outbox stopped.
     pub(crate) fn registered(&mut self, registration: Registration, mirror: &mut impl ReportedBlocks) {
-        let is_same = self.registration.as_ref().map(|r| r.incarnation) == Some(registration.incarnation);
+        // A restored or rebuilt index can give the same incarnation other ids.
+        let is_same = self.registration.as_ref().is_some_and(|r| {
+            (r.source, r.incarnation, &r.holders)
+                == (registration.source, registration.incarnation, &registration.holders)
+        });
         let in_window = registration.seq.0 + 1 >= self.first_seq() && registration.seq <= self.last_seq;
         self.sync_state = None;
         self.unsent = 0;
@@ -135,6 +144,7 @@ impl Outbox {
             self.drop_up_to(registration.seq);
         } else {
             self.window.clear();
+            self.auditable.clear();
             mirror.start_reports(&registration.holders, registration.resumed);
             if registration.resumed {
                 self.last_seq = registration.seq;
@@ -158,10 +168,15 @@ impl Outbox {
         mirror: &mut impl ReportedBlocks,
     ) -> AuditOutcome {
         let is_current = self.registration.is_some() && seq == self.last_seq;
-        if !is_current || !self.window.is_empty() || mirror.has_changes() {
+        let known = if is_current && self.window.is_empty() && !mirror.has_changes() {
+            mirror.known()
+        } else if seq.0 < self.first_seq()
+            && let Some((_, known)) = self.auditable.iter().find(|(after, _)| *after == seq)
+        {
+            known
+        } else {
             return AuditOutcome::InFlight;
-        }
-        let known = mirror.known();
+        };
         let is_equal = holders.iter().all(|audit| {
             let position = self.holders().iter().position(|holder| *holder == audit.holder);
             let digest = position.and_then(|position| known.get(position));
@@ -174,6 +189,7 @@ impl Outbox {
         if self.repaired_at.is_none_or(|at| now.since(at) >= REPAIR_INTERVAL_MS) {
             self.repaired_at = Some(now);
             self.stats.full_repairs += 1;
+            self.auditable.clear();
             mirror.repair();
         }
         AuditOutcome::Mismatch
@@ -210,6 +226,13 @@ impl Outbox {
             return None;
         }
         self.last_seq.0 += 1;
+        if !mirror.has_changes() {
+            if self.auditable.len() == MAX_AUDITABLE {
+                self.auditable.pop_front();
+            }
+            self.auditable
+                .push_back((self.last_seq, SmallVec::from_slice(mirror.known())));
+        }
         let batch = Batch {
             source: registration.source,
             incarnation: registration.incarnation,
@@ -262,6 +285,8 @@ impl Outbox {
         };
         for position in positions {
             self.stats.unknown_anchors += 1;
+            // The index lacks these blocks until it gets the chain again.
+            self.auditable.clear();
             if let Some(Some(tail)) = sent.tails.get(*position as usize) {
                 mirror.repeat_chain(*tail);
             }

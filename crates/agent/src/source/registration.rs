@@ -242,21 +242,6 @@ impl SourceRegistration {
         }
     }
 
-    /// Removes the registration of an earlier run that had another name, because the URL for routers has changed since.
-    /// Otherwise the index would have the worker twice until the old lease expires.
-    pub(crate) fn remove_previous(&self, name: &str, previous: &Registration) {
-        let (uplink, name) = (self.uplink.clone(), name.to_owned());
-        let (source, incarnation) = (previous.source, previous.incarnation);
-        tokio::spawn(async move {
-            if let Err(error) = uplink.remove(source, incarnation).await {
-                tracing::warn!(
-                    source = %name, %error,
-                    "could not remove the source's previous registration; the index removes it when its lease expires"
-                );
-            }
-        });
-    }
-
     fn accepted(
         &mut self,
         source: SourceId,
