@@ -18,6 +18,7 @@ mod routers;
 mod stores;
 mod targets;
 mod tokens;
+mod views;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

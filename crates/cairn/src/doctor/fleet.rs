@@ -23,6 +23,7 @@ use super::clocks::Clock;
 use super::probe::{self, Probe};
 use super::targets::{RoleFile, Target, stores, targets};
 use super::tokens::{self, Samples};
+use super::views;
 use crate::inspect::IndexAccess;
 use crate::inspect::access::{DEFAULT_ROUTER, Server};
 
@@ -74,6 +75,8 @@ pub struct Skipped {
 pub struct Fleet {
     pub index: Option<StatusReply>,
     pub routers: Vec<Service>,
+    /// URLs of the routers whose view is no state of this index.
+    pub diverged: Vec<String>,
     pub agents: Vec<Service>,
     pub tiers: Vec<Service>,
     pub engines: Vec<Engine>,
@@ -136,6 +139,7 @@ impl Fleet {
         fleet.routers = fleet.keep(routers, "name another one with --router URL", is_expected);
         fleet.agents = fleet.keep(agents, "name another one with --agent HOST:PORT", |_| true);
         fleet.tiers = fleet.keep(tiers, "name its metrics port with --tier HOST:PORT", |_| true);
+        fleet.compare_views(&args.index).await;
         fleet.read_engines(args, &file).await;
         fleet.read_stores(args, &file).await;
         Ok(fleet)
@@ -182,6 +186,22 @@ impl Fleet {
                 remedy: remedy.to_owned(),
                 was_expected,
             }),
+        }
+    }
+
+    async fn compare_views(&mut self, access: &IndexAccess) {
+        let Some(index) = &self.index else { return };
+        let routers = self.routers.iter();
+        let compared =
+            routers.map(|router| async move { (router.url.clone(), views::differs(access, index, router).await) });
+        for (url, differs) in join_all(compared).await {
+            match differs {
+                Ok(differs) => self.diverged.extend(differs.then_some(url)),
+                Err(error) => {
+                    let reason = format!("its view wasn't compared with the index: {error}");
+                    self.skip(&url, &reason, "run `cairn doctor` again", true);
+                }
+            }
         }
     }
 

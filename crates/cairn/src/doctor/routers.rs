@@ -42,19 +42,13 @@ fn check_view(fleet: &Fleet, router: &str, view: &Value, findings: &mut Findings
             "`index` in its configuration: list all index nodes, and check that it can reach them",
         );
     }
-    // Equal log positions must have equal contents.
-    let members = fleet.index.iter().flat_map(|index| &index.members);
-    let mut same = members.filter(|member| view["applied_index"] == member.applied_index && !member.digest.is_empty());
-    if same
-        .next()
-        .is_some_and(|member| view["digest"] != member.digest.as_str())
-    {
+    if fleet.diverged.iter().any(|url| url == router) {
         findings.add(
             Severity::Error,
             "router_view",
             router,
-            "its copy of the index differs from the index: it follows another cluster",
-            "`index` in its configuration",
+            "its copy of the index differs from the index: it follows another cluster, or hasn't noticed a restore",
+            "`index` in its configuration. If that is right, restart the router",
         );
     }
 }
