@@ -254,7 +254,7 @@ impl Metrics {
                 view_switches: add(
                     r,
                     "view_switches",
-                    "Switches to the next index node by cause: unreachable, broken, closed, silent, stale (no \
+                    "Switches to the next index node by cause: unreachable, broken, closed, silent, behind, incomplete, stale (no \
                      quorum), unreadable",
                 ),
                 bounded: add(

@@ -1,14 +1,37 @@
 //! The index is saved from a running cluster and restored into a new one.
 
+use std::io::Write;
 use std::path::Path;
+use std::process::{Output, Stdio};
 
-use crate::support::{Cluster, RoleProcess, chat, post, prose, run_error, run_json};
-use cairn_testkit::{eventually_blocking, free_port};
-use serde_json::json;
+use crate::support::{Cluster, RoleProcess, cairn, chat, post, prose, run_error, run_json};
+use cairn_testkit::{assert_contains, eventually_blocking, free_port};
+use serde_json::{Value, json};
 
 fn config(folder: &Path, cluster: &str, port: u16) -> String {
     let data = folder.join("restored");
     format!("cluster = \"{cluster}\"\nlisten = \"127.0.0.1:{port}\"\ndata_dir = {data:?}\nmin_free_disk_mib = 0\n")
+}
+
+/// Runs `cairn index snapshot ARGS --json` without a temporary directory, as in the chart's Pods.
+fn snapshot(args: &[&str], input: &[u8]) -> Output {
+    let mut command = cairn(&["index", "snapshot"]);
+    command
+        .args(args)
+        .arg("--json")
+        .env("TMPDIR", "/nonexistent")
+        .current_dir("/proc");
+    let piped = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut child = piped.spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input).unwrap();
+    child.wait_with_output().unwrap()
+}
+
+fn parse(output: &[u8]) -> Value {
+    serde_json::from_slice(output).unwrap()
 }
 
 #[test]
@@ -31,15 +54,15 @@ fn saved_index_is_restored_with_its_blocks_and_key_seed() {
     eventually_blocking("the index knows the blocks", || {
         (blocks(&cluster.status()) > 10).then_some(())
     });
-    let saved = run_json(&[
-        "index",
-        "snapshot",
-        "save",
-        &at("saved"),
-        "--json",
-        "--index",
-        &cluster.index(),
-    ]);
+    let saved = parse(&snapshot(&["save", &at("saved"), "--index", &cluster.index()], &[]).stdout);
+    let Output {
+        stdout: streamed,
+        stderr: summary,
+        ..
+    } = snapshot(&["save", "-", "--index", &cluster.index()], &[]);
+    let summary = parse(&summary);
+    assert_eq!(summary["bytes"], streamed.len());
+    assert_eq!(parse(&snapshot(&["status", "-"], &streamed).stdout), summary);
     let held = saved["blocks"].as_u64().unwrap();
     assert!(held > 10, "{saved}");
     let exists = run_error(&["index", "snapshot", "save", &at("saved"), "--index", &cluster.index()]);
@@ -58,20 +81,17 @@ fn saved_index_is_restored_with_its_blocks_and_key_seed() {
 
     let port = free_port();
     std::fs::write(at("other.toml"), config(folder.path(), "other", port)).unwrap();
-    let restore =
-        |config: &str| ["index", "snapshot", "restore", &at("saved"), "--config", &at(config)].map(str::to_owned);
-    let run = |args: [String; 6]| args.to_vec();
-    let wrong = run(restore("other.toml"));
-    assert!(run_error(&wrong.iter().map(String::as_str).collect::<Vec<_>>()).contains(&name));
+    let rejected = |config: &str| run_error(&["index", "snapshot", "restore", &at("saved"), "--config", &at(config)]);
+    assert_contains!(rejected("other.toml"), name);
     std::fs::write(at("index.toml"), config(folder.path(), &name, port)).unwrap();
-    let mut right = run(restore("index.toml"));
-    right.push("--json".to_owned());
-    let right: Vec<&str> = right.iter().map(String::as_str).collect();
-    assert_eq!(run_json(&right), json!({"restored": true, "node": 1}));
-    assert!(
-        run_error(&right).contains("empty directory"),
-        "data is never overwritten"
-    );
+    let restore = |input| snapshot(&["restore", "-", "--config", &at("index.toml")], input);
+    for length in [0, streamed.len() - 1] {
+        let error = String::from_utf8(restore(&streamed[..length]).stderr).unwrap();
+        assert_contains!(error, "standard input is not a complete saved index");
+    }
+    assert_eq!(parse(&restore(&streamed).stdout), json!({"restored": true, "node": 1}));
+    // Data is never overwritten.
+    assert_contains!(rejected("index.toml"), "empty directory");
 
     let _node = RoleProcess::start(folder.path(), "index", "index", &config(folder.path(), &name, port));
     let address = format!("127.0.0.1:{port}");
@@ -79,5 +99,5 @@ fn saved_index_is_restored_with_its_blocks_and_key_seed() {
         let status = run_json(&["status", "--json", "--index", &address]);
         (status["leader"] == 1).then(|| blocks(&status))
     });
-    assert_eq!(restored, held);
+    assert_eq!(summary["blocks"], restored);
 }

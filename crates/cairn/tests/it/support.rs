@@ -254,7 +254,7 @@ impl RoleProcess {
     }
 
     /// Starts `program ROLE`.
-    fn run(mut program: Command, folder: &Path, name: &str, role: &str, config: &str) -> Result<Self, String> {
+    pub fn run(mut program: Command, folder: &Path, name: &str, role: &str, config: &str) -> Result<Self, String> {
         let path = write_file(folder, &format!("{name}.toml"), config);
         let log = folder.join(format!("{name}.log"));
         let errors = std::fs::File::options().create(true).append(true).open(&log).unwrap();

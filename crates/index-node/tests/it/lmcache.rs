@@ -192,6 +192,30 @@ async fn events_are_committed_before_the_response() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_counts_as_lost_events() {
+    let (mut cluster, ports) = cluster(1).await;
+    let mut instance = Instance { run: 7, seq: 0 };
+    register_instance(ports[0]).await;
+    send(
+        ports[0],
+        &["l1", "l2"].map(|tier| instance.batch("store", tier, &[1, 2])),
+    )
+    .await;
+    let (mut backup, mut feed) = (View::default(), follow(&cluster.address(0), 0, 0).await);
+    backup.reach(&mut feed, cluster.agree().await.0).await;
+    drop(feed);
+    cluster.stop(0).await;
+    cluster.configs[0].data_dir = cluster.directory.path().join("restored");
+    cairn_index_node::restore(cluster.configs[0].clone(), backup.state)
+        .await
+        .unwrap();
+    cluster.restart(0).await;
+    let stores = crate::harness::status_of(&cluster.address(0)).await.unwrap().stores;
+    let stores: Vec<_> = stores.iter().map(|store| (store.chunks, &*store.reason)).collect();
+    assert_eq!(stores, [(0, "gap"), (2, "gap")]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_events_empty_the_l1_until_chunks_are_read() {
     let (_cluster, ports) = cluster(1).await;
     let mut instance = Instance { run: 7, seq: 0 };

@@ -1,26 +1,21 @@
-//! Rolling upgrade from the previous release and back, during writes.
+//! Rolling upgrade from every release and back, during writes.
 
 use std::fmt::Write as _;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cairn_net::HeldPort;
 use cairn_proto::v1;
-use cairn_testkit::eventually;
+use cairn_testkit::{eventually, fixture};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::agent::Agent;
+use crate::feed::View;
 use crate::harness::{admin, channel};
 use crate::process;
-use crate::watch::{Watch, exceeds};
 
 const BLOCKS: u64 = 8;
-/// Path of the previous release's program.
-const PREVIOUS: &str = "CAIRN_PREVIOUS_BIN";
 
 /// A node whose configuration file both releases can read.
 struct Node {
@@ -88,31 +83,19 @@ fn nodes(directory: &Path) -> Vec<Node> {
     (1..).zip(ports).map(node).collect()
 }
 
-/// Follows the feed like a router, and records the longest time without a frame.
-async fn follow(addresses: Vec<String>, longest_gap_ms: Arc<AtomicU64>) {
-    let mut last: Option<Watch> = None;
-    for address in addresses.iter().cycle() {
-        let mut client = v1::feed_client::FeedClient::new(channel(address));
-        let request = v1::FollowRequest {
-            follower: "router".to_owned(),
-            ..v1::FollowRequest::default()
-        };
-        let Ok(frames) = client.follow(request).await else {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            continue;
-        };
-        let mut frames = frames.into_inner();
-        while let Ok(Ok(Some(_))) = tokio::time::timeout(Duration::from_millis(700), frames.message()).await {
-            if let Some(last) = &last {
-                let gap = u64::try_from(last.passed().as_millis()).unwrap();
-                longest_gap_ms.fetch_max(gap, Ordering::Relaxed);
-            }
-            last = Some(Watch::start());
-        }
-    }
+/// Subscribes like a router of the first release. That keeps the feature level down, as a downgrade requires.
+async fn follow(address: &str, view: &View) -> tonic::Streaming<v1::FeedFrame> {
+    let request = v1::FollowRequest {
+        follower: "router".to_owned(),
+        applied_index: view.state.applied().0,
+        digest: view.state.digest().0,
+        ..v1::FollowRequest::default()
+    };
+    let mut client = v1::feed_client::FeedClient::new(channel(address));
+    client.follow(request).await.unwrap().into_inner()
 }
 
-async fn agree(nodes: &[Node]) {
+async fn agree(nodes: &[Node]) -> v1::Member {
     eventually("all nodes have the same state", || async {
         let status = admin(&nodes[0].address())
             .status(v1::StatusRequest {})
@@ -121,31 +104,35 @@ async fn agree(nodes: &[Node]) {
             .into_inner();
         let first = status.members.first()?.clone();
         let same = |m: &v1::Member| m.applied_index == first.applied_index && m.digest == first.digest && m.term > 0;
-        (status.members.len() == 3 && status.members.iter().all(same)).then_some(())
+        (status.members.len() == 3 && status.members.iter().all(same)).then_some(first)
     })
-    .await;
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rolling_upgrade_and_downgrade_lose_no_acknowledged_batch() {
-    let Some(previous) = std::env::var_os(PREVIOUS).map(PathBuf::from) else {
-        // Written directly, since the test runner hides the output of passing tests.
-        let _ = writeln!(
-            std::io::stderr(),
-            "SKIPPED: rolling_upgrade_and_downgrade_lose_no_acknowledged_batch: set {PREVIOUS}"
-        );
-        return;
-    };
+#[ignore = "needs releases"]
+async fn rolling_upgrade_and_back_lose_no_batch_needs_releases() {
+    let files = std::fs::read_dir(fixture("CAIRN_RELEASES"))
+        .unwrap()
+        .map(Result::unwrap);
+    let programs = files.filter(|file| file.file_name().to_string_lossy().starts_with("cairn-"));
+    let upgraded = futures::future::join_all(programs.map(|file| upgrade_and_back(file.path()))).await;
+    assert!(upgraded.len() >= 2, "CAIRN_RELEASES lacks releases");
+}
+
+async fn upgrade_and_back(previous: PathBuf) {
     let directory = tempfile::tempdir().unwrap();
     let mut nodes = nodes(directory.path());
     nodes.iter_mut().for_each(|node| node.start(Some(&previous)));
     let addresses: Vec<String> = nodes.iter().map(Node::address).collect();
     let mut agent = Agent::register(addresses.clone(), "a").await;
     agent.push_until(20, BLOCKS).await;
-    let gap = Arc::new(AtomicU64::new(0));
-    let router = tokio::spawn(follow(addresses.clone(), gap.clone()));
+    agree(&nodes).await;
+    let mut view = View::default();
     for program in [None, Some(previous.as_path())] {
         for at in 0..3 {
+            // The feed of another node goes on during the replacement.
+            let mut feed = follow(&addresses[(at + 1) % 3], &view).await;
             let upto = agent.acked + 40;
             let replacing = async {
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -153,16 +140,12 @@ async fn rolling_upgrade_and_downgrade_lose_no_acknowledged_batch() {
                 nodes[at].start(program);
             };
             tokio::join!(agent.push_until(upto, BLOCKS), replacing);
-            agree(&nodes).await;
+            let agreed = agree(&nodes).await;
+            view.reach(&mut feed, agreed.applied_index).await;
+            assert_eq!(format!("{:016x}", view.state.digest().0), agreed.digest, "{previous:?}");
         }
         for address in &addresses {
             agent.verify(address, BLOCKS).await;
         }
-        let longest = Duration::from_millis(gap.load(Ordering::Relaxed));
-        assert!(
-            !exceeds(longest, Duration::from_secs(1)),
-            "a router was without its feed for {longest:?}"
-        );
     }
-    router.abort();
 }

@@ -12,5 +12,6 @@ mod engine;
 mod engine_events;
 mod histories;
 mod late_start;
+mod restored_index;
 mod rig;
 mod stream;
