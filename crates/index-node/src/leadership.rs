@@ -163,7 +163,7 @@ mod tests {
     fn leader_is_isolated_after_two_election_timeouts_without_quorum() {
         let start = Instant::now();
         let mut isolation = Isolation {
-            limit: Duration::from_secs(2),
+            limit: Duration::from_secs(1) * ISOLATED_AFTER_TIMEOUTS,
             leading: None,
         };
         let mut check = |view: NodeView, quorum_age, at| {

@@ -6,7 +6,6 @@
 //!   is present; otherwise it is reported as skipped.
 #![allow(clippy::unwrap_used, clippy::print_stderr, missing_docs)]
 
-pub mod computation;
 pub mod damage;
 #[cfg(feature = "mocks")]
 pub mod engine;
@@ -19,11 +18,9 @@ mod inputs;
 pub mod instructions;
 pub mod metrics;
 mod process;
-pub mod slowdown;
 pub mod sources;
 pub mod tls;
 mod wait;
-pub mod watch;
 
 pub use inputs::{env_or, fixture, golden, write_file};
 pub use metrics::metric;
