@@ -29,7 +29,7 @@ class FaultyTier:
             f'metrics.listen = "127.0.0.1:{self.metrics_port}"\n'
             + (f'[[user]]\nname = "default"\npassword_file = "{self.password_file}"\n' if password else "")
         )
-        self.client: Any = redis.Redis("127.0.0.1", self.port, password=password, protocol=2, retry=None)
+        self.client: Any = redis.Redis.from_url(f"redis://127.0.0.1:{self.port}", password=password, protocol=2)
         self.lock = threading.Lock()
         self.armed: tuple[bytes, int, Callable[[bytes], object], Future[object]] | None = None
         self.fillers = 0

@@ -33,7 +33,7 @@ class WithServer:
         import zmq
 
         self.adapters = importlib.import_module("lmcache.integration.vllm.vllm_multi_process_adapter")
-        common = (zmq.Context.instance(), MODEL, BLOCK, self.adapters.ParallelStrategy(False, 1, 0, 1, 1, 1))
+        common: Any = (zmq.Context.instance(), MODEL, BLOCK, self.adapters.ParallelStrategy(False, 1, 0, 1, 1, 1))
         negotiation = {} if IS_0_5_6 else {"required_chunk_alignment": BLOCK}
         self.scheduler = self.adapters.LMCacheMPSchedulerAdapter([url], *common, **negotiation)
         self.worker = self.adapters.LMCacheMPWorkerAdapter(url, *common, **negotiation)

@@ -85,7 +85,7 @@ impl Command {
     /// Describes it as `COMMAND` does.
     pub fn describe(&self, output: &mut bytes::BytesMut) {
         use crate::resp::Reply;
-        output.array(6);
+        output.array(7);
         output.bulk(self.name.as_bytes());
         output.integer(self.arity);
         output.array(self.flags.len());
@@ -95,6 +95,8 @@ impl Command {
         output.integer(self.keys.0);
         output.integer(self.keys.1);
         output.integer(i64::from(self.keys.0 > 0));
+        // Categories for access control, which clients of RESP3 expect.
+        output.array(0);
     }
 }
 
