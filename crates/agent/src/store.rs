@@ -48,6 +48,8 @@ const SHORT_CHECKS: u32 = 2;
 const LISTED_KEYS_PER_S: u64 = 2_000;
 /// Directory for the checkpoints of stores. They have their own, because those of engines are deleted with their Pods.
 const CHECKPOINTS: &str = "stores";
+const PARTIAL: &str = "only one node of the cluster is followed, because it rejects CLUSTER SLOTS; allow the agent's user that \
+                       command, and restart the agent";
 
 /// Reads the unsafe clients of a tier once; `None` if the store doesn't count them.
 ///
@@ -151,13 +153,17 @@ impl Follower {
         self.advertise().await?;
         let access = self.access()?;
         let topology = self.nodes.topology(&access, &self.address).await?;
+        let problem = topology.is_partial.then_some(PARTIAL);
+        if let Some(problem) = problem {
+            tracing::warn!(store = %self.name, "{problem}");
+        }
         let mut session = Session::open(&access, topology).await?;
         let mut model_changes = self.context.models.changes();
         tracing::info!(store = %self.name, nodes = session.nodes(), "following a store");
         self.context.board.store(&self.name, |status| {
             status.up = true;
             status.nodes = session.nodes();
-            status.last_error = None;
+            status.last_error = problem.map(str::to_owned);
         });
         self.pools.begin_listing();
         self.pools.set_proof(session.proof());

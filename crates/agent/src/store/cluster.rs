@@ -34,6 +34,8 @@ pub struct Topology {
     pub connection: Connection,
     /// Its reply about the slots; `None` if the store isn't a cluster.
     pub slots: Option<Value>,
+    /// It is a node of a cluster, but doesn't name the others.
+    pub is_partial: bool,
 }
 
 /// The last known nodes of a cluster. They are kept on disk, because the agent may start while the configured node is down.
@@ -110,25 +112,23 @@ async fn query(access: Access, host: String, port: u16) -> Result<Topology, Stor
             id: String::new(),
         }]),
     };
+    let info = connection.fields(&[b"INFO", b"cluster"]).await?;
+    let is_partial = slots.is_none() && info.get("cluster_enabled").is_some_and(|is_on| is_on == "1");
     Ok(Topology {
         nodes,
         connection,
         slots,
+        is_partial,
     })
 }
 
 /// The slots of a cluster; `None` if the store isn't one.
 ///
 /// # Errors
-/// Also if the cluster serves no keys, or doesn't name its nodes.
+/// Also if the cluster serves no keys.
 pub async fn slots(connection: &mut Connection) -> Result<Option<Value>, StoreError> {
     let slots = connection.call_if_allowed(&[b"CLUSTER", b"SLOTS"]).await?;
     if slots.is_none() {
-        let info = connection.fields(&[b"INFO", b"cluster"]).await?;
-        if info.get("cluster_enabled").is_some_and(|is_on| is_on == "1") {
-            return Err(connection
-                .invalid("it is a node of a cluster, but rejects CLUSTER SLOTS; allow the agent's user that command"));
-        }
         return Ok(None);
     }
     // A node that is cut off from the others says so too, and its slots may be outdated.

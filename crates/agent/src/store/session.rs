@@ -93,6 +93,10 @@ impl Session {
             };
             opened.push((commands, events));
         }
+        if topology.is_partial {
+            // Stands for the unknown nodes, whose events never arrive.
+            unproven.insert(opened.len());
+        }
         // No node is listed before all are subscribed: a key may move from one to another.
         for (commands, events) in opened {
             let ((again, wanted), (ended, listed)) = (mpsc::channel(1), mpsc::channel(1));

@@ -49,7 +49,7 @@ fn check_state(store: &StoreStatus, of_routers: &[&Value], findings: &mut Findin
         "no_events" => add(
             Severity::Note,
             "store_events",
-            "the store's settings can't be read, and not every node has sent an event yet",
+            "the store forbids CONFIG or CLUSTER SLOTS, and not every node has sent an event yet",
             TURN_EVENTS_ON,
         ),
         "mismatch" => {

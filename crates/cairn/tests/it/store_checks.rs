@@ -42,13 +42,14 @@ impl Fleet {
         );
         start("engine", format!("listen = '{engine}'\n[timing]\nspeed = 0.0"));
         let data = at.join("agent");
-        let mut agent = format!("data_dir = {data:?}\nindex = ['{index}']\n[[engine]]\nurl = 'http://{engine}'\n");
+        let mut agent =
+            format!("data_dir = {data:?}\nindex = ['http://{index}']\n[[engine]]\nurl = 'http://{engine}'\n");
         for tier in &tiers {
             start("tier", format!("listen = '{tier}'\nmemory_mib = 64"));
             agent += &format!("[[store]]\nurl = 'redis://{tier}'\n");
         }
         start("agent", format!("{agent}[metrics]\nlisten = '{metrics}'"));
-        start("router", format!("listen = '{router}'\nindex = ['{index}']"));
+        start("router", format!("listen = '{router}'\nindex = ['http://{index}']"));
         Self {
             index,
             router: format!("http://{router}"),

@@ -167,4 +167,6 @@ async fn cluster_is_followed_after_its_named_node_fails_over() {
     let agent = follow(&index, &replica.url(), dir.path(), "one").await;
     let error = eventually("an error", async || status(&agent).last_error).await;
     assert!(error.contains("rejects CLUSTER SLOTS"), "{error}");
+    write(&replica, 15..16);
+    until_known(&index, &replica.url(), (16, "no_events")).await;
 }
