@@ -181,6 +181,8 @@ impl Tier {
         }
         self.users
             .authenticate(name, password)
+            // LMCache 0.5.6 and 0.5.7 pass the two to Valkey's client library in the wrong order.
+            .or_else(|| self.users.authenticate(password, name))
             .ok_or("WRONGPASS invalid username-password pair or user is disabled.")
     }
 }
