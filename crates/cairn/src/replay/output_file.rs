@@ -3,16 +3,8 @@
 use std::fs::OpenOptions;
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use cairn_cli::output;
-
-/// Rejects `-`: a file of this name would surprise everybody.
-pub fn not_stdout(option: &str, file: &Path) -> anyhow::Result<()> {
-    if file.as_os_str() == "-" {
-        bail!("{option} - isn't supported, because the output is a file; write its name");
-    }
-    Ok(())
-}
 
 /// Fails if `file` can't be written. An existing file keeps its content, and no new one is left behind.
 pub fn check(option: &str, file: &Path) -> anyhow::Result<()> {
