@@ -32,19 +32,17 @@ pub struct OtherRouter {
     calls_itself: &'static str,
 }
 
-/// With the defaults, a request follows a match of 30 % of its prompt, until its engine has 64 requests more than others.
-const CACHE_AWARE: [&str; 4] = [
-    "cache_aware",
-    "cache_aware:balance-abs-threshold=8",
-    "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
-    "power_of_two",
-];
-
 /// All routers.
 pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
     &OtherRouter {
         name: "sglang-router",
-        settings: &CACHE_AWARE,
+        // By default, a request follows a match of 30 % of its prompt until its engine has 64 requests more than others.
+        settings: &[
+            "cache_aware",
+            "cache_aware:balance-abs-threshold=8",
+            "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
+            "power_of_two",
+        ],
         python: "python3",
         packages: "sglang-router==0.3.2",
         launch: &["sglang-router", "launch"],
@@ -53,7 +51,12 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
     },
     &OtherRouter {
         name: "smg",
-        settings: &CACHE_AWARE,
+        settings: &[
+            "cache_aware",
+            "cache_aware:balance-abs-threshold=2",
+            "cache_aware:cache-threshold=0.7",
+            "least_load",
+        ],
         python: "python3",
         packages: "smg==1.13.0",
         launch: &["smg", "launch"],
