@@ -27,6 +27,8 @@ pub fn command(root: &Path, line: &str) -> Command {
 pub fn pytest(root: &Path, args: &str) -> Command {
     let mut command = Command::new(cache().join("python/bin/pytest"));
     command.current_dir(root).env("PATH", search_path());
+    // Otherwise each of the many Python processes compiles its libraries again.
+    command.env_remove("PYTHONDONTWRITEBYTECODE");
     command
         .args(["--color=no", "--durations=5"])
         .args(args.split_whitespace());
