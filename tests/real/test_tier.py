@@ -28,7 +28,7 @@ KV_MIB = 12  # room for about 6,000 tokens in each main cache, a fifth of the pr
 WITHIN = 0.02
 
 
-def start_store(program: str, directory: str) -> tuple[Process, int]:
+def start_store(program: str, directory: pathlib.Path) -> tuple[Process, int]:
     port, metrics = free_ports(2)
     if program == "redis-server":
         command = [tool(program), "--port", port, "--bind", "127.0.0.1", "--save", "", "--notify-keyspace-events", "E$gxe"]
