@@ -98,9 +98,9 @@ fn open(release: &Release) {
     let probes = prompts.as_array().unwrap().iter().zip(expected.as_array().unwrap());
     for (prompt, expected) in probes.filter(|(_, expected)| !expected.is_null()) {
         let mut expected = expected.clone();
-        for tokens in expected.as_object_mut().unwrap().values_mut() {
-            // The first release left out the tokens that a CPU tier adds to a prompt's last block.
-            if release.data.ends_with("4ebd320") && tokens[0] != 0 {
+        for (worker, tokens) in expected.as_object_mut().unwrap() {
+            // The first release left out the tokens that engine 2's CPU tier adds to a prompt's last block.
+            if release.data.ends_with("4ebd320") && worker.contains(&listen("engine-2")) && tokens[0] != 0 {
                 tokens[1] = json!(tokens[1].as_u64().unwrap() + 15);
             }
         }
