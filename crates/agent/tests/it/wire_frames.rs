@@ -356,11 +356,13 @@ fn oversized_claims_are_rejected_in_64_mib() {
 #[ignore = "needs valgrind"]
 fn oversized_claims_take_little_work_needs_valgrind() {
     instructions::counting(|counter| {
-        for (name, payload) in oversized_claims() {
-            // Every payload is hashed once.
-            let (_, hashing) = counter.count(|| xxhash_rust::xxh3::xxh3_64(&payload));
+        // Valgrind is slow, so a shorter list that has to be skipped stands in for the large payloads.
+        let skipped = payload::batch(vec![positional("BlockMoved", &[ints(&[1; 20_000])])]);
+        let claims = oversized_claims().into_iter().filter(|(_, all)| all.len() < 20_000);
+        for (name, payload) in claims.chain([("skipped list", skipped)]) {
+            // The work depends on the bytes that arrive, not on the sizes that they claim.
             let (_, count) = counter.count(|| decode(0, &payload));
-            assert!(count < 2 * hashing + 10_000_000, "{name}: {count} instructions");
+            assert!(count < 100_000 + 1_000 * payload.len() as u64, "{name}: {count}");
         }
     });
 }

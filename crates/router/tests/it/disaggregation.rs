@@ -246,7 +246,9 @@ async fn occupy(cluster: &TestCluster, router: &cairn_router::Running) -> Vec<ht
     eventually("a split", async || {
         let is_split = !explain(router, long_body(false)).await["decode"].is_null();
         if !is_split {
-            streams.push(open(router.addr, post("/v1/completions", STREAM)).await);
+            // Two choices are never split, however slow the decode engine seems on a busy machine.
+            let stream = r#"{"model":"m","prompt":"hi","stream":true,"n":2}"#;
+            streams.push(open(router.addr, post("/v1/completions", stream)).await);
             assert!(cluster.engines[0].seen().is_empty());
         }
         is_split
