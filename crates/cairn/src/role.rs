@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use cairn_cli::{config_file, output, settings};
+use cairn_net::security::Security;
 use cairn_telemetry::{ConfigWarning, TelemetryConfig};
 use clap::Args;
 use serde::de::DeserializeOwned;
@@ -74,8 +75,8 @@ pub trait Role {
     fn apply_environment(_config: &mut Self::Config) -> anyhow::Result<()> {
         Ok(())
     }
-    /// Overrides the file of the cluster token.
-    fn set_cluster_token_file(config: &mut Self::Config, file: PathBuf);
+    /// The security section of a configuration.
+    fn security(config: &mut Self::Config) -> &mut Security;
     /// Reports a [`ConfigWarning`] for each wrong setting that must not end the role, and corrects it if necessary.
     fn tolerate(_config: &mut Self::Config) {}
     /// Finds the errors of a start that need no port, connection or data directory.
@@ -120,8 +121,9 @@ fn run_with<R: Role>(args: RoleArgs, change: impl FnOnce(&mut R::Config)) -> any
     R::apply_environment(&mut config)?;
     change(&mut config);
     if let Some(file) = &args.cluster_token_file {
-        R::set_cluster_token_file(&mut config, file.clone());
+        R::security(&mut config).cluster_token_file = Some(file.clone());
     }
+    lenient::unusable_authorities(R::security(&mut config));
     R::tolerate(&mut config);
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if R::THREADS > 0 {

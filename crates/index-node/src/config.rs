@@ -243,6 +243,22 @@ impl Config {
 
     /// Warns of wrong settings with which the node runs.
     pub fn tolerate(&self) {
+        // If all members have such an address, they are on one host.
+        let has_hosts = self
+            .initial_members
+            .iter()
+            .any(|member| !is_unspecified(&member.address));
+        for (i, member) in self.initial_members.iter().enumerate() {
+            if has_hosts && is_unspecified(&member.address) {
+                let problem = format!("other hosts can't reach node {} at {}", member.id, member.address);
+                ConfigWarning::new(
+                    format!("initial_members[{i}]"),
+                    problem,
+                    "write the address of its host",
+                )
+                .report();
+            }
+        }
         let listen = self.listen.to_string();
         let at_listen = self
             .initial_members

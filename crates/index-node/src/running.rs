@@ -158,7 +158,6 @@ pub async fn start_on(mut config: Config, listener: TcpListener) -> Result<Runni
         source,
     };
     let address = listener.local_addr().map_err(unknown)?;
-    warn_of_unreachable_members(&config);
     let has_configured_address = configured_address(&config).is_some();
     config.advertise = advertised(&config, address);
 
@@ -232,22 +231,6 @@ pub async fn start_on(mut config: Config, listener: TcpListener) -> Result<Runni
         fatal,
         _ops: ops,
     })
-}
-
-/// Warns of members that only processes on their own host can reach, unless all members are on one host.
-fn warn_of_unreachable_members(config: &Config) {
-    let members = &config.initial_members;
-    let (unreachable, others): (Vec<_>, Vec<_>) = members.iter().partition(|member| is_unspecified(&member.address));
-    if others.is_empty() {
-        return;
-    }
-    for member in unreachable {
-        tracing::warn!(
-            node = member.id,
-            address = member.address,
-            "other hosts can't reach this member; write the address of its host into `initial_members`"
-        );
-    }
 }
 
 /// The address at which others reach this node, if the configuration has one.

@@ -139,11 +139,11 @@ async fn open(config: Config) -> Result<Running, StartError> {
     }
     let memory_mib = config.memory_mib;
     if let Some(limit_mib) = host_memory::limit_mib().filter(|limit| memory_mib + OVERHEAD_MIB > *limit) {
-        tracing::warn!(
-            memory_mib,
-            limit_mib,
-            "this process may not use that much memory: the system will end it when the tier fills up; lower memory_mib"
-        );
+        let problem =
+            format!("this process may use only {limit_mib} MiB, so the system ends it when the tier fills up");
+        cairn_telemetry::ConfigWarning::new("memory_mib", problem, "lower it")
+            .costly()
+            .report();
     }
     let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
     if !config.siblings.is_empty() {

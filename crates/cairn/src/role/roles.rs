@@ -1,8 +1,8 @@
 //! The roles, started through their own crates.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
+use cairn_net::security::Security;
 use cairn_telemetry::TelemetryConfig;
 use serde_json::{Value, json};
 
@@ -29,8 +29,8 @@ impl Role for IndexRole {
         Ok(config.apply_environment()?)
     }
 
-    fn set_cluster_token_file(config: &mut Self::Config, file: PathBuf) {
-        config.security.cluster_token_file = Some(file);
+    fn security(config: &mut Self::Config) -> &mut Security {
+        &mut config.security
     }
 
     fn tolerate(config: &mut Self::Config) {
@@ -82,8 +82,8 @@ impl Role for AgentRole {
         config.agent.id.clone()
     }
 
-    fn set_cluster_token_file(config: &mut Self::Config, file: PathBuf) {
-        config.security.cluster_token_file = Some(file);
+    fn security(config: &mut Self::Config) -> &mut Security {
+        &mut config.security
     }
 
     fn tolerate(config: &mut Self::Config) {
@@ -137,8 +137,8 @@ impl Role for RouterRole {
         }
     }
 
-    fn set_cluster_token_file(config: &mut Self::Config, file: PathBuf) {
-        config.security.cluster_token_file = Some(file);
+    fn security(config: &mut Self::Config) -> &mut Security {
+        &mut config.security
     }
 
     fn tolerate(config: &mut Self::Config) {
@@ -188,8 +188,8 @@ impl Role for EngineRole {
         config.listen.to_string()
     }
 
-    fn set_cluster_token_file(config: &mut Self::Config, file: PathBuf) {
-        config.security.cluster_token_file = Some(file);
+    fn security(config: &mut Self::Config) -> &mut Security {
+        &mut config.security
     }
 
     fn check(config: Self::Config) -> anyhow::Result<()> {
@@ -233,8 +233,8 @@ impl Role for TierRole {
         config.listen.to_string()
     }
 
-    fn set_cluster_token_file(config: &mut Self::Config, file: PathBuf) {
-        config.security.cluster_token_file = Some(file);
+    fn security(config: &mut Self::Config) -> &mut Security {
+        &mut config.security
     }
 
     fn check(config: Self::Config) -> anyhow::Result<()> {

@@ -172,6 +172,15 @@ fn index_node_starts_with_wrong_variables_and_members() {
 }
 
 #[test]
+fn unusable_authority_is_only_a_warning() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("ca.pem");
+    std::fs::write(&file, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").unwrap();
+    let config = format!("{LISTEN}memory_mib = 16\nsecurity.tls_ca_file = {file:?}");
+    start(folder.path(), "tier", &config, &[], &["security.tls_ca_file"]);
+}
+
+#[test]
 fn home_path_is_only_a_warning() {
     let folder = tempfile::tempdir().unwrap();
     let errors = check(folder.path(), "index", "data_dir = '~/data'", &[]).unwrap_err();
