@@ -26,10 +26,11 @@ const MEMORY_MIB_MAX: u64 = 64 << 20;
 pub struct Config {
     /// Address for engines. Outside loopback, it needs a `[[user]]` section.
     pub listen: SocketAddr,
-    /// Whether that port uses TLS if `[security]` has a certificate. LMCache's native client can't use TLS.
+    /// Whether that port uses TLS if `[security]` has a certificate. LMCache's adapter then needs `"tls_enable": true`.
+    /// Without TLS, restrict who can reach the port.
     pub tls: bool,
     /// Memory for values in MiB: stored ones and, up to an eighth, those that are being received or sent. The process needs
-    /// about 100 MiB more.
+    /// about 100 MiB more. That eighth is at most 1 GiB, and limits the size of a value (512 MiB at most).
     pub memory_mib: u64,
     /// How long a value that `EXISTS` found is kept for the `GET` that follows. At most half of the memory can be reserved in
     /// this way; beyond that, `EXISTS` reports values as missing.
@@ -63,7 +64,7 @@ pub struct UserConfig {
     #[schemars(example = "/etc/cairn/tier-password")]
     pub password_file: PathBuf,
     /// Memory that only this user's values may use, and all that they may use, in MiB. Without it, the user shares the rest
-    /// with other users.
+    /// with other users. One value may take half of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = 1024)]
     pub memory_mib: Option<u64>,
