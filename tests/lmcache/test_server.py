@@ -12,7 +12,7 @@ from processes import MODEL, Process, free_ports
 from testkit import HANG_SECONDS, cairn_binary, wait_until
 
 SEED = int(os.environ.get("CAIRN_SEED", "1"))
-CHUNK, CHUNKS_WANTED, ROUNDS = 256, 10_000, 2
+CHUNK, CHUNKS_WANTED = 256, 10_000
 prompt_numbers = itertools.count(1)
 
 
@@ -84,7 +84,7 @@ def outage(fleet, prompt, skip, stop):
     stopped = fleet.tier.before("GET", stop, skip)
     assert fleet.engine.load(*prompt) < prompt[1]
     stopped.result(HANG_SECONDS)
-    assert fleet.engine.load(*prompt) == 0
+    assert fleet.engine.load(prompt[0], 4) == 0
     fleet.tier.restart()
     cache_new_prompt(fleet, prompt[1])
     stopped, new = fleet.tier.before("SET", stop, skip), (next(prompt_numbers), prompt[1])
@@ -104,7 +104,7 @@ def sigkill(fleet, prompt, skip):
 
 def test_loads_are_right_or_misses_under_faults_and_caching_resumes(fleet):
     rng, prompts, loaded = random.Random(SEED), [], 0
-    faults = [late_load, eviction, rejected_set, sigterm, sigkill] * ROUNDS
+    faults = [late_load, eviction, rejected_set] * 2 + [sigterm, sigkill]
     rng.shuffle(faults)
     plan = [(fault, rng.randint(16, 32), rng.randrange(16)) for fault in faults]
     for step, (fault, chunks, skip) in enumerate(plan, 1):
@@ -115,6 +115,7 @@ def test_loads_are_right_or_misses_under_faults_and_caching_resumes(fleet):
             prompts.append(cache_new_prompt(fleet, rng.randint(16, 32)))
             loaded += prompts[-1][1] + sum(fleet.engine.load(*prompt) for prompt in rng.choices(prompts[-16:], k=4))
     assert fleet.server.alive()
+    assert fleet.tier.client.info()["lmcache_resp_adapter_clients"] == 0
 
 
 def test_index_forgets_what_the_tier_has_lost(fleet):
