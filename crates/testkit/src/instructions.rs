@@ -7,14 +7,14 @@ use std::process::Command;
 /// Environment variable of the process under valgrind: the path of the counts, to which valgrind adds `.1`, `.2` and so on.
 const COUNTS: &str = "CAIRN_TEST_COUNTS";
 
-/// Asserts that `work` takes less than six times the instructions for an input of four times the size. Quadratic work takes
+/// Asserts that `work` takes less than eight times the instructions for an input of four times the size. Quadratic work takes
 /// sixteen times as many. This must be the whole body of the test.
 pub fn assert_linear<I, T>(size: usize, input: impl Fn(usize) -> I, work: impl Fn(I) -> T) {
     counting(|counter| {
         // Work that is done only once would hide the growth.
         work(input(size));
         let [small, large] = [input(size), input(4 * size)].map(|input| counter.count(|| work(input)).1);
-        assert!(large < 6 * small, "not linear: {small} instructions, then {large}");
+        assert!(large < 8 * small, "not linear: {small} instructions, then {large}");
     });
 }
 

@@ -131,14 +131,8 @@ mod tests {
         assert!(wrong < 400, "{wrong} false positives of 20,000");
         assert_eq!(published.get(&partition, 0).await.0, version);
         add(&partition, &memory, 20_000..20_001).await;
-        let begun = Instant::now();
-        while published.get(&partition, 0).await.0 == version {
-            assert!(
-                begun.elapsed() < Duration::from_secs(20),
-                "the filter is never made again"
-            );
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        let is_new = async || published.get(&partition, 0).await.0 != version;
+        cairn_testkit::eventually("the filter is made again", is_new).await;
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cairn_net::security::{Caller, Credentials, Security, SecurityError};
 use cairn_proto::v1;
+use cairn_testkit::HANG;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
@@ -12,8 +13,6 @@ use tonic::{Request, Response, Status};
 
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 const NEW_TOKEN: &str = "fedcba9876543210fedcba9876543210";
-/// Time limit of each condition; generous, for slow machines.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Files {
     dir: tempfile::TempDir,
@@ -127,7 +126,7 @@ fn watched(credentials: &Credentials) -> watch::Receiver<(bool, u32)> {
 }
 
 async fn changed(files: &mut watch::Receiver<(bool, u32)>, wanted: (bool, u32)) {
-    let is_found = tokio::time::timeout(TIMEOUT, files.wait_for(|found| *found == wanted))
+    let is_found = tokio::time::timeout(HANG, files.wait_for(|found| *found == wanted))
         .await
         .is_ok();
     assert!(is_found, "expected {wanted:?}, found {:?}", *files.borrow());
@@ -354,7 +353,7 @@ async fn replaced_certificate_is_used_for_new_connections_and_keeps_open_streams
 
     send("after").await;
     drop(messages);
-    let received = tokio::time::timeout(TIMEOUT, stream).await.unwrap().unwrap().unwrap();
+    let received = tokio::time::timeout(HANG, stream).await.unwrap().unwrap().unwrap();
     assert_eq!(received.into_inner().payload, "before after");
 }
 

@@ -51,7 +51,6 @@ pub struct World {
     pub busy_us: BTreeMap<u32, u64>,
     pub prompt_tokens: u64,
     pub hit_tokens: u64,
-    pub ttft: Vec<Micros>,
     pub last_choice: Option<Choice>,
 }
 
@@ -74,7 +73,6 @@ impl World {
             busy_us: BTreeMap::new(),
             prompt_tokens: 0,
             hit_tokens: 0,
-            ttft: Vec::new(),
             last_choice: None,
         };
         world.at(Micros::from_ms(10), Event::Frames);

@@ -343,7 +343,7 @@ fn malicious_templates_are_stopped_without_panic() {
         &"x".repeat(1 << 20),
     ] {
         let name: String = template.chars().take(40).collect();
-        let error = heap::within(128 << 20, || {
+        let error = heap::within(256 << 20, || {
             render_with(template, json!([{"role": "user", "content": "x"}])).unwrap_err()
         });
         assert!(

@@ -89,8 +89,11 @@ fn marks_in_a_message_are_plain_text() {
 #[test]
 #[ignore = "needs valgrind"]
 fn time_grows_linearly_with_calls_and_schemas_needs_valgrind() {
+    // Each body has new names, which the tokenizer has not cached.
+    let next = std::cell::Cell::new(0);
     let body = |size| {
-        let names: Vec<String> = (0..size).map(|at| format!("f{at:05}")).collect();
+        let first = next.replace(next.get() + size);
+        let names: Vec<String> = (first..first + size).map(|at| format!("f{at:05}")).collect();
         let call = |name| json!({"id": name, "type": "function", "function": {"name": name, "arguments": "{}"}});
         let calls = json!({"role": "assistant", "tool_calls": names.iter().map(call).collect::<Value>()});
         let mut messages = vec![json!({"role": "user", "content": "a"}), calls];

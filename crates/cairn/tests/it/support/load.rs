@@ -34,7 +34,6 @@ pub struct Load {
 #[derive(Debug)]
 pub struct Summary {
     pub sent: u64,
-    pub succeeded: u64,
     pub retried: u64,
     pub failures: Vec<String>,
 }
@@ -82,7 +81,6 @@ impl Load {
         }
         Summary {
             sent: self.counts.sent.load(Ordering::Relaxed),
-            succeeded: self.counts.succeeded.load(Ordering::Relaxed),
             retried: self.counts.retried.load(Ordering::Relaxed),
             failures: std::mem::take(&mut self.counts.failures.lock().unwrap()),
         }
