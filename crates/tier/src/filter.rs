@@ -111,7 +111,7 @@ mod tests {
     async fn add(partition: &Partition, memory: &Arc<Memory>, names: std::ops::Range<u32>) {
         for name in names {
             let value = Arc::new(memory.reserve(0).await.finish().unwrap());
-            partition.store(0, &name.to_be_bytes(), value, false, Duration::ZERO);
+            partition.store(0, &name.to_be_bytes(), value, None, Duration::ZERO);
         }
     }
 
