@@ -130,7 +130,7 @@ mod tests {
         let late = timers.start(Duration::from_secs(3_600));
         let soon = timers.start(Duration::from_millis(30));
         drop(timers.start(Duration::from_millis(20)));
-        tokio::time::timeout(Duration::from_secs(10), soon.notified())
+        tokio::time::timeout(cairn_testkit::HANG, soon.notified())
             .await
             .expect("the timer fires");
         assert!(started.elapsed() >= Duration::from_millis(30));
