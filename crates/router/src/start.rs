@@ -17,7 +17,6 @@ use crate::access::tenants::Tenants;
 use crate::assemble::assemble;
 use crate::config::{Config, ConfigError};
 use crate::fleet::registry;
-use crate::fleet::store_check;
 use crate::fleet::view::{FeedSubscriber, LoadSink};
 use crate::front::Front;
 use crate::front::listener::{self, Shutdown};
@@ -213,7 +212,9 @@ fn spawn_background(
             metrics: front.proxy.metrics.clone(),
         };
         tasks.spawn(subscriber.run());
-        tasks.spawn(store_check::run(cluster.clone(), load_sync.clone()));
+        let (checked, reports) = (cluster.clone(), load_sync.clone());
+        let report = move |result| reports.report_at_once(result);
+        tasks.spawn(async move { checked.store_check().run(checked.view(), report).await });
         tasks.spawn(Arc::clone(load_sync).publish(config.index.clone(), credentials));
     }
 }

@@ -6,7 +6,6 @@
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_blocks::{BlockKey, Chain, ChunkHash, ChunkRule, ClusterSeed, Depth, Namespace, chunk_key};
@@ -14,8 +13,7 @@ use cairn_index::{DegradedReason, HolderDigest, HolderId, Incarnation, IndexStat
 use cairn_proto::v1;
 use parking_lot::Mutex;
 
-use crate::fleet::cluster::Cluster;
-use crate::fleet::load_sync::LoadSync;
+use crate::fleet::view::View;
 
 /// Length of a round. A prompt is checked at the end of the round after its own.
 const ROUND: Duration = Duration::from_secs(2);
@@ -69,18 +67,17 @@ pub(crate) struct StoreCheck {
     evidence: Mutex<BTreeMap<(WorkerId, Incarnation), Evidence>>,
 }
 
-/// Checks the offered prompts for as long as the router runs.
-pub(crate) async fn run(cluster: Arc<Cluster>, load_sync: Arc<LoadSync>) {
-    let check = cluster.store_check();
-    loop {
-        let samples = std::mem::take(&mut *check.samples.lock());
-        tokio::time::sleep(ROUND).await;
-        let reports = check.round(&cluster.view().index(), &samples);
-        reports.into_iter().for_each(|report| load_sync.report_at_once(report));
-    }
-}
-
 impl StoreCheck {
+    /// Checks the offered prompts for as long as the router runs. `report` sends a result to a store's agent.
+    pub(crate) async fn run(&self, view: &View, report: impl Fn(v1::Reused)) {
+        loop {
+            let samples = std::mem::take(&mut *self.samples.lock());
+            tokio::time::sleep(ROUND).await;
+            let reports = self.round(&view.index(), &samples);
+            reports.into_iter().for_each(&report);
+        }
+    }
+
     /// Keeps the first prompt of a request to a pool with stores, unless this round has enough.
     pub(crate) fn offer(&self, pool: &str, salt: &str, prompts: &[Vec<u32>]) {
         if let Some(prompt) = prompts.first().filter(|prompt| prompt.len() >= SIZES[0] as usize)
