@@ -208,7 +208,7 @@ async fn hundred_thousand_keys_are_listed_and_evicted_needs_redis() {
     let agent = follow(&index, &url, dir.path(), "one").await;
     until_chunks(&index, &url, 100_000).await;
     redis.call(&["CONFIG", "SET", "maxmemory-policy", "allkeys-random"]);
-    redis.call(&["CONFIG", "SET", "maxmemory", "8mb"]);
+    redis.call(&["CONFIG", "SET", "maxmemory", "6mb"]);
     // The server evicts until the limit is met, some keys with each command.
     eventually("the evictions in the index", async || {
         let left = redis.call(&["DBSIZE"]).trim_start_matches(':').parse::<u64>().unwrap();
