@@ -65,7 +65,12 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
     },
     &OtherRouter {
         name: "vllm-router",
-        settings: &["cache_aware", KV_AWARE, "power_of_two", "round_robin"],
+        settings: &[
+            "cache_aware",
+            KV_AWARE,
+            "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
+            "power_of_two",
+        ],
         python: "python3",
         packages: "vllm-router==0.1.17",
         launch: &["vllm-router"],
