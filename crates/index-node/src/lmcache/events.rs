@@ -11,7 +11,7 @@ use super::link;
 use super::messages::{EventBatch, EventsResult, Registration};
 use super::names::Cache;
 use super::registry::{self, KnownSource};
-use super::stream::{AFTER_GAP, Admission, Change, ops};
+use super::stream::{AFTER_GAP, Admission, Change, ChangeKind, ops};
 use super::translate::translate;
 
 /// Attempts to commit the events of a request. More than one is needed if another node has handled the instance since.
@@ -183,9 +183,13 @@ impl Coordinator {
         (work, counts)
     }
 
-    fn redis(&self, of: &Registration, pool: &str) -> Redis {
+    fn has_followed_store(&self, of: &Registration, pool: &str) -> bool {
         let consensus = &self.service.node.consensus;
-        if consensus.read(|state| registry::has_followed_store(state.registry(), pool, &of.ip)) {
+        consensus.read(|state| registry::has_followed_store(state.registry(), pool, &of.ip))
+    }
+
+    fn redis(&self, of: &Registration, pool: &str) -> Redis {
+        if self.has_followed_store(of, pool) {
             return Redis::Followed;
         }
         self.log_once(format!(
@@ -193,6 +197,21 @@ impl Coordinator {
              that store with [[store]]"
         ));
         Redis::Unfollowed
+    }
+
+    /// LMCache reports an access to the L1 for all chunks of a request, also for those that only passed through it from the L2. So an
+    /// access adds a chunk only if its store may have been lost, and if no agent knows it from the L2.
+    fn credible(
+        &self,
+        of: &Registration,
+        (cache, pool): &(Cache, String),
+        state: SyncState,
+        changes: &[Change],
+    ) -> Vec<Change> {
+        let with_accesses =
+            !matches!(cache, Cache::L1 { .. }) || state == AFTER_GAP && !self.has_followed_store(of, pool);
+        let is_credible = |change: &Change| with_accesses || change.kind != ChangeKind::Confirm;
+        changes.iter().copied().filter(is_credible).collect()
     }
 
     /// Commits the work, and removes the L1 of earlier runs.
@@ -224,12 +243,13 @@ impl Coordinator {
                     _ => source.state,
                 });
                 states.insert(source.id, state);
+                let changes = self.credible(of, key, state, &work.changes);
                 let state = (state != source.state || source.seq == Seq(0) || work.takes_over).then_some(state);
                 let clear = work.after_gap && matches!(key.0, Cache::L1 { .. }) || work.hands_over(source.state);
                 let root = chunk_root(seed, &key.1);
                 let groups = self.service.node.consensus.read(|index| {
                     let is_held = |chunk| is_held(index, source.holder, chunk);
-                    ops(source.holder, root, &work.changes, state, clear, is_held)
+                    ops(source.holder, root, &changes, state, clear, is_held)
                 });
                 batches.extend((source.seq.0 + 1..).zip(groups).map(|(seq, ops)| Batch {
                     source: source.id,

@@ -13,7 +13,7 @@ pub(super) enum ChangeKind {
     Add,
     /// It was removed.
     Remove,
-    /// It was read, so it is there.
+    /// A request has used it.
     Confirm,
 }
 
