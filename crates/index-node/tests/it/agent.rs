@@ -166,10 +166,10 @@ impl Agent {
     pub async fn push_until(&mut self, upto: u64, blocks: u64) {
         let begun = std::time::Instant::now();
         while self.acked < upto {
-            assert!(begun.elapsed() < HANG, "stuck at {} of {upto}", self.acked);
             let address = self.addresses[self.attempts % self.addresses.len()].clone();
             self.attempts += 1;
-            if self.push_some(&address, upto, blocks).await.is_err() {
+            if let Err(status) = self.push_some(&address, upto, blocks).await {
+                assert!(begun.elapsed() < HANG, "stuck at {} of {upto}: {status}", self.acked);
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }

@@ -36,7 +36,6 @@ impl Node {
                 .args(["index", "--config"])
                 .arg(&self.config)
                 .stdout(Stdio::null())
-                .stderr(Stdio::null())
                 .spawn()
                 .unwrap(),
             None => process::spawn_at(&self.config).unwrap(),
