@@ -25,7 +25,7 @@ pub struct VerifyArgs {
 }
 
 enum Action {
-    /// Runs with the lowest priority, so that it uses only the CPU time that tests leave.
+    /// Uses only the CPU time that tests leave, unless it builds the program that they wait for.
     Cargo(&'static str),
     Install(&'static str),
     Pytest(&'static str),
@@ -133,7 +133,8 @@ fn checks() -> impl Iterator<Item = &'static Check> {
 fn perform(root: &Path, action: &Action, args: &VerifyArgs, step: &mut Step) -> anyhow::Result<()> {
     match action {
         Cargo(line) => {
-            let mut cargo = command(root, &format!("nice -n 19 cargo {line}"));
+            let niceness = if line.starts_with("build ") { 0 } else { 19 };
+            let mut cargo = command(root, &format!("nice -n {niceness} cargo {line}"));
             step.run(
                 cargo
                     .env("RUSTDOCFLAGS", "-D warnings")

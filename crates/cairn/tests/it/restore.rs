@@ -187,7 +187,7 @@ impl Site {
             if is_equal && view["state"] == "current" {
                 Ok(())
             } else {
-                Err((view, node))
+                Err(format!("{view}, {node}"))
             }
         });
     }

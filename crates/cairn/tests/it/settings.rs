@@ -83,5 +83,5 @@ fn page_of_settings_is_current() {
         table::<cairn_net::security::Security>("`[security]` of all roles"),
         table::<cairn_telemetry::TelemetryConfig>("`[telemetry]` of all roles"),
     ];
-    cairn_testkit::golden(&path, &parts.concat());
+    cairn_testkit::golden(&path, parts.concat());
 }

@@ -103,13 +103,10 @@ impl Tls {
             key,
             requested: AtomicBool::new(false),
         });
-        let client = match &fleet {
-            None => None,
-            Some(roots) => Some(ClientTls {
-                config: client_config(roots, &own_cert, &[b"h2"]),
-                own_cert: own_cert.clone(),
-            }),
-        };
+        let client = fleet.as_ref().map(|roots| ClientTls {
+            config: client_config(roots, &own_cert, &[b"h2"]),
+            own_cert: own_cert.clone(),
+        });
         let engines = client_config(
             &fleet.unwrap_or_else(|| Arc::new(RootCertStore::empty())),
             &own_cert,

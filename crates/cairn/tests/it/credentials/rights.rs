@@ -89,8 +89,6 @@ fn agent_with_the_wrong_token_says_so() {
     let agent = agent(at, &[port], &url, &wrong);
     eventually_blocking("the agent logs why it is refused", || {
         let text = agent.logged();
-        let is_logged =
-            text.contains("rejects this agent") && text.contains("the routers' token doesn't admit Ingest.Push");
-        is_logged
+        text.contains("rejects this agent") && text.contains("the routers' token doesn't admit Ingest.Push")
     });
 }
