@@ -13,7 +13,7 @@ from typing import Any
 
 import redis
 from processes import Process, call, free_ports
-from testkit import cairn_binary, wait_until
+from testkit import cairn_binary, tool, wait_until
 
 MEMORY_MIB, LEASE_MS = 16, 100
 COMMAND = re.compile(rb"\*\d\r\n\$3\r\n(GET|SET)\r\n\$\d+\r\n([^\r]+)\r\n")
@@ -22,19 +22,26 @@ COMMAND = re.compile(rb"\*\d\r\n\$3\r\n(GET|SET)\r\n\$\d+\r\n([^\r]+)\r\n")
 class FaultyTier:
     def __init__(self, directory: Path, password: str = "", memory_mib: int = MEMORY_MIB) -> None:
         self.port, self.relay_port, self.metrics_port = free_ports(3)
-        self.password_file, config = directory / "password", directory / "tier.toml"
+        self.password_file = directory / "password"
         self.password_file.write_text(password)
+        self.client: Any = redis.Redis.from_url(f"redis://127.0.0.1:{self.port}", password=password, protocol=2)
+        self.lock = threading.Lock()
+        self.armed: tuple[bytes, int, Callable[[bytes], object], Future[object]] | None = None
+        self.fillers = 0
+        self.process = Process("tier", self.command(directory / "config", password, memory_mib), directory)
+        self.open_relay()
+
+    def command(self, config: Path, password: str, memory_mib: int) -> list[str | Path]:
         config.write_text(
             f'listen = "127.0.0.1:{self.port}"\nmemory_mib = {memory_mib}\nlease_ms = {LEASE_MS}\n'
             f'metrics.listen = "127.0.0.1:{self.metrics_port}"\n'
             + (f'[[user]]\nname = "default"\npassword_file = "{self.password_file}"\n' if password else "")
         )
-        self.client: Any = redis.Redis.from_url(f"redis://127.0.0.1:{self.port}", password=password, protocol=2)
-        self.lock = threading.Lock()
-        self.armed: tuple[bytes, int, Callable[[bytes], object], Future[object]] | None = None
-        self.fillers = 0
-        self.process = Process("tier", [cairn_binary(), "tier", "--config", config], directory)
-        self.open_relay()
+        return [cairn_binary(), "tier", "--config", config]
+
+    def login(self, password: str) -> dict[str, str]:
+        """The fields of LMCache's adapter."""
+        return {"username": "default", "password": password}
 
     def open_relay(self) -> None:
         wait_until("the tier to start", self.client.ping, pause=0.02, ignore=(redis.ConnectionError,))
@@ -92,7 +99,7 @@ class FaultyTier:
         time.sleep(2 * LEASE_MS / 1000)
         return self.fill(key)
 
-    def occupy(self, key: bytes) -> None:
+    def reject(self, key: bytes) -> None:
         """Stores a value of another length, so that the client's is rejected."""
         self.client.set(key, b"another layout")
 
@@ -116,7 +123,46 @@ class FaultyTier:
         self.process.start()
         self.open_relay()
 
-    def count(self, command: str, result: str = r"\w+") -> int:
-        """How many commands have ended in this way since the start of the process."""
+    def hits(self) -> int:
+        """The number of values that were read since the start of the process."""
+        return int(self.client.info("stats")["keyspace_hits"])
+
+    def rejections(self) -> int:
         page = call(f"http://127.0.0.1:{self.metrics_port}/metrics")[2].decode()
-        return sum(map(int, re.findall(rf'command="{command}",result="{result}"}} (\d+)', page)))
+        return int(re.findall(r'result="rejected"} (\d+)', page)[0])
+
+
+class FaultyRedis(FaultyTier):
+    """Valkey or Redis in the place of the tier."""
+
+    seen = 0
+
+    def command(self, config: Path, password: str, memory_mib: int) -> list[str | Path]:
+        config.write_text(
+            f'bind 127.0.0.1\nport {self.port}\nrequirepass {password}\nsave ""\ndir "{config.parent}"\nmaxmemory {memory_mib}mb\n'
+            "maxmemory-policy allkeys-lru\nnotify-keyspace-events E$gxe\n"
+        )
+        return [tool("valkey-server", "redis-server"), config]
+
+    def login(self, password: str) -> dict[str, str]:
+        return {"username": password, "password": "default"}  # LMCache swaps them
+
+    def fill_after_lease(self, key: bytes) -> bool:
+        """There are no leases, and eviction takes random samples."""
+        self.client.delete(key)
+        return self.fill(key)
+
+    def reject(self, key: bytes) -> None:
+        """Rejects all writes until `rejections` has seen one."""
+        self.client.config_set("min-replicas-to-write", 1)
+
+    def rejections(self) -> int:
+        count = int(self.client.info("commandstats")["cmdstat_set"]["rejected_calls"])
+        if count > self.seen:
+            self.client.config_set("min-replicas-to-write", 0)
+        self.seen = count
+        return count
+
+    def hits(self) -> int:
+        """The number of reads. `keyspace_hits` includes lookups here."""
+        return int(self.client.info("commandstats").get("cmdstat_get", {}).get("calls", 0))

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from faulty_tier import MEMORY_MIB, FaultyTier
+from faulty_tier import FaultyTier
 from processes import MODEL, START_SECONDS, VLLM_DIR, Cluster, Process, call_json, die_with_parent, free_ports
 from testkit import CACHE, HANG_SECONDS, ROOT, wait_until
 
@@ -70,9 +70,9 @@ class KvEngine:
 class MainSetUp:
     """The set-up of the manual: LMCache's server with a tier as its L2. The server reports to the index, and an agent follows the tier."""
 
-    def __init__(self, version: str, directory: Path, start: Callable[[Any], Any], memory_mib: int = MEMORY_MIB) -> None:
+    def __init__(self, version: str, directory: Path, start: Callable[[Any], Any], tier: FaultyTier) -> None:
         env = environment(version)
-        self.tier = tier = start(FaultyTier(directory, PASSWORD, memory_mib))
+        self.tier = tier
         self.port, http_port, coordinator_port = free_ports(3)
         self.coordinator = f"http://127.0.0.1:{coordinator_port}"
         store = f'[[store]]\nurl = "redis://127.0.0.1:{tier.port}"\npassword_file = "{tier.password_file}"\n'
@@ -80,7 +80,7 @@ class MainSetUp:
         index = f'feature_level_delay_s = 0\nlmcache_listen = "127.0.0.1:{coordinator_port}"'
         self.cluster = start(Cluster([], index=1, routers=1, index_extra=index, agent_engines=sections))
         wait_until("the index to start", lambda: call_json(self.coordinator + "/healthz"), ignore=(OSError,))
-        login = {"startup_nodes": f"127.0.0.1:{tier.relay_port}", "username": "default", "password": PASSWORD}
+        login = {"startup_nodes": f"127.0.0.1:{tier.relay_port}"} | tier.login(PASSWORD)
         options = (
             f"--host 127.0.0.1 --port {self.port} --http-host 127.0.0.1 --http-port {http_port} --l1-size-gb 0.25 --eviction-policy LRU "
             f"--instance-id server-1 --coordinator-url {self.coordinator} --coordinator-event-reporting "

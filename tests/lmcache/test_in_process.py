@@ -42,9 +42,9 @@ def test_load_after_sigterm_is_right_or_a_miss(engine, tier, scheme):
 
 
 def test_rejected_set_harms_no_other_chunk(engine, tier):
-    tier.before("SET", tier.occupy)
+    tier.before("SET", tier.reject)
     engine.call("store", 3, CHUNKS)
-    assert tier.count("set", "rejected") == 1
+    assert tier.rejections() == 1
     assert [engine.load(prompt, CHUNKS) for prompt in (1, 2) * 5] == [CHUNKS] * 10
     assert engine.load(3, CHUNKS) < CHUNKS
 

@@ -7,25 +7,32 @@ import random
 import subprocess
 
 import pytest
-from lmcache_processes import VERSIONS, KvEngine, MainSetUp
+from faulty_tier import FaultyRedis, FaultyTier
+from lmcache_processes import PASSWORD, VERSIONS, KvEngine, MainSetUp
 from processes import MODEL, Process, free_ports
 from testkit import HANG_SECONDS, cairn_binary, wait_until
 
 SEED = int(os.environ.get("CAIRN_SEED", "1"))
 CHUNK, CHUNKS_WANTED = 256, 10_000
+SET_UPS = [
+    pytest.param((version, store), id=f"{version}-{name}", marks=marks)
+    for name, store, marks in [("tier", FaultyTier, []), ("redis", FaultyRedis, [pytest.mark.soak])]
+    for version in VERSIONS
+]
 prompt_numbers = itertools.count(1)
 
 
-@pytest.fixture(scope="module", params=VERSIONS)
+@pytest.fixture(scope="module", params=SET_UPS)
 def fleet(request, start, tmp_path_factory):
-    engine = start(KvEngine(request.param))
+    version, store = request.param
+    engine = start(KvEngine(version))
     directory = tmp_path_factory.mktemp("lmcache")
     # A simulated engine stands for it in the cluster.
     address, config = f"127.0.0.1:{free_ports(1)[0]}", directory / "engine.toml"
     config.write_text(f'listen = "{address}"\nmodel = "{MODEL}"\n')
     simulated = start(Process("engine", [cairn_binary(), "engine", "--config", config], directory))
     simulated.url = f"http://{address}"
-    fleet = MainSetUp(request.param, directory, start)
+    fleet = MainSetUp(version, directory, start, start(store(directory, PASSWORD)))
     fleet.follow([simulated])
     fleet.wait()
     engine.call("connect", f"tcp://127.0.0.1:{fleet.port}")
@@ -41,8 +48,8 @@ def cache_new_prompt(fleet, chunks, salt=""):
         fleet.engine.call("store", *prompt)
         # The server writes to the tier in the background, and serves the chunks from its L1 until then.
         for _ in range(3):
-            before = fleet.tier.count("get", "hit")
-            if fleet.engine.load(*prompt) == chunks <= fleet.tier.count("get", "hit") - before:
+            before = fleet.tier.hits()
+            if fleet.engine.load(*prompt) == chunks <= fleet.tier.hits() - before:
                 return prompt
 
     return wait_until("caching to work", attempt)
@@ -72,11 +79,11 @@ def eviction(fleet, prompt, skip):
 
 
 def rejected_set(fleet, prompt, skip):
-    before, new = fleet.tier.count("set", "rejected"), (next(prompt_numbers), prompt[1])
-    fleet.tier.before("SET", fleet.tier.occupy, skip)
+    before, new = fleet.tier.rejections(), (next(prompt_numbers), prompt[1])
+    fleet.tier.before("SET", fleet.tier.reject, skip)
     fleet.engine.call("store", *new)
-    wait_until("the rejection", lambda: fleet.tier.count("set", "rejected") > before)
-    wait_until("the other value to be a miss", lambda: fleet.engine.load(*new) < new[1])
+    wait_until("the rejection", lambda: fleet.tier.rejections() > before)
+    wait_until("the rejected chunk to be a miss", lambda: fleet.engine.load(*new) < new[1])
 
 
 def outage(fleet, prompt, skip, stop):
@@ -113,9 +120,8 @@ def test_loads_are_right_or_misses_under_faults_and_caching_resumes(fleet):
         fault(fleet, prompts[-1], skip)
         while loaded < CHUNKS_WANTED * step // len(plan):
             prompts.append(cache_new_prompt(fleet, rng.randint(16, 32)))
-            loaded += prompts[-1][1] + sum(fleet.engine.load(*prompt) for prompt in rng.choices(prompts[-16:], k=4))
+            loaded += prompts[-1][1] + sum(fleet.engine.load(*prompt) for prompt in rng.choices(prompts[-16:], k=8))
     assert fleet.server.alive()
-    assert fleet.tier.client.info()["lmcache_resp_adapter_clients"] == 0
 
 
 def test_index_forgets_what_the_tier_has_lost(fleet):

@@ -3,7 +3,8 @@
 import json
 
 import pytest
-from lmcache_processes import VERSIONS, MainSetUp, documented, environment
+from faulty_tier import FaultyTier
+from lmcache_processes import PASSWORD, VERSIONS, MainSetUp, documented, environment
 from load import empty, tokens
 from processes import MODEL, Engine, call_json
 from testkit import wait_until
@@ -20,7 +21,7 @@ def complete(url, prompt):
 @pytest.mark.soak
 @pytest.mark.parametrize("version", VERSIONS)
 def test_engines_load_what_routers_predict(version, start, tmp_path):
-    fleet = MainSetUp(version, tmp_path, start, memory_mib=256)
+    fleet = MainSetUp(version, tmp_path, start, start(FaultyTier(tmp_path, PASSWORD, memory_mib=256)))
     fleet.wait()
     transfer = documented("--kv-transfer-config")
     transfer["kv_connector_extra_config"]["lmcache.mp.port"] = fleet.port
@@ -47,7 +48,7 @@ def test_engines_load_what_routers_predict(version, start, tmp_path):
     wait_until("all chunks to be in the tier", lambda: fleet.tier.client.dbsize() == chunks)
     call_json(fleet.server_url + "/cache/clear", {})
     check(PREFIX)
-    assert fleet.tier.count("get", "hit") == chunks
+    assert fleet.tier.hits() == chunks
     fleet.tier.stop()
     call_json(fleet.server_url + "/cache/clear", {})
     check(0)

@@ -67,7 +67,7 @@ const STAGES: &[&[&[Check]]] = &[
             ("console", &["install", "build"], Pytest("tests/console")),
             ("kube", &["install", "build"], Pytest("tests/kube/test_cluster.py")),
             ("clients", &["install", "build"], Pytest("tests/clients")),
-            ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2")),
+            ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2 --dist loadfile")),
         ],
         &[
             ("field", &["install", "build"], Pytest("tests/field -n 8 --dist worksteal")),
