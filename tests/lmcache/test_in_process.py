@@ -38,7 +38,8 @@ def test_late_load_is_right_or_a_miss(engine, tier, scheme):
 def test_load_after_sigterm_is_right_or_a_miss(engine, tier, scheme):
     stopped = tier.before("GET", tier.terminate)
     assert engine.load(1, CHUNKS) == (CHUNKS if scheme == "resp" else 0)
-    stopped.result(0)
+    # The closed connection can end the load before the fault has seen the tier stop.
+    stopped.result(120)
 
 
 def test_rejected_set_harms_no_other_chunk(engine, tier):
