@@ -24,8 +24,8 @@ use crate::http::{ApiError, Reply};
 
 /// Maximum number of open connections. Further ones wait in the listener's backlog.
 const CONNECTIONS_MAX: usize = 16_384;
-/// Maximum body size in bytes. A million tokens as JSON text fit.
-const BODY_BYTES_MAX: usize = 32 << 20;
+/// Maximum body size in bytes. It is above a router's default, because real engines have no limit.
+const BODY_BYTES_MAX: usize = 128 << 20;
 /// Time to receive a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time to receive a request head or to finish a TLS handshake. A connection that takes longer is closed.
