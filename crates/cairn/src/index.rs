@@ -235,11 +235,14 @@ async fn next_frame(frames: &mut Streaming<FeedFrame>) -> anyhow::Result<FeedFra
 fn read(path: &Path) -> anyhow::Result<(IndexState, u64)> {
     let decode = |from: &mut dyn Read, name: &str, progress| {
         let mut counted = Counted::new(from, progress);
-        let state = decode_snapshot(BufReader::with_capacity(1 << 20, &mut counted));
-        Ok((
-            state.with_context(|| format!("{name} is not a complete saved index"))?,
-            counted.bytes,
-        ))
+        let mut buffered = BufReader::with_capacity(1 << 20, &mut counted);
+        let state = decode_snapshot(&mut buffered).with_context(|| format!("{name} is not a complete saved index"))?;
+        if buffered.read(&mut [0]).is_ok_and(|count| count > 0) {
+            output::note(format!(
+                "warning: {name} has more data after its first saved index, which is ignored; save each backup to its own file"
+            ));
+        }
+        Ok((state, counted.bytes))
     };
     if is_stream(path) {
         if std::io::stdin().is_terminal() {

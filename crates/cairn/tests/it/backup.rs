@@ -101,3 +101,18 @@ fn saved_index_is_restored_with_its_blocks_and_key_seed() {
     });
     assert_eq!(summary["blocks"], restored);
 }
+
+#[test]
+fn data_after_a_saved_index_gets_a_warning() {
+    let saved = include_bytes!("../../../index/tests/golden/snapshot_v1.bin");
+    for copies in [1, 2] {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, saved.repeat(copies)).unwrap();
+        let mut status = std::process::Command::new(env!("CARGO_BIN_EXE_cairn"));
+        status.args(["index", "snapshot", "status"]).arg(file.path());
+        let output = status.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let warns = String::from_utf8_lossy(&output.stderr).contains("has more data");
+        assert_eq!(warns, copies == 2, "{output:?}");
+    }
+}
