@@ -99,6 +99,11 @@ class FaultyTier:
         time.sleep(2 * LEASE_MS / 1000)
         return self.fill(key)
 
+    def lose_after_lease(self, key: bytes) -> None:
+        """Fills the store, and deletes `key` if it is still there: no store promises which values it evicts."""
+        if not self.fill_after_lease(key):
+            self.client.delete(key)
+
     def reject(self, key: bytes) -> None:
         """Stores a value of another length, so that the client's is rejected."""
         self.client.set(key, b"another layout")
@@ -146,11 +151,6 @@ class FaultyRedis(FaultyTier):
 
     def login(self, password: str) -> dict[str, str]:
         return {"username": password, "password": "default"}  # LMCache swaps them
-
-    def fill_after_lease(self, key: bytes) -> bool:
-        """There are no leases, and eviction takes random samples."""
-        self.client.delete(key)
-        return self.fill(key)
 
     def reject(self, key: bytes) -> None:
         """Rejects all writes until `rejections` has seen one."""

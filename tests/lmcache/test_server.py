@@ -64,9 +64,10 @@ def test_tenants_are_isolated_and_credited(fleet):
 
 
 def late_load(fleet, prompt, skip):
-    evicted = fleet.tier.before("GET", fleet.tier.fill_after_lease, skip)
+    lost = fleet.tier.before("GET", fleet.tier.lose_after_lease, skip)
     loaded = fleet.engine.load(*prompt)
-    assert evicted.result(HANG_SECONDS) and loaded < prompt[1]
+    lost.result(HANG_SECONDS)
+    assert loaded < prompt[1]
 
 
 def eviction(fleet, prompt, skip):
