@@ -248,6 +248,14 @@ impl EngineTask {
             prefix_queries: metrics.prefix_queries,
             prefix_hits: metrics.prefix_hits,
             age_ms: 0,
+            processed_tokens: metrics.processed_tokens,
+            max_model_len: self
+                .found
+                .as_ref()
+                .and_then(|found| found.facts.max_model_len)
+                .unwrap_or(0),
+            adapter_slots: metrics.adapters.slots,
+            running_adapters: metrics.adapters.running.clone(),
         });
     }
 

@@ -77,6 +77,10 @@ pub struct RankMetrics {
     pub prefix_hits: u64,
     /// Prompts computed since the engine started.
     pub prompts: u64,
+    /// Tokens computed and generated since the engine started, if it counts them.
+    pub processed_tokens: Option<u64>,
+    /// The slots for LoRA adapters.
+    pub adapters: AdapterSlots,
     /// The engine sleeps: its KV cache is empty or unavailable.
     pub asleep: bool,
     /// Engine block size in tokens, if the engine reports it. With decode context parallelism, the tokens of a block on
@@ -88,6 +92,24 @@ pub struct RankMetrics {
     capacity_tokens: Option<u64>,
     /// Who can read the CPU cache of the engine's KV connector.
     pub cpu_readers: CpuReaders,
+}
+
+impl RankMetrics {
+    fn add_processed(&mut self, sample: &Sample) {
+        let before = self.processed_tokens.unwrap_or(0);
+        self.processed_tokens = Some(before.saturating_add(to_u64(sample.value)));
+    }
+}
+
+/// The slots in which a rank runs LoRA adapters.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct AdapterSlots {
+    /// Their number; 0 if it is unknown.
+    pub slots: u32,
+    /// Adapters that have running requests.
+    pub running: Vec<String>,
+    /// Time of the sample that named them, in Unix seconds.
+    at: f64,
 }
 
 /// The workers that can read the CPU cache of an engine's KV connector.

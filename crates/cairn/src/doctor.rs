@@ -12,6 +12,7 @@ mod events;
 mod finding;
 mod fleet;
 mod index;
+mod outcomes;
 mod probe;
 mod report;
 mod routers;
@@ -77,6 +78,7 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
     let mut findings = Findings::default();
     index::check(&fleet, &mut findings);
     routers::check(&fleet, &mut findings);
+    outcomes::check(&fleet, &mut findings);
     engines::check(&fleet, &mut findings);
     events::check(&fleet, &mut findings);
     caches::check(&fleet, &mut findings);

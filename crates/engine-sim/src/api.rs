@@ -111,6 +111,13 @@ async fn route(engine: &Arc<Engine>, call: &Call) -> Result<Reply, Failure> {
         )
         .into());
     }
+    if call.path.ends_with("/completions") && Faults::consume(&engine.faults.queue_full) {
+        return Ok(queue_full(call));
+    }
+    let delay_ms = engine.faults.health_delay_ms.load(Ordering::Relaxed);
+    if delay_ms > 0 && matches!(call.path.as_str(), "/health" | "/ping") {
+        tokio::time::sleep(std::time::Duration::from_millis(delay_ms as u64)).await;
+    }
     let (get, post) = (call.method == Method::GET, call.method == Method::POST);
     match call.path.as_str() {
         "/v1/chat/completions" if post => generate::chat(engine, call).await,
@@ -169,6 +176,17 @@ async fn route(engine: &Arc<Engine>, call: &Call) -> Result<Reply, Failure> {
         }
         _ => Ok(unknown(call)),
     }
+}
+
+/// SGLang's response when its queue is full. A stream has status 200 by then.
+fn queue_full(call: &Call) -> Reply {
+    let error = json!({"object": "error", "message": "The request queue is full.", "type": "SERVICE_UNAVAILABLE",
+        "param": null, "code": 503});
+    if serde_json::from_slice::<serde_json::Value>(&call.body).is_ok_and(|body| body["stream"] == true) {
+        let events = format!("data: {}\n\ndata: [DONE]\n\n", json!({"error": error}));
+        return reply(StatusCode::OK, "text/event-stream; charset=utf-8", events);
+    }
+    json_reply(StatusCode::SERVICE_UNAVAILABLE, &error)
 }
 
 fn unknown(call: &Call) -> Reply {

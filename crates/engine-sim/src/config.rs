@@ -42,6 +42,10 @@ pub struct Config {
     pub allow_remote: bool,
     /// Model name that requests use.
     pub model: String,
+    /// Further names of the model, as with several values of `--served-model-name`.
+    pub other_names: Vec<String>,
+    /// Text of a chat template that replaces the tokenizer's own; empty for none.
+    pub chat_template: String,
     /// Directory with `tokenizer.json` and the other tokenizer files. Unset: a small built-in tokenizer.
     #[schemars(example = "/models/llama")]
     pub tokenizer: Option<PathBuf>,
@@ -109,6 +113,8 @@ pub struct SchedulerConfig {
     pub max_batched_tokens: u32,
     /// Maximum number of sequences in the running batch.
     pub max_num_seqs: u32,
+    /// Maximum number of LoRA adapters in the running batch (vLLM's `--max-loras`); 0 for no limit.
+    pub max_loras: u32,
 }
 
 /// Hardware that an engine simulates.
@@ -148,6 +154,8 @@ pub struct ResponsesConfig {
     pub tokens_max: u32,
     /// Whether responses include `usage.prompt_tokens_details`.
     pub prompt_tokens_details: bool,
+    /// Whether streams have a usage event unless the request declines it (SGLang's `--stream-response-default-include-usage`).
+    pub default_include_usage: bool,
 }
 
 /// KV event publishing.
@@ -362,6 +370,7 @@ impl Config {
             max_model_len: self.max_model_len,
             max_batched_tokens: self.scheduler.max_batched_tokens,
             max_num_seqs: self.scheduler.max_num_seqs,
+            max_loras: self.scheduler.max_loras,
             waiting_max: cairn_replay::engine_model::constants::WAITING_MAX,
             prefix_caching: self.cache.prefix_caching,
             cpu: (self.cache.cpu_blocks > 0).then_some(CpuTierConfig {

@@ -52,6 +52,10 @@ pub(crate) enum Hang {
 pub(crate) struct Faults {
     /// Number of requests still to reject with status 503. Negative: all, until changed.
     pub(crate) unavailable: AtomicI64,
+    /// Number of requests still to reject as SGLang does when its queue is full. Negative: all, until changed.
+    pub(crate) queue_full: AtomicI64,
+    /// Time in ms by which health checks are answered late.
+    pub(crate) health_delay_ms: AtomicUsize,
     /// Number of response streams still to abort. Negative: all, until changed.
     pub(crate) cut_streams: AtomicI64,
     /// Number of chunks that an aborted stream still sends.

@@ -86,6 +86,7 @@ pub(crate) struct Submission {
 pub(crate) struct Snapshot {
     pub(crate) counters: Counters,
     pub(crate) gauges: Gauges,
+    pub(crate) running_adapters: Vec<Arc<str>>,
     pub(crate) histograms: Histograms,
     pub(crate) next_seq: u64,
     pub(crate) dropped_batches: u64,

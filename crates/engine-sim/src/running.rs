@@ -99,9 +99,13 @@ async fn open(config: Config) -> Result<Running, StartError> {
     let credentials = config.security.load()?;
     credentials.watch(|_, _, _| ());
     let directory = config.tokenizer.clone();
+    let options = LoadOptions {
+        chat_template: Some(config.chat_template.clone()).filter(|text| !text.is_empty()),
+        ..LoadOptions::default()
+    };
     let load = move || match directory {
-        Some(directory) => ModelTokens::load(&directory, LoadOptions::default()),
-        None => ModelTokens::embedded(),
+        Some(directory) => ModelTokens::load(&directory, options),
+        None => ModelTokens::embedded_with(options),
     };
     let tokens = tokio::task::spawn_blocking(load)
         .await

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cairn_proto::v1::soft_frame::Frame;
-use cairn_proto::v1::{Reused, SoftFrame, SoftFrames};
+use cairn_proto::v1::{Finding, Reused, SoftFrame, SoftFrames};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
@@ -16,6 +16,10 @@ use tokio::sync::broadcast;
 const ROUTER_TTL: Duration = Duration::from_secs(1);
 /// A load report expires after this time. Agents send one at least every second.
 const LOAD_TTL: Duration = Duration::from_secs(10);
+/// Findings of a router expire after this time. It repeats them every two seconds.
+const FINDINGS_TTL: Duration = Duration::from_secs(6);
+/// Maximum number of findings in a status.
+const FINDINGS_MAX: usize = 1_000;
 /// Maximum number of engines and routers whose frames are kept.
 const LOADS_MAX: usize = 65_536;
 const ROUTERS_MAX: usize = 1_024;
@@ -36,6 +40,8 @@ struct Entry {
 struct Table {
     loads: HashMap<String, Entry>,
     routers: HashMap<String, Entry>,
+    /// The last findings of each router.
+    findings: HashMap<String, (Instant, Vec<Finding>)>,
 }
 
 /// How many frames of a group were accepted or ignored.
@@ -88,7 +94,10 @@ impl LoadHub {
                     continue;
                 }
                 match table.keep(&frame, now) {
-                    Kept::New => new.push(frame),
+                    Kept::New => {
+                        table.keep_findings(&frame, now);
+                        new.push(frame);
+                    }
                     Kept::Old => counts.old += 1,
                     Kept::Full => counts.full += 1,
                 }
@@ -126,6 +135,15 @@ impl LoadHub {
         loads.map(|(source, _)| source.clone()).collect()
     }
 
+    /// The findings of all routers, each once.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let table = self.table.lock();
+        let mut all: Vec<&Finding> = table.findings.values().flat_map(|(_, findings)| findings).collect();
+        all.sort_by_key(|finding| (&finding.pool, &finding.worker, &finding.check));
+        all.dedup_by_key(|finding| (&finding.pool, &finding.worker, &finding.check));
+        all.into_iter().take(FINDINGS_MAX).cloned().collect()
+    }
+
     /// A receiver for later frames from clients of this node.
     pub(crate) fn subscribe_own(&self) -> broadcast::Receiver<Group> {
         self.relay.subscribe()
@@ -142,6 +160,9 @@ impl LoadHub {
         let mut table = self.table.lock();
         table.loads.retain(|_, kept| now.duration_since(kept.at) < LOAD_TTL);
         table.routers.retain(|_, kept| now.duration_since(kept.at) < ROUTER_TTL);
+        table
+            .findings
+            .retain(|_, (at, _)| now.duration_since(*at) < FINDINGS_TTL);
     }
 }
 
@@ -152,6 +173,15 @@ enum Kept {
 }
 
 impl Table {
+    fn keep_findings(&mut self, frame: &SoftFrame, now: Instant) {
+        if let Some(Frame::Router(router)) = &frame.frame
+            && let Some(notes) = &router.notes
+        {
+            self.findings
+                .insert(router.router.clone(), (now, notes.findings.clone()));
+        }
+    }
+
     fn keep(&mut self, frame: &SoftFrame, now: Instant) -> Kept {
         let (map, max, name, version) = match &frame.frame {
             Some(Frame::Load(load)) => (&mut self.loads, LOADS_MAX, &load.source, (load.boot, load.n)),

@@ -150,6 +150,8 @@ pub struct Stored {
     pub extra_keys: Vec<BlockExtra>,
     /// Whether the event has the `extra_keys` field. Events of outer tiers lack it, and so the salt.
     pub has_extra_keys: bool,
+    /// Whether each hash also covers the tokens after its block, as with EAGLE and MTP. Equal blocks can then have several.
+    pub has_lookahead: bool,
     /// Cache group.
     pub group: Option<u32>,
     /// Kind of that group.

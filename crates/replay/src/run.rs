@@ -246,7 +246,8 @@ impl Simulation<'_> {
             Event::ViewUpdate => self.apply_published(),
             Event::LoadReports => {
                 for engine in 0..self.fleet.len() {
-                    self.routers.report_load(self.now, engine, self.fleet.gauges(engine));
+                    self.routers
+                        .report_load(self.now, engine, self.fleet.gauges(engine), self.fleet.steps(engine));
                 }
                 self.schedule(self.now.plus(self.options.load_period), Event::LoadReports);
             }
@@ -385,7 +386,7 @@ impl Simulation<'_> {
         let cached = disaggregated
             .and_then(|request| request.cached)
             .unwrap_or(finish.cached);
-        self.routers.finish(self.now, index, cached);
+        self.routers.finish(self.now, index, cached, finish.output_tokens);
         let result = &mut self.results[index];
         if !result.done {
             self.unfinished -= 1;

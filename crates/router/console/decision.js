@@ -9,6 +9,7 @@ const PARTS = [
   ["prefill_ms", "Prefill", "c"],
   ["transfer_ms", "Transfer", "d"],
   ["others_ms", "Delay for others", "e"],
+  ["slowdown_ms", "Slow worker", "e"],
 ];
 const words = (name) => String(name).replaceAll("_", " ");
 

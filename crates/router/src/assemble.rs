@@ -37,6 +37,7 @@ pub(crate) fn assemble(
     credentials: &Credentials,
 ) -> Front {
     let (config, cluster) = (Arc::new(config), Arc::new(Cluster::new(engine_keys)));
+    cluster.memory.open(&config.data_dir);
     let proxy = proxy(&config, &cluster, Arc::new(routing), tenants, credentials);
     let admission = Arc::new(Admission::new(proxy.metrics.in_flight.clone()));
     let limits = BodyLimits {
@@ -50,6 +51,7 @@ pub(crate) fn assemble(
         auth: OperatorAuth::new(credentials.clone()),
         cluster: cluster.clone(),
         routing: proxy.chooser.routing.clone(),
+        load_sync: proxy.tracker.load_sync.clone(),
         admission: admission.clone(),
         preparer: proxy.preparer.clone(),
         chooser: proxy.chooser.clone(),

@@ -33,6 +33,8 @@ pub struct Config {
     /// File with the API key of engines without one under `engine`; empty for none. The router uses it for its own requests and
     /// those of tenants. Other clients send the engines' key themselves.
     pub engine_api_key_file: String,
+    /// File with SGLang's `--admin-api-key`, which it requires for loading and unloading adapters; empty for none.
+    pub engine_admin_key_file: String,
     /// Settings of single pools. Those for chat templates change the tokens of a chat, so they must equal the engines' flags.
     pub pool: Vec<PoolConfig>,
     /// Tenants. The router replaces the `cache_salt` of their requests by one that no other tenant can get. If there are none,
@@ -49,7 +51,7 @@ pub struct Config {
     pub shadow_policy: String,
     /// Whether the header `x-cairn-policy` may select the policy of a request.
     pub allow_policy_header: bool,
-    /// Directory for state that survives a restart (the last known engines); empty for none.
+    /// Directory for state that survives a restart (the last known engines, models and adapters); empty for none.
     pub data_dir: String,
     /// File with the operators' token for `/cairn/...` and `/metrics`. Empty: only clients on this host may use these paths.
     pub operator_token_file: String,
@@ -78,6 +80,9 @@ pub struct Config {
     /// Time in ms between two health checks of an engine.
     #[serde(alias = "check_interval_ms")]
     pub health_check_interval_ms: u64,
+    /// Time in ms after which an engine that answers nothing and makes no progress is frozen. Its open requests are then retried
+    /// or ended. 0: they wait for ever.
+    pub frozen_after_ms: u64,
     /// Maximum time in ms for tokenizing a request. After that, the router uses the tokens that are known so far.
     pub tokenize_budget_ms: u64,
     /// Additional time for tokenizing, in µs per KiB of text.
@@ -237,6 +242,7 @@ impl Default for Config {
             index: Vec::new(),
             engine: Vec::new(),
             engine_api_key_file: String::new(),
+            engine_admin_key_file: String::new(),
             pool: Vec::new(),
             tenant: Vec::new(),
             tokenizer: String::new(),
@@ -256,6 +262,7 @@ impl Default for Config {
             io_threads: 0,
             connect_timeout_ms: 1_000,
             health_check_interval_ms: 1_000,
+            frozen_after_ms: 15_000,
             tokenize_budget_ms: 50,
             tokenize_budget_us_per_kib: 400,
             disaggregation: true,

@@ -20,6 +20,8 @@ pub(crate) struct ApiError {
     pub message: String,
     /// Value of the `retry-after` header in seconds.
     pub retry_after: Option<u32>,
+    /// The pool that has no engine for the request.
+    pub pool: Option<Box<str>>,
 }
 
 impl ApiError {
@@ -37,6 +39,7 @@ impl ApiError {
             param: None,
             message: message.into(),
             retry_after: None,
+            pool: None,
         }
     }
 
@@ -44,6 +47,17 @@ impl ApiError {
     pub(crate) fn at(mut self, param: &'static str) -> Self {
         self.param = Some(param);
         self
+    }
+
+    /// Names the pool of a request for which there may be no engine.
+    pub(crate) fn of_pool(mut self, pool: &str) -> Self {
+        self.pool = (self.code == "no_engine").then(|| pool.into());
+        self
+    }
+
+    /// The response body with the further member of Anthropic's format.
+    pub(crate) fn anthropic_json(&self) -> String {
+        format!("{{\"type\":\"error\",{}", &self.json()[1..])
     }
 
     /// Adds a `retry-after` header.

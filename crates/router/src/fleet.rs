@@ -8,13 +8,17 @@ pub(crate) mod cluster;
 pub(crate) mod engines;
 pub(crate) mod health_checks;
 pub(crate) mod load_sync;
+pub(crate) mod memory;
+pub(crate) mod own_requests;
 pub(crate) mod pool;
+pub(crate) mod properties;
 pub(crate) mod registry;
 pub(crate) mod store_check;
 pub(crate) mod target;
 pub(crate) mod view;
+pub(crate) mod watch;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cairn_blocks::{BlockSize, ClusterSeed};
@@ -36,19 +40,22 @@ pub(crate) struct Fleet {
     pub seed: ClusterSeed,
     /// Pools, sorted by name.
     pub pools: Vec<Arc<Pool>>,
+    /// Names that engines have served or that are configured, each with its pool. They may have no engine now.
+    pub known: HashMap<String, String>,
     by_model: HashMap<String, ModelRef>,
     by_source: HashMap<String, WorkerId>,
     by_worker: ByWorker<(usize, usize)>,
 }
 
 /// What a model name refers to.
-#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ModelRef {
     /// Position of the pool in [`Fleet::pools`].
     pub pool: usize,
     /// The adapter, if the name is that of one.
     pub adapter: Option<String>,
-    /// Workers of the pool whose engines don't serve the name, while others do.
+    /// Further pools whose engines serve the name.
+    others: Vec<Arc<Pool>>,
+    /// Workers of these pools whose engines don't serve the name, while others do.
     unsuitable: Vec<WorkerId>,
 }
 
@@ -57,6 +64,7 @@ impl Default for Fleet {
         Self {
             seed: ClusterSeed(0),
             pools: Vec::new(),
+            known: HashMap::new(),
             by_model: HashMap::new(),
             by_source: HashMap::new(),
             by_worker: ByWorker::default(),
@@ -71,6 +79,7 @@ impl Fleet {
             let pool = &self.pools[found.pool];
             return Some(Target {
                 pool,
+                others: &found.others,
                 adapter: found.adapter.as_deref(),
                 unsuitable: &found.unsuitable,
                 is_pool_name: found.adapter.is_none() && !pool.models.iter().any(|model| model == name),
@@ -205,26 +214,46 @@ impl Fleet {
         }
     }
 
-    /// If a name is used twice, models take precedence over adapters and earlier pools over later ones.
+    /// All pools whose engines list a name of a model serve it. Such a name takes precedence over that of a pool, and that
+    /// over the name of an adapter.
     fn index_models(&mut self) {
-        for (position, pool) in self.pools.iter().enumerate() {
-            let own = std::iter::once(&pool.name).filter(|name| name.as_str() != UNKNOWN_POOL);
-            for name in pool.models.iter().chain(own) {
-                self.by_model.entry(name.clone()).or_insert_with(|| ModelRef {
-                    pool: position,
-                    adapter: None,
-                    unsuitable: pool.without_name(name),
-                });
+        let mut pools: Vec<(usize, &Arc<Pool>)> = self.pools.iter().enumerate().collect();
+        pools.sort_by_key(|(_, pool)| pool.workers.is_empty());
+        let first = |pool, adapter, unsuitable| ModelRef {
+            pool,
+            adapter,
+            others: Vec::new(),
+            unsuitable,
+        };
+        for &(position, pool) in &pools {
+            for name in &pool.models {
+                match self.by_model.get_mut(name) {
+                    Some(_) if pool.workers.is_empty() => {}
+                    Some(known) => {
+                        known.others.push(Arc::clone(pool));
+                        known.unsuitable.extend(pool.without_name(name));
+                    }
+                    None => drop(
+                        self.by_model
+                            .insert(name.clone(), first(position, None, pool.without_name(name))),
+                    ),
+                }
             }
         }
-        for (position, pool) in self.pools.iter().enumerate() {
-            for adapter in pool.workers.iter().flat_map(|worker| &worker.adapters) {
-                let to = ModelRef {
-                    pool: position,
-                    adapter: Some(adapter.clone()),
-                    unsuitable: Vec::new(),
-                };
-                self.by_model.entry(adapter.clone()).or_insert(to);
+        for &(position, pool) in pools.iter().filter(|(_, pool)| pool.is_known()) {
+            let own = self.by_model.entry(pool.name.clone());
+            own.or_insert_with(|| first(position, None, Vec::new()));
+        }
+        for &(position, pool) in &pools {
+            let adapters: BTreeSet<&String> = pool.workers.iter().flat_map(|worker| &worker.adapters).collect();
+            for adapter in adapters {
+                let to = self.by_model.entry(adapter.clone());
+                let to = to.or_insert_with(|| first(position, Some(adapter.clone()), Vec::new()));
+                // An adapter of another model is another adapter.
+                let has_same_base = self.pools[to.pool].models.iter().any(|name| pool.models.contains(name));
+                if to.pool != position && to.adapter.is_some() && has_same_base {
+                    to.others.push(Arc::clone(pool));
+                }
             }
         }
     }
@@ -233,17 +262,12 @@ impl Fleet {
 fn registered_pools(registry: &Registry) -> Vec<Pool> {
     let rules = registry.chunk_rules();
     let pool = |(name, pool): (&String, &cairn_index::Pool)| Pool {
-        name: name.clone(),
         models: pool.spec.models.clone(),
         block_size: pool.spec.block_size,
-        max_model_len: pool.spec.max_model_len,
         model_root: pool.spec.model_root.clone(),
         policy: pool.policy.clone(),
-        workers: Vec::new(),
-        engine_types: Vec::new(),
-        prefill_type: None,
         chunk_rules: rules.get(name.as_str()).into_iter().flatten().copied().collect(),
-        shares_blocks: false,
+        ..Pool::new(name.clone())
     };
     registry.pools.iter().map(pool).collect()
 }
@@ -260,24 +284,10 @@ fn add_static(pools: &mut Vec<Pool>, configured: &EngineConfig, engine: &Arc<Eng
         .iter()
         .position(|pool| pool.name == name || (configured.pool.is_empty() && pool.models.contains(&name)));
     let at = at.unwrap_or_else(|| {
-        pools.push(Pool {
-            name,
-            models: Vec::new(),
-            block_size: BlockSize::DEFAULT,
-            max_model_len: None,
-            model_root: None,
-            policy: String::new(),
-            workers: Vec::new(),
-            engine_types: Vec::new(),
-            prefill_type: None,
-            chunk_rules: Vec::new(),
-            shares_blocks: false,
-        });
+        pools.push(Pool::new(name));
         pools.len() - 1
     });
     let pool = &mut pools[at];
-    pool.max_model_len = pool.max_model_len.or(served.max_model_len);
-    pool.model_root = pool.model_root.take().or_else(|| served.root.clone());
     for model in &served.models {
         if !pool.models.contains(model) {
             pool.models.push(model.clone());
@@ -314,12 +324,11 @@ fn static_spec(configured: &EngineConfig, engine: &Engine, rank: u32) -> WorkerS
     }
 }
 
-/// The adapters from the registration and from the engine.
+/// The adapters that the engine lists. The registration may be that of an earlier run, so it counts only without that list.
 fn adapters_of(registered: &[String], engine: &Engine) -> Vec<String> {
-    let mut all = registered.to_vec();
-    if let Some(served) = engine.served() {
-        all.extend(served.adapters.iter().cloned());
-    }
+    let mut all = engine
+        .served()
+        .map_or_else(|| registered.to_vec(), |served| served.adapters.clone());
     all.sort_unstable();
     all.dedup();
     all

@@ -42,6 +42,31 @@ pub(crate) struct Reason {
     pub reason: &'static str,
 }
 
+/// Label of metrics by pool.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct PoolLabel {
+    pool: String,
+}
+
+impl PoolLabel {
+    /// The library writes the values of labels without escapes.
+    pub(crate) fn of(pool: &str) -> Self {
+        let pool = pool.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+        Self { pool }
+    }
+}
+
+/// Labels of the findings metric.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct FindingLabels {
+    #[prometheus(flatten)]
+    pub pool: PoolLabel,
+    /// Name of the fault.
+    pub check: String,
+    /// `error`, `warning` or `note`.
+    pub severity: String,
+}
+
 /// Labels of the decisions metric.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct PolicyLabel {
@@ -98,6 +123,11 @@ pub(crate) struct Metrics {
     pub registry: SharedRegistry,
     pub requests: CachedFamily<RequestLabels>,
     pub rejected: Family<Reason, Counter>,
+    pub no_engine: Family<PoolLabel, Counter>,
+    pub findings: Family<FindingLabels, Gauge>,
+    /// All responses, and those that failed or were cut. Only findings use them.
+    pub answered: Counter,
+    pub failed: Counter,
     pub responses_ended: CachedFamily<Reason>,
     pub retries: Family<Reason, Counter>,
     pub decisions: CachedFamily<PolicyLabel>,
@@ -141,6 +171,10 @@ impl Metrics {
                     "refused",
                     "Requests that the router answered with an error of its own, by error code",
                 ),
+                no_engine: add(r, "no_engine", "Requests for a known model that no engine could take, by pool"),
+                findings: add(r, "findings", "Workers and pools with a fault that `cairn doctor` reports, by its name"),
+                answered: Counter::default(),
+                failed: Counter::default(),
                 responses_ended: CachedFamily::new(add(
                     r,
                     "streams_ended",
@@ -150,7 +184,8 @@ impl Metrics {
                 retries: add(
                     r,
                     "retries",
-                    "Retries by cause: cut (engine's connection broke), back_pressure (status 429 or 503). \
+                    "Retries by cause: cut (engine's connection broke), back_pressure (status 429 or 503), stalled (engine \
+                     makes no progress). \
                      no_budget: retries that the retry budget prevented. Retries after refused connections \
                      aren't counted",
                 ),
@@ -273,7 +308,7 @@ impl Metrics {
             }
         });
         // A counter that appears with its first event has no rate at that time, so the counters of faults start at 0.
-        for reason in ["cut", "back_pressure", "no_budget"] {
+        for reason in ["cut", "back_pressure", "stalled", "no_budget"] {
             metrics.retries.get_or_create(&Reason { reason }).inc_by(0);
         }
         for tier in ["gpu", "cpu", "peer", "shared"] {

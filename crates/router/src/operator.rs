@@ -3,6 +3,7 @@
 pub(crate) mod adapters;
 pub(crate) mod console;
 pub(crate) mod endpoints;
+pub(crate) mod findings;
 pub(crate) mod readiness;
 mod recent;
 
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use crate::access::operator_auth::OperatorAuth;
 use crate::config::Config;
 use crate::fleet::cluster::Cluster;
+use crate::fleet::load_sync::LoadSync;
 use crate::front::read_body::BodyReader;
 use crate::metrics::Metrics;
 use crate::metrics::history::History;
@@ -28,6 +30,7 @@ pub(crate) struct Operator {
     pub auth: OperatorAuth,
     pub cluster: Arc<Cluster>,
     pub routing: Arc<RoutingCore>,
+    pub load_sync: Arc<LoadSync>,
     pub admission: Arc<Admission>,
     pub preparer: Arc<Preparer>,
     pub chooser: Arc<Chooser>,

@@ -8,15 +8,14 @@ pub(crate) mod upstream;
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use cairn_routing::{Attempts, Failure, Micros, Plan};
+use cairn_routing::{Attempts, Failure, Plan, Verdict, WATCH_INTERVAL};
 use http::{HeaderValue, Response, StatusCode, header};
 use tracing::Instrument;
 
 use crate::error::ApiError;
 use crate::metrics::Metrics;
-use crate::pipeline::choose::routing_core::Reservation;
 use crate::pipeline::choose::{Chooser, Chosen};
 use crate::pipeline::prepare::{Prepared, Preparer};
 use crate::pipeline::send::Attempt;
@@ -26,7 +25,10 @@ use crate::runtime::timers::CoarseTimers;
 use forward::{Outcome, Sent, outcome, status_of};
 use relay::Relay;
 use upload::Upload;
-use upstream::Upstream;
+use upstream::{Upstream, UpstreamError};
+
+/// Parts of the messages with which engines reject a request that is too long for them.
+const TOO_LONG: [&str; 4] = ["context length", "model length", "max_model_len", "too long"];
 
 /// Makes the attempts of requests.
 pub(crate) struct Proxy {
@@ -51,14 +53,17 @@ impl Proxy {
         let fleet = self.preparer.refresh(request, &mut exchange.journal).await?;
         let mut chosen = self.chooser.choose(fleet, request, &attempts, exchange)?;
         loop {
-            let outcome = self
-                .send(request, upload.as_mut(), exchange, &mut chosen, &attempts)
-                .await?;
+            let outcome = {
+                let may_move = upload.is_none();
+                let sending = pin!(self.send(request, upload.as_mut(), exchange, &chosen, &attempts));
+                self.watch(sending, request, &chosen, may_move.then_some(&attempts))
+                    .await?
+            };
             let can_repeat = !upload.as_ref().is_some_and(Upload::has_begun);
             let failure = failure_of(&outcome.sent);
             if let Some(failure) = failure {
                 log_failure(&outcome, &chosen, exchange);
-                self.chooser.failed(&mut chosen, outcome.worker, failure, &mut attempts);
+                self.chooser.failed(&chosen, outcome.worker, failure, &mut attempts);
                 if can_repeat
                     && let Ok(fleet) = self.preparer.refresh(request, &mut exchange.journal).await
                     && self.chooser.retries(request, failure, &mut attempts)
@@ -91,6 +96,7 @@ impl Proxy {
                 upstream: Some(response.rest),
                 length: response.length.filter(|_| !tracked.has_events()),
                 tracked,
+                watch: None,
             };
             return Ok(Response::from_parts(response.head, Box::new(relay)));
         }
@@ -103,7 +109,7 @@ impl Proxy {
         request: &Prepared,
         upload: Option<&mut Upload<'_>>,
         exchange: &Exchange,
-        chosen: &mut Chosen,
+        chosen: &Chosen,
         attempts: &Attempts,
     ) -> Result<Outcome, ApiError> {
         let attempt = Attempt {
@@ -112,7 +118,7 @@ impl Proxy {
             fleet: &chosen.fleet,
             is_repeated: !attempts.excluded.is_empty(),
         };
-        let (upstream, headers, reservation) = (&self.upstream, &request.head.headers, &mut chosen.reservation);
+        let (upstream, headers, reservation) = (&self.upstream, &request.head.headers, &chosen.reservation);
         let worker = match chosen.choice.plan {
             Plan::Whole { worker } => attempt.worker(worker)?,
             Plan::Split { prefill, decode } => {
@@ -122,7 +128,7 @@ impl Proxy {
         };
         let span = tracing::info_span!("forward", otel.kind = "client", worker = worker.name());
         let mut edits = attempt.edits(worker);
-        edits.kv_transfer_params = chosen.kv_transfer_params.take();
+        edits.kv_transfer_params = chosen.kv_transfer_params.clone();
         let edited = attempt.edit(&edits)?;
         let to_engine = attempt.engine_request(worker, &span, edited.body);
         let sending = pin!(async {
@@ -131,38 +137,63 @@ impl Proxy {
                 Some(upload) => Box::pin(forward::send_upload(upstream, to_engine, headers, upload)).await,
             }
         });
-        let sending = pin!(sending.instrument(span.clone()));
-        let sent = if request.parsed.streamed {
-            sending.await?
-        } else {
-            let expected = chosen.choice.terms.ttft();
-            self.assume_first_token(sending, reservation, expected).await?
-        };
+        let sent = sending.instrument(span.clone()).await?;
         attempt.record(&span, worker, status_of(&sent));
         Ok(outcome(worker, sent, edited.strip_usage))
     }
 
-    /// Waits for a response that isn't streamed, so that its first token can't be observed. After the expected time to the
-    /// first token, the request stops counting as a waiting prefill.
-    async fn assume_first_token<T>(
+    /// Waits for the outcome of an attempt, unless its worker stalls. `attempts` is `None` if the request can't be sent again.
+    ///
+    /// The first token of a response that isn't streamed can't be observed. After the expected time, the request stops
+    /// counting as a waiting prefill.
+    async fn watch(
         &self,
-        mut sending: Pin<&mut impl Future<Output = T>>,
-        reservation: &mut Reservation,
-        expected: Micros,
-    ) -> T {
-        let due = self.timers.start(Duration::from_micros(expected.0));
-        tokio::select! {
-            biased;
-            sent = sending.as_mut() => return sent,
-            () = due.notified() => {}
+        mut sending: Pin<&mut impl Future<Output = Result<Outcome, ApiError>>>,
+        request: &Prepared,
+        chosen: &Chosen,
+        attempts: Option<&Attempts>,
+    ) -> Result<Outcome, ApiError> {
+        let is_hidden = !request.parsed.streamed && matches!(chosen.choice.plan, Plan::Whole { .. });
+        let mut first_token = is_hidden.then(|| Duration::from_micros(chosen.choice.terms.ttft().0));
+        let interval = Duration::from_micros(WATCH_INTERVAL.0);
+        loop {
+            let (started, due) = (
+                Instant::now(),
+                self.timers.start(first_token.unwrap_or(interval).min(interval)),
+            );
+            tokio::select! {
+                biased;
+                outcome = sending.as_mut() => return outcome,
+                () = due.notified() => {}
+            }
+            first_token = first_token.map(|left| left.saturating_sub(started.elapsed()));
+            if first_token.take_if(|left| left.is_zero()).is_some() {
+                chosen.reservation.assume_first_token();
+            }
+            let may_leave = |worker| {
+                let spare = |attempts| self.chooser.spare(request, attempts, Some(worker));
+                attempts.is_some_and(|attempts| spare(attempts).is_some_and(|spare| attempts.may_move(spare)))
+            };
+            let engine_of = |id| chosen.fleet.worker(id).map(|(_, worker)| &worker.engine);
+            let worker = match chosen.reservation.watch(false, engine_of) {
+                Verdict::Move(worker) if may_leave(worker) => worker,
+                Verdict::GiveUp(worker) => worker,
+                Verdict::Move(_) | Verdict::Wait => continue,
+            };
+            return Ok(Outcome {
+                worker,
+                sent: Err(UpstreamError::Stalled),
+                strip_usage: false,
+            });
         }
-        reservation.assume_first_token();
-        sending.await
     }
 }
 
 fn failure_of(sent: &Sent) -> Option<Failure> {
     match sent {
+        Ok(response) if response.head.status == StatusCode::BAD_REQUEST && response.says(&TOO_LONG) => {
+            Some(Failure::TooLong)
+        }
         Ok(response) => Failure::of_status(response.head.status.as_u16(), response.retry_after()),
         Err(error) => Some(error.failure()),
     }
@@ -186,7 +217,9 @@ fn no_response(failure: Failure, can_repeat: bool) -> ApiError {
         let message = "no engine accepts connections at the moment; retry the request";
         return ApiError::unavailable("engines_unreachable", message);
     }
-    let message = if can_repeat {
+    let message = if failure == Failure::Stalled {
+        "the engine stopped answering before it sent a response; retry the request"
+    } else if can_repeat {
         "the engine failed before it sent a response; retry the request"
     } else {
         "the engine failed while it received the upload, which the router doesn't keep; send the request again"

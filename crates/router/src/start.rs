@@ -201,6 +201,13 @@ fn spawn_background(
     tasks.spawn(proxy.upstream.clone().close_idle());
     tasks.spawn(samples::compare(tokenizers.clone(), proxy.metrics.clone()));
     tasks.spawn(console::watch(front.operator.clone()));
+    tasks.spawn(crate::fleet::watch::run(
+        cluster.clone(),
+        proxy.chooser.routing.clone(),
+        proxy.upstream.clone(),
+    ));
+    tasks.spawn(crate::operator::findings::publish(front.operator.clone()));
+    tasks.spawn(crate::operator::adapters::keep_loaded(front.operator.clone()));
     if !config.index.is_empty() {
         let subscriber = FeedSubscriber {
             view: Arc::clone(cluster.view()),

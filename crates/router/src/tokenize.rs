@@ -69,6 +69,8 @@ struct Search {
     sources: Sources,
     searched: Option<Instant>,
     compared: Option<Instant>,
+    /// Whether the tokenizer was loaded for other engines of the pool.
+    is_inherited: bool,
 }
 
 /// Time budget of an encode.
@@ -98,6 +100,32 @@ impl PoolTokenizer {
     pub(crate) fn status(&self, engines: &[EngineType]) -> String {
         let text = self.search.lock().result.clone();
         format!("{text}{}", self.verifications.describe(engines))
+    }
+
+    /// The same tokenizer for engines that it wasn't compared with; `None` if it isn't loaded.
+    pub(crate) fn inherited(&self) -> Option<Self> {
+        let search = Search {
+            result: self.search.lock().result.clone(),
+            is_inherited: true,
+            ..Search::default()
+        };
+        Some(Self {
+            loaded: ArcSwapOption::new(Some(self.get()?)),
+            search: Mutex::new(search),
+            ..Self::default()
+        })
+    }
+
+    /// Drops an inherited tokenizer that differs from the engines: they may have other files. Returns whether it did.
+    pub(crate) fn drop_wrong_inheritance(&self, engines: &[EngineType]) -> bool {
+        let mut search = self.search.lock();
+        let is_wrong = search.is_inherited && !self.differing(engines).is_empty();
+        if is_wrong {
+            *search = Search::default();
+            self.loaded.store(None);
+            self.verifications.clear();
+        }
+        is_wrong
     }
 
     /// Whether it is loaded.

@@ -8,6 +8,8 @@ use crate::{Ending, Micros, RetryBudget};
 const MAX_ATTEMPTS: u32 = 2;
 /// Maximum number of retries after attempts that caused no work. Each excludes an engine.
 const FREE_RETRIES_MAX: u32 = 64;
+/// Maximum number of those retries after overloaded or stalled engines. In a large pool, all may be like that.
+const MOVES_MAX: u32 = 4;
 
 /// Why an attempt gave no output, although another engine might.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,6 +25,10 @@ pub enum Failure {
     },
     /// The engine restarted with another model, or another one has the stored response that the request names.
     NotFound,
+    /// The engine rejects the request, and another one accepts longer prompts.
+    TooLong,
+    /// The engine makes no progress.
+    Stalled,
 }
 
 impl Failure {
@@ -41,8 +47,10 @@ impl Failure {
     pub fn ending(self) -> Ending {
         match self {
             Self::Unreachable | Self::Broken => Ending::Fault,
+            // The worker is avoided until it shows progress, and no longer.
+            Self::Stalled => Ending::Cancelled,
             Self::Overloaded { after } => Ending::PushedBack { after },
-            Self::NotFound => Ending::Refused,
+            Self::NotFound | Self::TooLong => Ending::Refused,
         }
     }
 
@@ -54,6 +62,8 @@ impl Failure {
             Self::Broken => "cut",
             Self::Overloaded { .. } => "back_pressure",
             Self::NotFound => "not_found",
+            Self::TooLong => "too_long",
+            Self::Stalled => "stalled",
         }
     }
 }
@@ -114,6 +124,15 @@ impl Retry {
     }
 }
 
+/// The best worker that is left for a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Spare {
+    /// One that is only used if there is no other.
+    LastResort,
+    /// One against which nothing is known.
+    Eligible,
+}
+
 /// The failed attempts of one request.
 #[derive(Clone, Debug, Default)]
 pub struct Attempts {
@@ -121,12 +140,27 @@ pub struct Attempts {
     pub excluded: Vec<WorkerId>,
     with_work: u32,
     without_work: u32,
+    moves: u32,
 }
 
 impl Attempts {
-    /// Counts a failure and decides about a retry. Call it only if the request can be sent again and a worker is left.
-    pub fn retry(&mut self, now: Micros, failure: Failure, budget: &mut RetryBudget) -> Retry {
-        let is_free = matches!(failure, Failure::Unreachable | Failure::NotFound);
+    /// Whether the request may leave an overloaded or stalled engine for `spare` at no cost. Such an engine gets no further
+    /// requests for a while, so these retries can't multiply the load.
+    #[must_use]
+    pub fn may_move(&self, spare: Spare) -> bool {
+        spare == Spare::Eligible && self.moves < MOVES_MAX && self.without_work < FREE_RETRIES_MAX
+    }
+
+    /// Counts a failure and decides about a retry. Call it only if the request can be sent again.
+    pub fn retry(&mut self, now: Micros, failure: Failure, spare: Spare, budget: &mut RetryBudget) -> Retry {
+        let is_free = match failure {
+            Failure::Unreachable | Failure::NotFound | Failure::TooLong => true,
+            Failure::Overloaded { .. } | Failure::Stalled if self.may_move(spare) => {
+                self.moves += 1;
+                true
+            }
+            Failure::Overloaded { .. } | Failure::Stalled | Failure::Broken => false,
+        };
         self.without_work += u32::from(is_free);
         self.with_work += u32::from(!is_free);
         if self.with_work >= MAX_ATTEMPTS || self.without_work > FREE_RETRIES_MAX {
@@ -148,13 +182,15 @@ mod tests {
     #[test]
     fn only_attempts_that_caused_work_count_towards_the_limit_and_the_budget() {
         let (mut attempts, mut budget) = (Attempts::default(), RetryBudget::default());
-        let mut retry = |failure| attempts.retry(Micros(0), failure, &mut budget);
+        let mut retry = |failure| attempts.retry(Micros(0), failure, Spare::LastResort, &mut budget);
         assert!((0..FREE_RETRIES_MAX).all(|_| retry(Failure::Unreachable) == Retry::Free));
         assert_eq!(retry(Failure::Broken), Retry::FromBudget);
         assert_eq!(retry(Failure::Overloaded { after: None }), Retry::LimitReached);
 
         while budget.try_retry(Micros(0)) {}
-        let mut first = |failure| Attempts::default().retry(Micros(0), failure, &mut budget);
+        let mut first = |failure| Attempts::default().retry(Micros(0), failure, Spare::Eligible, &mut budget);
+        assert_eq!(first(Failure::Overloaded { after: None }), Retry::Free);
+        assert_eq!(first(Failure::Stalled), Retry::Free);
         assert_eq!(first(Failure::Broken), Retry::NoBudget);
         assert_eq!(first(Failure::NotFound), Retry::Free);
     }

@@ -1,4 +1,4 @@
-//! Circuit breaker of one worker: consecutive faults open it, and a successful trial request closes it again.
+//! Circuit breaker of one worker: consecutive or frequent faults open it, and a successful trial request closes it again.
 //!
 //! Faults are failed or broken connections, timeouts and 5xx responses other than 503. Status 503 and 429 are
 //! backpressure: they pause the worker for the time it requests, and don't count as faults.
@@ -8,7 +8,14 @@ use crate::Micros;
 /// Consecutive faults that open the breaker.
 pub const FAULTS_TO_OPEN: u32 = 3;
 
-/// Time for which the breaker opens at first. It doubles with each failed trial, up to [`OPEN_TIME_MAX`].
+/// Faults among the last 16 requests that open the breaker.
+const FREQUENT_FAULTS: u32 = 3;
+
+/// Time for which faults and rejections are reported to operators.
+const REPORTED_FOR: Micros = Micros::from_ms(60_000);
+
+/// Time for which the breaker opens at first. It doubles each time, up to [`OPEN_TIME_MAX`], until 16 requests in a row have
+/// succeeded.
 pub const OPEN_TIME_MIN: Micros = Micros::from_ms(1_000);
 
 /// Maximum time between trials: a recovered worker gets requests again after this time at the latest.
@@ -46,6 +53,9 @@ pub struct CircuitBreaker {
     open_for: Micros,
     trial_since: Option<Micros>,
     paused_until: Micros,
+    /// One bit for each of the last requests, set for a fault.
+    history: u16,
+    last_fault: Micros,
 }
 
 impl CircuitBreaker {
@@ -72,17 +82,37 @@ impl CircuitBreaker {
 
     /// Call when the worker has responded.
     pub fn on_success(&mut self) {
-        *self = Self {
-            paused_until: self.paused_until,
-            ..Self::default()
-        };
+        (self.faults, self.open_until, self.trial_since) = (0, None, None);
     }
 
-    /// Call when the worker has failed. Returns `true` if that opened the breaker.
-    pub fn on_fault(&mut self, now: Micros) -> bool {
+    /// Call when the worker has sent a whole response.
+    pub fn on_complete(&mut self) {
+        self.history <<= 1;
+        if self.history == 0 {
+            self.open_for = Micros(0);
+        }
+    }
+
+    /// The faults among the last 16 requests, if they are frequent and recent.
+    #[must_use]
+    pub fn failures(&self, now: Micros) -> Option<u32> {
+        let is_recent = now.since(self.last_fault) < REPORTED_FOR;
+        Some(self.history.count_ones()).filter(|faults| *faults >= FREQUENT_FAULTS && is_recent)
+    }
+
+    /// Whether the worker has signalled backpressure recently.
+    #[must_use]
+    pub fn has_rejected(&self, now: Micros) -> bool {
+        self.paused_until > Micros(0) && now.since(self.paused_until) < REPORTED_FOR
+    }
+
+    /// Call when the worker has failed. Returns `true` if that opened the breaker. `may_eject`: frequent faults open it, too.
+    pub fn on_fault(&mut self, now: Micros, may_eject: bool) -> bool {
         self.faults = self.faults.saturating_add(1);
+        (self.history, self.last_fault) = (self.history << 1 | 1, now);
         let trial = self.open_until.is_some();
-        if !trial && self.faults < FAULTS_TO_OPEN {
+        let are_frequent = may_eject && self.failures(now).is_some();
+        if !trial && !are_frequent && self.faults < FAULTS_TO_OPEN {
             return false;
         }
         if self.open_until.is_some_and(|until| now < until) {
@@ -125,14 +155,14 @@ mod tests {
     #[test]
     fn three_faults_open_it_and_one_trial_may_close_it() {
         let mut b = CircuitBreaker::default();
-        assert!(!b.on_fault(ms(0)) && !b.on_fault(ms(1)));
+        assert!(!b.on_fault(ms(0), false) && !b.on_fault(ms(1), false));
         assert_eq!(b.state(ms(2)), BreakerState::Closed);
-        assert!(b.on_fault(ms(2)));
+        assert!(b.on_fault(ms(2), false));
         assert_eq!(b.state(ms(900)), BreakerState::Open);
         assert_eq!(b.state(ms(1_002)), BreakerState::Trial);
         b.on_sent(ms(1_002));
         assert_eq!(b.state(ms(1_003)), BreakerState::Open);
-        assert!(b.on_fault(ms(1_010)));
+        assert!(b.on_fault(ms(1_010), false));
         assert_eq!(b.state(ms(3_009)), BreakerState::Open);
         b.on_sent(ms(3_010));
         b.on_success();
@@ -143,10 +173,24 @@ mod tests {
     fn success_resets_the_count_of_faults() {
         let mut b = CircuitBreaker::default();
         for i in 0..10 {
-            assert!(!b.on_fault(ms(i)));
-            assert!(!b.on_fault(ms(i)));
+            assert!(!b.on_fault(ms(i), false));
+            assert!(!b.on_fault(ms(i), false));
             b.on_success();
         }
+    }
+
+    #[test]
+    fn frequent_faults_open_it_for_longer_each_time() {
+        let mut b = CircuitBreaker::default();
+        let mut opened = Vec::new();
+        for second in (0..5).map(|round| 60 * round) {
+            opened.push(b.on_fault(ms(1_000 * second), true).then_some(b.open_for));
+            b.on_success();
+            b.on_complete();
+        }
+        assert_eq!(opened, [None, None, Some(ms(1_000)), Some(ms(2_000)), Some(ms(4_000))]);
+        (0..16).for_each(|_| b.on_complete());
+        assert_eq!((b.failures(ms(240_000)), b.open_for), (None, ms(0)));
     }
 
     #[test]
@@ -154,7 +198,7 @@ mod tests {
         let mut b = CircuitBreaker::default();
         let mut now = ms(0);
         for _ in 0..20 {
-            while !b.on_fault(now) {}
+            while !b.on_fault(now, false) {}
             let mut open = 0;
             while b.state(now.plus(ms(open))) == BreakerState::Open {
                 open += 500;
@@ -168,20 +212,20 @@ mod tests {
     #[test]
     fn backpressure_pauses_without_counting_as_fault() {
         let mut b = CircuitBreaker::default();
-        b.on_fault(ms(0));
-        b.on_fault(ms(0));
+        b.on_fault(ms(0), false);
+        b.on_fault(ms(0), false);
         b.on_backpressure(ms(0), Some(ms(2_000)));
         assert_eq!(b.state(ms(1_999)), BreakerState::Paused);
         assert_eq!(b.state(ms(2_000)), BreakerState::Closed);
         b.on_backpressure(ms(5_000), Some(ms(3_600_000)));
         assert_eq!(b.state(ms(15_000)), BreakerState::Closed);
-        assert!(!b.on_fault(ms(15_000)), "backpressure reset the count of faults");
+        assert!(!b.on_fault(ms(15_000), false), "backpressure reset the count of faults");
     }
 
     #[test]
     fn unfinished_trial_is_given_up() {
         let mut b = CircuitBreaker::default();
-        while !b.on_fault(ms(0)) {}
+        while !b.on_fault(ms(0), false) {}
         b.on_sent(ms(1_000));
         assert_eq!(b.state(ms(30_999)), BreakerState::Open);
         assert_eq!(b.state(ms(31_000)), BreakerState::Trial);

@@ -67,6 +67,23 @@ pub struct Speeds {
 }
 
 impl Speeds {
+    /// The speeds of a worker that takes `factor` times as long.
+    pub(crate) fn slower(self, factor: f64) -> Self {
+        if factor == 1.0 {
+            return self;
+        }
+        Self {
+            prefill_start_us: (f64::from(self.prefill_start_us) * factor) as u32,
+            prefill_ns_per_token: (f64::from(self.prefill_ns_per_token) * factor) as u32,
+            ..self
+        }
+    }
+
+    /// Time of a KV transfer of `tokens`.
+    pub(crate) fn transfer_us(&self, tokens: u32) -> u64 {
+        u64::from(self.transfer_start_us) + time_us(u64::from(tokens), self.transfer_ns_per_token)
+    }
+
     /// Time of a prefill of `work` tokens at zero context.
     pub(crate) fn prefill_us(&self, work: u64) -> u64 {
         u64::from(self.prefill_start_us).saturating_add(time_us(work, self.prefill_ns_per_token))
@@ -126,6 +143,12 @@ pub struct Inputs {
     /// Discount for copying a hot prefix to this worker (see `prefix_replication.rs`).
     #[serde(rename = "paid_us")]
     pub replication_credit_us: u64,
+    /// Cost of the slot that the request's adapter needs (see `adapter_slots.rs`).
+    #[serde(default)]
+    pub adapter_slot_us: u64,
+    /// Time by which the response takes longer because the worker is slow (see `pace.rs`).
+    #[serde(default)]
+    pub slowdown_us: u64,
     /// The worker's speeds.
     pub speeds: Speeds,
 }
@@ -186,6 +209,9 @@ pub struct Terms {
     /// Discount that sends a request with a hot prefix to an idle worker, so that it gets a copy.
     #[serde(rename = "paid_us")]
     pub replication_credit_us: u64,
+    /// Time by which the response takes longer because the worker is slow.
+    #[serde(default)]
+    pub slowdown_us: u64,
 }
 
 impl Terms {
@@ -195,10 +221,10 @@ impl Terms {
         Micros(sum([self.queue_us, self.fetch_us, self.prefill_us, self.transfer_us]))
     }
 
-    /// The cost that the `kv` policy minimises: time to first token plus load penalty, less the replication credit.
+    /// The cost that the `kv` policy minimises: time to first token, load penalty and slowdown, less the replication credit.
     #[must_use]
     pub fn cost(&self) -> Micros {
-        Micros(sum([self.ttft().0, self.load_penalty_us]).saturating_sub(self.replication_credit_us))
+        Micros(sum([self.ttft().0, self.load_penalty_us, self.slowdown_us]).saturating_sub(self.replication_credit_us))
     }
 }
 
@@ -275,6 +301,7 @@ impl Inputs {
             transfer_us: 0,
             load_penalty_us,
             replication_credit_us: self.replication_credit_us,
+            slowdown_us: self.slowdown_us,
         }
     }
 
@@ -298,7 +325,14 @@ impl Inputs {
             max => u64::from(self.in_flight - max + 1).saturating_mul(speeds.service_us) / u64::from(max),
         };
         let stale = if self.stale { STALE_REPORT_US } else { 0 };
-        sum([ahead, steps, slots, self.memory_us(new_tokens), stale])
+        sum([
+            ahead,
+            steps,
+            slots,
+            self.memory_us(new_tokens),
+            stale,
+            self.adapter_slot_us,
+        ])
     }
 
     /// Time until the worker has finished the prefills that it has now.
@@ -336,14 +370,20 @@ impl Inputs {
             max => u64::from(self.in_flight - max + 1).saturating_mul(self.speeds.service_us) / u64::from(max),
         };
         let new_tokens = self.prompt_tokens.saturating_sub(self.gpu_tokens);
-        sum([steps, slots, self.memory_us(new_tokens)])
+        sum([
+            steps,
+            slots,
+            self.memory_us(new_tokens),
+            self.adapter_slot_us,
+            self.slowdown_us,
+        ])
     }
 
     /// Time to transfer the part of the prompt's KV that this decode worker doesn't have.
     #[must_use]
     pub fn transfer_us(&self) -> u64 {
-        let missing = self.prompt_tokens.saturating_sub(self.gpu_tokens);
-        u64::from(self.speeds.transfer_start_us) + time_us(u64::from(missing), self.speeds.transfer_ns_per_token)
+        self.speeds
+            .transfer_us(self.prompt_tokens.saturating_sub(self.gpu_tokens))
     }
 
     /// Delay of all responses that are running on this worker if it also computes the prompt: each pauses meanwhile.

@@ -106,7 +106,7 @@ pub struct DecisionRecord {
 }
 
 /// Version of the records that this release writes.
-pub const RECORD_VERSION: u32 = 5;
+pub const RECORD_VERSION: u32 = 6;
 /// Oldest version that this release reads.
 const RECORD_VERSION_MIN: u32 = 4;
 
@@ -148,7 +148,7 @@ impl DecisionRecord {
     pub fn verify(&self) -> Result<(), VerifyError> {
         let pair_rule = match self.version {
             RECORD_VERSION_MIN => PairRule::Cheapest,
-            RECORD_VERSION => PairRule::BothQueues,
+            5..=RECORD_VERSION => PairRule::BothQueues,
             other => return Err(VerifyError::Version(other)),
         };
         if !self.candidates.is_sorted_by(|a, b| a.worker < b.worker) {
@@ -235,6 +235,8 @@ pub struct CandidateTerms {
     /// Discount that sends a request with a hot prefix to an idle worker.
     #[serde(rename = "paid_ms")]
     pub replication_credit_ms: f64,
+    /// Time by which the response takes longer because the worker is slow.
+    pub slowdown_ms: f64,
     /// The sum of these times, less the replication credit.
     pub cost_ms: f64,
 }
@@ -259,6 +261,7 @@ impl From<&Candidate> for CandidateTerms {
             transfer_ms: ms(c.terms.transfer_us),
             load_penalty_ms: ms(c.terms.load_penalty_us),
             replication_credit_ms: ms(c.terms.replication_credit_us),
+            slowdown_ms: ms(c.terms.slowdown_us),
             cost_ms: c.terms.cost().ms(),
         }
     }

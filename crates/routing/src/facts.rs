@@ -23,6 +23,8 @@ pub enum KeySource {
 pub struct RequestFacts<'a> {
     /// Name of the pool that serves the requested model.
     pub pool: &'a str,
+    /// Further pools that serve the same name. Their workers are candidates too.
+    pub other_pools: &'a [String],
     /// The requested adapter (LoRA); empty for the base model.
     pub adapter: &'a str,
     /// Length of the prompt in tokens; an estimate unless `key_source` is exact.
@@ -43,6 +45,10 @@ pub struct RequestFacts<'a> {
     pub prefix: &'a [u8],
     /// Expected length of the response in tokens; 0 if unknown.
     pub expected_output: u32,
+    /// The client's limit for the response in tokens; 0 if there is none.
+    pub max_output: u32,
+    /// Whether the response is streamed, so that its first token can be observed.
+    pub streamed: bool,
     /// Priority: higher is more urgent, 0 is normal. Recorded, but not used by any policy.
     pub priority: i32,
     /// Workers that can't be chosen, such as those that failed this request before, in any order.
@@ -139,8 +145,10 @@ pub struct WorkerFacts {
     /// Whether a worker with [`Role::Decode`] can also serve whole requests. vLLM can, SGLang in disaggregated mode
     /// can't.
     pub decode_serves_whole: bool,
-    /// Whether the router's health checks of the engine succeed.
+    /// Whether the engine accepts connections and answers on them.
     pub healthy: bool,
+    /// Whether the engine answers health checks late or with an error.
+    pub fails_checks: bool,
     /// Whether the engine is asleep. Its cache is empty then.
     pub asleep: bool,
     /// Whether the worker is draining and takes no new requests.
@@ -159,6 +167,8 @@ pub struct WorkerFacts {
     pub max_in_flight: u32,
     /// Block size of the engine in tokens; 0 if unknown.
     pub engine_block_tokens: u32,
+    /// Workers with the same number make the same tokens of a prompt, so one can use the blocks of another.
+    pub variant: u64,
 }
 
 impl WorkerFacts {
@@ -171,6 +181,7 @@ impl WorkerFacts {
             role: Role::Both,
             decode_serves_whole: true,
             healthy: true,
+            fails_checks: false,
             asleep: false,
             draining: false,
             sync_state: SyncState::Exact,
@@ -180,6 +191,7 @@ impl WorkerFacts {
             max_model_len: 0,
             max_in_flight: 0,
             engine_block_tokens: 0,
+            variant: 0,
         }
     }
 
@@ -198,7 +210,7 @@ impl WorkerFacts {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IneligibleReason {
-    /// The router's health checks fail.
+    /// The engine accepts no connections, or answers nothing.
     Unhealthy,
     /// The engine is asleep.
     Asleep,
@@ -220,6 +232,10 @@ pub enum IneligibleReason {
     AtLimit,
     /// KV transfers of all pairs with this worker fail (last resort).
     TransfersFail,
+    /// The worker has requests and makes no progress (last resort).
+    Stalled,
+    /// The engine answers health checks late or with an error (last resort).
+    FailsChecks,
 }
 
 impl IneligibleReason {
@@ -238,6 +254,8 @@ impl IneligibleReason {
             Self::Backpressure => "backpressure",
             Self::AtLimit => "at_limit",
             Self::TransfersFail => "transfers_fail",
+            Self::Stalled => "stalled",
+            Self::FailsChecks => "fails_checks",
         }
     }
 }

@@ -1,16 +1,23 @@
 //! The workers that a router knows, with their facts and what it has learned about them.
 
+mod speeds;
+
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use cairn_index::{ByWorker, WorkerId};
 
-use crate::circuit_breaker::CircuitBreaker;
+use crate::adapter_slots::AdapterSlots;
+use crate::circuit_breaker::{BreakerState, CircuitBreaker};
 use crate::ids::Slot;
 use crate::learned_speeds::{DEFAULT_SPEEDS, LearnedSpeeds};
 use crate::ledger::{FRAME_TTL, Ledger};
+use crate::pace::Pace;
 use crate::prediction_error::PredictionError;
+use crate::progress::Progress;
 use crate::utilization::{RecentWork, Utilization};
-use crate::{Micros, WorkerFacts};
+use crate::{Micros, RequestFacts, WorkerFacts};
+pub(crate) use speeds::PoolSpeeds;
 
 /// State of one worker.
 #[derive(Debug)]
@@ -24,16 +31,21 @@ pub(crate) struct WorkerState {
     pub(crate) recent_prefills: RecentWork,
     /// Ordinal of the last decision that chose the worker.
     pub(crate) last_chosen: Option<u64>,
+    pub(crate) progress: Progress,
+    pub(crate) pace: Pace,
+    pub(crate) adapter_slots: AdapterSlots,
+    /// Prefill work that this router has ever sent to the worker.
+    pub(crate) sent_work: u64,
+}
+
+impl WorkerState {
+    pub(crate) fn is_stalled(&self, now: Micros) -> bool {
+        self.progress.is_stalled(now, self.learned_speeds.current().service_us)
+    }
 }
 
 /// Limits the capacity that an engine reports to far more than any has, so that no sum can overflow.
 const MAX_CAPACITY_TOKENS: u64 = 1 << 40;
-
-/// Minimum time between two updates of the workers' priors from their pool's speeds.
-const PRIOR_UPDATE_INTERVAL: Micros = Micros::from_ms(100);
-
-/// The first observations of a pool update the priors immediately.
-const IMMEDIATE_PRIOR_UPDATES: u32 = 16;
 
 /// The workers that serve one model, and their common speeds. Pools outlive their workers, since later workers are
 /// alike.
@@ -42,10 +54,7 @@ struct Pool {
     /// Slots of the pool's workers, sorted by worker id.
     slots: Vec<Slot>,
     utilization: Utilization,
-    /// Speeds learned from all workers, used as each worker's prior.
-    learned_speeds: LearnedSpeeds,
-    prior_updated_at: Micros,
-    prior_updates: u32,
+    speeds: PoolSpeeds,
 }
 
 /// The workers of all pools.
@@ -98,6 +107,42 @@ impl Fleet {
         self.pools.get(pool).map_or(&[], |pool| &pool.slots)
     }
 
+    /// Slots of each pool.
+    pub(crate) fn pools(&self) -> impl Iterator<Item = &[Slot]> {
+        self.pools.values().map(|pool| &pool.slots[..])
+    }
+
+    /// Slots of all pools that serve a request, sorted by worker id.
+    pub(crate) fn slots_for(&self, request: &RequestFacts<'_>) -> Cow<'_, [Slot]> {
+        let mut slots = Cow::Borrowed(self.pool(request.pool));
+        for pool in request.other_pools {
+            let slots = slots.to_mut();
+            slots.extend(self.pool(pool));
+            slots.sort_by_key(|slot| self.get(*slot).map(|state| state.facts.worker));
+        }
+        slots
+    }
+
+    /// Whether most of these workers that can be reached fail their health checks. The checks are then more likely wrong than
+    /// the engines. Envoy calls this the panic threshold.
+    pub(crate) fn doubts_checks(&self, slots: &[Slot]) -> bool {
+        let reached = slots.iter().filter_map(|slot| self.get(*slot));
+        let votes = reached.filter(|state| state.facts.healthy && !state.facts.draining);
+        votes
+            .map(|state| if state.facts.fails_checks { 1 } else { -1 })
+            .sum::<i64>()
+            > 0
+    }
+
+    /// Whether one more worker of this one's pool may be ejected for its share of failures. Half of the pool always stays:
+    /// failures everywhere are caused by requests.
+    pub(crate) fn may_eject(&self, now: Micros, worker: WorkerId) -> bool {
+        let slots = self.by_id(worker).map_or(&[][..], |state| self.pool(&state.facts.pool));
+        let states = slots.iter().filter_map(|slot| self.get(*slot));
+        let ejected = states.filter(|state| state.circuit_breaker.state(now) == BreakerState::Open);
+        2 * (ejected.count() + 1) <= slots.len()
+    }
+
     pub(crate) fn workers(&self) -> impl Iterator<Item = (Slot, &WorkerState)> {
         self.slots
             .iter()
@@ -124,7 +169,7 @@ impl Fleet {
         let prior = self
             .pools
             .get(&pool)
-            .map_or(DEFAULT_SPEEDS, |p| p.learned_speeds.current());
+            .map_or(DEFAULT_SPEEDS, |p| p.speeds.learned.current());
         let learned_speeds = LearnedSpeeds::from_prior(prior);
         let state = WorkerState {
             facts,
@@ -134,6 +179,10 @@ impl Fleet {
             recent_work: RecentWork::default(),
             recent_prefills: RecentWork::default(),
             last_chosen: None,
+            progress: Progress::default(),
+            pace: Pace::default(),
+            adapter_slots: AdapterSlots::default(),
+            sent_work: 0,
         };
         let slot = self.free_slot(now, ledger);
         self.slots[slot.at()] = Some(state);
@@ -175,29 +224,5 @@ impl Fleet {
         }
         self.retired.push((now, slot));
         Some(slot)
-    }
-
-    /// Adds a prefill time to the speeds of the worker and of its pool, and updates the priors of the pool's other
-    /// workers.
-    pub(crate) fn observe_prefill(&mut self, now: Micros, slot: Slot, work: u64, time: Micros) {
-        let Some(state) = self.slots.get_mut(slot.at()).and_then(Option::as_mut) else {
-            return;
-        };
-        state.learned_speeds.observe_prefill(now, work, time);
-        let Some(pool) = self.pools.get_mut(&state.facts.pool) else {
-            return;
-        };
-        pool.learned_speeds.observe_prefill(now, work, time);
-        if now.since(pool.prior_updated_at) < PRIOR_UPDATE_INTERVAL && pool.prior_updates > IMMEDIATE_PRIOR_UPDATES {
-            return;
-        }
-        pool.prior_updated_at = now;
-        pool.prior_updates = pool.prior_updates.saturating_add(1);
-        let speeds = pool.learned_speeds.current();
-        for slot in &pool.slots {
-            if let Some(other) = self.slots[slot.at()].as_mut() {
-                other.learned_speeds.set_prior(speeds);
-            }
-        }
     }
 }

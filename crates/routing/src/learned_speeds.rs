@@ -109,7 +109,7 @@ impl DecayingLine {
         if start < 0.0 { (0.0, wt / ww) } else { (start, slope) }
     }
 
-    fn observe(&mut self, now: Micros, work: f64, time: f64) {
+    fn observe(&mut self, now: Micros, work: f64, time: f64, weight: f64) {
         let (start, slope) = self.fit();
         let expected = start + slope * work;
         let time = time.min(expected * OUTLIER_FACTOR);
@@ -118,11 +118,11 @@ impl DecayingLine {
         for sum in [&mut self.n, &mut self.w, &mut self.ww, &mut self.t, &mut self.wt] {
             *sum *= decay;
         }
-        self.n += 1.0;
-        self.w += work;
-        self.ww += work * work;
-        self.t += time;
-        self.wt += work * time;
+        self.n += weight;
+        self.w += weight * work;
+        self.ww += weight * work * work;
+        self.t += weight * time;
+        self.wt += weight * work * time;
     }
 }
 
@@ -199,7 +199,12 @@ impl LearnedSpeeds {
 
     /// Adds a prefill of `work` tokens that took `time` without waiting for others.
     pub fn observe_prefill(&mut self, now: Micros, work: u64, time: Micros) {
-        self.prefill.observe(now, work as f64, time.0 as f64);
+        self.observe_weighted(now, work, time, 1.0);
+    }
+
+    /// Like [`LearnedSpeeds::observe_prefill`], for a time that counts as `weight` observations.
+    pub(crate) fn observe_weighted(&mut self, now: Micros, work: u64, time: Micros, weight: f64) {
+        self.prefill.observe(now, work as f64, time.0 as f64, weight);
         self.refit();
     }
 
@@ -221,7 +226,7 @@ impl LearnedSpeeds {
     /// Adds a KV transfer of `tokens` that took `time`.
     pub fn observe_transfer(&mut self, now: Micros, tokens: u32, time: Micros) {
         if tokens > 0 {
-            self.transfer.observe(now, f64::from(tokens), time.0 as f64);
+            self.transfer.observe(now, f64::from(tokens), time.0 as f64, 1.0);
             let (start, slope) = self.transfer.fit();
             self.speeds.transfer_start_us = start.clamp(100.0, 1e7) as u32;
             self.speeds.transfer_ns_per_token = (slope * 1_000.0).clamp(1.0, 1e8) as u32;

@@ -6,6 +6,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
+mod adapter_slots;
 mod attempts;
 mod circuit_breaker;
 pub mod cost;
@@ -18,8 +19,10 @@ mod learned_speeds;
 mod ledger;
 mod no_hit;
 mod overlay;
+mod pace;
 pub mod policy;
 mod prediction_error;
+mod progress;
 mod ranking;
 mod retry_budget;
 mod routing;
@@ -30,7 +33,7 @@ mod time;
 mod transfer_health;
 mod utilization;
 
-pub use attempts::{Attempts, BodyEnd, Failure, Retry};
+pub use attempts::{Attempts, BodyEnd, Failure, Retry, Spare};
 pub use circuit_breaker::{BreakerState, CircuitBreaker};
 pub use cost::{Inputs, Speeds, Terms};
 pub use decision_record::{AvoidedPair, CandidateTerms, Choice, DecisionRecord, RECORD_VERSION, VerifyError};
@@ -46,9 +49,11 @@ pub use no_hit::{NoHitFacts, NoHitReason, no_hit_reasons};
 pub use overlay::STRIDE;
 pub use policy::{Candidate, Policy, PolicyConfig, PolicyError, Reason};
 pub use prediction_error::PredictionError;
+pub use progress::{Counters, Inquiry, Probed};
 pub use retry_budget::{RETRY_FLOOR, RETRY_PERCENT, RetryBudget};
 pub use routing::{
-    CONFIRMATION_TTL, Ending, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Routing, RoutingConfig, Ticket, ViewState,
+    CONFIRMATION_TTL, Condition, Ending, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Routing, RoutingConfig, Ticket, Verdict,
+    ViewState, WATCH_INTERVAL,
 };
 pub use selection::{ChoiceError, Plan};
 pub use text_keys::{TEXT_BLOCK_BYTES, text_keys};

@@ -23,6 +23,9 @@ pub struct PredictionError {
     /// Decaying sums of predicted and confirmed tokens, in 1/16 token.
     predicted: u64,
     confirmed: u64,
+    /// Decaying sums of cached tokens, and of those among them that weren't predicted, in 1/16 token.
+    reused: u64,
+    unforeseen: u64,
     /// Number of requests compared.
     pub compared: u64,
     /// Total of predicted tokens.
@@ -44,13 +47,26 @@ impl PredictionError {
         self.cached_tokens += u64::from(cached);
         self.over_tokens += u64::from(predicted.saturating_sub(cached));
         self.under_tokens += u64::from(cached.saturating_sub(predicted));
+        let decayed =
+            |sum: u64, tokens: u32| sum * (16 - NEWEST_WEIGHT_16THS) / 16 + u64::from(tokens) * NEWEST_WEIGHT_16THS;
+        if cached > 0 {
+            self.reused = decayed(self.reused, cached);
+            self.unforeseen = decayed(self.unforeseen, cached.saturating_sub(predicted));
+        }
         if predicted == 0 {
             return;
         }
         // Trust never exceeds 100 %.
         let cached = cached.min(predicted);
-        self.predicted = self.predicted * (16 - NEWEST_WEIGHT_16THS) / 16 + u64::from(predicted) * NEWEST_WEIGHT_16THS;
-        self.confirmed = self.confirmed * (16 - NEWEST_WEIGHT_16THS) / 16 + u64::from(cached) * NEWEST_WEIGHT_16THS;
+        self.predicted = decayed(self.predicted, predicted);
+        self.confirmed = decayed(self.confirmed, cached);
+    }
+
+    /// The share of recently cached tokens that were predicted, in 1/1024.
+    #[must_use]
+    pub fn foresight(&self) -> u32 {
+        let unforeseen = (self.unforeseen * u64::from(TRUST_FULL)).checked_div(self.reused);
+        TRUST_FULL.saturating_sub(unforeseen.unwrap_or(0) as u32)
     }
 
     /// The share of predicted tokens to count on, in 1/1024.

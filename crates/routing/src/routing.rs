@@ -22,9 +22,11 @@ mod candidates;
 mod frames;
 mod prefix_replication;
 mod request_lifecycle;
+mod watch;
 
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
 pub use request_lifecycle::{CONFIRMATION_TTL, Ending, Ticket};
+pub use watch::{Condition, Verdict, WATCH_INTERVAL};
 
 /// Limits for prefixes that requests in flight are computing: a few seconds' worth at thousands of requests per second.
 const SPECULATIVE: OverlayLimits = OverlayLimits {
@@ -425,11 +427,15 @@ impl Routing {
     }
 }
 
-/// Whether blocks shouldn't be transferred from `prefill` to `decode`: that fails often, or their sizes differ.
+/// Whether blocks shouldn't be transferred from `prefill` to `decode`: that fails often, or their sizes or tokens differ.
 fn avoids_pair(transfers: &TransferHealth, fleet: &Fleet, now: Micros, prefill: WorkerId, decode: WorkerId) -> bool {
-    let block_tokens = |worker| fleet.by_id(worker).map_or(0, |state| state.facts.engine_block_tokens);
-    let (from, to) = (block_tokens(prefill), block_tokens(decode));
-    (from != to && from > 0 && to > 0) || transfers.avoided(now, prefill, decode)
+    let blocks = |worker| {
+        fleet
+            .by_id(worker)
+            .map(|state| (state.facts.engine_block_tokens, state.facts.variant))
+    };
+    let differ = |((from, ours), (to, theirs))| ours != theirs || (from != to && from > 0 && to > 0);
+    blocks(prefill).zip(blocks(decode)).is_some_and(differ) || transfers.avoided(now, prefill, decode)
 }
 
 /// The policy that the request names, else the pool's, else the default. A name stands for the pool's own policy with its

@@ -64,7 +64,9 @@ pub(crate) fn is_last_resort(reason: IneligibleReason) -> bool {
         IneligibleReason::BreakerOpen
         | IneligibleReason::Backpressure
         | IneligibleReason::AtLimit
-        | IneligibleReason::TransfersFail => true,
+        | IneligibleReason::TransfersFail
+        | IneligibleReason::Stalled
+        | IneligibleReason::FailsChecks => true,
         IneligibleReason::Unhealthy
         | IneligibleReason::Asleep
         | IneligibleReason::Draining
@@ -275,6 +277,11 @@ fn choose_last_resort(
             .iter()
             .filter(|c| c.ineligible_reason.is_some_and(is_last_resort)),
     );
+    // Any other worker at least answers.
+    let is_stalled = |c: &Candidate| c.ineligible_reason == Some(IneligibleReason::Stalled);
+    if !set.iter().all(is_stalled) {
+        set.retain(|c| !is_stalled(c));
+    }
     if !set.is_empty() {
         let (picked, _) = pick_among(set);
         let c = &set[picked.chosen];
@@ -313,6 +320,7 @@ fn most_frequent(reasons: impl Iterator<Item = IneligibleReason>) -> IneligibleR
     }
     counts
         .into_iter()
-        .max_by_key(|(_, n)| *n)
+        // A prompt is too long only if it is so for every worker.
+        .max_by_key(|(reason, n)| (*reason != IneligibleReason::TooLong, *n))
         .map_or(IneligibleReason::Unhealthy, |(reason, _)| reason)
 }

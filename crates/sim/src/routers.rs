@@ -523,8 +523,8 @@ impl World {
     fn retry(&mut self, request: usize, now: Micros, failure: Failure) {
         self.release_reservation(request, failure.ending());
         let entry = &mut self.requests[request];
-        let budget = &mut self.routers[entry.router].budget;
-        if entry.stage == Stage::Streaming || !entry.attempts.retry(now, failure, budget).is_granted() {
+        let (budget, spare) = (&mut self.routers[entry.router].budget, cairn_routing::Spare::LastResort);
+        if entry.stage == Stage::Streaming || !entry.attempts.retry(now, failure, spare, budget).is_granted() {
             entry.stage = Stage::Failed;
             return self.record("request fails", &[request as u64]);
         }

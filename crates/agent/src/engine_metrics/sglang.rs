@@ -56,7 +56,11 @@ const UPDATES: &[(&str, Update)] = &[
         "sglang:num_retracted_requests_total",
         OfProcess(|rank, s| rank.preemptions = to_u64(s.value)),
     ),
-    ("sglang:realtime_tokens_total", OfProcess(add_prompt_tokens)),
+    ("sglang:realtime_tokens_total", OfProcess(add_tokens)),
+    (
+        "sglang:lora_pool_slots_total",
+        OfProcess(|rank, s| rank.adapters.slots = to_u32(s.value)),
+    ),
     (
         "sglang:prompt_tokens_total",
         Engine(|engine, s| add(&mut engine.prefix_queries, to_u64(s.value))),
@@ -83,7 +87,8 @@ fn add_waiting(rank: &mut RankMetrics, sample: &Sample) {
     rank.waiting = rank.waiting.saturating_add(total(sample));
 }
 
-fn add_prompt_tokens(rank: &mut RankMetrics, sample: &Sample) {
+fn add_tokens(rank: &mut RankMetrics, sample: &Sample) {
+    rank.add_processed(sample);
     let tokens = to_u64(sample.value);
     match sample.label("mode") {
         Some("prefill_compute") => add(&mut rank.prefix_queries, tokens),

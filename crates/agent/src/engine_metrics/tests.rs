@@ -171,3 +171,20 @@ fn every_metric_name_belongs_to_one_engine_type() {
     names.dedup();
     assert_eq!(names.len(), count);
 }
+
+#[test]
+fn progress_and_the_latest_adapters_are_read() {
+    let metrics = read(
+        "vllm:num_requests_running{engine=\"0\"} 2.0\n\
+         vllm:prompt_tokens_total{engine=\"0\"} 100.0\n\
+         vllm:generation_tokens_total{engine=\"0\"} 7.0\n\
+         vllm:lora_requests_info{max_lora=\"2\",running_lora_adapters=\"a\",waiting_lora_adapters=\"a\"} 1.70e9\n\
+         vllm:lora_requests_info{max_lora=\"2\",running_lora_adapters=\"b,c\",waiting_lora_adapters=\"b,c\"} 1.72e9\n\
+         vllm:lora_requests_info{max_lora=\"2\",running_lora_adapters=\"\",waiting_lora_adapters=\"\"} 1.71e9\n",
+    );
+    let rank = &metrics.ranks[&0];
+    assert_eq!((rank.processed_tokens, rank.adapters.slots), (Some(107), 2));
+    assert_eq!(rank.adapters.running, ["b", "c"]);
+    let decoding = read("sglang:realtime_tokens_total{mode=\"decode\"} 9.0\n");
+    assert_eq!(decoding.ranks[&0].processed_tokens, Some(9));
+}

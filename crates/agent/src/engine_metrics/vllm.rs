@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::Update::{Engine as OfEngine, Process as OfProcess};
-use super::{CpuReaders, MetricNames, Process, RankMetrics, Update, rank_label, ratio, to_u32, to_u64};
+use cairn_proto::limits::{NAME_BYTES_MAX, RUNNING_ADAPTERS_MAX};
+
+use super::{AdapterSlots, CpuReaders, MetricNames, Process, RankMetrics, Update, rank_label, ratio, to_u32, to_u64};
 use crate::prometheus_text::Sample;
 
 pub(super) struct Vllm;
@@ -24,7 +26,13 @@ impl MetricNames for Vllm {
     /// An API server reports the blocks of all its ranks together, but the tokens that fit into one of them.
     fn complete(&self, ranks: &mut BTreeMap<u32, RankMetrics>, engine: &RankMetrics) {
         let servers = ranks.values().filter(|rank| rank.blocks.is_some()).count().max(1) as u64;
+        let is_single = ranks.len() == 1;
         for rank in ranks.values_mut() {
+            rank.adapters.slots = engine.adapters.slots;
+            // Ranks overwrite each other's list, and an abort leaves it as it is.
+            if is_single && rank.running > 0 {
+                rank.adapters.running.clone_from(&engine.adapters.running);
+            }
             rank.cpu_readers = engine.cpu_readers;
             let blocks = rank.blocks.map(|blocks| blocks / servers);
             let holding_tokens = rank
@@ -57,6 +65,9 @@ const UPDATES: &[(&str, Update)] = &[
     ("vllm:gpu_prefix_cache_queries_total", OfProcess(read_queries)),
     ("vllm:prefix_cache_hits_total", OfProcess(read_hits)),
     ("vllm:gpu_prefix_cache_hits_total", OfProcess(read_hits)),
+    ("vllm:prompt_tokens_total", OfProcess(RankMetrics::add_processed)),
+    ("vllm:generation_tokens_total", OfProcess(RankMetrics::add_processed)),
+    ("vllm:lora_requests_info", OfEngine(read_adapters)),
     ("vllm:engine_sleep_state", OfProcess(read_sleep_state)),
     ("vllm:cache_config_info", OfProcess(read_cache_config)),
     (
@@ -73,6 +84,19 @@ const UPDATES: &[(&str, Update)] = &[
         OfEngine(|engine, _| engine.cpu_readers = CpuReaders::Pool),
     ),
 ];
+
+/// The page keeps a sample for each list of adapters that ever ran. Its value is the time at which that list last held.
+fn read_adapters(engine: &mut RankMetrics, sample: &Sample) {
+    if sample.value > engine.adapters.at {
+        let names = sample.label("running_lora_adapters").unwrap_or_default().split(',');
+        let names = names.filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
+        engine.adapters = AdapterSlots {
+            slots: rank_label(sample, "max_lora"),
+            running: names.take(RUNNING_ADAPTERS_MAX).map(str::to_owned).collect(),
+            at: sample.value,
+        };
+    }
+}
 
 fn read_usage(rank: &mut RankMetrics, sample: &Sample) {
     rank.kv_usage = ratio(sample.value);

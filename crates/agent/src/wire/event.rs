@@ -54,6 +54,7 @@ struct Fields<'a> {
     adapter: Option<Box<str>>,
     extra_keys: Vec<BlockExtra>,
     has_extra_keys: bool,
+    has_lookahead: bool,
     group: Option<u32>,
     spec_kind: SpecKind,
     sliding_window: Option<u32>,
@@ -117,7 +118,14 @@ impl<'a> Fields<'a> {
         match name {
             b"block_hashes" => self.hashes = hashes(cursor, budget)?,
             b"parent_block_hash" => self.parent = hash(cursor.value()?)?,
-            b"token_ids" => self.tokens = tokens(cursor, budget)?,
+            b"token_ids" => {
+                self.has_lookahead |= is_list_of_lists(*cursor);
+                self.tokens = tokens(cursor, budget)?;
+            }
+            b"lookahead_token_ids" => {
+                self.has_lookahead |= is_list_of_lists(*cursor);
+                cursor.skip()?;
+            }
             b"block_size" => self.block_size = unsigned(cursor)?,
             b"lora_id" => self.lora_id(cursor.value()?)?,
             b"medium" => self.medium = text(cursor)?,
@@ -176,6 +184,7 @@ impl<'a> Fields<'a> {
                     adapter: self.adapter,
                     lora_id: self.lora_id,
                     has_extra_keys: self.has_extra_keys,
+                    has_lookahead: self.has_lookahead,
                     extra_keys: self.extra_keys,
                     group: self.group,
                     spec_kind: self.spec_kind,
@@ -226,11 +235,15 @@ fn hash(value: Value<'_>) -> Read<Option<EngineHash>> {
     }
 }
 
+fn is_list_of_lists(mut cursor: Cursor<'_>) -> bool {
+    matches!(cursor.value(), Ok(Value::Array(1..))) && matches!(cursor.value(), Ok(Value::Array(_)))
+}
+
 fn tokens(cursor: &mut Cursor<'_>, budget: &mut Budget) -> Read<Option<Vec<u32>>> {
+    let has_pairs = is_list_of_lists(*cursor);
     let Some(n) = array(cursor)? else { return Ok(None) };
     spend(&mut budget.tokens, n)?;
-    let mut ahead = *cursor;
-    if n > 0 && matches!(ahead.value(), Ok(Value::Array(_))) {
+    if has_pairs {
         return first_of_pairs(cursor, n).map(Some);
     }
     cursor.tokens(n).map(Some)

@@ -35,7 +35,7 @@ impl Severity {
 pub struct Finding {
     pub severity: Severity,
     /// Stable name of the fault, for scripts.
-    pub check: &'static str,
+    pub check: String,
     /// What is wrong.
     pub problem: String,
     /// Engines, nodes and routers that have it.
@@ -53,7 +53,7 @@ impl Findings {
     pub fn add(
         &mut self,
         severity: Severity,
-        check: &'static str,
+        check: &str,
         place: impl Into<String>,
         problem: impl Into<String>,
         change: impl Into<String>,
@@ -71,7 +71,7 @@ impl Findings {
             }
             None => self.0.push(Finding {
                 severity,
-                check,
+                check: check.to_owned(),
                 problem,
                 places: vec![place],
                 change,

@@ -108,39 +108,72 @@ fn print(decision: &Value) {
             output::line(format!("token ids: {ids}"));
         }
     }
-    output::line("");
-    let columns = [
-        ("worker", "WORKER"),
-        ("gpu_tokens", "GPU TOKENS"),
-        ("cpu_tokens", "CPU TOKENS"),
-        ("peer_tokens", "PEER TOKENS"),
-        ("shared_tokens", "SHARED TOKENS"),
-        ("queue_ms", "QUEUE ms"),
-        ("prefill_ms", "PREFILL ms"),
-        ("fetch_ms", "FETCH ms"),
-        ("transfer_ms", "TRANSFER ms"),
-        ("others_ms", "LOAD PENALTY ms"),
-        ("paid_ms", "REPLICATION CREDIT ms"),
-        ("cost_ms", "COST ms"),
-        ("why_not", "INELIGIBLE"),
-        ("why_zero", "NO CACHE HIT"),
-    ];
-    let candidates = decision
-        .get("candidates")
-        .and_then(Value::as_array)
-        .cloned()
-        .unwrap_or_default();
-    let mut rows = vec![columns.iter().map(|(_, head)| (*head).to_owned()).collect::<Vec<_>>()];
-    rows.extend(candidates.iter().map(|c| {
-        columns
-            .iter()
-            .map(|(key, _)| c.get(*key).map(plain).unwrap_or_default())
-            .collect()
-    }));
-    output::table(&rows);
-    for advice in advice(&candidates) {
-        output::line(format!("no cache hit: {advice}"));
+    let candidates = decision["candidates"].as_array().map_or(&[][..], Vec::as_slice);
+    for rows in table(candidates) {
+        output::line("");
+        output::table(&rows);
     }
+    for advice in advice(candidates) {
+        wrapped(&format!("no cache hit: {advice}"));
+    }
+}
+
+/// Width of the output in columns.
+const WIDTH: usize = 120;
+
+/// The JSON key and the two lines of the head of each column, and whether it is shown even if it is 0 for all candidates.
+const COLUMNS: [(&str, &str, &str, bool); 15] = [
+    ("worker", "WORKER", "", true),
+    ("gpu_tokens", "GPU", "TOKENS", true),
+    ("cpu_tokens", "CPU", "TOKENS", false),
+    ("peer_tokens", "PEER", "TOKENS", false),
+    ("shared_tokens", "SHARED", "TOKENS", false),
+    ("queue_ms", "QUEUE", "ms", true),
+    ("prefill_ms", "PREFILL", "ms", true),
+    ("fetch_ms", "FETCH", "ms", false),
+    ("transfer_ms", "TRANSFER", "ms", false),
+    ("others_ms", "PENALTY", "ms", true),
+    ("slowdown_ms", "SLOW", "ms", false),
+    ("paid_ms", "CREDIT", "ms", false),
+    ("cost_ms", "COST", "ms", true),
+    ("why_not", "INELIGIBLE", "", false),
+    ("why_zero", "NO CACHE HIT", "", false),
+];
+
+/// The candidates as rows. Columns that don't fit go into further tables below.
+fn table(candidates: &[Value]) -> Vec<Vec<Vec<String>>> {
+    let column = |(key, top, bottom, is_fixed): (&str, &str, &str, bool)| {
+        let cells: Vec<String> = candidates.iter().map(|candidate| plain(&candidate[key])).collect();
+        let is_used = cells.iter().any(|cell| !["", "0", "0.00"].contains(&cell.as_str()));
+        (is_fixed || is_used).then(|| [vec![top.to_owned(), bottom.to_owned()], cells].concat())
+    };
+    let width = |column: &Vec<String>| column.iter().map(|cell| cell.chars().count() + 2).max().unwrap_or(0);
+    let mut columns = COLUMNS.into_iter().filter_map(column);
+    let names = columns.next().unwrap_or_default();
+    let mut tables = vec![vec![names.clone()]];
+    for column in columns {
+        match tables.last_mut() {
+            Some(last) if last.iter().map(width).sum::<usize>() + width(&column) <= WIDTH + 2 => last.push(column),
+            Some(_) | None => tables.push(vec![names.clone(), column]),
+        }
+    }
+    let rows = |columns: Vec<Vec<String>>| {
+        let rows = (0..names.len()).map(|row| columns.iter().map(|column| column[row].clone()).collect::<Vec<_>>());
+        rows.filter(|row| row.iter().any(|cell| !cell.is_empty())).collect()
+    };
+    tables.into_iter().map(rows).collect()
+}
+
+/// Prints a text in lines that fit.
+fn wrapped(text: &str) {
+    let mut line = String::new();
+    for word in text.split(' ') {
+        if line.chars().count() + word.chars().count() > WIDTH {
+            output::line(std::mem::replace(&mut line, "  ".to_owned()).trim_end());
+        }
+        line.extend([word, " "]);
+    }
+    output::line(line.trim_end());
 }
 
 /// The reasons why candidates have no cache hit, each once, with what to check.

@@ -1,7 +1,7 @@
 //! `cairn status`: the index nodes, the workers with the state and size of their caches, and the stores.
 
 use cairn_cli::output;
-use cairn_proto::v1::{Member, Role, StatusReply, StatusRequest, StoreStatus, Tier, WorkerStatus};
+use cairn_proto::v1::{Finding, Member, Role, StatusReply, StatusRequest, StoreStatus, Tier, WorkerStatus};
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -71,7 +71,22 @@ fn to_json(status: &StatusReply) -> Value {
         "members": members_json(&status.members),
         "workers": status.workers.iter().map(worker_json).collect::<Value>(),
         "stores": status.stores.iter().map(store_json).collect::<Value>(),
+        "findings": status.findings.iter().map(finding_json).collect::<Value>(),
     })
+}
+
+fn finding_json(found: &Finding) -> Value {
+    json!({"check": found.check, "severity": found.severity, "pool": found.pool, "worker": found.worker,
+        "problem": found.problem, "change": found.change})
+}
+
+/// What a router's finding is about.
+pub fn place_of(found: &Finding) -> String {
+    match (&*found.worker, &*found.pool) {
+        ("", "") => "routers".to_owned(),
+        ("", pool) => format!("pool {pool}"),
+        (worker, _) => worker.to_owned(),
+    }
 }
 
 fn role_name(worker: &WorkerStatus) -> &'static str {
@@ -176,9 +191,12 @@ fn print(status: &StatusReply) {
             (false, Some("unreachable")) => "unreachable".to_owned(),
             (false, Some(reason)) => format!("degraded: {reason}"),
         };
+        let name = format!("{}#{}", w.engine_url.trim_end_matches('/'), w.rank);
+        let faults = status.findings.iter().filter(|found| found.worker == name);
+        let state = faults.fold(state, |state, found| format!("{state}, {}", found.check));
         vec![
             w.worker.to_string(),
-            format!("{}#{}", w.engine_url, w.rank),
+            name,
             w.pool.clone(),
             role_name(w).to_owned(),
             state,
@@ -195,6 +213,12 @@ fn print(status: &StatusReply) {
     if !status.stores.is_empty() {
         output::line("");
         print_stores(&status.stores);
+    }
+    if !status.findings.is_empty() {
+        output::line("");
+    }
+    for found in &status.findings {
+        output::line(format!("{}: {}: {}", found.severity, place_of(found), found.problem));
     }
 }
 

@@ -49,6 +49,7 @@ pub(crate) async fn server_info(engine: &Engine) -> Reply {
             "model_path": root,
             "tokenizer_path": root,
             "served_model_name": config.model,
+            "stream_response_default_include_usage": config.responses.default_include_usage,
             "page_size": config.cache.block_size,
             // Large models run with data-parallel attention, where each attention rank has a cache of its own.
             "dp_size": 1,

@@ -59,6 +59,11 @@ pub(super) async fn handle(engine: &Arc<Engine>, call: &Call) -> Result<Reply, F
             engine.broadcast(|| Command::Pause(paused)).await;
         }
         "/sim/unavailable" => faults.unavailable.store(count(&fields, "requests")?, Ordering::Relaxed),
+        "/sim/queue_full" => faults.queue_full.store(count(&fields, "requests")?, Ordering::Relaxed),
+        "/sim/late_health" => {
+            let delay = fields.number("delay_ms", 0, DOWN_MS_MAX)?.unwrap_or(0);
+            faults.health_delay_ms.store(delay as usize, Ordering::Relaxed);
+        }
         "/sim/cut_streams" => {
             let after = fields.number("after_chunks", 0, u32::MAX)?.unwrap_or(1);
             faults.cut_after.store(after as usize, Ordering::Relaxed);
@@ -96,6 +101,8 @@ async fn clear(engine: &Engine) {
         losses.drop_live.store(0, Ordering::Relaxed);
     }
     engine.faults.unavailable.store(0, Ordering::Relaxed);
+    engine.faults.queue_full.store(0, Ordering::Relaxed);
+    engine.faults.health_delay_ms.store(0, Ordering::Relaxed);
     engine.faults.cut_streams.store(0, Ordering::Relaxed);
     engine.faults.set_hang(Hang::None);
     let paused = health::scheduler_pauses(engine);

@@ -22,8 +22,8 @@ pub(super) async fn page(engine: &Engine) -> Result<String, Failure> {
         snapshots.push(rank.snapshot().await?);
     }
     // The library writes the values of labels without escapes.
-    let model = config.model.replace('\\', "\\\\").replace('"', "\\\"");
-    let model = ("model_name", model.replace('\n', "\\n"));
+    let escaped = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+    let model = ("model_name", escaped(&config.model));
     let sglang = config.events.event_format.is_sglang();
     let mut page = Page::default();
     // Several processes answer for SGLang and for vLLM with several ranks, and their common page lacks this.
@@ -54,6 +54,20 @@ pub(super) async fn page(engine: &Engine) -> Result<String, Failure> {
             ];
             page.count("vllm:cache_config_info", "Configuration of the KV cache.", 1);
         }
+    }
+    if let (false, 1.., Some(last)) = (sglang, config.scheduler.max_loras, snapshots.last()) {
+        // vLLM has one sample for all ranks, whose two lists are always equal.
+        let adapters = escaped(&last.running_adapters.join(","));
+        page.labels = vec![
+            ("max_lora", config.scheduler.max_loras.to_string()),
+            ("running_lora_adapters", adapters.clone()),
+            ("waiting_lora_adapters", adapters),
+        ];
+        page.number(
+            "vllm:lora_requests_info",
+            "Running adapters.",
+            crate::engine::unix_seconds(),
+        );
     }
     if sglang {
         // These come from the HTTP server's process, which doesn't distinguish ranks.

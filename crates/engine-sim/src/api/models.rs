@@ -20,7 +20,8 @@ pub(crate) fn list(engine: &Engine) -> Reply {
         true => config.model.clone(),
         false => config.model_root(),
     };
-    let mut data = vec![entry(engine, &config.model, &root, None)];
+    let names = std::iter::once(&config.model).chain(&config.other_names);
+    let mut data: Vec<Value> = names.map(|name| entry(engine, name, &root, None)).collect();
     for adapter in engine.adapters() {
         data.push(entry(engine, &adapter.name, &adapter.path, Some(&config.model)));
     }

@@ -66,6 +66,9 @@ impl GenerationParams {
             return Err(ApiError::field("stream_options", "requires `stream: true`"));
         }
         let option = |name| options.as_ref().map_or(Ok(false), |options| options.flag(name));
+        let declines_usage = body
+            .get("stream_options")
+            .is_some_and(|options| options["include_usage"] == false);
         let (include_usage, continuous_usage) = (option("include_usage")?, option("continuous_usage_stats")?);
         let longest = engine.config.max_model_len;
         let max_tokens = match kind {
@@ -90,7 +93,7 @@ impl GenerationParams {
             min_tokens: fields.number("min_tokens", 0, longest)?.unwrap_or(0),
             ignore_eos: fields.flag("ignore_eos")?,
             stream,
-            include_usage,
+            include_usage: include_usage || (engine.config.responses.default_include_usage && !declines_usage),
             continuous_usage,
             return_token_ids: fields.flag("return_token_ids")?,
             echo: kind == Kind::Text && fields.flag("echo")?,
@@ -114,7 +117,9 @@ pub(crate) fn model(engine: &Engine, fields: &Fields<'_>) -> Result<(String, Opt
     let base = &engine.config.model;
     match fields.text("model")? {
         None => Ok((base.clone(), None)),
-        Some(name) if name == base => Ok((base.clone(), None)),
+        Some(name) if name == base || engine.config.other_names.iter().any(|other| other == name) => {
+            Ok((base.clone(), None))
+        }
         Some(name) if engine.has_adapter(name) => Ok((name.to_owned(), Some(name.into()))),
         Some(name) => {
             let shown: String = name.chars().take(128).collect();

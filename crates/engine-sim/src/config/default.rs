@@ -15,6 +15,8 @@ impl Default for Config {
             allow_remote: false,
             model: "cairn-tiny".into(),
             tokenizer: None,
+            other_names: Vec::new(),
+            chat_template: String::new(),
             scale_out: false,
             max_model_len: 32_768,
             ranks: 1,
@@ -53,6 +55,7 @@ impl Default for SchedulerConfig {
         Self {
             max_batched_tokens: 8_192,
             max_num_seqs: 256,
+            max_loras: 0,
         }
     }
 }
@@ -73,6 +76,7 @@ impl Default for ResponsesConfig {
             tokens_min: 24,
             tokens_max: 96,
             prompt_tokens_details: true,
+            default_include_usage: false,
         }
     }
 }

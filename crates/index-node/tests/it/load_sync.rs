@@ -15,6 +15,7 @@ fn router(n: u64) -> v1::SoftFrames {
         decode_tokens: 4,
     }];
     let frame = v1::RouterFrame {
+        notes: None,
         router: "r1".to_owned(),
         boot: 1,
         n,

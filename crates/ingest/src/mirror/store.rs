@@ -14,6 +14,10 @@ impl Mirror {
         let Some(tier) = self.tier_of(stored.medium) else {
             return self.refuse(RefusalReason::NoHolder);
         };
+        if stored.has_lookahead && !self.reports.counts_all() {
+            // Blocks with different hashes now have equal keys, and a key stays until the last of them is removed.
+            self.reports.repair(&mut self.blocks);
+        }
         let verdict = if tier == 0 {
             self.groups.judge(stored)
         } else {

@@ -269,3 +269,26 @@ fn many_blocks_below_an_unknown_one_are_placed_in_linear_time_needs_valgrind() {
         assert_eq!(rig.members[0].source.stats().blocks, blocks + 1);
     });
 }
+
+#[test]
+fn equal_blocks_with_two_hashes_are_two_copies() {
+    let mut rig = Rig::with_defaults();
+    let (long, short) = (tokens(0, 160), tokens(0, 32));
+    let with_lookahead = |stored| {
+        EngineEvent::Stored(Stored {
+            has_lookahead: true,
+            ..stored
+        })
+    };
+    let chain: Vec<u64> = (1..=10).collect();
+    rig.live(0, batch(0, vec![with_lookahead(stored(&chain, None, &long, 16))]));
+    // Another token follows the second block.
+    rig.live(
+        0,
+        batch(1, vec![with_lookahead(stored(&[99], Some(1), &short[16..], 16))]),
+    );
+    rig.live(0, batch(2, vec![remove(&[99])]));
+    assert_eq!(rig.hit(&long), (160, 0));
+    rig.live(0, batch(3, vec![remove(&[2])]));
+    assert_eq!(rig.hit(&long), (16, 0));
+}

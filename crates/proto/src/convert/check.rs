@@ -52,6 +52,14 @@ pub fn check_reused(reused: &v1::Reused) -> Result<(), WireError> {
 
 fn check_load(load: &v1::LoadReport) -> Result<(), WireError> {
     check_name("load.source", &load.source)?;
+    count(
+        "load.running_adapters",
+        load.running_adapters.len(),
+        limits::RUNNING_ADAPTERS_MAX,
+    )?;
+    for name in &load.running_adapters {
+        check_name("load.running_adapters", name)?;
+    }
     if !(0.0..=1.0).contains(&load.kv_usage) {
         let reason = format!("{} is outside 0 to 1", load.kv_usage);
         return Err(WireError::Invalid {
@@ -66,6 +74,8 @@ fn check_router(router: &v1::RouterFrame) -> Result<(), WireError> {
     check_name("router.router", &router.router)?;
     count("router.workers", router.workers.len(), limits::RESERVATIONS_MAX)?;
     count("router.prefixes", router.prefixes.len(), limits::PREFIXES_MAX)?;
+    let notes = router.notes.as_ref().map_or(0, prost::Message::encoded_len);
+    count("router.notes", notes, limits::NOTES_BYTES_MAX)?;
     let keys = router.prefixes.iter().map(|prefix| prefix.keys.len()).sum();
     count("router.prefixes.keys", keys, limits::PREFIX_KEYS_MAX)?;
     for prefix in &router.prefixes {

@@ -27,6 +27,10 @@ pub const SOFT_FRAMES_MAX: usize = 4096;
 pub const RESERVATIONS_MAX: usize = 16_384;
 /// Maximum number of speculative prefixes in a router's frame.
 pub const PREFIXES_MAX: usize = 4096;
+/// Adapters in one load report.
+pub const RUNNING_ADAPTERS_MAX: usize = 256;
+/// Bytes of a router's notes.
+pub const NOTES_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of keys in a router's frame, over all speculative prefixes.
 pub const PREFIX_KEYS_MAX: usize = 65_536;
 /// Maximum number of keys in a report of reused blocks: 262,144 tokens in blocks of 16.

@@ -41,6 +41,8 @@ pub struct ModelConfig {
     pub max_batched_tokens: u32,
     /// Maximum number of sequences in the running batch.
     pub max_num_seqs: u32,
+    /// Maximum number of LoRA adapters in the running batch; 0 for no limit.
+    pub max_loras: u32,
     /// Maximum number of waiting requests; further ones are rejected.
     pub waiting_max: u32,
     /// Whether prefix caching is on.
@@ -73,6 +75,7 @@ impl Default for ModelConfig {
             max_model_len: 32_768,
             max_batched_tokens: 8_192,
             max_num_seqs: 256,
+            max_loras: 0,
             waiting_max: super::constants::WAITING_MAX,
             prefix_caching: true,
             eagle: false,

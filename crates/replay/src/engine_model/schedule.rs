@@ -103,21 +103,42 @@ impl EngineModel {
 
     fn schedule_waiting(&mut self, start: Micros, plan: &mut Plan, out: &mut StepOutcome) {
         while plan.budget > 0 && self.running.len() < self.config.max_num_seqs as usize {
-            let Some(id) = self.waiting.front().copied() else {
+            let Some((at, id)) = self.first_with_adapter_slot() else {
                 return;
             };
             match self.admit(id, start, plan, out) {
                 Admission::Scheduled => {
-                    self.waiting.pop_front();
+                    self.waiting.remove(at);
                     self.running.push(id);
                 }
                 Admission::Loading => {
-                    self.waiting.pop_front();
+                    self.waiting.remove(at);
                     self.loading.push(id);
                 }
                 Admission::Blocked => return,
             }
         }
+    }
+
+    /// The first waiting request and its position. As in vLLM, those whose adapter has no slot are passed over.
+    fn first_with_adapter_slot(&self) -> Option<(usize, RequestId)> {
+        let slots = self.config.max_loras as usize;
+        let running = if slots > 0 { self.running_adapters() } else { Vec::new() };
+        let has_slot = |id: &RequestId| {
+            let adapter = || self.sequences.get(&id.0).and_then(|sequence| sequence.adapter.as_ref());
+            slots == 0 || running.len() < slots || adapter().is_none_or(|adapter| running.contains(adapter))
+        };
+        self.waiting.iter().copied().enumerate().find(|(_, id)| has_slot(id))
+    }
+
+    /// The adapters of the running requests, each once.
+    #[must_use]
+    pub fn running_adapters(&self) -> Vec<std::sync::Arc<str>> {
+        let running = self.running.iter().filter_map(|id| self.sequences.get(&id.0));
+        let mut adapters: Vec<_> = running.filter_map(|sequence| sequence.adapter.clone()).collect();
+        adapters.sort_unstable();
+        adapters.dedup();
+        adapters
     }
 
     /// Frees the blocks of the youngest loaded request behind the head of the queue, for when loaded requests occupy so

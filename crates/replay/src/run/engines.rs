@@ -73,6 +73,10 @@ impl Fleet {
         self.engines[engine].model.gauges()
     }
 
+    pub(super) fn steps(&self, engine: usize) -> u64 {
+        self.engines[engine].model.counters().steps
+    }
+
     pub(super) fn preemptions(&self) -> u64 {
         let present = self.engines.iter().map(|engine| engine.model.counters().preemptions);
         self.past_preemptions + present.sum::<u64>()

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use cairn_blocks::BlockKey;
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{
-    Attempts, Choice, Ending, Failure, LoadReport, Plan, PolicyConfig, PolicyError, Reason, RequestFacts, RetryBudget,
-    Reuse, RouterFrame, RouterName, Routing, RoutingConfig, Ticket, WorkerFacts,
+    Attempts, Choice, Counters, Ending, Failure, LoadReport, Plan, PolicyConfig, PolicyError, Reason, RequestFacts,
+    RetryBudget, Reuse, RouterFrame, RouterName, Routing, RoutingConfig, Ticket, WorkerFacts,
 };
 
 use super::cache_view::CacheView;
@@ -173,7 +173,7 @@ impl Routers {
     }
 
     /// Reports an engine's load to every router.
-    pub(super) fn report_load(&mut self, now: Micros, engine: usize, gauges: Gauges) {
+    pub(super) fn report_load(&mut self, now: Micros, engine: usize, gauges: Gauges, steps: u64) {
         let report = LoadReport {
             running: gauges.running as u32,
             waiting: (gauges.waiting + gauges.loading) as u32,
@@ -182,6 +182,12 @@ impl Routers {
         };
         for router in &mut self.routers {
             router.on_load_report(time(now), worker(engine), &report);
+            // Each step changes a real engine's tokens or the usage of its cache.
+            let counters = Counters {
+                tokens: steps,
+                kv_usage: 0.0,
+            };
+            router.on_counters(time(now), worker(engine), counters, report.age);
         }
     }
 
@@ -227,6 +233,7 @@ impl Routers {
             affinity: session.as_bytes(),
             prefix: &self.prefix,
             expected_output: EXPECTED_OUTPUT,
+            streamed: true,
             excluded: self.attempts.get(&(index as u64)).map_or(&[], |made| &made.excluded),
             may_split: !self.decode_workers.is_empty() && self.split == SplitRule::Auto,
             ..RequestFacts::default()
@@ -331,12 +338,13 @@ impl Routers {
     }
 
     /// Records the end of a request.
-    pub(super) fn finish(&mut self, now: Micros, index: usize, cached: CachedTokens) {
+    pub(super) fn finish(&mut self, now: Micros, index: usize, cached: CachedTokens, output: u32) {
         let Some((router, mut ticket)) = self.tickets.remove(&(index as u64)) else {
             return;
         };
         let router = &mut self.routers[router];
         router.first_token(time(now), &mut ticket);
+        ticket.set_output(output);
         let ending = Ending::Done {
             cached_tokens: Some(cached.total()),
         };
@@ -358,7 +366,8 @@ impl Routers {
             may_split: true,
             ..RequestFacts::default()
         };
-        router.has_worker_for(now, &facts) && attempts.retry(now, failure, &mut self.budgets[at]).is_granted()
+        let spare = router.spare(now, &facts);
+        spare.is_some_and(|spare| attempts.retry(now, failure, spare, &mut self.budgets[at]).is_granted())
     }
 }
 

@@ -5,6 +5,7 @@ mod engine_model;
 mod full_cache;
 mod replay;
 mod reuse;
+mod sick_fleets;
 mod splits;
 mod targets;
 mod trace_files;

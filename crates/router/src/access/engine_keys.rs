@@ -15,6 +15,7 @@ pub(crate) struct EngineKeys {
     by_url: HashMap<String, EngineKey>,
     /// For engines without a key of their own.
     default: EngineKey,
+    admin: EngineKey,
 }
 
 /// The key of one engine, as the `authorization` header of a request. It follows changes of its file.
@@ -65,7 +66,16 @@ impl EngineKeys {
         Ok(Self {
             by_url,
             default: load("engine_api_key_file".into(), &config.engine_api_key_file)?,
+            admin: load("engine_admin_key_file".into(), &config.engine_admin_key_file)?,
         })
+    }
+
+    /// The key with which the engine at `url` loads adapters.
+    pub(crate) fn admin_of(&self, url: &str) -> EngineKey {
+        match self.admin.0 {
+            Some(_) => self.admin.clone(),
+            None => self.of(url),
+        }
     }
 
     /// The key of the engine at `url`.

@@ -16,6 +16,10 @@ pub(crate) struct EditPlan {
     pub model: Option<String>,
     /// Requests the usage event of a streamed response.
     pub request_usage: bool,
+    /// The engine sends the usage event unless the client declines it.
+    pub has_default_usage: bool,
+    /// Removes the client's ids of the request. An id can name, abort or replace the request of another client.
+    pub removes_ids: bool,
     /// New value of `kv_transfer_params`, as JSON text.
     pub kv_transfer_params: Option<String>,
     /// Makes the body that of a prefill request: one output token, not streamed. Replaces `max_tokens`,
@@ -35,7 +39,11 @@ pub(crate) struct Edited {
 }
 
 /// Members that clients can't set.
-const REMOVED: [&str; 12] = [
+const REMOVED: [&str; 16] = [
+    // SGLang's processes pass these to each other.
+    "lora_id",
+    "http_worker_ipc",
+    "encoder_handoff",
     // Makes the engine report stored blocks again, which would count as further copies.
     "kv_cache_report_mode",
     // These name another engine and what it has, or select the engine's data-parallel rank. An engine connects to the address
@@ -44,6 +52,7 @@ const REMOVED: [&str; 12] = [
     "ec_transfer_params",
     "encoder_urls",
     "kv_router_hint",
+    "kv_hints",
     "bootstrap_host",
     "bootstrap_port",
     "bootstrap_room",
@@ -68,6 +77,7 @@ pub(crate) fn edit(body: &Bytes, members: &[Member<'_>], plan: &EditPlan) -> Res
         match &*member.key {
             "cache_salt" if plan.cache_salt.is_some() => out.drop_member(),
             "model" if plan.model.is_some() => out.drop_member(),
+            "rid" | "request_id" if plan.removes_ids => out.drop_member(),
             key if REMOVED.contains(&key) => out.drop_member(),
             key if key == EXTRA_ARGUMENTS || key == SAMPLING.0 => match without_removed(value, key == SAMPLING.0)? {
                 Some(new) => out.replace(format!("\"{key}\":{new}")),
@@ -80,7 +90,7 @@ pub(crate) fn edit(body: &Bytes, members: &[Member<'_>], plan: &EditPlan) -> Res
             }
             "stream_options" if plan.request_usage => {
                 has_stream_options = true;
-                match with_usage(value)? {
+                match with_usage(value, plan.has_default_usage)? {
                     Some(new) => {
                         strip_usage = true;
                         out.replace(format!("\"stream_options\":{new}"));
@@ -96,7 +106,7 @@ pub(crate) fn edit(body: &Bytes, members: &[Member<'_>], plan: &EditPlan) -> Res
             }
         }
     }
-    if plan.request_usage && !has_stream_options && streams {
+    if plan.request_usage && !has_stream_options && streams && !plan.has_default_usage {
         strip_usage = true;
         out.add("\"stream_options\":{\"include_usage\":true}".into());
     }
@@ -185,17 +195,13 @@ impl<'a> Splice<'a> {
     }
 }
 
-/// `stream_options` with `include_usage` set; `None` if the client has already set it.
-fn with_usage(value: &[u8]) -> Result<Option<String>, JsonError> {
-    if value == b"null" {
-        return Ok(Some("{\"include_usage\":true}".into()));
-    }
-    let found = members(value)?;
-    if found
-        .iter()
-        .rev()
-        .find(|m| m.key == "include_usage")
-        .is_some_and(|m| lax::flag(&value[m.value.clone()]) == Some(true))
+/// `stream_options` with `include_usage` set; `None` if the client or the engine's default has already set it.
+fn with_usage(value: &[u8], is_default: bool) -> Result<Option<String>, JsonError> {
+    let found = if value == b"null" { Vec::new() } else { members(value)? };
+    let set = found.iter().rfind(|m| m.key == "include_usage");
+    if set
+        .and_then(|m| lax::flag(&value[m.value.clone()]))
+        .unwrap_or(is_default)
     {
         return Ok(None);
     }

@@ -2,7 +2,6 @@
 //! both.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use cairn_index::Registry;
@@ -12,7 +11,8 @@ use crate::access::engine_keys::EngineKeys;
 use crate::config::Config;
 use crate::fleet::Fleet;
 use crate::fleet::engines::{Engine, Engines};
-use crate::fleet::health_checks;
+use crate::fleet::health_checks::{self, CheckTimes};
+use crate::fleet::memory::Memory;
 use crate::fleet::store_check::StoreCheck;
 use crate::fleet::view::View;
 use crate::proxy::upstream::Upstream;
@@ -23,6 +23,7 @@ pub(crate) struct Cluster {
     engines: Arc<Engines>,
     fleet: ArcSwap<Fleet>,
     store_check: StoreCheck,
+    pub memory: Memory,
     /// Notified when the fleet has to be rebuilt.
     changed: Arc<Notify>,
 }
@@ -36,6 +37,7 @@ impl Cluster {
             engines: Arc::new(Engines::new(keys)),
             fleet: ArcSwap::from_pointee(Fleet::default()),
             store_check: StoreCheck::default(),
+            memory: Memory::default(),
             changed,
         }
     }
@@ -58,7 +60,20 @@ impl Cluster {
     /// Builds a new fleet, and forgets engines that aren't part of it. Returns the fleet and the engines that are new
     /// in it. Requests use the fleet after [`Cluster::set_fleet`].
     pub(crate) fn build_fleet(&self, registry: &Registry, config: &Config) -> (Fleet, Vec<Arc<Engine>>) {
-        let (fleet, added) = Fleet::build(registry, config, &self.engines);
+        let (mut fleet, added) = Fleet::build(registry, config, &self.engines);
+        let served = fleet
+            .pools
+            .iter()
+            .filter(|pool| pool.is_known() && !pool.workers.is_empty());
+        let names = served.flat_map(|pool| {
+            pool.models
+                .iter()
+                .chain([&pool.name])
+                .map(|name| (&**name, &*pool.name))
+        });
+        fleet.known = self.memory.names(crate::runtime::now_ms(), names);
+        let configured = config.pool.iter().map(|pool| (pool.name.clone(), pool.name.clone()));
+        fleet.known.extend(configured);
         self.engines
             .retain(|url| fleet.workers().any(|(_, worker)| worker.engine.url == url));
         (fleet, added)
@@ -67,6 +82,11 @@ impl Cluster {
     /// Replaces the fleet.
     pub(crate) fn set_fleet(&self, fleet: Fleet) {
         self.fleet.store(Arc::new(fleet));
+    }
+
+    /// Has the fleet rebuilt.
+    pub(crate) fn rebuild(&self) {
+        self.changed.notify_one();
     }
 
     /// Waits until the fleet has to be rebuilt.
@@ -79,9 +99,9 @@ impl Cluster {
         &self,
         engine: Arc<Engine>,
         upstream: Upstream,
-        interval: Duration,
+        times: CheckTimes,
     ) -> impl Future<Output = ()> + Send + use<> {
         let (engines, changed) = (Arc::clone(&self.engines), Arc::clone(&self.changed));
-        health_checks::check_loop(engines, engine, upstream, interval, changed)
+        health_checks::check_loop(engines, engine, upstream, times, changed)
     }
 }

@@ -5,11 +5,13 @@
 //! counts as a failed check.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use cairn_index::EngineType;
 use dashmap::DashMap;
 use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
 use tokio::sync::Notify;
 
 use crate::access::engine_keys::{EngineKey, EngineKeys};
@@ -17,6 +19,22 @@ use crate::proxy::upstream::Origin;
 
 /// Number of consecutive failed checks that make an engine unhealthy.
 const FAILED_CHECKS_MAX: u32 = 2;
+
+/// A removed engine is checked for this long after its removal, and after a request last waited for it.
+const AWAITED_FOR: Duration = Duration::from_secs(3);
+
+/// Why a check failed, in words.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum CheckFailure {
+    /// The engine answered with an error. It may serve all the same.
+    Status(String),
+    /// The engine didn't answer in time. It may serve all the same.
+    Late(String),
+    /// The engine accepts no connections.
+    Down(String),
+    /// The engine has answered nothing for so long that its open requests are given up.
+    Frozen(String),
+}
 
 /// Result of an engine's health checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,7 +56,24 @@ pub(crate) struct Engine {
     pub origin: Origin,
     /// The key of requests that the router sends with a key of its own.
     pub key: EngineKey,
+    /// The key of requests that load and unload adapters.
+    pub admin_key: EngineKey,
+    /// A hash of the URL, which is part of the ids of responses that the engine stores.
+    pub tag: u64,
     health: AtomicU8,
+    /// Why it is unhealthy.
+    failure: Mutex<Option<CheckFailure>>,
+    /// It makes progress, although it is unhealthy.
+    serves: AtomicBool,
+    /// When a request last waited for it after its removal.
+    awaited: Mutex<Option<Instant>>,
+    /// See [`Engine::fingerprint`].
+    fingerprint: AtomicU64,
+    run_outdated: AtomicBool,
+    default_usage: AtomicBool,
+    /// Its limit by its agent's load reports; 0 if it is unknown.
+    reported_max_len: AtomicU32,
+    agent_counts_tokens: AtomicBool,
     failed_checks: AtomicU32,
     /// The engine is paused or asleep, by the router's own checks.
     paused: AtomicBool,
@@ -82,9 +117,21 @@ impl Engine {
         let trimmed = url.trim_end_matches('/');
         let uri: http::Uri = trimmed.parse().ok()?;
         let parts = uri.into_parts();
+        let path = parts.path_and_query.as_ref().map_or("", |path| path.path());
+        let hash = Sha256::digest(trimmed).into_iter().take(8);
         Some(Self {
             url: trimmed.to_string(),
-            origin: Origin::new(parts.scheme?, parts.authority?)?,
+            origin: Origin::with_path(parts.scheme?, parts.authority?, path)?,
+            admin_key: key.clone(),
+            tag: hash.fold(0, |number, byte| number << 8 | u64::from(byte)),
+            failure: Mutex::new(None),
+            serves: AtomicBool::new(false),
+            awaited: Mutex::new(None),
+            fingerprint: AtomicU64::new(0),
+            run_outdated: AtomicBool::new(true),
+            default_usage: AtomicBool::new(false),
+            reported_max_len: AtomicU32::new(0),
+            agent_counts_tokens: AtomicBool::new(false),
             key,
             health: AtomicU8::new(Health::Unknown as u8),
             failed_checks: AtomicU32::new(0),
@@ -111,6 +158,10 @@ impl Engine {
 
     /// Marks the engine unhealthy until a check passes, because it refused a request's connection.
     pub(crate) fn mark_unreachable(&self) {
+        if !self.is_frozen() {
+            *self.failure.lock() = Some(CheckFailure::Down("it refused a request's connection".into()));
+        }
+        self.run_outdated.store(true, Ordering::Release);
         self.health.store(Health::Unhealthy as u8, Ordering::Release);
         self.check_now();
     }
@@ -119,6 +170,110 @@ impl Engine {
     pub(crate) fn check_now(&self) {
         self.models_outdated.store(true, Ordering::Release);
         self.recheck.notify_one();
+    }
+
+    /// Reads all properties again, because the engine has restarted.
+    pub(crate) fn restarted(&self) {
+        self.run_outdated.store(true, Ordering::Release);
+        self.check_now();
+    }
+
+    /// Whether the properties of its run have to be read again. The caller does that.
+    pub(crate) fn take_run_outdated(&self) -> bool {
+        self.run_outdated.swap(false, Ordering::AcqRel)
+    }
+
+    /// Why it is unhealthy.
+    pub(crate) fn check_failure(&self) -> Option<String> {
+        let stuck = || "/health says that its scheduler doesn't answer".to_owned();
+        match self.failure.lock().clone() {
+            Some(
+                CheckFailure::Status(why)
+                | CheckFailure::Late(why)
+                | CheckFailure::Down(why)
+                | CheckFailure::Frozen(why),
+            ) => Some(why),
+            None => self.stuck.load(Ordering::Relaxed).then(stuck),
+        }
+    }
+
+    /// Whether a request to it would get no response.
+    pub(crate) fn is_down(&self) -> bool {
+        matches!(
+            *self.failure.lock(),
+            Some(CheckFailure::Down(_) | CheckFailure::Frozen(_))
+        )
+    }
+
+    /// Whether its open requests are given up.
+    pub(crate) fn is_frozen(&self) -> bool {
+        matches!(*self.failure.lock(), Some(CheckFailure::Frozen(_)))
+    }
+
+    /// Whether it passes its checks, or makes progress all the same.
+    pub(crate) fn serves(&self) -> bool {
+        match self.health() {
+            Health::Healthy => true,
+            Health::Unhealthy => self.serves.load(Ordering::Relaxed) && !self.is_down(),
+            Health::Unknown => false,
+        }
+    }
+
+    /// Records whether an unhealthy engine makes progress.
+    pub(crate) fn set_serves(&self, serves: bool) {
+        self.serves.store(serves, Ordering::Relaxed);
+    }
+
+    /// Keeps its checks running for a while after its removal.
+    pub(crate) fn set_awaited(&self) {
+        *self.awaited.lock() = Some(Instant::now());
+    }
+
+    /// Whether a request may still wait for it.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.awaited.lock().is_some_and(|at| at.elapsed() < AWAITED_FOR)
+    }
+
+    /// Equal for engines that make the same tokens of prompts; `None` if it is unknown.
+    pub(crate) fn fingerprint(&self) -> Option<u64> {
+        Some(self.fingerprint.load(Ordering::Acquire)).filter(|fingerprint| *fingerprint != 0)
+    }
+
+    /// Records the fingerprint, 0 for an unknown one. Returns whether it changed.
+    pub(crate) fn set_fingerprint(&self, fingerprint: u64) -> bool {
+        self.fingerprint.swap(fingerprint, Ordering::AcqRel) != fingerprint
+    }
+
+    /// Whether its streams have a usage event unless the client declines it.
+    pub(crate) fn has_default_usage(&self) -> bool {
+        self.default_usage.load(Ordering::Relaxed)
+    }
+
+    /// See [`Engine::has_default_usage`].
+    pub(crate) fn set_default_usage(&self, has: bool) {
+        self.default_usage.store(has, Ordering::Relaxed);
+    }
+
+    /// Longest prompt plus output in tokens. A router without the engine's key knows it from the agent.
+    pub(crate) fn max_model_len(&self) -> Option<u32> {
+        let reported = Some(self.reported_max_len.load(Ordering::Relaxed)).filter(|max| *max > 0);
+        self.served().and_then(|served| served.max_model_len).or(reported)
+    }
+
+    /// Records what its agent reports. Returns whether the limit changed.
+    pub(crate) fn report_run(&self, max_model_len: u32, counts_tokens: bool) -> bool {
+        self.agent_counts_tokens.store(counts_tokens, Ordering::Relaxed);
+        self.reported_max_len.swap(max_model_len, Ordering::Relaxed) != max_model_len
+    }
+
+    /// Whether the load reports of its agent have its token counters.
+    pub(crate) fn agent_counts_tokens(&self) -> bool {
+        self.agent_counts_tokens.load(Ordering::Relaxed)
+    }
+
+    /// Its own name of its model.
+    pub(crate) fn model(&self) -> Option<String> {
+        self.served()?.models.first().cloned()
     }
 
     /// Waits for [`Engine::check_now`].
@@ -192,18 +347,26 @@ impl Engine {
     }
 
     /// Records the result of a check. Returns whether the engine's health changed.
-    pub(crate) fn record_check(&self, passed: bool) -> bool {
-        let before = self.health();
-        if passed {
-            self.failed_checks.store(0, Ordering::Relaxed);
-            self.health.store(Health::Healthy as u8, Ordering::Release);
-        } else {
-            self.models_outdated.store(true, Ordering::Release);
-            if self.failed_checks.fetch_add(1, Ordering::Relaxed) + 1 >= FAILED_CHECKS_MAX {
-                self.health.store(Health::Unhealthy as u8, Ordering::Release);
+    pub(crate) fn record_check(&self, result: Result<(), CheckFailure>) -> bool {
+        let before = (self.health(), self.is_down());
+        match result {
+            Ok(()) => {
+                self.failed_checks.store(0, Ordering::Relaxed);
+                *self.failure.lock() = None;
+                self.health.store(Health::Healthy as u8, Ordering::Release);
+            }
+            Err(failure) => {
+                self.models_outdated.store(true, Ordering::Release);
+                self.run_outdated.store(true, Ordering::Release);
+                // A late check has taken as long as two others.
+                let is_late = matches!(failure, CheckFailure::Late(_) | CheckFailure::Frozen(_));
+                if self.failed_checks.fetch_add(1, Ordering::Relaxed) + 1 >= FAILED_CHECKS_MAX || is_late {
+                    *self.failure.lock() = Some(failure);
+                    self.health.store(Health::Unhealthy as u8, Ordering::Release);
+                }
             }
         }
-        before != self.health()
+        before != (self.health(), self.is_down())
     }
 }
 
@@ -229,14 +392,22 @@ impl Engines {
         if let Some(found) = self.by_url.get(url) {
             return Some((Arc::clone(&found), false));
         }
-        let added = Arc::new(Engine::new(url, self.keys.of(url))?);
+        let mut added = Engine::new(url, self.keys.of(url))?;
+        added.admin_key = self.keys.admin_of(url);
+        let added = Arc::new(added);
         self.by_url.insert(url.to_string(), Arc::clone(&added));
         Some((added, true))
     }
 
     /// Removes the engines for which `keep` returns `false`. Their check loops end.
     pub(crate) fn retain(&self, keep: impl Fn(&str) -> bool) {
-        self.by_url.retain(|url, _| keep(url));
+        self.by_url.retain(|url, engine| {
+            let is_kept = keep(url);
+            if !is_kept {
+                engine.set_awaited();
+            }
+            is_kept
+        });
     }
 
     /// Whether this engine is still known.
@@ -257,17 +428,17 @@ mod tests {
         assert_eq!(engine.health(), Health::Unknown);
         engine.mark_unreachable();
         assert_eq!(engine.health(), Health::Unhealthy);
-        engine.record_check(true);
+        engine.record_check(Ok(()));
         assert_eq!(engine.health(), Health::Healthy);
     }
 
     #[test]
     fn second_failed_check_makes_engine_unhealthy() {
         let engine = Engine::new("http://127.0.0.1:1", EngineKey::default()).unwrap();
-        engine.record_check(true);
-        engine.record_check(false);
+        engine.record_check(Ok(()));
+        engine.record_check(Err(CheckFailure::Status(String::new())));
         assert_eq!(engine.health(), Health::Healthy);
-        engine.record_check(false);
+        engine.record_check(Err(CheckFailure::Status(String::new())));
         assert_eq!(engine.health(), Health::Unhealthy);
     }
 
@@ -276,7 +447,7 @@ mod tests {
         let engine = Engine::new("http://127.0.0.1:1", EngineKey::default()).unwrap();
         assert!(engine.set_served(Served::default()));
         assert!(!engine.models_are_outdated());
-        engine.record_check(false);
+        engine.record_check(Err(CheckFailure::Status(String::new())));
         assert!(engine.models_are_outdated());
         assert!(!engine.set_served(Served::default()), "nothing changed");
     }

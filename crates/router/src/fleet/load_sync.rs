@@ -12,7 +12,9 @@ use cairn_net::security::Credentials;
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
 use cairn_proto::v1;
 use cairn_proto::v1::soft_client::SoftClient;
-use cairn_routing::{LoadReport, Micros, RemoteReservation, RouterFrame, RouterName, SpeculativePrefix, ViewState};
+use cairn_routing::{
+    Counters, LoadReport, Micros, RemoteReservation, RouterFrame, RouterName, SpeculativePrefix, ViewState,
+};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -45,6 +47,8 @@ pub(crate) struct LoadSync {
     metrics: Metrics,
     /// Sent with the next frame.
     reuse_reports: Mutex<Vec<v1::Reused>>,
+    /// Sent with the next frame.
+    notes: Mutex<Option<v1::RouterNotes>>,
     frame_wanted: Notify,
 }
 
@@ -56,6 +60,7 @@ impl LoadSync {
             routing,
             metrics,
             reuse_reports: Mutex::default(),
+            notes: Mutex::default(),
             frame_wanted: Notify::new(),
         }
     }
@@ -77,6 +82,12 @@ impl LoadSync {
     /// Like [`LoadSync::report_reuse`], without waiting for the next change of a reservation.
     pub(crate) fn report_at_once(&self, report: v1::Reused) {
         self.report_reuse(report);
+        self.frame_wanted.notify_one();
+    }
+
+    /// Tells the index and the other routers this router's findings and adapters.
+    pub(crate) fn send_notes(&self, notes: v1::RouterNotes) {
+        *self.notes.lock() = Some(notes);
         self.frame_wanted.notify_one();
     }
 
@@ -128,7 +139,7 @@ impl LoadSync {
             repeat |= !frame.prefixes.is_empty();
             let reuse_reports = std::mem::take(&mut *self.reuse_reports.lock());
             let message = v1::SoftFrames {
-                frames: std::iter::once(v1::soft_frame::Frame::Router(to_proto(frame)))
+                frames: std::iter::once(v1::soft_frame::Frame::Router(to_proto(frame, self.notes.lock().take())))
                     .chain(reuse_reports.into_iter().map(v1::soft_frame::Frame::Reused))
                     .map(|frame| v1::SoftFrame { frame: Some(frame) })
                     .collect(),
@@ -169,8 +180,24 @@ impl LoadSink for LoadSync {
                         age: Micros::from_ms(u64::from(load.age_ms)),
                     };
                     routing.on_load_report(now, worker, &report);
+                    routing.on_adapter_slots(worker, load.adapter_slots, &load.running_adapters);
+                    if let Some(tokens) = load.processed_tokens {
+                        let kv_usage = load.kv_usage;
+                        routing.on_counters(now, worker, Counters { tokens, kv_usage }, report.age);
+                    }
+                    if engine.report_run(load.max_model_len, load.processed_tokens.is_some()) {
+                        engine.check_now();
+                        self.cluster.rebuild();
+                    }
                 }
-                Some(v1::soft_frame::Frame::Router(frame)) => {
+                Some(v1::soft_frame::Frame::Router(mut frame)) => {
+                    if frame
+                        .notes
+                        .take()
+                        .is_some_and(|notes| self.cluster.memory.merge(notes.adapters))
+                    {
+                        self.cluster.rebuild();
+                    }
                     routing.on_router_frame(now, &from_proto(frame));
                 }
                 Some(v1::soft_frame::Frame::Reused(_)) | None => {}
@@ -214,8 +241,9 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
     }
 }
 
-fn to_proto(frame: RouterFrame) -> v1::RouterFrame {
+fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFrame {
     v1::RouterFrame {
+        notes,
         router: frame.router.0,
         boot: frame.boot,
         n: frame.n,

@@ -1,5 +1,7 @@
 //! A pool and its workers.
 
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use cairn_blocks::{BlockSize, ChunkRule};
@@ -12,6 +14,7 @@ use crate::fleet::engines::Engine;
 pub(crate) const UNKNOWN_POOL: &str = "";
 
 /// Workers that serve one model.
+#[derive(Clone)]
 pub(crate) struct Pool {
     /// Its name, which is part of every block key.
     pub name: String,
@@ -19,7 +22,7 @@ pub(crate) struct Pool {
     pub models: Vec<String>,
     /// Canonical block size.
     pub block_size: BlockSize,
-    /// Longest prompt plus output in tokens.
+    /// Longest prompt plus output that any of its engines accepts, in tokens.
     pub max_model_len: Option<u32>,
     /// Directory or repository of the model, from the engines.
     pub model_root: Option<String>,
@@ -35,6 +38,10 @@ pub(crate) struct Pool {
     pub chunk_rules: Vec<ChunkRule>,
     /// Whether some of its engines can read cached blocks of others.
     pub shares_blocks: bool,
+    /// Names its tokenizer: equal for all engines of a pool that make the same tokens of prompts.
+    pub variant: u64,
+    /// If its engines differ in that, a pool for each group of equal ones, the largest first. See [`variants_of`].
+    pub variants: Vec<Arc<Pool>>,
 }
 
 /// One rank of an engine.
@@ -64,8 +71,8 @@ impl Worker {
         format!("{}#{}", self.engine.url, self.spec.rank)
     }
 
-    /// Whether requests to an endpoint reach this rank. vLLM's `/v1/responses` ignores the rank's header, so any rank of the
-    /// engine may serve them.
+    /// Whether requests to an endpoint reach this rank. Older versions of vLLM ignore the rank's header at `/v1/responses`, so
+    /// any rank of the engine may serve them.
     pub(crate) fn is_addressed_at(&self, endpoint: Endpoint) -> bool {
         self.spec.ranks < 2 || self.spec.engine_type() != EngineType::Vllm || endpoint != Endpoint::Responses
     }
@@ -81,14 +88,100 @@ impl Worker {
     }
 }
 
+/// The groups of a pool's engines that make the same tokens of prompts, each as a pool.
+pub(crate) fn variants_of(pool: &Arc<Pool>) -> &[Arc<Pool>] {
+    match &pool.variants[..] {
+        [] => std::slice::from_ref(pool),
+        several => several,
+    }
+}
+
 impl Pool {
+    /// A pool without workers.
+    pub(crate) fn new(name: String) -> Self {
+        Self {
+            name,
+            models: Vec::new(),
+            block_size: BlockSize::DEFAULT,
+            max_model_len: None,
+            model_root: None,
+            policy: String::new(),
+            workers: Vec::new(),
+            engine_types: Vec::new(),
+            prefill_type: None,
+            chunk_rules: Vec::new(),
+            shares_blocks: false,
+            variant: 0,
+            variants: Vec::new(),
+        }
+    }
+
     /// Computes the fields that depend on all workers. Called once all are added.
     pub(crate) fn complete(&mut self) {
         self.workers.sort_unstable_by_key(|worker| worker.id);
-        for served in self.workers.iter().filter_map(|worker| worker.engine.served()) {
-            self.max_model_len = self.max_model_len.or(served.max_model_len);
-            self.model_root = self.model_root.take().or_else(|| served.root.clone());
+        let mut groups: BTreeMap<Option<u64>, Vec<Worker>> = BTreeMap::new();
+        for worker in &self.workers {
+            groups
+                .entry(worker.engine.fingerprint())
+                .or_default()
+                .push(worker.clone());
         }
+        let unknown = groups.remove(&None).unwrap_or_default();
+        let mut groups: Vec<_> = groups.into_iter().collect();
+        groups.sort_by_key(|(_, workers)| std::cmp::Reverse(workers.len()));
+        self.describe_workers(groups.first().and_then(|(fingerprint, _)| *fingerprint));
+        if groups.len() < 2 {
+            return;
+        }
+        // Engines that don't say how they make tokens are assumed to be like most others.
+        groups[0].1.extend(unknown);
+        let variant = |(fingerprint, mut workers): (Option<u64>, Vec<Worker>)| {
+            workers.sort_unstable_by_key(|worker| worker.id);
+            let mut variant = Self {
+                workers,
+                ..self.clone()
+            };
+            variant.describe_workers(fingerprint);
+            variant.prefill_type = self.prefill_type;
+            Arc::new(variant)
+        };
+        self.variants = groups.into_iter().map(variant).collect();
+    }
+
+    /// Whether a worker belongs to it.
+    pub(crate) fn has(&self, worker: WorkerId) -> bool {
+        self.workers.binary_search_by_key(&worker, |own| own.id).is_ok()
+    }
+
+    /// What the engines say now replaces what the index has collected from their earlier runs.
+    fn describe_workers(&mut self, fingerprint: Option<u64>) {
+        let mut hasher = DefaultHasher::new();
+        (&self.name, fingerprint).hash(&mut hasher);
+        self.variant = hasher.finish();
+        let served: Vec<_> = self
+            .workers
+            .iter()
+            .filter_map(|worker| worker.engine.served())
+            .collect();
+        if !served.is_empty() && served.len() == self.workers.len() {
+            self.models
+                .retain(|name| served.iter().any(|served| served.models.contains(name)));
+        }
+        for name in served.iter().flat_map(|served| &served.models) {
+            if !self.models.contains(name) {
+                self.models.push(name.clone());
+            }
+        }
+        self.model_root = served
+            .iter()
+            .find_map(|served| served.root.clone())
+            .or(self.model_root.take());
+        let limits: Option<Vec<u32>> = self
+            .workers
+            .iter()
+            .map(|worker| worker.engine.max_model_len())
+            .collect();
+        self.max_model_len = limits.and_then(|limits| limits.into_iter().max());
         self.engine_types = self.workers.iter().map(|worker| worker.spec.engine_type()).collect();
         self.engine_types.sort_unstable();
         self.engine_types.dedup();

@@ -13,7 +13,8 @@ use crate::config::Config;
 use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::engines::Health;
-use crate::fleet::pool::{Pool, Worker};
+use crate::fleet::health_checks::CheckTimes;
+use crate::fleet::pool::{Pool, Worker, variants_of};
 use crate::pipeline::choose::policies::pool_policy;
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::proxy::split::decode_serves_whole;
@@ -31,8 +32,8 @@ const FILE: &str = "engines.commands";
 /// Largest accepted registry file; 10,000 workers take a few MB.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
-/// Name and incarnation of each worker's event source at the last rebuild.
-type Incarnations = BTreeMap<WorkerId, (String, u64)>;
+/// The registration of each worker at the last rebuild.
+type Incarnations = BTreeMap<WorkerId, Worker>;
 
 /// The parts that follow the registry.
 pub(crate) struct Followers {
@@ -65,6 +66,7 @@ pub(crate) async fn sync(parts: Arc<Followers>, last_registry: Registry) {
         rebuild(&parts, registry, &mut incarnations, &mut tasks);
         load_tokenizers(&parts, &mut tasks);
         verify_tokenizers(&parts, &mut tasks);
+        parts.cluster.memory.save();
         if view.applied() > 0 && saved.is_none_or(|(saved, at)| saved != version && at.elapsed() >= SAVE_INTERVAL) {
             save(&parts, &current);
             saved = Some((version, Instant::now()));
@@ -78,14 +80,14 @@ pub(crate) async fn sync(parts: Arc<Followers>, last_registry: Registry) {
 fn rebuild(parts: &Followers, registry: &Registry, incarnations: &mut Incarnations, tasks: &mut JoinSet<()>) {
     let (config, cluster) = (&parts.config, &parts.cluster);
     let (fleet, added) = cluster.build_fleet(registry, config);
+    parts.tokenizers.follow(fleet.pools.iter().flat_map(variants_of));
     // Both change under one lock, so that the fleet has every worker that the routing core has just chosen.
     let mut routing = parts.routing.lock();
     update_routing(parts, &mut routing, &fleet, incarnations);
     cluster.set_fleet(fleet);
     drop(routing);
-    let interval = Duration::from_millis(config.health_check_interval_ms);
     for engine in added {
-        tasks.spawn(cluster.check_engine(engine, parts.upstream.clone(), interval));
+        tasks.spawn(cluster.check_engine(engine, parts.upstream.clone(), CheckTimes::of(config)));
     }
 }
 
@@ -95,7 +97,7 @@ fn update_routing(parts: &Followers, routing: &mut Routing, fleet: &Fleet, incar
     let is_same = |worker: &Worker| {
         incarnations
             .get(&worker.id)
-            .is_none_or(|(source, _)| *source == worker.source)
+            .is_none_or(|before| before.source == worker.source)
     };
     let removed: Vec<WorkerId> = routing
         .workers()
@@ -112,9 +114,14 @@ fn update_routing(parts: &Followers, routing: &mut Routing, fleet: &Fleet, incar
             routing.forget_cache(worker.id);
         }
         routing.set_worker(now, facts(pool, worker));
-        let before = incarnations.insert(worker.id, (worker.source.clone(), worker.incarnation));
-        if before.is_some_and(|(_, before)| before != worker.incarnation) {
+        let Some(before) = incarnations.insert(worker.id, worker.clone()) else {
+            continue;
+        };
+        if before.incarnation != worker.incarnation {
             routing.forget_cache(worker.id);
+            worker.engine.restarted();
+        } else if before.spec.adapters != worker.spec.adapters {
+            worker.engine.check_now();
         }
     }
     for pool in &fleet.pools {
@@ -133,19 +140,24 @@ fn update_routing(parts: &Followers, routing: &mut Routing, fleet: &Fleet, incar
     }
 }
 
-fn facts(pool: &Pool, worker: &Worker) -> WorkerFacts {
+fn facts(pool: &Arc<Pool>, worker: &Worker) -> WorkerFacts {
     let spec = &worker.spec;
     WorkerFacts {
         role: spec.role,
         decode_serves_whole: decode_serves_whole(spec.engine_type()),
-        healthy: worker.engine.health() != Health::Unhealthy,
+        healthy: !worker.engine.is_down(),
+        fails_checks: worker.engine.health() == Health::Unhealthy,
+        variant: variants_of(pool)
+            .iter()
+            .find(|variant| variant.has(worker.id))
+            .map_or(0, |own| own.variant),
         asleep: worker.engine.is_asleep(),
         draining: worker.draining,
         sync_state: worker.sync_state,
         adapters: worker.adapters.clone(),
         max_num_seqs: spec.max_num_seqs,
         capacity_tokens: spec.capacity_blocks.saturating_mul(u64::from(spec.engine_block_size)),
-        max_model_len: pool.max_model_len.unwrap_or(0),
+        max_model_len: worker.engine.max_model_len().unwrap_or(0),
         max_in_flight: 0,
         engine_block_tokens: spec.engine_block_size,
         ..WorkerFacts::new(worker.id, &pool.name)
@@ -156,8 +168,8 @@ fn facts(pool: &Pool, worker: &Worker) -> WorkerFacts {
 fn load_tokenizers(parts: &Followers, tasks: &mut JoinSet<()>) {
     let config = &parts.config;
     let fleet = parts.cluster.fleet();
-    for pool in fleet.pools.iter().filter(|pool| pool.is_known()) {
-        let tokenizer = parts.tokenizers.of(&pool.name);
+    for pool in fleet.pools.iter().filter(|pool| pool.is_known()).flat_map(variants_of) {
+        let tokenizer = parts.tokenizers.of(pool);
         let pool_config = config.pool.iter().find(|own| own.name == pool.name);
         let own = pool_config
             .map(|own| own.tokenizer.as_str())
@@ -167,13 +179,15 @@ fn load_tokenizers(parts: &Followers, tasks: &mut JoinSet<()>) {
         if !tokenizer.load_is_due(&sources) {
             continue;
         }
-        let pool_config = pool_config.cloned().unwrap_or_default();
+        let (pool_config, cluster) = (pool_config.cloned().unwrap_or_default(), parts.cluster.clone());
         tasks.spawn(async move {
             let (directory, root, models) = sources;
             let load = move || tokenizer.load(&directory, root.as_deref(), &models, &pool_config);
             if tokio::task::spawn_blocking(load).await.is_err() {
                 tracing::error!("loading a tokenizer panicked");
             }
+            // It is compared with the engines next.
+            cluster.rebuild();
         });
     }
 }
@@ -181,13 +195,17 @@ fn load_tokenizers(parts: &Followers, tasks: &mut JoinSet<()>) {
 /// Starts comparing tokenizers with their engines, once for each tokenizer.
 fn verify_tokenizers(parts: &Arc<Followers>, tasks: &mut JoinSet<()>) {
     let fleet = parts.cluster.fleet();
-    for pool in fleet.pools.iter().filter(|pool| pool.is_known()) {
-        let tokenizer = parts.tokenizers.of(&pool.name);
+    for pool in fleet.pools.iter().filter(|pool| pool.is_known()).flat_map(variants_of) {
+        let tokenizer = parts.tokenizers.of(pool);
         if tokenizer.get().is_none() || !tokenizer.verification_is_due(&pool.engine_types) {
             continue;
         }
         let (parts, pool) = (Arc::clone(parts), Arc::clone(pool));
-        tasks.spawn(async move { parts.tokenizers.verify(&pool).await });
+        tasks.spawn(async move {
+            if parts.tokenizers.verify(&pool).await {
+                parts.cluster.rebuild();
+            }
+        });
     }
 }
 

@@ -5,13 +5,15 @@ use std::sync::Arc;
 
 use cairn_index::{EngineType, WorkerId};
 
-use crate::fleet::pool::{Pool, Worker};
+use crate::fleet::pool::{Pool, Worker, variants_of};
 
 /// The pool and the adapter for a request.
 #[derive(Clone, Copy)]
 pub(crate) struct Target<'a> {
     /// The workers that serve the model.
     pub pool: &'a Arc<Pool>,
+    /// Further pools whose engines know the name.
+    pub others: &'a [Arc<Pool>],
     /// The adapter; `None` for the base model.
     pub adapter: Option<&'a str>,
     /// Workers of the pool whose engines don't know the name.
@@ -25,6 +27,7 @@ impl<'a> Target<'a> {
     pub(crate) fn base(pool: &'a Arc<Pool>) -> Self {
         Self {
             pool,
+            others: &[],
             adapter: None,
             unsuitable: &[],
             is_pool_name: false,
@@ -37,6 +40,23 @@ impl<'a> Target<'a> {
             is_pool_name: true,
             ..Self::base(pool)
         }
+    }
+
+    /// All its pools.
+    pub(crate) fn pools(&self) -> impl Iterator<Item = &'a Arc<Pool>> + use<'a> {
+        std::iter::once(self.pool).chain(self.others)
+    }
+
+    /// The groups of its engines that make the same tokens of prompts. Each costs the time of tokenizing, so further ones get
+    /// requests by their load alone.
+    pub(crate) fn variants(&self) -> impl Iterator<Item = &'a Arc<Pool>> + use<'a> {
+        const VARIANTS_MAX: usize = 4;
+        self.pools().flat_map(variants_of).take(VARIANTS_MAX)
+    }
+
+    /// Longest prompt plus output that any of its engines accepts, in tokens.
+    pub(crate) fn max_model_len(&self) -> Option<u32> {
+        self.pools().try_fold(0, |max, pool| Some(pool.max_model_len?.max(max)))
     }
 
     /// The name for the engine of `worker`. `None`: the one in the request.

@@ -63,6 +63,18 @@ async fn dispatch(
     let endpoint = match route {
         Route::Engine(endpoint) => Some(endpoint),
         Route::Invocations => None,
+        // Without tenants, clients send the engines' key themselves.
+        Route::Administration if front.config.tenant.is_empty() => Some(Endpoint::Other),
+        Route::Administration => {
+            let message =
+                "this path administers an engine, which tenants may not do; operators send it to the engine itself";
+            return response::error(&ApiError::new(
+                StatusCode::FORBIDDEN,
+                "permission_error",
+                "operators_only",
+                message,
+            ));
+        }
         Route::AllEngines | Route::Own | Route::WrongMethod | Route::Unknown => {
             return serve_other(front, route, &parts, body, peer).await;
         }
@@ -70,6 +82,7 @@ async fn dispatch(
     let request_id = request_id(&mut parts.headers);
     let debug = endpoints::wants_debug_headers(&front.operator, &parts.headers, peer);
     add_forwarded_for(&mut parts.headers, peer.ip());
+    let uri = parts.uri.clone();
     let head = RequestHead {
         received,
         endpoint,
@@ -82,7 +95,7 @@ async fn dispatch(
     let served = pin!(forward(front, head, body, &mut exchange)).instrument(span).await;
     served.unwrap_or_else(|error| {
         front.proxy.tracker.reject(&mut exchange, endpoint, &error);
-        let mut response = response::error(&error);
+        let mut response = response::error_at(uri.path(), &error);
         let headers = response.headers_mut();
         headers.insert(REQUEST_ID, exchange.request_id);
         if front.admission.is_draining() {
@@ -123,12 +136,15 @@ async fn serve_other(
     const TEXT: &str = "text/plain; charset=utf-8";
     let path = parts.uri.path();
     let wrong_method = |message: String| {
-        response::error(&ApiError::new(
-            StatusCode::METHOD_NOT_ALLOWED,
-            "invalid_request_error",
-            "method_not_allowed",
-            message,
-        ))
+        response::error_at(
+            path,
+            &ApiError::new(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "invalid_request_error",
+                "method_not_allowed",
+                message,
+            ),
+        )
     };
     if route == Route::WrongMethod {
         return wrong_method(format!("use POST on {path}"));

@@ -65,7 +65,16 @@ pub(crate) fn json(status: StatusCode, body: impl Into<Bytes>) -> Response<Respo
 
 /// An error response.
 pub(crate) fn error(error: &ApiError) -> Response<ResponseBody> {
-    let mut response = json(error.status, error.json());
+    error_at("", error)
+}
+
+/// An error response in the format that clients of `path` expect.
+pub(crate) fn error_at(path: &str, error: &ApiError) -> Response<ResponseBody> {
+    let body = match path.starts_with("/v1/messages") {
+        true => error.anthropic_json(),
+        false => error.json(),
+    };
+    let mut response = json(error.status, body);
     if let Some(seconds) = error.retry_after {
         response
             .headers_mut()

@@ -13,6 +13,8 @@ pub(crate) enum Route {
     Invocations,
     /// It is sent to all engines of a pool.
     AllEngines,
+    /// It changes or shows the state of one engine. Tenants can't send it.
+    Administration,
     /// The router answers it.
     Own,
     /// The path accepts `POST` only.
@@ -50,9 +52,27 @@ const ADAPTERS: [&str; 4] = [
     "/unload_lora_adapter",
 ];
 
-/// The route of a request.
+/// Starts of the paths under `/v1/` that administer an engine.
+const ADMINISTRATION: [&str; 5] = [
+    "/v1/fault_tolerance",
+    "/v1/loads",
+    "/v1/set_lora",
+    "/v1/merge_lora_weights",
+    "/v1/unmerge_lora_weights",
+];
+
+/// The route of a request. Engines decode its path, so the router does too.
 pub(crate) fn route(method: &Method, path: &str) -> Route {
+    let path = &*percent_encoding::percent_decode_str(path).decode_utf8_lossy();
     let route = match path {
+        // A proxy before the engine might resolve these.
+        _ if path.contains("/..")
+            || path.contains("/./")
+            || path.contains("//") && !path.starts_with("/v1/models/") =>
+        {
+            return Route::Unknown;
+        }
+        _ if ADMINISTRATION.iter().any(|start| path.starts_with(start)) => return Route::Administration,
         "/invocations" => Route::Invocations,
         "/v1/models" => return Route::Own,
         _ if path.starts_with("/v1/models/") => return Route::Own,
@@ -93,6 +113,10 @@ mod tests {
         check(Method::GET, "/tokenizer_info", Route::Engine(Endpoint::Other));
         check(Method::POST, "/v1/load_lora_adapter", Route::AllEngines);
         check(Method::GET, "/v1/models/a/b", Route::Own);
+        check(Method::POST, "/v1/%6coad_lora_adapter", Route::AllEngines);
+        check(Method::POST, "/v1/chat/%63ompletions", Route::Engine(Endpoint::Chat));
+        check(Method::POST, "/v1/fault_tolerance%2Fapply", Route::Administration);
+        check(Method::POST, "/v1/%2e%2e/sleep", Route::Unknown);
         // Paths that change an engine's state aren't for clients.
         for path in ["/sleep", "/pause", "/flush_cache", "/metrics", "/"] {
             check(Method::POST, path, Route::Unknown);

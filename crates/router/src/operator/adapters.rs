@@ -1,30 +1,40 @@
-//! Loads and unloads adapters on all engines of a pool. Only operators may do so.
+//! Loads and unloads adapters on all engines of a pool, and loads them again on engines that lack them. Only operators may
+//! do so.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cairn_index::EngineType;
-use http::{HeaderMap, Response, StatusCode, Uri};
+use cairn_proto::v1::KeptAdapter;
+use futures::StreamExt;
+use http::{Response, StatusCode, Uri, header};
 use hyper::body::Incoming;
 use serde::Deserialize;
 use serde_json::json;
 
 use crate::error::ApiError;
 use crate::fleet::Fleet;
-use crate::fleet::engines::Engine;
+use crate::fleet::engines::{Engine, Health};
+use crate::fleet::own_requests::{self, NoResponse};
 use crate::fleet::pool::Pool;
 use crate::front::response::{self, ResponseBody};
 use crate::operator::Operator;
-use crate::operator::endpoints;
+use crate::operator::{endpoints, findings};
 use crate::pipeline::send::engine_request::EngineRequest;
-use crate::proxy::forward;
 use crate::proxy::upstream::Upstream;
 
 /// Maximum time for one engine to load an adapter.
 const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Time between two looks for engines that lack an adapter.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time before an engine that failed to load an adapter is asked again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// Number of engines that load an adapter at once.
+const ENGINES_AT_ONCE: usize = 32;
 
 /// The fields that both engine types have.
 #[derive(Deserialize)]
@@ -60,30 +70,46 @@ async fn serve_operator(
         .at("lora_name")
     })?;
     let fleet = operator.cluster.fleet();
-    let unload = uri.path().contains("unload");
+    let unload = percent_encoding::percent_decode_str(uri.path())
+        .decode_utf8_lossy()
+        .contains("unload");
     let pool = pool_of(
         &fleet,
         uri.query().unwrap_or_default(),
         unload.then_some(&request.lora_name),
     )?;
-    // One request for each engine, not for each of its ranks.
-    let engines: BTreeMap<&str, &Arc<Engine>> = pool
-        .workers
-        .iter()
-        .map(|worker| (worker.engine.url.as_str(), &worker.engine))
-        .collect();
+    let keep = |body: &[u8]| {
+        let is_kept = operator.cluster.memory.set_adapter(KeptAdapter {
+            pool: pool.name.clone(),
+            name: request.lora_name.clone(),
+            request: String::from_utf8_lossy(body).into_owned(),
+            at_ms: crate::runtime::now_ms(),
+        });
+        operator.load_sync.send_notes(findings::notes(operator));
+        operator.cluster.rebuild();
+        is_kept
+    };
+    if unload {
+        // First, so that no router loads it again.
+        keep(b"");
+    }
+    let engines = engines_of(pool);
     let sent = engines
         .values()
         .map(|engine| send(&operator.upstream, engine, unload, held.bytes.clone()));
     let results = futures::future::join_all(sent).await;
     let failed = results.iter().filter(|result| result.is_err()).count();
+    let is_kept = !unload && failed < results.len() && keep(&held.bytes);
     let rows: Vec<_> = engines
         .keys()
         .zip(&results)
         .map(|(url, result)| json!({"engine": url, "ok": result.is_ok(), "problem": result.as_ref().err()}))
         .collect();
     if failed == 0 {
-        return Ok(response::json(StatusCode::OK, json!({"engines": rows}).to_string()));
+        return Ok(response::json(
+            StatusCode::OK,
+            json!({"engines": rows, "kept_loaded": is_kept}).to_string(),
+        ));
     }
     let message = format!(
         "{failed} of {} engines failed; correct the cause and repeat the request",
@@ -92,6 +118,56 @@ async fn serve_operator(
     let error = json!({"error": {"message": message, "type": "upstream_error", "param": null, "code": "engine_failed"},
         "engines": rows});
     Ok(response::json(StatusCode::BAD_GATEWAY, error.to_string()))
+}
+
+/// The engines of a pool by URL, each once for all its ranks.
+fn engines_of(pool: &Pool) -> BTreeMap<&str, &Arc<Engine>> {
+    let workers = pool.workers.iter();
+    workers
+        .map(|worker| (worker.engine.url.as_str(), &worker.engine))
+        .collect()
+}
+
+/// Loads the operators' adapters on engines that lack them, for as long as the router runs.
+pub(crate) async fn keep_loaded(operator: Arc<Operator>) {
+    let failures = &operator.recent.adapter_failures;
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let (fleet, mut missing) = (operator.cluster.fleet(), BTreeMap::new());
+        for adapter in operator
+            .cluster
+            .memory
+            .adapters()
+            .into_iter()
+            .filter(|kept| !kept.request.is_empty())
+        {
+            let pool = fleet.pools.iter().find(|pool| pool.name == adapter.pool);
+            for (url, engine) in pool.map(|pool| engines_of(pool)).unwrap_or_default() {
+                let is_listed = engine.served().is_none_or(|served| served.has(&adapter.name));
+                if !is_listed && engine.health() == Health::Healthy && !engine.is_asleep() {
+                    let request = Bytes::from(adapter.request.clone());
+                    missing.insert((url.to_owned(), adapter.name.clone()), (Arc::clone(engine), request));
+                }
+            }
+        }
+        failures.lock().retain(|key, _| missing.contains_key(key));
+        missing.retain(|key, (engine, _)| {
+            !engine.models_are_outdated()
+                && failures
+                    .lock()
+                    .get(key)
+                    .is_none_or(|(at, _)| at.elapsed() > RETRY_INTERVAL)
+        });
+        let upstream = &operator.upstream;
+        let load = |(key, (engine, request)): (_, (Arc<Engine>, Bytes))| async move {
+            if let Err(why) = send(upstream, &engine, false, request).await {
+                failures.lock().insert(key, (Instant::now(), why));
+            }
+        };
+        futures::stream::iter(missing)
+            .for_each_concurrent(ENGINES_AT_ONCE, load)
+            .await;
+    }
 }
 
 /// The pool in the query, the only one, or the one that has the adapter to unload.
@@ -115,22 +191,28 @@ async fn send(upstream: &Upstream, engine: &Engine, unload: bool, body: Bytes) -
         (EngineType::Sglang, false) => "/load_lora_adapter",
         (EngineType::Sglang, true) => "/unload_lora_adapter",
     };
-    let request = EngineRequest::own(engine, path, body);
-    let sent = tokio::time::timeout(TIMEOUT, forward::send(upstream, request, &HeaderMap::new())).await;
+    let mut request = EngineRequest::own(engine, path, body);
+    let is_sglang = engine.engine_type() == EngineType::Sglang;
+    if let Some(key) = engine.admin_key.header().filter(|_| is_sglang) {
+        request.set.insert(header::AUTHORIZATION, key);
+    }
+    let sent = own_requests::send(upstream, request, TIMEOUT).await;
     // The next check reads the engine's adapters, so that requests can use them.
     engine.check_now();
     match sent {
-        Ok(Ok(response)) if response.head.status.is_success() => Ok(()),
-        Ok(Ok(response)) if response.head.status == StatusCode::NOT_FOUND && !unload => Err(
+        Ok((status, _)) if status.is_success() => Ok(()),
+        Ok((status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _)) if is_sglang => Err(format!(
+            "status {}: start SGLang with --admin-api-key, and give the router that key in `engine_admin_key_file`",
+            status.as_u16()
+        )),
+        Ok((StatusCode::NOT_FOUND, _)) if !unload => Err(
             "status 404: the engine doesn't load adapters at run time; for vLLM, set VLLM_ALLOW_RUNTIME_LORA_UPDATING=1"
                 .into(),
         ),
-        Ok(Ok(response)) => {
-            let said = response.first.unwrap_or_default();
+        Ok((status, said)) => {
             let said: String = String::from_utf8_lossy(&said).chars().take(500).collect();
-            Err(format!("status {}: {said}", response.head.status.as_u16()))
+            Err(format!("status {}: {said}", status.as_u16()))
         }
-        Ok(Err(error)) => Err(error.reason().to_string()),
-        Err(_) => Err(format!("no response within {} s", TIMEOUT.as_secs())),
+        Err(NoResponse::Silence(why) | NoResponse::Refusal(why)) => Err(why),
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cairn_index::{IndexState, Reach};
@@ -12,16 +13,17 @@ use serde_json::{Value, json};
 use crate::body::Endpoint;
 use crate::error::ApiError;
 use crate::fleet::engines::Health;
+use crate::fleet::pool::{Pool, variants_of};
 use crate::fleet::store_check::StoreCheck;
 use crate::front::response::{self, ResponseBody};
 use crate::operator::Operator;
-use crate::operator::console;
 use crate::operator::readiness::ready;
+use crate::operator::{console, findings};
 use crate::pipeline::choose::decisions::DecisionFilter;
-use crate::pipeline::choose::explain::{KeySummary, explain};
+use crate::pipeline::choose::explain::{Misses, explain};
 use crate::pipeline::choose::policies::pool_policy;
 use crate::pipeline::prepare::{ExplainOptions, RequestHead, policy_by_name};
-use crate::tokenize::Degraded;
+use crate::tokenize::{Degraded, PoolTokenizer};
 
 /// Requests debug headers in the response.
 const DEBUG_HEADER: HeaderName = HeaderName::from_static("x-cairn-debug");
@@ -113,6 +115,7 @@ pub(crate) fn metrics(operator: &Operator, parts: &http::request::Parts, peer: S
 /// Updates the gauges that are only computed for a scrape.
 pub(crate) fn update_gauges(operator: &Operator) {
     let metrics = &operator.metrics;
+    findings::count(operator);
     metrics
         .ready
         .set(i64::from(ready(&operator.admission, &operator.cluster).is_ok()));
@@ -159,7 +162,7 @@ fn decisions(operator: &Operator, query: &str) -> Result<Value, ApiError> {
     let found = if summary {
         decisions.summaries(&fleet, &filter, limit)
     } else {
-        decisions.find(cluster.view(), &fleet, &filter, limit)
+        decisions.find(&fleet, &filter, limit)
     };
     Ok(json!({ "decisions": found }))
 }
@@ -184,7 +187,7 @@ async fn explain_request(
     let prepared = operator.preparer.prepare(head, held, &options, None).await?;
     let (record, request) = (operator.chooser.explain(&prepared)?, &prepared.routing);
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
-    let mut value = explain(view, &fleet, &KeySummary::new(view, request), &record);
+    let mut value = explain(&fleet, &Misses::new(view, &fleet, request, &record), &record);
     value["degraded"] = json!(request.degraded.map(Degraded::as_str));
     value["applied_index"] = json!(view.applied());
     value["view_age_ms"] = json!(view.age_ms());
@@ -246,9 +249,11 @@ pub(crate) fn status(operator: &Operator) -> Value {
             let breaker = routing
                 .breaker(now, worker.id)
                 .map(|state| format!("{state:?}").to_lowercase());
+            let condition = routing.condition(now, worker.id);
             let ineligible_reason = match (health, worker.draining, breaker.as_deref()) {
                 _ if worker.engine.refuses_key() && !pool.is_known() => Some("api key missing"),
                 ("healthy", false, _) if worker.engine.is_asleep() => Some("asleep"),
+                ("healthy", false, _) if condition.stalled.is_some() => Some("stalled"),
                 ("healthy", false, Some("open")) => Some("breaker open"),
                 ("healthy", false, _) => None,
                 ("healthy", true, _) => Some("draining"),
@@ -266,6 +271,9 @@ pub(crate) fn status(operator: &Operator) -> Value {
                 "applied_seq": applied_seqs.get(&worker.source),
                 "role": format!("{:?}", worker.spec.role).to_lowercase(),
                 "health": health,
+                "health_check_failure": worker.engine.check_failure(),
+                "slowdown": condition.slowdown,
+                "max_model_len": worker.engine.max_model_len(),
                 "draining": worker.draining,
                 "claim": worker.sync_state.as_str(),
                 "incarnation": worker.incarnation,
@@ -286,16 +294,36 @@ pub(crate) fn status(operator: &Operator) -> Value {
         .iter()
         .map(|pool| {
             let policy = pool_policy(&operator.config, pool);
-            let tokenizer = operator.preparer.tokenizers.of(&pool.name);
+            let tokenizers = variants_of(pool)
+                .iter()
+                .map(|of| (operator.preparer.tokenizers.of(of), of));
+            let tokenizers: Vec<_> = tokenizers.collect();
+            let status = |(tokenizer, of): &(Arc<PoolTokenizer>, &Arc<Pool>)| match tokenizers.len() {
+                1 => tokenizer.status(&of.engine_types),
+                _ => format!(
+                    "for {} workers: {}",
+                    of.workers.len(),
+                    tokenizer.status(&of.engine_types)
+                ),
+            };
+            let mut differing = Vec::new();
+            for kind in tokenizers
+                .iter()
+                .flat_map(|(tokenizer, of)| tokenizer.differing(&of.engine_types))
+            {
+                if !differing.contains(&kind) {
+                    differing.push(kind);
+                }
+            }
             json!({
                 "pool": pool.name,
                 "models": pool.models,
                 "block_size": pool.block_size.tokens(),
                 "max_model_len": pool.max_model_len,
                 "policy": policy.map_or_else(|error| error, |policy| policy.name().to_string()),
-                "tokenizer": tokenizer.status(&pool.engine_types),
-                "tokenizer_loaded": tokenizer.is_loaded(),
-                "tokens_differ": tokenizer.differing(&pool.engine_types),
+                "tokenizer": tokenizers.iter().map(status).collect::<Vec<_>>().join(". "),
+                "tokenizer_loaded": tokenizers.iter().all(|(tokenizer, _)| tokenizer.is_loaded()),
+                "tokens_differ": differing,
             })
         })
         .collect();
@@ -312,6 +340,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
             "digest": format!("{digest:016x}"),
             "age_ms": view.age_ms(),
         },
+        "findings": findings::to_json(operator),
         "pools": pools,
         "workers": workers,
         "stores": stores(&view.index(), operator.cluster.store_check()),

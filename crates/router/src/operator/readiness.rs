@@ -16,7 +16,7 @@ pub(crate) fn ready(admission: &Admission, cluster: &Cluster) -> Result<(), Stri
     if fleet.workers().next().is_none() {
         return Err("no engine is known yet".into());
     }
-    let serves = |(pool, worker): (&Arc<Pool>, &Worker)| pool.is_known() && worker.engine.health() == Health::Healthy;
+    let serves = |(pool, worker): (&Arc<Pool>, &Worker)| pool.is_known() && worker.engine.serves();
     if !fleet.workers().any(serves) {
         if fleet.workers().any(|(_, worker)| worker.engine.refuses_key()) {
             return Err("the engines require an API key; set `engine_api_key_file`".into());

@@ -2,11 +2,12 @@
 
 mod events;
 
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 use bytes::Bytes;
 use serde_json::Value;
 
+pub(crate) use crate::runtime::now_ms;
 pub(crate) use events::Events;
 
 /// The memory of a router.
@@ -14,14 +15,12 @@ pub(crate) use events::Events;
 pub(crate) struct Recent {
     /// Changes of the fleet.
     pub events: Events,
+    /// All responses and failed ones since the start, at each of the last seconds.
+    pub responses: parking_lot::Mutex<std::collections::VecDeque<(u64, u64)>>,
+    /// Why adapters couldn't be loaded again, by the engine's URL and the adapter's name, with the time of the attempt.
+    pub adapter_failures: parking_lot::Mutex<std::collections::BTreeMap<(String, String), (Instant, String)>>,
     /// The page of workers, and when it was made.
     pub fleet_page: parking_lot::Mutex<Option<(Instant, Bytes)>>,
     /// The members of the index, and when they were read.
     pub members: tokio::sync::Mutex<Option<(Instant, Value)>>,
-}
-
-/// Milliseconds since the Unix epoch.
-pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

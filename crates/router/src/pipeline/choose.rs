@@ -7,21 +7,22 @@ pub(crate) mod policies;
 pub(crate) mod routing_core;
 
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
-use cairn_index::WorkerId;
-use cairn_routing::{Attempts, CandidateTerms, Choice, DecisionRecord, Failure, KeySource, PolicyConfig, Retry};
+use cairn_index::{WorkerId, WorkerOverlap};
+use cairn_routing::{Attempts, CandidateTerms, Choice, DecisionRecord, Failure, KeySource, PolicyConfig, Retry, Spare};
 
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
+use crate::fleet::pool::Worker;
 use crate::metrics::{Metrics, PolicyLabel, Reason, TierLabel};
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::track::Exchange;
 use crate::tokenize::Degraded;
 use decisions::{PastDecision, RecentDecisions};
-use explain::KeySummary;
+use explain::Misses;
 use kv_source::KvSource;
 use routing_core::{Decision, Reservation, RoutingCore};
 
@@ -76,11 +77,12 @@ impl Chooser {
             .in_scope(|| routing.overlap(self.cluster.view()));
         let excluded = excluded(request, attempts);
         let facts = routing.facts(&excluded);
-        let source = KvSource::find(&routing.pool, request.parsed.endpoint, &overlaps);
-        let mut decision = match &source {
-            None => self.routing.decide(started, &facts, overlaps.as_slice())?,
-            Some(source) => self.routing.decide(started, &facts, &source.reuse(&overlaps))?,
+        let source = kv_source(request, &overlaps);
+        let decided = match &source {
+            None => self.routing.decide(started, &facts, overlaps.as_slice()),
+            Some(source) => self.routing.decide(started, &facts, &source.reuse(&overlaps)),
         };
+        let mut decision = decided.map_err(|error| error.of_pool(&routing.pool.name))?;
         let choice = &decision.choice;
         if fleet.worker(choice.prefill_worker()).is_none() || fleet.worker(choice.answering_worker()).is_none() {
             // The worker joined during the decision.
@@ -104,16 +106,14 @@ impl Chooser {
     pub(crate) fn explain(&self, request: &Prepared) -> Result<DecisionRecord, ApiError> {
         let routing = &request.routing;
         let (overlaps, facts) = (routing.overlap(self.cluster.view()), routing.facts(&routing.unsuitable));
-        Ok(
-            match KvSource::find(&routing.pool, request.parsed.endpoint, &overlaps) {
-                None => self.routing.explain(&facts, overlaps.as_slice())?,
-                Some(source) => self.routing.explain(&facts, &source.reuse(&overlaps))?,
-            },
-        )
+        Ok(match kv_source(request, &overlaps) {
+            None => self.routing.explain(&facts, overlaps.as_slice())?,
+            Some(source) => self.routing.explain(&facts, &source.reuse(&overlaps))?,
+        })
     }
 
     /// Ends an attempt that failed at `worker`. Excludes that worker, or all ranks of its engine if they would fail too.
-    pub(crate) fn failed(&self, chosen: &mut Chosen, worker: WorkerId, failure: Failure, attempts: &mut Attempts) {
+    pub(crate) fn failed(&self, chosen: &Chosen, worker: WorkerId, failure: Failure, attempts: &mut Attempts) {
         chosen.reservation.finish(failure.ending(), Some(worker));
         attempts.excluded.push(worker);
         let Some((_, worker)) = chosen.fleet.worker(worker) else {
@@ -131,22 +131,36 @@ impl Chooser {
                 attempts.excluded.extend(ranks);
             }
             Failure::Broken => engine.check_now(),
-            Failure::Overloaded { .. } => {}
+            Failure::TooLong => {
+                let is_short = |other: &Worker| other.engine.max_model_len() <= engine.max_model_len();
+                let workers = chosen.fleet.workers().map(|(_, other)| other);
+                attempts
+                    .excluded
+                    .extend(workers.filter(|other| is_short(other)).map(|other| other.id));
+            }
+            Failure::Overloaded { .. } | Failure::Stalled => {}
         }
+    }
+
+    /// The best worker that is left for a request, apart from `except`.
+    pub(crate) fn spare(&self, request: &Prepared, attempts: &Attempts, except: Option<WorkerId>) -> Option<Spare> {
+        let mut excluded = excluded(request, attempts);
+        excluded.extend(except);
+        self.routing
+            .lock()
+            .spare(self.routing.now(), &request.routing.facts(&excluded))
     }
 
     /// Whether a request gets another attempt after [`Chooser::failed`].
     pub(crate) fn retries(&self, request: &Prepared, failure: Failure, attempts: &mut Attempts) -> bool {
-        let excluded = excluded(request, attempts);
-        let facts = request.routing.facts(&excluded);
-        if !self.routing.lock().has_worker_for(self.routing.now(), &facts) {
+        let Some(spare) = self.spare(request, attempts, None) else {
             return false;
-        }
-        let retry = self.routing.retry(attempts, failure);
-        let reason = match retry {
-            Retry::FromBudget => failure.as_str(),
-            Retry::NoBudget => "no_budget",
-            Retry::Free | Retry::LimitReached => return retry.is_granted(),
+        };
+        let retry = self.routing.retry(attempts, failure, spare);
+        let reason = match (retry, failure) {
+            (Retry::FromBudget, _) | (Retry::Free, Failure::Overloaded { .. } | Failure::Stalled) => failure.as_str(),
+            (Retry::NoBudget, _) => "no_budget",
+            (Retry::Free | Retry::LimitReached, _) => return retry.is_granted(),
         };
         self.metrics.retries.get_or_create(&Reason { reason }).inc();
         retry.is_granted()
@@ -203,22 +217,25 @@ impl Chooser {
         if tracing::enabled!(target: "cairn::trace", tracing::Level::INFO) {
             record_candidates(fleet, &record);
         }
-        let at_ms = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .map_or(0, |d| d.as_millis());
         self.decisions.push(PastDecision {
             request_id: exchange.request_id.clone(),
             trace: exchange.trace,
-            at_ms: u64::try_from(at_ms).unwrap_or(u64::MAX),
+            at_ms: crate::runtime::now_ms(),
             endpoint: prepared.parsed.endpoint.label(),
             degraded: request.degraded.map(Degraded::as_str),
             applied: view.applied(),
             took_us: u64::try_from(decision.took.as_micros()).unwrap_or(u64::MAX),
             shadow: decision.shadow.map(|shadow| shadow.worker),
-            keys: KeySummary::new(view, request),
+            misses: Misses::new(view, fleet, request, &record),
             record,
         });
     }
+}
+
+/// The engine from which others can read blocks of the request. Blocks of one variant are of no use to another.
+fn kv_source<'a>(request: &'a Prepared, overlaps: &[WorkerOverlap]) -> Option<KvSource<'a>> {
+    let routing = &request.routing;
+    KvSource::find(&routing.pool, request.parsed.endpoint, overlaps).filter(|_| routing.variants.is_empty())
 }
 
 /// The workers that must not get a request's next attempt.

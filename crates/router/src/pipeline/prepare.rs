@@ -4,6 +4,7 @@
 mod prompts;
 pub(crate) mod routing_request;
 mod split_rules;
+pub(crate) mod stored_responses;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,6 +21,7 @@ use crate::config::Config;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
+use crate::fleet::pool::Pool;
 use crate::fleet::target::Target;
 use crate::metrics::savings::Account;
 use crate::metrics::{Metrics, Reason};
@@ -28,6 +30,7 @@ use crate::pipeline::choose::policies;
 use crate::pipeline::prepare::prompts::Prompts;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::split_rules::can_split;
+use crate::pipeline::prepare::stored_responses::StoredResponse;
 use crate::pipeline::track::journal::Journal;
 use crate::tokenize::pools::Tokenizers;
 use crate::tokenize::too_long;
@@ -92,6 +95,8 @@ pub(crate) struct Parsed {
     pub model: Option<String>,
     /// `model` in the body.
     pub model_in_body: Option<String>,
+    /// The stored response that it names.
+    pub stored: Option<StoredResponse>,
     /// Whether the client requested a stream.
     pub streamed: bool,
     /// Whether the engine reuses cached blocks for it.
@@ -102,6 +107,32 @@ pub(crate) struct Parsed {
     pub of_tenant: bool,
     /// Counts what the cache saves; `None` if the request is only explained.
     pub account: Option<Arc<Account>>,
+}
+
+impl Parsed {
+    /// The pools and the adapter that it is for.
+    pub(crate) fn target<'a>(&self, fleet: &'a Fleet) -> Result<Target<'a>, ApiError> {
+        match (&self.model, self.stored, fleet.pools.split_first()) {
+            // A request for a stored response names no model.
+            (None, Some(_), Some((first, others))) => Ok(Target {
+                others,
+                ..Target::base(first)
+            }),
+            (model, ..) => target_of(fleet, model.as_deref()),
+        }
+    }
+
+    /// Says which workers a request can go to.
+    fn restrict(&self, request: &mut RoutingRequest, target: &Target<'_>) {
+        request.other_pools = target.others.iter().map(|pool| pool.name.clone()).collect();
+        target.unsuitable.clone_into(&mut request.unsuitable);
+        let workers = || target.pools().flat_map(|pool| &pool.workers);
+        let tag = self.stored.and_then(|stored| stored.engine);
+        if let Some(tag) = tag.filter(|tag| workers().any(|worker| worker.engine.tag == *tag)) {
+            let others = workers().filter(|worker| worker.engine.tag != tag);
+            request.unsuitable.extend(others.map(|worker| worker.id));
+        }
+    }
 }
 
 /// The stage that prepares requests.
@@ -136,10 +167,9 @@ impl Preparer {
     /// Brings a request up to date with the current fleet, and returns that fleet.
     pub(crate) async fn refresh(&self, request: &mut Prepared, journal: &mut Journal) -> Result<Arc<Fleet>, ApiError> {
         let fleet = self.cluster.fleet();
-        let target = target_of(&fleet, request.parsed.model.as_deref())?;
-        if request.routing.fits(&fleet, target.pool) {
-            request.routing.pool = Arc::clone(target.pool);
-            target.unsuitable.clone_into(&mut request.routing.unsuitable);
+        let target = request.parsed.target(&fleet)?;
+        if request.routing.follow(&fleet, &target) {
+            request.parsed.restrict(&mut request.routing, &target);
         } else {
             let options = ExplainOptions::default();
             // Boxed, because few requests need it and every request's future would have to hold it.
@@ -162,37 +192,81 @@ impl Preparer {
         if let Some(journal) = &mut journal {
             journal.endpoint(endpoint);
         }
-        let target = target_of(fleet, model.as_deref())?;
-        let pool = target.pool;
-        let account = journal.map(|journal| {
+        let mut parsed = Parsed {
+            endpoint,
+            model,
+            model_in_body: fields.model.take(),
+            stored: stored_responses::named(endpoint, head.uri.path(), body),
+            streamed: fields.stream,
+            uses_cache: !fields.computes_whole_prompt,
+            salt,
+            of_tenant: tenant.is_some(),
+            account: None,
+        };
+        let target = parsed.target(fleet)?;
+        let mut variants = target.variants();
+        let pool = variants.next().unwrap_or(target.pool);
+        parsed.account = journal.map(|journal| {
             let account = self.metrics.savings.account(&pool.name, self.tenants.name(tenant));
             let engine_type = pool.engine_types.first().map(|kind| kind.as_str());
-            journal.target(model.as_deref(), &account, engine_type);
+            journal.target(parsed.model.as_deref(), &account, engine_type);
             account
         });
-        let policy = options.policy.or(selected_policy(&self.config, &head.headers)?);
+        let reading = Reading {
+            fleet,
+            target,
+            body,
+            parsed: &parsed,
+            policy: options.policy.or(selected_policy(&self.config, &head.headers)?),
+            token_ids: options.token_ids,
+        };
+        let mut request = self.read_prompts(&reading, pool, &mut fields).await?;
+        if let Some(degraded) = request.degraded {
+            let reason = degraded.as_str();
+            self.metrics.tokenize_degraded.get_or_create(&Reason { reason }).inc();
+        }
+        for variant in variants {
+            let (_, mut fields, _) = parse(head, body)?;
+            request
+                .variants
+                .push(Box::pin(self.read_prompts(&reading, variant, &mut fields)).await?);
+        }
+        request.affinity = affinity(&head.headers, &fields)?;
+        parsed.restrict(&mut request, &target);
+        Ok((parsed, request))
+    }
+
+    /// Computes the keys of a request's prompts for the engines of `pool`.
+    async fn read_prompts(
+        &self,
+        reading: &Reading<'_>,
+        pool: &Arc<Pool>,
+        fields: &mut Fields<'_>,
+    ) -> Result<RoutingRequest, ApiError> {
+        let Reading {
+            target, parsed, policy, ..
+        } = *reading;
         let needs_text = policies::read_text(&self.config, pool, policy);
-        let converted = |chat| prompts::chat_for(&self.tokenizers, pool, endpoint, body, chat);
+        let converted = |chat| prompts::chat_for(&self.tokenizers, pool, parsed.endpoint, reading.body, chat);
         fields.chat = fields.chat.take().map(converted);
-        let tokenizing = prompts::tokenize(&self.tokenizers, &self.metrics, pool, &mut fields, needs_text);
+        let max = target.max_model_len();
+        let tokenizing = prompts::tokenize(&self.tokenizers, &self.metrics, pool, fields, max, needs_text);
         let Prompts { tokens, text, count } = tokenizing.await?;
-        if let Some(max) = pool.max_model_len
+        if let Some(max) = max
             && !fields.truncates
             && let Some(longest) = tokens.prompts.iter().map(Vec::len).max()
             && longest >= max as usize
         {
             return Err(too_long(max, &longest.to_string()));
         }
-        if let Some(degraded) = tokens.degraded {
-            let reason = degraded.as_str();
-            self.metrics.tokenize_degraded.get_or_create(&Reason { reason }).inc();
-        }
-        let token_ids = options.token_ids.then(|| tokens.prompts.clone());
+        let token_ids = reading.token_ids.then(|| tokens.prompts.clone());
         let adapter = target.adapter.or_else(|| pool.adapter(fields.adapter.as_deref()?));
         if !pool.chunk_rules.is_empty() && adapter.is_none() {
-            self.cluster.store_check().offer(&pool.name, &salt, &tokens.prompts);
+            self.cluster
+                .store_check()
+                .offer(&pool.name, &parsed.salt, &tokens.prompts);
         }
-        let mut request = RoutingRequest::new(fleet, pool, adapter.unwrap_or_default(), &salt, tokens);
+        let mut request = RoutingRequest::new(reading.fleet, pool, adapter.unwrap_or_default(), &parsed.salt, tokens);
         if fields.computes_whole_prompt {
             // Nothing is reused, wherever the request goes.
             request.keys.clear();
@@ -202,32 +276,39 @@ impl Preparer {
         if let Some(text) = text {
             request.text = text.into_bytes();
         }
-        request.affinity = affinity(&head.headers, &fields)?;
         request.token_ids = token_ids;
         request.max_tokens = fields.max_tokens;
+        request.streamed = fields.stream;
         request.policy = policy;
-        request.unsuitable = target.unsuitable.to_vec();
-        let splits = |prefill| can_split(prefill, endpoint, &fields, count);
+        let splits = |prefill| can_split(prefill, parsed.endpoint, fields, count);
         request.may_split = self.config.disaggregation && pool.prefill_type.is_some_and(splits);
-        let parsed = Parsed {
-            endpoint,
-            model,
-            model_in_body: fields.model,
-            streamed: fields.stream,
-            uses_cache: !fields.computes_whole_prompt,
-            salt,
-            of_tenant: tenant.is_some(),
-            account,
-        };
-        Ok((parsed, request))
+        Ok(request)
     }
+}
+
+/// What the keys of a request depend on, for all variants of its engines.
+#[derive(Clone, Copy)]
+struct Reading<'a> {
+    fleet: &'a Fleet,
+    target: Target<'a>,
+    body: &'a ScannedBody,
+    parsed: &'a Parsed,
+    policy: Option<&'static str>,
+    /// Whether to keep the token ids.
+    token_ids: bool,
+}
+
+/// Whether an engine might read a body as a JSON object. Python's parser also accepts UTF-16, UTF-32 and `NaN`.
+fn may_be_json(body: &[u8]) -> bool {
+    let is_skipped = |byte: &u8| byte.is_ascii_whitespace() || [0, 0xef, 0xbb, 0xbf, 0xfe, 0xff].contains(byte);
+    body.iter().find(|byte| !is_skipped(byte)) == Some(&b'{')
 }
 
 /// Validates a body. A compressed one gets an error that says so.
 fn scan(head: &RequestHead, bytes: &Bytes) -> Result<ScannedBody, ApiError> {
     let headers = &head.headers;
-    if head.endpoint == Some(Endpoint::Other) {
-        // It may have any format, and the engine checks it.
+    // It may have any format, and the engine checks it. But the router must be able to remove members of an object.
+    if head.endpoint == Some(Endpoint::Other) && !may_be_json(bytes) {
         return Ok(ScannedBody::new(bytes.clone()).unwrap_or_else(|_| ScannedBody::opaque(bytes.clone())));
     }
     ScannedBody::new(bytes.clone()).map_err(|error| {
@@ -287,6 +368,10 @@ pub(crate) fn target_of<'a>(fleet: &'a Fleet, model: Option<&str>) -> Result<Tar
         pool.filter(|_| name == ANY_MODEL).map(Target::pool)
     };
     fleet.model(name).or_else(only_pool).ok_or_else(|| {
+        if let Some(pool) = fleet.known.get(name) {
+            let message = "no engine serves this model at the moment; retry the request";
+            return ApiError::unavailable("no_engine", message).of_pool(pool);
+        }
         if fleet.has_unknown() || fleet.pools.is_empty() {
             return ApiError::unavailable(
                 "starting",

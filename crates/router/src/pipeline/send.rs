@@ -13,11 +13,11 @@ use crate::body::{EditPlan, Edited, Endpoint, edit};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::pool::Worker;
-use crate::pipeline::prepare::{Prepared, target_of};
+use crate::pipeline::prepare::{Prepared, stored_responses};
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::sse::StreamFormat;
 use engine_request::EngineRequest;
-use headers::{API_KEY, DATA_PARALLEL_RANK};
+use headers::{API_KEY, DATA_PARALLEL_RANK, OVERRIDE_ID};
 
 /// One attempt to serve a request.
 pub(crate) struct Attempt<'a> {
@@ -44,11 +44,25 @@ impl Attempt<'_> {
         // Outside of the endpoints that the router reads, only vLLM's have a salt. SGLang's reject unknown fields.
         let has_salt = parsed.endpoint != Endpoint::Other || worker.engine.engine_type() == EngineType::Vllm;
         let replaces_salt = parsed.of_tenant && has_salt;
+        let mut extra = self.rank_at(worker);
+        let has_own_id = || {
+            self.request
+                .body
+                .members()
+                .iter()
+                .any(|member| member.key == "request_id")
+        };
+        if parsed.endpoint == Endpoint::Responses && (parsed.of_tenant || !has_own_id()) {
+            extra.push(("request_id", stored_responses::new_id(&worker.engine)));
+        }
+        let is_sglang = worker.engine.engine_type() == EngineType::Sglang;
         EditPlan {
+            has_default_usage: worker.engine.has_default_usage(),
+            removes_ids: parsed.of_tenant && (is_sglang || parsed.endpoint == Endpoint::Responses),
             cache_salt: replaces_salt.then(|| parsed.salt.clone()),
             model: self.model_at(worker),
             request_usage: StreamFormat::of(parsed.endpoint) == StreamFormat::Chunks && parsed.streamed,
-            extra: self.rank_at(worker),
+            extra,
             ..EditPlan::default()
         }
     }
@@ -71,7 +85,12 @@ impl Attempt<'_> {
         }
         let in_body = self.request.parsed.model_in_body.as_deref();
         let requested = self.request.parsed.model.as_deref();
-        let name = target_of(self.fleet, requested).ok().and_then(|to| to.name_at(worker));
+        let name = self
+            .request
+            .parsed
+            .target(self.fleet)
+            .ok()
+            .and_then(|to| to.name_at(worker));
         let name = name.as_deref().or(requested);
         name.filter(|name| Some(*name) != in_body).map(str::to_owned)
     }
@@ -109,7 +128,7 @@ impl Attempt<'_> {
         }
         if self.request.parsed.of_tenant {
             // The client's key identified the tenant; it isn't the engine's.
-            remove.extend([header::AUTHORIZATION, API_KEY]);
+            remove.extend([header::AUTHORIZATION, API_KEY, OVERRIDE_ID]);
             set.extend(worker.engine.key.header().map(|key| (header::AUTHORIZATION, key)));
         }
         if worker.spec.ranks > 1 {

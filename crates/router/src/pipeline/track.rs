@@ -3,6 +3,7 @@
 pub(crate) mod cache_feedback;
 pub(crate) mod first_output;
 pub(crate) mod journal;
+pub(crate) mod opening;
 pub(crate) mod response;
 pub(crate) mod slow_requests;
 pub(crate) mod sse;
@@ -20,7 +21,7 @@ use crate::fleet::load_sync::LoadSync;
 use crate::fleet::pool::Worker;
 use crate::fleet::view::View;
 use crate::metrics::history::History;
-use crate::metrics::{Metrics, Reason, RequestLabels, status_class};
+use crate::metrics::{Metrics, PoolLabel, Reason, RequestLabels, status_class};
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::track::journal::{Arrival, Ended, Journal, Slow, Wanted};
@@ -92,6 +93,9 @@ impl Tracker {
             error: Some(error.code),
             ..Ended::default()
         });
+        if let Some(pool) = error.pool.as_deref() {
+            self.metrics.no_engine.get_or_create(&PoolLabel::of(pool)).inc();
+        }
         let reason = error.code;
         self.metrics.rejected.get_or_create(&Reason { reason }).inc();
         self.count_response(endpoint.map_or("invocations", Endpoint::label), error.status);
@@ -99,6 +103,10 @@ impl Tracker {
 
     fn count_response(&self, endpoint: &'static str, status: StatusCode) {
         self.history.count_response(status);
+        self.metrics.answered.inc();
+        if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
+            self.metrics.failed.inc();
+        }
         let status = status_class(status);
         self.metrics.requests.inc(&RequestLabels { endpoint, status });
     }

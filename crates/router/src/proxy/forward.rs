@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use cairn_index::WorkerId;
 use cairn_routing::{BodyEnd, Ending, Failure, Micros};
-use http::{HeaderMap, Request, Response, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Body;
 
@@ -11,8 +11,16 @@ use crate::fleet::pool::Worker;
 use crate::front::read_body::ReadError;
 use crate::pipeline::send::engine_request::EngineRequest;
 use crate::pipeline::send::headers::{forwarded, strip_response};
+use crate::pipeline::track::opening::{Opening, opening};
+use crate::pipeline::track::response::is_event_stream;
 use crate::proxy::upload::Upload;
 use crate::proxy::upstream::{EngineBody, RequestBody, Upstream, UpstreamError, error_chain};
+
+/// Announcements and comments are held back for at most this time, which covers a stall, and up to these sizes. Later, the
+/// client needs them as a sign of life.
+const HELD_FOR: std::time::Duration = std::time::Duration::from_secs(5);
+const HELD_BYTES_MAX: usize = 1 << 20;
+const HELD_FRAMES_MAX: usize = 64;
 
 /// What came of a request to an engine.
 pub(crate) type Sent = Result<StartedResponse, UpstreamError>;
@@ -55,6 +63,45 @@ pub(crate) struct StartedResponse {
 }
 
 impl StartedResponse {
+    /// Whether the first bytes contain one of these texts.
+    pub(crate) fn says(&self, texts: &[&str]) -> bool {
+        let first = self.first.as_deref().unwrap_or_default();
+        texts
+            .iter()
+            .any(|text| memchr::memmem::find(first, text.as_bytes()).is_some())
+    }
+
+    /// Holds a stream back until its first output, so that the request can still be retried. A stream that begins with an
+    /// error becomes a response with that error's status.
+    async fn read_opening(&mut self) -> Result<(), UpstreamError> {
+        let mut deadline = None;
+        for _ in 0..HELD_FRAMES_MAX {
+            let Some(held) = &self.first else { break };
+            match opening(held) {
+                Opening::Undecided if held.len() < HELD_BYTES_MAX => {}
+                Opening::Undecided | Opening::Output => break,
+                Opening::Error(status, json) => {
+                    let json = held.slice(json);
+                    self.head.status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+                    self.head.headers.remove(header::CONTENT_LENGTH);
+                    self.head
+                        .headers
+                        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+                    (self.length, self.first) = (Some(json.len() as u64), Some(json));
+                    break;
+                }
+            }
+            let deadline = *deadline.get_or_insert_with(|| tokio::time::Instant::now() + HELD_FOR);
+            // Boxed, because few requests need it and every request's future would have to hold it.
+            match Box::pin(tokio::time::timeout_at(deadline, next_bytes(&mut self.rest))).await {
+                Ok(Ok(Some(more))) => self.first = Some([&held[..], &more].concat().into()),
+                Ok(Err(error)) => return Err(error),
+                Ok(Ok(None)) | Err(_) => break,
+            }
+        }
+        Ok(())
+    }
+
     /// Whether the engine rejected the request without failing: it is invalid, or the engine is overloaded.
     pub(crate) fn is_rejection(&self) -> bool {
         let ending = BodyEnd::Complete.ending(self.head.status.as_u16(), None);
@@ -100,23 +147,27 @@ async fn exchange(upstream: &Upstream, from: EngineRequest, headers: &HeaderMap,
     let (mut head, mut rest) = Response::into_parts(response);
     let length = rest.size_hint().exact();
     strip_response(&mut head.headers);
-    let first = loop {
-        match rest.frame().await {
-            None => break None,
-            Some(Err(error)) => return Err(UpstreamError::Broken(error_chain(&error))),
-            Some(Ok(frame)) => {
-                if let Ok(data) = frame.into_data()
-                    && !data.is_empty()
-                {
-                    break Some(data);
-                }
-            }
-        }
-    };
-    Ok(StartedResponse {
+    let mut response = StartedResponse {
+        first: next_bytes(&mut rest).await?,
         head,
-        first,
         rest,
         length,
-    })
+    };
+    if response.head.status.is_success() && is_event_stream(&response.head.headers) {
+        response.read_opening().await?;
+    } else if response.head.status == StatusCode::BAD_REQUEST && response.says(&["\"message\":\"503: "]) {
+        // SGLang's `/v1/responses` turns every error into status 400.
+        response.head.status = StatusCode::SERVICE_UNAVAILABLE;
+    }
+    Ok(response)
+}
+
+async fn next_bytes(body: &mut EngineBody) -> Result<Option<Bytes>, UpstreamError> {
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| UpstreamError::Broken(error_chain(&error)))?;
+        if let Some(data) = frame.into_data().ok().filter(|data| !data.is_empty()) {
+            return Ok(Some(data));
+        }
+    }
+    Ok(None)
 }

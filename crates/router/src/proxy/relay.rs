@@ -2,9 +2,10 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_routing::BodyEnd;
+use cairn_routing::{BodyEnd, WATCH_INTERVAL};
 use hyper::body::{Body, Frame, SizeHint};
 
 use crate::pipeline::track::response::TrackedResponse;
@@ -14,7 +15,7 @@ use crate::proxy::upstream::{EngineBody, EngineBodyError};
 /// notices.
 #[derive(Debug, thiserror::Error)]
 #[error("the engine's response ended early")]
-pub(crate) struct RelayError(#[source] EngineBodyError);
+pub(crate) struct RelayError(#[source] Option<EngineBodyError>);
 
 /// A response body that is being relayed.
 pub(crate) struct Relay {
@@ -26,9 +27,24 @@ pub(crate) struct Relay {
     pub length: Option<u64>,
     /// Reads all frames.
     pub tracked: TrackedResponse,
+    /// Time of the next look at the engine's progress; `None` until the engine has been awaited.
+    pub watch: Option<Pin<Box<tokio::time::Sleep>>>,
 }
 
 impl Relay {
+    /// Ready if the rest of the response won't come.
+    fn poll_given_up(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let interval = Duration::from_micros(WATCH_INTERVAL.0);
+        let watch = self.watch.get_or_insert_with(|| Box::pin(tokio::time::sleep(interval)));
+        while watch.as_mut().poll(cx).is_ready() {
+            if self.tracked.is_given_up() {
+                return Poll::Ready(());
+            }
+            watch.as_mut().reset(tokio::time::Instant::now() + interval);
+        }
+        Poll::Pending
+    }
+
     fn end(&mut self, end: BodyEnd) -> Bytes {
         self.upstream = None;
         self.tracked.end(end)
@@ -44,7 +60,13 @@ impl Body for Relay {
         while let Some(upstream) = &mut this.upstream {
             let next = match this.first.take() {
                 Some(first) => Some(Ok(Frame::data(first))),
-                None => ready!(Pin::new(upstream).poll_frame(cx)),
+                None => match Pin::new(upstream).poll_frame(cx) {
+                    Poll::Ready(frame) => frame.map(|frame| frame.map_err(Some)),
+                    Poll::Pending => {
+                        ready!(this.poll_given_up(cx));
+                        Some(Err(None))
+                    }
+                },
             };
             let data = match next.map(|frame| frame.map(Frame::into_data)) {
                 Some(Ok(Ok(data))) => this.tracked.chunk(data),

@@ -37,7 +37,7 @@ pub(crate) async fn run(
     metrics: &Metrics,
     (prefill, decode): (WorkerId, WorkerId),
     attempt: &Attempt<'_>,
-    reservation: &mut Reservation,
+    reservation: &Reservation,
 ) -> Result<Outcome, ApiError> {
     let pair = Pair {
         prefill: attempt.worker(prefill)?,

@@ -64,6 +64,7 @@ impl Upstream {
         mut request: Request<RequestBody>,
     ) -> Result<Response<EngineBody>, UpstreamError> {
         request.headers_mut().insert(header::HOST, origin.host().clone());
+        origin.add_path(request.uri_mut());
         let idle = &self.idle[io_threads::current()];
         while let Some(connection) = idle.take(origin) {
             match pin!(connection.exchange(request)).await {

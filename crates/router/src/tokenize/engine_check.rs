@@ -13,9 +13,6 @@ use crate::tokenize::{self, EncodeInput, Kind, PoolTokenizer, Verification, rule
 /// Timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A text whose token ids differ between most tokenizers.
-const TEXT: &str = "Check: naïve façade \u{1f642} 漢字, 12345.678; def f(x):\n\treturn x**2  # it's  spaced\r\n";
-
 /// Samples of each kind of prompt. Their token ids differ between most chat templates, and between engines that render
 /// the same template in different ways.
 fn samples() -> Vec<(Kind, EncodeInput)> {
@@ -61,7 +58,7 @@ fn samples() -> Vec<(Kind, EncodeInput)> {
         ),
     ];
     let text = EncodeInput::Texts {
-        texts: vec![TEXT.to_string()],
+        texts: vec![crate::fleet::properties::SAMPLE_TEXT.to_string()],
         add_special: true,
     };
     let chats = chats.into_iter().map(|(kind, chat)| (kind, EncodeInput::Chat(chat)));
@@ -116,7 +113,7 @@ async fn compare(
     let mut results = [Verification::Unknown; Kind::ALL.len()];
     for (kind, sample) in samples() {
         let own = tokenize::ids(&tokens, &sample, rules_of(&[engine_type]));
-        for question in questions(pool, engine_type, &sample) {
+        for question in questions(pool, engine, &sample) {
             let answer = tokio::time::timeout(TIMEOUT, engine_tokenizer.token_ids(engine, &question))
                 .await
                 .ok()?;

@@ -84,8 +84,8 @@ impl EngineTokenizer {
             return None;
         }
         let engine = any_healthy(pool, None)?;
-        let questions = questions(pool, engine.engine_type(), input);
-        let key = cache_key(&pool.name, &questions);
+        let questions = questions(pool, engine, input);
+        let key = cache_key(pool.variant, &questions);
         if let Some(found) = self.cache.lock().by_input.get(&key) {
             return Some(Tokens {
                 prompts: found.as_ref().clone(),
@@ -198,10 +198,10 @@ pub(crate) fn any_healthy(pool: &Pool, engine_type: Option<EngineType>) -> Optio
     })
 }
 
-fn cache_key(pool: &str, questions: &[Question]) -> u128 {
+fn cache_key(variant: u64, questions: &[Question]) -> u128 {
     use sha2::{Digest, Sha256};
     let mut hash = Sha256::new();
-    hash.update(pool.as_bytes());
+    hash.update(variant.to_le_bytes());
     for body in questions
         .iter()
         .flat_map(|question| [&question.render, &question.tokenize])

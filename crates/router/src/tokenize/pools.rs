@@ -1,5 +1,6 @@
 //! The tokenizers of all pools.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use cairn_tokens::ModelTokens;
@@ -11,9 +12,10 @@ use crate::tokenize::engine_check;
 use crate::tokenize::from_engine::EngineTokenizer;
 use crate::tokenize::{Budget, Degraded, EncodeInput, PoolTokenizer, Tokens, unknown};
 
-/// One tokenizer per pool, and the engines' own where that is missing or wrong.
+/// One tokenizer for each variant of each pool, and the engines' own where that is missing or wrong.
 pub(crate) struct Tokenizers {
-    by_pool: DashMap<String, Arc<PoolTokenizer>>,
+    /// By [`Pool::variant`], with the name of the pool.
+    by_pool: DashMap<u64, (String, Arc<PoolTokenizer>)>,
     engine: EngineTokenizer,
     budget: Budget,
 }
@@ -29,18 +31,31 @@ impl Tokenizers {
     }
 
     /// The tokenizer of a pool, which may not be loaded yet.
-    pub(crate) fn of(&self, pool: &str) -> Arc<PoolTokenizer> {
-        if let Some(found) = self.by_pool.get(pool) {
-            return Arc::clone(&found);
+    pub(crate) fn of(&self, pool: &Pool) -> Arc<PoolTokenizer> {
+        let found = self.by_pool.get(&pool.variant);
+        found.map(|found| Arc::clone(&found.1)).unwrap_or_default()
+    }
+
+    /// Keeps a tokenizer for each of these variants, and no other. A new variant starts with a tokenizer that its pool has.
+    pub(crate) fn follow<'a>(&self, variants: impl Iterator<Item = &'a Arc<Pool>>) {
+        let mut kept = HashSet::new();
+        for pool in variants {
+            if kept.insert(pool.variant) && !self.by_pool.contains_key(&pool.variant) {
+                let mut others = self.by_pool.iter().filter(|entry| entry.0 == pool.name);
+                let inherited = others.find_map(|entry| entry.1.inherited()).unwrap_or_default();
+                drop(others);
+                self.by_pool
+                    .insert(pool.variant, (pool.name.clone(), Arc::new(inherited)));
+            }
         }
-        Arc::clone(&self.by_pool.entry(pool.to_string()).or_default())
+        self.by_pool.retain(|variant, _| kept.contains(variant));
     }
 
     /// All loaded tokenizers with the names of their pools.
     pub(crate) fn loaded(&self) -> Vec<(String, Arc<ModelTokens>)> {
         let loaded = self.by_pool.iter();
         loaded
-            .filter_map(|entry| Some((entry.key().clone(), entry.value().get()?)))
+            .filter_map(|entry| Some((entry.0.clone(), entry.1.get()?)))
             .collect()
     }
 
@@ -51,7 +66,7 @@ impl Tokenizers {
         input: &Arc<EncodeInput>,
         tokens_max: Option<u32>,
     ) -> Result<Tokens, ApiError> {
-        let tokenizer = self.of(&pool.name);
+        let tokenizer = self.of(pool);
         let plan = tokenizer.plan(input, &pool.engine_types);
         // Engines of different types may return different ids, so none of them speaks for the pool.
         if plan.is_none_or(|plan| !plan.doubtful.is_empty()) && pool.engine_types.len() <= 1 {
@@ -70,8 +85,10 @@ impl Tokenizers {
         Ok(tokens)
     }
 
-    /// Compares the pool's tokenizer with one of its engines of each type.
-    pub(crate) async fn verify(&self, pool: &Pool) {
-        engine_check::verify(&self.engine, pool, &self.of(&pool.name)).await;
+    /// Compares the pool's tokenizer with one of its engines of each type. Returns whether it has to be loaded again.
+    pub(crate) async fn verify(&self, pool: &Pool) -> bool {
+        let tokenizer = self.of(pool);
+        engine_check::verify(&self.engine, pool, &tokenizer).await;
+        tokenizer.drop_wrong_inheritance(&pool.engine_types)
     }
 }

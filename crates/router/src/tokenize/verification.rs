@@ -42,6 +42,10 @@ impl Verifications {
         let _ = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, update);
     }
 
+    pub(crate) fn clear(&self) {
+        self.0.store(0, Ordering::Release);
+    }
+
     /// Whether this engine type was compared.
     pub(crate) fn is_known(&self, engine: EngineType) -> bool {
         Kind::ALL

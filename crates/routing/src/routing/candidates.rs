@@ -3,9 +3,10 @@
 use cairn_index::Role;
 
 use super::{Routing, ViewState};
+use crate::adapter_slots::Adapter;
 use crate::circuit_breaker::BreakerState;
 use crate::cost::{self, Inputs, NEVER_CHOSEN};
-use crate::fleet::WorkerState;
+use crate::fleet::{Fleet, WorkerState};
 use crate::ids::Slot;
 use crate::policy::Candidate;
 use crate::selection::is_last_resort;
@@ -23,7 +24,12 @@ impl Routing {
         let block = request.block_tokens.max(1);
         let text = request.key_source == KeySource::Text;
         let fleet = &self.fleet;
-        let slots = fleet.pool(request.pool);
+        let slots = &*fleet.slots_for(request);
+        let needs = Needs::of(fleet, slots, request);
+        let adapter = Adapter::named(request.adapter);
+        let decode_us = fleet.speeds(request.pool).map_or(0.0, |speeds| {
+            speeds.decode_us(request.expected_output.min(speeds.output_tokens as u32))
+        });
         let reuse_of = |slot: Slot| {
             let worker = fleet.get(slot).map(|w| w.facts.worker);
             if text {
@@ -59,7 +65,9 @@ impl Routing {
             if text || self.view != ViewState::Current || state.facts.is_approximate() {
                 cached.gpu = cached.gpu.max(self.approximate_blocks.blocks(slot) * block);
             }
-            let speeds = state.learned_speeds.current();
+            let is_trial = state.pace.slowdown > 1.0 && load.in_flight() == 0 && state.pace.is_trial_due(now);
+            let slowdown = if is_trial { 1.0 } else { state.pace.slowdown };
+            let speeds = state.learned_speeds.current().slower(slowdown);
             let arrivals_penalty_percent = if request.may_split {
                 let new = request.prompt_tokens.saturating_sub(cached.gpu);
                 let prefill_us = speeds.prefill_us(cost::work(new, cached.gpu));
@@ -99,11 +107,48 @@ impl Routing {
                 recent_work: state.recent_work.work(now) + u64::from(load.unexplained_running) * self.typical_work,
                 load_penalty_percent: load_penalty_percent + arrivals_penalty_percent,
                 replication_credit_us: 0,
+                adapter_slot_us: adapter.map_or(0, |adapter| {
+                    let loaded = state.facts.adapters.len();
+                    state.adapter_slots.cost_us(adapter, loaded, speeds.service_us)
+                }),
+                slowdown_us: match state.facts.role {
+                    Role::Both | Role::Decode => (decode_us * (slowdown - 1.0)) as u64,
+                    Role::Prefill | Role::Store => 0,
+                },
                 speeds,
             };
-            self.candidates.push(candidate(now, state, request, &load, inputs));
+            let reason = ineligible_reason(now, state, request, &needs, &load);
+            self.candidates.push(candidate(&state.facts, reason, inputs));
         }
         self.credit_replication(request, cold);
+        if !cold {
+            self.credit_comparison(now, request);
+        }
+    }
+}
+
+/// What a worker needs to serve a request, as far as that depends on the other workers.
+struct Needs {
+    /// Its `max_model_len` must be at least this.
+    length: u32,
+    /// Whether progress counts in place of health checks.
+    doubts_checks: bool,
+}
+
+impl Needs {
+    fn of(fleet: &Fleet, slots: &[Slot], request: &RequestFacts<'_>) -> Self {
+        let prompt = match request.longest_prompt {
+            0 => request.prompt_tokens,
+            longest => longest,
+        };
+        let whole = prompt.saturating_add(request.max_output.max(1));
+        let mut states = slots.iter().filter_map(|slot| fleet.get(*slot));
+        // If no engine has room for the whole output, any that has room for the prompt may shorten it or name the error.
+        let fits = states.any(|state| !(1..whole).contains(&state.facts.max_model_len));
+        Self {
+            length: if fits { whole } else { prompt.saturating_add(1) },
+            doubts_checks: fleet.doubts_checks(slots),
+        }
     }
 }
 
@@ -119,13 +164,12 @@ pub(super) fn head_done_us(state: &WorkerState, load: &Load) -> u64 {
     if load.own.waiting == 0 {
         return 0;
     }
-    let expected = state.learned_speeds.current().prefill_us(load.head_work);
+    let speeds = state.learned_speeds.current().slower(state.pace.slowdown);
+    let expected = speeds.prefill_us(load.head_work);
     load.head_age.0.min(expected)
 }
 
-fn candidate(now: Micros, state: &WorkerState, request: &RequestFacts<'_>, load: &Load, inputs: Inputs) -> Candidate {
-    let facts = &state.facts;
-    let reason = ineligible_reason(now, state, request, load);
+fn candidate(facts: &WorkerFacts, reason: Option<IneligibleReason>, inputs: Inputs) -> Candidate {
     let serves_whole = match facts.role {
         Role::Both => true,
         Role::Decode => facts.decode_serves_whole,
@@ -151,6 +195,7 @@ fn ineligible_reason(
     now: Micros,
     state: &WorkerState,
     request: &RequestFacts<'_>,
+    needs: &Needs,
     load: &Load,
 ) -> Option<IneligibleReason> {
     let facts = &state.facts;
@@ -174,12 +219,14 @@ fn ineligible_reason(
     {
         return Some(IneligibleReason::AdapterMissing);
     }
-    let longest_prompt = match request.longest_prompt {
-        0 => request.prompt_tokens,
-        longest => longest,
-    };
-    if facts.max_model_len > 0 && longest_prompt >= facts.max_model_len {
+    if (1..needs.length).contains(&facts.max_model_len) {
         return Some(IneligibleReason::TooLong);
+    }
+    if state.is_stalled(now) && !state.progress.is_trial_due(now) {
+        return Some(IneligibleReason::Stalled);
+    }
+    if facts.fails_checks && !(needs.doubts_checks && state.progress.is_recent(now)) {
+        return Some(IneligibleReason::FailsChecks);
     }
     match state.circuit_breaker.state(now) {
         BreakerState::Open => return Some(IneligibleReason::BreakerOpen),

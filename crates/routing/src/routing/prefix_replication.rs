@@ -7,7 +7,13 @@ use super::Routing;
 use crate::cost::{self, Inputs};
 use crate::hot_prefixes::REPLICATION_PRICE_PERCENT;
 use crate::policy::Candidate;
-use crate::{Choice, RequestFacts};
+use crate::{Choice, Micros, RequestFacts};
+
+/// A pool needs so many workers with recent responses to tell which of them is slow.
+const MEASURED_MIN: usize = 3;
+
+/// Responses that take less than this aren't worth a comparison.
+const COMPARED_FROM: Micros = Micros::from_ms(400);
 
 /// Waiting time is added up to the price of this many copies; a longer wait has other causes as well.
 const MAX_CREDITED_COPIES: u64 = 2;
@@ -60,6 +66,35 @@ impl Routing {
                 c.inputs.replication_credit_us = price_us(&c.inputs, known.blocks * block, cached);
                 c.terms = c.inputs.terms();
             }
+        }
+    }
+
+    /// Sends a request to an idle worker if a few others serve the whole pool, and responses take much longer than a copy of
+    /// the prefix. Nothing else would show that the holder of a hot prefix is slow.
+    pub(super) fn credit_comparison(&mut self, now: Micros, request: &RequestFacts<'_>) {
+        let is_compared = |speeds: &crate::fleet::PoolSpeeds| speeds.measured >= MEASURED_MIN;
+        if self.fleet.speeds(request.pool).is_none_or(is_compared) {
+            return;
+        }
+        let usable = |c: &Candidate| c.ineligible_reason.is_none() && serves_whole(c);
+        let best = self
+            .candidates
+            .iter()
+            .filter(|c| usable(c))
+            .min_by_key(|c| c.terms.cost());
+        let Some(best) = best.filter(|best| best.inputs.in_flight > 0).copied() else {
+            return;
+        };
+        let pace = |c: &Candidate| self.fleet.by_id(c.worker).map(|state| state.pace).unwrap_or_default();
+        let response_time = pace(&best).response_time;
+        let is_untried = |c: &Candidate| usable(c) && c.inputs.in_flight == 0 && pace(c).is_trial_due(now);
+        let untried = self.candidates.iter_mut().filter(|c| is_untried(c));
+        if let Some(idle) = untried.min_by_key(|c| c.terms.cost())
+            && response_time >= COMPARED_FROM
+            && idle.terms.cost().since(best.terms.cost()) < Micros(response_time.0 / 2)
+        {
+            idle.inputs.replication_credit_us += idle.terms.cost().0;
+            idle.terms = idle.inputs.terms();
         }
     }
 

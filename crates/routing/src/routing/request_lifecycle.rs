@@ -3,10 +3,11 @@
 use cairn_index::{WorkerId, WorkerOverlap};
 
 use super::{Routing, ViewState};
+use crate::adapter_slots::Adapter;
 use crate::ledger::{Demand, ReservationId};
 use crate::overlay::OverlayId;
 use crate::utilization::RECENT_PREFILL;
-use crate::{Choice, KeySource, Micros, Plan, RequestFacts, Slot};
+use crate::{Choice, KeySource, Micros, Plan, Reason, RequestFacts, Slot, Spare};
 
 /// Lifetime of a speculative prefix after its request's first token. The blocks exist by then, and the view shows them
 /// within a few hundred milliseconds.
@@ -36,10 +37,37 @@ pub struct Ticket {
     prefill_done: Option<Micros>,
     /// Whether the engine's `cached_tokens` can be compared with `predicted`.
     comparable: bool,
+    /// Whether the first token has arrived or is assumed to exist.
     has_first_token: bool,
+    pub(super) saw_first_token: bool,
+    pub(super) is_streamed: bool,
+    pub(super) max_output: u32,
+    /// Whether the request has counted as late for its worker's pace.
+    pub(super) is_overdue: bool,
+    pub(super) awaited: Awaited,
+    adapter: Option<Adapter>,
+    output_tokens: Option<u32>,
+}
+
+/// The worker that a request waits for: the prefill worker of a split request, and then its decode worker.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Awaited {
+    pub(super) worker: WorkerId,
+    pub(super) since: Micros,
+    /// Prefill work of the request there.
+    pub(super) work: u64,
+    /// Estimated time from `since` to the first token, if the worker isn't slow.
+    pub(super) first_token_us: f64,
+    /// The work that the worker had been sent by then, with this request.
+    pub(super) sent_work: u64,
 }
 
 impl Ticket {
+    /// Records the length of the response, from the engine's usage report.
+    pub fn set_output(&mut self, tokens: u32) {
+        self.output_tokens = Some(tokens);
+    }
+
     /// The workers that serve the request.
     #[must_use]
     pub fn plan(&self) -> Plan {
@@ -108,17 +136,38 @@ impl Routing {
         };
         // Decaying mean over about 16 requests.
         self.typical_work = (self.typical_work * 15 + terms.new_work) / 16;
+        let adapter = Adapter::named(request.adapter);
         for to in [Some(slot), split].into_iter().flatten() {
             if let Some(state) = self.fleet.get_mut(to) {
                 state.circuit_breaker.on_sent(now);
+                state.pace.on_sent(now);
+                if let Some(adapter) = adapter {
+                    state.adapter_slots.on_sent(adapter);
+                }
             }
         }
         if let Some(state) = self.fleet.get_mut(slot) {
             state.recent_work.add(now, terms.new_work);
             state.recent_prefills.add(now, RECENT_PREFILL);
+            state.sent_work = state.sent_work.saturating_add(terms.new_work);
+            state
+                .progress
+                .on_sent(now, terms.fetch_us.saturating_add(terms.prefill_us));
         }
         let state = self.fleet.get(slot)?;
         let worker_is_approximate = state.facts.is_approximate();
+        let at = self
+            .candidates
+            .binary_search_by_key(&choice.prefill_worker(), |c| c.worker);
+        let estimated = at.map_or(0, |at| self.candidates[at].inputs.speeds.prefill_ns_per_token);
+        let slowdown = f64::from(estimated) / f64::from(state.learned_speeds.current().prefill_ns_per_token);
+        let awaited = Awaited {
+            worker: choice.prefill_worker(),
+            since: now,
+            work: terms.new_work,
+            first_token_us: terms.ttft().0.saturating_sub(terms.transfer_us) as f64 / slowdown.max(1.0),
+            sent_work: state.sent_work,
+        };
         let text = request.key_source == KeySource::Text;
         let block = request.block_tokens.max(1);
         let twice_ttft = choice.terms.ttft().0.saturating_mul(2);
@@ -147,13 +196,24 @@ impl Routing {
             prefill_done: None,
             comparable: !text && choice.speculative_tokens <= predicted,
             has_first_token: false,
+            saw_first_token: false,
+            is_streamed: request.streamed,
+            max_output: request.max_output,
+            is_overdue: false,
+            awaited,
+            adapter,
+            output_tokens: None,
         })
     }
 
-    /// Whether any worker can take a request.
-    pub fn has_worker_for(&mut self, now: Micros, request: &RequestFacts<'_>) -> bool {
+    /// The best worker that can take a request; `None` if there is none.
+    pub fn spare(&mut self, now: Micros, request: &RequestFacts<'_>) -> Option<Spare> {
         let no_overlaps: &[WorkerOverlap] = &[];
-        self.explain(now, request, no_overlaps).is_ok()
+        let choice = self.decide_as(now, request, no_overlaps, self.ordinal).ok()?;
+        Some(match choice.reason {
+            Reason::LastResort => Spare::LastResort,
+            _ => Spare::Eligible,
+        })
     }
 
     /// Call when the prefill worker of a split request has responded; its KV can now be transferred.
@@ -164,8 +224,42 @@ impl Routing {
         ticket.prefill_done = Some(now);
         self.on_prefill(now, ticket.prefill);
         self.ledger.release(now, ticket.prefill);
-        self.on_worker_success(ticket.prefill_worker());
+        self.on_worker_success(now, ticket.prefill_worker());
         self.await_confirmation(now, ticket);
+        self.await_decode(now, ticket);
+    }
+
+    /// Turns from the prefill worker of a split request to its decode worker.
+    fn await_decode(&mut self, now: Micros, ticket: &mut Ticket) {
+        let Plan::Split { prefill, decode } = ticket.plan else {
+            return;
+        };
+        ticket.saw_first_token = true;
+        self.observe_response(now, ticket, 1);
+        ticket.saw_first_token = false;
+        self.stop_awaiting(now, ticket, true);
+        if let Some(state) = self.fleet.by_id_mut(prefill) {
+            state.circuit_breaker.on_complete();
+        }
+        ticket.awaited.worker = decode;
+        if let Some(state) = self.fleet.by_id_mut(decode) {
+            let transfer_us = state.learned_speeds.current().transfer_us(ticket.transfer_tokens);
+            state.progress.on_sent(now, transfer_us);
+            ticket.awaited = Awaited {
+                worker: decode,
+                since: now,
+                work: 0,
+                first_token_us: transfer_us as f64,
+                sent_work: state.sent_work,
+            };
+        }
+    }
+
+    fn stop_awaiting(&mut self, now: Micros, ticket: &Ticket, was_answered: bool) {
+        if let Some(state) = self.fleet.by_id_mut(ticket.awaited.worker) {
+            let service_us = state.learned_speeds.current().service_us;
+            state.progress.on_ended(now, was_answered, service_us);
+        }
     }
 
     /// Call at the first token, or at the complete response if it arrives in one piece.
@@ -184,18 +278,19 @@ impl Routing {
                         .observe_transfer(now, ticket.transfer_tokens, now.since(done));
                 }
                 self.transfer_health.observe(now, prefill, to, true);
-                self.on_worker_success(to);
+                self.on_worker_success(now, to);
             }
             (_, Plan::Whole { .. } | Plan::Split { .. }) => {
                 self.on_prefill(now, ticket.prefill);
-                self.on_worker_success(ticket.prefill_worker());
+                self.on_worker_success(now, ticket.prefill_worker());
                 self.await_confirmation(now, ticket);
             }
         }
+        ticket.saw_first_token = true;
     }
 
     /// Call when the first token is due by the estimate, for responses that aren't streamed. The request then no longer
-    /// counts as a waiting prefill, and its timing isn't used to learn the worker's speed.
+    /// counts as a waiting prefill. The worker's speed is learned from the time of the whole response.
     pub fn assume_first_token(&mut self, now: Micros, ticket: &mut Ticket) {
         if ticket.has_first_token {
             return;
@@ -220,7 +315,8 @@ impl Routing {
         request.prompt_tokens.saturating_sub(cached)
     }
 
-    fn on_worker_success(&mut self, worker: WorkerId) {
+    fn on_worker_success(&mut self, now: Micros, worker: WorkerId) {
+        self.on_progress(now, worker);
         if let Some(state) = self.fleet.by_id_mut(worker) {
             state.circuit_breaker.on_success();
         }
@@ -232,7 +328,7 @@ impl Routing {
         };
         if seen.alone && seen.demand.new_work > 0 {
             self.fleet
-                .observe_prefill(now, seen.slot, seen.demand.new_work, seen.service);
+                .observe_prefill(now, seen.slot, seen.demand.new_work, seen.service, 1.0);
         }
     }
 
@@ -251,12 +347,37 @@ impl Routing {
 
     /// Releases a request. `blamed` is the worker that [`Ending::Fault`] or [`Ending::PushedBack`] refers to; `None`
     /// means the worker that sends the response.
-    pub fn finish(&mut self, now: Micros, ticket: Ticket, ending: Ending, blamed: Option<WorkerId>) {
+    pub fn finish(&mut self, now: Micros, mut ticket: Ticket, ending: Ending, blamed: Option<WorkerId>) {
         let (prefill_worker, response_worker) = match ticket.plan {
             Plan::Whole { worker } => (worker, worker),
             Plan::Split { prefill, decode } => (prefill, decode),
         };
         let slot = self.ledger.slot_of(ticket.prefill);
+        match (ending, ticket.output_tokens) {
+            (Ending::Done { .. }, Some(output)) => self.observe_response(now, &ticket, output),
+            (Ending::Cancelled, _) => {
+                // The client may have given up because the worker is slow.
+                let pool = self
+                    .fleet
+                    .by_id(response_worker)
+                    .and_then(|w| self.fleet.speeds(&w.facts.pool));
+                let usual = pool.map_or(0, |speeds| speeds.output_tokens as u32);
+                let output = if ticket.max_output > 0 {
+                    ticket.max_output
+                } else {
+                    usual
+                };
+                self.observe_overdue(now, &mut ticket, output);
+            }
+            (Ending::Done { .. } | Ending::Fault | Ending::PushedBack { .. } | Ending::Refused, _) => {}
+        }
+        self.stop_awaiting(now, &ticket, ending != Ending::Cancelled);
+        let workers = [Some(prefill_worker), ticket.decode.map(|_| response_worker)];
+        for (worker, adapter) in workers.into_iter().filter_map(|worker| worker.zip(ticket.adapter)) {
+            if let Some(state) = self.fleet.by_id_mut(worker) {
+                state.adapter_slots.on_ended(adapter);
+            }
+        }
         if ticket.prefill_done.is_none() {
             self.release(now, ticket.prefill);
         }
@@ -274,16 +395,20 @@ impl Routing {
                 }
             }
         }
-        let state = self.fleet.by_id_mut(blamed.unwrap_or(response_worker));
-        match (ending, state) {
-            (Ending::Done { cached_tokens }, _) => {
-                self.on_worker_success(response_worker);
+        let blamed = blamed.unwrap_or(response_worker);
+        let may_eject = ending == Ending::Fault && self.fleet.may_eject(now, blamed);
+        match (ending, self.fleet.by_id_mut(blamed)) {
+            (Ending::Done { cached_tokens }, state) => {
+                if let Some(state) = state {
+                    state.circuit_breaker.on_complete();
+                }
+                self.on_worker_success(now, response_worker);
                 self.compare_prediction(slot, prefill_worker, &ticket, cached_tokens);
             }
             (Ending::Refused, Some(state)) => state.circuit_breaker.on_success(),
             (Ending::Cancelled, Some(state)) => state.circuit_breaker.on_neutral(),
             (Ending::Fault, Some(state)) => {
-                state.circuit_breaker.on_fault(now);
+                state.circuit_breaker.on_fault(now, may_eject);
             }
             (Ending::PushedBack { after }, Some(state)) => state.circuit_breaker.on_backpressure(now, after),
             (Ending::Refused | Ending::Cancelled | Ending::Fault | Ending::PushedBack { .. }, None) => {}

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cairn_index::{IndexState, Role, Tier};
-use cairn_routing::{BreakerState, Load, ViewState};
+use cairn_routing::{BreakerState, Condition, Load, ViewState};
 use serde::Serialize;
 
 use crate::fleet::engines::Health;
@@ -22,6 +22,7 @@ struct Page<'a> {
     draining: bool,
     in_flight: usize,
     view: ViewRow,
+    findings: serde_json::Value,
     pools: Vec<PoolRow<'a>>,
     /// Number of all workers, listed or not.
     workers_total: usize,
@@ -81,9 +82,15 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
     let listed: Vec<_> = fleet.workers().take(WORKERS_MAX).collect();
     let now = operator.routing.now();
     // Each lock is held as briefly as possible, because every request needs them.
-    let loads: Vec<(Load, Option<BreakerState>)> = {
+    let loads: Vec<(Load, Option<BreakerState>, Condition)> = {
         let routing = operator.routing.lock();
-        let of = |id| (routing.load(now, id), routing.breaker(now, id));
+        let of = |id| {
+            (
+                routing.load(now, id),
+                routing.breaker(now, id),
+                routing.condition(now, id),
+            )
+        };
         listed.iter().map(|(_, worker)| of(worker.id)).collect()
     };
     let caches: Vec<Option<Cached>> = {
@@ -95,7 +102,7 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
     };
     let rows = listed.iter().zip(loads).zip(caches);
     let workers: Vec<WorkerRow<'_>> = rows
-        .map(|(((pool, worker), (load, breaker)), cached)| WorkerRow {
+        .map(|(((pool, worker), (load, breaker, condition)), cached)| WorkerRow {
             worker: worker.name(),
             id: worker.id.0,
             pool: &pool.name,
@@ -107,7 +114,7 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
                 Role::Both => "both",
                 Role::Store => "store",
             },
-            state: state(worker, breaker),
+            state: state(worker, breaker, condition),
             draining: worker.draining,
             sync_state: worker.sync_state.as_str(),
             in_flight: load.in_flight(),
@@ -141,6 +148,7 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
             applied_index: view.applied(),
             age_ms: view.age_ms(),
         },
+        findings: crate::operator::findings::to_json(operator),
         pools: pools.collect(),
         workers_total: fleet.workers().count(),
         workers,
@@ -150,7 +158,7 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
 }
 
 /// Whether a worker takes requests, and if not, why.
-fn state(worker: &Worker, breaker: Option<BreakerState>) -> &'static str {
+fn state(worker: &Worker, breaker: Option<BreakerState>, condition: Condition) -> &'static str {
     let engine = &worker.engine;
     match engine.health() {
         _ if engine.refuses_key() => "key_refused",
@@ -158,9 +166,11 @@ fn state(worker: &Worker, breaker: Option<BreakerState>) -> &'static str {
         Health::Unknown => "unchecked",
         Health::Healthy if worker.draining => "draining",
         Health::Healthy if engine.is_asleep() => "asleep",
+        Health::Healthy if condition.stalled.is_some() => "stalled",
         Health::Healthy => match breaker {
             Some(BreakerState::Open) => "breaker_open",
             Some(BreakerState::Paused) => "overloaded",
+            _ if condition.slowdown.is_some() => "slow",
             Some(BreakerState::Closed | BreakerState::Trial) | None => "ready",
         },
     }

@@ -10,8 +10,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
-use crate::fleet::view::View;
-use crate::pipeline::choose::explain::{KeySummary, explain, worker_name};
+use crate::pipeline::choose::explain::{Misses, explain, worker_name};
 
 /// Maximum number of decisions kept: a few seconds of a busy router, minutes of a quiet one.
 const DECISIONS_MAX: usize = 1_024;
@@ -36,8 +35,8 @@ pub(crate) struct PastDecision {
     pub took_us: u64,
     /// The worker that the shadow policy would have chosen.
     pub shadow: Option<WorkerId>,
-    /// How the prompt's block keys were made.
-    pub keys: KeySummary,
+    /// Why candidates had no cache hit.
+    pub misses: Misses,
     /// All inputs of the decision.
     pub record: DecisionRecord,
 }
@@ -122,7 +121,7 @@ impl RecentDecisions {
     }
 
     /// Explains up to `limit` decisions that match, newest first.
-    pub(crate) fn find(&self, view: &View, fleet: &Fleet, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
+    pub(crate) fn find(&self, fleet: &Fleet, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
         let ring = self.ring.lock();
         ring.decisions
             .iter()
@@ -130,7 +129,7 @@ impl RecentDecisions {
             .filter(|decision| filter.matches(decision))
             .take(limit)
             .map(|decision| {
-                let mut value = explain(view, fleet, &decision.keys, &decision.record);
+                let mut value = explain(fleet, &decision.misses, &decision.record);
                 value["request_id"] = json!(decision.request_id.to_str().unwrap_or_default());
                 value["trace_id"] = json!(decision.trace.trace_id_hex());
                 value["at_ms"] = json!(decision.at_ms);

@@ -1,46 +1,67 @@
 //! Explains a routing decision as JSON: all candidates with their costs, and why a candidate had no cache hit.
 
-use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
-use cairn_routing::{CandidateTerms, DecisionRecord, KeySource, NoHitFacts, ViewState, no_hit_reasons};
+use cairn_routing::{CandidateTerms, DecisionRecord, NoHitFacts, no_hit_reasons};
 use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
 use crate::fleet::view::View;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 
-/// How a prompt's block keys were made. Small enough to be kept with every decision.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct KeySummary {
-    /// Canonical block size in tokens.
-    block_tokens: u32,
-    /// Number of keys.
-    keys: usize,
-    /// The first key.
-    first: Option<BlockKey>,
-    /// What the keys were made from.
-    key_source: KeySource,
-    /// State of the view at the decision.
-    view: ViewState,
+/// What the view said at a decision about the candidates without a cache hit. The request itself changes that soon after.
+#[derive(Clone, Debug)]
+pub(crate) struct Misses {
+    /// Log index of the view.
+    applied: u64,
+    /// With the position of each candidate.
+    candidates: Vec<(usize, NoHitFacts)>,
 }
 
-impl KeySummary {
-    /// The summary for a request that is decided now.
-    pub(crate) fn new(view: &View, request: &RoutingRequest) -> Self {
-        Self {
-            block_tokens: request.pool.block_size.tokens(),
-            keys: request.keys.len(),
-            first: request.keys.first().copied(),
-            key_source: request.key_source,
-            view: view.state(),
+impl Misses {
+    /// Looks at the candidates of a request that was just decided.
+    pub(crate) fn new(view: &View, fleet: &Fleet, request: &RoutingRequest, record: &DecisionRecord) -> Self {
+        let (state, applied, index) = (view.state(), view.applied(), view.index());
+        let (registry, residency) = (index.registry(), index.residency());
+        let (mut candidates, mut depths, mut matched) = (Vec::new(), Vec::new(), None);
+        for (at, candidate) in record.candidates.iter().enumerate() {
+            let inputs = &candidate.inputs;
+            let has_hit = inputs.gpu_tokens + inputs.cpu_tokens + inputs.shared_tokens > 0;
+            let Some((_, worker)) = fleet.worker(candidate.worker).filter(|_| !has_hit) else {
+                continue;
+            };
+            let request = request.at(worker.id);
+            let first = request.keys.first().copied();
+            if matched.replace(first) != Some(first) {
+                residency.match_prefix(first.as_slice(), &mut depths);
+            }
+            let source = registry
+                .workers
+                .get(&worker.id)
+                .and_then(|found| registry.sources.get(&found.source));
+            let holders = source.map_or(&[][..], |source| &source.holders);
+            let facts = NoHitFacts {
+                prompt_tokens: record.prompt_tokens,
+                block_tokens: request.pool.block_size.tokens(),
+                keys: request.keys.len(),
+                key_source: request.key_source,
+                view: state,
+                sync_state: worker.sync_state,
+                held_blocks: holders.iter().map(|holder| residency.holder_blocks(*holder)).sum(),
+                first_block: holders
+                    .iter()
+                    .any(|holder| depths.get(holder.0 as usize).is_some_and(|depth| *depth > 0)),
+                trust: inputs.trust,
+            };
+            candidates.push((at, facts));
         }
+        Self { applied, candidates }
     }
 }
 
 /// A decision with the names of its workers, and the reasons of candidates without a cache hit.
-pub(crate) fn explain(view: &View, fleet: &Fleet, keys: &KeySummary, record: &DecisionRecord) -> Value {
+pub(crate) fn explain(fleet: &Fleet, misses: &Misses, record: &DecisionRecord) -> Value {
     let name = |id: u32| worker_name(fleet, WorkerId(id));
-    let candidates: Vec<Value> = record
+    let mut candidates: Vec<Value> = record
         .candidates
         .iter()
         .map(|candidate| {
@@ -50,7 +71,11 @@ pub(crate) fn explain(view: &View, fleet: &Fleet, keys: &KeySummary, record: &De
             value
         })
         .collect();
-    let mut value = json!({
+    for (at, facts) in &misses.candidates {
+        let reasons = no_hit_reasons(facts).into_iter();
+        candidates[*at]["why_zero"] = reasons.map(|why| json!({"why": why, "advice": why.advice()})).collect();
+    }
+    json!({
         "pool": record.pool,
         "tokens": record.prompt_tokens,
         "key_source": record.key_source,
@@ -60,71 +85,12 @@ pub(crate) fn explain(view: &View, fleet: &Fleet, keys: &KeySummary, record: &De
         "runner_up": record.runner_up.map(|id| name(id.0)),
         "reason": record.reason.as_str(),
         "candidates": candidates,
-    });
-    add_no_hit_reasons(view, fleet, keys, record, &mut value);
-    value
+        "why_zero_applied_index": misses.applied,
+    })
 }
 
 /// Display name of a worker, which may have been removed since the decision.
 pub(crate) fn worker_name(fleet: &Fleet, id: WorkerId) -> String {
     let worker = fleet.worker(id);
     worker.map_or_else(|| format!("worker {}", id.0), |(_, worker)| worker.name())
-}
-
-/// Adds `why_zero` to the candidates in `value` without a cache hit. The reasons come from the current view: since a
-/// past decision, a worker may have stored or evicted blocks. `why_zero_applied_index` is the log index of that view.
-fn add_no_hit_reasons(view: &View, fleet: &Fleet, keys: &KeySummary, record: &DecisionRecord, value: &mut Value) {
-    value["why_zero_applied_index"] = json!(view.applied());
-    let Some(rows) = value["candidates"].as_array_mut() else {
-        return;
-    };
-    for (candidate, row) in record.candidates.iter().zip(rows) {
-        let inputs = &candidate.inputs;
-        if inputs.gpu_tokens + inputs.cpu_tokens + inputs.shared_tokens > 0 {
-            continue;
-        }
-        let Some((_, worker)) = fleet.worker(candidate.worker) else {
-            continue;
-        };
-        let (held_blocks, first_block) = held_blocks(view, candidate.worker, keys.first);
-        let facts = NoHitFacts {
-            prompt_tokens: record.prompt_tokens,
-            block_tokens: keys.block_tokens,
-            keys: keys.keys,
-            key_source: keys.key_source,
-            view: keys.view,
-            sync_state: worker.sync_state,
-            held_blocks,
-            first_block,
-            trust: inputs.trust,
-        };
-        let reasons: Vec<Value> = no_hit_reasons(&facts)
-            .into_iter()
-            .map(|reason| json!({ "why": reason, "advice": reason.advice() }))
-            .collect();
-        row["why_zero"] = json!(reasons);
-    }
-}
-
-/// Number of blocks in a worker's caches, and whether the block `first` is one of them.
-fn held_blocks(view: &View, worker: WorkerId, first: Option<BlockKey>) -> (u64, bool) {
-    let index = view.index();
-    let Some(found) = index.registry().workers.get(&worker) else {
-        return (0, false);
-    };
-    let Some(source) = index.registry().sources.get(&found.source) else {
-        return (0, false);
-    };
-    let blocks = source
-        .holders
-        .iter()
-        .map(|holder| index.residency().holder_blocks(*holder))
-        .sum();
-    let mut depths = Vec::new();
-    index.residency().match_prefix(first.as_slice(), &mut depths);
-    let has_first = source
-        .holders
-        .iter()
-        .any(|holder| depths.get(holder.0 as usize).is_some_and(|depth| *depth > 0));
-    (blocks, has_first)
 }

@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 use cairn_index::WorkerId;
 use cairn_routing::{
     Attempts, Choice, ChoiceError, DecisionRecord, Ending, Failure, Micros, Plan, PolicyConfig, RequestFacts, Retry,
-    RetryBudget, ReuseByWorker, Routing, Speeds, Ticket,
+    RetryBudget, ReuseByWorker, Routing, Spare, Speeds, Ticket, Verdict,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::error::ApiError;
+use crate::fleet::engines::Engine;
 
 /// With more workers than this, a decision's record is too large to be kept for every request.
 const RECORD_WORKERS_MAX: usize = 128;
@@ -98,8 +99,8 @@ impl RoutingCore {
                 choice,
                 reservation: Reservation {
                     core: Arc::clone(self),
-                    ticket: Some(ticket),
-                    prefill_cached: None,
+                    ticket: Mutex::new(Some(ticket)),
+                    prefill_cached: Mutex::new(None),
                 },
                 record,
                 shadow,
@@ -146,8 +147,8 @@ impl RoutingCore {
     }
 
     /// Decides about a retry after a failure.
-    pub(crate) fn retry(&self, attempts: &mut Attempts, failure: Failure) -> Retry {
-        attempts.retry(self.now(), failure, &mut self.retries.lock())
+    pub(crate) fn retry(&self, attempts: &mut Attempts, failure: Failure, spare: Spare) -> Retry {
+        attempts.retry(self.now(), failure, spare, &mut self.retries.lock())
     }
 }
 
@@ -197,30 +198,57 @@ fn evaluate_shadow(
 pub(crate) struct Reservation {
     core: Arc<RoutingCore>,
     /// `None` once it is released.
-    ticket: Option<Ticket>,
+    ticket: Mutex<Option<Ticket>>,
     /// Cached tokens that the prefill engine of a disaggregated request reported.
-    prefill_cached: Option<u64>,
+    prefill_cached: Mutex<Option<u64>>,
 }
 
 impl Reservation {
     /// The first token arrived, or the whole response.
-    pub(crate) fn first_token(&mut self) {
+    pub(crate) fn first_token(&self) {
         self.update(|routing, now, ticket| routing.first_token(now, ticket));
     }
 
     /// The first token is due. Used for responses that don't show when the prefill ends.
-    pub(crate) fn assume_first_token(&mut self) {
+    pub(crate) fn assume_first_token(&self) {
         self.update(|routing, now, ticket| routing.assume_first_token(now, ticket));
     }
 
     /// The prefill engine of a disaggregated request is done, and reported this number of cached tokens.
-    pub(crate) fn prefill_done(&mut self, cached: Option<u64>) {
-        self.prefill_cached = cached;
+    pub(crate) fn prefill_done(&self, cached: Option<u64>) {
+        *self.prefill_cached.lock() = cached;
         self.update(|routing, now, ticket| routing.prefill_done(now, ticket));
     }
 
-    fn update(&mut self, change: impl FnOnce(&mut Routing, Micros, &mut Ticket)) {
-        if let Some(ticket) = &mut self.ticket {
+    /// The response has this many tokens.
+    pub(crate) fn set_output(&self, tokens: u32) {
+        if let Some(ticket) = &mut *self.ticket.lock() {
+            ticket.set_output(tokens);
+        }
+    }
+
+    /// Whether to wait further. `has_output`: there was output since the last call.
+    pub(crate) fn watch<'a>(
+        &self,
+        has_output: bool,
+        engine_of: impl Fn(WorkerId) -> Option<&'a Arc<Engine>>,
+    ) -> Verdict {
+        let Some(ticket) = &mut *self.ticket.lock() else {
+            return Verdict::Wait;
+        };
+        let is_frozen = |worker| {
+            engine_of(worker)
+                .inspect(|engine| engine.set_awaited())
+                .is_some_and(|engine| engine.is_frozen())
+        };
+        self.core
+            .routing
+            .lock()
+            .watch(self.core.now(), ticket, has_output, is_frozen)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Routing, Micros, &mut Ticket)) {
+        if let Some(ticket) = &mut *self.ticket.lock() {
             change(&mut self.core.routing.lock(), self.core.now(), ticket);
             self.core.reservations_changed.notify_one();
         }
@@ -228,7 +256,7 @@ impl Reservation {
 
     /// The transfer from the prefill engine to the decode engine failed.
     pub(crate) fn transfer_failed(&self) {
-        if let Some(ticket) = &self.ticket {
+        if let Some(ticket) = &*self.ticket.lock() {
             self.core.routing.lock().transfer_failed(self.core.now(), ticket);
         }
     }
@@ -236,21 +264,21 @@ impl Reservation {
     /// Prompt tokens that the worker that computed the prompt had cached. `reported` is the number in the response: that of
     /// a disaggregated request counts all tokens that were transferred to the decode engine.
     pub(crate) fn cached(&self, reported: Option<u64>) -> Option<u64> {
-        match self.ticket.as_ref().map(Ticket::plan) {
-            Some(Plan::Split { .. }) => self.prefill_cached,
+        match self.ticket.lock().as_ref().map(Ticket::plan) {
+            Some(Plan::Split { .. }) => *self.prefill_cached.lock(),
             Some(Plan::Whole { .. }) | None => reported,
         }
     }
 
     /// Prompt tokens that the chosen worker had cached according to the view.
     pub(crate) fn predicted(&self) -> u32 {
-        self.ticket.as_ref().map_or(0, Ticket::predicted)
+        self.ticket.lock().as_ref().map_or(0, Ticket::predicted)
     }
 
     /// Releases the reservation, once. `responsible` is the worker that caused the ending. Returns the learned speeds of the
     /// worker that computed the prompt.
-    pub(crate) fn finish(&mut self, ending: Ending, responsible: Option<WorkerId>) -> Option<Speeds> {
-        let ticket = self.ticket.take()?;
+    pub(crate) fn finish(&self, ending: Ending, responsible: Option<WorkerId>) -> Option<Speeds> {
+        let ticket = self.ticket.lock().take()?;
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = ticket.plan();
         let core = &self.core;
         let mut routing = core.routing.lock();

@@ -41,6 +41,7 @@ pub(super) async fn tokenize(
     metrics: &Metrics,
     pool: &Pool,
     fields: &mut Fields<'_>,
+    max_model_len: Option<u32>,
     needs_text: bool,
 ) -> Result<Prompts, ApiError> {
     let span = tracing::info_span!(
@@ -77,7 +78,7 @@ pub(super) async fn tokenize(
     };
     let input = Arc::new(input);
     let text = needs_text.then(|| input.text());
-    let max = pool.max_model_len.filter(|_| !fields.truncates);
+    let max = max_model_len.filter(|_| !fields.truncates);
     let encoding = tokenizers.encode(pool, &input, max);
     let mut tokens = encoding.instrument(span.clone()).await?;
     if fields.prompt.is_some() && tokens.degraded.is_none() {
@@ -108,7 +109,7 @@ pub(super) fn chat_for(
     }
     let is_responses = endpoint == Endpoint::Responses;
     // For `/v1/responses`, both engines have further rules for models with the Harmony format.
-    let tokens = tokenizers.of(&pool.name).get();
+    let tokens = tokenizers.of(pool).get();
     let known = !is_responses || !tokens.as_ref().is_some_and(|tokens| tokens.is_harmony_model());
     let tokens = tokens.as_deref();
     let converted = match pool.engine_types.as_slice() {

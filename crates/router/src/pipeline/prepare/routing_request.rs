@@ -8,6 +8,7 @@ use cairn_routing::{KeySource, RequestFacts, text_keys};
 
 use crate::fleet::Fleet;
 use crate::fleet::pool::Pool;
+use crate::fleet::target::Target;
 use crate::fleet::view::View;
 use crate::tokenize::{Degraded, Tokens};
 
@@ -18,8 +19,14 @@ const TEXT_BLOCK_TOKENS: u32 = 16;
 
 /// A request for the routing core. Owns what [`RequestFacts`] borrows.
 pub(crate) struct RoutingRequest {
-    /// The pool of the requested model.
+    /// The engines of the requested model that the keys are for.
     pub pool: Arc<Pool>,
+    /// The same request for engines that make other tokens of it, or belong to another pool.
+    pub variants: Vec<RoutingRequest>,
+    /// Names of further pools that serve the model.
+    pub other_pools: Vec<String>,
+    /// Whether the response is streamed.
+    pub streamed: bool,
     /// The requested adapter; empty for the base model.
     pub adapter: String,
     /// The cluster's seed of the keys.
@@ -117,6 +124,9 @@ impl RoutingRequest {
         };
         Self {
             pool: Arc::clone(pool),
+            variants: Vec::new(),
+            other_pools: Vec::new(),
+            streamed: false,
             seed: fleet.seed,
             adapter: adapter.to_owned(),
             root,
@@ -138,17 +148,35 @@ impl RoutingRequest {
         }
     }
 
-    /// Whether the request would be prepared in the same way for a pool of another fleet.
-    pub(crate) fn fits(&self, fleet: &Fleet, pool: &Pool) -> bool {
-        let own = &self.pool;
-        (self.seed, own.block_size, own.prefill_type) == (fleet.seed, pool.block_size, pool.prefill_type)
-            && (&own.name, &own.chunk_rules) == (&pool.name, &pool.chunk_rules)
+    /// Takes the pools of another fleet. Returns `false` if the request would be prepared in another way for them.
+    pub(crate) fn follow(&mut self, fleet: &Fleet, target: &Target<'_>) -> bool {
+        let mut pools = target.variants();
+        let mut others = std::mem::take(&mut self.variants);
+        let fits = std::iter::once(&mut *self).chain(&mut others).all(|request| {
+            let Some(pool) = pools.next() else { return false };
+            let own = std::mem::replace(&mut request.pool, Arc::clone(pool));
+            (request.seed, own.block_size, own.prefill_type) == (fleet.seed, pool.block_size, pool.prefill_type)
+                && (own.variant, &own.chunk_rules) == (pool.variant, &pool.chunk_rules)
+        });
+        self.variants = others;
+        fits && pools.next().is_none()
+    }
+
+    /// The request with the keys that hold on a worker.
+    pub(crate) fn at(&self, worker: WorkerId) -> &Self {
+        self.variants
+            .iter()
+            .find(|other| other.pool.has(worker))
+            .unwrap_or(self)
     }
 
     /// The request for the routing core, which won't choose a worker in `excluded`.
     pub(crate) fn facts<'b>(&'b self, excluded: &'b [WorkerId]) -> RequestFacts<'b> {
         RequestFacts {
             pool: &self.pool.name,
+            other_pools: &self.other_pools,
+            max_output: self.max_tokens.unwrap_or(0),
+            streamed: self.streamed,
             adapter: &self.adapter,
             prompt_tokens: self.prompt_tokens,
             longest_prompt: self.longest_prompt,
@@ -170,6 +198,21 @@ impl RoutingRequest {
 
     /// How much of the prompts each worker of the pool has cached, according to the view.
     pub(crate) fn overlap(&self, view: &View) -> Vec<WorkerOverlap> {
+        let mut all = self.own_overlap(view);
+        for variant in &self.variants {
+            all.retain(|found| !variant.pool.has(found.worker));
+            all.extend(
+                variant
+                    .own_overlap(view)
+                    .into_iter()
+                    .filter(|found| variant.pool.has(found.worker)),
+            );
+            all.sort_unstable_by_key(|found| found.worker);
+        }
+        all
+    }
+
+    fn own_overlap(&self, view: &View) -> Vec<WorkerOverlap> {
         let mut total = Vec::new();
         if self.key_source == KeySource::Text {
             return total;

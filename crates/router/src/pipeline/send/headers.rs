@@ -49,6 +49,17 @@ const NOT_OVERRIDDEN: [&str; 5] = [
     "disagg-prefill-dp-rank",
     "routed-dp-rank",
 ];
+/// Headers that name an address to which llm-d's sidecar or SGLang connects, or hide the body from the router.
+const NOT_FROM_CLIENTS: [&str; 6] = [
+    "x-prefiller-host-port",
+    "x-encoder-hosts-ports",
+    "x-kv-cache-source-host-port",
+    "x-data-parallel-host-port",
+    "x-sgl-supernode-peer",
+    "x-body-compressed",
+];
+/// Replaces `rid` in the body at SGLang.
+pub(crate) const OVERRIDE_ID: HeaderName = HeaderName::from_static("x-override-rid");
 /// Number of headers that the router adds to the client's: trace, rank, host, length and key.
 const ADDED: usize = 5;
 
@@ -132,10 +143,10 @@ fn named_by_connection(headers: &HeaderMap) -> Vec<HeaderName> {
         .collect()
 }
 
-/// Whether a header replaces a member of the body that only the router may set.
+/// Whether a header says something that only the router may say.
 fn replaces_router_member(name: &HeaderName) -> bool {
     let member = name.as_str().strip_prefix(OVERRIDE_PREFIX);
-    member.is_some_and(|member| NOT_OVERRIDDEN.contains(&member))
+    member.is_some_and(|member| NOT_OVERRIDDEN.contains(&member)) || NOT_FROM_CLIENTS.contains(&name.as_str())
 }
 
 /// Whether a header is never forwarded, in either direction.

@@ -13,6 +13,11 @@ const PREAMBLE: [&[u8]; 4] = [
     b"event: response.in_progress",
 ];
 
+/// Whether an event has no output.
+pub(crate) fn is_preamble(event: &[u8]) -> bool {
+    PREAMBLE.iter().any(|start| event.starts_with(start))
+}
+
 /// The search in one stream.
 #[derive(Debug, Default)]
 pub(crate) struct FirstOutput {
@@ -33,7 +38,7 @@ impl FirstOutput {
             if part.is_empty() {
                 return false;
             }
-            if !PREAMBLE.iter().any(|start| part.starts_with(start)) {
+            if !is_preamble(part) {
                 return true;
             }
             self.in_preamble = true;

@@ -5,15 +5,17 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use cairn_index::WorkerId;
-use cairn_routing::{BodyEnd, Ending, KeySource};
+use cairn_routing::{BodyEnd, Ending, KeySource, Verdict};
 use http::{HeaderMap, StatusCode, header};
 
 use super::cache_feedback::CacheFeedback;
 use super::first_output::FirstOutput;
 use super::journal::{Ended, Journal};
+use super::opening::{Opening, opening};
 use super::sse::{SseReader, StreamFormat, Usage, usage_in_tail};
 use super::{Exchange, Tracker, add_debug_headers};
 use crate::error::ApiError;
+use crate::fleet::engines::Engine;
 use crate::metrics::savings::{Account, CacheUse};
 use crate::metrics::{Metrics, Reason};
 use crate::pipeline::admit::Admitted;
@@ -49,6 +51,9 @@ pub(crate) struct TrackedResponse {
     journal: Journal,
     received: Instant,
     worker: WorkerId,
+    engine: Option<Arc<Engine>>,
+    /// Whether there was output since the last call of [`TrackedResponse::is_given_up`].
+    has_output: bool,
     status: StatusCode,
     content: Content,
     /// `None` after the model's first output, and for responses that aren't streamed.
@@ -74,7 +79,7 @@ impl TrackedResponse {
         chosen: Chosen,
         head: ResponseHead<'_>,
     ) -> Self {
-        let (Prepared { parsed, routing, .. }, status) = (request, head.status);
+        let (parsed, routing, status) = (&request.parsed, request.routing.at(head.worker), head.status);
         tracker.count_response(parsed.endpoint.label(), status);
         let worker = chosen.fleet.worker(head.worker).map(|(_, worker)| worker);
         // Another rank's number of cached tokens says nothing about this one's cache.
@@ -89,6 +94,8 @@ impl TrackedResponse {
             journal: std::mem::take(&mut exchange.journal),
             received: request.head.received,
             worker: head.worker,
+            engine: worker.map(|worker| Arc::clone(&worker.engine)),
+            has_output: false,
             status,
             content: if status.is_success() && is_event_stream(head.headers) {
                 Content::Events(SseReader::new(StreamFormat::of(parsed.endpoint), head.strip_usage))
@@ -110,14 +117,29 @@ impl TrackedResponse {
         matches!(self.content, Content::Events(_))
     }
 
+    /// Whether the rest of the response won't come. Called regularly while the engine is awaited.
+    pub(crate) fn is_given_up(&mut self) -> bool {
+        let has_output = std::mem::take(&mut self.has_output);
+        let (Some(reservation), Some(engine)) = (&self.reservation, &self.engine) else {
+            return false;
+        };
+        matches!(reservation.watch(has_output, |_| Some(engine)), Verdict::GiveUp(_))
+    }
+
     /// Reads a chunk. Returns the bytes for the client, which may be empty.
     pub(crate) fn chunk(&mut self, data: Bytes) -> Bytes {
-        if self.first_output.take_if(|search| search.is_in(&data)).is_some() {
+        // The engine's server sends comments also while its scheduler hangs.
+        self.has_output |= self.first_output.is_none() && !data.starts_with(b":");
+        let is_first = self.first_output.take_if(|search| search.is_in(&data)).is_some();
+        if is_first && let Opening::Error(status, _) = opening(&data) {
+            // The client has status 200 already. For the worker, the error counts.
+            self.status = StatusCode::from_u16(status).unwrap_or(self.status);
+        } else if is_first {
             let ttft = self.received.elapsed();
             self.tracker.metrics.ttft_seconds.observe(ttft.as_secs_f64());
             self.tracker.history.add_ttft(ttft);
             self.journal.first_token();
-            if let Some(reservation) = &mut self.reservation {
+            if let Some(reservation) = &self.reservation {
                 reservation.first_token();
             }
         }
@@ -149,7 +171,7 @@ impl TrackedResponse {
 
     /// Records the outcome and releases what the request holds. Only the first call counts.
     fn record(&mut self, end: BodyEnd) {
-        let Some(mut reservation) = self.reservation.take() else {
+        let Some(reservation) = self.reservation.take() else {
             return;
         };
         let Tracker {
@@ -163,6 +185,10 @@ impl TrackedResponse {
             Content::Complete(tail) => tail.usage(),
         };
         metrics.responses_ended.inc(&Reason { reason: end.as_str() });
+        metrics.failed.inc_by(u64::from(end == BodyEnd::Broken));
+        if let Some(tokens) = usage.as_ref().and_then(|usage| usage.completion_tokens) {
+            reservation.set_output(u32::try_from(tokens).unwrap_or(u32::MAX));
+        }
         let reported = usage.as_ref().and_then(Usage::cached);
         let cached = reservation.cached(reported).filter(|_| self.uses_cache);
         self.journal.end(Ended {
@@ -203,7 +229,8 @@ impl Drop for TrackedResponse {
     }
 }
 
-fn is_event_stream(headers: &HeaderMap) -> bool {
+/// Whether a response is a stream of server-sent events.
+pub(crate) fn is_event_stream(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
     kind.and_then(|kind| kind.trim_start().get(..EVENT_STREAM.len()))
         .is_some_and(|kind| kind.eq_ignore_ascii_case(EVENT_STREAM))

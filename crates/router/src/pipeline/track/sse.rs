@@ -189,10 +189,9 @@ impl SseReader {
 
     /// The event that reports to the client that the engine's response broke.
     pub(crate) fn error_event(&self, error: &ApiError) -> Bytes {
-        let json = error.json();
         Bytes::from(match self.format {
-            StreamFormat::Chunks | StreamFormat::Unknown => format!("data: {json}\n\n"),
-            StreamFormat::Named => format!("event: error\ndata: {{\"type\":\"error\",{}\n\n", &json[1..]),
+            StreamFormat::Chunks | StreamFormat::Unknown => format!("data: {}\n\n", error.json()),
+            StreamFormat::Named => format!("event: error\ndata: {}\n\n", error.anthropic_json()),
         })
     }
 

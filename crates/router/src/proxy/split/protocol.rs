@@ -36,7 +36,7 @@ pub(super) trait SplitProtocol {
         upstream: &Upstream,
         pair: Pair<'_>,
         attempt: &Attempt<'_>,
-        reservation: &mut Reservation,
+        reservation: &Reservation,
     ) -> Result<(Outcome, &'static str), ApiError>;
 }
 

@@ -24,7 +24,7 @@ impl SplitProtocol for Sglang {
         upstream: &Upstream,
         Pair { prefill, decode }: Pair<'_>,
         attempt: &Attempt<'_>,
-        reservation: &mut Reservation,
+        reservation: &Reservation,
     ) -> Result<(Outcome, &'static str), ApiError> {
         let outcome = run_both(upstream, prefill, decode, attempt, reservation).await?;
         let reason = match outcome.sent {
@@ -59,7 +59,7 @@ async fn run_both(
     prefill: &Worker,
     decode: &Worker,
     attempt: &Attempt<'_>,
-    reservation: &mut Reservation,
+    reservation: &Reservation,
 ) -> Result<Outcome, ApiError> {
     let (host, port) = bootstrap_address(prefill);
     let (rank, ranks) = (prefill.spec.rank, prefill.spec.ranks);

@@ -53,7 +53,7 @@ impl SplitProtocol for Vllm {
         upstream: &Upstream,
         Pair { prefill, decode }: Pair<'_>,
         attempt: &Attempt<'_>,
-        reservation: &mut Reservation,
+        reservation: &Reservation,
     ) -> Result<(Outcome, &'static str), ApiError> {
         let (params, cached) = match run_prefill(upstream, prefill, attempt).await? {
             Prefill::Done { params, cached } => (params, cached),

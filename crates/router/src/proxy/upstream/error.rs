@@ -9,6 +9,8 @@ pub(crate) enum UpstreamError {
     Connect(String),
     /// The connection ended before the response.
     Broken(String),
+    /// The router stopped waiting for an engine that makes no progress.
+    Stalled,
 }
 
 impl UpstreamError {
@@ -16,6 +18,7 @@ impl UpstreamError {
     pub(crate) fn reason(&self) -> &str {
         match self {
             Self::Connect(reason) | Self::Broken(reason) => reason,
+            Self::Stalled => "the engine makes no progress",
         }
     }
 
@@ -24,6 +27,7 @@ impl UpstreamError {
         match self {
             Self::Connect(_) => Failure::Unreachable,
             Self::Broken(_) => Failure::Broken,
+            Self::Stalled => Failure::Stalled,
         }
     }
 }

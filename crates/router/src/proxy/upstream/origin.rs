@@ -16,13 +16,15 @@ struct Parts {
     scheme: Scheme,
     authority: Authority,
     host: HeaderValue,
+    /// The path of the engine's URL, which precedes that of each request; empty if it has none.
+    path: String,
     /// Hash of host and port, computed once: every request looks up its engine's connections twice.
     hash: u64,
 }
 
 impl Origin {
     /// `None` if the host isn't a valid header value.
-    pub(crate) fn new(scheme: Scheme, authority: Authority) -> Option<Self> {
+    pub(crate) fn with_path(scheme: Scheme, authority: Authority, path: &str) -> Option<Self> {
         let default_port = match authority.port_u16() {
             Some(80) => scheme == Scheme::HTTP,
             Some(443) => scheme == Scheme::HTTPS,
@@ -40,8 +42,18 @@ impl Origin {
             scheme,
             authority,
             host,
+            path: path.trim_end_matches('/').to_owned(),
             hash: hasher.finish(),
         })))
+    }
+
+    /// Puts the path of the engine's URL before that of a request.
+    pub(super) fn add_path(&self, target: &mut http::Uri) {
+        if !self.0.path.is_empty()
+            && let Ok(whole) = format!("{}{target}", self.0.path).parse()
+        {
+            *target = whole;
+        }
     }
 
     /// `http` or `https`.

@@ -99,7 +99,7 @@ fn upstream() -> Upstream {
 }
 
 async fn send(upstream: &Upstream, addr: SocketAddr) -> Result<Response<EngineBody>, UpstreamError> {
-    let origin = Origin::new(Scheme::HTTP, addr.to_string().parse().unwrap()).unwrap();
+    let origin = Origin::with_path(Scheme::HTTP, addr.to_string().parse().unwrap(), "").unwrap();
     let request = Request::post("/v1/completions")
         .body(RequestBody::Whole(Full::new(Bytes::from_static(b"body"))))
         .unwrap();

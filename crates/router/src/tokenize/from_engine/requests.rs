@@ -3,6 +3,7 @@
 use cairn_index::EngineType;
 use serde_json::{Map, Value, json};
 
+use crate::fleet::engines::Engine;
 use crate::fleet::pool::Pool;
 use crate::tokenize::EncodeInput;
 
@@ -19,8 +20,10 @@ pub(crate) struct Question {
 }
 
 /// One question for each prompt of an input.
-pub(crate) fn questions(pool: &Pool, engine_type: EngineType, input: &EncodeInput) -> Vec<Question> {
-    let model = pool.models.first().unwrap_or(&pool.name);
+pub(crate) fn questions(pool: &Pool, engine: &Engine, input: &EncodeInput) -> Vec<Question> {
+    let model = engine
+        .model()
+        .unwrap_or_else(|| pool.models.first().unwrap_or(&pool.name).clone());
     let chat = match input {
         EncodeInput::Texts { texts, add_special } => {
             let question = |text| Question {
@@ -40,7 +43,7 @@ pub(crate) fn questions(pool: &Pool, engine_type: EngineType, input: &EncodeInpu
         chat.insert("model".into(), json!(model));
         Value::Object(chat).to_string()
     };
-    vec![match engine_type {
+    vec![match engine.engine_type() {
         EngineType::Vllm => Question {
             tokenize: vllm_tokenize(&chat).map(with_model),
             render: Some(with_model(chat)),

@@ -1,0 +1,221 @@
+//! What a router remembers while engines are gone: the names of their models, and the adapters that operators have loaded.
+//!
+//! Routers tell each other their adapters, and each writes everything to its data directory.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+
+use cairn_proto::v1::KeptAdapter;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+/// Name of the file in the data directory.
+const FILE: &str = "memory.json";
+/// Version of the file's format.
+const VERSION: u32 = 1;
+/// A model without engines, and that an adapter was unloaded, are remembered for a week.
+const REMEMBERED_MS: u64 = 7 * 24 * 3_600_000;
+/// The time at which a model had engines is renewed this often.
+const RENEWED_MS: u64 = 3_600_000;
+/// Maximum number of models.
+const MODELS_MAX: usize = 4_096;
+/// Maximum size of all adapters' names and requests together: a few thousand adapters, and half of a router's notes.
+const ADAPTER_BYTES_MAX: usize = cairn_proto::limits::NOTES_BYTES_MAX / 2;
+/// What an adapter takes in a message beyond its texts.
+const ADAPTER_OVERHEAD_BYTES: usize = 32;
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Stored {
+    version: u32,
+    /// For each name its pool, and when that last had engines in ms since the Unix epoch.
+    models: BTreeMap<String, (String, u64)>,
+    /// By pool and name: the request that loads the adapter, or nothing after an unload; and the time of the operator's call.
+    adapters: BTreeMap<String, BTreeMap<String, (String, u64)>>,
+}
+
+/// The memory of one router.
+#[derive(Default)]
+pub(crate) struct Memory {
+    stored: Mutex<Stored>,
+    /// The file, and what it contains.
+    file: Mutex<Option<(PathBuf, Stored)>>,
+}
+
+impl Memory {
+    /// Reads the file in `data_dir`, and writes to it from now on. A file that can't be read is left as it is.
+    pub(crate) fn open(&self, data_dir: &str) {
+        if data_dir.is_empty() {
+            return;
+        }
+        let path = Path::new(data_dir).join(FILE);
+        match read(&path) {
+            Ok(stored) => {
+                self.stored.lock().clone_from(&stored);
+                *self.file.lock() = Some((path, stored));
+            }
+            Err(problem) => tracing::warn!(
+                problem,
+                path = %path.display(),
+                "the known models and adapters can't be read and won't be saved; move the file away and restart the router"
+            ),
+        }
+    }
+
+    /// Writes the file if something has changed.
+    pub(crate) fn save(&self) {
+        let mut file = self.file.lock();
+        let Some((path, saved)) = file.as_mut().filter(|(_, saved)| *saved != *self.stored.lock()) else {
+            return;
+        };
+        saved.clone_from(&self.stored.lock());
+        let bytes = serde_json::to_vec(&Stored {
+            version: VERSION,
+            ..saved.clone()
+        })
+        .unwrap_or_default();
+        let temporary = path.with_extension("new");
+        if let Err(error) = std::fs::write(&temporary, bytes).and_then(|()| std::fs::rename(&temporary, &*path)) {
+            tracing::warn!(%error, path = %path.display(), "can't save the known models and adapters");
+        }
+    }
+
+    /// Records the names that are `served` now, each with its pool. Returns all known names with their pools.
+    pub(crate) fn names<'a>(
+        &self,
+        now_ms: u64,
+        served: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> HashMap<String, String> {
+        let stored = &mut *self.stored.lock();
+        stored
+            .models
+            .retain(|_, (_, at)| now_ms.saturating_sub(*at) < REMEMBERED_MS);
+        for (name, pool) in served {
+            let is_due = match stored.models.get(name) {
+                Some((known, at)) => known != pool || now_ms.saturating_sub(*at) > RENEWED_MS,
+                None => stored.models.len() < MODELS_MAX,
+            };
+            if is_due {
+                stored.models.insert(name.to_owned(), (pool.to_owned(), now_ms));
+            }
+        }
+        let mut names = HashMap::new();
+        for (pool, adapters) in &mut stored.adapters {
+            adapters.retain(|_, (request, at)| !request.is_empty() || now_ms.saturating_sub(*at) < REMEMBERED_MS);
+            let loaded = adapters.iter().filter(|(_, (request, _))| !request.is_empty());
+            names.extend(loaded.map(|(name, _)| (name.clone(), pool.clone())));
+        }
+        stored.adapters.retain(|_, adapters| !adapters.is_empty());
+        names.extend(
+            stored
+                .models
+                .iter()
+                .map(|(name, (pool, _))| (name.clone(), pool.clone())),
+        );
+        names
+    }
+
+    /// All adapters, also those that were unloaded.
+    pub(crate) fn adapters(&self) -> Vec<KeptAdapter> {
+        let stored = self.stored.lock();
+        let mut all = Vec::new();
+        for (pool, adapters) in &stored.adapters {
+            all.extend(adapters.iter().map(|(name, (request, at_ms))| KeptAdapter {
+                pool: pool.clone(),
+                name: name.clone(),
+                request: request.clone(),
+                at_ms: *at_ms,
+            }));
+        }
+        all
+    }
+
+    /// Records an operator's call. It holds even if the clock of another router is ahead. Returns `false` if there is no room.
+    pub(crate) fn set_adapter(&self, mut adapter: KeptAdapter) -> bool {
+        let known = self.stored.lock().time_of(&adapter);
+        adapter.at_ms = adapter.at_ms.max(known.map_or(0, |at| at.saturating_add(1)));
+        self.merge(vec![adapter])
+    }
+
+    /// Takes over the entries that are later than the known ones. Returns whether there were any.
+    pub(crate) fn merge(&self, adapters: Vec<KeptAdapter>) -> bool {
+        let mut stored = self.stored.lock();
+        let size =
+            |pool: &str, name: &str, request: &str| pool.len() + name.len() + request.len() + ADAPTER_OVERHEAD_BYTES;
+        let pools = stored.adapters.iter();
+        let sizes = pools.flat_map(|(pool, all)| all.iter().map(move |(name, (request, _))| size(pool, name, request)));
+        let (mut bytes, mut has_changed): (usize, bool) = (sizes.sum(), false);
+        for adapter in adapters {
+            let known = stored.time_of(&adapter);
+            let added = size(&adapter.pool, &adapter.name, &adapter.request);
+            let fits = bytes + added <= ADAPTER_BYTES_MAX || (known.is_some() && adapter.request.is_empty());
+            if fits && known.is_none_or(|at| at < adapter.at_ms) {
+                let of_pool = stored.adapters.entry(adapter.pool).or_default();
+                of_pool.insert(adapter.name, (adapter.request, adapter.at_ms));
+                (bytes, has_changed) = (bytes + added, true);
+            }
+        }
+        has_changed
+    }
+}
+
+impl Stored {
+    fn time_of(&self, adapter: &KeptAdapter) -> Option<u64> {
+        Some(self.adapters.get(&adapter.pool)?.get(&adapter.name)?.1)
+    }
+}
+
+fn read(path: &Path) -> Result<Stored, String> {
+    let file = match std::fs::File::open(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Stored::default()),
+        opened => opened.map_err(|error| error.to_string())?,
+    };
+    let bounded = std::io::BufReader::new(std::io::Read::take(file, 16 << 20));
+    let stored: Stored = serde_json::from_reader(bounded).map_err(|error| error.to_string())?;
+    match stored.version {
+        VERSION => Ok(stored),
+        other => Err(format!("it has version {other}, which a later release wrote")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn adapter(request: &str, at_ms: u64) -> KeptAdapter {
+        KeptAdapter {
+            pool: "p".into(),
+            name: "sql".into(),
+            request: request.into(),
+            at_ms,
+        }
+    }
+
+    #[test]
+    fn later_entry_holds_and_an_operators_call_is_always_later() {
+        let memory = Memory::default();
+        assert!(memory.merge(vec![adapter("{}", 500)]) && !memory.merge(vec![adapter("", 499)]));
+        assert!(memory.set_adapter(adapter("", 7)));
+        assert_eq!(memory.adapters(), [adapter("", 501)]);
+        assert!(!memory.set_adapter(adapter(&"x".repeat(ADAPTER_BYTES_MAX), 600)));
+    }
+
+    #[test]
+    fn first_version_of_the_file_opens_and_models_expire() {
+        let directory = tempfile::tempdir().unwrap();
+        let golden = r#"{"version":1,"models":{"m":["p",1000]},"adapters":{"p":{"sql":["{}",5]}}}"#;
+        std::fs::write(directory.path().join(FILE), golden).unwrap();
+        let memory = Memory::default();
+        memory.open(directory.path().to_str().unwrap());
+        assert_eq!(memory.names(2_000, std::iter::empty()).len(), 2);
+        assert_eq!(
+            memory
+                .names(1_000 + REMEMBERED_MS, std::iter::empty())
+                .into_keys()
+                .collect::<Vec<_>>(),
+            ["sql"]
+        );
+        memory.save();
+        let saved = std::fs::read_to_string(directory.path().join(FILE)).unwrap();
+        assert_eq!(saved, golden.replace(r#""m":["p",1000]"#, ""));
+    }
+}

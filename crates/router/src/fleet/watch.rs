@@ -1,0 +1,154 @@
+//! Finds out whether silent workers make progress: by their KV events, their counters, or a request for one token.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_index::{EngineType, WorkerId};
+use cairn_routing::{Counters, Inquiry, Micros, Probed, WATCH_INTERVAL};
+use http::{HeaderMap, Method, StatusCode};
+use serde_json::json;
+use tokio::task::JoinSet;
+
+use crate::fleet::cluster::Cluster;
+use crate::fleet::engines::Health;
+use crate::fleet::own_requests::{NoResponse, get, send};
+use crate::fleet::pool::Worker;
+use crate::pipeline::choose::routing_core::RoutingCore;
+use crate::pipeline::send::engine_request::EngineRequest;
+use crate::pipeline::send::headers::DATA_PARALLEL_RANK;
+use crate::proxy::upstream::Upstream;
+
+/// Time after which a probe is given up, and the next one is sent.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(25);
+/// Time for a page of metrics.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Metrics that count computed and generated tokens.
+const TOKENS: [&str; 3] = [
+    "vllm:prompt_tokens_total",
+    "vllm:generation_tokens_total",
+    "sglang:realtime_tokens_total",
+];
+/// Metrics with the used part of the KV cache.
+const USAGE: [&str; 2] = ["vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc"];
+
+/// Answers the inquiries of the routing core for as long as the router runs.
+pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstream: Upstream) {
+    // Each task returns the worker whose counters it has read.
+    let mut tasks: JoinSet<Option<WorkerId>> = JoinSet::new();
+    let (mut reading, mut seqs) = (HashSet::new(), HashMap::new());
+    loop {
+        tokio::time::sleep(Duration::from_micros(WATCH_INTERVAL.0)).await;
+        while let Some(done) = tasks.try_join_next() {
+            done.ok().flatten().map(|worker| reading.remove(&worker));
+        }
+        let (fleet, inquiries) = {
+            let mut core = routing.lock();
+            (cluster.fleet(), core.inquiries(routing.now()))
+        };
+        let before = std::mem::take(&mut seqs);
+        for (id, inquiry) in inquiries {
+            let Some((_, worker)) = fleet.worker(id) else { continue };
+            let (worker, routing, upstream) = (worker.clone(), routing.clone(), upstream.clone());
+            match inquiry {
+                Inquiry::Events => {
+                    let seq = event_seq(&cluster, id);
+                    if before.get(&id).is_some_and(|before| *before != seq) {
+                        routing.lock().on_progress(routing.now(), id);
+                    }
+                    seqs.insert(id, seq);
+                }
+                Inquiry::Counters if has_agent(&worker, &routing) || !reading.insert(id) => {}
+                Inquiry::Counters => drop(tasks.spawn(async move {
+                    if let Some(counters) = read_counters(&worker, &upstream).await {
+                        routing.lock().on_counters(routing.now(), id, counters, Micros(0));
+                    }
+                    Some(id)
+                })),
+                Inquiry::Probe => drop(tasks.spawn(async move {
+                    let probed = probe(&worker, &upstream).await;
+                    routing.lock().on_probed(routing.now(), id, probed);
+                    None
+                })),
+            }
+        }
+        for (_, worker) in fleet.workers().filter(|(_, w)| w.engine.health() == Health::Unhealthy) {
+            let serves = routing.lock().condition(routing.now(), worker.id).serves;
+            worker.engine.set_serves(serves);
+        }
+    }
+}
+
+fn has_agent(worker: &Worker, routing: &RoutingCore) -> bool {
+    worker.engine.agent_counts_tokens() && routing.lock().load(routing.now(), worker.id).report_age.is_some()
+}
+
+/// The number of the last batch of changes that the index has from a worker.
+fn event_seq(cluster: &Cluster, worker: WorkerId) -> Option<u64> {
+    let index = cluster.view().index();
+    let registry = index.registry();
+    Some(registry.sources.get(&registry.workers.get(&worker)?.source)?.seq.0)
+}
+
+async fn read_counters(worker: &Worker, upstream: &Upstream) -> Option<Counters> {
+    let (_, page) = get(&worker.engine, upstream, "/metrics", METRICS_TIMEOUT).await.ok()?;
+    counters_in(&String::from_utf8_lossy(&page))
+}
+
+/// The sums over all ranks of an engine; `None` if it counts no tokens.
+fn counters_in(page: &str) -> Option<Counters> {
+    let sum = |names: &[&str]| {
+        let samples = page.lines().filter_map(|line| line.rsplit_once(' '));
+        let wanted = samples.filter(|(series, _)| names.contains(&series.split('{').next().unwrap_or_default()));
+        wanted
+            .filter_map(|(_, value)| value.parse::<f64>().ok())
+            .reduce(|a, b| a + b)
+    };
+    Some(Counters {
+        tokens: sum(&TOKENS)? as u64,
+        kv_usage: sum(&USAGE).unwrap_or(0.0) as f32,
+    })
+}
+
+/// Lets a worker generate one token. The prompt is shorter than a block, so it evicts nothing.
+async fn probe(worker: &Worker, upstream: &Upstream) -> Probed {
+    let engine = &worker.engine;
+    let mut request = match engine.engine_type() {
+        EngineType::Vllm => {
+            let body = json!({"model": engine.model(), "prompt": "1", "max_tokens": 1});
+            EngineRequest::own(engine, "/v1/completions", body.to_string().into())
+        }
+        // This also works on engines that only compute prompts or only decode.
+        EngineType::Sglang => EngineRequest {
+            method: Method::GET,
+            ..EngineRequest::own(engine, "/health_generate", bytes::Bytes::new())
+        },
+    };
+    if worker.spec.ranks > 1 {
+        request
+            .set
+            .extend(HeaderMap::from_iter([(DATA_PARALLEL_RANK, worker.spec.rank.into())]));
+    }
+    let is_sglang = engine.engine_type() == EngineType::Sglang;
+    match send(upstream, request, PROBE_TIMEOUT).await {
+        Ok((StatusCode::OK, _)) => Probed::Served,
+        Ok((StatusCode::SERVICE_UNAVAILABLE, _)) if is_sglang => Probed::Silent,
+        Err(NoResponse::Silence(_)) => Probed::Silent,
+        Ok(_) | Err(NoResponse::Refusal(_)) => Probed::Refused,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_are_summed_and_other_lines_ignored() {
+        let page = "# HELP vllm:prompt_tokens_total 5\nvllm:prompt_tokens_total{model_name=\"a b\"} 10.0\n\
+                    vllm:generation_tokens_total{engine=\"1\"} 2e1\nvllm:generation_tokens_total_x 1\n\
+                    vllm:kv_cache_usage_perc 0.5\nvllm:generation_tokens_total oops\n";
+        let counters = counters_in(page).unwrap();
+        assert_eq!((counters.tokens, counters.kv_usage), (30, 0.5));
+        assert_eq!(counters_in("vllm:kv_cache_usage_perc 0.5\n"), None);
+    }
+}

@@ -1,0 +1,306 @@
+//! What is wrong with workers, pools and responses at the moment. Status, console, metrics and `cairn doctor` all show this list.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_index::SyncState;
+use cairn_proto::v1::{Finding, RouterNotes};
+use cairn_routing::cost::TRUST_FULL;
+use cairn_routing::{Condition, PredictionError};
+use serde_json::{Value, json};
+
+use crate::fleet::Fleet;
+use crate::fleet::pool::{Pool, Worker};
+use crate::metrics::{FindingLabels, PoolLabel};
+use crate::operator::Operator;
+
+/// Time between two notes to the index.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Responses are judged over so many intervals: a minute.
+const INTERVALS_JUDGED: usize = 30;
+/// Maximum number of findings in notes and pages, the worst first.
+const FINDINGS_MAX: usize = 200;
+/// Predictions are judged after so many requests, and if so many tokens were wrong.
+const COMPARED_MIN: u64 = 5;
+const WRONG_TOKENS_MIN: u64 = 256;
+
+const ERROR: &str = "error";
+const WARNING: &str = "warning";
+const NOTE: &str = "note";
+
+/// The findings so far, and the place that is being looked at.
+#[derive(Default)]
+struct Findings {
+    all: Vec<Finding>,
+    pool: String,
+    worker: String,
+}
+
+impl Findings {
+    fn add(&mut self, severity: &str, check: &str, problem: impl Into<String>, change: &str) {
+        self.all.push(Finding {
+            check: check.into(),
+            severity: severity.into(),
+            pool: self.pool.clone(),
+            worker: self.worker.clone(),
+            // It may quote an engine.
+            problem: problem.into().chars().filter(|c| !c.is_control()).take(400).collect(),
+            change: change.into(),
+        });
+    }
+}
+
+/// Sends the findings and the adapters to the index, for as long as the router runs.
+pub(crate) async fn publish(operator: Arc<Operator>) {
+    let mut had_notes = false;
+    loop {
+        {
+            let mut responses = operator.recent.responses.lock();
+            responses.push_back((operator.metrics.answered.get(), operator.metrics.failed.get()));
+            if responses.len() > INTERVALS_JUDGED {
+                responses.pop_front();
+            }
+        }
+        let notes = notes(&operator);
+        let has_notes = notes != RouterNotes::default();
+        if std::mem::replace(&mut had_notes, has_notes) || has_notes {
+            operator.load_sync.send_notes(notes);
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// What the index and the other routers should know.
+pub(crate) fn notes(operator: &Operator) -> RouterNotes {
+    RouterNotes {
+        findings: find(operator).into_iter().take(FINDINGS_MAX).collect(),
+        adapters: operator.cluster.memory.adapters(),
+    }
+}
+
+/// The findings for operators' pages.
+pub(crate) fn to_json(operator: &Operator) -> Value {
+    let one = |f: Finding| {
+        json!({"check": f.check, "severity": f.severity, "pool": f.pool, "worker": f.worker, "problem": f.problem,
+            "change": f.change})
+    };
+    find(operator).into_iter().take(FINDINGS_MAX).map(one).collect()
+}
+
+/// Sets the gauge of findings.
+pub(crate) fn count(operator: &Operator) {
+    let findings = find(operator);
+    operator.metrics.findings.clear();
+    for Finding {
+        pool, check, severity, ..
+    } in findings
+    {
+        let pool = PoolLabel::of(&pool);
+        operator
+            .metrics
+            .findings
+            .get_or_create(&FindingLabels { pool, check, severity })
+            .inc();
+    }
+}
+
+fn find(operator: &Operator) -> Vec<Finding> {
+    let (fleet, mut findings) = (operator.cluster.fleet(), Findings::default());
+    of_responses(operator, &mut findings);
+    of_absent_pools(&fleet, &mut findings);
+    for pool in &fleet.pools {
+        findings.pool.clone_from(&pool.name);
+        findings.worker.clear();
+        of_pool(pool, &mut findings);
+        let (routing, now) = (operator.routing.lock(), operator.routing.now());
+        let of = |worker: &Worker| (routing.condition(now, worker.id), routing.prediction_error(worker.id));
+        let states: Vec<_> = pool.workers.iter().map(of).collect();
+        drop(routing);
+        for (worker, (condition, predictions)) in pool.workers.iter().zip(states) {
+            findings.worker = worker.name();
+            of_worker(worker, condition, &mut findings);
+            if let Some(predictions) = predictions.filter(|_| worker.sync_state == SyncState::Exact) {
+                of_predictions(predictions, &mut findings);
+            }
+            let failures = operator.recent.adapter_failures.lock();
+            if let Some(((_, name), (_, why))) = failures.iter().find(|((url, _), _)| *url == worker.engine.url) {
+                let problem = format!("it lacks the adapter {name}, and loading it fails: {why}");
+                findings.add(
+                    WARNING,
+                    "adapter_missing",
+                    problem,
+                    "correct the cause, or unload the adapter through a router",
+                );
+            }
+        }
+    }
+    findings
+        .all
+        .sort_by_key(|finding| (finding.severity != ERROR, finding.severity != WARNING));
+    findings.all
+}
+
+fn of_responses(operator: &Operator, findings: &mut Findings) {
+    let (answered, failed) = operator.recent.responses.lock().front().copied().unwrap_or_default();
+    let (answered, failed) = (
+        operator.metrics.answered.get() - answered,
+        operator.metrics.failed.get() - failed,
+    );
+    if failed >= 3 && failed * 20 >= answered {
+        let problem = format!("{failed} of the router's {answered} responses of the last minute failed or were cut");
+        findings.add(
+            ERROR,
+            "failed_requests",
+            problem,
+            "see the other findings, and cairn_router_refused_total",
+        );
+    }
+}
+
+fn of_absent_pools(fleet: &Fleet, findings: &mut Findings) {
+    let has_engines = |name: &str| fleet.model(name).is_some_and(|target| !target.pool.workers.is_empty());
+    let absent = fleet
+        .known
+        .iter()
+        .filter(|(name, pool)| name == pool && !has_engines(name));
+    // Next to others, it may be a model that was retired or scaled to zero.
+    let severity = if fleet.workers().next().is_none() { ERROR } else { NOTE };
+    for pool in absent.map(|(_, pool)| pool).collect::<BTreeSet<_>>() {
+        findings.pool.clone_from(pool);
+        findings.add(
+            severity,
+            "no_engine",
+            "it has no engine, so its requests get status 503",
+            "start an engine and its agent",
+        );
+    }
+}
+
+fn of_pool(pool: &Pool, findings: &mut Findings) {
+    let can_serve = |worker: &Worker| !worker.draining && !worker.engine.is_down() && !worker.engine.is_asleep();
+    if !pool.workers.is_empty() && !pool.workers.iter().any(can_serve) {
+        let problem = "all its engines are down, asleep or draining, so its requests get status 503";
+        findings.add(ERROR, "no_engine", problem, "start or wake an engine, or end a drain");
+    }
+    let limits: BTreeSet<u32> = pool
+        .workers
+        .iter()
+        .filter_map(|worker| worker.engine.max_model_len())
+        .collect();
+    if let (Some(least), Some(most), 2..) = (limits.first(), limits.last(), limits.len()) {
+        let problem = format!("max_model_len is {least} to {most}, so only some of its engines get long requests");
+        findings.add(
+            NOTE,
+            "mixed_limits",
+            problem,
+            "nothing, or start all engines with the same limit",
+        );
+    }
+    if pool.variants.len() > 1 {
+        let problem = format!(
+            "its engines make tokens of prompts in {} ways, so each prompt is tokenized for each of them",
+            pool.variants.len()
+        );
+        let change =
+            "nothing during a rolling update; else start all engines with the same tokenizer and chat template";
+        findings.add(NOTE, "mixed_tokens", problem, change);
+    }
+}
+
+fn of_worker(worker: &Worker, condition: Condition, findings: &mut Findings) {
+    const LOG: &str = "read the engine's log, and restart it if it doesn't recover";
+    match worker.engine.check_failure() {
+        Some(why) if worker.engine.is_frozen() => {
+            findings.add(
+                ERROR,
+                "frozen",
+                format!("it answers nothing, so its requests were given up ({why})"),
+                LOG,
+            );
+        }
+        Some(why) if condition.serves && !worker.engine.is_down() => {
+            findings.add(
+                WARNING,
+                "health_check",
+                format!("it serves, but fails its health checks ({why})"),
+                LOG,
+            );
+        }
+        // An operator may have drained it to stop it.
+        Some(_) if worker.draining => {}
+        Some(why) => findings.add(
+            ERROR,
+            "health_check",
+            format!("it fails its health checks ({why})"),
+            LOG,
+        ),
+        None if condition.stalled.is_some() && !worker.engine.is_asleep() => {
+            let problem = "it accepts requests and makes no progress, so it is avoided until it answers a probe";
+            findings.add(ERROR, "stalled", problem, LOG);
+        }
+        None => {}
+    }
+    if let Some(failures) = condition.failures {
+        findings.add(
+            ERROR,
+            "failing",
+            format!("{failures} of its last 16 requests failed"),
+            LOG,
+        );
+    }
+    if let Some(slowdown) = condition.slowdown {
+        let problem =
+            format!("its responses take {slowdown:.0} times as long as those of other engines, so it is avoided");
+        findings.add(
+            WARNING,
+            "slow",
+            problem,
+            "check its GPUs' clocks and temperature, and what else runs on its host",
+        );
+    }
+    if condition.rejects {
+        let problem = "it has rejected requests as overloaded in the last minute";
+        findings.add(
+            WARNING,
+            "overloaded",
+            problem,
+            "raise its limit of waiting requests, or add engines",
+        );
+    }
+    if condition.waiting_adapters > 0 {
+        let change = "raise --max-loras (vLLM) or --max-device-loras (SGLang), or add engines";
+        findings.add(
+            WARNING,
+            "adapter_slots",
+            "requests wait for a free adapter slot",
+            change,
+        );
+    }
+}
+
+fn of_predictions(predictions: PredictionError, findings: &mut Findings) {
+    if predictions.compared < COMPARED_MIN {
+        return;
+    }
+    let percent = |share: u32| share * 100 / TRUST_FULL;
+    if predictions.trust() < TRUST_FULL / 2 && predictions.over_tokens >= WRONG_TOKENS_MIN {
+        let problem = format!(
+            "it reports only {} % of the cached tokens that the router predicts",
+            percent(predictions.trust())
+        );
+        findings.add(
+            WARNING,
+            "prediction",
+            problem,
+            "check that its prefix caching is on, and that no KV events are lost",
+        );
+    } else if predictions.foresight() < TRUST_FULL / 2 && predictions.under_tokens >= WRONG_TOKENS_MIN {
+        let problem = format!(
+            "the router predicts only {} % of the cached tokens that it reports",
+            percent(predictions.foresight())
+        );
+        let change = "check that the router has the engine's tokenizer, and that all its caches publish KV events";
+        findings.add(WARNING, "prediction", problem, change);
+    }
+}

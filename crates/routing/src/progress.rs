@@ -1,0 +1,192 @@
+//! Whether a worker that has requests gets on with them.
+//!
+//! Outputs, token counters, KV events and answered probes are progress. Silence is the time in which a worker had requests
+//! and showed none. Silence alone proves little, because a response that isn't streamed is silent too. So a worker is
+//! stalled within seconds only if a witness confirms the silence: counters that stand still, or a probe without an answer.
+
+use crate::Micros;
+
+/// Silence after which a worker is stalled, in addition to [`STEPS_ALLOWED`] of its longest steps. Agents read counters four
+/// times a second, and a scheduler step without a prefill takes a fraction of a second.
+const SILENCE_MAX: Micros = Micros::from_ms(3_000);
+/// The estimate of a step may be wrong by this factor.
+const STEPS_ALLOWED: u64 = 2;
+/// Without a witness, a worker may also be silent for so many typical responses.
+const RESPONSES_ALLOWED: u64 = 6;
+/// Time that a probe has for its answer.
+const PROBE_TIME: Micros = Micros::from_ms(1_500);
+/// Silence after which counters are read, unless an agent reports them.
+const COUNTERS_AFTER: Micros = Micros::from_ms(500);
+/// Time between two trial requests to a stalled worker that can't be probed.
+const TRIAL_INTERVAL: Micros = Micros::from_ms(30_000);
+/// Time for which progress shows that a worker serves.
+const RECENT: Micros = Micros::from_ms(5_000);
+/// Time for which a worker's counters stand still before its requests are given up. The watchdogs of vLLM and SGLang allow
+/// one step as long.
+const HOPELESS: Micros = Micros::from_ms(300_000);
+
+/// What an engine has done since it started.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Counters {
+    /// Prompt tokens that it has computed and tokens that it has generated.
+    pub tokens: u64,
+    /// Used part of the KV cache. vLLM counts no token before the end of a prefill, but this rises with each chunk.
+    pub kv_usage: f32,
+}
+
+/// How to find out whether a silent worker gets on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Inquiry {
+    /// Look whether it has published KV events since the last inquiry.
+    Events,
+    /// Read its [`Counters`].
+    Counters,
+    /// Let it generate one token.
+    Probe,
+}
+
+/// What became of a probe.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Probed {
+    /// The engine generated the token.
+    Served,
+    /// The engine didn't answer in time.
+    Silent,
+    /// The engine refused the probe or the connection.
+    Refused,
+}
+
+/// The progress of one worker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Progress {
+    /// Requests of this router that wait for the worker.
+    open: u32,
+    last: Option<Micros>,
+    /// Start of the silence; `None` while nothing waits.
+    silent_since: Option<Micros>,
+    /// Silence before the last clients gave up. It continues with the next request.
+    earlier_silence: Micros,
+    /// The longest prefill that may be running. Not every engine computes prompts in chunks, so it may be one silent step.
+    step_us: u64,
+    /// The same for requests that were sent during the silence. They count once the worker has got to them.
+    next_step_us: u64,
+    /// The last counters, and when they were read.
+    counters: Option<(Counters, Micros)>,
+    /// Start of the first probe that is still without an answer.
+    probed_since: Option<Micros>,
+    is_probed: bool,
+    /// When a request or a probe last had the chance to show progress.
+    tried: Micros,
+}
+
+impl Progress {
+    /// A request was sent. It may cause a scheduler step of `step_us`.
+    pub(crate) fn on_sent(&mut self, now: Micros, step_us: u64) {
+        self.open += 1;
+        self.tried = now;
+        self.next_step_us = self.next_step_us.max(step_us);
+        if self.silence(now) < COUNTERS_AFTER {
+            self.step_us = self.next_step_us;
+        }
+        self.silent_since.get_or_insert(now.since(self.earlier_silence));
+    }
+
+    /// A request no longer waits for the worker. `was_answered`: the engine ended it, even if with an error.
+    pub(crate) fn on_ended(&mut self, now: Micros, was_answered: bool, service_us: u64) {
+        self.open = self.open.saturating_sub(1);
+        if self.open == 0 && !self.is_stalled(now, service_us) {
+            self.earlier_silence = if was_answered { Micros(0) } else { self.silence(now) };
+            self.silent_since = None;
+            (self.step_us, self.next_step_us) = (0, 0);
+        }
+    }
+
+    /// The worker has made progress. `has_prefills`: further long steps may follow.
+    pub(crate) fn on_progress(&mut self, now: Micros, has_prefills: bool) {
+        self.last = Some(now);
+        self.silent_since = (self.open > 0).then_some(now);
+        self.earlier_silence = Micros(0);
+        self.probed_since = None;
+        self.next_step_us *= u64::from(has_prefills);
+        self.step_us = self.next_step_us;
+    }
+
+    /// Records counters. Returns whether they show progress.
+    pub(crate) fn on_counters(&mut self, read_at: Micros, counters: Counters) -> bool {
+        let before = self.counters.replace((counters, read_at));
+        // Usage also falls when a client gives up, which needs no step.
+        before.is_some_and(|(before, _)| before.tokens != counters.tokens || before.kv_usage < counters.kv_usage)
+    }
+
+    /// A probe is sent.
+    pub(crate) fn on_probe_sent(&mut self, now: Micros) {
+        self.is_probed = true;
+        self.probed_since.get_or_insert(now);
+    }
+
+    /// A probe has ended. The caller reports the progress of one that was served.
+    pub(crate) fn on_probe_ended(&mut self, now: Micros, probed: Probed) {
+        self.is_probed = false;
+        match probed {
+            Probed::Silent => self.tried = now,
+            Probed::Served | Probed::Refused => self.probed_since = None,
+        }
+    }
+
+    /// Time for which the worker has had requests and shown no progress.
+    pub(crate) fn silence(&self, now: Micros) -> Micros {
+        self.silent_since.map_or(Micros(0), |since| now.since(since))
+    }
+
+    fn limit(&self) -> Micros {
+        SILENCE_MAX.plus(Micros(self.step_us.saturating_mul(STEPS_ALLOWED)))
+    }
+
+    /// Silence up to the last reading of the counters. A router that gets no CPU time reads none, and blames nobody.
+    fn counted_silence(&self) -> Micros {
+        self.counters.map_or(Micros(0), |(_, read_at)| self.silence(read_at))
+    }
+
+    /// Whether the worker is stalled. `service_us` is the time of its typical response.
+    pub(crate) fn is_stalled(&self, now: Micros, service_us: u64) -> bool {
+        let (silence, limit) = (self.silence(now), self.limit());
+        silence >= limit
+            && (self.counted_silence() >= limit
+                || self.probed_since.is_some_and(|since| now.since(since) >= PROBE_TIME)
+                || silence.since(limit).0 >= service_us.saturating_mul(RESPONSES_ALLOWED))
+    }
+
+    /// Whether one request may try a stalled worker, because nothing else can show that it has recovered.
+    pub(crate) fn is_trial_due(&self, now: Micros) -> bool {
+        now.since(self.tried) >= TRIAL_INTERVAL
+    }
+
+    /// Whether the worker was silent already when a request was `sent`. That request can't be the cause.
+    pub(crate) fn was_silent_at(&self, sent: Micros) -> bool {
+        self.silent_since
+            .is_some_and(|since| since.plus(COUNTERS_AFTER) <= sent)
+    }
+
+    /// Whether the counters have stood still for longer than any step takes.
+    pub(crate) fn is_hopeless(&self) -> bool {
+        self.counted_silence() >= HOPELESS.plus(self.limit())
+    }
+
+    /// Whether the worker has made progress in the last seconds.
+    pub(crate) fn is_recent(&self, now: Micros) -> bool {
+        self.last.is_some_and(|last| now.since(last) < RECENT)
+    }
+
+    /// Whether the counters should be read.
+    pub(crate) fn needs_counters(&self, now: Micros) -> bool {
+        let are_old = |(_, read_at): (Counters, Micros)| now.since(read_at) >= COUNTERS_AFTER;
+        self.silence(now) >= COUNTERS_AFTER && self.counters.is_none_or(are_old)
+    }
+
+    /// Whether a probe should be sent. `is_doubted`: the worker gets requests only while it shows progress.
+    pub(crate) fn needs_probe(&self, now: Micros, is_doubted: bool) -> bool {
+        let soon = now.plus(PROBE_TIME);
+        let is_nearly_stalled = self.silent_since.is_some() && self.silence(soon) >= self.limit();
+        !self.is_probed && (is_nearly_stalled || (is_doubted && !self.is_recent(soon)))
+    }
+}

@@ -1,0 +1,205 @@
+//! Watches workers and their open requests: who makes progress, who is slow, and which requests shouldn't wait any longer.
+
+use cairn_index::WorkerId;
+
+use super::{Routing, Ticket};
+use crate::pace::Timed;
+use crate::progress::{Counters, Inquiry, Probed};
+use crate::{BreakerState, Micros, Plan};
+
+/// How often the caller asks [`Routing::watch`] about each open request, and [`Routing::inquiries`] about the workers.
+pub const WATCH_INTERVAL: Micros = Micros::from_ms(500);
+
+/// Prompt tokens in one scheduler step, by the defaults of vLLM and SGLang on large GPUs.
+const STEP_TOKENS: u64 = 8_192;
+
+/// A request that has taken this multiple of its estimate says that its worker is slow, even before it ends.
+const OVERDUE_FACTOR: f64 = 3.0;
+
+/// What to do with an open request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// Keep waiting.
+    Wait,
+    /// The request waits behind a stall of this worker. Send it to another one if that is possible, else keep waiting.
+    Move(WorkerId),
+    /// This worker won't answer.
+    GiveUp(WorkerId),
+}
+
+/// What the outcomes of requests say about a worker.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub struct Condition {
+    /// Whether it has made progress in the last seconds.
+    pub serves: bool,
+    /// For how long it has been stalled; `None` if it isn't.
+    pub stalled: Option<Micros>,
+    /// By which factor it is slower than its pool; `None` if it isn't slow.
+    pub slowdown: Option<f64>,
+    /// How many of its last 16 requests failed, if that is too many.
+    pub failures: Option<u32>,
+    /// Whether it has rejected a request as overloaded in the last seconds.
+    pub rejects: bool,
+    /// Adapters that wait for one of its slots.
+    pub waiting_adapters: usize,
+}
+
+impl Routing {
+    /// Call when a worker shows progress that no request of this router shows, such as a KV event.
+    pub fn on_progress(&mut self, now: Micros, worker: WorkerId) {
+        let has_prefills = self.load(now, worker).own.waiting > 0;
+        if let Some(state) = self.fleet.by_id_mut(worker) {
+            state.progress.on_progress(now, has_prefills);
+        }
+    }
+
+    /// Applies a worker's counters, which were read `age` ago.
+    pub fn on_counters(&mut self, now: Micros, worker: WorkerId, counters: Counters, age: Micros) {
+        let state = self.fleet.by_id_mut(worker);
+        if state.is_some_and(|state| state.progress.on_counters(now.since(age), counters)) {
+            self.on_progress(now, worker);
+        }
+    }
+
+    /// Applies a worker's number of adapter slots, and the adapters that run in them.
+    pub fn on_adapter_slots(&mut self, worker: WorkerId, slots: u32, running: &[String]) {
+        if let Some(state) = self.fleet.by_id_mut(worker) {
+            state.adapter_slots.on_report(slots, running);
+        }
+    }
+
+    /// What the caller should find out about silent workers. It reports the end of each probe to [`Routing::on_probed`].
+    pub fn inquiries(&mut self, now: Micros) -> Vec<(WorkerId, Inquiry)> {
+        let mut due = Vec::new();
+        for (slots, doubts_checks) in self.fleet.pools().map(|slots| (slots, self.fleet.doubts_checks(slots))) {
+            let states = slots.iter().filter_map(|slot| self.fleet.get(*slot));
+            for state in states.filter(|state| state.facts.healthy && !state.facts.asleep) {
+                if state.progress.silence(now) >= WATCH_INTERVAL {
+                    due.push((state.facts.worker, Inquiry::Events));
+                }
+                if state.progress.needs_counters(now) {
+                    due.push((state.facts.worker, Inquiry::Counters));
+                }
+                if state
+                    .progress
+                    .needs_probe(now, doubts_checks && state.facts.fails_checks)
+                {
+                    due.push((state.facts.worker, Inquiry::Probe));
+                }
+            }
+        }
+        for (worker, _) in due.iter().filter(|(_, inquiry)| *inquiry == Inquiry::Probe) {
+            if let Some(state) = self.fleet.by_id_mut(*worker) {
+                state.progress.on_probe_sent(now);
+            }
+        }
+        due
+    }
+
+    /// Call at the end of a probe.
+    pub fn on_probed(&mut self, now: Micros, worker: WorkerId, probed: Probed) {
+        if let Some(state) = self.fleet.by_id_mut(worker) {
+            state.progress.on_probe_ended(now, probed);
+        }
+        if probed == Probed::Served {
+            self.on_progress(now, worker);
+        }
+    }
+
+    /// Judges an open request. `has_output`: it has had output since the last call. `is_frozen` says whether a worker's
+    /// server has long answered nothing at all.
+    pub fn watch(
+        &mut self,
+        now: Micros,
+        ticket: &mut Ticket,
+        has_output: bool,
+        is_frozen: impl Fn(WorkerId) -> bool,
+    ) -> Verdict {
+        let worker = ticket.awaited.worker;
+        if has_output {
+            self.on_progress(now, worker);
+            return Verdict::Wait;
+        }
+        self.observe_overdue(now, ticket, ticket.max_output);
+        let has_progress = |worker| self.fleet.by_id(worker).is_some_and(|w| w.progress.is_recent(now));
+        // SGLang's prefill engine waits for the decode engine.
+        let (Plan::Whole { worker: last } | Plan::Split { decode: last, .. }) = ticket.plan();
+        if let Some(frozen) = [worker, last].into_iter().find(|w| is_frozen(*w) && !has_progress(*w)) {
+            return Verdict::GiveUp(frozen);
+        }
+        match self.fleet.by_id(worker) {
+            Some(state) if state.facts.asleep || !state.is_stalled(now) => Verdict::Wait,
+            Some(state) if state.progress.is_hopeless() => Verdict::GiveUp(worker),
+            Some(state) if state.progress.was_silent_at(ticket.awaited.since) => Verdict::Move(worker),
+            Some(_) | None => Verdict::Wait,
+        }
+    }
+
+    /// What the outcomes of requests say about a worker.
+    #[must_use]
+    pub fn condition(&self, now: Micros, worker: WorkerId) -> Condition {
+        let Some(state) = self.fleet.by_id(worker) else {
+            return Condition::default();
+        };
+        let breaker = &state.circuit_breaker;
+        Condition {
+            serves: state.progress.is_recent(now),
+            stalled: state.is_stalled(now).then(|| state.progress.silence(now)),
+            slowdown: Some(state.pace.slowdown).filter(|slowdown| *slowdown > 1.0),
+            failures: breaker.failures(now),
+            rejects: breaker.state(now) == BreakerState::Paused || breaker.has_rejected(now),
+            waiting_adapters: state.adapter_slots.waiting(),
+        }
+    }
+
+    /// The real and the estimated time of a request up to now, if it has generated `output` tokens.
+    fn timed(&self, now: Micros, ticket: &Ticket, output: u32) -> Option<Timed> {
+        let awaited = &ticket.awaited;
+        let slot = self.fleet.slot(awaited.worker)?;
+        let (state, load) = (self.fleet.get(slot)?, self.ledger.load(now, slot));
+        let steps = u64::from(output.saturating_sub(1));
+        // Other routers are assumed to send as much work for each of their requests as this one.
+        let own = state.sent_work.saturating_sub(awaited.sent_work);
+        let all = own.saturating_mul(load.in_flight().max(1).into()) / u64::from(load.own.requests.max(1));
+        let interruptions = all.min(steps * STEP_TOKENS) as f64;
+        let ns_per_token = f64::from(state.learned_speeds.current().prefill_ns_per_token);
+        Some(Timed {
+            took_us: now.since(awaited.since).0 as f64,
+            prefills_us: awaited.first_token_us + interruptions * ns_per_token / 1_000.0,
+            steps: steps as f64,
+        })
+    }
+
+    /// Learns from a complete response of `output` tokens.
+    pub(super) fn observe_response(&mut self, now: Micros, ticket: &Ticket, output: u32) {
+        if let Some(timed) = self.timed(now, ticket, output) {
+            // A first token that was observed has measured the prefill already.
+            let work = (!ticket.saw_first_token).then_some(ticket.awaited.work);
+            self.fleet.observe_response(now, ticket.awaited.worker, timed, work);
+        }
+    }
+
+    /// Learns from a request that hasn't ended, and can have at most `output` tokens; 0 if there is no limit.
+    pub(super) fn observe_overdue(&mut self, now: Micros, ticket: &mut Ticket, output: u32) {
+        let worker = ticket.awaited.worker;
+        if let Some(state) = self.fleet.by_id_mut(worker) {
+            state.pace.response_time = state.pace.response_time.max(now.since(ticket.awaited.since));
+        }
+        let output = if ticket.is_streamed && !ticket.saw_first_token {
+            1
+        } else {
+            output
+        };
+        let Some(timed) = self
+            .timed(now, ticket, output)
+            .filter(|_| output > 0 && !ticket.is_overdue)
+        else {
+            return;
+        };
+        let usual_us = self.fleet.usual_us(worker, &timed);
+        if usual_us.is_some_and(|usual_us| timed.took_us > OVERDUE_FACTOR * usual_us) {
+            ticket.is_overdue = true;
+            self.fleet.observe_pace(now, worker, timed);
+        }
+    }
+}
