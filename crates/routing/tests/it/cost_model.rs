@@ -17,6 +17,8 @@ fn inputs() -> impl Strategy<Value = Inputs> {
         1..200_000u32,
     );
     (1..40_000u32, reuse, load, limits, speeds).prop_map(|(prompt, r, l, m, s)| Inputs {
+        adapter_slot_us: 0,
+        slowdown_us: 0,
         prompt_tokens: prompt,
         expected_output: 128,
         gpu_tokens: r.0,
@@ -161,6 +163,8 @@ fn fetch_slower_than_computing_is_not_planned() {
         ..DEFAULT_SPEEDS
     };
     let base = Inputs {
+        adapter_slot_us: 0,
+        slowdown_us: 0,
         prompt_tokens: 200,
         expected_output: 10,
         gpu_tokens: 0,

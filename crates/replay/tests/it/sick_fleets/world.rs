@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 use cairn_replay::engine_model::{
-    self, Completion, EngineHash, EngineModel, HashedPrompt, ModelConfig, Request, RequestId, Timing, hash::mix,
+    self, Completion, EngineHash, EngineModel, HashedPrompt, ModelConfig, Request, RequestId, Timing,
 };
 use cairn_routing::{
     Attempts, Counters, Ending, Failure, Inquiry, LoadReport, Micros, PolicyConfig, Probed, RequestFacts, RetryBudget,
@@ -212,7 +212,7 @@ impl<'a> World<'a> {
             tokens,
             output,
             hashes: (0..tokens / BLOCK)
-                .map(|at| EngineHash(mix(family(at) << 20 | u64::from(at))))
+                .map(|at| EngineHash((family(at) << 20 | u64::from(at)).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
                 .collect(),
             attempts: Attempts::default(),
             attempt: None,
