@@ -18,3 +18,10 @@ MUST_FAIL = [
 def bed(request, tmp_path):
     with Testbed(Path(request.param or cairn_binary()), cairn_binary(), tmp_path) as testbed:
         yield testbed
+
+
+@pytest.fixture
+def today(tmp_path):
+    """For scenarios that only today's program plays."""
+    with Testbed(cairn_binary(), cairn_binary(), tmp_path) as testbed:
+        yield testbed

@@ -76,6 +76,9 @@ class Process:
         """What it has written to standard error."""
         return self.log.read_text(errors="replace")
 
+    def signal(self, number: int) -> None:
+        self._process.send_signal(number)
+
     def kill(self) -> None:
         self._process.kill()
         self._process.wait(STOP_SECONDS)

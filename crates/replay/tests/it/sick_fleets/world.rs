@@ -146,7 +146,7 @@ pub fn run_long_request(has_agents: bool) -> Outcome {
         has_agents,
     };
     let mut world = World::new(&plan, &PolicyConfig::by_name("kv").unwrap(), Micros(u64::MAX));
-    world.arrive(None, 230_000, 65_000);
+    world.arrive(None, 230_000, 68_000);
     while !world.calls.is_empty() {
         world.tick();
     }
@@ -318,7 +318,7 @@ impl<'a> World<'a> {
             for (routing, _) in &mut self.routers {
                 frames
                     .iter()
-                    .for_each(|frame| drop(routing.on_router_frame(self.now, frame)));
+                    .for_each(|frame| _ = routing.on_router_frame(self.now, frame));
             }
         }
         if ms.is_multiple_of(250) {
