@@ -142,8 +142,11 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         length = int(self.headers.get("content-length") or 0)
         request = Request(urlsplit(self.path).path, self.headers, self.rfile.read(length))
         engine = self.server.engine
-        engine.seen.append(request)
         route = engine.routes.get(request.path)
+        if request.body.endswith(b'"prompt":"1","max_tokens":1}'):
+            route = answer_after(0)  # A router's probe: a slow route is busy, and hasn't stalled.
+        else:
+            engine.seen.append(request)
         reply = route(request) if route else Reply(404, {"detail": "Not Found"})
         text = reply.body if isinstance(reply.body, str) else json.dumps(reply.body)
         body = text.encode()

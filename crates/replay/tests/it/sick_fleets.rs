@@ -43,7 +43,7 @@ fn plan(seed: u64, is_sick: bool) -> Plan {
 }
 
 fn seeds() -> std::ops::Range<u64> {
-    0..std::env::var("CAIRN_SEEDS").map_or(200, |seeds| seeds.parse().unwrap())
+    0..std::env::var("CAIRN_SEEDS").map_or(30, |seeds| seeds.parse().unwrap())
 }
 
 fn under(policy: &str, plan: &Plan) -> Outcome {

@@ -11,8 +11,7 @@ use crate::fleet::pool::Worker;
 use crate::front::read_body::ReadError;
 use crate::pipeline::send::engine_request::EngineRequest;
 use crate::pipeline::send::headers::{forwarded, strip_response};
-use crate::pipeline::track::opening::{Opening, opening};
-use crate::pipeline::track::response::is_event_stream;
+use crate::pipeline::track::opening::{Opening, is_event_stream, opening};
 use crate::proxy::upload::Upload;
 use crate::proxy::upstream::{EngineBody, RequestBody, Upstream, UpstreamError, error_chain};
 

@@ -259,9 +259,6 @@ async fn occupy(cluster: &TestCluster, router: &cairn_router::Running) -> Vec<ht
 
 #[tokio::test]
 async fn requests_that_cannot_be_split_are_served_whole() {
-    let cluster = vllm_pair().await;
-    let router = cluster.router().await;
-    let streams = occupy(&cluster, &router).await;
     let prompt = tokens(40, 3500);
     let texts = [
         "several words of a long prompt ".repeat(400),
@@ -273,16 +270,18 @@ async fn requests_that_cannot_be_split_are_served_whole() {
         ("prompt_logprobs", 1.into()),
         ("prompt", serde_json::json!([prompt, prompt])),
         ("prompt", serde_json::json!(texts)),
+        ("user", "plain".into()),
     ] {
+        // A router that has seen how fast these engines are splits nothing.
+        let cluster = vllm_pair().await;
+        let router = cluster.router().await;
+        let _streams = occupy(&cluster, &router).await;
         let mut body = serde_json::json!({"model": "m", "prompt": prompt, "max_tokens": 5});
         body[field] = value;
         let response = send(router.addr, post("/v1/completions", body.to_string())).await;
         assert_eq!(response.status, 200, "{field}: {response:?}");
-        assert!(cluster.engines[0].seen().is_empty(), "{field}: the request was split");
+        assert_eq!(cluster.engines[0].seen().len(), usize::from(field == "user"), "{field}");
     }
-    ok(router.addr, post("/v1/completions", long_body(false))).await;
-    assert_eq!(cluster.engines[0].seen().len(), 1, "a plain request is split");
-    drop(streams);
 }
 
 #[tokio::test]

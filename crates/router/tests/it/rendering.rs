@@ -115,7 +115,7 @@ async fn token_ids_of_all_chats_equal_those_of_each_engine_type() {
 }
 
 #[tokio::test]
-async fn engines_of_two_types_share_the_tokens_that_both_make() {
+async fn engines_of_two_types_each_have_their_own_tokens() {
     let (vllm, sglang) = (
         engine(EventFormat::Vllm0_32, false).await,
         engine(EventFormat::Sglang0_5_23, false).await,
@@ -123,34 +123,20 @@ async fn engines_of_two_types_share_the_tokens_that_both_make() {
     let router = router_for(
         &[&vllm, &sglang],
         pool(),
-        &["vllm: its token ids match", "sglang: its token ids match"],
+        &["its token ids match the engine's. for 1 workers: built in, fast; its token ids match"],
     )
     .await;
-    let mut partial = 0;
+    let mut different = 0;
     for chat in chats() {
         let explained = explain(&router, &chat).await;
         let theirs = [engines_ids(&vllm, &chat).await, engines_ids(&sglang, &chat).await];
-        if theirs[0] == theirs[1] {
-            assert_eq!(
-                (&explained["degraded"], &explained["token_ids"][0]),
-                (&Value::Null, &theirs[0]),
-                "{chat}"
-            );
-            continue;
-        }
-        assert_eq!(explained["degraded"], "mismatch", "{chat}");
-        let ids = explained["token_ids"][0].as_array().unwrap();
         assert!(
-            ids.len() > 60,
-            "the system prompt is certain: {} tokens of {chat}",
-            ids.len()
+            explained["degraded"].is_null() && theirs.contains(&explained["token_ids"][0]),
+            "{chat}"
         );
-        for theirs in &theirs {
-            assert_eq!(theirs.as_array().unwrap()[..ids.len()], ids[..], "{chat}");
-        }
-        partial += 1;
+        different += u32::from(theirs[0] != theirs[1]);
     }
-    assert!(partial >= 3, "{partial}");
+    assert!(different >= 3, "{different}");
 }
 
 #[tokio::test]

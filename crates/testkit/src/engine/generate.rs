@@ -25,6 +25,10 @@ pub(super) async fn generate(state: Arc<Mutex<State>>, request: Request<Incoming
         headers: head.headers,
         body: String::from_utf8_lossy(&bytes).into_owned(),
     };
+    if seen.body.ends_with(r#""prompt":"1","max_tokens":1}"#) {
+        // A router's probe. An engine that holds requests for a test is busy, and hasn't stalled.
+        return reply(200, json!({"choices": []}));
+    }
     let relay = state.lock().relay.clone();
     if let Some((upstream, edit)) = relay {
         let mut request = post(&seen.target, seen.body.clone());

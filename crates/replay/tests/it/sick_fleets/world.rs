@@ -324,7 +324,17 @@ impl<'a> World<'a> {
         if ms.is_multiple_of(250) {
             self.report(ms.is_multiple_of(500));
         }
-        for id in self.calls.keys().copied().collect::<Vec<_>>() {
+        let is_due = |call: &Call| {
+            let since_due = (self.now >= call.due).then(|| self.now.since(call.due).0);
+            self.now.since(call.sent).0.is_multiple_of(100_000) || since_due.is_some_and(|us| us < TICK_MS * 1_000)
+        };
+        let due: Vec<u64> = self
+            .calls
+            .iter()
+            .filter(|(_, call)| is_due(call))
+            .map(|(id, _)| *id)
+            .collect();
+        for id in due {
             self.watch(id);
         }
     }
@@ -379,10 +389,14 @@ impl<'a> World<'a> {
                 .on_probed(self.now, engine.facts.worker, Probed::Served);
         }
         engine.clock = engine.clock.plus(engine_model::Micros(TICK_MS * 1_000));
-        for output in engine.model.step(engine.clock).outputs {
+        let clock = engine.clock;
+        for output in engine.model.step(clock).outputs {
             let call = self.calls.get_mut(&output.id.0).unwrap();
+            let exactly = self.now.since(Micros(clock.0 - output.at.0));
+            if self.plan.streamed || output.finish.is_some() {
+                call.first_byte.get_or_insert(exactly);
+            }
             if self.plan.streamed {
-                call.first_byte.get_or_insert(self.now);
                 call.has_output = true;
                 self.routers[call.router]
                     .0

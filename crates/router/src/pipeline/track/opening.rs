@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use http::{HeaderMap, header};
 use memchr::memmem;
 use serde_json::Value;
 
@@ -21,6 +22,14 @@ pub(crate) enum Opening {
     Output,
     /// With an error: its HTTP status, and the position of its JSON.
     Error(u16, Range<usize>),
+}
+
+/// Whether a response is a stream of server-sent events.
+pub(crate) fn is_event_stream(headers: &HeaderMap) -> bool {
+    const EVENT_STREAM: &str = "text/event-stream";
+    let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+    kind.and_then(|kind| kind.trim_start().get(..EVENT_STREAM.len()))
+        .is_some_and(|kind| kind.eq_ignore_ascii_case(EVENT_STREAM))
 }
 
 /// Reads the first bytes of a stream.

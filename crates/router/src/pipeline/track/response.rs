@@ -6,12 +6,12 @@ use std::time::Instant;
 use bytes::Bytes;
 use cairn_index::WorkerId;
 use cairn_routing::{BodyEnd, Ending, KeySource, Verdict};
-use http::{HeaderMap, StatusCode, header};
+use http::{HeaderMap, StatusCode};
 
 use super::cache_feedback::CacheFeedback;
 use super::first_output::FirstOutput;
 use super::journal::{Ended, Journal};
-use super::opening::{Opening, opening};
+use super::opening::{Opening, is_event_stream, opening};
 use super::sse::{SseReader, StreamFormat, Usage, usage_in_tail};
 use super::{Exchange, Tracker, add_debug_headers};
 use crate::error::ApiError;
@@ -24,8 +24,6 @@ use crate::pipeline::choose::routing_core::Reservation;
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::send::headers::REQUEST_ID;
 
-/// Content type of a stream of server-sent events.
-const EVENT_STREAM: &str = "text/event-stream";
 /// Weight of one request in the running mean of the prediction error.
 const PREDICTION_ERROR_WEIGHT: f64 = 0.05;
 /// Number of bytes at the end of a complete response that are searched for its usage. Engines write it after the
@@ -227,13 +225,6 @@ impl Drop for TrackedResponse {
     fn drop(&mut self) {
         self.record(BodyEnd::ClientGone);
     }
-}
-
-/// Whether a response is a stream of server-sent events.
-pub(crate) fn is_event_stream(headers: &HeaderMap) -> bool {
-    let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
-    kind.and_then(|kind| kind.trim_start().get(..EVENT_STREAM.len()))
-        .is_some_and(|kind| kind.eq_ignore_ascii_case(EVENT_STREAM))
 }
 
 /// Compares the predicted with the actual number of cached prompt tokens.
