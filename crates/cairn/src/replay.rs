@@ -5,6 +5,7 @@ mod args;
 mod model;
 pub mod output_file;
 mod run;
+mod sizing;
 mod verify;
 
 use std::time::Instant;
@@ -51,8 +52,21 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
     } else {
         Vec::new()
     };
+    let mut needed = serde_json::Map::new();
+    for policy in policies
+        .iter()
+        .filter(|_| options.slo_ttft.is_some() && !args.no_sizing)
+    {
+        needed.insert(
+            policy.label.clone(),
+            sizing::engines_needed(&trace, policy, &options, &interrupt)?.into(),
+        );
+    }
     if args.json {
         let mut value = serde_json::to_value(&report)?;
+        if !needed.is_empty() {
+            value["engines_needed"] = needed.clone().into();
+        }
         if args.compare.is_some() {
             value["compare"] = serde_json::to_value(&differences)?;
         }
@@ -62,6 +76,13 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
     } else {
         output::line(report.table().trim_end());
         output::note(format!("{:.1} s", started.elapsed().as_secs_f64()));
+    }
+    for (policy, engines) in needed.iter().filter(|_| !args.json && !interrupt.is_requested()) {
+        let goal = format!("{:.0} % of the requests in time", sizing::SHARE * 100.0);
+        output::line(match engines.as_u64() {
+            Some(engines) => format!("{policy} needs {engines} engines to serve {goal}"),
+            None => format!("{policy} doesn't serve {goal} even with many more engines; raise --slo-ttft"),
+        });
     }
     interrupt.check()
 }

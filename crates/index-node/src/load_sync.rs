@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cairn_proto::v1::soft_frame::Frame;
-use cairn_proto::v1::{Finding, Reused, SoftFrame, SoftFrames};
+use cairn_proto::v1::{Finding, PoolEngine, Reused, RouterNotes, SoftFrame, SoftFrames};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
@@ -41,7 +41,7 @@ struct Table {
     loads: HashMap<String, Entry>,
     routers: HashMap<String, Entry>,
     /// The last findings of each router.
-    findings: HashMap<String, (Instant, Vec<Finding>)>,
+    findings: HashMap<String, (Instant, RouterNotes)>,
 }
 
 /// How many frames of a group were accepted or ignored.
@@ -138,10 +138,17 @@ impl LoadHub {
     /// The findings of all routers, each once.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let table = self.table.lock();
-        let mut all: Vec<&Finding> = table.findings.values().flat_map(|(_, findings)| findings).collect();
+        let mut all: Vec<&Finding> = table.findings.values().flat_map(|(_, notes)| &notes.findings).collect();
         all.sort_by_key(|finding| (&finding.pool, &finding.worker, &finding.check));
         all.dedup_by_key(|finding| (&finding.pool, &finding.worker, &finding.check));
         all.into_iter().take(FINDINGS_MAX).cloned().collect()
+    }
+
+    /// The least used engine of each pool, by the latest notes. All routers see the same turns.
+    pub(crate) fn least_used(&self) -> Vec<PoolEngine> {
+        let table = self.table.lock();
+        let latest = table.findings.values().max_by_key(|(at, _)| *at);
+        latest.map(|(_, notes)| notes.least_used.clone()).unwrap_or_default()
     }
 
     /// A receiver for later frames from clients of this node.
@@ -177,8 +184,16 @@ impl Table {
         if let Some(Frame::Router(router)) = &frame.frame
             && let Some(notes) = &router.notes
         {
-            self.findings
-                .insert(router.router.clone(), (now, notes.findings.clone()));
+            self.findings.insert(
+                router.router.clone(),
+                (
+                    now,
+                    RouterNotes {
+                        adapters: Vec::new(),
+                        ..notes.clone()
+                    },
+                ),
+            );
         }
     }
 

@@ -19,6 +19,6 @@ mod tune;
 pub use cache_size::smallest_useful;
 pub use calibrate::{CalibrateError, Calibration, Sample, fit};
 pub use options::{ENGINES_MAX, InvalidOptions, Model, Options, ROUTERS_MAX, Scenario, SplitRule, reference_timing};
-pub use report::{Difference, FirstToken, Report, Run, Window};
+pub use report::{Difference, FirstToken, Goodput, Report, Run, Window};
 pub use run::{ReplayError, run, run_until};
 pub use tune::{best, grid};

@@ -158,6 +158,16 @@ pub struct Options {
     pub split: SplitRule,
     /// Whether requests carry their session's name, for policies that use it.
     pub session_ids: bool,
+    /// Whether the policy `kv` lets requests wait in the routers.
+    pub queue: bool,
+    /// Time within which a request needs its first token, or is refused by the queue.
+    pub deadline: Option<Micros>,
+    /// Time to the first token within which a request counts as served well.
+    pub slo_ttft: Option<Micros>,
+    /// Number of users who wait for each answer. 0: requests arrive at their recorded times.
+    pub users: u32,
+    /// Time for which those users send requests.
+    pub duration: Micros,
 }
 
 impl Default for Options {
@@ -181,6 +191,11 @@ impl Default for Options {
             prefill: 0,
             split: SplitRule::Auto,
             session_ids: false,
+            queue: true,
+            deadline: None,
+            slo_ttft: None,
+            users: 0,
+            duration: Micros(3_600_000_000),
         }
     }
 }
@@ -208,6 +223,7 @@ impl Options {
             }
         };
         check("engines", self.engines.into(), 1, ENGINES_MAX.into(), "1 to 4096")?;
+        check("users", self.users.into(), 0, 1_000_000, "1 to 1000000, or 0")?;
         check("routers", self.routers.into(), 1, ROUTERS_MAX.into(), "1 to 64")?;
         check("block_size", self.block_size.into(), 0, 4_096, "1 to 4096 tokens, or 0")?;
         if self.prefill > 0 {

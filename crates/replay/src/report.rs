@@ -43,6 +43,17 @@ pub struct Window {
     pub work: Vec<u64>,
 }
 
+/// What was served within a target for the time to first token.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Goodput {
+    /// Share of all requests, including refused ones.
+    pub request_share: f64,
+    /// Share of all prompt tokens.
+    pub token_share: f64,
+    /// Such requests per second.
+    pub rps: f64,
+}
+
 /// Results of one policy with one random seed.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Run {
@@ -78,7 +89,12 @@ pub struct Run {
     pub overflow: u64,
     /// Number of decisions by reason.
     pub reasons: BTreeMap<String, u64>,
-    /// Requests rejected with a 429 because every engine that was tried was full.
+    /// Requests that waited in a router's queue.
+    pub queued: u64,
+    /// How much was served within the target for the first token, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub goodput: Option<Goodput>,
+    /// Requests rejected with a 429, because of their deadline or because every engine that was tried was full.
     pub refused: u64,
     /// Number of times that a full engine rejected a request.
     pub retries: u64,
@@ -189,6 +205,15 @@ impl Report {
             let mut remark = String::new();
             if splits {
                 let _ = write!(remark, "  {:.1} % disaggregated", mean(&|r| r.split_share * 100.0));
+            }
+            if runs.iter().any(|run| run.goodput.is_some()) {
+                let good = |of: fn(Goodput) -> f64| mean(&|r| r.goodput.map_or(0.0, of));
+                let (requests, tokens) = (good(|g| g.request_share * 100.0), good(|g| g.token_share * 100.0));
+                let _ = write!(
+                    remark,
+                    "  in time: {requests:.1} % of requests, {tokens:.1} % of tokens, {:.2} req/s",
+                    good(|g| g.rps)
+                );
             }
             let simulated = mean(&|r| r.simulated);
             if simulated < 1.0 {

@@ -8,12 +8,13 @@ mod fetch;
 mod results;
 mod routers;
 mod shared_store;
+mod users;
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::ControlFlow;
 
-use cairn_routing::{Failure, PolicyConfig, PolicyError};
+use cairn_routing::{DISPATCH_INTERVAL, Failure, PolicyConfig, PolicyError, QueueId};
 
 use crate::engine_model::hash::LookupMap;
 use crate::engine_model::{CacheEvent, EngineHash, HashedPrompt, InvalidModel, Micros, Output, StepOutcome};
@@ -24,7 +25,7 @@ use disaggregated::Disaggregated;
 use engines::{EngineRequest, Fleet};
 use fetch::PendingFetch;
 use results::RequestResult;
-use routers::{Decision, Routers};
+use routers::{Decision, Routed, Routers};
 use shared_store::{SharedStore, StoreChange};
 
 /// Why a replay can't run.
@@ -90,7 +91,9 @@ pub fn run_until(
         pending_fetches: LookupMap::default(),
         published: VecDeque::new(),
         results: vec![RequestResult::default(); trace.rows.len()],
-        unfinished: trace.rows.len(),
+        unfinished: if options.users > 0 { 0 } else { trace.rows.len() },
+        conversations: (options.users > 0).then(|| users::Conversations::of(trace)),
+        is_dispatching: false,
         arrived: trace.rows.len(),
         path: Vec::new(),
         changes: Vec::new(),
@@ -119,6 +122,8 @@ enum Event {
     LoadReports,
     /// Routers exchange their reservations.
     RouterSync,
+    /// Routers look at their queues.
+    Dispatch,
 }
 
 /// Interval at which routers exchange reservations.
@@ -161,6 +166,10 @@ struct Simulation<'a> {
     published: VecDeque<(Micros, Published)>,
     results: Vec<RequestResult>,
     unfinished: usize,
+    /// `None` if requests arrive at their recorded times.
+    conversations: Option<users::Conversations>,
+    /// Whether an [`Event::Dispatch`] is scheduled.
+    is_dispatching: bool,
     /// Number of requests that arrived before an interruption; all, if there was none.
     arrived: usize,
     path: Vec<u32>,
@@ -180,8 +189,16 @@ impl Simulation<'_> {
             let role = self.options.role(engine);
             self.routers.add_worker(self.now, engine, self.fleet.config(), role);
         }
-        if let Some(first) = self.trace.rows.first() {
+        if let Some(first) = self.trace.rows.first().filter(|_| self.options.users == 0) {
             self.schedule(first.at, Event::Arrival(0));
+        }
+        for user in 0..u64::from(self.options.users) {
+            // Users join during the first tenth of the time.
+            let at = Micros(self.options.duration.0 / 10 / u64::from(self.options.users) * user);
+            if let Some(first) = self.conversations.as_mut().and_then(users::Conversations::begin) {
+                self.unfinished += 1;
+                self.schedule(at, Event::Arrival(first));
+            }
         }
         self.schedule(self.options.load_period, Event::LoadReports);
         if self.options.routers > 1 {
@@ -190,7 +207,12 @@ impl Simulation<'_> {
         if self.options.scenario.changes_fleet()
             && let Some(last) = self.trace.rows.last()
         {
-            self.schedule(Micros(last.at.0 / 2), Event::FleetChange);
+            let end = if self.options.users > 0 {
+                self.options.duration
+            } else {
+                last.at
+            };
+            self.schedule(Micros(end.0 / 2), Event::FleetChange);
         }
         let (mut arrived, mut reports) = (0, 0u64);
         while self.unfinished > 0 {
@@ -199,9 +221,9 @@ impl Simulation<'_> {
             };
             self.now = moment;
             let before = match event {
-                Event::Arrival(index) => {
-                    arrived = index + 1;
-                    (index % PROGRESS_EVERY == 0).then_some(index)
+                Event::Arrival(_) => {
+                    arrived += 1;
+                    Some(arrived - 1).filter(|before| before % PROGRESS_EVERY == 0)
                 }
                 // Long pauses between requests consist of these events.
                 Event::LoadReports if arrived < self.trace.rows.len() => {
@@ -217,6 +239,9 @@ impl Simulation<'_> {
                 return;
             }
             self.handle(event);
+            if event != Event::ViewUpdate {
+                self.dispatch();
+            }
         }
         // All requests have finished, so there is nothing left to stop.
         let _ = progress(self.trace.rows.len());
@@ -225,11 +250,13 @@ impl Simulation<'_> {
     fn handle(&mut self, event: Event) {
         match event {
             Event::Arrival(index) => {
-                if let Some(next) = self.trace.rows.get(index + 1) {
+                if let Some(next) = self.trace.rows.get(index + 1).filter(|_| self.options.users == 0) {
                     self.schedule(next.at, Event::Arrival(index + 1));
                 }
+                self.results[index].sent = Some(self.now);
                 self.route(index);
             }
+            Event::Dispatch => self.is_dispatching = false,
             Event::Wake(engine) => {
                 if self.fleet.take_wakeup(engine, self.now) {
                     let outcome = self.fleet.step(engine, self.now);
@@ -294,13 +321,37 @@ impl Simulation<'_> {
         self.attempt(index);
     }
 
+    /// Lets the routers decide about the waiting requests that have their turn.
+    fn dispatch(&mut self) {
+        while self.routers.has_waiting()
+            && let Some((index, place)) = self.routers.next_waiting(self.now)
+        {
+            self.attempt_from(index, Some(place));
+        }
+        if self.routers.has_waiting() && !std::mem::replace(&mut self.is_dispatching, true) {
+            self.schedule(self.now.plus(Micros(DISPATCH_INTERVAL.0)), Event::Dispatch);
+        }
+    }
+
     /// Chooses engines for a request and submits it; on a full engine, retries as a router does.
     fn attempt(&mut self, index: usize) {
+        self.attempt_from(index, None);
+    }
+
+    fn attempt_from(&mut self, index: usize, mut place: Option<QueueId>) {
         let trace = self.trace;
         let row = &trace.rows[index];
         let mut hashes = self.block_hashes(index);
-        while let Some(decision) = self.routers.decide(self.now, index, trace, &self.path, &hashes) {
-            let Decision { engine, decode, fetch } = decision;
+        loop {
+            let Decision { engine, decode, fetch } =
+                match self
+                    .routers
+                    .decide(self.now, index, trace, &self.path, &hashes, place.take())
+                {
+                    Routed::Goes(decision) => decision,
+                    Routed::Waits => return self.results[index].was_queued = true,
+                    Routed::Refused => break,
+                };
             let remote = self.start_fetch(index, engine, fetch, &hashes);
             let request = EngineRequest {
                 prompt: HashedPrompt {
@@ -343,7 +394,17 @@ impl Simulation<'_> {
     /// Gives up on a request; its client gets a 429 or 503.
     fn reject(&mut self, index: usize) {
         self.results[index].rejected = true;
+        self.answered(index);
+    }
+
+    /// A request has ended. Its user goes on.
+    fn answered(&mut self, index: usize) {
         self.unfinished -= 1;
+        let next = self.conversations.as_mut().and_then(|all| all.after(self.trace, index));
+        if let Some((next, pause)) = next.filter(|(_, pause)| self.now.plus(*pause) < self.options.duration) {
+            self.unfinished += 1;
+            self.schedule(self.now.plus(pause), Event::Arrival(next));
+        }
     }
 
     /// Processes the outcome of an engine's step, and schedules its next wakeup.
@@ -389,11 +450,11 @@ impl Simulation<'_> {
         self.routers.finish(self.now, index, cached, finish.output_tokens);
         let result = &mut self.results[index];
         if !result.done {
-            self.unfinished -= 1;
-            result.set_finished(engine, &finish, self.trace.rows[index].at);
+            result.set_finished(engine, &finish, result.sent.unwrap_or(self.now));
             if let Some(request) = disaggregated {
                 result.set_prefill(request.prefill, cached);
             }
+            self.answered(index);
         }
     }
 

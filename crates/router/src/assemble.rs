@@ -19,6 +19,7 @@ use crate::pipeline::admit::Admission;
 use crate::pipeline::choose::Chooser;
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::pipeline::prepare::Preparer;
+use crate::pipeline::queue::Queue;
 use crate::pipeline::track::Tracker;
 use crate::proxy::Proxy;
 use crate::proxy::upstream::Upstream;
@@ -66,7 +67,7 @@ pub(crate) fn assemble(
         cluster,
         admission,
         bodies,
-        proxy,
+        proxy: Arc::new(proxy),
         operator,
     }
 }
@@ -89,6 +90,13 @@ fn proxy(
         per_kib: Duration::from_micros(config.tokenize_budget_us_per_kib),
     };
     let from_engine = EngineTokenizer::new(upstream.clone(), metrics.clone());
+    let chooser = Arc::new(Chooser {
+        config: config.clone(),
+        cluster: cluster.clone(),
+        routing: routing.clone(),
+        decisions: Default::default(),
+        metrics: metrics.clone(),
+    });
     Proxy {
         preparer: Arc::new(Preparer {
             config: config.clone(),
@@ -97,13 +105,8 @@ fn proxy(
             tokenizers: Arc::new(Tokenizers::new(budget, from_engine)),
             metrics: metrics.clone(),
         }),
-        chooser: Arc::new(Chooser {
-            config: config.clone(),
-            cluster: cluster.clone(),
-            routing: routing.clone(),
-            decisions: Default::default(),
-            metrics: metrics.clone(),
-        }),
+        queue: Arc::new(Queue::new(chooser.clone())),
+        chooser,
         tracker: Arc::new(Tracker {
             config: config.clone(),
             metrics: metrics.clone(),

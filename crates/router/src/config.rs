@@ -1,5 +1,7 @@
 //! The router's configuration: fields, defaults and validation.
 
+mod queue;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -11,6 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::runtime::io_threads::IO_THREADS_MAX;
+pub use queue::QueueConfig;
 
 /// The configuration of a router.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -40,6 +43,8 @@ pub struct Config {
     /// Tenants. The router replaces the `cache_salt` of their requests by one that no other tenant can get. If there are none,
     /// it uses `cache_salt` as clients send it.
     pub tenant: Vec<TenantConfig>,
+    /// File with further `[[tenant]]` sections; empty for none. The router follows its changes without a restart.
+    pub tenants_file: String,
     /// Directory with the `tokenizer.json` of pools without one under `pool`. Empty: the engines' model directory, if it exists
     /// on this host, or the local cache of Hugging Face.
     pub tokenizer: String,
@@ -93,6 +98,8 @@ pub struct Config {
     pub disaggregation: bool,
     /// Maximum time in ms for running requests to finish when the router is stopped.
     pub drain_grace_ms: u64,
+    /// When requests wait in the router.
+    pub queue: QueueConfig,
     /// Tokens and TLS. Required if `listen`, `metrics_listen` or an index node isn't on a loopback address.
     pub security: cairn_net::security::Security,
     /// Logs and traces.
@@ -230,6 +237,12 @@ pub struct TenantConfig {
     #[serde(default)]
     #[schemars(example = "/etc/cairn/team-a.secret")]
     pub secret_file: Option<PathBuf>,
+    /// Its share of the engines' time while requests wait, relative to other tenants.
+    #[serde(default = "one")]
+    pub weight: u32,
+    /// The highest number of a class that its requests get (see `queue.classes`).
+    #[serde(default)]
+    pub highest_class: i32,
 }
 
 impl Default for Config {
@@ -245,6 +258,8 @@ impl Default for Config {
             engine_admin_key_file: String::new(),
             pool: Vec::new(),
             tenant: Vec::new(),
+            tenants_file: String::new(),
+            queue: QueueConfig::default(),
             tokenizer: String::new(),
             policy: "kv".into(),
             shadow_policy: String::new(),

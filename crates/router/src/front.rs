@@ -4,6 +4,7 @@ pub(crate) mod connection;
 pub(crate) mod cors;
 pub(crate) mod dispatch;
 pub(crate) mod listener;
+pub(crate) mod long_wait;
 pub(crate) mod models;
 pub(crate) mod origin_form;
 pub(crate) mod read_body;
@@ -25,6 +26,6 @@ pub(crate) struct Front {
     pub cluster: Arc<Cluster>,
     pub admission: Arc<Admission>,
     pub bodies: BodyReader,
-    pub proxy: Proxy,
+    pub proxy: Arc<Proxy>,
     pub operator: Arc<Operator>,
 }

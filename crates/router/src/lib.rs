@@ -23,5 +23,5 @@ mod start;
 pub mod testing;
 mod tokenize;
 
-pub use config::{Config, ConfigError, EngineConfig, PoolConfig, TenantConfig};
+pub use config::{Config, ConfigError, EngineConfig, PoolConfig, QueueConfig, TenantConfig};
 pub use start::{Running, StartError, check, start};

@@ -2,6 +2,7 @@
 
 pub(crate) mod history;
 mod latency;
+pub(crate) mod queue;
 pub(crate) mod savings;
 
 use std::hash::Hash;
@@ -17,6 +18,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Metric, Registry};
 
+pub(crate) use crate::metrics::queue::PoolLabel;
 use crate::metrics::savings::Savings;
 
 /// Label of metrics by cache tier.
@@ -40,20 +42,6 @@ pub(crate) struct RequestLabels {
 pub(crate) struct Reason {
     /// One of the values in the metric's help text.
     pub reason: &'static str,
-}
-
-/// Label of metrics by pool.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct PoolLabel {
-    pool: String,
-}
-
-impl PoolLabel {
-    /// The library writes the values of labels without escapes.
-    pub(crate) fn of(pool: &str) -> Self {
-        let pool = pool.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-        Self { pool }
-    }
 }
 
 /// Labels of the findings metric.
@@ -154,6 +142,7 @@ pub(crate) struct Metrics {
     pub view_switches: Family<Reason, Counter>,
     pub bounded: Family<Reason, Counter>,
     pub samples: Family<Reason, Counter>,
+    pub queue: queue::QueueMetrics,
     pub savings: Arc<Savings>,
 }
 
@@ -225,7 +214,7 @@ impl Metrics {
                 router_seconds: add_seconds(
                     r,
                     "overhead_seconds",
-                    "Time from a request's arrival until the router sends it to an engine",
+                    "Time from a request's arrival until the router sends it to an engine or lets it wait",
                 ),
                 tokenize_seconds: add_seconds(r, "tokenize_seconds", "Time to tokenize a request's prompts"),
                 ttft_seconds: add_seconds(
@@ -304,6 +293,7 @@ impl Metrics {
                     "Sampled prompts whose token ids were compared with the reference encoder's: same, \
                      different",
                 ),
+                queue: queue::QueueMetrics::new(r),
                 savings: Arc::new(Savings::new(r)),
             }
         });

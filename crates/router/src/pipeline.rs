@@ -5,5 +5,6 @@
 pub(crate) mod admit;
 pub(crate) mod choose;
 pub(crate) mod prepare;
+pub(crate) mod queue;
 pub(crate) mod send;
 pub(crate) mod track;

@@ -16,8 +16,11 @@ use tracing::Instrument;
 
 use crate::error::ApiError;
 use crate::metrics::Metrics;
-use crate::pipeline::choose::{Chooser, Chosen};
+use crate::pipeline::choose::routing_core::{Decided, Step};
+use crate::pipeline::choose::{Chooser, Chosen, decision_span};
 use crate::pipeline::prepare::{Prepared, Preparer};
+use crate::pipeline::queue::claim::await_engine;
+use crate::pipeline::queue::{Place, Queue};
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::response::{ResponseHead, TrackedResponse};
 use crate::pipeline::track::{Exchange, Tracker};
@@ -30,10 +33,21 @@ use upstream::{Upstream, UpstreamError};
 /// Parts of the messages with which engines reject a request that is too long for them.
 const TOO_LONG: [&str; 4] = ["context length", "model length", "max_model_len", "too long"];
 
+/// A new request.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly all requests go at once, and a box would cost each an allocation"
+)]
+pub(crate) enum Begun {
+    Chosen(Chosen),
+    Waiting(Place),
+}
+
 /// Makes the attempts of requests.
 pub(crate) struct Proxy {
     pub preparer: Arc<Preparer>,
     pub chooser: Arc<Chooser>,
+    pub queue: Arc<Queue>,
     pub tracker: Arc<Tracker>,
     pub upstream: Upstream,
     pub timers: Arc<CoarseTimers>,
@@ -41,17 +55,71 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
+    /// Chooses the workers of a new request, or gives it a place in the queue.
+    pub(crate) async fn begin(&self, request: &mut Prepared, exchange: &mut Exchange) -> Result<Begun, ApiError> {
+        self.chooser.routing.count_request();
+        exchange.journal.prompt_tokens(request.routing.prompt_tokens);
+        loop {
+            let offered = self
+                .preparer
+                .refresh(request, &mut exchange.journal)
+                .await
+                .and_then(|fleet| {
+                    let (routing, parsed, span) = (&request.routing, &request.parsed, decision_span());
+                    let step = Step::Offer(parsed.claim);
+                    let decided =
+                        span.in_scope(|| self.chooser.decide(routing, parsed.endpoint, &routing.unsuitable, step))?;
+                    let begun = match decided {
+                        Decided::Goes(decision) => {
+                            Begun::Chosen(self.chooser.adopt(fleet, request, decision, None, exchange, &span))
+                        }
+                        Decided::Waits(id, reason) => Begun::Waiting(self.queue.join(id, reason, request)),
+                    };
+                    self.metrics
+                        .router_seconds
+                        .observe(request.head.received.elapsed().as_secs_f64());
+                    Ok(begun)
+                });
+            match offered {
+                Ok(begun) => return Ok(begun),
+                Err(error) => {
+                    Box::pin(await_engine(
+                        &self.chooser.config,
+                        &self.metrics,
+                        request.head.received,
+                        error,
+                    ))
+                    .await?
+                }
+            }
+        }
+    }
+
+    /// Waits until a request leaves the queue. Can be cancelled and called again.
+    pub(crate) async fn wait(
+        &self,
+        place: &mut Place,
+        request: &Prepared,
+        exchange: &mut Exchange,
+    ) -> Result<Chosen, ApiError> {
+        let (decision, waited) = place.leave().await;
+        exchange.journal.waited(waited.time, waited.reason.as_str());
+        let fleet = self.chooser.cluster.fleet();
+        Ok(self
+            .chooser
+            .adopt(fleet, request, decision?, Some(waited), exchange, &decision_span()))
+    }
+
     /// Serves a request up to the first bytes of its response, with retries. `upload` is the whole body, if the request has only
     /// its start.
     pub(crate) async fn serve(
         &self,
         request: &mut Prepared,
+        mut chosen: Chosen,
         mut upload: Option<Upload<'_>>,
         exchange: &mut Exchange,
     ) -> Result<Response<Box<Relay>>, ApiError> {
         let mut attempts = Attempts::default();
-        let fleet = self.preparer.refresh(request, &mut exchange.journal).await?;
-        let mut chosen = self.chooser.choose(fleet, request, &attempts, exchange)?;
         loop {
             let outcome = {
                 let may_move = upload.is_none();
@@ -67,7 +135,7 @@ impl Proxy {
                 if can_repeat
                     && let Ok(fleet) = self.preparer.refresh(request, &mut exchange.journal).await
                     && self.chooser.retries(request, failure, &mut attempts)
-                    && let Ok(next) = self.chooser.choose(fleet, request, &attempts, exchange)
+                    && let Some(next) = self.chooser.choose_again(fleet, request, &attempts, exchange)
                 {
                     exchange.journal.retry(failure.as_str());
                     chosen = next;

@@ -200,6 +200,7 @@ fn spawn_background(
     tasks.spawn(async move { timers.run().await });
     tasks.spawn(proxy.upstream.clone().close_idle());
     tasks.spawn(samples::compare(tokenizers.clone(), proxy.metrics.clone()));
+    tasks.spawn(proxy.queue.clone().run());
     tasks.spawn(console::watch(front.operator.clone()));
     tasks.spawn(crate::fleet::watch::run(
         cluster.clone(),
@@ -287,10 +288,19 @@ fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError>
     });
     let mut routing = routing.map_err(|error| ConfigError::new("policy", error.to_string()))?;
     routing.set_view(ViewState::Absent);
+    routing.set_queue(config.queue.enabled.then_some(cairn_routing::QueueLimits {
+        requests: config.queue.max_requests,
+        // The rest stays free for reading bodies.
+        bytes: (config.body_memory_bytes / 2).min(config.body_memory_bytes.saturating_sub(config.max_body_bytes))
+            as u64,
+        refuses: config.queue.refuse_when_full,
+    }));
     let engine_keys =
         EngineKeys::load(&config, credentials).map_err(|error| StartError::file(&error.field, error.problem))?;
     let tenants =
         Tenants::load(&config.tenant, credentials).map_err(|error| StartError::file("tenant", error.to_string()))?;
+    let tenants = tenants.with_file(&config.tenants_file, credentials);
+    let tenants = tenants.map_err(|error| StartError::file("tenants_file", error.to_string()))?;
     let routing = RoutingCore::new(routing, shadow_policy);
     Ok(assemble(config, name, routing, engine_keys, tenants, credentials))
 }
@@ -348,6 +358,7 @@ impl Running {
     /// Like [`Running::stop`] with another grace period. `/readyz` fails immediately; `/livez` succeeds until the end.
     pub async fn stop_within(mut self, grace: Duration) {
         self.front.admission.start_draining();
+        self.front.proxy.chooser.routing.lock().flush_queue();
         self.shutdown.drain.cancel();
         let admission = &self.front.admission;
         if tokio::time::timeout(grace, admission.idle()).await.is_err() {

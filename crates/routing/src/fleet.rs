@@ -5,7 +5,7 @@ mod speeds;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use cairn_index::{ByWorker, WorkerId};
+use cairn_index::{ByWorker, Role, WorkerId};
 
 use crate::adapter_slots::AdapterSlots;
 use crate::circuit_breaker::{BreakerState, CircuitBreaker};
@@ -16,6 +16,7 @@ use crate::pace::Pace;
 use crate::prediction_error::PredictionError;
 use crate::progress::Progress;
 use crate::utilization::{RecentWork, Utilization};
+use crate::working_set::{Supply, WorkingSet};
 use crate::{Micros, RequestFacts, WorkerFacts};
 pub(crate) use speeds::PoolSpeeds;
 
@@ -36,6 +37,12 @@ pub(crate) struct WorkerState {
     pub(crate) adapter_slots: AdapterSlots,
     /// Prefill work that this router has ever sent to the worker.
     pub(crate) sent_work: u64,
+    /// Tokens of the conversations that all routers have recently sent there.
+    pub(crate) recent_tokens: RecentWork,
+    /// Prompts that were sent before this time are no longer cached.
+    pub(crate) cached_since: Micros,
+    /// Like `prediction_error`, for tokens that were only expected because the conversation was here before.
+    pub(crate) conversation_error: PredictionError,
 }
 
 impl WorkerState {
@@ -55,6 +62,7 @@ struct Pool {
     slots: Vec<Slot>,
     utilization: Utilization,
     speeds: PoolSpeeds,
+    working_set: WorkingSet,
 }
 
 /// The workers of all pools.
@@ -105,6 +113,45 @@ impl Fleet {
     /// Slots of a pool's workers, sorted by worker id.
     pub(crate) fn pool(&self, pool: &str) -> &[Slot] {
         self.pools.get(pool).map_or(&[], |pool| &pool.slots)
+    }
+
+    /// The workers of a pool that take requests. Those that can't compute prompts don't count.
+    pub(crate) fn supply(&self, pool: &str) -> Supply {
+        let all = self
+            .pool(pool)
+            .iter()
+            .filter_map(|slot| self.get(*slot))
+            .map(|state| &state.facts);
+        let usable = all.filter(|facts| facts.healthy && !facts.draining && !facts.asleep);
+        let computing = usable.filter(|facts| facts.role != Role::Decode || facts.decode_serves_whole);
+        computing.fold(Supply::default(), |sum, facts| Supply {
+            workers: sum.workers + 1,
+            capacity_tokens: sum.capacity_tokens + facts.capacity_tokens,
+        })
+    }
+
+    pub(crate) fn working_set(&self, pool: &str) -> Option<&WorkingSet> {
+        self.pools.get(pool).map(|pool| &pool.working_set)
+    }
+
+    /// The working set of a worker's pool.
+    pub(crate) fn working_set_of(&mut self, worker: WorkerId) -> Option<&mut WorkingSet> {
+        let state = self.slots[self.by_id.get(&worker)?.at()].as_ref()?;
+        self.pools.get_mut(&state.facts.pool).map(|pool| &mut pool.working_set)
+    }
+
+    /// Brings a pool's working set up to date. `has_held`: requests wait for room in it.
+    pub(crate) fn update_working_set(&mut self, now: Micros, name: &str, has_held: bool) {
+        let supply = self
+            .working_set(name)
+            .is_some_and(|set| set.is_due(now))
+            .then(|| self.supply(name));
+        if let Some(pool) = self.pools.get_mut(name) {
+            pool.working_set.expire(now);
+            if let Some(supply) = supply {
+                pool.working_set.update(now, supply, has_held);
+            }
+        }
     }
 
     /// Slots of each pool.
@@ -183,6 +230,9 @@ impl Fleet {
             pace: Pace::default(),
             adapter_slots: AdapterSlots::default(),
             sent_work: 0,
+            recent_tokens: RecentWork::default(),
+            cached_since: now,
+            conversation_error: PredictionError::default(),
         };
         let slot = self.free_slot(now, ledger);
         self.slots[slot.at()] = Some(state);

@@ -9,6 +9,7 @@
 mod adapter_slots;
 mod attempts;
 mod circuit_breaker;
+mod conversations;
 pub mod cost;
 mod decision_record;
 mod facts;
@@ -23,6 +24,7 @@ mod pace;
 pub mod policy;
 mod prediction_error;
 mod progress;
+mod queue;
 mod ranking;
 mod retry_budget;
 mod routing;
@@ -32,9 +34,11 @@ mod text_keys;
 mod time;
 mod transfer_health;
 mod utilization;
+mod working_set;
 
 pub use attempts::{Attempts, BodyEnd, Failure, Retry, Spare};
 pub use circuit_breaker::{BreakerState, CircuitBreaker};
+pub use conversations::{MAX_FRAME_TURNS, Turn};
 pub use cost::{Inputs, Speeds, Terms};
 pub use decision_record::{AvoidedPair, CandidateTerms, Choice, DecisionRecord, RECORD_VERSION, VerifyError};
 pub use facts::{IneligibleReason, KeySource, RequestFacts, Reuse, ReuseByWorker, WorkerFacts};
@@ -50,10 +54,11 @@ pub use overlay::STRIDE;
 pub use policy::{Candidate, Policy, PolicyConfig, PolicyError, Reason};
 pub use prediction_error::PredictionError;
 pub use progress::{Counters, Inquiry, Probed};
+pub use queue::{Claim, QueueId, WaitReason};
 pub use retry_budget::{RETRY_FLOOR, RETRY_PERCENT, RetryBudget};
 pub use routing::{
-    CONFIRMATION_TTL, Condition, Ending, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Routing, RoutingConfig, Ticket, Verdict,
-    ViewState, WATCH_INTERVAL,
+    Admission, CONFIRMATION_TTL, Condition, DISPATCH_INTERVAL, Demand, Ending, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES,
+    QueueLimits, Refusal, Routing, RoutingConfig, Ticket, Verdict, ViewState, WATCH_INTERVAL,
 };
 pub use selection::{ChoiceError, Plan};
 pub use text_keys::{TEXT_BLOCK_BYTES, text_keys};

@@ -32,7 +32,7 @@ const MAX_PER_KEY: usize = 32;
 
 /// Passes keys through unchanged, since they are hashes already.
 #[derive(Default)]
-struct KeyHasher(u64);
+pub(crate) struct KeyHasher(u64);
 
 impl Hasher for KeyHasher {
     fn finish(&self) -> u64 {
@@ -50,7 +50,10 @@ impl Hasher for KeyHasher {
     }
 }
 
-type KeyMap = HashMap<BlockKey, SmallVec<[u32; 2]>, BuildHasherDefault<KeyHasher>>;
+/// A map by block key.
+pub(crate) type ByKey<T> = HashMap<BlockKey, T, BuildHasherDefault<KeyHasher>>;
+
+type KeyMap = ByKey<SmallVec<[u32; 2]>>;
 
 /// Size limits of an overlay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

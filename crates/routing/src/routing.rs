@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use cairn_index::WorkerId;
 
 use crate::circuit_breaker::BreakerState;
+use crate::conversations::{Conversations, Prompt};
 use crate::decision_record::{AvoidedPair, RECORD_VERSION};
 use crate::fleet::Fleet;
 use crate::hot_prefixes::{HotPrefixes, KnownPrefix, ReusedPrefix};
 use crate::ledger::Ledger;
 use crate::overlay::{Overlay, OverlayLimits, SpeculativeBlocks};
 use crate::policy::{Candidate, PolicyConfig, PolicyError};
+use crate::queue::Line;
 use crate::selection::{PairRule, Scratch, choose};
 use crate::transfer_health::TransferHealth;
 use crate::{
@@ -18,12 +20,17 @@ use crate::{
     RequestFacts, Reuse, ReuseByWorker, RouterFrame, RouterName, Speeds, WorkerFacts, seeded_random,
 };
 
+mod admission;
 mod candidates;
+mod demand;
 mod frames;
 mod prefix_replication;
 mod request_lifecycle;
+mod turns;
 mod watch;
 
+pub use admission::{Admission, DISPATCH_INTERVAL, QueueLimits, Refusal};
+pub use demand::Demand;
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
 pub use request_lifecycle::{CONFIRMATION_TTL, Ending, Ticket};
 pub use watch::{Condition, Verdict, WATCH_INTERVAL};
@@ -99,6 +106,20 @@ pub struct Routing {
     /// Blocks of the current request that some worker can reuse; 0 if its prefix is still being computed for the first
     /// time.
     reusable_blocks: u32,
+    conversations: Conversations,
+    /// The earlier prompt that the current request continues.
+    conversation: Option<Prompt>,
+    /// `None` while the queue is off.
+    queue_limits: Option<QueueLimits>,
+    /// The waiting requests by pool.
+    lines: BTreeMap<String, Line>,
+    /// Number of requests that have ever waited.
+    queued: u64,
+    /// Work that waits for certain workers and has its turn before the current request.
+    ahead: Vec<(WorkerId, u64)>,
+    /// The same for the request that is examined next.
+    passed: Vec<(WorkerId, u64)>,
+    admitted: Option<admission::Admitted>,
 }
 
 impl Routing {
@@ -128,6 +149,14 @@ impl Routing {
             hot_prefixes: HotPrefixes::default(),
             known_prefixes: Vec::new(),
             reusable_blocks: 0,
+            conversations: Conversations::default(),
+            conversation: None,
+            queue_limits: Some(QueueLimits::default()),
+            lines: BTreeMap::new(),
+            queued: 0,
+            ahead: Vec::new(),
+            passed: Vec::new(),
+            admitted: None,
         })
     }
 
@@ -167,6 +196,7 @@ impl Routing {
             self.approximate.withdraw_worker(slot);
             if let Some(state) = self.fleet.get_mut(slot) {
                 state.prediction_error = PredictionError::default();
+                state.cached_since = self.conversations.latest().plus(Micros(1));
             }
         }
     }
@@ -270,8 +300,7 @@ impl Routing {
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
     ) -> Result<(Choice, DecisionRecord), ChoiceError> {
-        self.fleet.observe_utilization(now, request.pool, &self.ledger);
-        let choice = self.decide_as(now, request, reuse, self.ordinal)?;
+        let choice = self.consider(now, request, reuse)?;
         Ok((choice, self.record(now, &choice, request)))
     }
 
@@ -282,17 +311,36 @@ impl Routing {
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
     ) -> Result<Choice, ChoiceError> {
-        let ordinal = self.ordinal;
-        self.ordinal += 1;
+        let choice = self.consider(now, request, reuse)?;
+        self.commit(&choice, request);
+        Ok(choice)
+    }
+
+    /// Chooses a worker, and leaves it to [`Routing::commit`] to count that.
+    fn consider(
+        &mut self,
+        now: Micros,
+        request: &RequestFacts<'_>,
+        reuse: &(impl ReuseByWorker + ?Sized),
+    ) -> Result<Choice, ChoiceError> {
         self.fleet.observe_utilization(now, request.pool, &self.ledger);
-        let choice = self.decide_as(now, request, reuse, ordinal)?;
-        self.account_replication(&choice, request);
+        let has_held = self.lines.get(request.pool).is_some_and(|line| line.held > 0);
+        self.fleet.update_working_set(now, request.pool, has_held);
+        self.decide_as(now, request, reuse, self.ordinal)
+    }
+
+    fn commit(&mut self, choice: &Choice, request: &RequestFacts<'_>) {
+        self.ordinal += 1;
+        self.account_replication(choice, request);
         for worker in [choice.prefill_worker(), choice.answering_worker()] {
             if let Some(state) = self.fleet.by_id_mut(worker) {
-                state.last_chosen = Some(ordinal);
+                state.last_chosen = Some(choice.ordinal);
             }
         }
-        Ok(choice)
+    }
+
+    fn policy_for(&self, request: &RequestFacts<'_>) -> &PolicyConfig {
+        policy_of(&self.policies, &self.pool_policies, request)
     }
 
     /// The candidates of the last decision, sorted by worker.

@@ -103,6 +103,13 @@ fn print(decision: &Value) {
         text("policy")
     ));
     output::line(format!("chosen: worker {} ({})", text("chosen"), text("reason")));
+    if decision["wait_reason"].is_string() {
+        output::line(format!(
+            "waited {} ms in the queue ({})",
+            text("wait_ms"),
+            text("wait_reason")
+        ));
+    }
     if let Some(prompts) = decision.get("token_ids").and_then(Value::as_array) {
         for ids in prompts {
             output::line(format!("token ids: {ids}"));

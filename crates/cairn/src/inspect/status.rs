@@ -71,6 +71,7 @@ fn to_json(status: &StatusReply) -> Value {
         "members": members_json(&status.members),
         "workers": status.workers.iter().map(worker_json).collect::<Value>(),
         "stores": status.stores.iter().map(store_json).collect::<Value>(),
+        "least_used": status.least_used.iter().map(|of| json!({"pool": of.pool, "engine_url": of.engine_url})).collect::<Value>(),
         "findings": status.findings.iter().map(finding_json).collect::<Value>(),
     })
 }
@@ -214,8 +215,14 @@ fn print(status: &StatusReply) {
         output::line("");
         print_stores(&status.stores);
     }
-    if !status.findings.is_empty() {
+    if !status.findings.is_empty() || !status.least_used.is_empty() {
         output::line("");
+    }
+    for least in &status.least_used {
+        output::line(format!(
+            "pool {}: removing {} loses the least cache",
+            least.pool, least.engine_url
+        ));
     }
     for found in &status.findings {
         output::line(format!("{}: {}: {}", found.severity, place_of(found), found.problem));

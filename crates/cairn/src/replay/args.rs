@@ -116,6 +116,24 @@ pub struct ReplayArgs {
     /// Send the session's name with each request, like clients that set `prompt_cache_key`.
     #[arg(long)]
     session_ids: bool,
+    /// Let `kv` send every request at once, like a router with `queue.enabled = false`.
+    #[arg(long)]
+    no_queue: bool,
+    /// Let `kv` refuse requests whose first token would come later than this, such as 5s or 800ms.
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    deadline: Option<Micros>,
+    /// Report how much is served within this time to the first token, such as 5s, and how many engines each policy needs for that.
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    slo_ttft: Option<Micros>,
+    /// With --slo-ttft, don't search for the number of engines.
+    #[arg(long, requires = "slo_ttft")]
+    pub no_sizing: bool,
+    /// Let so many users work through the trace's conversations. Each waits for an answer before the next turn.
+    #[arg(long, default_value_t = 0)]
+    users: u32,
+    /// Time for which those users send requests.
+    #[arg(long, value_name = "TIME", value_parser = time, default_value = "3600s")]
+    duration: Micros,
     /// First find the best parameters of each policy that has any, by a grid search with the first seed.
     #[arg(long)]
     pub tune: bool,
@@ -227,6 +245,11 @@ impl ReplayArgs {
             shared_tokens: self.shared_tokens,
             engine_start: self.engine_start_s.map(Micros::from_seconds),
             session_ids: self.session_ids,
+            queue: !self.no_queue,
+            deadline: self.deadline,
+            slo_ttft: self.slo_ttft,
+            users: self.users,
+            duration: self.duration,
             ..Options::default()
         };
         options.validate()?;
@@ -281,4 +304,17 @@ fn read_timing(file: &Path) -> anyhow::Result<Timing> {
             file.display()
         )
     })
+}
+
+/// Reads a time such as `5s`, `800ms` or `10m`.
+fn time(text: &str) -> Result<Micros, String> {
+    let units = [("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3_600.0)];
+    let in_unit = |(unit, factor): (&str, f64)| Some(text.strip_suffix(unit)?.trim().parse::<f64>().ok()? * factor);
+    let seconds = units
+        .into_iter()
+        .find_map(in_unit)
+        .filter(|seconds| (1e-3..=1e7).contains(seconds));
+    seconds
+        .map(Micros::from_seconds)
+        .ok_or_else(|| "give a time of 1 ms or more with its unit, such as 5s or 800ms".to_owned())
 }

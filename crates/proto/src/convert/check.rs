@@ -74,6 +74,7 @@ fn check_router(router: &v1::RouterFrame) -> Result<(), WireError> {
     check_name("router.router", &router.router)?;
     count("router.workers", router.workers.len(), limits::RESERVATIONS_MAX)?;
     count("router.prefixes", router.prefixes.len(), limits::PREFIXES_MAX)?;
+    count("router.turns", router.turns.len(), limits::TURNS_MAX)?;
     let notes = router.notes.as_ref().map_or(0, prost::Message::encoded_len);
     count("router.notes", notes, limits::NOTES_BYTES_MAX)?;
     let keys = router.prefixes.iter().map(|prefix| prefix.keys.len()).sum();

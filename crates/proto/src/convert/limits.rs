@@ -27,6 +27,8 @@ pub const SOFT_FRAMES_MAX: usize = 4096;
 pub const RESERVATIONS_MAX: usize = 16_384;
 /// Maximum number of speculative prefixes in a router's frame.
 pub const PREFIXES_MAX: usize = 4096;
+/// Turns in one router frame.
+pub const TURNS_MAX: usize = 4096;
 /// Adapters in one load report.
 pub const RUNNING_ADAPTERS_MAX: usize = 256;
 /// Bytes of a router's notes.

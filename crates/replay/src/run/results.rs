@@ -4,7 +4,7 @@ use cairn_routing::PolicyConfig;
 
 use super::Simulation;
 use crate::engine_model::{CachedTokens, Finish, Micros};
-use crate::report::{CURVE_QUANTILES, FirstToken, Run, Window, quantile};
+use crate::report::{CURVE_QUANTILES, FirstToken, Goodput, Run, Window, quantile};
 
 /// Result of one request.
 #[derive(Clone, Copy, Default)]
@@ -12,6 +12,9 @@ pub(super) struct RequestResult {
     pub(super) done: bool,
     pub(super) rejected: bool,
     pub(super) retries: u8,
+    pub(super) was_queued: bool,
+    /// When its client sent it; `None` if no user got to it.
+    pub(super) sent: Option<Micros>,
     /// Engine that computed the prompt.
     engine: u16,
     /// Engine that generated the output.
@@ -85,11 +88,31 @@ impl Simulation<'_> {
             of.iter().map(|part| *part as f64 / sum).collect::<Vec<f64>>()
         };
         let mean_work = work.iter().sum::<u64>() as f64 / engines.max(1) as f64;
-        let arrived = &self.trace.rows[..self.arrived];
-        let all = arrived.iter().map(|row| u64::from(row.input)).sum::<u64>().max(1) as f64;
+        let sent = || (0..self.results.len()).filter(|index| self.results[*index].sent.is_some());
+        let all = sent()
+            .map(|index| u64::from(self.trace.rows[index].input))
+            .sum::<u64>()
+            .max(1) as f64;
+        // Users send nothing after their time, and the answers that come later don't count towards the rates.
+        let rated_us = if self.options.users > 0 {
+            end.min(self.options.duration.0.max(1))
+        } else {
+            end
+        };
+        let rate = |of: &mut dyn Iterator<Item = &RequestResult>| {
+            of.filter(|one| one.done && one.first_us <= rated_us).count() as f64 / (rated_us as f64 / 1e6)
+        };
+        let goodput = self.options.slo_ttft.map(|slo| {
+            let good = || self.results.iter().filter(|one| one.done && one.wait_us <= slo.0);
+            Goodput {
+                request_share: good().count() as f64 / sent().count().max(1) as f64,
+                token_share: good().map(|one| f64::from(one.prompt)).sum::<f64>() / all,
+                rps: rate(&mut good()),
+            }
+        });
         let hit = cached as f64 / prompt.max(1) as f64;
-        let oracle = self.trace.oracle_tokens().into_iter().take(self.arrived);
-        let oracle = oracle.map(u64::from).sum::<u64>() as f64 / all;
+        let oracle = self.trace.oracle_tokens();
+        let oracle = sent().map(|index| u64::from(oracle[index])).sum::<u64>() as f64 / all;
         waits.sort_by(f64::total_cmp);
         Run {
             policy: policy.name().to_owned(),
@@ -105,7 +128,9 @@ impl Simulation<'_> {
             ttft_curve_ms: CURVE_QUANTILES.iter().map(|share| quantile(&waits, *share)).collect(),
             // Engines also decode after the last first token, which matters in short traces.
             utilisation: (self.fleet.busy_s() / (engines.max(1) as f64 * end as f64 / 1e6)).min(1.0),
-            throughput_rps: count as f64 / (end as f64 / 1e6),
+            throughput_rps: rate(&mut self.results.iter()),
+            goodput,
+            queued: self.results.iter().filter(|one| one.was_queued).count() as u64,
             overflow: self.routers.overflow(),
             reasons: self
                 .routers
@@ -129,7 +154,8 @@ impl Simulation<'_> {
         let engines = self.fleet.len();
         let mut windows: Vec<WindowTotals> = Vec::new();
         for (row, one) in self.trace.rows.iter().zip(&self.results) {
-            let at = (row.at.0 / length) as usize;
+            let unsent = if self.options.users > 0 { Micros(0) } else { row.at };
+            let at = (one.sent.unwrap_or(unsent).0 / length) as usize;
             if windows.len() <= at {
                 windows.resize_with(at + 1, WindowTotals::default);
             }

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use cairn_blocks::BlockKey;
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{
-    Attempts, Choice, Counters, Ending, Failure, LoadReport, Plan, PolicyConfig, PolicyError, Reason, RequestFacts,
-    RetryBudget, Reuse, RouterFrame, RouterName, Routing, RoutingConfig, Ticket, WorkerFacts,
+    Admission, Attempts, Choice, Claim, Counters, Ending, Failure, LoadReport, Plan, PolicyConfig, PolicyError,
+    QueueId, QueueLimits, Reason, RequestFacts, RetryBudget, Reuse, RouterFrame, RouterName, Routing, RoutingConfig,
+    Ticket, WorkerFacts,
 };
 
 use super::cache_view::CacheView;
@@ -21,6 +22,13 @@ const POOL: &str = "replay";
 const BYTES_PER_TOKEN: u32 = 4;
 /// Expected output tokens of a request without a limit, as in live routers.
 const EXPECTED_OUTPUT: u32 = 256;
+
+/// What happens with a request now.
+pub(super) enum Routed {
+    Goes(Decision),
+    Waits,
+    Refused,
+}
 
 /// A routing decision.
 pub(super) struct Decision {
@@ -46,6 +54,9 @@ pub(super) struct Routers {
     budgets: Vec<RetryBudget>,
     /// The attempts of requests that failed at an engine.
     attempts: LookupMap<u64, Attempts>,
+    /// The requests in the routers' queues.
+    waiting: BTreeMap<(usize, QueueId), usize>,
+    claim: Claim,
     view: CacheView,
     tickets: LookupMap<u64, (usize, Ticket)>,
     reuse: Vec<(WorkerId, Reuse)>,
@@ -86,6 +97,7 @@ impl Routers {
                 identity_seed: seed,
             })?;
             routing.set_pool_policy(POOL, Some(policy.clone()))?;
+            routing.set_queue(options.queue.then(QueueLimits::default));
             Ok(routing)
         });
         let mut view = CacheView::new();
@@ -96,6 +108,11 @@ impl Routers {
             routers: routers.collect::<Result<_, PolicyError>>()?,
             budgets: vec![RetryBudget::default(); options.routers as usize],
             attempts: LookupMap::default(),
+            waiting: BTreeMap::new(),
+            claim: Claim {
+                deadline: options.deadline.map(time),
+                ..Claim::default()
+            },
             view,
             tickets: LookupMap::default(),
             reuse: Vec::new(),
@@ -209,7 +226,19 @@ impl Routers {
         self.budgets[index % self.routers.len()].on_request(time(now));
     }
 
-    /// Chooses a worker for a request and reserves it; `None` if no worker can take the request.
+    /// Whether requests wait in a queue.
+    pub(super) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Takes the waiting request that has its turn, with its place.
+    pub(super) fn next_waiting(&mut self, now: Micros) -> Option<(usize, QueueId)> {
+        let mut routers = self.routers.iter_mut().enumerate();
+        let (at, id) = routers.find_map(|(at, router)| Some((at, router.next_waiting(time(now))?)))?;
+        Some((self.waiting.remove(&(at, id))?, id))
+    }
+
+    /// Chooses a worker for a request and reserves it, or lets the request wait. `place` is its place in the queue.
     pub(super) fn decide(
         &mut self,
         now: Micros,
@@ -217,7 +246,8 @@ impl Routers {
         trace: &Trace,
         path: &[u32],
         hashes: &[EngineHash],
-    ) -> Option<Decision> {
+        place: Option<QueueId>,
+    ) -> Routed {
         let row = &trace.rows[index];
         let block = self.block;
         self.keys.clear();
@@ -240,7 +270,22 @@ impl Routers {
         };
         let at = index % self.routers.len();
         let router = &mut self.routers[at];
-        let mut choice = router.decide(time(now), &facts, &self.reuse).ok()?;
+        let admission = match place {
+            Some(id) => router.examine(time(now), id, &facts, &self.reuse),
+            None if facts.excluded.is_empty() => router.offer(time(now), &facts, &self.reuse, self.claim),
+            None => match router.decide(time(now), &facts, &self.reuse) {
+                Ok(choice) => Admission::Send(choice),
+                Err(_) => return Routed::Refused,
+            },
+        };
+        let mut choice = match admission {
+            Admission::Send(choice) => choice,
+            Admission::Refuse(_) => return Routed::Refused,
+            Admission::Wait(id, _) => {
+                self.waiting.insert((at, id), index);
+                return Routed::Waits;
+            }
+        };
         if matches!(self.split, SplitRule::Above(limit) if choice.terms.new_tokens > limit) {
             facts.may_split = true;
             let serve_whole = |router: &mut Routing, whole| {
@@ -253,7 +298,9 @@ impl Routers {
             serve_whole(router, true);
             choice = split.unwrap_or(choice);
         }
-        let ticket = router.reserve(time(now), &choice, &facts)?;
+        let Some(ticket) = router.reserve(time(now), &choice, &facts) else {
+            return Routed::Refused;
+        };
         let engine = choice.prefill_worker().0 as usize;
         let decode = match choice.plan {
             Plan::Whole { .. } => None,
@@ -267,7 +314,7 @@ impl Routers {
         });
         *self.reasons.entry(choice.reason.as_str()).or_default() += 1;
         self.tickets.insert(index as u64, (at, ticket));
-        Some(Decision { engine, decode, fetch })
+        Routed::Goes(Decision { engine, decode, fetch })
     }
 
     /// Number of requests that weren't sent to their preferred worker because of its load.

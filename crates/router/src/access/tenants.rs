@@ -23,10 +23,13 @@ type KeyHash = [u8; 32];
 #[derive(Default)]
 pub(crate) struct Tenants {
     all: Vec<Tenant>,
+    /// Those of `tenants_file`.
+    listed: Option<Reloaded<TenantList>>,
+    in_use: Arc<Mutex<Vec<Vec<KeyHash>>>>,
 }
 
 struct Tenant {
-    name: String,
+    config: Arc<TenantConfig>,
     keys: Reloaded<TenantFiles>,
 }
 
@@ -45,6 +48,80 @@ struct TenantFiles {
     at: usize,
     /// The keys in force by tenant, so that no two tenants get the same one.
     in_use: Arc<Mutex<Vec<Vec<KeyHash>>>>,
+}
+
+/// A file of `[[tenant]]` sections, with the files that these name.
+struct TenantList {
+    path: std::path::PathBuf,
+    /// The tenants of the router's own configuration.
+    names: Vec<String>,
+    in_use: Arc<Mutex<Vec<Vec<KeyHash>>>>,
+}
+
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Sections {
+    #[serde(default)]
+    tenant: Vec<TenantConfig>,
+}
+
+impl TenantList {
+    fn invalid(&self, problem: impl ToString) -> TenantError {
+        TenantError {
+            tenant: "list".into(),
+            path: self.path.clone(),
+            problem: problem.to_string(),
+        }
+    }
+}
+
+impl CredentialFiles for TenantList {
+    type Content = Vec<(TenantConfig, <TenantFiles as CredentialFiles>::Content)>;
+    type Value = Vec<(Arc<TenantConfig>, Keys)>;
+    type Error = TenantError;
+
+    fn read(&self) -> Result<Self::Content, TenantError> {
+        let mut text = String::new();
+        let file = std::fs::File::open(&self.path).map_err(|error| self.invalid(error))?;
+        let read = std::io::Read::read_to_string(&mut std::io::Read::take(file, 4 << 20), &mut text);
+        read.map_err(|error| self.invalid(error))?;
+        let sections: Sections =
+            toml::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| self.invalid(error.message()))?;
+        let with_keys = |config: TenantConfig| {
+            let files = TenantFiles {
+                config,
+                at: 0,
+                in_use: Arc::default(),
+            };
+            files.read().map(|keys| (files.config, keys))
+        };
+        sections.tenant.into_iter().map(with_keys).collect()
+    }
+
+    fn parse(&self, content: &Self::Content) -> Result<Self::Value, TenantError> {
+        let mut keys = self.in_use.lock()[..self.names.len()].to_vec();
+        keys.resize(self.names.len() + content.len(), Vec::new());
+        let (in_use, mut names) = (Arc::new(Mutex::new(keys)), self.names.clone());
+        let mut all = Vec::new();
+        for (config, keys) in content {
+            if names.contains(&config.name) {
+                return Err(self.invalid(format!("two tenants have the name {}; use another one", config.name)));
+            }
+            let files = TenantFiles {
+                config: config.clone(),
+                at: names.len(),
+                in_use: in_use.clone(),
+            };
+            names.push(config.name.clone());
+            all.push((Arc::new(config.clone()), files.parse(keys)?));
+        }
+        self.in_use.lock().clone_from(&in_use.lock());
+        Ok(all)
+    }
+
+    fn describe(&self, all: &Self::Value) -> String {
+        format!("list of tenants; number of tenants: {}", all.len())
+    }
 }
 
 /// A tenant's file can't be used.
@@ -127,7 +204,7 @@ impl Tenants {
                 at,
                 in_use: in_use.clone(),
             };
-            if all.iter().any(|other| other.name == tenant.name) {
+            if all.iter().any(|other| other.config.name == tenant.name) {
                 return Err(files.invalid(
                     &tenant.api_key_file,
                     "another tenant has the same name; use another one",
@@ -136,18 +213,34 @@ impl Tenants {
             let keys = Reloaded::load(files)?;
             credentials.watch_files(&keys);
             all.push(Tenant {
-                name: tenant.name.clone(),
+                config: Arc::new(tenant.clone()),
                 keys,
             });
         }
-        Ok(Self { all })
+        Ok(Self {
+            all,
+            listed: None,
+            in_use,
+        })
     }
 
-    /// The name of a tenant that [`Tenants::salt`] returned; empty without one.
-    pub(crate) fn name(&self, tenant: Option<usize>) -> &str {
-        tenant
-            .and_then(|tenant| self.all.get(tenant))
-            .map_or("", |tenant| &tenant.name)
+    /// Adds the tenants in a file, and follows its changes. Clients then need a key, even while it lists none.
+    pub(crate) fn with_file(mut self, path: &str, credentials: &Credentials) -> Result<Self, TenantError> {
+        if !path.is_empty() {
+            let listed = Reloaded::load(TenantList {
+                path: path.into(),
+                names: self.all.iter().map(|tenant| tenant.config.name.clone()).collect(),
+                in_use: self.in_use.clone(),
+            })?;
+            credentials.watch_files(&listed);
+            self.listed = Some(listed);
+        }
+        Ok(self)
+    }
+
+    /// Whether every client has to be a tenant.
+    pub(crate) fn are_required(&self) -> bool {
+        !self.all.is_empty() || self.listed.is_some()
     }
 
     /// The salt of a request's block keys: the client's own if there are no tenants, else one that only this tenant can
@@ -156,22 +249,28 @@ impl Tenants {
         &self,
         headers: &http::HeaderMap,
         client_salt: Option<&str>,
-    ) -> Result<(String, Option<usize>), ApiError> {
-        if self.all.is_empty() {
+    ) -> Result<(String, Option<Arc<TenantConfig>>), ApiError> {
+        if !self.are_required() {
             return Ok((client_salt.unwrap_or_default().to_string(), None));
         }
         // Some clients of Anthropic's API send both, and only one is meant.
         let sent = [bearer_token(headers), headers.get(API_KEY).map(|key| key.as_bytes())];
         let sent = sent.map(|key| -> KeyHash { Sha256::digest(key.unwrap_or_default()).into() });
-        let all = self.all.iter().enumerate();
+        let mut found = None;
         // Compares all, so that the duration doesn't reveal which tenant has a similar key.
-        let found = all.fold(None, |found, (at, tenant)| {
-            let keys = tenant.keys.current();
+        let mut compare = |config: &Arc<TenantConfig>, keys: &Keys| {
             let is_sent = |key: &KeyHash| sent.iter().fold(false, |found, sent| found | equals_secret(key, sent));
-            let is_found = keys.hashes.iter().fold(false, |found, key| found | is_sent(key));
-            if is_found { Some((at, keys)) } else { found }
-        });
-        let Some((at, keys)) = found else {
+            if keys.hashes.iter().fold(false, |found, key| found | is_sent(key)) {
+                found = Some((Arc::clone(config), keys.secret.clone()));
+            }
+        };
+        for tenant in &self.all {
+            compare(&tenant.config, &tenant.keys.current());
+        }
+        if let Some(listed) = &self.listed {
+            listed.current().iter().for_each(|(config, keys)| compare(config, keys));
+        }
+        let Some((tenant, secret)) = found else {
             return Err(ApiError::new(
                 http::StatusCode::UNAUTHORIZED,
                 "authentication_error",
@@ -180,8 +279,8 @@ impl Tenants {
             ));
         };
         Ok((
-            hex(&hmac(&keys.secret, client_salt.unwrap_or_default().as_bytes())),
-            Some(at),
+            hex(&hmac(&secret, client_salt.unwrap_or_default().as_bytes())),
+            Some(tenant),
         ))
     }
 }
@@ -214,13 +313,43 @@ mod tests {
             name: name.into(),
             api_key_file: path,
             secret_file: None,
+            weight: 1,
+            highest_class: 0,
         }
     }
 
-    fn salt(tenants: &Tenants, key: &str, salt: Option<&str>) -> Result<(String, Option<usize>), ApiError> {
+    /// The salt and the tenant's name.
+    fn salt(tenants: &Tenants, key: &str, salt: Option<&str>) -> Result<(String, String), ApiError> {
         let mut headers = http::HeaderMap::new();
         headers.insert("authorization", format!("Bearer {key}").parse().unwrap());
-        tenants.salt(&headers, salt)
+        let (salt, tenant) = tenants.salt(&headers, salt)?;
+        Ok((salt, tenant.unwrap().name.clone()))
+    }
+
+    #[test]
+    fn file_of_tenants_is_followed_and_a_broken_one_changes_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("tenants.toml");
+        let section = |name| {
+            let key_file = tenant(dir.path(), name).api_key_file;
+            format!(
+                "[[tenant]]\r\nname = '{name}'\r\napi_key_file = '{}'\r\n",
+                key_file.display()
+            )
+        };
+        std::fs::write(&path, "").unwrap();
+        let credentials = Credentials::default();
+        let tenants = Tenants::load(&[tenant(dir.path(), "a")], &credentials).unwrap();
+        let tenants = tenants.with_file(path.to_str().unwrap(), &credentials).unwrap();
+        let known_with = |text: String| {
+            std::fs::write(&path, text).unwrap();
+            tenants.listed.as_ref().unwrap().read_again();
+            ["a", "b", "c"].map(|name| salt(&tenants, &format!("key-of-{name}"), None).is_ok())
+        };
+        assert_eq!(known_with(format!("\u{feff}{}", section("b"))), [true, true, false]);
+        assert_eq!(known_with(section("c") + "wieght = 2"), [true, true, false]);
+        assert_eq!(known_with(section("c") + &section("a")), [true, true, false]);
+        assert_eq!(known_with(section("c") + "weight = 2"), [true, false, true]);
     }
 
     #[test]
@@ -231,7 +360,7 @@ mod tests {
         let salt = |key: &str, client_salt: Option<&str>| salt(&tenants, key, client_salt);
         let a = salt("key-of-a", Some("s")).unwrap();
         assert_eq!(a, salt("key-of-a", Some("s")).unwrap());
-        assert_eq!(tenants.name(a.1), "a");
+        assert_eq!(a.1, "a");
         assert_ne!(a, salt("key-of-b", Some("s")).unwrap());
         assert_ne!(a, salt("key-of-a", None).unwrap());
         assert_eq!(salt("key-of-c", None).unwrap_err().code, "invalid_api_key");
@@ -239,14 +368,12 @@ mod tests {
         headers.insert("authorization", "bearer another".parse().unwrap());
         headers.insert(API_KEY, "key-of-a".parse().unwrap());
         assert_eq!(
-            tenants.salt(&headers, Some("s")).unwrap(),
-            a,
+            tenants.salt(&headers, Some("s")).unwrap().0,
+            a.0,
             "a client of Anthropic's API"
         );
-        assert_eq!(
-            Tenants::default().salt(&http::HeaderMap::new(), Some("s")).unwrap(),
-            ("s".into(), None)
-        );
+        let (salt, tenant) = Tenants::default().salt(&http::HeaderMap::new(), Some("s")).unwrap();
+        assert_eq!((salt.as_str(), tenant.is_none()), ("s", true));
     }
 
     #[test]
@@ -276,13 +403,13 @@ mod tests {
         let tenants = Tenants::load(&configured, &Credentials::default()).unwrap();
         std::fs::write(dir.path().join("b"), "key-of-a").unwrap();
         tenants.all[1].keys.read_again();
-        assert_eq!(salt(&tenants, "key-of-a", None).unwrap().1, Some(0));
-        assert_eq!(salt(&tenants, "key-of-b", None).unwrap().1, Some(1));
+        assert_eq!(salt(&tenants, "key-of-a", None).unwrap().1, "a");
+        assert_eq!(salt(&tenants, "key-of-b", None).unwrap().1, "b");
         // The key is free once the first tenant has another one.
         std::fs::write(dir.path().join("a"), "new-key").unwrap();
         tenants.all[0].keys.read_again();
         tenants.all[1].keys.read_again();
-        assert_eq!(salt(&tenants, "key-of-a", None).unwrap().1, Some(1));
+        assert_eq!(salt(&tenants, "key-of-a", None).unwrap().1, "b");
         assert!(Tenants::load(&[configured[0].clone(), configured[0].clone()], &Credentials::default()).is_err());
     }
 }

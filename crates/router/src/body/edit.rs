@@ -20,6 +20,8 @@ pub(crate) struct EditPlan {
     pub has_default_usage: bool,
     /// Removes the client's ids of the request. An id can name, abort or replace the request of another client.
     pub removes_ids: bool,
+    /// Removes the client's `priority`.
+    pub removes_priority: bool,
     /// New value of `kv_transfer_params`, as JSON text.
     pub kv_transfer_params: Option<String>,
     /// Makes the body that of a prefill request: one output token, not streamed. Replaces `max_tokens`,
@@ -77,6 +79,7 @@ pub(crate) fn edit(body: &Bytes, members: &[Member<'_>], plan: &EditPlan) -> Res
         match &*member.key {
             "cache_salt" if plan.cache_salt.is_some() => out.drop_member(),
             "model" if plan.model.is_some() => out.drop_member(),
+            "priority" if plan.removes_priority => out.drop_member(),
             "rid" | "request_id" if plan.removes_ids => out.drop_member(),
             key if REMOVED.contains(&key) => out.drop_member(),
             key if key == EXTRA_ARGUMENTS || key == SAMPLING.0 => match without_removed(value, key == SAMPLING.0)? {

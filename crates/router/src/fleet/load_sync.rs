@@ -212,7 +212,20 @@ impl LoadSink for LoadSync {
 }
 
 fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
+    let turn = |turn: v1::Turn| cairn_routing::Turn {
+        mark: BlockKey(turn.mark),
+        previous: turn.previous.map(BlockKey),
+        worker: WorkerId(turn.worker),
+        tokens: turn.tokens,
+        own_tokens: turn.own_tokens,
+        prefill_us: turn.prefill_us.into(),
+        lost_us: turn.lost_us.into(),
+        waited: Micros::from_ms(turn.waited_ms.into()),
+        uses_tier: turn.uses_tier,
+        has_ended: turn.has_ended,
+    };
     RouterFrame {
+        turns: frame.turns.into_iter().map(turn).collect(),
         router: RouterName(frame.router),
         boot: frame.boot,
         n: frame.n,
@@ -242,8 +255,22 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
 }
 
 fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFrame {
+    let small = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+    let turn = |turn: cairn_routing::Turn| v1::Turn {
+        mark: turn.mark.0,
+        previous: turn.previous.map(|mark| mark.0),
+        worker: turn.worker.0,
+        tokens: turn.tokens,
+        own_tokens: turn.own_tokens,
+        prefill_us: small(turn.prefill_us),
+        lost_us: small(turn.lost_us),
+        waited_ms: small(turn.waited.0 / 1_000),
+        uses_tier: turn.uses_tier,
+        has_ended: turn.has_ended,
+    };
     v1::RouterFrame {
         notes,
+        turns: frame.turns.into_iter().map(turn).collect(),
         router: frame.router.0,
         boot: frame.boot,
         n: frame.n,

@@ -13,6 +13,7 @@ use crate::body::{Endpoint, form};
 use crate::error::ApiError;
 use crate::front::Front;
 use crate::front::cors;
+use crate::front::long_wait;
 use crate::front::models;
 use crate::front::origin_form::to_origin_form;
 use crate::front::read_body::discard;
@@ -20,9 +21,11 @@ use crate::front::response::{self, ResponseBody};
 use crate::front::routes::{Route, route};
 use crate::operator::readiness::ready;
 use crate::operator::{adapters, endpoints};
-use crate::pipeline::prepare::{ExplainOptions, RequestHead};
+use crate::pipeline::prepare::{ExplainOptions, Prepared, RequestHead};
+use crate::pipeline::queue::Place;
 use crate::pipeline::send::headers::{REQUEST_ID, add_forwarded_for, request_id};
 use crate::pipeline::track::Exchange;
+use crate::proxy::Begun;
 use crate::proxy::upload::Upload;
 
 /// Answers one request.
@@ -64,7 +67,7 @@ async fn dispatch(
         Route::Engine(endpoint) => Some(endpoint),
         Route::Invocations => None,
         // Without tenants, clients send the engines' key themselves.
-        Route::Administration if front.config.tenant.is_empty() => Some(Endpoint::Other),
+        Route::Administration if !front.proxy.preparer.tenants.are_required() => Some(Endpoint::Other),
         Route::Administration => {
             let message =
                 "this path administers an engine, which tenants may not do; operators send it to the engine itself";
@@ -92,17 +95,39 @@ async fn dispatch(
     };
     let (mut exchange, span) = front.proxy.tracker.begin(&head, request_id, debug);
     // Pinned before it is instrumented. Instrumented by value, the large future would be copied.
-    let served = pin!(forward(front, head, body, &mut exchange)).instrument(span).await;
-    served.unwrap_or_else(|error| {
-        front.proxy.tracker.reject(&mut exchange, endpoint, &error);
-        let mut response = response::error_at(uri.path(), &error);
-        let headers = response.headers_mut();
-        headers.insert(REQUEST_ID, exchange.request_id);
-        if front.admission.is_draining() {
-            headers.insert(header::CONNECTION, http::HeaderValue::from_static("close"));
+    let served = pin!(forward(front, head, body, &mut exchange))
+        .instrument(span.clone())
+        .await;
+    let request_id = exchange.request_id.clone();
+    let mut response = match served {
+        Ok(Forwarded::Response(response)) => return response,
+        Ok(Forwarded::Waiting(waiting)) => {
+            let mut response = response::own(StatusCode::OK, "text/event-stream; charset=utf-8", "");
+            let events = long_wait::events(front.proxy.clone(), waiting.0, waiting.1, exchange, span);
+            *response.body_mut() = ResponseBody::Waiting(events);
+            response
+                .headers_mut()
+                .insert(header::CACHE_CONTROL, http::HeaderValue::from_static("no-cache"));
+            response
         }
-        response
-    })
+        Err(error) => {
+            front.proxy.tracker.reject(&mut exchange, endpoint, &error);
+            response::error_at(uri.path(), &error)
+        }
+    };
+    let headers = response.headers_mut();
+    headers.insert(REQUEST_ID, request_id);
+    if front.admission.is_draining() {
+        headers.insert(header::CONNECTION, http::HeaderValue::from_static("close"));
+    }
+    response
+}
+
+/// How far a request has come when its response begins.
+enum Forwarded {
+    Response(Response<ResponseBody>),
+    /// It is streamed, and has waited for so long that its client needs a sign of life.
+    Waiting(Box<(Prepared, Place)>),
 }
 
 /// Admits, reads and prepares a request, and gives it to the proxy.
@@ -111,7 +136,7 @@ async fn forward(
     head: RequestHead,
     body: &mut Incoming,
     exchange: &mut Exchange,
-) -> Result<Response<ResponseBody>, ApiError> {
+) -> Result<Forwarded, ApiError> {
     exchange.admitted = Some(front.admission.admit()?);
     let expects_continue = head.headers.contains_key(header::EXPECT);
     // The model has to be known to choose an engine. The rest of a large form is passed on while it arrives.
@@ -121,8 +146,27 @@ async fn forward(
     let upload = (!held.is_whole).then(|| Upload::new(held.bytes.clone(), body, front.bodies.limits()));
     let (options, journal) = (ExplainOptions::default(), Some(&mut exchange.journal));
     let mut request = front.proxy.preparer.prepare(head, held, &options, journal).await?;
-    let response = front.proxy.serve(&mut request, upload, exchange).await?;
-    Ok(response.map(ResponseBody::Relay))
+    let chosen = match front.proxy.begin(&mut request, exchange).await? {
+        Begun::Chosen(chosen) => chosen,
+        Begun::Waiting(mut place) => {
+            let silence = if request.parsed.streamed {
+                long_wait::SILENCE_MAX
+            } else {
+                std::time::Duration::MAX
+            };
+            match Box::pin(tokio::time::timeout(
+                silence,
+                front.proxy.wait(&mut place, &request, exchange),
+            ))
+            .await
+            {
+                Ok(chosen) => chosen?,
+                Err(_) => return Ok(Forwarded::Waiting(Box::new((request, place)))),
+            }
+        }
+    };
+    let response = front.proxy.serve(&mut request, chosen, upload, exchange).await?;
+    Ok(Forwarded::Response(response.map(ResponseBody::Relay)))
 }
 
 /// Serves all paths except those that are forwarded to one engine.

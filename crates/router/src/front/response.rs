@@ -18,6 +18,8 @@ pub(crate) enum ResponseBody {
     Own(Full<Bytes>),
     /// An engine's response.
     Relay(Box<Relay>),
+    /// Comments while the request waits, and then an engine's response.
+    Waiting(crate::front::long_wait::Events),
 }
 
 impl Body for ResponseBody {
@@ -30,6 +32,7 @@ impl Body for ResponseBody {
                 .poll_frame(cx)
                 .map_err(|never: Infallible| match never {}),
             Self::Relay(relay) => Pin::new(relay.as_mut()).poll_frame(cx),
+            Self::Waiting(events) => events.as_mut().poll_next(cx).map_ok(Frame::data),
         }
     }
 
@@ -37,6 +40,7 @@ impl Body for ResponseBody {
         match self {
             Self::Own(full) => full.is_end_stream(),
             Self::Relay(relay) => relay.is_end_stream(),
+            Self::Waiting(_) => false,
         }
     }
 
@@ -44,6 +48,7 @@ impl Body for ResponseBody {
         match self {
             Self::Own(full) => full.size_hint(),
             Self::Relay(relay) => relay.size_hint(),
+            Self::Waiting(_) => SizeHint::default(),
         }
     }
 }

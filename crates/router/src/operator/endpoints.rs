@@ -116,6 +116,7 @@ pub(crate) fn metrics(operator: &Operator, parts: &http::request::Parts, peer: S
 pub(crate) fn update_gauges(operator: &Operator) {
     let metrics = &operator.metrics;
     findings::count(operator);
+    crate::operator::demand::update_gauges(operator);
     metrics
         .ready
         .set(i64::from(ready(&operator.admission, &operator.cluster).is_ok()));
@@ -318,6 +319,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
             json!({
                 "pool": pool.name,
                 "models": pool.models,
+                "queue": crate::operator::demand::to_json(operator, pool),
                 "block_size": pool.block_size.tokens(),
                 "max_model_len": pool.max_model_len,
                 "policy": policy.map_or_else(|error| error, |policy| policy.name().to_string()),

@@ -76,6 +76,7 @@ pub(crate) fn notes(operator: &Operator) -> RouterNotes {
     RouterNotes {
         findings: find(operator).into_iter().take(FINDINGS_MAX).collect(),
         adapters: operator.cluster.memory.adapters(),
+        least_used: crate::operator::demand::least_used(operator),
     }
 }
 
@@ -113,6 +114,21 @@ fn find(operator: &Operator) -> Vec<Finding> {
         findings.pool.clone_from(&pool.name);
         findings.worker.clear();
         of_pool(pool, &mut findings);
+        let demand = crate::operator::demand::of(operator, &pool.name);
+        if demand.longest_wait >= cairn_routing::Micros::from_ms(5_000) {
+            let problem = format!(
+                "{} requests wait for busy engines and {} for room in the caches, for up to {} s",
+                demand.waiting_for_engines,
+                demand.waiting_for_working_set,
+                demand.longest_wait.0 / 1_000_000
+            );
+            findings.add(
+                WARNING,
+                "queue",
+                problem,
+                "add engines; cairn_router_engines_needed says how many the pool needs",
+            );
+        }
         let (routing, now) = (operator.routing.lock(), operator.routing.now());
         let of = |worker: &Worker| (routing.condition(now, worker.id), routing.prediction_error(worker.id));
         let states: Vec<_> = pool.workers.iter().map(of).collect();

@@ -7,11 +7,14 @@ pub(crate) mod policies;
 pub(crate) mod routing_core;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cairn_index::{WorkerId, WorkerOverlap};
-use cairn_routing::{Attempts, CandidateTerms, Choice, DecisionRecord, Failure, KeySource, PolicyConfig, Retry, Spare};
+use cairn_routing::{
+    Attempts, CandidateTerms, Choice, DecisionRecord, Failure, KeySource, PolicyConfig, Retry, Spare, WaitReason,
+};
 
+use crate::body::Endpoint;
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
@@ -19,12 +22,13 @@ use crate::fleet::cluster::Cluster;
 use crate::fleet::pool::Worker;
 use crate::metrics::{Metrics, PolicyLabel, Reason, TierLabel};
 use crate::pipeline::prepare::Prepared;
+use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::track::Exchange;
 use crate::tokenize::Degraded;
 use decisions::{PastDecision, RecentDecisions};
 use explain::Misses;
 use kv_source::KvSource;
-use routing_core::{Decision, Reservation, RoutingCore};
+use routing_core::{Decided, Decision, Reservation, RoutingCore, Step};
 
 /// Maximum number of candidates that are recorded as events of a `select_worker` span.
 const SPAN_CANDIDATES_MAX: usize = 8;
@@ -50,63 +54,101 @@ pub(crate) struct Chosen {
     pub kv_transfer_params: Option<String>,
 }
 
+/// A request's wait in the queue.
+#[derive(Clone, Copy)]
+pub(crate) struct Waited {
+    pub time: Duration,
+    pub reason: WaitReason,
+}
+
+/// The span of a decision.
+pub(crate) fn decision_span() -> tracing::Span {
+    tracing::info_span!(
+        "select_worker",
+        policy = tracing::field::Empty,
+        reason = tracing::field::Empty,
+        worker = tracing::field::Empty,
+        predicted_tokens = tracing::field::Empty,
+        view_age_ms = tracing::field::Empty
+    )
+}
+
 impl Chooser {
-    /// Chooses the workers for a request's next attempt. `fleet` is the one that the request is up to date with.
-    pub(crate) fn choose(
+    /// Chooses and reserves the workers for a request's next attempt, or lets it wait.
+    pub(crate) fn decide(
         &self,
-        mut fleet: Arc<Fleet>,
+        routing: &RoutingRequest,
+        endpoint: Endpoint,
+        excluded: &[WorkerId],
+        step: Step,
+    ) -> Result<Decided, ApiError> {
+        let started = Instant::now();
+        // The queue's own task belongs to no trace.
+        let span = match step {
+            Step::Offer(_) | Step::Retry => tracing::info_span!("overlap", blocks = routing.keys.len()),
+            Step::Examine(_) => tracing::Span::none(),
+        };
+        let overlaps = span.in_scope(|| routing.overlap(self.cluster.view()));
+        drop(span);
+        let (facts, source) = (routing.facts(excluded), kv_source(routing, endpoint, &overlaps));
+        let decided = match &source {
+            None => self.routing.decide(started, &facts, overlaps.as_slice(), step),
+            Some(source) => self.routing.decide(started, &facts, &source.reuse(&overlaps), step),
+        };
+        let mut decided = decided.map_err(|error| error.of_pool(&routing.pool.name))?;
+        if let (Decided::Goes(decision), Some(source)) = (&mut decided, source) {
+            decision.kv_transfer_params = source.params(&decision.choice);
+        }
+        Ok(decided)
+    }
+
+    /// Chooses the workers for a retry. `fleet` is the one that the request is up to date with.
+    pub(crate) fn choose_again(
+        &self,
+        fleet: Arc<Fleet>,
         request: &Prepared,
         attempts: &Attempts,
         exchange: &mut Exchange,
-    ) -> Result<Chosen, ApiError> {
-        let span = tracing::info_span!(
-            "select_worker",
-            policy = tracing::field::Empty,
-            reason = tracing::field::Empty,
-            worker = tracing::field::Empty,
-            predicted_tokens = tracing::field::Empty,
-            view_age_ms = tracing::field::Empty
-        );
-        let _entered = span.enter();
-        let (started, routing, is_first) = (Instant::now(), &request.routing, attempts.excluded.is_empty());
-        if is_first {
-            self.routing.count_request();
-            exchange.journal.prompt_tokens(routing.prompt_tokens);
-        }
-        let overlaps = tracing::info_span!("overlap", blocks = routing.keys.len())
-            .in_scope(|| routing.overlap(self.cluster.view()));
+    ) -> Option<Chosen> {
+        let span = decision_span();
         let excluded = excluded(request, attempts);
-        let facts = routing.facts(&excluded);
-        let source = kv_source(request, &overlaps);
-        let decided = match &source {
-            None => self.routing.decide(started, &facts, overlaps.as_slice()),
-            Some(source) => self.routing.decide(started, &facts, &source.reuse(&overlaps)),
-        };
-        let mut decision = decided.map_err(|error| error.of_pool(&routing.pool.name))?;
+        match span.in_scope(|| self.decide(&request.routing, request.parsed.endpoint, &excluded, Step::Retry)) {
+            Ok(Decided::Goes(decision)) => Some(self.adopt(fleet, request, decision, None, exchange, &span)),
+            Ok(Decided::Waits(..)) | Err(_) => None,
+        }
+    }
+
+    /// Records a decision, whose span is `span`.
+    pub(crate) fn adopt(
+        &self,
+        mut fleet: Arc<Fleet>,
+        request: &Prepared,
+        mut decision: Decision,
+        waited: Option<Waited>,
+        exchange: &mut Exchange,
+        span: &tracing::Span,
+    ) -> Chosen {
+        let _entered = span.enter();
         let choice = &decision.choice;
         if fleet.worker(choice.prefill_worker()).is_none() || fleet.worker(choice.answering_worker()).is_none() {
             // The worker joined during the decision.
             fleet = self.cluster.fleet();
         }
         exchange.journal.chosen(choice, || chosen_worker(&fleet, choice));
-        self.record(&fleet, request, &mut decision, exchange, &span);
-        if is_first {
-            let overhead = request.head.received.elapsed();
-            self.metrics.router_seconds.observe(overhead.as_secs_f64());
-        }
-        Ok(Chosen {
+        self.record(&fleet, request, &mut decision, waited, exchange, span);
+        Chosen {
             fleet,
-            kv_transfer_params: source.and_then(|source| source.params(&decision.choice)),
+            kv_transfer_params: decision.kv_transfer_params,
             choice: decision.choice,
             reservation: decision.reservation,
-        })
+        }
     }
 
     /// Decides a request without reserving a worker.
     pub(crate) fn explain(&self, request: &Prepared) -> Result<DecisionRecord, ApiError> {
         let routing = &request.routing;
         let (overlaps, facts) = (routing.overlap(self.cluster.view()), routing.facts(&routing.unsuitable));
-        Ok(match kv_source(request, &overlaps) {
+        Ok(match kv_source(routing, request.parsed.endpoint, &overlaps) {
             None => self.routing.explain(&facts, overlaps.as_slice())?,
             Some(source) => self.routing.explain(&facts, &source.reuse(&overlaps))?,
         })
@@ -172,6 +214,7 @@ impl Chooser {
         fleet: &Fleet,
         prepared: &Prepared,
         decision: &mut Decision,
+        waited: Option<Waited>,
         exchange: &Exchange,
         span: &tracing::Span,
     ) {
@@ -220,6 +263,7 @@ impl Chooser {
         self.decisions.push(PastDecision {
             request_id: exchange.request_id.clone(),
             trace: exchange.trace,
+            waited: waited.map(|waited| (waited.time, waited.reason.as_str())),
             at_ms: crate::runtime::now_ms(),
             endpoint: prepared.parsed.endpoint.label(),
             degraded: request.degraded.map(Degraded::as_str),
@@ -233,9 +277,8 @@ impl Chooser {
 }
 
 /// The engine from which others can read blocks of the request. Blocks of one variant are of no use to another.
-fn kv_source<'a>(request: &'a Prepared, overlaps: &[WorkerOverlap]) -> Option<KvSource<'a>> {
-    let routing = &request.routing;
-    KvSource::find(&routing.pool, request.parsed.endpoint, overlaps).filter(|_| routing.variants.is_empty())
+fn kv_source<'a>(routing: &'a RoutingRequest, endpoint: Endpoint, overlaps: &[WorkerOverlap]) -> Option<KvSource<'a>> {
+    KvSource::find(&routing.pool, endpoint, overlaps).filter(|_| routing.variants.is_empty())
 }
 
 /// The workers that must not get a request's next attempt.

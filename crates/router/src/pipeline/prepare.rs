@@ -31,6 +31,7 @@ use crate::pipeline::prepare::prompts::Prompts;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::split_rules::can_split;
 use crate::pipeline::prepare::stored_responses::StoredResponse;
+use crate::pipeline::queue::claim::{await_engine, claim_of};
 use crate::pipeline::track::journal::Journal;
 use crate::tokenize::pools::Tokenizers;
 use crate::tokenize::too_long;
@@ -105,6 +106,10 @@ pub(crate) struct Parsed {
     pub salt: String,
     /// Whether a tenant sent it. `salt` then replaces the body's `cache_salt`, and the key in the headers isn't the engine's.
     pub of_tenant: bool,
+    /// What it may wait for in the queue.
+    pub claim: cairn_routing::Claim,
+    /// Whether the router owns the engines' priority, and the class that engines get as that.
+    pub priority: Option<Option<i32>>,
     /// Counts what the cache saves; `None` if the request is only explained.
     pub account: Option<Arc<Account>>,
 }
@@ -151,10 +156,20 @@ impl Preparer {
         head: RequestHead,
         held: HeldBody,
         options: &ExplainOptions,
-        journal: Option<&mut Journal>,
+        mut journal: Option<&mut Journal>,
     ) -> Result<Prepared, ApiError> {
         let body = scan(&head, &held.bytes)?;
-        let (parsed, routing) = self.read(&self.cluster.fleet(), &head, &body, options, journal).await?;
+        let (parsed, routing) = loop {
+            match self
+                .read(&self.cluster.fleet(), &head, &body, options, journal.as_deref_mut())
+                .await
+            {
+                Err(error) if journal.is_some() => {
+                    Box::pin(await_engine(&self.config, &self.metrics, head.received, error)).await?
+                }
+                read => break read?,
+            }
+        };
         Ok(Prepared {
             head,
             body,
@@ -192,7 +207,17 @@ impl Preparer {
         if let Some(journal) = &mut journal {
             journal.endpoint(endpoint);
         }
+        let queue = &self.config.queue;
+        let claim = claim_of(
+            queue,
+            &head.headers,
+            tenant.as_deref(),
+            fields.stream,
+            body.bytes().len(),
+        )?;
         let mut parsed = Parsed {
+            claim,
+            priority: (!queue.classes.is_empty()).then(|| queue.engine_priorities.then_some(claim.class)),
             endpoint,
             model,
             model_in_body: fields.model.take(),
@@ -207,7 +232,10 @@ impl Preparer {
         let mut variants = target.variants();
         let pool = variants.next().unwrap_or(target.pool);
         parsed.account = journal.map(|journal| {
-            let account = self.metrics.savings.account(&pool.name, self.tenants.name(tenant));
+            let account = self
+                .metrics
+                .savings
+                .account(&pool.name, tenant.as_ref().map_or("", |tenant| &tenant.name));
             let engine_type = pool.engine_types.first().map(|kind| kind.as_str());
             journal.target(parsed.model.as_deref(), &account, engine_type);
             account

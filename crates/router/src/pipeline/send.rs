@@ -56,7 +56,15 @@ impl Attempt<'_> {
             extra.push(("request_id", stored_responses::new_id(&worker.engine)));
         }
         let is_sglang = worker.engine.engine_type() == EngineType::Sglang;
+        if let Some(class) = parsed.priority.flatten().filter(|_| parsed.endpoint != Endpoint::Other) {
+            // vLLM takes lower numbers first.
+            extra.push((
+                "priority",
+                if is_sglang { class } else { class.saturating_neg() }.to_string(),
+            ));
+        }
         EditPlan {
+            removes_priority: parsed.priority.is_some(),
             has_default_usage: worker.engine.has_default_usage(),
             removes_ids: parsed.of_tenant && (is_sglang || parsed.endpoint == Endpoint::Responses),
             cache_salt: replaces_salt.then(|| parsed.salt.clone()),
@@ -130,6 +138,9 @@ impl Attempt<'_> {
             // The client's key identified the tenant; it isn't the engine's.
             remove.extend([header::AUTHORIZATION, API_KEY, OVERRIDE_ID]);
             set.extend(worker.engine.key.header().map(|key| (header::AUTHORIZATION, key)));
+        }
+        if self.request.parsed.priority.is_some() {
+            remove.extend(["x-vllm-priority", "x-override-priority"].map(http::HeaderName::from_static));
         }
         if worker.spec.ranks > 1 {
             set.insert(DATA_PARALLEL_RANK, worker.spec.rank.into());

@@ -22,6 +22,8 @@ async fn changed_keys_are_used_without_a_restart() {
             name: "a".into(),
             api_key_file: tenant_file.clone(),
             secret_file: None,
+            weight: 1,
+            highest_class: 0,
         }],
         engine_api_key_file: engine_file.display().to_string(),
         ..config(&[&engine])
@@ -64,6 +66,8 @@ async fn tenants_are_separated_on_every_path() {
             name: name.into(),
             api_key_file,
             secret_file: None,
+            weight: 1,
+            highest_class: 0,
         }
     };
     let engine = Engine::start("m").await;

@@ -24,6 +24,7 @@ impl TestCluster {
         let (index, mut engines, mut workers) = (Index::start().await, Vec::new(), Vec::new());
         for i in 0..n {
             let engine = Engine::start("m").await;
+            engine.state.lock().models.push(("alias/of-m".into(), None));
             workers.push(index.register_as(&engine.url(), Role::Both, 0, 1, |worker| change(i, worker)));
             engines.push(engine);
         }

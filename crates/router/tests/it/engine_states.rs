@@ -41,6 +41,8 @@ async fn router_has_the_key_of_its_engines() {
                 name: "a".into(),
                 api_key_file: file("tenant", "tenant-key"),
                 secret_file: None,
+                weight: 1,
+                highest_class: 0,
             }],
             ..config
         })

@@ -123,9 +123,16 @@ async fn engines_of_two_types_each_have_their_own_tokens() {
     let router = router_for(
         &[&vllm, &sglang],
         pool(),
-        &["its token ids match the engine's. for 1 workers: built in, fast; its token ids match"],
+        &["match the engine's, not compared: tool_choice"],
     )
     .await;
+    let matches = |status: &Value| {
+        status["pools"][0]["tokenizer"]
+            .to_string()
+            .matches("its token ids match")
+            .count()
+    };
+    status_when(&router, |status| matches(status) == 2).await;
     let mut different = 0;
     for chat in chats() {
         let explained = explain(&router, &chat).await;

@@ -61,6 +61,8 @@ pub struct RouterFrame {
     pub workers: Vec<RemoteReservation>,
     /// Prefixes of the sender's requests in flight.
     pub prefixes: Vec<SpeculativePrefix>,
+    /// Turns that the sender has begun and ended since its last frame.
+    pub turns: Vec<crate::Turn>,
 }
 
 /// What was done with a frame.

@@ -28,6 +28,7 @@ fn frame(name: &str, boot: u64, n: u64, loads: &[(u32, u32, u64)]) -> RouterFram
             decode_tokens: 7 * u64::from(requests),
         });
     RouterFrame {
+        turns: Vec::new(),
         router: RouterName(name.to_owned()),
         boot,
         n,

@@ -23,6 +23,8 @@ impl Routing {
     ) {
         let block = request.block_tokens.max(1);
         let text = request.key_source == KeySource::Text;
+        self.conversation = self.conversations.find(request.keys);
+        self.ahead.sort_unstable();
         let fleet = &self.fleet;
         let slots = &*fleet.slots_for(request);
         let needs = Needs::of(fleet, slots, request);
@@ -65,6 +67,23 @@ impl Routing {
             if text || self.view != ViewState::Current || state.facts.is_approximate() {
                 cached.gpu = cached.gpu.max(self.approximate_blocks.blocks(slot) * block);
             }
+            if let Some(previous) = self
+                .conversation
+                .filter(|previous| previous.worker == state.facts.worker)
+                && (request.key_source != KeySource::Exact || state.facts.is_approximate())
+                && previous.started >= state.cached_since
+            {
+                // The index can't know this prompt, but its conversation was here.
+                let tokens = previous.tokens.min(request.keys.len() as u32 * block);
+                let trusted =
+                    u64::from(tokens) * u64::from(state.conversation_error.trust()) / u64::from(cost::TRUST_FULL);
+                cached.gpu = cached.gpu.max(trusted as u32);
+            }
+            let first = self.ahead.partition_point(|(worker, _)| *worker < state.facts.worker);
+            let ahead = self.ahead[first..]
+                .iter()
+                .take_while(|(worker, _)| *worker == state.facts.worker);
+            let ahead: u64 = ahead.map(|(_, work)| work).sum();
             let is_trial = state.pace.slowdown > 1.0 && load.in_flight() == 0 && state.pace.is_trial_due(now);
             let slowdown = if is_trial { 1.0 } else { state.pace.slowdown };
             let speeds = state.learned_speeds.current().slower(slowdown);
@@ -89,7 +108,8 @@ impl Routing {
                 waiting: load.waiting(),
                 queued_work: (load.own.prefill_work + load.others.prefill_work)
                     .saturating_sub(u64::from(self.speculative.duplicate_blocks(slot)) * u64::from(block))
-                    + u64::from(load.unexplained_waiting) * self.typical_work,
+                    + u64::from(load.unexplained_waiting) * self.typical_work
+                    + ahead,
                 head_done_us: head_done_us(state, &load),
                 context_tokens: load.own.decode_tokens + load.others.decode_tokens,
                 max_num_seqs: state.facts.max_num_seqs,

@@ -7,7 +7,7 @@ use crate::adapter_slots::Adapter;
 use crate::ledger::{Demand, ReservationId};
 use crate::overlay::OverlayId;
 use crate::utilization::RECENT_PREFILL;
-use crate::{Choice, KeySource, Micros, Plan, Reason, RequestFacts, Slot, Spare};
+use crate::{Choice, KeySource, Micros, Plan, Reason, RequestFacts, Slot, Spare, Turn};
 
 /// Lifetime of a speculative prefix after its request's first token. The blocks exist by then, and the view shows them
 /// within a few hundred milliseconds.
@@ -47,6 +47,19 @@ pub struct Ticket {
     pub(super) awaited: Awaited,
     adapter: Option<Adapter>,
     output_tokens: Option<u32>,
+    pub(super) prompt_tokens: u32,
+    pub(super) turn: Option<Turn>,
+    /// Tokens of an earlier turn on the same worker, if the index couldn't know them.
+    remembered: Option<u32>,
+    pub(super) charged: Option<Charged>,
+}
+
+/// The engine time that a request has added to its tenant's account.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Charged {
+    pub(super) flow: crate::queue::FlowKey,
+    pub(super) weight: u32,
+    pub(super) time_us: u64,
 }
 
 /// The worker that a request waits for: the prefill worker of a split request, and then its decode worker.
@@ -185,7 +198,29 @@ impl Routing {
             })
             .flatten();
         let predicted = choice.predicted.tokens();
+        let admitted = self
+            .admitted
+            .take()
+            .filter(|admitted| admitted.ordinal == choice.ordinal);
+        let entry = admitted.map(|admitted| admitted.entry);
+        let is_exact = request.key_source == KeySource::Exact;
+        let previous = self
+            .conversation
+            .filter(|previous| !is_exact && previous.worker == choice.prefill_worker());
         Some(Ticket {
+            prompt_tokens: request.prompt_tokens,
+            turn: self.start_turn(
+                now,
+                choice,
+                request,
+                entry.map_or(Micros(0), |entry| now.since(entry.arrived)),
+            ),
+            remembered: previous.map(|previous| previous.tokens.min(request.prompt_tokens)),
+            charged: entry.map(|entry| Charged {
+                flow: entry.flow,
+                weight: entry.claim.weight,
+                time_us: entry.prefill_us,
+            }),
             plan: choice.plan,
             prefill,
             decode,
@@ -194,7 +229,7 @@ impl Routing {
             predicted,
             transfer_tokens: self.transfer_tokens(choice, request),
             prefill_done: None,
-            comparable: !text && choice.speculative_tokens <= predicted,
+            comparable: is_exact && choice.speculative_tokens <= predicted,
             has_first_token: false,
             saw_first_token: false,
             is_streamed: request.streamed,
@@ -372,6 +407,16 @@ impl Routing {
             (Ending::Done { .. } | Ending::Fault | Ending::PushedBack { .. } | Ending::Refused, _) => {}
         }
         self.stop_awaiting(now, &ticket, ending != Ending::Cancelled);
+        let cached = match ending {
+            Ending::Done { cached_tokens } => cached_tokens,
+            Ending::Cancelled | Ending::Fault | Ending::PushedBack { .. } | Ending::Refused => None,
+        };
+        self.end_turn(now, &ticket, cached, ticket.output_tokens);
+        if let Some(((remembered, cached), state)) =
+            ticket.remembered.zip(cached).zip(self.fleet.by_id_mut(prefill_worker))
+        {
+            state.conversation_error.observe(remembered, cached);
+        }
         let workers = [Some(prefill_worker), ticket.decode.map(|_| response_worker)];
         for (worker, adapter) in workers.into_iter().filter_map(|worker| worker.zip(ticket.adapter)) {
             if let Some(state) = self.fleet.by_id_mut(worker) {

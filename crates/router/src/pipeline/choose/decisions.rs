@@ -25,6 +25,8 @@ pub(crate) struct PastDecision {
     pub trace: TraceContext,
     /// Time of the decision in ms since the Unix epoch.
     pub at_ms: u64,
+    /// For how long and why the request waited in the queue.
+    pub waited: Option<(std::time::Duration, &'static str)>,
     /// The request's endpoint.
     pub endpoint: &'static str,
     /// Why token ids were missing or incomplete.
@@ -76,6 +78,8 @@ fn summary(fleet: &Fleet, decision: &PastDecision) -> Value {
         "endpoint": decision.endpoint,
         "degraded": decision.degraded,
         "took_us": decision.took_us,
+        "wait_ms": decision.waited.map(|(time, _)| time.as_millis()),
+        "wait_reason": decision.waited.map(|(_, reason)| reason),
         "pool": record.pool,
         "tokens": record.prompt_tokens,
         "new_tokens": terms.as_ref().map(|terms| terms.new_tokens),
@@ -137,6 +141,8 @@ impl RecentDecisions {
                 value["degraded"] = json!(decision.degraded);
                 value["applied_index"] = json!(decision.applied);
                 value["took_us"] = json!(decision.took_us);
+                value["wait_ms"] = json!(decision.waited.map(|(time, _)| time.as_millis()));
+                value["wait_reason"] = json!(decision.waited.map(|(_, reason)| reason));
                 if let Some(shadow) = decision.shadow {
                     value["shadow"] = json!(worker_name(fleet, shadow));
                 }

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Attempts, Choice, ChoiceError, DecisionRecord, Ending, Failure, Micros, Plan, PolicyConfig, RequestFacts, Retry,
-    RetryBudget, ReuseByWorker, Routing, Spare, Speeds, Ticket, Verdict,
+    Admission, Attempts, Choice, ChoiceError, Claim, DecisionRecord, Ending, Failure, Micros, Plan, PolicyConfig,
+    QueueId, Refusal, RequestFacts, Retry, RetryBudget, ReuseByWorker, Routing, Spare, Speeds, Ticket, Verdict,
+    WaitReason,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -30,6 +31,8 @@ pub(crate) struct RoutingCore {
     retries: Mutex<RetryBudget>,
     /// Notified when this router's reservations changed.
     reservations_changed: Notify,
+    /// Notified when a worker may have room again.
+    room_changed: Notify,
     /// Time in µs from which the next large record may be made.
     next_large_record: AtomicU64,
 }
@@ -43,6 +46,7 @@ impl RoutingCore {
             shadow_policy,
             retries: Mutex::new(RetryBudget::default()),
             reservations_changed: Notify::new(),
+            room_changed: Notify::new(),
             next_large_record: AtomicU64::new(0),
         }
     }
@@ -67,50 +71,62 @@ impl RoutingCore {
         self.reservations_changed.notified().await;
     }
 
+    /// Waits until a worker may have room again.
+    pub(crate) async fn room_changed(&self) {
+        self.room_changed.notified().await;
+    }
+
     /// Number of this router's active reservations.
     pub(crate) fn reservations(&self) -> usize {
         self.routing.lock().reservations()
     }
 
-    /// Chooses a worker and reserves it. `started` is when the decision began, for its measured duration.
+    /// Chooses a worker and reserves it, or lets the request wait. `started` is when the decision began, for its measured duration.
     pub(crate) fn decide(
         self: &Arc<Self>,
         started: Instant,
         request: &RequestFacts<'_>,
         overlaps: &(impl ReuseByWorker + ?Sized),
-    ) -> Result<Decision, ApiError> {
+        step: Step,
+    ) -> Result<Decided, ApiError> {
         let now = self.at(started);
         let mut routing = self.routing.lock();
-        // A reservation fails if the chosen worker was just removed. The second choice can't fail for the same reason.
-        for _ in 0..2 {
-            let choice = routing.decide(now, request, overlaps)?;
-            let Some(ticket) = routing.reserve(now, &choice, request) else {
-                continue;
-            };
-            let shadow = self
-                .shadow_policy
-                .as_ref()
-                .and_then(|policy| evaluate_shadow(&mut routing, now, &choice, request, policy));
-            let keeps_record = routing.candidates().len() <= RECORD_WORKERS_MAX || self.large_record_is_due(now);
-            let record = keeps_record.then(|| routing.record(now, &choice, request));
-            drop(routing);
-            self.reservations_changed.notify_one();
-            return Ok(Decision {
-                choice,
-                reservation: Reservation {
-                    core: Arc::clone(self),
-                    ticket: Mutex::new(Some(ticket)),
-                    prefill_cached: Mutex::new(None),
-                },
-                record,
-                shadow,
-                took: started.elapsed(),
-            });
-        }
-        Err(ApiError::unavailable(
-            "too_many_requests_in_flight",
-            "this router has reached its limit of requests in flight; retry the request",
-        ))
+        let admission = match step {
+            Step::Offer(claim) => routing.offer(now, request, overlaps, claim),
+            Step::Examine(id) => routing.examine(now, id, request, overlaps),
+            Step::Retry => Admission::Send(routing.decide(now, request, overlaps)?),
+        };
+        let choice = match admission {
+            Admission::Send(choice) => choice,
+            Admission::Wait(id, reason) => return Ok(Decided::Waits(id, reason)),
+            Admission::Refuse(refusal) => return Err(refused(refusal)),
+        };
+        let ticket = routing.reserve(now, &choice, request).ok_or_else(|| {
+            ApiError::unavailable(
+                "too_many_requests_in_flight",
+                "this router has reached its limit of requests in flight; retry the request",
+            )
+        })?;
+        let shadow = self
+            .shadow_policy
+            .as_ref()
+            .and_then(|policy| evaluate_shadow(&mut routing, now, &choice, request, policy));
+        let keeps_record = routing.candidates().len() <= RECORD_WORKERS_MAX || self.large_record_is_due(now);
+        let record = keeps_record.then(|| routing.record(now, &choice, request));
+        drop(routing);
+        self.reservations_changed.notify_one();
+        Ok(Decided::Goes(Decision {
+            choice,
+            reservation: Reservation {
+                core: Arc::clone(self),
+                ticket: Mutex::new(Some(ticket)),
+                prefill_cached: Mutex::new(None),
+            },
+            record,
+            shadow,
+            took: started.elapsed(),
+            kv_transfer_params: None,
+        }))
     }
 
     /// Whether a decision among many workers is recorded. Called with the routing core locked.
@@ -152,8 +168,49 @@ impl RoutingCore {
     }
 }
 
+fn refused(refusal: Refusal) -> ApiError {
+    let (code, message, pause) = match refusal {
+        Refusal::NoWorker(error) => return error.into(),
+        Refusal::Deadline(pause) => (
+            "deadline",
+            "the first token would come after the deadline; retry the request later",
+            pause,
+        ),
+        Refusal::Full(pause) => (
+            "queue_full",
+            "the router's queue is full; retry the request later",
+            pause,
+        ),
+    };
+    let seconds = pause.0.div_ceil(1_000_000).clamp(1, 60) as u32;
+    ApiError::new(http::StatusCode::TOO_MANY_REQUESTS, "rate_limit_error", code, message).retry_after(seconds)
+}
+
+/// Why a request is decided.
+#[derive(Clone, Copy)]
+pub(crate) enum Step {
+    /// It is new.
+    Offer(Claim),
+    /// It has its turn in the queue.
+    Examine(QueueId),
+    /// An attempt has failed. It has waited already.
+    Retry,
+}
+
+/// What happens with a request now.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly all requests go at once, and a box would cost each an allocation"
+)]
+pub(crate) enum Decided {
+    Goes(Decision),
+    Waits(QueueId, WaitReason),
+}
+
 /// A decision and its reservation.
 pub(crate) struct Decision {
+    /// `kv_transfer_params` for an engine that serves the whole request and fetches blocks from another one.
+    pub kv_transfer_params: Option<String>,
     /// The chosen workers and the reason.
     pub choice: Choice,
     /// The reservation.
@@ -251,6 +308,7 @@ impl Reservation {
         if let Some(ticket) = &mut *self.ticket.lock() {
             change(&mut self.core.routing.lock(), self.core.now(), ticket);
             self.core.reservations_changed.notify_one();
+            self.core.room_changed.notify_one();
         }
     }
 
@@ -286,6 +344,7 @@ impl Reservation {
         let speeds = routing.speeds(worker);
         drop(routing);
         core.reservations_changed.notify_one();
+        core.room_changed.notify_one();
         speeds
     }
 }

@@ -18,6 +18,7 @@ const EXPECTED_OUTPUT: u32 = 256;
 const TEXT_BLOCK_TOKENS: u32 = 16;
 
 /// A request for the routing core. Owns what [`RequestFacts`] borrows.
+#[derive(Clone)]
 pub(crate) struct RoutingRequest {
     /// The engines of the requested model that the keys are for.
     pub pool: Arc<Pool>,

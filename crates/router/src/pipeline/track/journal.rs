@@ -48,6 +48,7 @@ struct Entries {
     worker: Option<String>,
     predicted: u32,
     queue_us: u64,
+    waited: Option<(Duration, &'static str)>,
     overflowed: bool,
     retries: Vec<&'static str>,
     first_token: Option<Duration>,
@@ -119,6 +120,7 @@ impl Journal {
             worker: None,
             predicted: 0,
             queue_us: 0,
+            waited: None,
             overflowed: false,
             retries: Vec::new(),
             first_token: None,
@@ -184,6 +186,13 @@ impl Journal {
         }
         if entries.logs {
             entries.log(duration, ended);
+        }
+    }
+
+    /// The request has waited in the router's queue.
+    pub(crate) fn waited(&mut self, time: Duration, reason: &'static str) {
+        if let Some(entries) = &mut self.0 {
+            entries.waited = Some((time, reason));
         }
     }
 }
@@ -290,6 +299,9 @@ impl Entries {
                 self.worker.is_some().then_some(self.predicted.into()),
             ),
             (self.worker.is_some()).then(|| KeyValue::new("cairn.queue_ms", self.queue_us as f64 / 1_000.0)),
+            self.waited
+                .map(|(time, _)| KeyValue::new("cairn.wait_ms", rounded_ms(time))),
+            label("cairn.wait_reason", self.waited.map(|(_, reason)| reason)),
             number("cairn.retries", Some(self.retries.len() as u64)),
             text("cairn.retry_reasons", retries.as_deref()),
             label(NOTABLE, notable),
@@ -340,6 +352,8 @@ impl Entries {
             duration_ms = rounded_ms(duration),
             retries = self.retries.len(),
             retry_reasons = retries,
+            wait_ms = self.waited.map(|(time, _)| rounded_ms(time)),
+            wait_reason = self.waited.map(|(_, reason)| reason),
             "request"
         );
     }

@@ -1,0 +1,61 @@
+//! Users who wait for each answer before their next turn, and begin the trace's next conversation when one ends.
+
+use crate::engine_model::Micros;
+use crate::trace::Trace;
+
+/// Longest pause between two turns. Recorded sessions pause for hours.
+const PAUSE_MAX: Micros = Micros(60_000_000);
+/// The time between two recorded turns contains the first answer, at about this time for each token.
+const RECORDED_TOKEN_US: u64 = 20_000;
+
+/// The conversations of a trace.
+pub(super) struct Conversations {
+    /// First turns that no user has begun, the next one last.
+    unused: Vec<usize>,
+    /// For each row the next turn of its conversation.
+    next: Vec<Option<usize>>,
+}
+
+impl Conversations {
+    /// A turn follows the previous one of its session. Without a session, it follows the earlier request of which it repeats
+    /// nearly all.
+    pub(super) fn of(trace: &Trace) -> Self {
+        let (mut unused, mut next) = (Vec::new(), vec![None; trace.rows.len()]);
+        let mut by_session = vec![None; trace.sessions.len() + 1];
+        let (mut by_block, mut path) = (vec![None; trace.chains.len() + 1], Vec::new());
+        for (index, row) in trace.rows.iter().enumerate() {
+            let previous: Option<usize> = if row.session > 0 {
+                by_session[row.session as usize].replace(index)
+            } else {
+                trace.chains.path(row.last, &mut path);
+                let found = path.iter().rev().find_map(|block| by_block[*block as usize].take());
+                // The last block may be incomplete, and the first one is common to many.
+                if let [_, .., block, _] = path[..] {
+                    by_block[block as usize] = Some(index);
+                }
+                found
+            };
+            match previous {
+                Some(previous) => next[previous] = Some(index),
+                None => unused.push(index),
+            }
+        }
+        unused.reverse();
+        Self { unused, next }
+    }
+
+    /// The first turn of another conversation.
+    pub(super) fn begin(&mut self) -> Option<usize> {
+        self.unused.pop()
+    }
+
+    /// What the user of a request sends after its answer, and after which pause.
+    pub(super) fn after(&mut self, trace: &Trace, index: usize) -> Option<(usize, Micros)> {
+        let Some(next) = self.next[index] else {
+            return self.begin().map(|first| (first, Micros(0)));
+        };
+        let row = &trace.rows[index];
+        let answered = row.at.plus(Micros(u64::from(row.output) * RECORDED_TOKEN_US));
+        Some((next, trace.rows[next].at.since(answered).min(PAUSE_MAX)))
+    }
+}

@@ -1,0 +1,84 @@
+//! Keeps the connection of a streamed request open while it waits long in the queue. Load balancers end silent connections,
+//! most after 60 s. So the client gets status 200 and comments, and then the engine's events or an error event.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt, stream};
+use http_body_util::{BodyDataStream, BodyExt, Limited};
+use tracing::Instrument;
+
+use crate::error::ApiError;
+use crate::pipeline::prepare::Prepared;
+use crate::pipeline::queue::Place;
+use crate::pipeline::track::Exchange;
+use crate::pipeline::track::sse::{SseReader, StreamFormat};
+use crate::proxy::Proxy;
+use crate::proxy::relay::{Relay, RelayError};
+
+/// Time after which the response begins, and between two comments. Until then, errors have their own status.
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(20);
+const COMMENT: Bytes = Bytes::from_static(b": waiting\n\n");
+/// Most bytes of an engine's error that are passed on.
+const ERROR_BYTES_MAX: usize = 16 << 10;
+
+/// The body of such a response.
+pub(crate) type Events = Pin<Box<dyn Stream<Item = Result<Bytes, RelayError>> + Send>>;
+
+/// Serves a request that still has its place in the queue.
+pub(crate) fn events(
+    proxy: Arc<Proxy>,
+    request: Prepared,
+    place: Place,
+    exchange: Exchange,
+    span: tracing::Span,
+) -> Events {
+    let serving = Box::pin(serve(proxy, request, place, exchange).instrument(span));
+    let next = async |serving: Option<Pin<Box<_>>>| -> Option<(Events, _)> {
+        let mut serving = serving?;
+        Some(match tokio::time::timeout(SILENCE_MAX, &mut serving).await {
+            Ok(events) => (events, None),
+            Err(_) => (once(COMMENT), Some(serving)),
+        })
+    };
+    Box::pin(once(COMMENT).chain(stream::unfold(Some(serving), next).flatten()))
+}
+
+async fn serve(proxy: Arc<Proxy>, mut request: Prepared, mut place: Place, mut exchange: Exchange) -> Events {
+    let served = match proxy.wait(&mut place, &request, &mut exchange).await {
+        Ok(chosen) => proxy.serve(&mut request, chosen, None, &mut exchange).await,
+        Err(error) => Err(error),
+    };
+    let error = match served {
+        Ok(response) if response.body().tracked.has_events() => {
+            return Box::pin(BodyDataStream::new(*response.into_body()));
+        }
+        Ok(response) => of_engine(response.status(), *response.into_body()).await,
+        Err(error) => {
+            proxy.tracker.reject(&mut exchange, request.head.endpoint, &error);
+            error
+        }
+    };
+    once(SseReader::new(StreamFormat::of(request.parsed.endpoint), false).error_event(&error))
+}
+
+/// An engine's response that is no stream, as an error.
+async fn of_engine(status: http::StatusCode, body: Relay) -> ApiError {
+    let said = Limited::new(body, ERROR_BYTES_MAX)
+        .collect()
+        .await
+        .map(|all| all.to_bytes())
+        .unwrap_or_default();
+    let message = format!(
+        "the engine answered with status {}: {}",
+        status.as_u16(),
+        String::from_utf8_lossy(&said)
+    );
+    ApiError::new(status, "upstream_error", "engine_failed", message)
+}
+
+fn once(bytes: Bytes) -> Events {
+    Box::pin(stream::iter([Ok(bytes)]))
+}

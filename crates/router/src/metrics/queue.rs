@@ -1,0 +1,87 @@
+//! Metrics of the queue and of the demand, by which pools are scaled.
+
+use std::sync::atomic::AtomicU64;
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::{Metric, Registry};
+
+/// Label of metrics by pool.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct PoolLabel {
+    pool: String,
+}
+
+impl PoolLabel {
+    /// The library writes the values of labels without escapes.
+    pub(crate) fn of(pool: &str) -> Self {
+        let pool = pool.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+        Self { pool }
+    }
+}
+
+/// Labels of metrics by pool and reason.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct PoolReason {
+    /// One of the values in the metric's help text.
+    pub reason: &'static str,
+    #[prometheus(flatten)]
+    pub pool: PoolLabel,
+}
+
+/// Clones share their values.
+#[derive(Clone)]
+pub(crate) struct QueueMetrics {
+    pub requests: Family<PoolReason, Gauge>,
+    /// Part of `requests` from the next scrape on.
+    pub awaiting_engine: Family<PoolLabel, Gauge>,
+    pub bytes: Family<PoolLabel, Gauge>,
+    pub wait_seconds: Histogram,
+    pub saturation: Family<PoolLabel, Gauge<f64, AtomicU64>>,
+    pub engines_needed: Family<PoolReason, Gauge<f64, AtomicU64>>,
+}
+
+impl QueueMetrics {
+    pub(crate) fn new(registry: &mut Registry) -> Self {
+        fn add<M: Metric + Clone>(registry: &mut Registry, metric: M, name: &str, help: &str) -> M {
+            registry.register(name, help, metric.clone());
+            metric
+        }
+        let waits = Histogram::new(exponential_buckets(0.01, 2.0, 17));
+        Self {
+            requests: add(
+                registry,
+                Family::default(),
+                "queue_requests",
+                "Requests that wait in this router: engines_busy, working_set, no_engine",
+            ),
+            awaiting_engine: Family::default(),
+            bytes: add(
+                registry,
+                Family::default(),
+                "queue_bytes",
+                "Bodies of the requests that wait in this router",
+            ),
+            wait_seconds: add(
+                registry,
+                waits,
+                "queue_wait_seconds",
+                "Time in the queue, of the requests that waited",
+            ),
+            saturation: add(
+                registry,
+                Family::default(),
+                "saturation",
+                "Engines that a pool needs for each one that it has",
+            ),
+            engines_needed: add(
+                registry,
+                Family::default(),
+                "engines_needed",
+                "Engines that a pool's demand needs: compute, working_set",
+            ),
+        }
+    }
+}

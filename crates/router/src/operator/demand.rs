@@ -1,0 +1,103 @@
+//! Shows the queue and the demand of each pool.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_proto::v1::PoolEngine;
+use cairn_routing::{Demand, WaitReason};
+use serde_json::{Value, json};
+
+use crate::fleet::pool::Pool;
+use crate::metrics::PoolLabel;
+use crate::metrics::queue::PoolReason;
+use crate::operator::Operator;
+
+pub(crate) fn of(operator: &Operator, pool: &str) -> Demand {
+    operator.routing.lock().demand(operator.routing.now(), pool)
+}
+
+/// The engines that a demand needs for compute and for its working set. An engine can have several workers.
+fn engines_needed(demand: &Demand, pool: Option<&Pool>) -> [f64; 2] {
+    let ranks = pool
+        .and_then(|pool| pool.workers.first())
+        .map_or(1, |worker| worker.spec.ranks.max(1));
+    [demand.workers_for_compute, demand.workers_for_working_set].map(|workers| workers / f64::from(ranks))
+}
+
+/// The queue of a pool for the status.
+pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
+    let demand = of(operator, &pool.name);
+    let [compute, working_set] = engines_needed(&demand, Some(pool));
+    json!({
+        "waiting": {"engines_busy": demand.waiting_for_engines, "working_set": demand.waiting_for_working_set},
+        "bytes": demand.bytes,
+        "longest_wait_ms": demand.longest_wait.0 / 1_000,
+        "saturation": demand.saturation(),
+        "engines_needed": {"compute": compute, "working_set": working_set},
+        "working_set_tokens": demand.working_set_tokens,
+        "working_set_limit": demand.working_set_limit,
+    })
+}
+
+/// Sets the gauges of all known pools, also of those without engines.
+pub(crate) fn update_gauges(operator: &Operator) {
+    let (fleet, metrics) = (operator.cluster.fleet(), &operator.metrics.queue);
+    metrics.requests.clear();
+    metrics.bytes.clear();
+    metrics.saturation.clear();
+    metrics.engines_needed.clear();
+    for name in fleet.known.values().collect::<BTreeSet<_>>() {
+        let (demand, pool) = (of(operator, name), PoolLabel::of(name));
+        let with = |reason| PoolReason {
+            reason,
+            pool: pool.clone(),
+        };
+        let awaiting = metrics.awaiting_engine.get_or_create(&pool).get();
+        for (reason, requests) in [
+            (WaitReason::Busy.as_str(), demand.waiting_for_engines as i64),
+            (WaitReason::WorkingSet.as_str(), demand.waiting_for_working_set as i64),
+            ("no_engine", awaiting),
+        ] {
+            metrics.requests.get_or_create(&with(reason)).set(requests);
+        }
+        metrics.bytes.get_or_create(&pool).set(demand.bytes as i64);
+        metrics.saturation.get_or_create(&pool).set(demand.saturation());
+        let [compute, working_set] = engines_needed(
+            &demand,
+            fleet.pools.iter().find(|pool| pool.name == *name).map(|pool| &**pool),
+        );
+        metrics
+            .engines_needed
+            .get_or_create(&with("compute"))
+            .set(compute.max(awaiting.min(1) as f64));
+        metrics
+            .engines_needed
+            .get_or_create(&with("working_set"))
+            .set(working_set);
+    }
+}
+
+/// For each pool of several engines that is in use, the engine whose removal loses the least cache.
+pub(crate) fn least_used(operator: &Operator) -> Vec<PoolEngine> {
+    let least = |pool: &Pool| {
+        let (routing, mut used) = (operator.routing.lock(), BTreeMap::<&str, u64>::new());
+        for worker in pool.workers.iter().filter(|worker| !worker.draining) {
+            *used.entry(&worker.engine.url).or_default() += routing.cache_in_use(operator.routing.now(), worker.id);
+        }
+        let has_choice = used.len() > 1 && used.values().any(|tokens| *tokens > 0);
+        let (url, _) = used
+            .into_iter()
+            .min_by_key(|(_, tokens)| *tokens)
+            .filter(|_| has_choice)?;
+        Some(PoolEngine {
+            pool: pool.name.clone(),
+            engine_url: url.to_owned(),
+        })
+    };
+    operator
+        .cluster
+        .fleet()
+        .pools
+        .iter()
+        .filter_map(|pool| least(pool))
+        .collect()
+}

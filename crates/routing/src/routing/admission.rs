@@ -1,0 +1,403 @@
+//! Decides when a request goes to an engine. It goes at once while its best worker has room. Otherwise it waits in the
+//! router, where a more urgent one can overtake it, and its worker is chosen again when it has its turn.
+//!
+//! The caller gives each new request to [`Routing::offer`]. After every change, and every [`DISPATCH_INTERVAL`] while
+//! requests wait, it calls [`Routing::next_waiting`] and [`Routing::examine`] until the first returns `None`.
+
+use cairn_index::{Role, WorkerId};
+
+use super::Routing;
+use crate::ids::Slot;
+use crate::queue::{Claim, Entry, Line, QueueId, WaitReason};
+use crate::{Choice, ChoiceError, Micros, PolicyConfig, RequestFacts, ReuseByWorker};
+
+/// Longest time between two looks at the queue: room also comes with time, as engines get on with their prefills.
+pub const DISPATCH_INTERVAL: Micros = Micros::from_ms(20);
+
+/// A worker has room while its prefills take less than this, or than a few of its steps. The next prompt then arrives before
+/// it has run out of work.
+const LOOKAHEAD_US: u64 = 150_000;
+const LOOKAHEAD_STEPS: u64 = 4;
+/// Time after which a request that waits for one worker is compared with the others again.
+const PIN_TIME: Micros = Micros::from_ms(250);
+/// Maximum number of requests that wait for other workers and are passed over in one look.
+const PASSED_MAX: usize = 256;
+/// A request that has waited for this long is overdue. The oldest then goes first, whatever its class and whatever it evicts.
+const PATIENCE: Micros = Micros::from_ms(30_000);
+/// Overdue requests take at most this part of the engines' time, so that they can't bring the collapse back.
+const OVERDUE_DIVISOR: u64 = 12;
+/// Only tenants with at least this share of continued conversations wait for the working set.
+const REUSE_MIN: f32 = 0.1;
+
+/// The size of a pool's queue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct QueueLimits {
+    /// Maximum number of requests. One tenant can have three quarters of both limits.
+    pub requests: usize,
+    /// Maximum memory of their bodies.
+    pub bytes: u64,
+    /// Whether a request that doesn't fit is refused. Otherwise it goes to an engine at once.
+    pub refuses: bool,
+}
+
+impl Default for QueueLimits {
+    fn default() -> Self {
+        Self {
+            requests: 10_000,
+            bytes: 256 << 20,
+            refuses: false,
+        }
+    }
+}
+
+/// What happens with a request now.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Admission {
+    /// It goes to these workers. The caller calls [`Routing::reserve`] next.
+    Send(Choice),
+    /// It waits.
+    Wait(QueueId, WaitReason),
+    /// It is refused.
+    Refuse(Refusal),
+}
+
+/// Why a request is refused.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Refusal {
+    /// Its first token would come after its deadline. The queue will have emptied after this time.
+    Deadline(Micros),
+    /// The queue is full. It will have emptied after this time.
+    Full(Micros),
+    /// No worker can serve it.
+    NoWorker(ChoiceError),
+}
+
+/// The request that was last let through, until it is reserved.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Admitted {
+    pub(super) entry: Entry,
+    pub(super) ordinal: u64,
+}
+
+impl Routing {
+    /// Turns the queue on or off.
+    pub fn set_queue(&mut self, limits: Option<QueueLimits>) {
+        self.queue_limits = limits;
+    }
+
+    /// Number of requests that wait, in all pools.
+    #[must_use]
+    pub fn waiting(&self) -> usize {
+        self.lines.values().map(|line| line.entries.len()).sum()
+    }
+
+    /// Decides about a new request.
+    pub fn offer(
+        &mut self,
+        now: Micros,
+        request: &RequestFacts<'_>,
+        reuse: &(impl ReuseByWorker + ?Sized),
+        claim: Claim,
+    ) -> Admission {
+        // The other policies stand for other routers, and send at once as those do.
+        let is_queued = matches!(self.policy_for(request), PolicyConfig::Kv(_));
+        let Some(limits) = self.queue_limits.filter(|_| is_queued) else {
+            let choice = self.decide(now, request, reuse);
+            return choice.map_or_else(|error| Admission::Refuse(Refusal::NoWorker(error)), Admission::Send);
+        };
+        let choice = match self.consider(now, request, reuse) {
+            Ok(choice) => choice,
+            Err(error) => return Admission::Refuse(Refusal::NoWorker(error)),
+        };
+        if !self.lines.contains_key(request.pool) {
+            self.lines.insert(request.pool.to_owned(), Line::default());
+        }
+        let Some(line) = self.lines.get_mut(request.pool) else {
+            return Admission::Send(choice);
+        };
+        let (has_held, has_ready) = (line.held > 0, line.entries.len() > line.held);
+        let mut entry = Entry {
+            flow: line.flow_of(&claim),
+            claim,
+            arrived: now,
+            work: 0,
+            prefill_us: 0,
+            held: None,
+            was_held: false,
+            pin: None,
+        };
+        self.assess(now, request, &choice, &mut entry, has_held);
+        let goes = entry.held.is_none() && entry.pin.is_none() && !has_ready;
+        if let Some(deadline) = claim.deadline {
+            let wait = if goes {
+                Micros(0)
+            } else {
+                self.expected_wait(now, request.pool, &entry)
+            };
+            if wait.plus(choice.terms.ttft()) > deadline {
+                return Admission::Refuse(Refusal::Deadline(self.time_to_empty(now, request.pool)));
+            }
+        }
+        if goes || claim.max_wait == Micros(0) {
+            return self.send(request, choice, entry);
+        }
+        let line = &self.lines[request.pool];
+        let own = line
+            .flows
+            .get(&entry.flow)
+            .map_or((0, 0), |flow| (flow.len(), flow.bytes));
+        let bytes: u64 = self.lines.values().map(|line| line.bytes).sum();
+        let fits = |requests: usize, bytes: u64, quarters: u64| {
+            4 * (requests as u64) < quarters * limits.requests as u64
+                && bytes + claim.bytes <= limits.bytes / 4 * quarters
+        };
+        match fits(self.waiting(), bytes, 4) && fits(own.0, own.1, 3) {
+            true => {
+                self.queued += 1;
+                self.wait(request.pool, QueueId(self.queued), entry)
+            }
+            false if limits.refuses => Admission::Refuse(Refusal::Full(self.time_to_empty(now, request.pool))),
+            false => self.send(request, choice, entry),
+        }
+    }
+
+    /// The waiting request to examine next; `None` if all have to wait further.
+    pub fn next_waiting(&mut self, now: Micros) -> Option<QueueId> {
+        let mut ahead = std::mem::take(&mut self.passed);
+        let mut found = None;
+        for (pool, line) in self.lines.iter().filter(|(_, line)| !line.entries.is_empty()) {
+            self.fleet.update_working_set(now, pool, line.held > 0);
+        }
+        for (pool, line) in self.lines.iter().filter(|(_, line)| !line.entries.is_empty()) {
+            ahead.clear();
+            found = line.due(now).or_else(|| self.next_in(now, pool, line, &mut ahead));
+            if found.is_some() {
+                break;
+            }
+        }
+        self.passed = ahead;
+        found
+    }
+
+    /// The first request of a line that may have a worker now. Collects the work that waits before it, by worker.
+    fn next_in(&self, now: Micros, pool: &str, line: &Line, ahead: &mut Vec<(WorkerId, u64)>) -> Option<QueueId> {
+        let is_usable = |slot: &Slot| {
+            let facts = self.fleet.get(*slot).map(|state| &state.facts);
+            facts.is_some_and(|facts| facts.healthy && !facts.draining && !facts.asleep)
+        };
+        let mut usable = self.fleet.pool(pool).iter().filter(|slot| is_usable(slot)).peekable();
+        if usable.peek().is_some() && !usable.any(|slot| self.has_room(now, *slot)) {
+            return None;
+        }
+        let blocker = |entry: &Entry| {
+            let is_blocked = |(worker, until): &(WorkerId, Micros)| now < *until && !self.worker_has_room(now, *worker);
+            entry.pin.filter(is_blocked).map(|(worker, _)| worker)
+        };
+        let (oldest, first) = line.entries.first_key_value()?;
+        if is_overdue(now, line, first) && blocker(first).is_none() {
+            return Some(*oldest);
+        }
+        let (mut passed, mut may_release) = (0, true);
+        for (_, flow) in line.in_turn() {
+            if let Some(id) = flow.held.first().filter(|_| std::mem::take(&mut may_release))
+                && self.fleet.working_set(pool)?.admits(line.entries[id].held.unwrap_or(0))
+            {
+                return Some(*id);
+            }
+            for (_, id) in flow.ready.iter().take(PASSED_MAX.saturating_sub(passed).max(1)) {
+                let entry = &line.entries[id];
+                let Some(worker) = blocker(entry) else { return Some(*id) };
+                ahead.push((worker, entry.work));
+                passed += 1;
+            }
+        }
+        None
+    }
+
+    /// Decides about the request that [`Routing::next_waiting`] has just named.
+    pub fn examine(
+        &mut self,
+        now: Micros,
+        id: QueueId,
+        request: &RequestFacts<'_>,
+        reuse: &(impl ReuseByWorker + ?Sized),
+    ) -> Admission {
+        let line = self.lines.get_mut(request.pool);
+        let found = line.and_then(|line| {
+            let is_oldest = line.entries.first_key_value().is_some_and(|(oldest, _)| *oldest == id);
+            let is_due = line.due(now) == Some(id);
+            line.remove(id)
+                .map(|entry| (entry, is_oldest && is_overdue(now, line, &entry), is_due))
+        });
+        std::mem::swap(&mut self.ahead, &mut self.passed);
+        let considered = self.consider(now, request, reuse);
+        self.ahead.clear();
+        let (choice, (mut entry, is_overdue, is_due)) = match (considered, found) {
+            (Ok(choice), Some(found)) => (choice, found),
+            (Ok(_), None) => return Admission::Refuse(Refusal::NoWorker(ChoiceError::EmptyPool)),
+            (Err(error), _) => return Admission::Refuse(Refusal::NoWorker(error)),
+        };
+        self.assess(now, request, &choice, &mut entry, false);
+        let (waited, can_go) = (
+            now.since(entry.arrived),
+            entry.pin.is_none() && (entry.held.is_none() || is_overdue),
+        );
+        let is_forced = waited >= entry.claim.max_wait;
+        if let Some(deadline) = entry.claim.deadline
+            && (waited.plus(choice.terms.ttft()) > deadline || (is_due && !can_go && !is_forced))
+        {
+            return Admission::Refuse(Refusal::Deadline(self.time_to_empty(now, request.pool)));
+        }
+        if !can_go && !is_forced {
+            return self.wait(request.pool, id, entry);
+        }
+        let workers = u64::from(self.fleet.supply(request.pool).workers.max(1));
+        if let Some(line) = self.lines.get_mut(request.pool).filter(|_| is_overdue) {
+            line.overdue_from = now.plus(Micros(entry.prefill_us.saturating_mul(OVERDUE_DIVISOR) / workers));
+        }
+        self.send(request, choice, entry)
+    }
+
+    /// Takes a request out of the queue, because its client has left. Returns whether it was there.
+    pub fn withdraw(&mut self, id: QueueId) -> bool {
+        self.lines.values_mut().any(|line| line.remove(id).is_some())
+    }
+
+    /// Lets all waiting requests go, and all later ones.
+    pub fn flush_queue(&mut self) {
+        self.queue_limits = None;
+        for line in self.lines.values_mut() {
+            for id in line.entries.keys().copied().collect::<Vec<_>>() {
+                if let Some(mut entry) = line.remove(id) {
+                    (entry.claim.max_wait, entry.claim.deadline) = (Micros(0), None);
+                    line.insert(id, entry);
+                }
+            }
+        }
+    }
+
+    /// Notes in `entry` what the request needs, and what it has to wait for. `has_held`: others wait for the working set already.
+    fn assess(&self, now: Micros, request: &RequestFacts<'_>, choice: &Choice, entry: &mut Entry, has_held: bool) {
+        let terms = &choice.terms;
+        (entry.work, entry.prefill_us) = (
+            terms.new_work,
+            terms.prefill_us.saturating_add(terms.fetch_us).min(1 << 40),
+        );
+        let mut workers = [choice.prefill_worker(), choice.answering_worker()].into_iter();
+        let full = workers.find(|worker| !self.worker_has_room(now, *worker));
+        entry.pin = full.map(|worker| (worker, now.plus(PIN_TIME)));
+        entry.held = None;
+        let Some(set) = self.fleet.working_set(request.pool).filter(|set| set.is_limited()) else {
+            return;
+        };
+        let flow = self
+            .lines
+            .get(request.pool)
+            .and_then(|line| line.flows.get(&entry.flow));
+        let has_reuse = !request.keys.is_empty() && flow.is_some_and(|flow| flow.reuse >= REUSE_MIN);
+        let (tokens, reused) = (
+            u64::from(terms.new_tokens),
+            request.prompt_tokens.saturating_sub(terms.new_tokens),
+        );
+        let previous = self.conversation.filter(|previous| !previous.is_continued);
+        let is_warm =
+            previous.is_some_and(|previous| previous.tokens.saturating_sub(reused) <= previous.own_tokens / 2);
+        // A conversation that has only lost its cache is still counted.
+        let added = previous.map_or(tokens, |previous| tokens.saturating_sub(previous.own_tokens.into()));
+        let waits = match previous {
+            Some(_) if !entry.was_held => !set.admits_again(added),
+            Some(_) | None => has_held || !set.admits(tokens),
+        };
+        if has_reuse && !is_warm && !set.is_small(tokens) && waits {
+            (entry.held, entry.was_held) = (Some(tokens), true);
+        }
+    }
+
+    fn wait(&mut self, pool: &str, id: QueueId, entry: Entry) -> Admission {
+        if let Some(line) = self.lines.get_mut(pool) {
+            line.insert(id, entry);
+        }
+        Admission::Wait(
+            id,
+            if entry.held.is_some() {
+                WaitReason::WorkingSet
+            } else {
+                WaitReason::Busy
+            },
+        )
+    }
+
+    fn send(&mut self, request: &RequestFacts<'_>, choice: Choice, entry: Entry) -> Admission {
+        self.commit(&choice, request);
+        if let Some(line) = self.lines.get_mut(request.pool) {
+            line.on_turn(
+                entry.flow,
+                self.conversation.is_some_and(|previous| !previous.is_continued),
+            );
+            line.charge(entry.flow, entry.claim.weight, 0, entry.prefill_us);
+        }
+        self.admitted = Some(Admitted {
+            entry,
+            ordinal: choice.ordinal,
+        });
+        Admission::Send(choice)
+    }
+
+    fn worker_has_room(&self, now: Micros, worker: WorkerId) -> bool {
+        self.fleet.slot(worker).is_none_or(|slot| self.has_room(now, slot))
+    }
+
+    /// Whether a worker needs another request to stay busy. Each router may always have one waiting there, so that none is
+    /// crowded out by other routers or by clients that bypass them.
+    fn has_room(&self, now: Micros, slot: Slot) -> bool {
+        let (Some(state), load) = (self.fleet.get(slot), self.ledger.load(now, slot)) else {
+            return true;
+        };
+        if load.own.waiting + load.own.transferring == 0 {
+            return true;
+        }
+        let (facts, speeds) = (&state.facts, state.learned_speeds.current().slower(state.pace.slowdown));
+        let work = load.own.prefill_work + load.others.prefill_work;
+        let backlog_us = speeds
+            .prefill_us(work)
+            .saturating_sub(super::candidates::head_done_us(state, &load));
+        let lookahead_us = LOOKAHEAD_US.max(LOOKAHEAD_STEPS * u64::from(speeds.prefill_start_us));
+        let has_slot = facts.max_num_seqs == 0 || load.in_flight() <= facts.max_num_seqs + facts.max_num_seqs / 16;
+        let reported = facts.capacity_tokens * u64::from(load.kv_usage) / 1024;
+        let used = reported.max(load.own.decode_tokens + load.others.decode_tokens) + load.own.prefill_tokens;
+        let has_memory = facts.capacity_tokens == 0 || used < facts.capacity_tokens;
+        let is_computing = backlog_us >= lookahead_us + u64::from(speeds.prefill_start_us);
+        // A transfer needs no prefill on its decode worker, but a slot and memory.
+        has_slot && has_memory && (!is_computing || (facts.role == Role::Decode && load.own.waiting == 0))
+    }
+
+    /// How long a new request will wait in the queue.
+    fn expected_wait(&self, now: Micros, pool: &str, entry: &Entry) -> Micros {
+        let line = &self.lines[pool];
+        let workers = u64::from(self.fleet.supply(pool).workers.max(1));
+        match entry.held {
+            Some(_) => self.longest_wait(now, line),
+            None => Micros(line.ahead_us(entry) / workers),
+        }
+    }
+
+    fn time_to_empty(&self, now: Micros, pool: &str) -> Micros {
+        let Some(line) = self.lines.get(pool) else {
+            return Micros(0);
+        };
+        let work_us: u64 = line.flows.values().map(|flow| flow.ready_us).sum();
+        let workers = u64::from(self.fleet.supply(pool).workers.max(1));
+        Micros(work_us / workers).max(self.longest_wait(now, line))
+    }
+
+    pub(super) fn longest_wait(&self, now: Micros, line: &Line) -> Micros {
+        line.entries
+            .values()
+            .next()
+            .map_or(Micros(0), |oldest| now.since(oldest.arrived))
+    }
+}
+
+fn is_overdue(now: Micros, line: &Line, oldest: &Entry) -> bool {
+    now.since(oldest.arrived) >= PATIENCE && now >= line.overdue_from
+}

@@ -1,0 +1,245 @@
+//! The conversations of a pool that are about to be continued, and how many of their tokens the caches can keep.
+//!
+//! Beyond that limit, conversations evict each other, and every turn computes its whole prompt. The limit isn't a fixed share
+//! of the caches: it depends on pauses, growth, tiers and other traffic. So there is none until busy engines spend much of
+//! their time on prompts that they had cached moments ago. It then falls while that goes on, and rises while it doesn't, like
+//! the window of CONCUR (arXiv 2601.22705). Conversations that lose their cache wait like new ones, as in ThunderAgent
+//! (arXiv 2602.13692).
+
+use std::collections::BTreeMap;
+
+use crate::Micros;
+use crate::conversations::{Prompt, Turn};
+
+/// Resolution of the times at which responses ended.
+const BUCKET_US: u64 = 250_000;
+/// Pauses between turns are counted in bins that grow by the factor 2^(1/2), from one bucket to 17 minutes.
+const BINS: usize = 25;
+/// A turn whose end was never heard of counts for this long. Its router may have died.
+const OPEN_MAX_US: u64 = 600_000_000;
+/// The longest pauses, up to this share of all, don't count as "about to be continued".
+const RARE_PAUSES: f64 = 0.05;
+/// Shortest time between two changes of the limit.
+const PERIOD_MIN: Micros = Micros::from_ms(1_000);
+/// Shares of the engines' time for computing lost prefixes: above the first there is too much of that, and below the second
+/// the limit is probably too low.
+const LOST_HIGH: f64 = 0.12;
+const LOST_LOW: f64 = 0.05;
+/// Share of the engines' time for prefills from which losses cost throughput.
+const BUSY: f64 = 0.7;
+/// Factors on the limit: at first, after too many losses, and without losses.
+const FIRST: f64 = 0.8;
+const DECREASE: f64 = 0.93;
+const INCREASE: f64 = 1.02;
+/// The limit ends after so many periods in which nothing waited for it.
+const CALM_PERIODS: u32 = 30;
+
+/// The workers that a pool has for prompts.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Supply {
+    pub(crate) workers: u32,
+    /// Tokens that fit into their GPU caches; 0 if that is unknown.
+    pub(crate) capacity_tokens: u64,
+}
+
+/// What the turns of one period add up to.
+#[derive(Clone, Copy, Debug, Default)]
+struct Period {
+    began: Micros,
+    prefill_us: u64,
+    lost_us: u64,
+    uses_tier: bool,
+}
+
+/// The working set of one pool.
+#[derive(Debug, Default)]
+pub(crate) struct WorkingSet {
+    /// Own tokens of running turns by the bucket of their start, and of ended ones by the bucket of their end.
+    open: BTreeMap<u64, u64>,
+    idle: BTreeMap<u64, u64>,
+    /// The sum of both.
+    tokens: u64,
+    /// Decaying sums of own tokens: of continued prompts by their pause, and of prompts that have left `idle`.
+    pauses: [f64; BINS],
+    lapsed: f64,
+    /// Pause up to which a conversation is more likely continued than not; 0 if most prompts never are.
+    horizon: Micros,
+    /// Pause within which nearly all turns come that do come.
+    usual_pause: Micros,
+    mean_tokens: f64,
+    limit: Option<f64>,
+    period: Period,
+    /// Shares of the engines' time in the last periods: all prefills, and those of lost prefixes.
+    busy: f64,
+    lost: f64,
+    calm_periods: u32,
+}
+
+fn bin_end(bin: usize) -> Micros {
+    let even = BUCKET_US << (bin / 2);
+    Micros(if bin.is_multiple_of(2) {
+        even
+    } else {
+        even * 1_414 / 1_000
+    })
+}
+
+impl WorkingSet {
+    /// A turn starts. `replaced` are the prompts whose place it takes.
+    pub(crate) fn on_start(&mut self, now: Micros, turn: &Turn, replaced: [Option<Prompt>; 2]) {
+        let mut is_prompt_reply = false;
+        for prompt in replaced.into_iter().flatten() {
+            let was_counted = self.remove(&prompt);
+            let pause = prompt
+                .ended
+                .map_or(Micros(0), |ended| now.since(turn.waited).since(ended));
+            if let Some(bin) = (0..BINS).find(|bin| pause <= bin_end(*bin)) {
+                self.pauses[bin] += f64::from(prompt.own_tokens);
+                self.lapsed = (self.lapsed - f64::from(u32::from(!was_counted) * prompt.own_tokens)).max(0.0);
+            }
+            // One that waited for the limit has lost its cache on purpose.
+            is_prompt_reply |= pause <= self.horizon && (self.limit.is_none() || turn.waited <= self.horizon);
+            self.mean_tokens += (f64::from(turn.own_tokens) - self.mean_tokens) / 16.0;
+        }
+        *self.open.entry(now.0 / BUCKET_US).or_default() += u64::from(turn.own_tokens);
+        self.tokens += u64::from(turn.own_tokens);
+        let period = &mut self.period;
+        period.prefill_us = period.prefill_us.saturating_add(turn.prefill_us);
+        period.lost_us = period.lost_us.saturating_add(u64::from(is_prompt_reply) * turn.lost_us);
+        period.uses_tier |= turn.uses_tier;
+    }
+
+    /// The response to `prompt` has ended.
+    pub(crate) fn on_end(&mut self, now: Micros, prompt: &Prompt) {
+        self.remove(prompt);
+        *self.idle.entry(now.0 / BUCKET_US).or_default() += u64::from(prompt.own_tokens);
+        self.tokens += u64::from(prompt.own_tokens);
+    }
+
+    /// Takes a prompt out. Returns whether it was still counted.
+    fn remove(&mut self, prompt: &Prompt) -> bool {
+        let bucket = match prompt.ended {
+            Some(ended) => self.idle.get_mut(&(ended.0 / BUCKET_US)),
+            None => self.open.get_mut(&(prompt.started.0 / BUCKET_US)),
+        };
+        let Some(bucket) = bucket else { return false };
+        let tokens = u64::from(prompt.own_tokens).min(*bucket);
+        *bucket -= tokens;
+        self.tokens -= tokens;
+        true
+    }
+
+    /// Whether [`WorkingSet::update`] is due.
+    pub(crate) fn is_due(&self, now: Micros) -> bool {
+        now.since(self.period.began) >= PERIOD_MIN.max(Micros(self.horizon.0 / 4))
+    }
+
+    /// Forgets conversations that have paused for too long.
+    pub(crate) fn expire(&mut self, now: Micros) {
+        let kept = self.usual_pause.max(PERIOD_MIN).0;
+        for (buckets, age, lapses) in [(&mut self.idle, kept, 1.0), (&mut self.open, OPEN_MAX_US, 0.0)] {
+            while let Some(oldest) = buckets
+                .first_entry()
+                .filter(|oldest| (oldest.key() + 1) * BUCKET_US + age < now.0)
+            {
+                let tokens = oldest.remove();
+                self.tokens -= tokens;
+                self.lapsed += lapses * tokens as f64;
+            }
+        }
+    }
+
+    /// Ends a period. `has_held`: requests wait for the limit.
+    pub(crate) fn update(&mut self, now: Micros, supply: Supply, has_held: bool) {
+        let period = std::mem::replace(
+            &mut self.period,
+            Period {
+                began: now,
+                ..Period::default()
+            },
+        );
+        let engine_us = now.since(period.began).0.max(1) as f64 * f64::from(supply.workers.max(1));
+        self.busy += (period.prefill_us as f64 / engine_us - self.busy) / 2.0;
+        self.lost += (period.lost_us as f64 / engine_us - self.lost) / 2.0;
+        self.learn_pauses();
+        let (tokens, capacity) = (self.tokens as f64, supply.capacity_tokens as f64);
+        self.calm_periods = if has_held {
+            0
+        } else {
+            self.calm_periods.saturating_add(1)
+        };
+        self.limit = match self.limit {
+            _ if self.horizon == Micros(0) => None,
+            None if self.lost > LOST_HIGH && self.busy > BUSY && tokens > capacity / 2.0 => {
+                self.calm_periods = 0;
+                let is_bounded = capacity > 0.0 && !period.uses_tier;
+                Some(FIRST * if is_bounded { tokens.min(capacity) } else { tokens })
+            }
+            None => None,
+            Some(_) if self.calm_periods > CALM_PERIODS => None,
+            // While the set is above the limit, the last decrease hasn't had its effect yet.
+            Some(limit) if self.lost > LOST_HIGH && tokens <= limit => Some((limit * DECREASE).max(capacity / 4.0)),
+            Some(limit) if self.lost < LOST_LOW && has_held && tokens > limit - 2.0 * self.mean_tokens => {
+                Some(limit * INCREASE)
+            }
+            Some(limit) => Some(limit),
+        };
+    }
+
+    fn learn_pauses(&mut self) {
+        let continued: f64 = self.pauses.iter().sum();
+        let beyond = |tokens: f64| {
+            let mut longer = continued;
+            let bin = self.pauses.iter().position(|sum| {
+                longer -= sum;
+                longer <= tokens
+            });
+            bin_end(bin.unwrap_or(BINS - 1))
+        };
+        self.usual_pause = beyond(RARE_PAUSES * continued);
+        self.horizon = if continued > self.lapsed {
+            self.usual_pause
+        } else {
+            Micros(0)
+        };
+        for sum in self.pauses.iter_mut().chain([&mut self.lapsed]) {
+            *sum *= 0.97;
+        }
+    }
+
+    /// Whether `tokens` more fit. Prompts that are small next to a conversation always do.
+    pub(crate) fn admits(&self, tokens: u64) -> bool {
+        self.limit
+            .is_none_or(|limit| (self.tokens + tokens) as f64 <= limit || self.tokens == 0)
+            || self.is_small(tokens)
+    }
+
+    /// Whether a conversation that has lost its cache may go on, and add `tokens`. It pauses only if the set is clearly too
+    /// large, since a pause is a long wait in the middle of a conversation.
+    pub(crate) fn admits_again(&self, tokens: u64) -> bool {
+        self.limit
+            .is_none_or(|limit| (self.tokens + tokens) as f64 <= 1.05 * limit)
+    }
+
+    pub(crate) fn is_small(&self, tokens: u64) -> bool {
+        (tokens as f64) < self.mean_tokens / 16.0
+    }
+
+    pub(crate) fn is_limited(&self) -> bool {
+        self.limit.is_some()
+    }
+
+    /// The tokens of the conversations that are about to be continued, with `held` further ones, and the limit for them.
+    pub(crate) fn demand(&self, held: usize) -> (u64, Option<u64>) {
+        let own = if self.horizon > Micros(0) { self.tokens } else { 0 };
+        (
+            own + (held as f64 * self.mean_tokens) as u64,
+            self.limit.map(|limit| limit as u64),
+        )
+    }
+
+    /// Share of the engines' time that prefills take, without those of lost prefixes.
+    pub(crate) fn useful_share(&self) -> f64 {
+        (self.busy - self.lost).max(0.0)
+    }
+}
