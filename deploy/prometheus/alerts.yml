@@ -41,6 +41,14 @@ groups:
           description: >-
             cairn_router_refused_total names the reason of errors that the router returned itself. `cairn status` shows which engines are
             healthy.
+      - alert: CairnEnginesSick
+        # Models without engines are notes next to others, and failing requests have their own alert.
+        expr: max by (namespace, job, pool, check) (cairn_router_findings{severity!="note", check!="failed_requests"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Routers report `{{ $labels.check }}` in the pool {{ $labels.pool }}."
+          description: "`cairn doctor` names the engines, the cause and what to change. Routers avoid sick engines while others can serve."
       - alert: CairnStreamsCut
         expr: |
           sum by (instance) (rate(cairn_router_streams_ended_total{reason="upstream_cut"}[5m]))

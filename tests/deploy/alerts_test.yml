@@ -13,6 +13,7 @@ tests:
       - {series: 'cairn_router_in_flight{instance="r1"}', values: "3x40"}
       - {series: 'cairn_router_ready{instance="r1"}', values: "1x40"}
       - {series: 'cairn_router_ready{instance="r2"}', values: "0x40"}
+      - {series: 'cairn_router_findings{instance="r1", pool="m", check="mixed_limits", severity="note"}', values: "1x40"}
       - {series: 'cairn_router_requests_total{instance="r1", endpoint="chat", status="2xx"}', values: "0+6000x40"}
       - {series: 'cairn_router_requests_total{instance="r1", endpoint="chat", status="4xx"}', values: "0+900x40"}
       - {series: 'cairn_router_requests_total{instance="r1", endpoint="chat", status="503"}', values: "0+6x40"}
@@ -65,6 +66,7 @@ tests:
       - {series: 'up{job="prod/cairn-router", instance="r2"}', values: "0x40"}
       - {series: 'cairn_router_in_flight{instance="r1"}', values: "3x40"}
       - {series: 'cairn_router_ready{instance="r1"}', values: "0x40"}
+      - {series: 'cairn_router_findings{instance="r1", pool="m", check="stalled", severity="error"}', values: "1x40"}
       - {series: 'cairn_router_requests_total{instance="r1", endpoint="chat", status="2xx"}', values: "0+6000x40"}
       - {series: 'cairn_router_requests_total{instance="r1", endpoint="chat", status="503"}', values: "0+600x40"}
       - {series: 'cairn_router_streams_ended_total{instance="r1", reason="done"}', values: "0+6000x40"}
@@ -108,6 +110,7 @@ tests:
           - {labels: '{alertname="CairnNoRouterReady", severity="critical"}', value: 1}
           - {labels: '{alertname="CairnTargetDown", severity="warning"}', value: 1}
           - {labels: '{alertname="CairnRequestsFailing", severity="critical"}', value: 1}
+          - {labels: '{alertname="CairnEnginesSick", severity="warning"}', value: 1}
           - {labels: '{alertname="CairnStreamsCut", severity="warning"}', value: 1}
           - {labels: '{alertname="CairnCertificateExpiring", severity="warning"}', value: 2}
           - {labels: '{alertname="CairnCertificateExpiring", severity="critical"}', value: 1}

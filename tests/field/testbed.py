@@ -45,8 +45,9 @@ class SimulatedEngine:
 class Router:
     """A router under test."""
 
-    def __init__(self, url: str) -> None:
-        self.url = url
+    def __init__(self, role: Role) -> None:
+        self.role = role
+        self.url: str = role.ready["http"]
 
     def complete(
         self, body: object, headers: client.Headers | None = None, timeout: float = HANG_SECONDS
@@ -144,7 +145,7 @@ class Testbed:
 
     def _router(self, settings: Settings, engines: Sequence[Engine]) -> Router:
         defaults = {"listen": "127.0.0.1:0", "check_interval_ms": CHECK_MS}
-        router = Router(self._role(self.program, "router", {**defaults, **settings}).ready["http"])
+        router = Router(self._role(self.program, "router", {**defaults, **settings}))
         router.wait_for(engines)
         return router
 

@@ -16,7 +16,12 @@ const ALERTS: &str = include_str!("../../../../deploy/prometheus/alerts.yml");
 const PROMETHEUS_CONFIG: &str = include_str!("../../../../deploy/prometheus/prometheus.yml");
 
 /// Metrics that only exist after their first event, or with TLS: name, where it is registered, and under which name.
-const NOT_ALWAYS: [(&str, &str, &str); 3] = [
+const NOT_ALWAYS: [(&str, &str, &str); 4] = [
+    (
+        "cairn_router_findings",
+        include_str!("../../../router/src/metrics.rs"),
+        "\"findings\"",
+    ),
     (
         "cairn_router_tokenize_degraded_total",
         include_str!("../../../router/src/metrics.rs"),
@@ -35,7 +40,8 @@ const NOT_ALWAYS: [(&str, &str, &str); 3] = [
 ];
 
 /// The sources that register metrics, with the prefix that their names get.
-const REGISTERED: [(&str, &str); 6] = [
+const REGISTERED: [(&str, &str); 7] = [
+    ("cairn_router_", include_str!("../../../router/src/metrics/queue.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics/savings.rs")),
     ("", include_str!("../../../agent/src/metrics.rs")),

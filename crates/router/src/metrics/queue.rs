@@ -44,43 +44,43 @@ pub(crate) struct QueueMetrics {
 }
 
 impl QueueMetrics {
-    pub(crate) fn new(registry: &mut Registry) -> Self {
-        fn add<M: Metric + Clone>(registry: &mut Registry, metric: M, name: &str, help: &str) -> M {
+    pub(crate) fn new(r: &mut Registry) -> Self {
+        fn add<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, metric: M) -> M {
             registry.register(name, help, metric.clone());
             metric
         }
         let waits = Histogram::new(exponential_buckets(0.01, 2.0, 17));
         Self {
             requests: add(
-                registry,
-                Family::default(),
+                r,
                 "queue_requests",
                 "Requests that wait in this router: engines_busy, working_set, no_engine",
+                Family::default(),
             ),
             awaiting_engine: Family::default(),
             bytes: add(
-                registry,
-                Family::default(),
+                r,
                 "queue_bytes",
                 "Bodies of the requests that wait in this router",
+                Family::default(),
             ),
             wait_seconds: add(
-                registry,
-                waits,
+                r,
                 "queue_wait_seconds",
                 "Time in the queue, of the requests that waited",
+                waits,
             ),
             saturation: add(
-                registry,
-                Family::default(),
+                r,
                 "saturation",
                 "Engines that a pool needs for each one that it has",
+                Family::default(),
             ),
             engines_needed: add(
-                registry,
-                Family::default(),
+                r,
                 "engines_needed",
                 "Engines that a pool's demand needs: compute, working_set",
+                Family::default(),
             ),
         }
     }

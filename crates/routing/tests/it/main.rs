@@ -8,5 +8,6 @@ mod herd;
 mod hostile_numbers;
 mod policies;
 mod prefix_replication;
+mod queue;
 mod record_format;
 mod simulated_engines;

@@ -1,0 +1,232 @@
+//! The queue before engines that compute one prompt at a time.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use cairn_index::{WorkerId, WorkerOverlap};
+use cairn_routing::{
+    Admission, Claim, DISPATCH_INTERVAL, Ending, Micros, QueueId, QueueLimits, Refusal, Routing, Ticket,
+};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use crate::fixtures::{core, request, whole, workers};
+
+const NOTHING_CACHED: &[WorkerOverlap] = &[];
+const US_PER_TOKEN: u64 = 100;
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Left {
+    Sent,
+    Deadline,
+    Full,
+    Withdrawn,
+}
+
+struct Bench {
+    routing: Routing,
+    now: Micros,
+    /// Tokens and time of arrival of every request so far.
+    requests: Vec<(u32, Micros)>,
+    waiting: BTreeMap<QueueId, usize>,
+    /// How and when each request left.
+    left: BTreeMap<usize, (Left, Micros)>,
+    /// The prefills of each engine, with their ends.
+    engines: BTreeMap<WorkerId, VecDeque<(Micros, Ticket)>>,
+}
+
+impl Bench {
+    fn new(engines: u32, limits: QueueLimits) -> Self {
+        let mut routing = core(1, &workers(engines));
+        routing.set_queue(Some(limits));
+        Self {
+            routing,
+            now: Micros(1),
+            requests: Vec::new(),
+            waiting: BTreeMap::new(),
+            left: BTreeMap::new(),
+            engines: BTreeMap::new(),
+        }
+    }
+
+    fn offer(&mut self, tokens: u32, claim: Claim) -> usize {
+        self.requests.push((tokens, self.now));
+        let admission = self.routing.offer(self.now, &request(tokens), NOTHING_CACHED, claim);
+        self.follow(self.requests.len() - 1, admission);
+        self.requests.len() - 1
+    }
+
+    fn follow(&mut self, number: usize, admission: Admission) {
+        let tokens = self.requests[number].0;
+        let how = match admission {
+            Admission::Wait(id, _) => return assert_eq!(self.waiting.insert(id, number), None),
+            Admission::Send(choice) => {
+                let ticket = self.routing.reserve(self.now, &choice, &request(tokens)).unwrap();
+                let engine = self.engines.entry(whole(&choice)).or_default();
+                let start = engine.back().map_or(self.now, |(end, _)| *end);
+                engine.push_back((start.plus(Micros(u64::from(tokens) * US_PER_TOKEN)), ticket));
+                Left::Sent
+            }
+            Admission::Refuse(Refusal::Deadline(_)) => Left::Deadline,
+            Admission::Refuse(Refusal::Full(_)) => Left::Full,
+            Admission::Refuse(Refusal::NoWorker(error)) => panic!("{error}"),
+        };
+        assert_eq!(self.left.insert(number, (how, self.now)), None, "it left twice");
+    }
+
+    fn tick(&mut self) {
+        self.now = self.now.plus(DISPATCH_INTERVAL);
+        for engine in self.engines.values_mut() {
+            while engine.front().is_some_and(|(end, _)| *end <= self.now) {
+                let (_, mut ticket) = engine.pop_front().unwrap();
+                self.routing.first_token(self.now, &mut ticket);
+                self.routing
+                    .finish(self.now, ticket, Ending::Done { cached_tokens: None }, None);
+            }
+        }
+        while let Some(id) = self.routing.next_waiting(self.now) {
+            let number = self.waiting.remove(&id).unwrap();
+            let facts = request(self.requests[number].0);
+            let admission = self.routing.examine(self.now, id, &facts, NOTHING_CACHED);
+            self.follow(number, admission);
+        }
+        assert_eq!(self.routing.waiting(), self.waiting.len());
+    }
+
+    fn run_until_empty(&mut self) {
+        let limit = self.now.plus(Micros::from_ms(600_000));
+        while !self.waiting.is_empty() {
+            self.tick();
+            assert!(self.now < limit, "requests starve");
+        }
+    }
+
+    fn wait_ms(&self, number: usize) -> u64 {
+        self.left[&number].1.since(self.requests[number].1).0 / 1_000
+    }
+}
+
+fn of_tenant(tenant: u64, weight: u32) -> Claim {
+    Claim {
+        tenant,
+        weight,
+        ..Claim::default()
+    }
+}
+
+#[test]
+fn every_request_leaves_exactly_once() {
+    for seed in 0..40 {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let limits = QueueLimits {
+            requests: random.random_range(5..400),
+            bytes: 1 << 20,
+            refuses: random.random(),
+        };
+        let mut bench = Bench::new(random.random_range(1..6), limits);
+        for _ in 0..300 {
+            let claim = Claim {
+                class: random.random_range(-1..2),
+                deadline: random
+                    .random_bool(0.2)
+                    .then(|| Micros::from_ms(random.random_range(1..9_000))),
+                max_wait: Micros::from_ms([0, 3_000, u64::from(u32::MAX)][random.random_range(0..3)]),
+                bytes: random.random_range(0..20_000),
+                ..of_tenant(random.random_range(0..4), random.random_range(1..4))
+            };
+            bench.offer(random.random_range(1..10_000), claim);
+            assert!(bench.waiting.len() <= limits.requests);
+            if let Some((id, number)) = random.random_bool(0.05).then(|| bench.waiting.pop_last()).flatten() {
+                assert!(bench.routing.withdraw(id) && !bench.routing.withdraw(id));
+                bench.left.insert(number, (Left::Withdrawn, bench.now));
+            }
+            (0..random.random_range(0..3)).for_each(|_| bench.tick());
+        }
+        if random.random_bool(0.2) {
+            bench.routing.flush_queue();
+            bench.tick();
+            assert_eq!(bench.waiting.len(), 0);
+        }
+        bench.run_until_empty();
+        assert_eq!(bench.left.len(), 300, "seed {seed}");
+        assert!(limits.refuses || bench.left.values().all(|(how, _)| *how != Left::Full));
+    }
+}
+
+#[test]
+fn nothing_waits_while_engines_have_room() {
+    let mut bench = Bench::new(4, QueueLimits::default());
+    for _ in 0..200 {
+        bench.offer(500, Claim::default());
+        assert_eq!(bench.waiting.len(), 0);
+        bench.tick();
+    }
+}
+
+#[test]
+fn low_class_does_not_starve_under_endless_overload() {
+    let mut bench = Bench::new(2, QueueLimits::default());
+    let urgent = Claim {
+        class: 5,
+        ..Claim::default()
+    };
+    let first: Vec<usize> = (0..20).map(|_| bench.offer(3_000, urgent)).collect();
+    let low = bench.offer(20_000, Claim::default());
+    while !bench.left.contains_key(&low) {
+        bench.offer(450, urgent);
+        bench.tick();
+        assert!(bench.now < Micros::from_ms(120_000));
+    }
+    assert!(first.iter().all(|urgent| bench.wait_ms(*urgent) < bench.wait_ms(low)));
+}
+
+#[test]
+fn tenants_share_engine_time_by_weight() {
+    let mut bench = Bench::new(2, QueueLimits::default());
+    // The heavier tenant has longer prompts, which must not matter.
+    for _ in 0..200 {
+        bench.offer(2_000, of_tenant(1, 1));
+        bench.offer(4_000, of_tenant(2, 3));
+    }
+    (0..1_000).for_each(|_| bench.tick());
+    let tokens = |size: u32| {
+        bench
+            .left
+            .keys()
+            .filter(|sent| bench.requests[**sent].0 == size)
+            .count() as f64
+            * f64::from(size)
+    };
+    let ratio = tokens(4_000) / tokens(2_000);
+    assert!((2.6..3.4).contains(&ratio), "{ratio}");
+}
+
+#[test]
+fn flood_of_one_tenant_hardly_delays_another() {
+    let mut bench = Bench::new(4, QueueLimits::default());
+    for _ in 0..200 {
+        bench.offer(4_000, of_tenant(1, 1));
+    }
+    (0..100).for_each(|_| bench.tick());
+    let chat = bench.offer(200, of_tenant(2, 1));
+    bench.run_until_empty();
+    assert!(bench.wait_ms(chat) <= 500, "{}", bench.wait_ms(chat));
+    assert!(bench.now < Micros::from_ms(22_000), "the engines stay busy");
+}
+
+#[test]
+fn request_that_cannot_meet_its_deadline_is_refused_at_once() {
+    let mut bench = Bench::new(1, QueueLimits::default());
+    for _ in 0..100 {
+        bench.offer(4_000, Claim::default());
+    }
+    (0..200).for_each(|_| bench.tick());
+    let claim = |class| Claim {
+        class,
+        deadline: Some(Micros::from_ms(3_000)),
+        ..Claim::default()
+    };
+    let (late, urgent) = (bench.offer(4_000, claim(0)), bench.offer(4_000, claim(1)));
+    assert_eq!(bench.left[&late], (Left::Deadline, bench.now));
+    bench.run_until_empty();
+    assert_eq!(bench.left[&urgent].0, Left::Sent);
+}

@@ -1,0 +1,72 @@
+"""More requests than an engine can take, so that they wait in the router."""
+
+import json
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+from client import connect, get
+from predictions import tokens
+
+SLOW_PREFILL = {"speed": 0.1}
+
+
+def request(number, length=4_000):
+    return {"model": "m", "prompt": tokens(number, length), "max_tokens": 1, "stream": True}
+
+
+def waiting(router):
+    lines = get(f"{router.url}/metrics").body.decode().splitlines()
+    return sum(float(line.split()[-1]) for line in lines if line.startswith("cairn_router_queue_requests{"))
+
+
+def flood(bed, router, count):
+    """Returns connections whose requests mostly wait."""
+    connections = [connect(router.url) for _ in range(count)]
+    for number, connection in enumerate(connections):
+        connection.request("POST", "/v1/completions", json.dumps(request(number + 1)))
+    bed.eventually("requests wait", 0, lambda: waiting(router) >= count // 2)
+    return connections
+
+
+def test_higher_class_overtakes_and_clients_that_leave_free_their_places(today):
+    queue = {"classes": {"urgent": 5}, "trust_headers": True}
+    router = today.router([today.engine(timing=SLOW_PREFILL)], queue=queue)
+    connections = flood(today, router, 60)
+    assert router.complete(request(100), {"x-cairn-class": "urgent"}).status == 200
+    assert waiting(router) >= 10
+    assert router.complete(request(101), {"x-cairn-class": "none"}).json()["error"]["code"] == "unknown_class"
+    late = router.complete(request(102), {"x-llm-d-slo-ttft-ms": "50"})
+    assert (late.status, late.json()["error"]["code"]) == (429, "deadline")
+    assert int(late.headers["retry-after"]) >= 1
+    for connection in connections:
+        connection.close()
+    today.eventually("the queue is empty", 0, lambda: waiting(router) == 0)
+    assert sum(each["requests"] for each in get(f"{router.url}/cairn/savings").json()["pools"]) < 55
+
+
+def test_stopping_router_loses_no_waiting_request(today):
+    router = today.router([today.engine(timing={"speed": 0.3})])
+    connections = flood(today, router, 16)
+    router.role.signal(signal.SIGTERM)
+    for connection in connections:
+        response = connection.getresponse()
+        assert (response.status, b"[DONE]" in response.read()) == (200, True)
+
+
+def test_long_wait_is_not_silent(today):
+    engine = today.engine(timing={"speed": 0.002})
+    router = today.router([engine])
+    response = flood(today, router, 6)[-1].getresponse()
+    assert (response.status, response.readline()[:1]) == (200, b":")
+
+
+def test_request_waits_for_the_first_engine(today):
+    engine = today.engine()
+    router = today.router([engine], queue={"wait_for_engine_ms": 60_000})
+    engine.control("/sleep")
+    today.eventually("the router notices", 0, lambda: not router.reaches([engine]))
+    with ThreadPoolExecutor(1) as client:
+        response = client.submit(router.complete, request(1, 100))
+        today.eventually("the request waits", 0, lambda: waiting(router) == 1)
+        engine.control("/wake_up")
+        assert response.result().status == 200
