@@ -40,11 +40,13 @@ pub(crate) struct Files {
     pub added: BTreeMap<u32, AddedToken>,
     /// `model_type` of `config.json`; `None` without that file.
     pub model_type: Option<String>,
+    /// Whether `tokenizer` has the rules of the tokenizer's class instead of the file's.
+    pub follows_class: bool,
 }
 
 impl Files {
-    /// Reads the files of a model directory.
-    pub fn read(dir: &Path) -> Result<Self, LoadError> {
+    /// Reads the files of a model directory. See [`crate::LoadOptions::by_class`].
+    pub fn read(dir: &Path, by_class: bool) -> Result<Self, LoadError> {
         let tokenizer = read(&dir.join("tokenizer.json"), TOKENIZER_BYTES_MAX)?;
         let config_path = dir.join("tokenizer_config.json");
         let config = match read_optional(&config_path)? {
@@ -67,6 +69,10 @@ impl Files {
         if let Some(bytes) = read_optional(&model_path)? {
             let model = parse(&model_path, &bytes)?;
             files.model_type = model.get("model_type").and_then(Value::as_str).map(str::to_owned);
+        }
+        let model_type = files.model_type.as_deref().unwrap_or_default();
+        if by_class && let Some(rebuilt) = crate::classes::rebuilt(&files.tokenizer, &config, model_type) {
+            (files.tokenizer, files.follows_class) = (rebuilt, true);
         }
         Ok(files)
     }

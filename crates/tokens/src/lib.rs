@@ -10,6 +10,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
+mod classes;
 mod embedded;
 mod encoder;
 mod error;
@@ -19,6 +20,7 @@ mod harmony;
 mod media;
 mod messages;
 mod model;
+mod numbers;
 mod options;
 mod request;
 mod sample;
@@ -33,6 +35,7 @@ pub use encoder::Pipeline;
 pub use error::{ChatError, EncodeError, LoadError};
 pub use format::ContentFormat;
 pub use model::{ModelTokens, Prompt, PromptEnd, Rendered};
+pub use numbers::{json_text, parse_json};
 pub use options::{ContentFormatOption, LoadOptions, WallClock};
 pub use request::{ChatRequest, ChatRules, PlainMessage, Truncate};
 pub use sample::SampleReport;

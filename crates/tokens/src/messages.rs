@@ -451,7 +451,7 @@ fn rest<'a>(object: &'a Map<String, Json>, known: &'a [&str]) -> impl Iterator<I
 /// invalid tool call doesn't make the whole conversation fail.
 fn arguments(arguments: Option<&Json>) -> Jinja {
     match arguments {
-        Some(Json::String(text)) => match serde_json::from_str(text) {
+        Some(Json::String(text)) => match crate::parse_json(text.as_bytes()) {
             Ok(parsed @ Json::Object(_)) => to_jinja(&parsed),
             Ok(_) | Err(_) => mapping([]),
         },
@@ -506,7 +506,7 @@ pub(crate) fn to_jinja(value: &Json) -> Jinja {
             (None, Some(u)) => Jinja::from(u),
             (None, None) => Jinja::from(n.as_f64().unwrap_or(f64::NAN)),
         },
-        Json::String(s) => Jinja::from(s.as_str()),
+        Json::String(s) => crate::numbers::long_integer(s).map_or_else(|| Jinja::from(s.as_str()), Jinja::from),
         Json::Array(list) => list.iter().map(to_jinja).collect::<Vec<_>>().into(),
         Json::Object(object) => mapping(object.iter().map(|(k, v)| (k.as_str(), to_jinja(v)))),
     }

@@ -38,6 +38,7 @@ pub struct ModelTokens {
     text_bytes_max: usize,
     bos: Option<Token>,
     fingerprint: u64,
+    follows_class: bool,
 }
 
 /// The token ids of a prompt, or of its start.
@@ -79,7 +80,7 @@ impl ModelTokens {
     /// # Errors
     /// [`LoadError`], which names the file.
     pub fn load(dir: &Path, options: LoadOptions) -> Result<Self, LoadError> {
-        let files = Files::read(dir)?;
+        let files = Files::read(dir, options.by_class)?;
         Self::build(&files, &dir.join("tokenizer.json"), options)
     }
 
@@ -132,6 +133,7 @@ impl ModelTokens {
             samples: Samples::default(),
             bos,
             fingerprint,
+            follows_class: files.follows_class,
         })
     }
 
@@ -267,6 +269,11 @@ impl ModelTokens {
     /// Returns a hash of all files and options that affect the ids.
     pub fn fingerprint(&self) -> u64 {
         self.fingerprint
+    }
+
+    /// Whether [`LoadOptions::by_class`] took effect.
+    pub fn follows_class(&self) -> bool {
+        self.follows_class
     }
 
     /// Returns which encoder is in use, and why.

@@ -47,6 +47,8 @@ pub struct LoadOptions {
     pub default_chat_template_kwargs: Map<String, Value>,
     /// Whether to omit tools if `tool_choice` is `none` (vLLM's `--exclude-tools-when-tool-choice-none`).
     pub exclude_tools_when_tool_choice_none: bool,
+    /// Whether `tokenizer_class` decides how texts are split, as in `transformers` 5. Otherwise `tokenizer.json` does.
+    pub by_class: bool,
     /// Maximum length of a text to encode, in bytes.
     pub text_bytes_max: usize,
     /// Memory limit of the segment cache in bytes; 0 turns the cache off.
@@ -77,6 +79,7 @@ impl Default for LoadOptions {
             content_format: ContentFormatOption::Auto,
             default_chat_template_kwargs: Map::new(),
             exclude_tools_when_tool_choice_none: false,
+            by_class: true,
             text_bytes_max: TEXT_BYTES_MAX,
             cache_bytes_max: CACHE_BYTES_MAX,
             fast: true,

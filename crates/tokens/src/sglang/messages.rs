@@ -244,7 +244,7 @@ fn tool_call(call: &Json) -> Result<Jinja, ChatError> {
     let function = call.get("function").filter(|function| function.is_object());
     let function = function.ok_or_else(|| invalid("messages", "every tool call must have a function object"))?;
     let arguments = match &function["arguments"] {
-        Json::String(text) => match serde_json::from_str(text) {
+        Json::String(text) => match crate::parse_json(text.as_bytes()) {
             Ok(parsed @ Json::Object(_)) => to_jinja(&parsed),
             Ok(_) | Err(_) => {
                 return Err(invalid(

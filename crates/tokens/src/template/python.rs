@@ -16,8 +16,7 @@ pub(super) fn install(environment: &mut Environment<'static>) {
                 .write_str(text)
                 .map_err(|_| Error::new(ErrorKind::WriteFailure, "writing a text"));
         }
-        if value.kind() == ValueKind::Number && !value.is_integer() {
-            let text = json::number(value);
+        if let Some(text) = python_text(value) {
             return out
                 .write_str(&text)
                 .map_err(|_| Error::new(ErrorKind::WriteFailure, "writing a number"));
@@ -26,6 +25,10 @@ pub(super) fn install(environment: &mut Environment<'static>) {
     });
     environment.add_filter("trim", |text: &Value, chars: Option<&str>| -> Value {
         Value::from(strip(&text.to_string(), chars, true, true))
+    });
+    environment.add_filter("string", |v: &Value| match v.as_str() {
+        Some(_) => v.clone(),
+        None => Value::from(python_text(v).unwrap_or_else(|| v.to_string())),
     });
     environment.add_filter("int", |v: &Value, default: Option<Value>| -> Value {
         int(v).unwrap_or(default.unwrap_or(0.into()))
@@ -59,6 +62,51 @@ pub(super) fn install(environment: &mut Environment<'static>) {
     });
     environment.add_test("integer", |v: &Value| v.is_integer());
     environment.add_test("callable", |v: &Value| v.kind() == ValueKind::Plain);
+}
+
+/// Python's `str` of a value that `minijinja` writes in another way: one with floats, or with invisible characters in a list or
+/// map. `None` for other values.
+fn python_text(value: &Value) -> Option<String> {
+    /// Limits the work on values that a template has nested in themselves.
+    const VALUES_MAX: usize = 65_536;
+    const DEPTH_MAX: usize = 64;
+    fn write(value: &Value, out: &mut String, depth: usize, left: &mut usize, found: &mut bool) -> Option<()> {
+        *left = left.checked_sub(1).filter(|_| depth < DEPTH_MAX)?;
+        let is_map = value.kind() == ValueKind::Map;
+        if is_map || value.kind() == ValueKind::Seq {
+            out.push(if is_map { '{' } else { '[' });
+            for (position, item) in value.try_iter().ok()?.enumerate() {
+                out.push_str(if position > 0 { ", " } else { "" });
+                write(&item, out, depth + 1, left, found)?;
+                if is_map {
+                    out.push_str(": ");
+                    write(&value.get_item(&item).ok()?, out, depth + 1, left, found)?;
+                }
+            }
+            out.push(if is_map { '}' } else { ']' });
+        } else if value.kind() == ValueKind::Number && !value.is_integer() {
+            *found = true;
+            out.push_str(&json::number(value));
+        } else {
+            for c in format!("{value:?}").chars() {
+                // After a letter, Rust escapes the same characters as Python.
+                if c.is_ascii() || String::from_iter(['a', c]).escape_debug().count() == 2 {
+                    out.push(c);
+                    continue;
+                }
+                *found = true;
+                out.push_str(&match u32::from(c) {
+                    code @ ..=0xff => format!("\\x{code:02x}"),
+                    code @ ..=0xffff => format!("\\u{code:04x}"),
+                    code => format!("\\U{code:08x}"),
+                });
+            }
+        }
+        (out.len() <= crate::options::TEXT_BYTES_MAX).then_some(())
+    }
+    let (mut out, mut left, mut found) = (String::new(), VALUES_MAX, false);
+    write(value, &mut out, 0, &mut left, &mut found)?;
+    found.then_some(out)
 }
 
 /// Jinja's `int` filter; `None` for a value that isn't a number.
