@@ -100,7 +100,7 @@ class MockEngine:
         body = request.json()
         if body.get("model", "m") not in self.models:
             return Reply(404, {"error": {"message": f"The model `{body['model']}` does not exist.", "code": 404}})
-        usage = {"prompt_tokens": 100, "completion_tokens": 1, "prompt_tokens_details": {"cached_tokens": 0}}
+        usage = {"prompt_tokens": 0, "completion_tokens": 1, "prompt_tokens_details": {"cached_tokens": 0}}
         choice = {"index": 0, "text": "hello", "finish_reason": "length"}
         if str(body.get("stream", False)).lower() in ("true", "1"):
             return events({"choices": [choice]})
@@ -159,9 +159,10 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         for name, value in head.items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(body)
+        if self.command != "HEAD":
+            self.wfile.write(body)
 
-    do_GET = do_POST = do_PUT = do_DELETE = _respond
+    do_HEAD = do_GET = do_POST = do_PUT = do_DELETE = _respond
 
     def log_message(self, format: str, *args: object) -> None:
         """Nothing is printed."""

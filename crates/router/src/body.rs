@@ -1,6 +1,8 @@
 //! Request bodies: one validating scan, the fields that routing needs, and edits by splicing.
 
+mod content;
 mod convert;
+mod earlier_turn;
 mod edit;
 mod endpoint;
 mod fields;
@@ -12,10 +14,12 @@ mod scan;
 pub(crate) mod sglang;
 mod turns;
 
+pub(crate) use content::{BYTES_PER_TOKEN, Content, has_item};
 pub(crate) use convert::{has_later_system, merge_system};
+pub(crate) use earlier_turn::earlier_turn;
 pub(crate) use edit::{EditPlan, Edited, edit};
 pub(crate) use endpoint::Endpoint;
-pub(crate) use fields::{Chat, Fields, FieldsError, PromptInput};
+pub(crate) use fields::{Chat, Fields, FieldsError, PromptInput, parse_object};
 pub(crate) use json::JsonError;
 pub(crate) use scan::ScannedBody;
 pub(crate) use turns::Turns;

@@ -45,9 +45,13 @@ pub struct Config {
     pub tenant: Vec<TenantConfig>,
     /// File with further `[[tenant]]` sections; empty for none. The router follows its changes without a restart.
     pub tenants_file: String,
-    /// Directory with the `tokenizer.json` of pools without one under `pool`. Empty: the engines' model directory, if it exists
-    /// on this host, or the local cache of Hugging Face.
+    /// Tokenizer of pools without one under `pool`. Empty: that in the engines' model directory, if it exists on this host, or that
+    /// of their model on Hugging Face.
     pub tokenizer: String,
+    /// Whether to download missing tokenizers from Hugging Face, or from `HF_ENDPOINT`.
+    pub download_tokenizers: bool,
+    /// A header with a session id for the policy `session`, in addition to the usual ones; empty for none.
+    pub session_header: String,
     /// Routing policy of pools for which neither `pool` nor the cluster sets one.
     pub policy: String,
     /// A policy that is evaluated and recorded for each request, but never used to route; empty for none. Options follow its
@@ -158,7 +162,8 @@ pub struct PoolConfig {
     /// The pool's name.
     #[schemars(example = "my-model")]
     pub name: String,
-    /// Directory with `tokenizer.json` and `tokenizer_config.json`; empty to search for it.
+    /// Directory with `tokenizer.json` and `tokenizer_config.json`, or `hf://owner/name` with an optional `@revision`; empty to
+    /// search for it.
     pub tokenizer: String,
     /// Routing policy; empty for that of the cluster or the router.
     pub policy: String,
@@ -261,6 +266,8 @@ impl Default for Config {
             tenants_file: String::new(),
             queue: QueueConfig::default(),
             tokenizer: String::new(),
+            download_tokenizers: true,
+            session_header: String::new(),
             policy: "kv".into(),
             shadow_policy: String::new(),
             allow_policy_header: false,
@@ -361,6 +368,12 @@ impl Config {
         }
         if let Err(error) = PolicyConfig::from_label(&self.shadow_policy) {
             return wrong("shadow_policy", error.to_string());
+        }
+        if !self.session_header.is_empty() && http::HeaderName::try_from(&self.session_header).is_err() {
+            return wrong(
+                "session_header",
+                "is not the name of a header; write one such as \"x-thread-id\"".into(),
+            );
         }
         for (i, index) in self.index.iter().enumerate() {
             let with_scheme = if index.contains("://") {

@@ -24,7 +24,7 @@ use crate::operator::readiness::ready;
 use crate::operator::{Operator, console, endpoints};
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::runtime::io_threads::{self, IoThreads};
-use crate::tokenize::samples;
+use crate::tokenize::{hub, samples};
 
 /// Maximum time for connections to close after the drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -238,7 +238,11 @@ fn check_sources(config: &Config) -> Result<(), ConfigError> {
     let of_pools = config.pool.iter().enumerate();
     let of_pools = of_pools.map(|(i, pool)| (format!("pool[{i}].tokenizer"), &pool.tokenizer));
     for (field, directory) in std::iter::once(("tokenizer".to_string(), &config.tokenizer)).chain(of_pools) {
-        if !directory.is_empty() && !std::path::Path::new(directory).exists() {
+        let is_on_hub = directory
+            .strip_prefix(hub::SCHEME)
+            .and_then(hub::Repository::parse)
+            .is_some();
+        if !directory.is_empty() && !is_on_hub && !std::path::Path::new(directory).exists() {
             let problem = format!("{directory:?} doesn't exist; write the directory with the model's tokenizer.json");
             return Err(ConfigError::new(&field, problem));
         }

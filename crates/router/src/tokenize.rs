@@ -1,8 +1,10 @@
 //! A pool's tokenizer: encodes prompts within a time budget, long ones on a blocking thread.
 
+mod audit;
 pub(crate) mod engine_check;
 mod find;
 pub(crate) mod from_engine;
+pub(crate) mod hub;
 mod input;
 mod kinds;
 pub(crate) mod pools;
@@ -17,20 +19,23 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use cairn_index::EngineType;
-use cairn_tokens::{ChatRules, ModelTokens, Pipeline};
+use cairn_tokens::{ChatRules, LoadOptions, ModelTokens, Pipeline};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::config::PoolConfig;
 use crate::error::ApiError;
 
-use find::{find, options_of};
-pub(crate) use input::EncodeInput;
+pub(crate) use audit::Check;
+use audit::{Audit, Source};
+use find::{Place, load, locate, options_of};
+use hub::Hub;
+pub(crate) use input::{EncodeInput, start_of};
 pub(crate) use kinds::Kind;
 use kinds::Kinds;
 use run::{BUDGET_MAX, EncodeFailed, run};
 pub(crate) use run::{Plan, ids};
-pub(crate) use tokens::{Degraded, Tokens, unknown};
+pub(crate) use tokens::{Degraded, Tokens};
 pub(crate) use verification::{Verification, Verifications};
 
 /// The fast encoder encodes texts up to this length on the request's I/O thread: under 2 ms at 30 MB/s with cold
@@ -48,8 +53,10 @@ const LOAD_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The tokenizer of one pool, which may not be loaded yet.
 pub(crate) struct PoolTokenizer {
     loaded: ArcSwapOption<ModelTokens>,
-    /// Held while the tokenizer is loaded.
-    loading: Mutex<()>,
+    /// Held while the tokenizer is downloaded and loaded.
+    loading: tokio::sync::Mutex<()>,
+    /// What responses say about its token ids.
+    audit: Arc<Audit>,
     /// Whether its token ids equal those of the engines.
     verifications: Verifications,
     search: Mutex<Search>,
@@ -71,6 +78,8 @@ struct Search {
     compared: Option<Instant>,
     /// Whether the tokenizer was loaded for other engines of the pool.
     is_inherited: bool,
+    /// Whether the engines have other ids than the tokenizer's class gives.
+    ignores_class: bool,
 }
 
 /// Time budget of an encode.
@@ -86,7 +95,8 @@ impl Default for PoolTokenizer {
     fn default() -> Self {
         Self {
             loaded: ArcSwapOption::empty(),
-            loading: Mutex::new(()),
+            loading: tokio::sync::Mutex::new(()),
+            audit: Arc::default(),
             verifications: Verifications::default(),
             search: Mutex::new(Search::default()),
             ns_per_kib: AtomicU64::new(0),
@@ -98,8 +108,19 @@ impl Default for PoolTokenizer {
 impl PoolTokenizer {
     /// Its state, as text for operators.
     pub(crate) fn status(&self, engines: &[EngineType]) -> String {
-        let text = self.search.lock().result.clone();
-        format!("{text}{}", self.verifications.describe(engines))
+        let mut text = self.search.lock().result.clone();
+        let (own, asked) = (self.audit.doubted(Source::Router), self.audit.doubted(Source::Engine));
+        if own.is_empty() {
+            text.push_str(&self.verifications.describe(engines));
+        } else {
+            text.push_str("; responses show that its token ids differ from the engine's for ");
+            text.push_str(&self.differing(engines).join(", "));
+        }
+        if !asked.is_empty() {
+            text.push_str("; responses show that the engine's endpoint for token ids is wrong for ");
+            text.push_str(&asked.join(", "));
+        }
+        text
     }
 
     /// The same tokenizer for engines that it wasn't compared with; `None` if it isn't loaded.
@@ -116,12 +137,22 @@ impl PoolTokenizer {
         })
     }
 
-    /// Drops an inherited tokenizer that differs from the engines: they may have other files. Returns whether it did.
-    pub(crate) fn drop_wrong_inheritance(&self, engines: &[EngineType]) -> bool {
+    /// Drops a tokenizer that differs from the engines if another one may not. After an update, engines may have other files
+    /// than an inherited one; and not all engines follow the tokenizer's class. Returns whether it did.
+    pub(crate) fn drop_if_replaceable(&self, engines: &[EngineType]) -> bool {
+        let differing = self.differing(engines);
+        let follows_class = self.get().is_some_and(|tokens| tokens.follows_class());
         let mut search = self.search.lock();
-        let is_wrong = search.is_inherited && !self.differing(engines).is_empty();
+        let is_wrong = match search.is_inherited {
+            true => !differing.is_empty(),
+            false => follows_class && differing.contains(&Kind::Text.as_str()),
+        };
         if is_wrong {
-            *search = Search::default();
+            *search = Search {
+                ignores_class: !search.is_inherited,
+                ..Search::default()
+            };
+            self.audit.clear();
             self.loaded.store(None);
             self.verifications.clear();
         }
@@ -139,7 +170,12 @@ impl PoolTokenizer {
             .into_iter()
             .fold(Kinds::default(), |all, kind| all.with(kind, true));
         let differing = self.verifications.differing(engines, all);
-        differing.iter().map(Kind::as_str).collect()
+        let differs = |kind: &Kind| {
+            differing.contains(*kind)
+                || self.audit.doubts(Source::Router, *kind)
+                || self.audit.doubts(Source::Engine, *kind)
+        };
+        Kind::ALL.into_iter().filter(differs).map(Kind::as_str).collect()
     }
 
     /// The results of comparing its token ids with those of the engines.
@@ -173,7 +209,7 @@ impl PoolTokenizer {
     /// Whether to search the tokenizer at `sources` now. Returns `true` once per [`LOAD_RETRY_INTERVAL`] and after each
     /// change of the sources until it is loaded.
     pub(crate) fn load_is_due(&self, sources: &Sources) -> bool {
-        if self.loaded.load().is_some() {
+        if self.loaded.load().is_some() || self.loading.try_lock().is_err() {
             return false;
         }
         let mut search = self.search.lock();
@@ -185,18 +221,47 @@ impl PoolTokenizer {
         due
     }
 
-    /// Finds and loads the tokenizer with the options of the pool's engines, which `pool` contains. Blocks on files.
-    pub(crate) fn load(&self, configured: &str, root: Option<&str>, models: &[String], pool: &PoolConfig) {
-        let _loading = self.loading.lock();
+    /// Finds the tokenizer, downloads it if necessary, and loads it with the options of the pool's engines, which `pool` contains.
+    pub(crate) async fn load(self: Arc<Self>, sources: Sources, pool: PoolConfig, hub: Arc<Hub>) {
+        let _loading = self.loading.lock().await;
         if self.loaded.load().is_some() {
             return;
         }
-        let (source, loaded) = match options_of(pool) {
-            Ok(options) => find(configured, root, models, &options),
-            Err(reason) => (String::new(), Err(reason)),
+        let caches = Arc::clone(&hub);
+        let located =
+            tokio::task::spawn_blocking(move || locate(&sources.0, sources.1.as_deref(), &sources.2, &caches));
+        let place = match located.await {
+            Ok(Ok(place)) => Ok(place),
+            Ok(Err(repositories)) => {
+                let first = repositories.first().filter(|_| self.search.lock().result.is_empty());
+                if let Some(repository) = first {
+                    self.search.lock().result = format!("downloading the tokenizer of {repository}");
+                }
+                find::download(&repositories, &hub).await
+            }
+            Err(_) => Err("searching the tokenizer failed".into()),
         };
+        let this = Arc::clone(&self);
+        if tokio::task::spawn_blocking(move || this.load_from(place, &pool))
+            .await
+            .is_err()
+        {
+            tracing::error!("loading a tokenizer panicked");
+        }
+    }
+
+    /// Blocks on files.
+    fn load_from(&self, place: Result<Place, String>, pool: &PoolConfig) {
+        let by_class = !self.search.lock().ignores_class;
+        let loaded = place.and_then(|place| {
+            let options = LoadOptions {
+                by_class,
+                ..options_of(pool)?
+            };
+            Ok((load(&place, options)?, place.description))
+        });
         let result = match loaded {
-            Ok(tokens) => {
+            Ok((tokens, source)) => {
                 let description = match tokens.pipeline() {
                     Pipeline::Fast => format!("{source}, fast"),
                     Pipeline::Reference { reason } => format!("{source}, reference encoder: {reason}"),
@@ -210,7 +275,7 @@ impl PoolTokenizer {
             Err(reason) => {
                 tracing::warn!(
                     reason,
-                    "no tokenizer; requesting the token ids of prompts from the engines, or comparing texts"
+                    "no tokenizer; requesting the token ids of prompts from the engines, or comparing their content"
                 );
                 reason
             }
@@ -221,11 +286,6 @@ impl PoolTokenizer {
     /// The tokenizer, if it is loaded.
     pub(crate) fn get(&self) -> Option<Arc<ModelTokens>> {
         self.loaded.load_full()
-    }
-
-    /// Maximum time that encoding `input` may take.
-    pub(crate) fn time_limit(&self, input: &EncodeInput, budget: Budget) -> Duration {
-        self.limit_for(input.byte_len(), budget)
     }
 
     fn limit_for(&self, bytes: usize, budget: Budget) -> Duration {
@@ -255,10 +315,10 @@ impl PoolTokenizer {
         tokens_max: Option<u32>,
     ) -> Result<Tokens, ApiError> {
         let Some(tokens) = self.get() else {
-            return Ok(unknown(input, Degraded::NoTokenizer));
+            return Ok(Tokens::unknown(Degraded::NoTokenizer));
         };
         let Some(plan) = plan else {
-            return Ok(unknown(input, Degraded::Mismatch));
+            return Ok(Tokens::unknown(Degraded::Mismatch));
         };
         let bytes = input.byte_len();
         if let Some(max) = tokens_max
@@ -278,7 +338,7 @@ impl PoolTokenizer {
             run(&tokens, input, plan, started + limit)
         } else {
             let encoded = Box::pin(self.run_blocking(tokens, (Arc::clone(input), plan), started, limit)).await;
-            encoded.unwrap_or_else(|| Ok(unknown(input, Degraded::Budget)))
+            encoded.unwrap_or_else(|| Ok(Tokens::unknown(Degraded::Budget)))
         };
         match encoded {
             Ok(found) => {
@@ -287,7 +347,7 @@ impl PoolTokenizer {
                 }
                 Ok(found)
             }
-            Err(EncodeFailed) => Ok(unknown(input, Degraded::Failed)),
+            Err(EncodeFailed) => Ok(Tokens::unknown(Degraded::Failed)),
         }
     }
 
@@ -338,7 +398,6 @@ pub(crate) fn rules_of(engines: &[EngineType]) -> &'static [ChatRules] {
 
 #[cfg(test)]
 mod tests {
-    use super::find::EMBEDDED_ROOT;
     use super::*;
 
     /// More than any of these tests needs, also on a busy machine.
@@ -350,7 +409,7 @@ mod tests {
     #[tokio::test]
     async fn blocking_thread_gives_the_same_ids() {
         let tokenizer = PoolTokenizer::default();
-        tokenizer.load(EMBEDDED_ROOT, None, &[], &PoolConfig::default());
+        tokenizer.load_from(Ok(Place::embedded()), &PoolConfig::default());
         let text = "a prefix that many requests share, and words. ".repeat(2_000);
         let tokens = tokenizer.get().unwrap();
         let want = tokens.encode_prompt(&text, true).unwrap();
@@ -367,7 +426,7 @@ mod tests {
     #[tokio::test]
     async fn prompt_far_too_long_is_rejected_without_encoding() {
         let tokenizer = PoolTokenizer::default();
-        tokenizer.load(EMBEDDED_ROOT, None, &[], &PoolConfig::default());
+        tokenizer.load_from(Ok(Place::embedded()), &PoolConfig::default());
         let content = "x".repeat(16 << 20);
         let chat = serde_json::json!({"messages": [{"role": "user", "content": content}]});
         let input = Arc::new(EncodeInput::Chat(chat));
@@ -380,7 +439,7 @@ mod tests {
     #[tokio::test]
     async fn only_tokens_before_doubtful_tools_are_used() {
         let tokenizer = PoolTokenizer::default();
-        tokenizer.load(EMBEDDED_ROOT, None, &[], &PoolConfig::default());
+        tokenizer.load_from(Ok(Place::embedded()), &PoolConfig::default());
         let engines = [EngineType::Vllm];
         tokenizer
             .verifications()

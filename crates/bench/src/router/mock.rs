@@ -119,7 +119,8 @@ fn completion() -> serde_json::Value {
     json!({
         "id": "chatcmpl-bench", "object": "chat.completion", "created": 0, "model": MODEL,
         "choices": [{"index": 0, "message": {"role": "assistant", "content": "yes"}, "finish_reason": "stop"}],
-        "usage": {"prompt_tokens": 500, "completion_tokens": 1, "total_tokens": 501, "prompt_tokens_details": {"cached_tokens": 0}},
+        // The prompt isn't read. Routers would take any other length for a sign of wrong token ids.
+        "usage": {"prompt_tokens": 0, "completion_tokens": 1, "total_tokens": 1, "prompt_tokens_details": {"cached_tokens": 0}},
     })
 }
 

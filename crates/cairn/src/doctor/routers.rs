@@ -76,7 +76,7 @@ fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
             "router_tokens",
             place,
             format!(
-                "its token ids differ from those of the engines for {}, so it has to request them for each prompt",
+                "its token ids differ from those of the engines for {}, so it requests them for each prompt, or follows conversations by their content",
                 differing.join(", ")
             ),
             keys,
@@ -86,7 +86,11 @@ fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
             Severity::Warning,
             "router_tokenizer",
             place,
-            "it has no tokenizer for this pool, so it requests the token ids of each new prompt from an engine, or compares texts",
+            format!(
+                "it has no tokenizer for this pool, so it requests the token ids of each new prompt from an engine, or follows \
+                 conversations by their content. It says: {}",
+                pool["tokenizer"].as_str().unwrap_or_default()
+            ),
             "`tokenizer` under [[pool]] in the router's configuration: a directory with the model's tokenizer.json",
         );
     }

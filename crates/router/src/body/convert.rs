@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 /// Start of a text that an Anthropic client adds to system prompts. It changes with every request, and engines remove
 /// it.
-const BILLING_HEADER: &str = "x-anthropic-billing-header";
+pub(super) const BILLING_HEADER: &str = "x-anthropic-billing-header";
 
 /// The chat of a body of `/v1/messages`.
 pub(super) fn from_messages(body: &Map<String, Value>) -> Option<Value> {
@@ -21,18 +21,7 @@ pub(super) fn from_messages(body: &Map<String, Value>) -> Option<Value> {
         messages.push(json!({"role": "system", "content": system}));
     }
     for message in body.get("messages")?.as_array()? {
-        let role = message["role"].as_str()?;
-        match &message["content"] {
-            content if role == "system" => {
-                let text = system_text(content)?;
-                if !text.is_empty() {
-                    messages.push(json!({"role": role, "content": text}));
-                }
-            }
-            Value::String(text) => messages.push(json!({"role": role, "content": text})),
-            Value::Array(blocks) => push_blocks(&mut messages, role, blocks)?,
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
-        }
+        push_message(&mut messages, message)?;
     }
     let mut chat = json!({"messages": messages});
     if let Some(kwargs) = body.get("chat_template_kwargs") {
@@ -63,6 +52,23 @@ pub(super) fn from_messages(body: &Map<String, Value>) -> Option<Value> {
     let none = body.get("tool_choice").is_some_and(|choice| choice["type"] == "none");
     add_tools(&mut chat, tools?, none);
     Some(chat)
+}
+
+/// Adds what a message becomes in a chat.
+pub(super) fn push_message(messages: &mut Vec<Value>, message: &Value) -> Option<()> {
+    let role = message["role"].as_str()?;
+    match &message["content"] {
+        content if role == "system" => {
+            let text = system_text(content)?;
+            if !text.is_empty() {
+                messages.push(json!({"role": role, "content": text}));
+            }
+        }
+        Value::String(text) => messages.push(json!({"role": role, "content": text})),
+        Value::Array(blocks) => push_blocks(messages, role, blocks)?,
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
+    }
+    Some(())
 }
 
 /// The text of a system message in a conversation.
@@ -169,7 +175,7 @@ fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value]) -> Optio
 /// The arguments of a tool call as JSON text.
 fn arguments_of(input: &Value) -> String {
     if input.is_object() {
-        input.to_string()
+        cairn_tokens::json_text(input)
     } else {
         "{}".to_owned()
     }

@@ -127,7 +127,7 @@ impl<'a> Fields<'a> {
 }
 
 /// Fields that determine a chat's prompt in addition to its messages.
-const CHAT_OPTIONS: [&str; 12] = [
+pub(super) const CHAT_OPTIONS: [&str; 12] = [
     "tools",
     "tool_choice",
     "documents",
@@ -141,6 +141,14 @@ const CHAT_OPTIONS: [&str; 12] = [
     "truncate_prompt_tokens",
     "truncation_side",
 ];
+
+/// All members of a body, with the numbers that engines read.
+pub(crate) fn parse_object(body: &[u8]) -> Option<Map<String, Value>> {
+    match cairn_tokens::parse_json(body) {
+        Ok(Value::Object(object)) => Some(object),
+        Ok(_) | Err(_) => None,
+    }
+}
 
 /// The accepted types of `prompt`.
 const PROMPT_TYPES: &str = "a string, a list of strings, a list of token ids or a list of such lists";
@@ -209,8 +217,7 @@ impl<'a> Getter<'a, '_> {
             .raw(param)
             .filter(|raw| raw.starts_with(b"[") || raw.starts_with(b"\""));
         let raw = raw.ok_or_else(|| self.wrong(param, "a text or a list"))?;
-        let body: Option<Map<String, Value>> = serde_json::from_slice(self.body).ok();
-        Ok(match body.as_ref().and_then(convert) {
+        Ok(match parse_object(self.body).as_ref().and_then(convert) {
             Some(chat) => Chat::Full(chat),
             None => Chat::Unknown(String::from_utf8_lossy(raw).into_owned()),
         })
@@ -273,7 +280,7 @@ impl<'a> Getter<'a, '_> {
         let mut object = Map::new();
         for &key in keys {
             if let Some(raw) = self.raw(key)
-                && let Ok(value) = serde_json::from_slice(raw)
+                && let Ok(value) = cairn_tokens::parse_json(raw)
             {
                 object.insert(key.to_string(), value);
             }

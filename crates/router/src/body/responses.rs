@@ -65,7 +65,7 @@ pub(super) fn messages_of(
 }
 
 /// Adds the message for an input item. Tool calls belong to the assistant's message before them.
-fn push_item(messages: &mut Vec<Value>, item: &Value) -> Option<()> {
+pub(super) fn push_item(messages: &mut Vec<Value>, item: &Value) -> Option<()> {
     let kind = item.get("type").map_or(Some("message"), Value::as_str)?;
     let assistant = messages.last_mut().filter(|last| last["role"] == "assistant");
     match kind {

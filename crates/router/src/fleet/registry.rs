@@ -19,6 +19,7 @@ use crate::pipeline::choose::policies::pool_policy;
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::proxy::split::decode_serves_whole;
 use crate::proxy::upstream::Upstream;
+use crate::tokenize::hub::Hub;
 use crate::tokenize::pools::Tokenizers;
 
 /// Shortest time between two rebuilds of the fleet.
@@ -49,6 +50,7 @@ pub(crate) struct Followers {
 pub(crate) async fn sync(parts: Arc<Followers>, last_registry: Registry) {
     let mut incarnations = Incarnations::new();
     let mut tasks = JoinSet::new();
+    let hub = Arc::new(Hub::new(&parts.config, |name| std::env::var(name).ok()));
     let mut saved: Option<((u64, u64), Instant)> = None;
     loop {
         while tasks.try_join_next().is_some() {}
@@ -64,7 +66,7 @@ pub(crate) async fn sync(parts: Arc<Followers>, last_registry: Registry) {
             &current
         };
         rebuild(&parts, registry, &mut incarnations, &mut tasks);
-        load_tokenizers(&parts, &mut tasks);
+        load_tokenizers(&parts, &hub, &mut tasks);
         verify_tokenizers(&parts, &mut tasks);
         parts.cluster.memory.save();
         if view.applied() > 0 && saved.is_none_or(|(saved, at)| saved != version && at.elapsed() >= SAVE_INTERVAL) {
@@ -164,8 +166,8 @@ fn facts(pool: &Arc<Pool>, worker: &Worker) -> WorkerFacts {
     }
 }
 
-/// Starts loading the tokenizers of pools that have none yet, on blocking threads.
-fn load_tokenizers(parts: &Followers, tasks: &mut JoinSet<()>) {
+/// Starts loading the tokenizers of pools that have none yet.
+fn load_tokenizers(parts: &Followers, hub: &Arc<Hub>, tasks: &mut JoinSet<()>) {
     let config = &parts.config;
     let fleet = parts.cluster.fleet();
     for pool in fleet.pools.iter().filter(|pool| pool.is_known()).flat_map(variants_of) {
@@ -180,12 +182,9 @@ fn load_tokenizers(parts: &Followers, tasks: &mut JoinSet<()>) {
             continue;
         }
         let (pool_config, cluster) = (pool_config.cloned().unwrap_or_default(), parts.cluster.clone());
+        let loading = tokenizer.load(sources, pool_config, Arc::clone(hub));
         tasks.spawn(async move {
-            let (directory, root, models) = sources;
-            let load = move || tokenizer.load(&directory, root.as_deref(), &models, &pool_config);
-            if tokio::task::spawn_blocking(load).await.is_err() {
-                tracing::error!("loading a tokenizer panicked");
-            }
+            loading.await;
             // It is compared with the engines next.
             cluster.rebuild();
         });

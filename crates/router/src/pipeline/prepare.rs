@@ -27,18 +27,20 @@ use crate::metrics::savings::Account;
 use crate::metrics::{Metrics, Reason};
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::choose::policies;
-use crate::pipeline::prepare::prompts::Prompts;
+use crate::pipeline::prepare::prompts::{Prompts, Reader};
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::split_rules::can_split;
 use crate::pipeline::prepare::stored_responses::StoredResponse;
 use crate::pipeline::queue::claim::{await_engine, claim_of};
 use crate::pipeline::track::journal::Journal;
 use crate::tokenize::pools::Tokenizers;
-use crate::tokenize::too_long;
+use crate::tokenize::{Degraded, too_long};
 
 /// SageMaker's header for prefix-aware routing: an id of 1 to 64 printable ASCII characters.
 static AFFINITY_HEADER: HeaderName = HeaderName::from_static("x-amzn-sagemaker-prefix-aware-id");
 const AFFINITY_BYTES_MAX: usize = 64;
+/// Headers in which agents name their session.
+const SESSION_HEADERS: [&str; 3] = ["x-session-id", "x-claude-code-session-id", "x-dynamo-session-id"];
 /// SageMaker's header with the name of an adapter. On `/invocations`, engines use it as the model's name.
 static ADAPTER_HEADER: HeaderName = HeaderName::from_static("x-amzn-sagemaker-adapter-identifier");
 /// Selects the policy of a request, if the configuration allows it.
@@ -260,6 +262,15 @@ impl Preparer {
                 .push(Box::pin(self.read_prompts(&reading, variant, &mut fields)).await?);
         }
         request.affinity = affinity(&head.headers, &fields)?;
+        if request.affinity.is_empty()
+            && let Some(session) = session(&self.config, &head.headers)
+            && reading
+                .policy
+                .unwrap_or_else(|| policies::pool_policy_name(&self.config, pool))
+                == "session"
+        {
+            request.affinity = session.to_vec();
+        }
         parsed.restrict(&mut request, &target);
         Ok((parsed, request))
     }
@@ -275,13 +286,19 @@ impl Preparer {
             target, parsed, policy, ..
         } = *reading;
         let needs_text = policies::read_text(&self.config, pool, policy);
-        let converted = |chat| prompts::chat_for(&self.tokenizers, pool, parsed.endpoint, reading.body, chat);
-        fields.chat = fields.chat.take().map(converted);
+        let reader = Reader {
+            tokenizers: &self.tokenizers,
+            metrics: &self.metrics,
+            pool,
+            endpoint: parsed.endpoint,
+            body: reading.body,
+        };
         let max = target.max_model_len();
-        let tokenizing = prompts::tokenize(&self.tokenizers, &self.metrics, pool, fields, max, needs_text);
-        let Prompts { tokens, text, count } = tokenizing.await?;
+        let Prompts { tokens, text, count } = reader.tokenize(fields, max, needs_text).await?;
+        let is_doubtful = tokens.degraded == Some(Degraded::Doubtful);
         if let Some(max) = max
             && !fields.truncates
+            && !is_doubtful
             && let Some(longest) = tokens.prompts.iter().map(Vec::len).max()
             && longest >= max as usize
         {
@@ -289,7 +306,7 @@ impl Preparer {
         }
         let token_ids = reading.token_ids.then(|| tokens.prompts.clone());
         let adapter = target.adapter.or_else(|| pool.adapter(fields.adapter.as_deref()?));
-        if !pool.chunk_rules.is_empty() && adapter.is_none() {
+        if !pool.chunk_rules.is_empty() && adapter.is_none() && !is_doubtful {
             self.cluster
                 .store_check()
                 .offer(&pool.name, &parsed.salt, &tokens.prompts);
@@ -438,6 +455,13 @@ pub(crate) fn policy_by_name(name: &str) -> Result<&'static str, ApiError> {
     PolicyConfig::by_name(name)
         .map(|policy| policy.name())
         .map_err(|error| ApiError::invalid("unknown_policy", error.to_string()))
+}
+
+/// The session id in the configured header, or in one of the usual ones.
+fn session<'h>(config: &Config, headers: &'h HeaderMap) -> Option<&'h [u8]> {
+    let names = std::iter::once(config.session_header.as_str()).chain(SESSION_HEADERS);
+    let mut values = names.filter_map(|name| Some(headers.get(name)?.as_bytes()));
+    values.find(|value| !value.is_empty())
 }
 
 fn affinity(headers: &HeaderMap, fields: &Fields<'_>) -> Result<Vec<u8>, ApiError> {

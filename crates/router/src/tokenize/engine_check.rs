@@ -13,6 +13,10 @@ use crate::tokenize::{self, EncodeInput, Kind, PoolTokenizer, Verification, rule
 /// Timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Tokenizer classes and `tokenizer.json` split these in different ways: spaces before digits, combining marks, and text after a
+/// special token.
+const CLASS_SAMPLE: &str = " a  1\n\n2. \u{928}\u{92e}\u{938}\u{94d}\u{924}\u{947} e\u{301}</s>b";
+
 /// Samples of each kind of prompt. Their token ids differ between most chat templates, and between engines that render
 /// the same template in different ways.
 fn samples() -> Vec<(Kind, EncodeInput)> {
@@ -58,7 +62,7 @@ fn samples() -> Vec<(Kind, EncodeInput)> {
         ),
     ];
     let text = EncodeInput::Texts {
-        texts: vec![crate::fleet::properties::SAMPLE_TEXT.to_string()],
+        texts: vec![format!("{}{CLASS_SAMPLE}", crate::fleet::properties::SAMPLE_TEXT)],
         add_special: true,
     };
     let chats = chats.into_iter().map(|(kind, chat)| (kind, EncodeInput::Chat(chat)));
@@ -113,7 +117,7 @@ async fn compare(
     let mut results = [Verification::Unknown; Kind::ALL.len()];
     for (kind, sample) in samples() {
         let own = tokenize::ids(&tokens, &sample, rules_of(&[engine_type]));
-        for question in questions(pool, engine, &sample) {
+        for question in questions(pool, engine, Some(&sample), None) {
             let answer = tokio::time::timeout(TIMEOUT, engine_tokenizer.token_ids(engine, &question))
                 .await
                 .ok()?;

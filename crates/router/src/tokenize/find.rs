@@ -1,46 +1,100 @@
-//! Finds a pool's tokenizer: in the configured directory, the engines' model directory or the local model cache.
+//! Finds a pool's tokenizer: in the configured directory, the engines' model directory, a local model cache or the hub.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use cairn_tokens::{LoadOptions, ModelTokens};
 
+use super::hub::{Hub, Repository, SCHEME};
 use crate::config::PoolConfig;
 
 /// Model root of engines that use the built-in tokenizer.
-pub(super) const EMBEDDED_ROOT: &str = "cairn:embedded";
+const EMBEDDED_ROOT: &str = "cairn:embedded";
 
 /// Largest accepted chat template; the longest in use have tens of KiB.
 const TEMPLATE_BYTES_MAX: u64 = 4 << 20;
 
-/// Finds and loads a tokenizer. Returns a description of its source, and the tokenizer or what to do about its absence.
-pub(super) fn find(
+/// Maximum number of repositories that are tried for one pool.
+const REPOSITORIES_MAX: usize = 3;
+
+/// Where a tokenizer is.
+pub(super) struct Place {
+    /// For operators.
+    pub description: String,
+    /// `None` for the built-in tokenizer.
+    directory: Option<PathBuf>,
+}
+
+impl Place {
+    pub(super) fn embedded() -> Self {
+        Self {
+            description: "built in".into(),
+            directory: None,
+        }
+    }
+
+    fn at(what: &str, directory: &Path) -> Self {
+        Self {
+            description: format!("{what} {}", directory.display()),
+            directory: Some(directory.to_owned()),
+        }
+    }
+}
+
+/// Finds a tokenizer on this host. Otherwise returns the repositories that may have it.
+pub(super) fn locate(
     configured: &str,
     root: Option<&str>,
     models: &[String],
-    options: &LoadOptions,
-) -> (String, Result<ModelTokens, String>) {
-    let load = |dir: &Path| ModelTokens::load(dir, options.clone()).map_err(|e| e.to_string());
+    hub: &Hub,
+) -> Result<Place, Vec<Repository>> {
     if configured == EMBEDDED_ROOT || (configured.is_empty() && root == Some(EMBEDDED_ROOT)) {
-        let embedded = ModelTokens::embedded_with(options.clone());
-        return ("built in".into(), embedded.map_err(|e| e.to_string()));
+        return Ok(Place::embedded());
     }
-    if !configured.is_empty() {
-        return (
-            format!("configured directory {configured}"),
-            load(Path::new(configured)),
-        );
+    let mut repositories = Vec::new();
+    if let Some(name) = configured.strip_prefix(SCHEME) {
+        repositories.extend(Repository::parse(name));
+    } else if !configured.is_empty() {
+        return Ok(Place::at("configured directory", Path::new(configured)));
+    } else if let Some(dir) = root.map(Path::new).filter(|dir| dir.join("tokenizer.json").is_file()) {
+        return Ok(Place::at("the engine's directory", dir));
+    } else {
+        repositories.extend(root.and_then(Repository::of_snapshot));
+        let names = root.into_iter().chain(models.iter().map(String::as_str));
+        repositories.extend(names.filter_map(Repository::parse));
+        repositories.dedup();
     }
-    if let Some(dir) = root.map(Path::new).filter(|dir| dir.join("tokenizer.json").is_file()) {
-        return (format!("the engine's directory {}", dir.display()), load(dir));
+    if let Some(dir) = repositories.iter().find_map(|repository| hub.cached(repository)) {
+        return Ok(Place::at("local model cache", &dir));
     }
-    for name in root.into_iter().chain(models.iter().map(String::as_str)) {
-        if let Some(dir) = cached_snapshot(name) {
-            return (format!("local model cache {}", dir.display()), load(&dir));
+    // A name without an owner is rarely one of the hub.
+    repositories.retain(|repository| repository.has_owner() || !configured.is_empty());
+    repositories.truncate(REPOSITORIES_MAX);
+    Err(repositories)
+}
+
+/// Downloads the tokenizer of the first repository that has one. An error says what to do about its absence.
+pub(super) async fn download(repositories: &[Repository], hub: &Hub) -> Result<Place, String> {
+    let mut problem = String::new();
+    for repository in repositories {
+        match hub.download(repository).await {
+            Ok(dir) => return Ok(Place::at("downloaded to", &dir)),
+            Err(reason) if problem.is_empty() => problem = format!(" ({repository}: {reason})"),
+            Err(_) => {}
         }
     }
-    let reason = "no tokenizer was found for this pool; set `tokenizer` under [[pool]] to its directory".to_string();
-    (String::new(), Err(reason))
+    Err(format!(
+        "no tokenizer was found for this pool{problem}; set `tokenizer` under [[pool]] to its directory"
+    ))
+}
+
+/// Loads a tokenizer.
+pub(super) fn load(place: &Place, options: LoadOptions) -> Result<ModelTokens, String> {
+    let loaded = match &place.directory {
+        Some(dir) => ModelTokens::load(dir, options),
+        None => ModelTokens::embedded_with(options),
+    };
+    loaded.map_err(|error| error.to_string())
 }
 
 /// Load options that match the options of the pool's engines. An error names the configuration field at fault.
@@ -71,21 +125,6 @@ fn read_template(path: &str) -> Result<String, String> {
         ));
     }
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
-}
-
-/// The snapshot of `org/name` in Hugging Face's local cache.
-fn cached_snapshot(name: &str) -> Option<PathBuf> {
-    if name.split('/').count() > 2 || name.contains("..") || name.starts_with('/') {
-        return None;
-    }
-    let hub = std::env::var_os("HF_HUB_CACHE")
-        .map(PathBuf::from)
-        .or_else(|| std::env::var_os("HF_HOME").map(|home| PathBuf::from(home).join("hub")))
-        .or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache/huggingface/hub")))?;
-    let repository = hub.join(format!("models--{}", name.replace('/', "--")));
-    let revision = std::fs::read_to_string(repository.join("refs/main")).ok()?;
-    let dir = repository.join("snapshots").join(revision.trim());
-    dir.join("tokenizer.json").is_file().then_some(dir)
 }
 
 #[cfg(test)]

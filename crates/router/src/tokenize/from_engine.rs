@@ -1,9 +1,11 @@
 //! Token ids from an engine: they replace a missing tokenizer and verify a loaded one.
 
+mod pace;
 mod requests;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use cairn_index::EngineType;
@@ -18,9 +20,10 @@ use crate::metrics::{Metrics, Reason};
 use crate::pipeline::send::engine_request::EngineRequest;
 use crate::proxy::forward;
 use crate::proxy::upstream::Upstream;
-use crate::tokenize::{EncodeInput, Tokens};
-pub(crate) use requests::questions;
-use requests::{Question, RENDER_PATH};
+use crate::tokenize::{Budget, EncodeInput};
+use pace::Pace;
+pub(crate) use requests::{Original, questions};
+use requests::{Question, TOKENIZE_PATH};
 
 /// Largest accepted response: a million ids.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
@@ -28,8 +31,12 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 const CACHED_INPUTS_MAX: usize = 4_096;
 /// Maximum number of cached ids of all inputs together.
 const CACHED_IDS_MAX: usize = 8 << 20;
-/// Time without further requests after one has failed.
-const FAILURE_PAUSE: Duration = Duration::from_secs(30);
+/// Maximum number of engines whose endpoints and speed are remembered.
+const ENGINES_MAX: usize = 16_384;
+/// Time after which an endpoint that an engine lacked is tried again: it may have restarted with other flags.
+const MISSING_FOR: Duration = Duration::from_secs(300);
+/// Number of healthy workers that are considered for one query.
+const TRIED_MAX: usize = 32;
 /// Start of each chat in the Harmony format: `<|start|>system<|message|>`.
 const HARMONY_START: [u32; 3] = [200_006, 17_360, 200_008];
 
@@ -38,6 +45,10 @@ pub(crate) struct EngineTokenizer {
     upstream: Upstream,
     metrics: Metrics,
     cache: Mutex<Cache>,
+    /// By URL.
+    engines: Mutex<HashMap<String, Known>>,
+    /// Counts queries, so that engines take turns.
+    turn: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -45,10 +56,20 @@ struct Cache {
     by_input: HashMap<u128, Arc<Vec<Vec<u32>>>>,
     /// Number of ids in `by_input`.
     ids: usize,
-    /// Engines without vLLM's endpoint for rendered chats.
-    no_render: HashSet<String>,
-    /// Engines of these pools aren't queried before the given time.
-    paused_until: HashMap<String, Instant>,
+}
+
+/// What queries have shown of one engine.
+#[derive(Default)]
+struct Known {
+    /// The paths that it lacks, and when that was noticed.
+    missing: HashMap<&'static str, Instant>,
+    pace: Pace,
+}
+
+impl Known {
+    fn may_have(&self, path: &str) -> bool {
+        self.missing.get(path).is_none_or(|at| at.elapsed() > MISSING_FOR)
+    }
 }
 
 #[derive(Deserialize)]
@@ -74,59 +95,83 @@ impl EngineTokenizer {
             upstream,
             metrics,
             cache: Mutex::default(),
+            engines: Mutex::default(),
+            turn: AtomicUsize::new(0),
         }
     }
 
-    /// Token ids of a request from the cache or from an engine of the pool. `None` if no engine returns them within
-    /// `timeout`.
-    pub(crate) async fn encode(&self, pool: &Pool, input: &EncodeInput, timeout: Duration) -> Option<Tokens> {
-        if self.is_paused(&pool.name) {
+    /// Token ids of each prompt of a request, from the cache or from an engine of the pool. `None` if the engine doesn't return
+    /// them in time. `original` is preferred to the `input` that was converted from it.
+    pub(crate) async fn encode(
+        &self,
+        pool: &Pool,
+        input: Option<&EncodeInput>,
+        original: Option<&Original>,
+        budget: Budget,
+    ) -> Option<Vec<Vec<u32>>> {
+        // Engines of different types may return different ids, so none of them speaks for the pool. The ids of an image don't say
+        // which one it is, and the engine would load it twice.
+        if pool.engine_types.len() > 1 || input.is_some_and(EncodeInput::has_items) {
             return None;
         }
-        let engine = any_healthy(pool, None)?;
-        let questions = questions(pool, engine, input);
+        let engine = self.next_engine(pool, input, original)?;
+        let original = original.filter(|original| self.with_known(engine, |known| known.may_have(original.path())));
+        let questions = questions(pool, engine, input, original);
         let key = cache_key(pool.variant, &questions);
         if let Some(found) = self.cache.lock().by_input.get(&key) {
-            return Some(Tokens {
-                prompts: found.as_ref().clone(),
-                ..Tokens::default()
-            });
-        }
-        if !questions.iter().all(|question| self.can_ask(engine, question)) {
-            return None;
+            return Some(found.as_ref().clone());
         }
         let query = async {
             let mut prompts = Vec::new();
             for question in &questions {
                 prompts.push(self.token_ids(engine, question).await?);
             }
-            Ok(prompts)
+            Ok::<_, TokenizeError>(prompts)
         };
-        let prompts = match tokio::time::timeout(timeout, query).await {
-            Ok(Ok(prompts)) => prompts,
-            // The engine still knows the ids of other prompts.
-            Ok(Err(TokenizeError::Rejected)) => return None,
-            Ok(Err(TokenizeError::Unsupported | TokenizeError::Failed)) | Err(_) => {
-                let until = Instant::now() + FAILURE_PAUSE;
-                self.cache.lock().paused_until.insert(pool.name.clone(), until);
-                return None;
-            }
+        let bodies = questions.iter().filter_map(|question| question.first());
+        let usual = pace::usual(budget, bodies.map(|(_, body)| body.len()).sum());
+        let (started, limit) = (Instant::now(), self.with_known(engine, |known| known.pace.limit(usual)));
+        let Ok(answer) = tokio::time::timeout(limit, query).await else {
+            self.with_known(engine, |known| known.pace.timed_out(Instant::now()));
+            return None;
         };
+        let prompts = answer.ok()?;
+        self.with_known(engine, |known| known.pace.answered(usual, started.elapsed()));
         self.store(key, &prompts);
-        Some(Tokens {
-            prompts,
-            ..Tokens::default()
+        Some(prompts)
+    }
+
+    /// The next healthy engine in turn that may have an endpoint for the request.
+    fn next_engine<'p>(
+        &self,
+        pool: &'p Pool,
+        input: Option<&EncodeInput>,
+        original: Option<&Original>,
+    ) -> Option<&'p Engine> {
+        let start = self
+            .turn
+            .fetch_add(1, Ordering::Relaxed)
+            .checked_rem(pool.workers.len())?;
+        let (before, after) = pool.workers.split_at(start);
+        let (known, now) = (self.engines.lock(), Instant::now());
+        // If some engines in a row can't answer, the others are unlikely to.
+        let engines = after.iter().chain(before).map(|worker| &*worker.engine);
+        let mut healthy = engines
+            .filter(|engine| engine.health() == Health::Healthy)
+            .take(TRIED_MAX);
+        healthy.find(|engine| {
+            let known = known.get(&engine.url);
+            let mut paths = requests::paths(engine.engine_type(), input, original);
+            paths.any(|path| known.is_none_or(|known| known.may_have(path) && !known.pace.is_resting(now)))
         })
     }
 
-    fn is_paused(&self, pool: &str) -> bool {
-        let paused_until = self.cache.lock().paused_until.get(pool).copied();
-        paused_until.is_some_and(|until| Instant::now() < until)
-    }
-
-    /// Whether the engine may have an endpoint that answers this question.
-    fn can_ask(&self, engine: &Engine, question: &Question) -> bool {
-        question.tokenize.is_some() || (question.render.is_some() && !self.cache.lock().no_render.contains(&engine.url))
+    fn with_known<T>(&self, engine: &Engine, read: impl FnOnce(&mut Known) -> T) -> T {
+        let mut engines = self.engines.lock();
+        if engines.len() >= ENGINES_MAX {
+            engines.clear();
+        }
+        read(engines.entry(engine.url.clone()).or_default())
     }
 
     fn store(&self, key: u128, prompts: &[Vec<u32>]) {
@@ -143,28 +188,25 @@ impl EngineTokenizer {
         cache.by_input.insert(key, Arc::new(prompts.to_vec()));
     }
 
-    /// The token ids of one prompt. vLLM renders a chat if it can; otherwise, this uses `/tokenize`.
+    /// The token ids of one prompt, from the first endpoint that returns them.
     pub(crate) async fn token_ids(&self, engine: &Engine, question: &Question) -> Result<Vec<u32>, TokenizeError> {
         let mut failure = TokenizeError::Unsupported;
-        if let Some(body) = &question.render
-            && !self.cache.lock().no_render.contains(&engine.url)
-        {
-            match self.query(engine, RENDER_PATH, body).await {
+        for (path, body) in question {
+            if !self.with_known(engine, |known| known.may_have(path)) {
+                continue;
+            }
+            match self.query(engine, path, body).await {
+                // vLLM answers here with the chat template, which it doesn't use for chats in the Harmony format.
+                Ok(ids) if *path == TOKENIZE_PATH && question.len() > 1 && ids.starts_with(&HARMONY_START) => {
+                    return Err(TokenizeError::Unsupported);
+                }
                 // The engine may reject only options of the generation, such as tool calls without a parser.
                 Err(TokenizeError::Rejected) => failure = TokenizeError::Rejected,
-                Err(TokenizeError::Unsupported) => {
-                    self.cache.lock().no_render.insert(engine.url.clone());
-                }
-                answered => return answered,
+                Err(TokenizeError::Unsupported) => {}
+                answered @ (Ok(_) | Err(TokenizeError::Failed)) => return answered,
             }
         }
-        let body = question.tokenize.as_ref().ok_or(failure)?;
-        let ids = self.query(engine, "/tokenize", body).await?;
-        // vLLM answers here with the chat template, which it doesn't use for chats in the Harmony format.
-        if question.render.is_some() && ids.starts_with(&HARMONY_START) {
-            return Err(TokenizeError::Unsupported);
-        }
-        Ok(ids)
+        Err(failure)
     }
 
     async fn query(&self, engine: &Engine, path: &'static str, body: &str) -> Result<Vec<u32>, TokenizeError> {
@@ -175,7 +217,12 @@ impl EngineTokenizer {
         match response.head.status {
             StatusCode::OK => {}
             StatusCode::BAD_REQUEST => return Err(TokenizeError::Rejected),
-            StatusCode::INTERNAL_SERVER_ERROR | StatusCode::NOT_IMPLEMENTED => return Err(TokenizeError::Unsupported),
+            StatusCode::UNAUTHORIZED
+            | StatusCode::FORBIDDEN
+            | StatusCode::NOT_FOUND
+            | StatusCode::METHOD_NOT_ALLOWED
+            | StatusCode::NOT_IMPLEMENTED => return Err(self.lacks(engine, path)),
+            StatusCode::INTERNAL_SERVER_ERROR => return Err(TokenizeError::Unsupported),
             status if status.is_client_error() => return Err(TokenizeError::Unsupported),
             _ => return Err(TokenizeError::Failed),
         }
@@ -185,8 +232,13 @@ impl EngineTokenizer {
             .await
             .map_err(|_| TokenizeError::Failed)?;
         bytes.extend_from_slice(&rest.to_bytes());
-        let response: TokenizeResponse = serde_json::from_slice(&bytes).map_err(|_| TokenizeError::Unsupported)?;
+        let response: TokenizeResponse = serde_json::from_slice(&bytes).map_err(|_| self.lacks(engine, path))?;
         Ok(response.tokens)
+    }
+
+    fn lacks(&self, engine: &Engine, path: &'static str) -> TokenizeError {
+        self.with_known(engine, |known| known.missing.insert(path, Instant::now()));
+        TokenizeError::Unsupported
     }
 }
 
@@ -202,11 +254,9 @@ fn cache_key(variant: u64, questions: &[Question]) -> u128 {
     use sha2::{Digest, Sha256};
     let mut hash = Sha256::new();
     hash.update(variant.to_le_bytes());
-    for body in questions
-        .iter()
-        .flat_map(|question| [&question.render, &question.tokenize])
-    {
-        hash.update(body.as_deref().unwrap_or_default().as_bytes());
+    for (path, body) in questions.iter().filter_map(|question| question.first()) {
+        hash.update(path.as_bytes());
+        hash.update(body.as_bytes());
         hash.update([0]);
     }
     let bytes: [u8; 32] = hash.finalize().into();

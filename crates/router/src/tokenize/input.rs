@@ -4,9 +4,9 @@ use cairn_tokens::ModelTokens;
 use serde_json::Value;
 
 use super::kinds::{Kind, Kinds};
-use crate::body::Turns;
+use crate::body::{Turns, has_item};
 
-/// Maximum number of bytes of a prompt's text that routing by text uses.
+/// Maximum number of bytes of a prompt's text that policies read.
 const TEXT_BYTES_MAX: usize = 64 * 1024;
 
 /// The input of the tokenizer.
@@ -35,8 +35,16 @@ impl EncodeInput {
         }
     }
 
+    /// Whether it has media, or parts of an unknown type.
+    pub(crate) fn has_items(&self) -> bool {
+        match self {
+            Self::Texts { .. } | Self::PlainChat(_) => false,
+            Self::Chat(chat) => chat["messages"].as_array().into_iter().flatten().any(has_item),
+        }
+    }
+
     /// Length of all texts in bytes.
-    pub(super) fn byte_len(&self) -> usize {
+    pub(crate) fn byte_len(&self) -> usize {
         match self {
             Self::Texts { texts, .. } => texts.iter().map(String::len).sum(),
             Self::PlainChat(turns) => turns.byte_len(),
@@ -110,8 +118,8 @@ fn push_text(out: &mut String, text: &str) {
     out.push_str(start(text, TEXT_BYTES_MAX.saturating_sub(out.len())));
 }
 
-/// The part of a text that routing by text uses.
-pub(super) fn start_of(text: &str) -> &str {
+/// The part of a text that policies read.
+pub(crate) fn start_of(text: &str) -> &str {
     start(text, TEXT_BYTES_MAX)
 }
 

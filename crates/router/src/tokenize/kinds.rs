@@ -19,17 +19,23 @@ pub(crate) enum Kind {
     Documents = 4,
     /// A chat with `reasoning_effort` or other arguments for the template.
     Reasoning = 5,
+    /// Any body of `/v1/messages`. Only compared with responses.
+    Messages = 6,
+    /// Any body of `/v1/responses`. Only compared with responses.
+    Responses = 7,
 }
 
 impl Kind {
     /// All kinds.
-    pub(crate) const ALL: [Self; 6] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Text,
         Self::Chat,
         Self::Tools,
         Self::ToolChoice,
         Self::Documents,
         Self::Reasoning,
+        Self::Messages,
+        Self::Responses,
     ];
 
     /// Name for operators.
@@ -41,6 +47,8 @@ impl Kind {
             Self::ToolChoice => "tool_choice",
             Self::Documents => "documents",
             Self::Reasoning => "reasoning options",
+            Self::Messages => "/v1/messages",
+            Self::Responses => "/v1/responses",
         }
     }
 }
@@ -96,7 +104,7 @@ pub(super) fn variants<'a>(request: ChatRequest<'a>, rules: &[ChatRules], doubtf
     let mut out = vec![request];
     for kind in doubtful.iter() {
         out.push(match kind {
-            Kind::Text | Kind::Chat => continue,
+            Kind::Text | Kind::Chat | Kind::Messages | Kind::Responses => continue,
             Kind::Tools | Kind::ToolChoice => ChatRequest {
                 tools: None,
                 tool_choice: None,

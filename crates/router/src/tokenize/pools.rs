@@ -8,15 +8,16 @@ use dashmap::DashMap;
 
 use crate::error::ApiError;
 use crate::fleet::pool::Pool;
+use crate::tokenize::audit::{Audit, Check, Source};
 use crate::tokenize::engine_check;
-use crate::tokenize::from_engine::EngineTokenizer;
-use crate::tokenize::{Budget, Degraded, EncodeInput, PoolTokenizer, Tokens, unknown};
+use crate::tokenize::from_engine::{EngineTokenizer, Original};
+use crate::tokenize::{Budget, Degraded, EncodeInput, Kind, PoolTokenizer, Tokens};
 
 /// One tokenizer for each variant of each pool, and the engines' own where that is missing or wrong.
 pub(crate) struct Tokenizers {
     /// By [`Pool::variant`], with the name of the pool.
     by_pool: DashMap<u64, (String, Arc<PoolTokenizer>)>,
-    engine: EngineTokenizer,
+    engine: Arc<EngineTokenizer>,
     budget: Budget,
 }
 
@@ -25,7 +26,7 @@ impl Tokenizers {
     pub(crate) fn new(budget: Budget, engine: EngineTokenizer) -> Self {
         Self {
             by_pool: DashMap::new(),
-            engine,
+            engine: Arc::new(engine),
             budget,
         }
     }
@@ -59,36 +60,82 @@ impl Tokenizers {
             .collect()
     }
 
-    /// Encodes a request's prompts. Rejects a prompt that must be longer than `tokens_max`.
+    /// Encodes a request's prompts. `original` is the body that `input` was converted from, if any. Rejects a prompt that must be
+    /// longer than `tokens_max`.
     pub(crate) async fn encode(
         &self,
-        pool: &Pool,
+        pool: &Arc<Pool>,
         input: &Arc<EncodeInput>,
+        original: Option<&Original>,
         tokens_max: Option<u32>,
     ) -> Result<Tokens, ApiError> {
         let tokenizer = self.of(pool);
-        let plan = tokenizer.plan(input, &pool.engine_types);
-        // Engines of different types may return different ids, so none of them speaks for the pool.
-        if plan.is_none_or(|plan| !plan.doubtful.is_empty()) && pool.engine_types.len() <= 1 {
-            let time_limit = tokenizer.time_limit(input, self.budget);
-            // Boxed, because few requests need it and every request's future would have to hold it.
-            if let Some(tokens) = Box::pin(self.engine.encode(pool, input, time_limit)).await {
-                return Ok(tokens);
-            }
+        let (audit, plan) = (&tokenizer.audit, tokenizer.plan(input, &pool.engine_types));
+        let kind = original.map_or_else(|| input.kinds().iter().last().unwrap_or(Kind::Text), |body| body.kind);
+        // Boxed, because few requests need it and every request's future would have to hold it.
+        let ask = || Box::pin(self.engine.encode(pool, Some(input), original, self.budget));
+        if plan.is_none_or(|plan| !plan.doubtful.is_empty())
+            && let Some(prompts) = ask().await
+        {
+            return Ok(checked(audit, Source::Engine, kind, prompts));
         }
         let tokens = tokenizer.encode(input, plan, self.budget, tokens_max).await?;
         let known = tokens.prompts.first().map_or(0, Vec::len);
-        if tokens.degraded == Some(Degraded::Mismatch) && known < pool.block_size.tokens() as usize {
-            // Not even one block is certain, but the history of texts still finds similar prompts.
-            return Ok(unknown(input, Degraded::Mismatch));
+        match tokens.degraded {
+            None => {}
+            // Not even one block is certain.
+            Some(Degraded::Mismatch) if known < pool.block_size.tokens() as usize => {
+                return Ok(Tokens::unknown(Degraded::Mismatch));
+            }
+            // The engine's template may do what the router's can't.
+            Some(Degraded::Failed) if plan.is_some_and(|plan| plan.doubtful.is_empty()) => {
+                let asked = ask().await;
+                return Ok(asked.map_or(tokens, |prompts| checked(audit, Source::Engine, kind, prompts)));
+            }
+            Some(_) => return Ok(tokens),
         }
-        Ok(tokens)
+        if audit.doubts(Source::Router, kind) {
+            if let Some(prompts) = ask().await {
+                audit.record(Source::Router, kind, prompts == tokens.prompts);
+                return Ok(checked(audit, Source::Engine, kind, prompts));
+            }
+        } else if audit.spot_check_is_due(kind) {
+            let (engine, pool, input, budget) = (self.engine.clone(), pool.clone(), input.clone(), self.budget);
+            let (audit, original, own) = (audit.clone(), original.cloned(), tokens.prompts.clone());
+            tokio::spawn(async move {
+                if let Some(prompts) = engine.encode(&pool, Some(&input), original.as_ref(), budget).await {
+                    audit.record(Source::Router, kind, prompts == own);
+                }
+            });
+        }
+        Ok(checked(audit, Source::Router, kind, tokens.prompts))
+    }
+
+    /// The tokens of a body that the router can't convert to a chat, if an engine returns them.
+    pub(crate) async fn render(&self, pool: &Pool, original: &Original) -> Option<Tokens> {
+        let prompts = self.engine.encode(pool, None, Some(original), self.budget).await?;
+        Some(checked(&self.of(pool).audit, Source::Engine, original.kind, prompts))
     }
 
     /// Compares the pool's tokenizer with one of its engines of each type. Returns whether it has to be loaded again.
     pub(crate) async fn verify(&self, pool: &Pool) -> bool {
         let tokenizer = self.of(pool);
         engine_check::verify(&self.engine, pool, &tokenizer).await;
-        tokenizer.drop_wrong_inheritance(&pool.engine_types)
+        tokenizer.drop_if_replaceable(&pool.engine_types)
+    }
+}
+
+/// The result for whole prompts, with what their response is compared with.
+fn checked(audit: &Arc<Audit>, source: Source, kind: Kind, prompts: Vec<Vec<u32>>) -> Tokens {
+    Tokens {
+        degraded: audit.doubts(source, kind).then_some(Degraded::Doubtful),
+        check: (prompts.len() == 1).then(|| Check {
+            audit: Arc::clone(audit),
+            kind,
+            source,
+            length: prompts[0].len(),
+        }),
+        prompts,
+        ..Tokens::default()
     }
 }

@@ -6,7 +6,7 @@ use cairn_tokens::{ChatRequest, ChatRules, ModelTokens, Prompt, PromptEnd};
 
 use super::input::EncodeInput;
 use super::kinds::{Kinds, variants};
-use super::tokens::{BYTES_PER_TOKEN, Degraded, Tokens};
+use super::tokens::{Degraded, Tokens};
 
 /// Largest time budget of one request, however long its text is.
 pub(super) const BUDGET_MAX: Duration = Duration::from_secs(2);
@@ -41,11 +41,7 @@ pub(super) fn run(
     plan: Plan,
     deadline: Instant,
 ) -> Result<Tokens, EncodeFailed> {
-    let mut encoded_bytes = 0;
-    let mut may_continue = |bytes: usize| {
-        encoded_bytes = bytes;
-        Instant::now() < deadline
-    };
+    let mut may_continue = |_| Instant::now() < deadline;
     let mut prompts = Vec::new();
     match input {
         EncodeInput::Texts { texts, add_special } => {
@@ -71,7 +67,7 @@ pub(super) fn run(
             });
         }
     }
-    let mut found = Tokens {
+    Ok(Tokens {
         degraded: match prompts.last().map_or(PromptEnd::Whole, |prompt| prompt.end) {
             PromptEnd::Whole => None,
             PromptEnd::Media => Some(Degraded::Media),
@@ -80,16 +76,7 @@ pub(super) fn run(
         },
         prompts: prompts.into_iter().map(|prompt| prompt.ids).collect(),
         ..Tokens::default()
-    };
-    if found.degraded == Some(Degraded::Mismatch) {
-        let all = input.byte_len() / BYTES_PER_TOKEN;
-        let known = found.prompts.first().map_or(0, Vec::len);
-        found.estimated_rest = u32::try_from(all.saturating_sub(known)).unwrap_or(u32::MAX);
-    } else if found.degraded.is_some() {
-        let rest = input.byte_len().saturating_sub(encoded_bytes);
-        found.estimated_rest = u32::try_from(rest / BYTES_PER_TOKEN).unwrap_or(u32::MAX);
-    }
-    Ok(found)
+    })
 }
 
 /// The ids that all prompts start with.

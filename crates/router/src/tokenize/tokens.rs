@@ -1,6 +1,7 @@
 //! The tokens of a request's prompts, as far as they are known.
 
-use super::input::{EncodeInput, start_of};
+use super::audit::Check;
+use crate::body::{BYTES_PER_TOKEN, Content};
 
 /// Why a prompt's tokens are missing or incomplete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -13,6 +14,8 @@ pub(crate) enum Degraded {
     Failed,
     /// The router's token ids differ from those of the engines. The tokens before the difference are known, if any.
     Mismatch,
+    /// Responses to prompts of this kind have shown other ids. There are ids for the whole prompt, but they may be wrong.
+    Doubtful,
     /// The prompt contains an image, audio or video without a stable identity. Only the tokens before it are known.
     Media,
     /// The engine makes the prompt from something that the router can't render, such as an earlier response.
@@ -26,7 +29,7 @@ impl Degraded {
             Self::Budget => "budget",
             Self::NoTokenizer => "no_tokenizer",
             Self::Failed => "template",
-            Self::Mismatch => "mismatch",
+            Self::Mismatch | Self::Doubtful => "mismatch",
             Self::Media => "media",
             Self::Unsupported => "unsupported",
         }
@@ -34,48 +37,51 @@ impl Degraded {
 }
 
 /// The tokens of a request's prompts, as far as they are known.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Tokens {
     /// Token ids of each prompt, or of its first part.
     pub prompts: Vec<Vec<u32>>,
     /// Why they are missing or incomplete.
     pub degraded: Option<Degraded>,
-    /// The start of the prompt's text; only set if there are no tokens.
-    pub text: String,
+    /// Hashes of the content after the token ids, one for each block.
+    pub content: Vec<u64>,
     /// Estimated length of the part without token ids, in tokens.
     pub estimated_rest: u32,
+    /// Compares the ids with the engine's response.
+    pub check: Option<Check>,
 }
 
 impl Tokens {
+    /// The result for a prompt without tokens.
+    pub(crate) fn unknown(reason: Degraded) -> Self {
+        Self {
+            degraded: Some(reason),
+            ..Self::default()
+        }
+    }
+
     /// Length of all prompts in tokens, including the estimated part.
     pub(crate) fn total(&self) -> u32 {
-        let known: usize = self.prompts.iter().map(Vec::len).sum();
-        u32::try_from(known)
+        u32::try_from(self.known())
             .unwrap_or(u32::MAX)
             .saturating_add(self.estimated_rest)
     }
 
-    /// The result for a prompt of which only some text is known.
-    pub(crate) fn of_text(text: &str, reason: Degraded) -> Self {
-        Self {
-            prompts: Vec::new(),
-            degraded: Some(reason),
-            text: start_of(text).to_owned(),
-            estimated_rest: u32::try_from(text.len() / BYTES_PER_TOKEN).unwrap_or(u32::MAX),
+    /// Continues the ids with the content. `known_bytes` is the length of the content that they are for, if that is known.
+    pub(crate) fn continue_with(&mut self, content: &Content, known_bytes: Option<usize>, block_tokens: u32) {
+        let known_bytes = match (known_bytes, content.first_item) {
+            (Some(bytes), _) => bytes,
+            (None, Some(item)) if self.degraded == Some(Degraded::Media) && !self.prompts.is_empty() => item,
+            (None, _) => self.known() * BYTES_PER_TOKEN,
+        };
+        let skipped = known_bytes.min(content.first_item.unwrap_or(usize::MAX));
+        self.estimated_rest = content.tokens_after(skipped);
+        if self.prompts.len() <= 1 {
+            self.content = content.hashes(skipped, block_tokens);
         }
     }
-}
 
-/// Mean length of a token in English text and code, in bytes; used for estimates.
-pub(super) const BYTES_PER_TOKEN: usize = 4;
-
-/// The result for an input without tokens.
-pub(crate) fn unknown(input: &EncodeInput, reason: Degraded) -> Tokens {
-    let estimated = input.byte_len() / BYTES_PER_TOKEN;
-    Tokens {
-        prompts: Vec::new(),
-        degraded: Some(reason),
-        text: input.text(),
-        estimated_rest: u32::try_from(estimated).unwrap_or(u32::MAX),
+    fn known(&self) -> usize {
+        self.prompts.iter().map(Vec::len).sum()
     }
 }

@@ -99,7 +99,8 @@ impl State {
     }
 
     fn usage(&self) -> Value {
-        json!({"prompt_tokens": 100, "completion_tokens": 3, "prompt_tokens_details": {"cached_tokens": self.cached_tokens}})
+        // The prompt isn't tokenized. Routers would take any other length for a sign of wrong token ids.
+        json!({"prompt_tokens": 0, "completion_tokens": 3, "prompt_tokens_details": {"cached_tokens": self.cached_tokens}})
     }
 }
 

@@ -57,7 +57,7 @@ impl State {
             "/tokenize" if self.tokenize.is_some() => reply(200, json!({"tokens": self.tokenize})),
             "/kv_event_sources" | "/server_info" | "/get_server_info" | "/tokenize" => not_found,
             // As in vLLM without `--enable-scale-out`.
-            "/v1/chat/completions/render" => reply(403, "{}"),
+            _ if path.ends_with("/render") => reply(403, "{}"),
             _ => return None,
         })
     }

@@ -30,7 +30,7 @@ impl Misses {
                 continue;
             };
             let request = request.at(worker.id);
-            let first = request.keys.first().copied();
+            let first = request.block_keys().first().copied();
             if matched.replace(first) != Some(first) {
                 residency.match_prefix(first.as_slice(), &mut depths);
             }

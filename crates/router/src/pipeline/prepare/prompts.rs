@@ -5,14 +5,20 @@ use std::time::Instant;
 
 use cairn_index::EngineType;
 use cairn_tokens::{ChatRules, ModelTokens};
+use serde_json::{Map, Value};
 use tracing::Instrument;
 
-use crate::body::{Chat, Endpoint, Fields, PromptInput, ScannedBody, has_later_system, merge_system, sglang};
+use crate::body::{Chat, Content, Endpoint, Fields, PromptInput, ScannedBody, sglang};
+use crate::body::{earlier_turn, has_later_system, merge_system, parse_object};
 use crate::error::ApiError;
 use crate::fleet::pool::Pool;
 use crate::metrics::Metrics;
+use crate::tokenize::from_engine::Original;
 use crate::tokenize::pools::Tokenizers;
-use crate::tokenize::{Degraded, EncodeInput, Tokens};
+use crate::tokenize::{Degraded, EncodeInput, Tokens, start_of};
+
+/// Number of tokens at the end of an earlier turn's prompt that later prompts may lack: the start of the answer.
+const ANSWER_START_TOKENS: usize = 8;
 
 /// The prompts of a request.
 #[derive(Default)]
@@ -24,83 +30,136 @@ pub(super) struct Prompts {
     pub count: usize,
 }
 
-impl Prompts {
-    fn new(tokens: Tokens, count: usize) -> Self {
-        Self {
-            tokens,
-            text: None,
-            count,
-        }
-    }
+/// Reads the prompts of one request for the engines of one pool.
+pub(super) struct Reader<'a> {
+    pub tokenizers: &'a Tokenizers,
+    pub metrics: &'a Metrics,
+    pub pool: &'a Arc<Pool>,
+    pub endpoint: Endpoint,
+    pub body: &'a ScannedBody,
 }
 
-/// Tokenizes the prompts. Also returns their text if `needs_text` is set. Token ids from the client are used unchanged,
-/// and the input of embeddings isn't read.
-pub(super) async fn tokenize(
-    tokenizers: &Tokenizers,
-    metrics: &Metrics,
-    pool: &Pool,
-    fields: &mut Fields<'_>,
-    max_model_len: Option<u32>,
-    needs_text: bool,
-) -> Result<Prompts, ApiError> {
-    let span = tracing::info_span!(
-        "tokenize",
-        tokens = tracing::field::Empty,
-        degraded = tracing::field::Empty
-    );
-    let started = Instant::now();
-    let input = match (fields.chat.take(), fields.prompt) {
-        (Some(Chat::Plain(turns)), _) => EncodeInput::PlainChat(turns),
-        (Some(Chat::Full(chat)), _) => EncodeInput::Chat(chat),
-        (Some(Chat::Unknown(text)), _) => return Ok(Prompts::new(Tokens::of_text(&text, Degraded::Unsupported), 1)),
-        (None, Some(prompt)) => match PromptInput::parse(prompt)? {
-            PromptInput::Texts(texts) => EncodeInput::Texts {
-                texts,
-                add_special: fields.add_special_tokens.unwrap_or(true),
-            },
-            PromptInput::Tokens(prompts) => {
-                let count = prompts.len();
-                let truncate = fields.truncate;
-                let prompts = prompts.into_iter().map(|ids| truncated(ids, truncate)).collect();
-                let tokens = Tokens {
-                    prompts,
-                    ..Tokens::default()
-                };
-                return Ok(Prompts::new(tokens, count));
+impl Reader<'_> {
+    /// Tokenizes the prompts. Also returns their text if `needs_text` is set. Token ids from the client are used unchanged,
+    /// and the input of embeddings isn't read.
+    pub(super) async fn tokenize(
+        &self,
+        fields: &mut Fields<'_>,
+        max_model_len: Option<u32>,
+        needs_text: bool,
+    ) -> Result<Prompts, ApiError> {
+        let span = tracing::info_span!(
+            "tokenize",
+            tokens = tracing::field::Empty,
+            degraded = tracing::field::Empty
+        );
+        let started = Instant::now();
+        let chat = fields
+            .chat
+            .take()
+            .map(|chat| self.convert(chat, || parse_object(self.body.bytes())));
+        let (mut text, mut count) = (None, 1);
+        let input = match (chat, fields.prompt) {
+            (Some(Chat::Plain(turns)), _) => Some(EncodeInput::PlainChat(turns)),
+            (Some(Chat::Full(chat)), _) => Some(EncodeInput::Chat(chat)),
+            (Some(Chat::Unknown(conversation)), _) => {
+                text = needs_text.then(|| start_of(&conversation).to_owned());
+                None
             }
-        },
-        (None, None) => return Ok(Prompts::default()),
-    };
-    let count = match &input {
-        EncodeInput::Texts { texts, .. } => texts.len(),
-        EncodeInput::PlainChat(_) | EncodeInput::Chat(_) => 1,
-    };
-    let input = Arc::new(input);
-    let text = needs_text.then(|| input.text());
-    let max = max_model_len.filter(|_| !fields.truncates);
-    let encoding = tokenizers.encode(pool, &input, max);
-    let mut tokens = encoding.instrument(span.clone()).await?;
-    if fields.prompt.is_some() && tokens.degraded.is_none() {
-        for prompt in &mut tokens.prompts {
-            *prompt = truncated(std::mem::take(prompt), fields.truncate);
+            (None, Some(prompt)) => match PromptInput::parse(prompt)? {
+                PromptInput::Texts(texts) => {
+                    count = texts.len();
+                    let add_special = fields.add_special_tokens.unwrap_or(true);
+                    Some(EncodeInput::Texts { texts, add_special })
+                }
+                PromptInput::Tokens(prompts) => {
+                    let count = prompts.len();
+                    let tokens = Tokens {
+                        prompts: prompts.into_iter().map(|ids| truncated(ids, fields.truncate)).collect(),
+                        ..Tokens::default()
+                    };
+                    return Ok(Prompts { tokens, text, count });
+                }
+            },
+            (None, None) => return Ok(Prompts::default()),
+        };
+        let (original, is_converted) = (Original::new(self.endpoint, self.body.bytes()), input.is_some());
+        let mut tokens = Tokens::unknown(Degraded::Unsupported);
+        if let Some(input) = input.map(Arc::new) {
+            text = needs_text.then(|| input.text());
+            let max = max_model_len.filter(|_| !fields.truncates);
+            let encoding = self.tokenizers.encode(self.pool, &input, original.as_ref(), max);
+            tokens = encoding.instrument(span.clone()).await?;
         }
+        if tokens.degraded.is_some_and(|reason| reason != Degraded::Doubtful) {
+            // Boxed, because few requests need it and every request's future would have to hold it.
+            let completing = Box::pin(self.complete(tokens, original.filter(|_| !is_converted)));
+            tokens = completing.instrument(span.clone()).await;
+        } else if fields.prompt.is_some() {
+            for prompt in &mut tokens.prompts {
+                *prompt = truncated(std::mem::take(prompt), fields.truncate);
+            }
+        }
+        // Engines count the prompts of these requests in several ways.
+        tokens.check.take_if(|_| fields.truncates || fields.several_sequences);
+        self.metrics.tokenize_seconds.observe(started.elapsed().as_secs_f64());
+        span.record("tokens", tokens.total());
+        if let Some(degraded) = tokens.degraded {
+            span.record("degraded", degraded.as_str());
+        }
+        Ok(Prompts { tokens, text, count })
     }
-    metrics.tokenize_seconds.observe(started.elapsed().as_secs_f64());
-    span.record("tokens", tokens.total());
-    if let Some(degraded) = tokens.degraded {
-        span.record("degraded", degraded.as_str());
+
+    /// Adds what can be known of a prompt whose tokens are missing or incomplete. `unconverted` is a body that only an engine can
+    /// make a chat of.
+    async fn complete(&self, mut tokens: Tokens, unconverted: Option<Original>) -> Tokens {
+        let body = parse_object(self.body.bytes()).unwrap_or_default();
+        let content = Content::of(&body);
+        if let Some(original) = unconverted.filter(|_| content.first_item.is_none())
+            && let Some(rendered) = self.tokenizers.render(self.pool, &original).await
+        {
+            return rendered;
+        }
+        let mut known_bytes = None;
+        if tokens.prompts.is_empty()
+            && tokens.degraded != Some(Degraded::Budget)
+            && let Some((ids, bytes)) = self.earlier_ids(body).await
+        {
+            (tokens.prompts, known_bytes) = (vec![ids], Some(bytes));
+        }
+        tokens.continue_with(&content, known_bytes, self.pool.block_size.tokens());
+        tokens
     }
-    Ok(Prompts { tokens, text, count })
+
+    /// The ids of the conversation's last turn that can be rendered, and the length of its content in bytes.
+    async fn earlier_ids(&self, mut body: Map<String, Value>) -> Option<(Vec<u32>, usize)> {
+        let chat = earlier_turn(self.endpoint, &mut body)?;
+        let Chat::Full(chat) = self.convert(Chat::Full(chat), || Some(body)) else {
+            return None;
+        };
+        let input = Arc::new(EncodeInput::Chat(chat));
+        let mut tokens = self.tokenizers.encode(self.pool, &input, None, None).await.ok()?;
+        let mut ids = tokens.prompts.pop()?;
+        if tokens.degraded.is_some_and(|reason| reason != Degraded::Doubtful) {
+            let bytes = ids.len() * crate::body::BYTES_PER_TOKEN;
+            return Some((ids, bytes));
+        }
+        ids.truncate(ids.len().saturating_sub(ANSWER_START_TOKENS));
+        Some((ids, input.byte_len()))
+    }
+
+    fn convert(&self, chat: Chat, body: impl FnOnce() -> Option<Map<String, Value>>) -> Chat {
+        chat_for(self.tokenizers, self.pool, self.endpoint, body, chat)
+    }
 }
 
 /// The chat of a request as the pool's engines make it of the body. Their types convert `/v1/messages` and `/v1/responses`
 /// in different ways.
-pub(super) fn chat_for(
+fn chat_for(
     tokenizers: &Tokenizers,
     pool: &Pool,
     endpoint: Endpoint,
-    body: &ScannedBody,
+    body: impl FnOnce() -> Option<Map<String, Value>>,
     chat: Chat,
 ) -> Chat {
     let Chat::Full(mut full) = chat else { return chat };
@@ -138,7 +197,7 @@ pub(super) fn chat_for(
             }
             None
         }
-        [EngineType::Sglang] => serde_json::from_slice(body.bytes()).ok().and_then(|body| {
+        [EngineType::Sglang] => body().and_then(|body| {
             let keeps_later_system = keeps_later_system(tokens, ChatRules::Sglang);
             sglang::chat_of(endpoint, &body, keeps_later_system)
         }),

@@ -4,18 +4,17 @@ use std::sync::Arc;
 
 use cairn_blocks::{BlockKey, Chain, ClusterSeed, Namespace, chunk_keys};
 use cairn_index::{Query, WorkerId, WorkerOverlap};
-use cairn_routing::{KeySource, RequestFacts, text_keys};
+use cairn_routing::{KeySource, RequestFacts};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::fleet::Fleet;
 use crate::fleet::pool::Pool;
 use crate::fleet::target::Target;
 use crate::fleet::view::View;
-use crate::tokenize::{Degraded, Tokens};
+use crate::tokenize::{Check, Degraded, Tokens};
 
 /// Expected output length in tokens. A request with a lower `max_tokens` is expected to use all of them.
 const EXPECTED_OUTPUT: u32 = 256;
-/// Assumed number of tokens per block key that was made from text.
-const TEXT_BLOCK_TOKENS: u32 = 16;
 
 /// A request for the routing core. Owns what [`RequestFacts`] borrows.
 #[derive(Clone)]
@@ -34,8 +33,12 @@ pub(crate) struct RoutingRequest {
     seed: ClusterSeed,
     /// Key above the first block of each prompt.
     pub root: BlockKey,
-    /// Block keys of the first prompt.
+    /// Block keys of the first prompt, followed by keys of its content where its token ids end.
     pub keys: Vec<BlockKey>,
+    /// How many of them are block keys.
+    blocks: usize,
+    /// Compares the token ids with the engine's response.
+    pub check: Option<Check>,
     /// Block keys and length in tokens of each further prompt. All prompts of a request are sent to one worker.
     pub more_prompts: Vec<(Vec<BlockKey>, u32)>,
     /// Keys of the chunks of each prompt, for each rule of the pool's stores. Empty if no store can have them.
@@ -67,7 +70,7 @@ pub(crate) struct RoutingRequest {
 }
 
 impl RoutingRequest {
-    /// Computes the block keys of a request's tokens, or of its text if the tokens aren't known.
+    /// Computes the block keys of a request's tokens, and continues them with keys of its content.
     pub(crate) fn new(fleet: &Fleet, pool: &Arc<Pool>, adapter: &str, salt: &str, tokens: Tokens) -> Self {
         let namespace = Namespace {
             seed: fleet.seed,
@@ -78,7 +81,7 @@ impl RoutingRequest {
         };
         let root = namespace.root();
         let mut prompt_tokens = tokens.total();
-        if tokens.estimated_rest > 0 {
+        if tokens.degraded.is_some() {
             // An estimate above the model's limit must not make all workers ineligible.
             prompt_tokens = prompt_tokens.min(pool.max_model_len.map_or(u32::MAX, |max| max.saturating_sub(1)));
         }
@@ -86,10 +89,7 @@ impl RoutingRequest {
         let mut more_prompts = Vec::new();
         let mut first_prompt_tokens = prompt_tokens;
         let key_source = match tokens.degraded {
-            _ if tokens.prompts.is_empty() => {
-                text_keys(root.0, tokens.text.as_bytes(), &mut keys);
-                KeySource::Text
-            }
+            _ if tokens.prompts.is_empty() => KeySource::Text,
             Some(_) => KeySource::PartialTokens,
             None => KeySource::Exact,
         };
@@ -107,6 +107,9 @@ impl RoutingRequest {
                 more_prompts.push((chain.keys, length));
             }
         }
+        let (blocks, parent) = (keys.len(), keys.last().copied().unwrap_or(root));
+        let content_key = |hash: &u64| BlockKey(xxh3_64_with_seed(&hash.to_le_bytes(), parent.0));
+        keys.extend(tokens.content.iter().map(content_key));
         let mut chunks = Vec::new();
         // Connectors store the blocks of adapters under the same names as those of the base model.
         if !pool.chunk_rules.is_empty() && adapter.is_empty() {
@@ -132,6 +135,8 @@ impl RoutingRequest {
             adapter: adapter.to_owned(),
             root,
             keys,
+            blocks,
+            check: tokens.check,
             more_prompts,
             chunks,
             first_prompt_tokens,
@@ -141,12 +146,17 @@ impl RoutingRequest {
             degraded: tokens.degraded,
             token_ids: None,
             affinity: Vec::new(),
-            text: tokens.text.into_bytes(),
+            text: Vec::new(),
             max_tokens: None,
             policy: None,
             may_split: false,
             unsuitable: Vec::new(),
         }
+    }
+
+    /// The keys of the first prompt that the index may have.
+    pub(crate) fn block_keys(&self) -> &[BlockKey] {
+        self.keys.get(..self.blocks).unwrap_or_default()
     }
 
     /// Takes the pools of another fleet. Returns `false` if the request would be prepared in another way for them.
@@ -181,10 +191,7 @@ impl RoutingRequest {
             adapter: &self.adapter,
             prompt_tokens: self.prompt_tokens,
             longest_prompt: self.longest_prompt,
-            block_tokens: match self.key_source {
-                KeySource::Text => TEXT_BLOCK_TOKENS,
-                KeySource::Exact | KeySource::PartialTokens => self.pool.block_size.tokens(),
-            },
+            block_tokens: self.pool.block_size.tokens(),
             keys: &self.keys,
             key_source: self.key_source,
             affinity: &self.affinity,
@@ -226,7 +233,7 @@ impl RoutingRequest {
             block_size: self.pool.block_size,
             chunks: self.chunks.get(position).map_or(&[], Vec::as_slice),
         };
-        index.overlap(&query(0, &self.keys, self.first_prompt_tokens), &mut total);
+        index.overlap(&query(0, self.block_keys(), self.first_prompt_tokens), &mut total);
         let mut further = Vec::new();
         for (position, (keys, tokens)) in (1..).zip(&self.more_prompts) {
             index.overlap(&query(position, keys, *tokens), &mut further);

@@ -10,6 +10,7 @@ use crate::fleet::load_sync::LoadSync;
 use crate::fleet::pool::Worker;
 use crate::fleet::view::View;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
+use crate::tokenize::Degraded;
 
 /// What to report once the engine has said how many tokens it had cached.
 #[derive(Default)]
@@ -27,11 +28,12 @@ impl CacheFeedback {
     /// The feedback for a request that was sent to `worker`.
     pub(crate) fn new(request: &RoutingRequest, choice: &Choice, worker: &Worker) -> Self {
         let whole = matches!(choice.plan, Plan::Whole { .. });
-        let has_keys = request.key_source != KeySource::Text && request.more_prompts.is_empty();
+        let is_certain = request.key_source != KeySource::Text && request.degraded != Some(Degraded::Doubtful);
+        let has_keys = is_certain && request.more_prompts.is_empty();
         if !whole || !has_keys || worker.source.is_empty() {
             return Self::default();
         }
-        let keys = || request.keys.iter().take(REUSED_KEYS_MAX);
+        let keys = || request.block_keys().iter().take(REUSED_KEYS_MAX);
         let lost_events = matches!(worker.sync_state, SyncState::Degraded(DegradedReason::Gap));
         let loads = choice.predicted.cpu + choice.predicted.shared > 0;
         Self {

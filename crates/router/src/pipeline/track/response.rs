@@ -23,6 +23,7 @@ use crate::pipeline::choose::Chosen;
 use crate::pipeline::choose::routing_core::Reservation;
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::send::headers::REQUEST_ID;
+use crate::tokenize::Check;
 
 /// Weight of one request in the running mean of the prediction error.
 const PREDICTION_ERROR_WEIGHT: f64 = 0.05;
@@ -66,6 +67,8 @@ pub(crate) struct TrackedResponse {
     /// If not set, the engine's number of cached tokens says nothing about the cache.
     uses_cache: bool,
     prompt_tokens: u32,
+    block_tokens: u32,
+    check: Option<Check>,
 }
 
 impl TrackedResponse {
@@ -107,6 +110,8 @@ impl TrackedResponse {
             comparable: routing.key_source == KeySource::Exact && addressed.is_some(),
             uses_cache: parsed.uses_cache,
             prompt_tokens: routing.prompt_tokens,
+            block_tokens: routing.pool.block_size.tokens(),
+            check: routing.check.clone(),
         }
     }
 
@@ -200,6 +205,12 @@ impl TrackedResponse {
         let predicted = reservation.predicted();
         let cached_tokens = cached.map(|tokens| u32::try_from(tokens).unwrap_or(u32::MAX));
         let ending = end.ending(self.status.as_u16(), cached_tokens);
+        if let (Ending::Done { .. }, Some(check), Some(usage)) = (ending, &self.check, &usage) {
+            // A prediction lacks at most the blocks of the previous answer, unless ids or events are wrong.
+            let expected = predicted.saturating_add(self.block_tokens).saturating_mul(2);
+            let is_surprise = self.comparable && cached_tokens.is_some_and(|cached| cached > expected);
+            check.finish(usage.whole_prompt(), is_surprise);
+        }
         if let (Ending::Done { .. }, Some(cached)) = (ending, cached_tokens) {
             if self.comparable {
                 record_prediction(metrics, predicted, cached.into(), self.prompt_tokens);

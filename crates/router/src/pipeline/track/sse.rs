@@ -30,9 +30,15 @@ pub(crate) struct Usage {
     /// Only present if the engine is configured to report cached tokens.
     #[serde(default, alias = "input_tokens_details")]
     pub prompt_tokens_details: Option<PromptDetails>,
-    /// The cached tokens in Anthropic's and SGLang's own format.
-    #[serde(default, alias = "cache_read_input_tokens")]
+    /// The cached tokens in SGLang's own format.
+    #[serde(default)]
     pub cached_tokens: Option<u64>,
+    /// The cached tokens in Anthropic's format. They aren't part of `prompt_tokens`.
+    #[serde(default)]
+    pub cache_read_input_tokens: Option<u64>,
+    /// The newly cached tokens in Anthropic's format. They aren't either.
+    #[serde(default)]
+    pub cache_creation_input_tokens: Option<u64>,
 }
 
 /// Details of the prompt's tokens in [`Usage`].
@@ -49,6 +55,16 @@ impl Usage {
         self.prompt_tokens_details
             .and_then(|d| d.cached_tokens)
             .or(self.cached_tokens)
+            .or(self.cache_read_input_tokens)
+    }
+
+    /// Length of the prompt in tokens, cached or not; 0 if the engine doesn't report it.
+    pub(crate) fn whole_prompt(&self) -> u64 {
+        let apart = [self.cache_read_input_tokens, self.cache_creation_input_tokens];
+        apart
+            .into_iter()
+            .flatten()
+            .fold(self.prompt_tokens, u64::saturating_add)
     }
 }
 
@@ -128,10 +144,14 @@ impl SseReader {
             if let Some(usage) = usage_in_tail(&data) {
                 self.usage = Some(match self.usage {
                     // The first event has the number of cached tokens. The last one may have only the output's length.
-                    Some(first) if usage.cached().is_none() => Usage {
-                        completion_tokens: usage.completion_tokens.or(first.completion_tokens),
-                        ..first
-                    },
+                    Some(first)
+                        if usage.cached().is_none() && (first.whole_prompt() > 0 || first.cached().is_some()) =>
+                    {
+                        Usage {
+                            completion_tokens: usage.completion_tokens.or(first.completion_tokens),
+                            ..first
+                        }
+                    }
                     Some(_) | None => usage,
                 });
             }

@@ -1,36 +1,125 @@
 //! The requests that return the token ids of a prompt.
 
+use bytes::Bytes;
 use cairn_index::EngineType;
+use cairn_tokens::json_text;
 use serde_json::{Map, Value, json};
 
+use crate::body::{Endpoint, parse_object};
 use crate::fleet::engines::Engine;
 use crate::fleet::pool::Pool;
-use crate::tokenize::EncodeInput;
+use crate::tokenize::{EncodeInput, Kind};
 
 /// vLLM's endpoint that renders a chat exactly as it does for a completion (`--enable-scale-out`).
-pub(super) const RENDER_PATH: &str = "/v1/chat/completions/render";
+const RENDER_PATH: &str = "/v1/chat/completions/render";
+/// The endpoint that all engines have.
+pub(super) const TOKENIZE_PATH: &str = "/tokenize";
+/// The members that determine the prompt of an [`Original`].
+const PROMPT_MEMBERS: [&str; 12] = [
+    "system",
+    "messages",
+    "instructions",
+    "input",
+    "tools",
+    "tool_choice",
+    "thinking",
+    "reasoning",
+    "output_config",
+    "text",
+    "truncation",
+    "chat_template_kwargs",
+];
 
-/// The bodies of the requests that return the ids of one prompt, each `None` if it can't.
-#[derive(Default)]
-pub(crate) struct Question {
-    /// For [`RENDER_PATH`].
-    pub render: Option<String>,
-    /// For `/tokenize`.
-    pub tokenize: Option<String>,
+/// Paths and bodies of the requests that return the ids of one prompt, the most exact first.
+pub(crate) type Question = Vec<(&'static str, String)>;
+
+/// A body of `/v1/messages` or `/v1/responses`.
+#[derive(Clone)]
+pub(crate) struct Original {
+    pub kind: Kind,
+    body: Bytes,
 }
 
-/// One question for each prompt of an input.
-pub(crate) fn questions(pool: &Pool, engine: &Engine, input: &EncodeInput) -> Vec<Question> {
+impl Original {
+    /// `None` for other endpoints.
+    pub(crate) fn new(endpoint: Endpoint, body: &Bytes) -> Option<Self> {
+        let kind = match endpoint {
+            Endpoint::Messages => Kind::Messages,
+            Endpoint::Responses => Kind::Responses,
+            Endpoint::Chat | Endpoint::Completions | Endpoint::Generate | Endpoint::Embeddings | Endpoint::Other => {
+                return None;
+            }
+        };
+        let body = body.clone();
+        Some(Self { kind, body })
+    }
+
+    /// vLLM's endpoint that renders it (`--enable-scale-out`).
+    pub(super) fn path(&self) -> &'static str {
+        if self.kind == Kind::Messages {
+            "/v1/messages/render"
+        } else {
+            "/v1/responses/render"
+        }
+    }
+
+    /// The body for that endpoint; `None` if the prompt depends on something that one engine has stored.
+    fn question(&self, model: &str) -> Option<(&'static str, String)> {
+        let mut body = parse_object(&self.body)?;
+        let stored = ["previous_response_id", "previous_input_messages", "prompt"];
+        if stored
+            .iter()
+            .any(|key| body.get(*key).is_some_and(|value| !value.is_null()))
+        {
+            return None;
+        }
+        let is_messages = self.kind == Kind::Messages;
+        body.retain(|key, _| PROMPT_MEMBERS.contains(&key.as_str()) || (is_messages && key == "max_tokens"));
+        body.insert("model".into(), json!(model));
+        Some((self.path(), json_text(&Value::Object(body))))
+    }
+}
+
+/// The paths that [`questions`] may use.
+pub(super) fn paths(
+    engine: EngineType,
+    input: Option<&EncodeInput>,
+    original: Option<&Original>,
+) -> impl Iterator<Item = &'static str> {
+    let renders = engine == EngineType::Vllm;
+    let is_chat = input.is_some_and(|input| !matches!(input, EncodeInput::Texts { .. }));
+    let own = original.filter(|_| renders).map(Original::path);
+    [
+        own,
+        (renders && is_chat).then_some(RENDER_PATH),
+        input.map(|_| TOKENIZE_PATH),
+    ]
+    .into_iter()
+    .flatten()
+}
+
+/// One question for each prompt of a request.
+pub(crate) fn questions(
+    pool: &Pool,
+    engine: &Engine,
+    input: Option<&EncodeInput>,
+    original: Option<&Original>,
+) -> Vec<Question> {
     let model = engine
         .model()
         .unwrap_or_else(|| pool.models.first().unwrap_or(&pool.name).clone());
+    let original = original.filter(|_| engine.engine_type() == EngineType::Vllm);
+    let mut question = Question::from_iter(original.and_then(|original| original.question(&model)));
+    let Some(input) = input else {
+        return vec![question];
+    };
     let chat = match input {
         EncodeInput::Texts { texts, add_special } => {
-            let question = |text| Question {
-                render: None,
-                tokenize: Some(json!({"model": model, "prompt": text, "add_special_tokens": add_special}).to_string()),
-            };
-            return texts.iter().map(question).collect();
+            let body = |text| json!({"model": model, "prompt": text, "add_special_tokens": add_special});
+            return texts
+                .iter()
+                .map(|text| vec![(TOKENIZE_PATH, body(text).to_string())])
+                .collect();
         }
         EncodeInput::PlainChat(turns) => {
             let turns = turns.messages();
@@ -41,18 +130,17 @@ pub(crate) fn questions(pool: &Pool, engine: &Engine, input: &EncodeInput) -> Ve
     };
     let with_model = |mut chat: Map<String, Value>| {
         chat.insert("model".into(), json!(model));
-        Value::Object(chat).to_string()
+        json_text(&Value::Object(chat))
     };
-    vec![match engine.engine_type() {
-        EngineType::Vllm => Question {
-            tokenize: vllm_tokenize(&chat).map(with_model),
-            render: Some(with_model(chat)),
-        },
-        EngineType::Sglang => Question {
-            render: None,
-            tokenize: Some(with_model(sglang_tokenize(chat))),
-        },
-    }]
+    match engine.engine_type() {
+        EngineType::Vllm => {
+            let tokenize = vllm_tokenize(&chat).map(|body| (TOKENIZE_PATH, with_model(body)));
+            question.push((RENDER_PATH, with_model(chat)));
+            question.extend(tokenize);
+        }
+        EngineType::Sglang => question.push((TOKENIZE_PATH, with_model(sglang_tokenize(chat)))),
+    }
+    vec![question]
 }
 
 /// The body for vLLM's `/tokenize`, which has fewer fields than a completion. What a completion passes to the template

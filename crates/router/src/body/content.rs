@@ -1,0 +1,228 @@
+//! Hashes of a request's content. They stand in for block keys where its token ids aren't known.
+//!
+//! The content is written as one stream of bytes, which every turn of a conversation extends. The stream leaves out what clients
+//! change between turns without changing the prompt: the order of keys, `cache_control`, and whether a text is a string or a part.
+
+use serde_json::{Map, Value};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::convert::BILLING_HEADER;
+
+/// Mean length of a token in English text and code, in bytes; used for estimates.
+pub(crate) const BYTES_PER_TOKEN: usize = 4;
+/// Longest stream: a million tokens.
+const STREAM_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of hashes: the longest stream in blocks of 16 tokens.
+const HASHES_MAX: usize = 65_536;
+/// Assumed length of an image, a sound, a video or a file in tokens. Models use 64 to a few thousand.
+const MEDIA_TOKENS: usize = 512;
+/// Least and greatest assumed length of an item of an unknown type, which may be text or data.
+const UNKNOWN_TOKENS: (usize, usize) = (256, 4_096);
+
+/// Members that change a prompt before its conversation.
+const SETTINGS: [&str; 5] = [
+    "previous_response_id",
+    "chat_template",
+    "chat_template_kwargs",
+    "tools",
+    "documents",
+];
+/// Members with the conversation, in the order of the prompt.
+const CONVERSATION: [&str; 6] = ["system", "instructions", "messages", "input", "prompt", "text"];
+/// Types of parts that are only a text.
+const TEXTS: [&str; 3] = ["text", "input_text", "output_text"];
+/// Types of other items that consist of text.
+const TEXTUAL: [&str; 12] = [
+    "message",
+    "refusal",
+    "thinking",
+    "redacted_thinking",
+    "reasoning",
+    "reasoning_text",
+    "tool_use",
+    "tool_result",
+    "tool_reference",
+    "function_call",
+    "function_call_output",
+    "custom_tool_call",
+];
+/// Words in the types of media items.
+const MEDIA: [&str; 6] = ["image", "audio", "video", "file", "document", "screenshot"];
+
+/// The content of a request. An item is a part of it that isn't text: media, or something of an unknown type.
+#[derive(Default)]
+pub(crate) struct Content {
+    stream: Vec<u8>,
+    /// Length of the stream without its limit.
+    bytes: usize,
+    /// Position of the first item in the stream.
+    pub first_item: Option<usize>,
+}
+
+impl Content {
+    /// The content of a body of any endpoint.
+    pub(crate) fn of(body: &Map<String, Value>) -> Self {
+        let mut content = Self::default();
+        for value in SETTINGS.iter().filter_map(|name| body.get(*name)) {
+            data(value, &mut |bytes| content.push(bytes));
+        }
+        for value in CONVERSATION.iter().filter_map(|name| body.get(*name)) {
+            content.parts(value);
+        }
+        content
+    }
+
+    /// Estimated number of tokens after the first `skipped` bytes.
+    pub(crate) fn tokens_after(&self, skipped: usize) -> u32 {
+        u32::try_from(self.bytes.saturating_sub(skipped) / BYTES_PER_TOKEN).unwrap_or(u32::MAX)
+    }
+
+    /// A hash for every `block_tokens` estimated tokens after the first `skipped` bytes. Each covers all content before it.
+    pub(crate) fn hashes(&self, skipped: usize, block_tokens: u32) -> Vec<u64> {
+        let (known, rest) = self.stream.split_at(skipped.min(self.stream.len()));
+        let blocks = rest.chunks_exact(block_tokens.max(1) as usize * BYTES_PER_TOKEN);
+        let chain = blocks.take(HASHES_MAX).scan(xxh3_64(known), |hash, block| {
+            *hash = xxh3_64_with_seed(block, *hash);
+            Some(*hash)
+        });
+        chain.collect()
+    }
+
+    /// Adds a text, a message, a part, or a list of these.
+    fn parts(&mut self, value: &Value) {
+        let object = match value {
+            Value::Array(list) => return list.iter().for_each(|part| self.parts(part)),
+            Value::Object(object) => object,
+            Value::String(text) if text.starts_with(BILLING_HEADER) && !text.contains('\n') => return,
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
+                return data(value, &mut |bytes| self.push(bytes));
+            }
+        };
+        match value["type"].as_str() {
+            Some(kind) if TEXTS.contains(&kind) => self.parts(&value["text"]),
+            Some(kind) if !TEXTUAL.contains(&kind) => self.item(value, kind),
+            None if object.keys().any(|key| is_media(key)) && !object.contains_key("role") => self.item(value, "image"),
+            Some(_) | None => {
+                for (key, value) in members(object) {
+                    match key {
+                        "content" | "output" => self.parts(value),
+                        "type" | "id" | "status" | "signature" | "encrypted_content" => {}
+                        _ => data(value, &mut |bytes| self.push(bytes)),
+                    }
+                }
+            }
+        }
+    }
+
+    /// Adds an item as repeats of its hash.
+    fn item(&mut self, item: &Value, kind: &str) {
+        let (mut hash, mut length) = (0, 0);
+        data(item, &mut |bytes| {
+            hash = xxh3_64_with_seed(bytes, hash);
+            length += bytes.len();
+        });
+        let tokens = match is_media(kind) {
+            true => MEDIA_TOKENS,
+            false => (length / BYTES_PER_TOKEN).clamp(UNKNOWN_TOKENS.0, UNKNOWN_TOKENS.1),
+        };
+        self.first_item.get_or_insert(self.bytes);
+        let bytes = tokens * BYTES_PER_TOKEN;
+        let room = STREAM_BYTES_MAX - self.stream.len();
+        self.stream
+            .extend(hash.to_le_bytes().iter().cycle().take(bytes.min(room)));
+        self.bytes = self.bytes.saturating_add(bytes);
+    }
+
+    fn push(&mut self, bytes: &[u8]) {
+        let room = STREAM_BYTES_MAX - self.stream.len();
+        self.stream.extend_from_slice(&bytes[..bytes.len().min(room)]);
+        self.bytes = self.bytes.saturating_add(bytes.len());
+    }
+}
+
+/// Whether a message of a chat completion has a part that isn't text.
+pub(crate) fn has_item(message: &Value) -> bool {
+    let mut parts = message["content"].as_array().into_iter().flatten();
+    parts.any(|part| match part["type"].as_str() {
+        Some(kind) => !TEXTS.contains(&kind) && !TEXTUAL.contains(&kind),
+        None => !part.is_string(),
+    })
+}
+
+fn is_media(kind: &str) -> bool {
+    MEDIA.iter().any(|word| kind.contains(word))
+}
+
+/// Writes any value. Its depth is limited by the parser.
+fn data(value: &Value, write: &mut impl FnMut(&[u8])) {
+    match value {
+        Value::Null => {}
+        Value::String(text) => {
+            write(text.as_bytes());
+            write(b"\n");
+        }
+        Value::Bool(_) | Value::Number(_) => write(format!("{value}\n").as_bytes()),
+        Value::Array(list) => list.iter().for_each(|value| data(value, write)),
+        Value::Object(object) => {
+            for (key, value) in members(object) {
+                write(key.as_bytes());
+                write(b": ");
+                data(value, write);
+            }
+        }
+    }
+}
+
+/// The members that are set and matter to the prompt, sorted by key.
+fn members(object: &Map<String, Value>) -> Vec<(&str, &Value)> {
+    let all = object.iter().map(|(key, value)| (key.as_str(), value));
+    let mut members: Vec<_> = all
+        .filter(|(key, value)| !value.is_null() && *key != "cache_control")
+        .collect();
+    members.sort_unstable_by_key(|(key, _)| *key);
+    members
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn hashes(body: Value) -> Vec<u64> {
+        Content::of(body.as_object().unwrap()).hashes(0, 16)
+    }
+
+    #[test]
+    fn later_turn_extends_the_hashes_however_the_client_writes_it() {
+        let text = "some words of a question. ".repeat(20);
+        let image = json!({"type": "image", "source": {"data": "AAAA"}});
+        let marked = json!({"type": "text", "text": text, "cache_control": {"type": "ephemeral"}});
+        let system = |id: u32| json!([{"type": "text", "text": format!("{BILLING_HEADER}: {id}")}]);
+        let first = hashes(json!({"system": system(1), "messages": [
+            {"role": "user", "content": [image]}, {"role": "user", "content": [marked]}]}));
+        let second = hashes(json!({"system": system(2), "messages": [
+            {"content": [image], "role": "user", "name": null}, {"role": "user", "content": text},
+            {"role": "user", "content": [{"type": "hologram"}]}]}));
+        assert_eq!(first.len(), (MEDIA_TOKENS + text.len() / BYTES_PER_TOKEN) / 16);
+        assert!(second.starts_with(&first) && second.len() >= first.len() + 16);
+    }
+
+    #[test]
+    fn other_image_gives_other_hashes_from_there_on() {
+        let chat = |url| {
+            let parts =
+                json!([{"type": "text", "text": "a".repeat(640)}, {"type": "image_url", "image_url": {"url": url}}]);
+            hashes(json!({"messages": [{"role": "user", "content": parts}]}))
+        };
+        let (a, b) = (chat("a"), chat("b"));
+        assert_eq!(a[..10], b[..10]);
+        assert!(a[10..].iter().zip(&b[10..]).all(|(a, b)| a != b));
+    }
+
+    #[test]
+    fn many_items_give_a_bounded_number_of_hashes() {
+        let items = vec![json!({"type": "image"}); 10_000];
+        assert_eq!(hashes(json!({"input": items})).len(), HASHES_MAX);
+    }
+}

@@ -1,0 +1,306 @@
+//! Downloads the files of tokenizers from Hugging Face's hub, with the variables and the cache layout of its own clients.
+//!
+//! The hub's crate, `hf-hub`, would add a second HTTP and TLS stack and a client for chunked weights, for six small files.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use cairn_net::http::{Client, Limits, Response, bearer};
+use http::{Method, Request, StatusCode, header};
+use parking_lot::Mutex;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+use url::Url;
+
+use crate::config::Config;
+
+/// Start of a `tokenizer` setting that names a repository.
+pub(crate) const SCHEME: &str = "hf://";
+const ENDPOINT: &str = "https://huggingface.co";
+/// The file that every tokenizer has. It is stored last, so a snapshot with it is complete.
+const TOKENIZER: &str = "tokenizer.json";
+const OPTIONAL: [&str; 5] = [
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "chat_template.jinja",
+    "chat_template.json",
+    "config.json",
+];
+/// Limits of one file. The largest tokenizers in use have 35 MB.
+const LIMITS: Limits = Limits {
+    time: Duration::from_secs(300),
+    bytes: 128 << 20,
+};
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const REDIRECTS_MAX: usize = 5;
+/// Time before a repository is requested again after the hub refused it or didn't know it.
+const REFUSED_FOR: Duration = Duration::from_secs(600);
+
+/// A model's repository at a revision.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Repository {
+    name: String,
+    revision: String,
+}
+
+impl Repository {
+    /// Parses `owner/name` or `owner/name@revision`. Both become parts of paths and URLs, so few characters are allowed.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (name, revision) = text.split_once('@').unwrap_or((text, "main"));
+        let is_valid = name.split('/').count() <= 2 && name.split('/').chain(revision.split('/')).all(is_word);
+        is_valid.then(|| Self {
+            name: name.into(),
+            revision: revision.into(),
+        })
+    }
+
+    /// The repository of a directory in the model cache of another host.
+    pub(crate) fn of_snapshot(path: &str) -> Option<Self> {
+        let (name, commit) = path.rsplit_once("/models--")?.1.split_once("/snapshots/")?;
+        Self::parse(&format!("{}@{}", name.replace("--", "/"), commit.trim_end_matches('/')))
+    }
+
+    pub(crate) fn has_owner(&self) -> bool {
+        self.name.contains('/')
+    }
+
+    fn directory(&self, cache: &Path) -> PathBuf {
+        cache.join(format!("models--{}", self.name.replace('/', "--")))
+    }
+
+    /// The commit that a cache has for the revision.
+    fn commit_in(&self, cache: &Path) -> Option<String> {
+        if is_commit(&self.revision) {
+            return Some(self.revision.clone());
+        }
+        let text = std::fs::read_to_string(self.directory(cache).join("refs").join(&self.revision)).ok()?;
+        Some(text.trim().to_owned()).filter(|commit| is_word(commit))
+    }
+}
+
+impl fmt::Display for Repository {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.name, self.revision)
+    }
+}
+
+fn is_word(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=96).contains(&text.len()) && !text.starts_with('.') && text.bytes().all(is_allowed)
+}
+
+fn is_commit(text: &str) -> bool {
+    text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// The hub and its local caches.
+pub(crate) struct Hub {
+    endpoint: String,
+    token: Option<String>,
+    token_file: Option<PathBuf>,
+    /// The setting that forbids downloads, if any.
+    turned_off_by: Option<&'static str>,
+    /// Files are stored in the first of these that can be written.
+    caches: Vec<PathBuf>,
+    /// When and why the hub refused repositories.
+    refused: Mutex<HashMap<Repository, (Instant, String)>>,
+}
+
+impl Hub {
+    /// `variable` reads the environment.
+    pub(crate) fn new(config: &Config, variable: impl Fn(&str) -> Option<String>) -> Self {
+        let text = |name: &str| variable(name).filter(|value| !value.is_empty());
+        let path = |name: &str| text(name).map(PathBuf::from);
+        let is_on = |name| text(name).is_some_and(|value| ["1", "ON", "YES", "TRUE"].contains(&&*value.to_uppercase()));
+        let user_cache = path("XDG_CACHE_HOME").or_else(|| Some(path("HOME")?.join(".cache")));
+        let home = path("HF_HOME").or_else(|| Some(user_cache?.join("huggingface")));
+        let shared = path("HF_HUB_CACHE").or_else(|| path("HUGGINGFACE_HUB_CACHE"));
+        let shared = shared.or_else(|| Some(home.as_ref()?.join("hub")));
+        let own = (!config.data_dir.is_empty()).then(|| Path::new(&config.data_dir).join("hub"));
+        let offline = ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"]
+            .into_iter()
+            .find(|name| is_on(name));
+        Self {
+            endpoint: text("HF_ENDPOINT").unwrap_or_else(|| ENDPOINT.into()),
+            token: text("HF_TOKEN").or_else(|| text("HUGGING_FACE_HUB_TOKEN")),
+            token_file: path("HF_TOKEN_PATH").or_else(|| Some(home?.join("token"))),
+            turned_off_by: (!config.download_tokenizers)
+                .then_some("`download_tokenizers`")
+                .or(offline),
+            caches: shared.into_iter().chain(own).collect(),
+            refused: Mutex::default(),
+        }
+    }
+
+    /// The directory in a local cache that has the repository's tokenizer.
+    pub(crate) fn cached(&self, repository: &Repository) -> Option<PathBuf> {
+        self.caches.iter().find_map(|cache| {
+            let dir = repository
+                .directory(cache)
+                .join("snapshots")
+                .join(repository.commit_in(cache)?);
+            dir.join(TOKENIZER).is_file().then_some(dir)
+        })
+    }
+
+    /// Downloads the files of a tokenizer, all of one commit. Returns their directory.
+    pub(crate) async fn download(&self, repository: &Repository) -> Result<PathBuf, String> {
+        if let Some(setting) = self.turned_off_by {
+            return Err(format!("{setting} turns downloads off"));
+        }
+        self.refused.lock().retain(|_, (at, _)| at.elapsed() < REFUSED_FOR);
+        if let Some((_, reason)) = self.refused.lock().get(repository) {
+            return Err(reason.clone());
+        }
+        let client = tokio::task::spawn_blocking(client)
+            .await
+            .map_err(|error| error.to_string())??;
+        // An engine that shares the cache may have its weights there, so the revision keeps its commit.
+        let known = self.caches.iter().find_map(|cache| repository.commit_in(cache));
+        let revision = known.as_ref().unwrap_or(&repository.revision);
+        // Some mirrors name the commit only in answers to HEAD.
+        let (response, commit) = self
+            .send(&client, Method::HEAD, repository, revision, TOKENIZER)
+            .await?;
+        if response.status != StatusCode::OK {
+            let advice = match response.status {
+                StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => ", so it is unknown or needs HF_TOKEN",
+                _ => "",
+            };
+            let reason = format!("the hub answers {} for {TOKENIZER}{advice}", response.status.as_u16());
+            if response.status.is_client_error() {
+                self.refused
+                    .lock()
+                    .insert(repository.clone(), (Instant::now(), reason.clone()));
+            }
+            return Err(reason);
+        }
+        let commit = known.or(commit).ok_or("the hub doesn't name the commit")?;
+        let mut files = Vec::new();
+        for name in OPTIONAL.into_iter().chain([TOKENIZER]) {
+            let (mut response, _) = self.send(&client, Method::GET, repository, &commit, name).await?;
+            match response.status {
+                StatusCode::OK => files.push((name, response.bytes().await.map_err(|error| error.to_string())?)),
+                StatusCode::NOT_FOUND if name != TOKENIZER => {}
+                status => return Err(format!("the hub answers {} for {name}", status.as_u16())),
+            }
+        }
+        let (caches, repository) = (self.caches.clone(), repository.clone());
+        let stored = tokio::task::spawn_blocking(move || {
+            caches
+                .iter()
+                .find_map(|cache| store(cache, &repository, &commit, &files).ok())
+        });
+        let stored = stored.await.ok().flatten();
+        stored.ok_or_else(|| "no cache directory can be written; set HF_HOME or `data_dir`".into())
+    }
+
+    /// Requests a file and follows redirects. Also returns the commit that the hub names.
+    async fn send(
+        &self,
+        client: &Client,
+        method: Method,
+        repository: &Repository,
+        revision: &str,
+        file: &str,
+    ) -> Result<(Response, Option<String>), String> {
+        let (endpoint, revision) = (self.endpoint.trim_end_matches('/'), revision.replace('/', "%2F"));
+        let first = Url::parse(&format!("{endpoint}/{}/resolve/{revision}/{file}", repository.name));
+        let first = first.map_err(|_| "HF_ENDPOINT is not a URL")?;
+        let token = match (&self.token, &self.token_file) {
+            (None, Some(path)) => tokio::fs::read_to_string(path).await.ok(),
+            (token, _) => token.clone(),
+        };
+        let (mut url, mut commit) = (first.clone(), None);
+        for _ in 0..=REDIRECTS_MAX {
+            let mut request = Request::builder().method(&method).uri(url.as_str());
+            request = request.header(header::USER_AGENT, "cairn");
+            // Large files are on other hosts, which must not get the token.
+            if let Some(token) = token
+                .as_ref()
+                .filter(|token| !token.trim().is_empty() && url.origin() == first.origin())
+            {
+                let value =
+                    bearer(token.as_bytes()).map_err(|problem| format!("the hub's token is invalid: {problem}"))?;
+                request = request.header(header::AUTHORIZATION, value);
+            }
+            let response = client.send(request, Bytes::new(), LIMITS).await;
+            let response = response.map_err(|error| format!("the hub can't be reached: {error}"))?;
+            let text = |name: &str| response.headers.get(name).and_then(|value| value.to_str().ok());
+            commit = commit.or_else(|| text("x-repo-commit").filter(|text| is_commit(text)).map(str::to_owned));
+            let Some(location) = text("location").filter(|_| response.status.is_redirection()) else {
+                return Ok((response, commit));
+            };
+            url = redirected(&url, location).ok_or("the hub redirects to an address that isn't allowed")?;
+        }
+        Err("the hub redirects too often".into())
+    }
+}
+
+/// The target of a redirect, unless it drops TLS or is a link-local or metadata address.
+fn redirected(from: &Url, location: &str) -> Option<Url> {
+    let to = from.join(location).ok()?;
+    let keeps_tls = to.scheme() == "https" || to.scheme() == from.scheme();
+    (keeps_tls && !cairn_net::security::names_link_local(to.host_str()?)).then_some(to)
+}
+
+/// A client that trusts the authorities of this host. Blocks on files.
+fn client() -> Result<Client, String> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+    let builder = builder
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?;
+    let tls = builder.with_root_certificates(roots).with_no_client_auth();
+    Ok(Client::new(Arc::new(tls), Some(CONNECT_TIMEOUT)))
+}
+
+/// Adds files to a cache. Other processes may do the same at the same time, so each file appears whole.
+fn store(cache: &Path, repository: &Repository, commit: &str, files: &[(&str, Vec<u8>)]) -> std::io::Result<PathBuf> {
+    let root = repository.directory(cache);
+    let add = |path: PathBuf, bytes: &[u8]| {
+        if path.exists() {
+            return Ok(());
+        }
+        std::fs::create_dir_all(path.parent().unwrap_or(&root))?;
+        let temporary = root.join(format!("{:016x}.incomplete", rand::random::<u64>()));
+        let written = std::fs::write(&temporary, bytes).and_then(|()| std::fs::File::open(&temporary)?.sync_all());
+        written
+            .and_then(|()| std::fs::rename(&temporary, path))
+            .inspect_err(|_| drop(std::fs::remove_file(&temporary)))
+    };
+    let dir = root.join("snapshots").join(commit);
+    for (name, bytes) in files {
+        add(dir.join(name), bytes)?;
+    }
+    if repository.revision != commit {
+        add(root.join("refs").join(&repository.revision), commit.as_bytes())?;
+    }
+    Ok(dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_names_of_the_hub_are_repositories() {
+        for wrong in ["/models/a", "a/b/c", "../a", "a/b@../c", "a/b?c", "s3://a", ""] {
+            assert_eq!(Repository::parse(wrong), None, "{wrong}");
+        }
+        let found = Repository::of_snapshot("/hub/models--a--b-1.5/snapshots/0123/");
+        assert_eq!(found, Repository::parse("a/b-1.5@0123"));
+        assert_eq!(found.unwrap().to_string(), "a/b-1.5@0123");
+    }
+
+    #[test]
+    fn redirects_keep_tls() {
+        let from = Url::parse("https://hub.example/a").unwrap();
+        assert_eq!(redirected(&from, "/b").unwrap().as_str(), "https://hub.example/b");
+        assert_eq!(redirected(&from, "http://hub.example/b"), None);
+    }
+}

@@ -1,0 +1,76 @@
+"""Routers download tokenizers from a hub."""
+
+import json
+import threading
+
+import pytest
+from mock_engine import MockEngine, Reply
+from testkit import HANG_SECONDS, ROOT, wait_until
+
+ASSETS = ROOT / "crates" / "tokens" / "assets"
+NAME, COMMIT = "owner/model", "c" * 40
+
+
+@pytest.fixture
+def hub(monkeypatch, tmp_path):
+    """A hub that redirects to another server for `tokenizer.json`, and that server."""
+    files = MockEngine(routes={"/file": lambda _: Reply(200, (ASSETS / "tokenizer.json").read_text())})
+    moved = Reply(302, "", {"location": f"{files.url}/file", "x-repo-commit": COMMIT})
+    server = MockEngine()
+    for revision in ("main", "v1", COMMIT):
+        server.routes[f"/{NAME}/resolve/{revision}/tokenizer.json"] = lambda _: moved
+    for name in ("tokenizer_config.json", "chat_template.jinja"):
+        server.routes[f"/{NAME}/resolve/{COMMIT}/{name}"] = lambda request: Reply(200, (ASSETS / request.path.split("/")[-1]).read_text())
+    for name, value in {"HF_ENDPOINT": server.url, "HF_HUB_CACHE": tmp_path / "hub", "HF_TOKEN": "secret", "HF_HUB_OFFLINE": 0}.items():
+        monkeypatch.setenv(name, str(value))
+    return server, files
+
+
+def wait_for_tokenizer(router, text):
+    wait_until(f"the router's status has {text!r}", lambda: text in router.status()["pools"][0]["tokenizer"])
+
+
+def test_tokenizer_is_downloaded_once_and_delays_no_request(today, hub, tmp_path):
+    server, files = hub
+    released, serve = threading.Event(), files.routes["/file"]
+    files.routes["/file"] = lambda request: released.wait(HANG_SECONDS) and serve(request)
+    engine = MockEngine(NAME)
+    router = today.router([engine])
+    wait_for_tokenizer(router, f"downloading the tokenizer of {NAME}@main")
+    assert router.complete({"model": NAME, "prompt": "a"}).status == 200
+    released.set()
+    wait_for_tokenizer(router, "downloaded to")
+    assert router.explain({"model": NAME, "messages": [{"role": "user", "content": "a"}]})["key_source"] == "exact"
+    assert {request.headers["authorization"] for request in server.seen} == {"Bearer secret"}
+    assert [request.headers["authorization"] for request in files.seen] == [None, None]
+    assert (tmp_path / "hub" / "models--owner--model" / "refs" / "main").read_text() == COMMIT
+    wait_for_tokenizer(today.router([engine]), "local model cache")
+    assert len(files.seen) == 2
+
+
+def test_pinned_revision_goes_to_the_data_directory_if_the_cache_is_read_only(today, hub, tmp_path):
+    (tmp_path / "hub").write_text("not a directory")
+    router = today.router([MockEngine("m")], tokenizer=f"hf://{NAME}@v1", data_dir=str(tmp_path / "data"))
+    wait_for_tokenizer(router, f"downloaded to {tmp_path}/data/hub")
+    assert "/v1/" in hub[0].seen[0].path
+
+
+def test_status_says_why_nothing_is_downloaded(today, hub, monkeypatch):
+    wait_for_tokenizer(today.router([MockEngine(NAME)], download_tokenizers=False), "`download_tokenizers` turns downloads off")
+    with monkeypatch.context() as changed:
+        changed.setenv("HF_HUB_OFFLINE", "1")
+        wait_for_tokenizer(today.router([MockEngine(NAME)]), "HF_HUB_OFFLINE turns downloads off")
+    assert not hub[0].seen
+    wait_for_tokenizer(today.router([MockEngine("owner/other")]), "the hub answers 404")
+
+
+def test_file_decides_if_the_engine_ignores_the_tokenizer_class(today, tmp_path):
+    file, config = (json.loads((ASSETS / name).read_text()) for name in ("tokenizer.json", "tokenizer_config.json"))
+    file["pre_tokenizer"] = {"type": "ByteLevel", "add_prefix_space": True, "trim_offsets": True, "use_regex": True}
+    for name, kind in (("engine", "PreTrainedTokenizerFast"), ("router", "GPT2Tokenizer")):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "tokenizer.json").write_text(json.dumps(file))
+        (tmp_path / name / "tokenizer_config.json").write_text(json.dumps({**config, "tokenizer_class": kind}))
+        (tmp_path / name / "chat_template.jinja").write_text((ASSETS / "chat_template.jinja").read_text())
+    router = today.router([today.engine(tokenizer=str(tmp_path / "engine"))], tokenizer=str(tmp_path / "router"))
+    wait_for_tokenizer(router, "its token ids match")
