@@ -39,7 +39,7 @@ def test_tokenizer_is_downloaded_once_and_delays_no_request(today, hub, tmp_path
     wait_for_tokenizer(router, f"downloading the tokenizer of {NAME}@main")
     assert router.complete({"model": NAME, "prompt": "a"}).status == 200
     released.set()
-    wait_for_tokenizer(router, "downloaded to")
+    wait_for_tokenizer(router, str(tmp_path / "hub"))
     assert router.explain({"model": NAME, "messages": [{"role": "user", "content": "a"}]})["key_source"] == "exact"
     assert {request.headers["authorization"] for request in server.seen} == {"Bearer secret"}
     assert [request.headers["authorization"] for request in files.seen] == [None, None]
@@ -51,7 +51,7 @@ def test_tokenizer_is_downloaded_once_and_delays_no_request(today, hub, tmp_path
 def test_pinned_revision_goes_to_the_data_directory_if_the_cache_is_read_only(today, hub, tmp_path):
     (tmp_path / "hub").write_text("not a directory")
     router = today.router([MockEngine("m")], tokenizer=f"hf://{NAME}@v1", data_dir=str(tmp_path / "data"))
-    wait_for_tokenizer(router, f"downloaded to {tmp_path}/data/hub")
+    wait_for_tokenizer(router, f"{tmp_path}/data/hub")
     assert "/v1/" in hub[0].seen[0].path
 
 

@@ -74,7 +74,7 @@ def test_predictions_need_no_set_up(start, tmp_path, monkeypatch, name):
     predicted, cached = predicted_and_cached(router, rng, with_images=False)
     pool = call_json(router + "/cairn/status")["pools"][0]
     print(f"{name}, text: {predicted} predicted, {cached} cached; {pool['tokenizer']}")
-    assert "downloaded to" in pool["tokenizer"]
+    assert str(tmp_path / "router-cache") in pool["tokenizer"]
     assert not pool["tokens_differ"]
     assert predicted == pytest.approx(cached, rel=0.01)
     if sees:

@@ -107,6 +107,8 @@ pub(crate) struct Hub {
     caches: Vec<PathBuf>,
     /// When and why the hub refused repositories.
     refused: Mutex<HashMap<Repository, (Instant, String)>>,
+    /// Held during a download. It bounds their memory, and pools with the same model need only one.
+    downloading: tokio::sync::Mutex<()>,
 }
 
 impl Hub {
@@ -132,6 +134,7 @@ impl Hub {
                 .or(offline),
             caches: shared.into_iter().chain(own).collect(),
             refused: Mutex::default(),
+            downloading: tokio::sync::Mutex::default(),
         }
     }
 
@@ -150,6 +153,10 @@ impl Hub {
     pub(crate) async fn download(&self, repository: &Repository) -> Result<PathBuf, String> {
         if let Some(setting) = self.turned_off_by {
             return Err(format!("{setting} turns downloads off"));
+        }
+        let _downloading = self.downloading.lock().await;
+        if let Some(dir) = self.cached(repository) {
+            return Ok(dir);
         }
         self.refused.lock().retain(|_, (at, _)| at.elapsed() < REFUSED_FOR);
         if let Some((_, reason)) = self.refused.lock().get(repository) {

@@ -97,7 +97,7 @@ fn python_text(value: &Value) -> Option<String> {
                 *found = true;
                 out.push_str(&match u32::from(c) {
                     code @ ..=0xff => format!("\\x{code:02x}"),
-                    code @ ..=0xffff => format!("\\u{code:04x}"),
+                    code @ 0x100..=0xffff => format!("\\u{code:04x}"),
                     code => format!("\\U{code:08x}"),
                 });
             }
