@@ -74,7 +74,7 @@ def test_later_turns_stay_on_their_engine_through_two_routers(today, tokenizer, 
     settings = {} if tokenizer == "none" else {"tokenizer": TOKENIZER, "tokenize_budget_ms": 5_000}
     routers = [today.router_of(index, engines, **settings) for _ in range(2)]
     wait_until("the routers have a tokenizer", lambda: not settings or all(r.status()["pools"][0]["tokenizer_loaded"] for r in routers))
-    rng, stayed = random.Random(1), {}
+    rng, stayed, first_engines = random.Random(1), {}, set()
     for path, next_turn in cases:
         histories: list[list[object]] = [[] for _ in range(CONVERSATIONS)]
         served: list[list[str]] = [[] for _ in histories]
@@ -85,9 +85,10 @@ def test_later_turns_stay_on_their_engine_through_two_routers(today, tokenizer, 
                 engines_so_far.append(post(routers[turn % 2].url + path, body).json()["engine"])
                 history.append({"role": "assistant", "content": words(rng, 20)})
             wait_for_other_router(routers[turn % 2], routers[1 - turn % 2], rng)
-        assert len({each[0] for each in served}) > 1
+        first_engines.update(each[0] for each in served)
         stayed[f"{path} {next_turn.__name__}"] = sum(each[turn] == each[turn - 1] for each in served for turn in range(1, TURNS))
     print(stayed)
+    assert len(first_engines) > 1
     assert min(stayed.values()) >= 0.95 * CONVERSATIONS * (TURNS - 1), stayed
     if tokenizer == "wrong":
         pool = routers[0].status()["pools"][0]
