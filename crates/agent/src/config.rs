@@ -14,7 +14,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use engine::{EngineConfig, EngineTypeConfig, EventsAt, EventsConfig, RoleConfig};
-pub use kubernetes::{KubernetesConfig, MAX_POD_QUERIES};
+pub use kubernetes::{KubernetesConfig, MAX_POD_PORTS};
 pub use store::{MAX_STORES, StoreAddress, StoreConfig, StoreReach};
 
 /// Maximum number of engines per agent. A host has a few engines; an agent that serves remote engines has some tens.

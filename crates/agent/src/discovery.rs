@@ -67,6 +67,8 @@ pub struct EngineFacts {
     pub bootstrap_port: Option<u16>,
     /// Whether the engine reports the role prefill (`true`) or decode (`false`); `None` if it reports neither.
     pub is_prefill: Option<bool>,
+    /// Whether the engine reports that it can't take a part of a split request.
+    pub serves_only_whole: bool,
     /// Event sockets by rank.
     pub events: EventSources,
     /// Why events are missing and what to do about it, for the log and the status page.
@@ -190,6 +192,7 @@ pub async fn discover(http: &EngineHttp, config: &EngineConfig) -> Result<Engine
         max_batched_tokens: 0,
         bootstrap_port: None,
         is_prefill: None,
+        serves_only_whole: false,
         events: BTreeMap::new(),
         events_note: None,
         start_time: metrics.start_time,

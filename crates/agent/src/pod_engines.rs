@@ -1,4 +1,4 @@
-//! Runs one engine task for each Pod that is ready, and reports to the index which engines this agent no longer serves.
+//! Runs one task for each engine of a ready Pod, and reports to the index which engines this agent no longer serves.
 //!
 //! A Pod that is terminating or not ready is removed from the index, so routers send it nothing new. The requests that it
 //! already has aren't affected.
@@ -17,7 +17,7 @@ use crate::engine::{self, EngineContext};
 use crate::engine_http::EngineHttp;
 use crate::metrics::PodStateLabel;
 use crate::source::SourceContext;
-use crate::status::PodStatus;
+use crate::status::{KubernetesStatus, PodStatus};
 
 /// Interval at which everything is compared again, in case a call failed or a task ended.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -32,16 +32,28 @@ pub struct PodEngines {
     /// The engines that are in the configuration, by URL. They have tasks of their own.
     configured: BTreeMap<String, EngineConfig>,
     running: BTreeMap<String, PodEngine>,
-    /// Why the engine of a ready Pod can't be used, by name of the Pod.
+    /// Why an engine of a ready Pod can't be used, by URL.
     problems: BTreeMap<String, String>,
+    /// The advice that holds and has been logged.
+    notes: BTreeSet<String>,
     /// URLs of all engines at the last check; `None` before the first one.
     known: Option<BTreeSet<String>>,
     /// Until when the list of served engines is sent to the index; `None` if there is nothing to send.
     report_until: Option<Instant>,
 }
 
+/// An engine in a ready Pod. Its task starts again if any of this changes.
+#[derive(Clone, PartialEq)]
+struct Wanted {
+    /// Namespace and name of the Pod.
+    name: String,
+    uid: String,
+    node: String,
+    config: EngineConfig,
+}
+
 struct PodEngine {
-    pod: EnginePod,
+    pod: Wanted,
     stop: CancellationToken,
     /// Returns the names of the engine's sources.
     task: JoinHandle<Vec<String>>,
@@ -59,6 +71,7 @@ impl PodEngines {
             configured,
             running: BTreeMap::new(),
             problems: BTreeMap::new(),
+            notes: BTreeSet::new(),
             known: None,
             // The index may have engines from an earlier run of this agent.
             report_until: Some(Instant::now()),
@@ -88,22 +101,29 @@ impl PodEngines {
                 self.start_missing(ready);
                 self.forget_checkpoints(&current);
             }
+            self.log_notes(&current);
             self.publish(&current);
         }
         self.stop_unwanted(&BTreeMap::new()).await;
     }
 
-    /// The Pods that may get requests, by the URL of their engine.
-    fn ready(&self, table: &PodTable) -> BTreeMap<String, EnginePod> {
+    /// The engines that may get requests, by URL.
+    fn ready(&self, table: &PodTable) -> BTreeMap<String, Wanted> {
         let ready = table.pods().filter(|pod| pod.state == PodState::Ready);
+        let wanted = |pod: &EnginePod, config: &EngineConfig| Wanted {
+            name: pod.name.clone(),
+            uid: pod.uid.clone(),
+            node: pod.node.clone(),
+            config: config.clone(),
+        };
         ready
-            .filter_map(|pod| Some((pod.engine.as_ref().ok()?.url.clone(), pod.clone())))
+            .flat_map(|pod| engines(pod).map(move |engine| (engine.url.clone(), wanted(pod, engine))))
             .filter(|(url, _)| !self.configured.contains_key(url))
             .collect()
     }
 
     /// Stops the tasks of Pods that aren't ready or have changed. Returns the URLs that now belong to another Pod.
-    async fn stop_unwanted(&mut self, ready: &BTreeMap<String, EnginePod>) -> BTreeSet<String> {
+    async fn stop_unwanted(&mut self, ready: &BTreeMap<String, Wanted>) -> BTreeSet<String> {
         let unwanted =
             |url: &String, engine: &PodEngine| ready.get(url) != Some(&engine.pod) || engine.task.is_finished();
         let urls: Vec<String> = self
@@ -135,7 +155,7 @@ impl PodEngines {
     }
 
     /// Reports to the index which engines this agent serves, so that it removes all others, if that is due.
-    async fn report_engines(&mut self, ready: &BTreeMap<String, EnginePod>, replaced: &BTreeSet<String>) {
+    async fn report_engines(&mut self, ready: &BTreeMap<String, Wanted>, replaced: &BTreeSet<String>) {
         let Some(until) = self.report_until else { return };
         let mut served: Vec<String> = ready.keys().filter(|url| !replaced.contains(*url)).cloned().collect();
         for engine in self.configured.values() {
@@ -158,9 +178,8 @@ impl PodEngines {
         }
     }
 
-    fn start_missing(&mut self, ready: BTreeMap<String, EnginePod>) {
-        self.problems
-            .retain(|name, _| ready.values().any(|pod| pod.name == *name));
+    fn start_missing(&mut self, ready: BTreeMap<String, Wanted>) {
+        self.problems.retain(|url, _| ready.contains_key(url));
         for (url, pod) in ready {
             if self.running.contains_key(&url) {
                 continue;
@@ -168,26 +187,26 @@ impl PodEngines {
             match self.start(&pod) {
                 Ok(engine) => {
                     tracing::info!(pod = %pod.name, engine = %url, "found an engine");
-                    self.problems.remove(&pod.name);
+                    self.problems.remove(&url);
                     self.running.insert(url, engine);
                 }
                 Err(problem) => {
-                    if self.problems.get(&pod.name) != Some(&problem) {
+                    if self.problems.get(&url) != Some(&problem) {
                         tracing::warn!(pod = %pod.name, %problem, "can't use the engine of a Pod");
                     }
-                    self.problems.insert(pod.name, problem);
+                    self.problems.insert(url, problem);
                 }
             }
         }
     }
 
-    fn start(&self, pod: &EnginePod) -> Result<PodEngine, String> {
+    fn start(&self, pod: &Wanted) -> Result<PodEngine, String> {
         if self.running.len() + self.configured.len() >= MAX_ENGINES {
             return Err(format!(
                 "this agent already has {MAX_ENGINES} engines; run one agent per node, or one per selector"
             ));
         }
-        let config = pod.engine.clone()?;
+        let config = pod.config.clone();
         let http = EngineHttp::new(&config.url, config.api_key_file.as_deref(), config.ca_file.as_deref())
             .map_err(|error| error.to_string())?;
         let mut engine_context = self.engine_context.clone();
@@ -222,9 +241,7 @@ impl PodEngines {
     /// Deletes the checkpoints of Pods that don't exist any more. Those of Pods that aren't ready are kept.
     fn forget_checkpoints(&mut self, table: &PodTable) {
         let pods = table.pods().filter(|pod| pod.state != PodState::Ended);
-        let mut known: BTreeSet<String> = pods
-            .filter_map(|pod| Some(pod.engine.as_ref().ok()?.url.clone()))
-            .collect();
+        let mut known: BTreeSet<String> = pods.flat_map(engines).map(|engine| engine.url.clone()).collect();
         known.extend(self.configured.keys().cloned());
         if self.known.as_ref().is_none_or(|before| !before.is_subset(&known)) {
             checkpoint::retain(&self.context.checkpoints, &known);
@@ -232,22 +249,39 @@ impl PodEngines {
         self.known = Some(known);
     }
 
+    /// Logs once why there is no engine, or why a ready Pod has fewer than it might.
+    fn log_notes(&mut self, table: &PodTable) {
+        let ready = table.pods().filter(|pod| pod.state == PodState::Ready);
+        let note = |pod: &EnginePod| {
+            let note = pod.engines.as_ref().err().or(pod.note.as_ref())?;
+            Some(format!("Pod {}: {note}", pod.name))
+        };
+        let notes: BTreeSet<String> = ready.filter_map(note).chain(table.no_match()).collect();
+        for note in notes.difference(&self.notes) {
+            tracing::warn!("{note}");
+        }
+        self.notes = notes;
+    }
+
     /// Updates status and metrics.
     fn publish(&self, table: &PodTable) {
-        let status = |pod: &EnginePod| PodStatus {
-            state: pod.state.as_str(),
-            engine: pod.engine.as_ref().ok().map(|engine| engine.url.clone()),
-            last_error: pod
-                .engine
-                .as_ref()
-                .err()
-                .or_else(|| self.problems.get(&pod.name))
-                .cloned(),
+        let status = |pod: &EnginePod| {
+            let urls: Vec<String> = engines(pod).map(|engine| engine.url.clone()).collect();
+            let problem = urls.iter().find_map(|url| self.problems.get(url));
+            PodStatus {
+                state: pod.state.as_str(),
+                engine: urls.first().cloned(),
+                last_error: pod.engines.as_ref().err().or(problem).cloned(),
+                engines: urls,
+                note: pod.note.clone(),
+            }
         };
-        let pods = table.pods().map(|pod| (pod.name.clone(), status(pod))).collect();
-        self.context
-            .board
-            .pods(table.is_complete(), table.problem().map(str::to_owned), pods);
+        self.context.board.pods(KubernetesStatus {
+            listed: table.is_complete(),
+            last_error: table.problem().map(str::to_owned),
+            note: table.no_match(),
+            pods: table.pods().map(|pod| (pod.name.clone(), status(pod))).collect(),
+        });
         for state in PodState::ALL {
             let count = table.pods().filter(|pod| pod.state == state).count();
             let label = PodStateLabel { state: state.as_str() };
@@ -258,4 +292,9 @@ impl PodEngines {
                 .set(i64::try_from(count).unwrap_or(i64::MAX));
         }
     }
+}
+
+/// The engines of a Pod; none if it can't be used.
+fn engines(pod: &EnginePod) -> impl Iterator<Item = &EngineConfig> {
+    pod.engines.as_deref().unwrap_or_default().iter()
 }

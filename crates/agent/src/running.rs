@@ -223,6 +223,7 @@ async fn open_metrics_port(
     let (ready_board, ready_uplink) = (board.clone(), uplink.state());
     let (status_board, status_uplink) = (board.clone(), uplink.clone());
     let state = OpsState {
+        ready_without_engines: None,
         registry: registry.clone(),
         ready: Box::new(move || ready_board.ready(ready_uplink.borrow().up)),
         status: Some(Box::new(move || {

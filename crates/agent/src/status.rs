@@ -118,8 +118,13 @@ pub struct StorePoolStatus {
 pub struct PodStatus {
     /// `ready`, `not_ready`, `terminating` or `ended`. Only the engines of ready Pods get requests.
     pub state: &'static str,
-    /// URL of the Pod's engine.
+    /// URL of the Pod's first engine.
     pub engine: Option<String>,
+    /// URLs of all its engines.
+    pub engines: Vec<String>,
+    /// Advice if the Pod may have more engines.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
     /// Why the engine can't be used; `None` if it can.
     #[serde(rename = "trouble")]
     pub last_error: Option<String>,
@@ -127,14 +132,17 @@ pub struct PodStatus {
 
 /// State of the discovery of engines in Kubernetes.
 #[derive(Default, Serialize)]
-struct KubernetesStatus {
+pub struct KubernetesStatus {
     /// Whether the Pods are known.
-    listed: bool,
+    pub listed: bool,
     /// The current problem with the API; `None` if there is none.
     #[serde(rename = "trouble")]
-    last_error: Option<String>,
+    pub last_error: Option<String>,
+    /// The selectors that were used, if no Pod matches.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
     /// Pods by namespace and name.
-    pods: BTreeMap<String, PodStatus>,
+    pub pods: BTreeMap<String, PodStatus>,
 }
 
 #[derive(Default, Serialize)]
@@ -180,12 +188,8 @@ impl StatusBoard {
     }
 
     /// Replaces the state of the discovery in Kubernetes.
-    pub fn pods(&self, listed: bool, last_error: Option<String>, pods: BTreeMap<String, PodStatus>) {
-        self.0.lock().kubernetes = Some(KubernetesStatus {
-            listed,
-            last_error,
-            pods,
-        });
+    pub fn pods(&self, status: KubernetesStatus) {
+        self.0.lock().kubernetes = Some(status);
     }
 
     /// Updates the entry of a source.

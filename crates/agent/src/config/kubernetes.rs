@@ -12,7 +12,9 @@ const NODE_VARIABLE: &str = "CAIRN_NODE_NAME";
 /// Directory in which Kubernetes puts the credentials of a Pod's service account.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Maximum number of selectors times namespaces. Each combination is one connection to the API server.
-pub const MAX_POD_QUERIES: usize = 64;
+pub const MAX_POD_QUERIES: usize = 128;
+/// Maximum number of API servers in one Pod. Each has at least one accelerator.
+pub const MAX_POD_PORTS: usize = 64;
 /// Any valid URL. It takes the place of a Pod's URL when the settings for all engines are checked.
 const SAMPLE_URL: &str = "http://127.0.0.1:8000";
 
@@ -24,10 +26,13 @@ pub struct KubernetesConfig {
     pub selectors: Vec<String>,
     /// Namespaces of the Pods; empty for all namespaces.
     pub namespaces: Vec<String>,
+    /// `InferencePool`s as `NAMESPACE/NAME`. If there is one, their selectors and `targetPorts` replace `selectors`,
+    /// `namespaces` and `port`.
+    pub inference_pools: Vec<String>,
     /// Node of the Pods. If both this and `CAIRN_NODE_NAME` are empty, the agent serves the engines of all nodes.
     pub node: String,
-    /// Name or number of the port of the engines' HTTP API. Empty: the first port of the first container that has one.
-    /// A Pod's annotation `cairn/port` takes precedence.
+    /// Ports of the engines' HTTP API: names, numbers or ranges such as `8200-8207`, separated by commas. Empty: the first port
+    /// of a Pod, and those of the other ranks if its name is like `rank0`. A Pod's annotation `cairn/port` takes precedence.
     pub port: String,
     /// URL of the API server. Empty: the one that Kubernetes names to each Pod.
     pub api_server: String,
@@ -43,12 +48,14 @@ pub struct KubernetesConfig {
 impl Default for KubernetesConfig {
     fn default() -> Self {
         Self {
-            // The labels of Pods that llm-d's and production-stack's charts install.
+            // The labels of the Pods in the guides of llm-d, production-stack and KServe.
             selectors: vec![
                 "llm-d.ai/inference-serving=true".to_owned(),
+                "llm-d.ai/role,!llm-d.ai/inference-serving".to_owned(),
                 "helm-release-name,model".to_owned(),
             ],
             namespaces: Vec::new(),
+            inference_pools: Vec::new(),
             node: String::new(),
             port: String::new(),
             api_server: String::new(),
@@ -92,7 +99,8 @@ impl KubernetesConfig {
     }
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        if self.selectors.is_empty() || self.selectors.iter().any(|selector| selector.trim().is_empty()) {
+        let lacks_selector = self.selectors.is_empty() && self.inference_pools.is_empty();
+        if lacks_selector || self.selectors.iter().any(|selector| selector.trim().is_empty()) {
             return Err(field(
                 "kubernetes.selectors",
                 "must have label selectors such as \"app=vllm\"; without one, every Pod would be an engine",
@@ -117,6 +125,16 @@ impl KubernetesConfig {
             return Err(field(
                 "kubernetes.namespaces",
                 "has a name that Kubernetes doesn't allow; write names as `kubectl get namespaces` prints them",
+            ));
+        }
+        let is_pool = |pool: &String| {
+            let parts: Vec<String> = pool.split('/').map(str::to_owned).collect();
+            parts.len() == 2 && parts.iter().all(is_name)
+        };
+        if self.inference_pools.len() > MAX_POD_QUERIES || !self.inference_pools.iter().all(is_pool) {
+            return Err(field(
+                "kubernetes.inference_pools",
+                &format!("must have at most {MAX_POD_QUERIES} entries of the form NAMESPACE/NAME"),
             ));
         }
         if !self.node.is_empty() && !is_name(&self.node) {
@@ -217,7 +235,9 @@ mod tests {
         check("selectors = []", "kubernetes.selectors");
         check("selectors = [\"a=b\", \" \"]", "kubernetes.selectors");
         let many: Vec<String> = (0..65).map(|i| format!("\"n{i}\"")).collect();
-        check(&format!("namespaces = [{}]", many.join(",")), "at most 64");
+        check(&format!("namespaces = [{}]", many.join(",")), "at most 128");
+        check("inference_pools = [\"qwen\"]", "NAMESPACE/NAME");
+        check("inference_pools = [\"ml/a?b\"]", "kubernetes.inference_pools");
         check("namespaces = [\"a/../b\"]", "kubernetes.namespaces");
         check("node = \"a b\"", "kubernetes.node");
         check("port = \"70000\"", "kubernetes.port");

@@ -1,13 +1,16 @@
 //! Finds engines among the Pods of a Kubernetes cluster.
 //!
-//! One task per selector and namespace (`watcher`) lists the Pods through the API (`api`, `client`) and then follows their changes
-//! (`events`). All tasks write to one table (`table`), in which a Pod is an engine with a state (`pod`).
+//! One task (`watcher`) per selector and namespace, or per `InferencePool` (`pool`), lists the Pods through the API (`api`) and
+//! then follows their changes (`events`). All tasks write to one table (`table`), in which a Pod has a state (`pod`) and an engine
+//! at each of its ports (`ports`).
 //! `crate::pod_engines` starts and stops the tasks of the engines accordingly. A failure of the API changes nothing in the
 //! table.
 
 mod api;
 mod events;
 mod pod;
+mod pool;
+mod ports;
 mod table;
 mod watcher;
 
@@ -49,7 +52,7 @@ impl PodWatch {
     pub fn start(config: &KubernetesConfig, metrics: &Metrics) -> Result<Self, KubernetesError> {
         let api = api::PodApi::new(&config.server_url()?, &config.token_file, &config.ca_file)?;
         let (api, config) = (Arc::new(api), Arc::new(config.clone()));
-        let queries = api::PodQuery::all(&config);
+        let queries = watcher::Origin::all(&config);
         let (sender, table) = watch::channel(PodTable::new(queries.len()));
         let sender = Arc::new(sender);
         let tasks = queries

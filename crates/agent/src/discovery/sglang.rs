@@ -82,6 +82,7 @@ async fn complete(
             facts.bootstrap_port = Some(port.unwrap_or(DEFAULT_BOOTSTRAP_PORT));
         }
         Some("decode") => facts.is_prefill = Some(false),
+        Some("null") => facts.serves_only_whole = true,
         _ => {}
     }
     let last_seen = ranks_seen.last().map_or(0, |last| *last);

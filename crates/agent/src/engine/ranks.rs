@@ -162,7 +162,11 @@ impl Ranks {
                 rank: number,
                 ranks: facts.ranks(),
                 host: self.engine_context.host.clone(),
-                role: self.config.role.resolve(facts.is_prefill),
+                role: match self.config.role.resolve(facts.is_prefill) {
+                    // llm-d labels engines as decode also where nothing is split. Routers would send this one nothing.
+                    cairn_index::Role::Decode if facts.serves_only_whole => cairn_index::Role::Both,
+                    role => role,
+                },
                 engine_kind: facts.engine_type.as_str().to_owned(),
                 engine_block_size: facts.block_size,
                 capacity_blocks: facts.capacity_blocks,

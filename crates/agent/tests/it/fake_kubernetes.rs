@@ -22,6 +22,8 @@ struct Store {
     /// The server returns status 503.
     down: bool,
     lists: u64,
+    /// Ports of the `InferencePool` `ns/pool`; `None` if it doesn't exist.
+    pool: Option<Vec<u16>>,
 }
 
 pub struct FakeKubernetes {
@@ -64,6 +66,11 @@ impl FakeKubernetes {
         change(&mut pod);
         let known = self.store.lock().pods.contains_key(name);
         self.change(if known { "MODIFIED" } else { "ADDED" }, name, pod);
+    }
+
+    /// Creates, changes or deletes the `InferencePool` `ns/pool`.
+    pub fn set_pool(&self, ports: Option<&[u16]>) {
+        self.store.lock().pool = ports.map(<[u16]>::to_vec);
     }
 
     pub fn delete(&self, name: &str) {
@@ -111,6 +118,14 @@ impl FakeKubernetes {
 }
 
 fn respond(uri: &http::Uri, store: Arc<Mutex<Store>>, mut wakes: watch::Receiver<(u64, u64)>) -> http::Response<Body> {
+    if uri.path() == "/apis/inference.networking.k8s.io/v1/namespaces/ns/inferencepools/pool" {
+        let Some(ports) = store.lock().pool.clone() else {
+            return reply(404, json!({"message": "not found"}));
+        };
+        let ports: Vec<Value> = ports.iter().map(|port| json!({"number": port})).collect();
+        let spec = json!({"selector": {"matchLabels": {"app": "vllm"}}, "targetPorts": ports});
+        return reply(200, json!({"spec": spec}));
+    }
     let breaks = wakes.borrow_and_update().1;
     let query: BTreeMap<_, _> = url::form_urlencoded::parse(uri.query().unwrap().as_bytes()).collect();
     assert_eq!(query["labelSelector"], "app=vllm");

@@ -5,7 +5,7 @@ use std::path::Path;
 use cairn_agent::{Config, KubernetesConfig, Running};
 use cairn_testkit::engine::{Engine, Options};
 use cairn_testkit::index::Index;
-use cairn_testkit::{eventually, metric};
+use cairn_testkit::{eventually, http, metric};
 use serde_json::json;
 
 use crate::fake_kubernetes::FakeKubernetes;
@@ -25,6 +25,10 @@ fn discovering(index: &Index, kubernetes: &FakeKubernetes, dir: &Path) -> Config
 
 async fn start(index: &Index, kubernetes: &FakeKubernetes, dir: &Path) -> Running {
     cairn_agent::start(discovering(index, kubernetes, dir)).await.unwrap()
+}
+
+async fn status(agent: &Running) -> String {
+    http::ok(agent.ops, http::get("/status")).await.body
 }
 
 async fn engines(count: usize) -> Vec<Engine> {
@@ -155,5 +159,51 @@ async fn pods_that_ended_while_the_agent_was_stopped_are_removed() {
     let empty = tempfile::tempdir().unwrap();
     let agent = start(&index, &kubernetes, empty.path()).await;
     workers(&index, "the remaining engine", &[&engines[0]]).await;
+    agent.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_rank_of_a_pod_is_a_worker() {
+    let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
+    let engines = engines(2).await;
+    let dir = tempfile::tempdir().unwrap();
+    let agent = start(&index, &kubernetes, dir.path()).await;
+    let note = "no Pod matches `app=vllm` in all namespaces on node node-1";
+    eventually("the selector in the status", async || {
+        status(&agent).await.contains(note)
+    })
+    .await;
+    kubernetes.put("a", 0, |pod| {
+        let port = |rank: usize| json!({"name": format!("rank{rank}"), "containerPort": engines[rank].addr.port()});
+        pod["metadata"]["annotations"] = json!({});
+        pod["spec"]["containers"][0]["ports"] = json!([port(0), port(1)]);
+    });
+    workers(&index, "both ranks", &[&engines[0], &engines[1]]).await;
+    kubernetes.delete("a");
+    workers(&index, "no engine", &[]).await;
+    agent.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn workers_follow_an_inference_pool() {
+    let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
+    let engines = engines(3).await;
+    let ports: Vec<u16> = engines.iter().map(|engine| engine.addr.port()).collect();
+    kubernetes.put("a", 0, |pod| pod["metadata"]["annotations"] = json!({}));
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = discovering(&index, &kubernetes, dir.path());
+    let section = config.kubernetes.as_mut().unwrap();
+    (section.inference_pools, section.selectors) = (vec!["ns/pool".into()], vec!["unused".into()]);
+    let agent = cairn_agent::start(config).await.unwrap();
+    eventually("ready without the pool", async || agent.ready().is_ok()).await;
+    assert!(status(&agent).await.contains("there is no InferencePool ns/pool"));
+    kubernetes.set_pool(Some(&ports[..2]));
+    workers(&index, "the pool's ports", &[&engines[0], &engines[1]]).await;
+    kubernetes.set_pool(Some(&ports[1..]));
+    workers(&index, "the pool's new ports", &[&engines[1], &engines[2]]).await;
+    kubernetes.put("a", 0, |pod| {
+        pod["metadata"]["annotations"] = json!({"llm-d.ai/active-ports": ports[2].to_string()});
+    });
+    workers(&index, "the active port", &[&engines[2]]).await;
     agent.stop().await;
 }

@@ -259,7 +259,7 @@ fn damaged_pod_events_are_read_equally_from_any_parts() {
     let config = KubernetesConfig::default();
     let read = |parts: &[&[u8]]| engines_of_watch(parts.iter().copied(), &config).map_err(|error| error.to_string());
     let pods = read(&[PODS.as_bytes()]).unwrap();
-    assert_eq!(pods[0].engine.as_ref().unwrap().url, "http://10.1.2.3:8200");
+    assert_eq!(pods[0].engines.as_ref().unwrap()[0].url, "http://10.1.2.3:8200");
     let mut random = SmallRng::seed_from_u64(1);
     each_damaged(
         &[PODS.as_bytes(), [PODS, EXPIRED].concat().as_bytes()],

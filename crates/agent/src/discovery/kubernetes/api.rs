@@ -1,4 +1,4 @@
-//! A client for the two calls that discovery needs: list Pods, and watch their changes.
+//! A client for the calls that discovery needs: list Pods, watch their changes, and read an `InferencePool`.
 //!
 //! It uses the HTTP client that the agent has for engines. The crate `kube` would add its own HTTP stack and the types of
 //! the whole API, which take longer to compile than this file saves.
@@ -15,8 +15,8 @@ use serde::de::DeserializeOwned;
 
 use super::events::{EventReader, PodEvent};
 use super::pod::Pod;
+use super::pool::InferencePool;
 use crate::access::{AccessFiles, FileError};
-use crate::config::KubernetesConfig;
 
 /// Timeout of a list, and of the start of a watch.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,6 +30,11 @@ const PODS_MAX: usize = 10_000;
 const PAGE: Limits = Limits {
     time: REQUEST_TIMEOUT,
     bytes: 256 << 20,
+};
+/// Limits of a single object.
+const OBJECT: Limits = Limits {
+    time: REQUEST_TIMEOUT,
+    bytes: 4 << 20,
 };
 /// Limits of a watch. Its reader limits each event.
 const WATCH: Limits = Limits {
@@ -72,6 +77,14 @@ pub enum ApiError {
         /// The server's explanation.
         message: String,
     },
+    /// The cluster has no such `InferencePool`, or doesn't know the kind.
+    #[error(
+        "there is no InferencePool {0} of inference.networking.k8s.io/v1; create it, or correct kubernetes.inference_pools"
+    )]
+    NoPool(String),
+    /// The agent may not read an `InferencePool`.
+    #[error("the agent may not read the InferencePool {0}; allow its service account to get inferencepools")]
+    PoolForbidden(String),
     /// The position from which a watch should continue is too old.
     #[error("the position of the watch has expired")]
     Expired,
@@ -97,7 +110,7 @@ impl ApiError {
         match self {
             Self::Token { .. } | Self::Certificate { .. } | Self::Connect { .. } | Self::Body(_) => true,
             Self::Status { status, .. } => status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS,
-            Self::Expired | Self::Unusable(_) => false,
+            Self::Expired | Self::Unusable(_) | Self::NoPool(_) | Self::PoolForbidden(_) => false,
         }
     }
 }
@@ -107,34 +120,31 @@ impl ApiError {
 pub(super) struct PodQuery {
     path: String,
     parameters: String,
+    /// The query in words.
+    pub description: String,
 }
 
 impl PodQuery {
-    /// One query for each combination of selector and namespace.
-    pub(super) fn all(config: &KubernetesConfig) -> Vec<Self> {
-        let paths: Vec<String> = if config.namespaces.is_empty() {
-            vec!["/api/v1/pods".to_owned()]
-        } else {
-            let path = |namespace: &String| format!("/api/v1/namespaces/{namespace}/pods");
-            config.namespaces.iter().map(path).collect()
+    /// The Pods that match `selector`. An empty `namespace` or `node` means all.
+    pub(super) fn new(selector: &str, namespace: &str, node: &str) -> Self {
+        let (path, mut description) = match namespace {
+            "" => ("/api/v1/pods".to_owned(), format!("`{selector}` in all namespaces")),
+            _ => (
+                format!("/api/v1/namespaces/{namespace}/pods"),
+                format!("`{selector}` in namespace {namespace}"),
+            ),
         };
-        let node = config.node_name();
-        let parameters = |selector: &String| {
-            let mut parameters = url::form_urlencoded::Serializer::new(String::new());
-            parameters.append_pair("labelSelector", selector);
-            if !node.is_empty() {
-                parameters.append_pair("fieldSelector", &format!("spec.nodeName={node}"));
-            }
-            parameters.finish()
-        };
-        let with_selectors = |path: &String| {
-            let query = |selector: &String| Self {
-                path: path.clone(),
-                parameters: parameters(selector),
-            };
-            config.selectors.iter().map(query).collect::<Vec<_>>()
-        };
-        paths.iter().flat_map(with_selectors).collect()
+        let mut parameters = url::form_urlencoded::Serializer::new(String::new());
+        parameters.append_pair("labelSelector", selector);
+        if !node.is_empty() {
+            parameters.append_pair("fieldSelector", &format!("spec.nodeName={node}"));
+            description = format!("{description} on node {node}");
+        }
+        Self {
+            path,
+            parameters: parameters.finish(),
+            description,
+        }
     }
 
     fn with(&self, more: &[(&str, &str)]) -> String {
@@ -215,6 +225,27 @@ impl PodApi {
             body,
             reader: EventReader::default(),
         })
+    }
+
+    /// Reads an `InferencePool`.
+    ///
+    /// # Errors
+    /// When the request fails, or the pool doesn't exist or can't be used.
+    pub(super) async fn pool(&self, namespace: &str, name: &str) -> Result<InferencePool, ApiError> {
+        // With version 0, the server answers from its cache: the agents of all nodes ask regularly.
+        let path = format!(
+            "/apis/inference.networking.k8s.io/v1/namespaces/{namespace}/inferencepools/{name}?resourceVersion=0"
+        );
+        let mut response = self.get(&path, OBJECT).await.map_err(|error| match error {
+            ApiError::Status { status, .. } if status == StatusCode::NOT_FOUND => {
+                ApiError::NoPool(format!("{namespace}/{name}"))
+            }
+            ApiError::Status { status, .. } if status == StatusCode::FORBIDDEN => {
+                ApiError::PoolForbidden(format!("{namespace}/{name}"))
+            }
+            other => other,
+        })?;
+        InferencePool::read(&response.bytes().await.map_err(ApiError::Body)?)
     }
 
     async fn get(&self, path: &str, limits: Limits) -> Result<Response, ApiError> {
@@ -318,20 +349,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_selector_is_queried_in_each_namespace() {
-        let config = KubernetesConfig {
-            selectors: vec!["app=vllm,model in (a, b)".to_owned(), "x".to_owned()],
-            namespaces: vec!["one".to_owned(), "two".to_owned()],
-            node: "n1".to_owned(),
-            ..KubernetesConfig::default()
-        };
-        let queries = PodQuery::all(&config);
-        assert_eq!(queries.len(), 4);
+    fn query_has_selector_namespace_and_node() {
         assert_eq!(
-            queries[0].with(&[("limit", "5")]),
+            PodQuery::new("app=vllm,model in (a, b)", "one", "n1").with(&[("limit", "5")]),
             "/api/v1/namespaces/one/pods?labelSelector=app%3Dvllm%2Cmodel+in+%28a%2C+b%29&fieldSelector=spec.nodeName%3Dn1&limit=5"
         );
-        assert!(queries[3].path.contains("/two/"));
+        assert_eq!(PodQuery::new("x", "", "").with(&[]), "/api/v1/pods?labelSelector=x");
     }
 
     /// An API server that responds to every request with an empty body.

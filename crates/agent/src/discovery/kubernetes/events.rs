@@ -78,7 +78,7 @@ pub fn engines_of_watch<'a>(
         reader.push(part);
         while let Some(event) = reader.next()? {
             let (PodEvent::Changed(pod) | PodEvent::Removed(pod) | PodEvent::Bookmark(pod)) = event;
-            found.push(pod.engine(config));
+            found.push(pod.engines(config, None));
         }
     }
     Ok(found)

@@ -1,18 +1,15 @@
-//! What the agent reads of a Pod: whether it may get requests, and the address and role of its engine.
+//! What the agent reads of a Pod: whether it may get requests, and the addresses and role of its engines.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::Deserialize;
 
+use super::ports::{PodPorts, Port};
 use crate::config::{EngineConfig, KubernetesConfig, RoleConfig};
 
-/// Annotation with the name or number of the engine's HTTP port.
-const PORT_ANNOTATION: &str = "cairn/port";
 /// Label with which llm-d marks the role of an engine.
 const ROLE_LABEL: &str = "llm-d.ai/role";
-/// Port of an engine whose Pod names no port: the default of vLLM.
-const DEFAULT_PORT: u16 = 8000;
 
 /// A Pod as the API returns it, without the fields that discovery doesn't need.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -46,14 +43,6 @@ struct Spec {
 #[serde(default)]
 struct Container {
     ports: Option<Vec<Port>>,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Port {
-    name: String,
-    container_port: u16,
-    protocol: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -102,7 +91,7 @@ impl PodState {
     }
 }
 
-/// The engine of one Pod.
+/// The engines of one Pod.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EnginePod {
     /// Namespace and name, separated by a slash.
@@ -113,19 +102,29 @@ pub struct EnginePod {
     pub node: String,
     /// Whether it may get requests.
     pub state: PodState,
-    /// The engine's settings, or why the agent can't use this Pod.
-    pub engine: Result<EngineConfig, String>,
+    /// The settings of the engine at each port, or why the agent can't use this Pod.
+    pub engines: Result<Vec<EngineConfig>, String>,
+    /// Advice if the Pod may have more engines.
+    pub note: Option<String>,
 }
 
 impl Pod {
-    /// The engine of this Pod, with the configured settings.
-    pub(super) fn engine(&self, config: &KubernetesConfig) -> EnginePod {
+    /// The engines of this Pod, with the configured settings. `pool` has the ports of its `InferencePool`.
+    pub(super) fn engines(&self, config: &KubernetesConfig, pool: Option<&[u16]>) -> EnginePod {
+        let containers = self.spec.containers.iter().flatten();
+        let declared = containers.flat_map(|container| container.ports.iter().flatten());
+        let ports = PodPorts::new(declared, self.metadata.annotations.as_ref());
+        let engines = self.address().and_then(|ip| {
+            let servers = ports.servers(pool, &config.port)?.into_iter();
+            servers.map(|port| self.engine_at((ip, port).into(), config)).collect()
+        });
         EnginePod {
             name: format!("{}/{}", self.metadata.namespace, self.metadata.name),
             uid: self.metadata.uid.clone(),
             node: self.spec.node_name.clone(),
             state: self.state(),
-            engine: self.engine_config(config),
+            engines,
+            note: ports.doubt(pool, &config.port),
         }
     }
 
@@ -143,14 +142,15 @@ impl Pod {
         }
     }
 
-    fn engine_config(&self, config: &KubernetesConfig) -> Result<EngineConfig, String> {
-        let Ok(ip) = self.status.pod_ip.parse::<IpAddr>() else {
-            return Err("it has no address yet".to_owned());
-        };
-        let port = self.port(&config.port)?;
+    fn address(&self) -> Result<IpAddr, String> {
+        let ip = self.status.pod_ip.parse();
+        ip.map_err(|_| "it has no address yet".to_owned())
+    }
+
+    fn engine_at(&self, address: SocketAddr, config: &KubernetesConfig) -> Result<EngineConfig, String> {
         let mut engine = config.engine.clone();
         let scheme = if engine.ca_file.is_some() { "https" } else { "http" };
-        engine.url = format!("{scheme}://{}", std::net::SocketAddr::new(ip, port));
+        engine.url = format!("{scheme}://{address}");
         if engine.role == RoleConfig::Auto {
             engine.role = self.role()?;
         }
@@ -172,36 +172,6 @@ impl Pod {
                 "its label {ROLE_LABEL} is {other:?}, and Cairn sends requests only to engines for prefill and decode"
             )),
         }
-    }
-
-    /// The engine's HTTP port. `configured` applies to all Pods, and the Pod's annotation takes precedence.
-    fn port(&self, configured: &str) -> Result<u16, String> {
-        let annotations = self.metadata.annotations.as_ref();
-        let wanted = annotations
-            .and_then(|annotations| annotations.get(PORT_ANNOTATION))
-            .map_or(configured, String::as_str)
-            .trim();
-        let containers = self.spec.containers.as_deref().unwrap_or_default();
-        let mut ports = containers
-            .iter()
-            .flat_map(|container| container.ports.as_deref().unwrap_or_default())
-            .filter(|port| matches!(port.protocol.as_str(), "" | "TCP"));
-        if wanted.is_empty() {
-            return Ok(ports.next().map_or(DEFAULT_PORT, |port| port.container_port));
-        }
-        if wanted.bytes().all(|byte| byte.is_ascii_digit()) {
-            let number = wanted.parse().ok().filter(|number| *number != 0);
-            return number.ok_or_else(|| format!("port {wanted} is outside 1 to 65535"));
-        }
-        let names: Vec<&str> = ports.clone().map(|port| port.name.as_str()).collect();
-        let named = ports.find(|port| port.name == wanted);
-        named.map(|port| port.container_port).ok_or_else(|| {
-            format!(
-                "it has no port named {wanted:?} (its ports: {}); name the port of the engine's HTTP API in the annotation \
-                 {PORT_ANNOTATION}",
-                names.join(", ")
-            )
-        })
     }
 }
 
@@ -228,13 +198,16 @@ mod tests {
     }
 
     fn engine(change: impl FnOnce(&mut Value)) -> Result<EngineConfig, String> {
-        pod(change).engine(&KubernetesConfig::default()).engine
+        Ok(pod(change)
+            .engines(&KubernetesConfig::default(), None)
+            .engines?
+            .remove(0))
     }
 
     #[test]
     fn state_follows_readiness_and_deletion() {
         let check = |change: fn(&mut Value), expected| {
-            assert_eq!(pod(change).engine(&KubernetesConfig::default()).state, expected);
+            assert_eq!(pod(change).engines(&KubernetesConfig::default(), None).state, expected);
         };
         check(|_| (), PodState::Ready);
         check(
@@ -256,7 +229,8 @@ mod tests {
                 port: configured.to_owned(),
                 ..KubernetesConfig::default()
             };
-            pod(change).engine(&config).engine.map(|engine| engine.url)
+            let engines = pod(change).engines(&config, None).engines;
+            engines.map(|engines| engines[0].url.clone())
         };
         let at = |port: u16| Ok(format!("http://10.1.2.3:{port}"));
         assert_eq!(url(|_| (), ""), at(8200));

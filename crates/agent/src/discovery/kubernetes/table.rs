@@ -1,21 +1,22 @@
 //! The Pods that match the configuration, merged from all selectors and namespaces.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{EnginePod, PodState};
-use crate::config::MAX_POD_QUERIES;
+use crate::config::EngineConfig;
 
-/// A set of queries: one bit for each.
-type Queries = u64;
-const _: () = assert!(MAX_POD_QUERIES <= Queries::BITS as usize);
+/// The engines of a Pod according to each query that it matches. Pools can name different ports, and the first one counts.
+type Matches = BTreeMap<usize, Result<Vec<EngineConfig>, String>>;
 
 /// All Pods that match at least one query. Queries are numbered from 0.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodTable {
-    /// Pods by unique id, with the queries that they match.
-    pods: BTreeMap<String, (EnginePod, Queries)>,
+    /// Pods by unique id.
+    pods: BTreeMap<String, (EnginePod, Matches)>,
     /// Queries whose Pods aren't known yet.
-    missing: Queries,
+    missing: BTreeSet<usize>,
+    /// Each query that has had a result, in words.
+    descriptions: BTreeMap<usize, String>,
     /// The current problem of each query that has one.
     problems: BTreeMap<usize, String>,
 }
@@ -25,14 +26,14 @@ impl PodTable {
     #[must_use]
     pub fn new(queries: usize) -> Self {
         Self {
-            missing: (0..queries).fold(0, |missing, query| missing | 1 << query),
+            missing: (0..queries).collect(),
             ..Self::default()
         }
     }
 
     /// Replaces the result of a query.
     pub fn replace(&mut self, query: usize, found: Vec<EnginePod>) {
-        self.missing &= !(1 << query);
+        self.missing.remove(&query);
         self.problems.remove(&query);
         let found: BTreeMap<String, EnginePod> = found.into_iter().map(|pod| (pod.uid.clone(), pod)).collect();
         let gone: Vec<String> = self
@@ -51,11 +52,15 @@ impl PodTable {
 
     /// Adds or changes a Pod that matches a query. Returns whether the agent has to act on it.
     pub fn put(&mut self, query: usize, mut pod: EnginePod) -> bool {
-        let Some((known, queries)) = self.pods.get_mut(&pod.uid) else {
-            self.pods.insert(pod.uid.clone(), (pod, 1 << query));
+        let Some((known, matches)) = self.pods.get_mut(&pod.uid) else {
+            let matches = Matches::from([(query, pod.engines.clone())]);
+            self.pods.insert(pod.uid.clone(), (pod, matches));
             return true;
         };
-        *queries |= 1 << query;
+        matches.insert(query, pod.engines.clone());
+        if let Some(first) = matches.values().next() {
+            pod.engines.clone_from(first);
+        }
         // A deletion can't be undone. This is an older version of the Pod, from a query that is behind.
         if known.state == PodState::Terminating && pod.state != PodState::Ended {
             pod.state = PodState::Terminating;
@@ -68,15 +73,31 @@ impl PodTable {
     /// Removes a Pod from the result of a query, because it was deleted or its labels changed. Returns whether the agent has
     /// to act on it.
     pub fn remove(&mut self, query: usize, uid: &str) -> bool {
-        let Some((_, queries)) = self.pods.get_mut(uid) else {
+        let Some((known, matches)) = self.pods.get_mut(uid) else {
             return false;
         };
-        *queries &= !(1 << query);
-        let unmatched = *queries == 0;
-        if unmatched {
+        matches.remove(&query);
+        let Some(first) = matches.values().next() else {
             self.pods.remove(uid);
-        }
-        unmatched
+            return true;
+        };
+        let changed = known.engines != *first;
+        known.engines.clone_from(first);
+        changed
+    }
+
+    /// Records which Pods a query asks for.
+    pub fn describe(&mut self, query: usize, description: String) {
+        self.descriptions.insert(query, description);
+    }
+
+    /// What was asked for, if all queries have a result and no Pod matches.
+    #[must_use]
+    pub fn no_match(&self) -> Option<String> {
+        (self.is_complete() && self.pods.is_empty()).then(|| {
+            let queries: Vec<&str> = self.descriptions.values().map(String::as_str).collect();
+            format!("no Pod matches {}", queries.join(", or "))
+        })
     }
 
     /// Records the problem of a query, or that it has none.
@@ -90,7 +111,7 @@ impl PodTable {
     /// Whether every query has had a result.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.missing == 0
+        self.missing.is_empty()
     }
 
     /// The first current problem with the API.
@@ -107,10 +128,7 @@ impl PodTable {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
-    use crate::config::EngineConfig;
 
     fn pod(uid: &str, state: PodState) -> EnginePod {
         EnginePod {
@@ -118,7 +136,8 @@ mod tests {
             uid: uid.to_owned(),
             node: "n".to_owned(),
             state,
-            engine: Ok(EngineConfig::at("http://127.0.0.1:1")),
+            engines: Ok(vec![EngineConfig::at("http://127.0.0.1:1")]),
+            note: None,
         }
     }
 
@@ -144,6 +163,20 @@ mod tests {
         assert_eq!(table.pods().next().unwrap().state, PodState::Terminating);
         table.put(1, pod("a", PodState::Ended));
         assert_eq!(table.pods().next().unwrap().state, PodState::Ended);
+    }
+
+    #[test]
+    fn first_pool_of_a_pod_names_its_ports() {
+        let (mut table, first) = (PodTable::new(2), pod("a", PodState::Ready));
+        let second = EnginePod {
+            engines: Ok(vec![EngineConfig::at("http://127.0.0.1:2")]),
+            ..first.clone()
+        };
+        table.put(0, first.clone());
+        assert!(!table.put(1, second.clone()));
+        assert!(table.pods().eq([&first]));
+        assert!(table.remove(0, "a"));
+        assert!(table.pods().eq([&second]));
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Keeps the result of one query up to date: lists the Pods once, and then follows their changes.
 //!
 //! A watch that the server ends, or whose connection breaks, continues at its position. Only if the server doesn't know that
-//! position any more are the Pods listed again. Until then the table keeps the known Pods.
+//! position any more are the Pods listed again. Until then the table keeps the known Pods. The query of an `InferencePool`
+//! changes with the pool.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use tokio::sync::watch;
 use super::PodTable;
 use super::api::{ApiError, PodApi, PodQuery};
 use super::events::PodEvent;
+use super::pool::InferencePool;
 use crate::clock::Backoff;
 use crate::config::KubernetesConfig;
 use crate::metrics::Metrics;
@@ -18,11 +20,49 @@ use crate::metrics::Metrics;
 /// Delays between attempts. A watch that lasted longer than the last one is continued without a delay.
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_LAST: Duration = Duration::from_secs(5);
+/// Interval at which an `InferencePool` is read. It changes seldom, and its Pods are watched.
+const POOL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Where a query comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// A selector of the configuration.
+    Selector(PodQuery),
+    /// An `InferencePool`.
+    Pool { namespace: String, name: String },
+}
+
+impl Origin {
+    /// One for each pool, or else for each combination of selector and namespace.
+    pub(super) fn all(config: &KubernetesConfig) -> Vec<Self> {
+        if !config.inference_pools.is_empty() {
+            let pools = config.inference_pools.iter().filter_map(|pool| pool.split_once('/'));
+            let origin = |(namespace, name): (&str, &str)| Self::Pool {
+                namespace: namespace.to_owned(),
+                name: name.to_owned(),
+            };
+            return pools.map(origin).collect();
+        }
+        let (node, everywhere) = (config.node_name(), [String::new()]);
+        let namespaces = match &config.namespaces[..] {
+            [] => &everywhere[..],
+            named => named,
+        };
+        let mut all = Vec::new();
+        for namespace in namespaces {
+            let query = |selector: &String| Self::Selector(PodQuery::new(selector, namespace, &node));
+            all.extend(config.selectors.iter().map(query));
+        }
+        all
+    }
+}
 
 pub(super) struct Watcher {
     /// Number of the query in the table.
     number: usize,
-    query: PodQuery,
+    origin: Origin,
+    /// The pool as it was read last, if the origin is one.
+    pool: Option<InferencePool>,
     api: Arc<PodApi>,
     config: Arc<KubernetesConfig>,
     table: Arc<watch::Sender<PodTable>>,
@@ -34,14 +74,15 @@ pub(super) struct Watcher {
 impl Watcher {
     pub(super) fn new(
         number: usize,
-        query: PodQuery,
+        origin: Origin,
         api: Arc<PodApi>,
         config: Arc<KubernetesConfig>,
         table: Arc<watch::Sender<PodTable>>,
     ) -> Self {
         Self {
             number,
-            query,
+            origin,
+            pool: None,
             api,
             config,
             table,
@@ -60,7 +101,7 @@ impl Watcher {
                     self.position = None;
                 }
                 if matches!(error, ApiError::Expired) {
-                    tracing::debug!(query = ?self.query, "listing the Pods again, because the watch has expired");
+                    tracing::debug!(query = ?self.origin, "listing the Pods again, because the watch has expired");
                 } else {
                     metrics.kubernetes_errors.inc();
                     self.failed(error.to_string());
@@ -74,19 +115,63 @@ impl Watcher {
         }
     }
 
-    /// Lists the Pods if necessary, and follows their changes until the watch ends.
+    /// Follows the Pods until the watch ends or their pool changes.
     async fn follow(&mut self) -> Result<(), ApiError> {
+        let (namespace, name) = match self.origin.clone() {
+            Origin::Selector(query) => return self.follow_pods(&query).await,
+            Origin::Pool { namespace, name } => (namespace, name),
+        };
+        let api = self.api.clone();
+        let pool = api.pool(&namespace, &name).await.inspect_err(|error| {
+            // A pool that doesn't exist has no Pods. That is a result, so the other pools can be served.
+            if matches!(error, ApiError::NoPool(_)) {
+                self.table.send_modify(|table| {
+                    table.replace(self.number, Vec::new());
+                    table.describe(
+                        self.number,
+                        format!("the InferencePool {namespace}/{name}, which doesn't exist"),
+                    );
+                    table.set_problem(self.number, Some(error.to_string()));
+                });
+            }
+        })?;
+        if self.pool.replace(pool.clone()).as_ref() != Some(&pool) {
+            tracing::info!(namespace, name, selector = pool.selector, ports = ?pool.ports, "following an InferencePool");
+            self.position = None;
+        }
+        let query = PodQuery::new(&pool.selector, &namespace, &self.config.node_name());
+        let changed = async {
+            loop {
+                tokio::time::sleep(POOL_INTERVAL).await;
+                if api.pool(&namespace, &name).await.ok().as_ref() != Some(&pool) {
+                    return Ok(());
+                }
+            }
+        };
+        tokio::select! {
+            ended = self.follow_pods(&query) => ended,
+            changed = changed => changed,
+        }
+    }
+
+    /// Lists the Pods if necessary, and follows their changes until the watch ends. It can be cancelled at any point.
+    async fn follow_pods(&mut self, query: &PodQuery) -> Result<(), ApiError> {
+        let ports = self.pool.as_ref().map(|pool| pool.ports.clone());
+        let ports = ports.as_deref();
         let position = match &self.position {
             Some(position) => position.clone(),
             None => {
-                let (pods, position) = self.api.list(&self.query).await?;
-                let engines = pods.iter().map(|pod| pod.engine(&self.config)).collect();
-                self.table.send_modify(|table| table.replace(self.number, engines));
+                let (pods, position) = self.api.list(query).await?;
+                let engines = pods.iter().map(|pod| pod.engines(&self.config, ports)).collect();
+                self.table.send_modify(|table| {
+                    table.replace(self.number, engines);
+                    table.describe(self.number, query.description.clone());
+                });
                 self.position = Some(position.clone());
                 position
             }
         };
-        let mut events = self.api.watch(&self.query, &position).await?;
+        let mut events = self.api.watch(query, &position).await?;
         self.recovered();
         while let Some(event) = events.next().await? {
             let (pod, removed) = match event {
@@ -97,7 +182,7 @@ impl Watcher {
                 PodEvent::Changed(pod) => (pod, false),
                 PodEvent::Removed(pod) => (pod, true),
             };
-            let engine = pod.engine(&self.config);
+            let engine = pod.engines(&self.config, ports);
             self.table.send_if_modified(|table| match removed {
                 true => table.remove(self.number, &engine.uid),
                 false => table.put(self.number, engine),
@@ -116,7 +201,7 @@ impl Watcher {
 
     fn failed(&mut self, error: String) {
         if self.last_error.as_ref() != Some(&error) {
-            tracing::warn!(%error, "can't follow the Pods; keeping the known engines and retrying");
+            tracing::warn!(%error, "can't follow the Pods; retrying");
             self.table
                 .send_modify(|table| table.set_problem(self.number, Some(error.clone())));
             self.last_error = Some(error);
