@@ -369,7 +369,7 @@ class SignIn extends Component {
         <input id="token" name="token" type="password" autocomplete="off" autofocus required aria-describedby="about" />
         ${wrong && html`<p class="bad" role="alert">The router doesn't accept this token.</p>`}
         <button type="submit" class="primary">Sign in</button>
-        <p id="about" class="hint">A line of the router's <code>operator_token_file</code>. This tab keeps it until it is closed.</p>
+        <p id="about" class="hint">A line of the router's <code>operator_token_file</code>, or of its <code>cluster_token_file</code> if it has none. This tab keeps it until it is closed.</p>
       </form>
     </main>`;
   }

@@ -20,7 +20,7 @@ use crate::fleet::registry;
 use crate::fleet::view::{FeedSubscriber, LoadSink};
 use crate::front::Front;
 use crate::front::listener::{self, Shutdown};
-use crate::operator::readiness::ready;
+use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{Operator, console, endpoints};
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::runtime::io_threads::{self, IoThreads};
@@ -331,6 +331,10 @@ async fn open_metrics_port(
     let state = OpsState {
         registry: operator.metrics.registry.clone(),
         ready: Box::new(move || ready(&for_ready.admission, &for_ready.cluster)),
+        ready_without_engines: Some(Box::new({
+            let operator = operator.clone();
+            move || ready_without_engines(&operator.admission, &operator.cluster)
+        })),
         status: Some(Box::new(move || endpoints::status(&for_status).to_string())),
         before_scrape: Some(Box::new(move || endpoints::update_gauges(&for_scrape))),
     };

@@ -19,6 +19,6 @@ pub use credential_metrics::credential_metrics;
 pub use init::{ACCESS_LOG, Guard, InitError, check, init};
 pub use metrics::SharedRegistry;
 pub use opentelemetry::KeyValue;
-pub use ops::{OpsGuard, OpsServer, OpsState, serve_ops};
+pub use ops::{OpsGuard, OpsServer, OpsState, WITHOUT_ENGINES, serve_ops};
 pub use propagation::TraceContext;
 pub use tail_sampling::NOTABLE;

@@ -32,6 +32,8 @@ const TEXT: &str = "text/plain; charset=utf-8";
 const LIVE: &str = "/livez";
 /// Probe: the role can do its work.
 const READY: &str = "/readyz";
+/// Query with which `/readyz` doesn't fail because engines are missing. Releases that don't know it answer as without it.
+pub const WITHOUT_ENGINES: &str = "exclude=engines";
 /// The names of the probes in the first release.
 const LIVE_OLD: &str = "/live";
 const READY_OLD: &str = "/ready";
@@ -50,12 +52,16 @@ impl From<(CurrentTls, Admits)> for OpsGuard {
     }
 }
 
+type Readiness = Box<dyn Fn() -> Result<(), String> + Send + Sync>;
+
 /// The data that the port serves.
 pub struct OpsState {
     /// The metrics of the process.
     pub registry: SharedRegistry,
     /// `Ok` if the role is ready, otherwise the reason why not. Served at `/readyz`.
-    pub ready: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
+    pub ready: Readiness,
+    /// Like `ready`, for the query [`WITHOUT_ENGINES`]. `None`: the same as `ready`.
+    pub ready_without_engines: Option<Readiness>,
     /// Returns the JSON of `/status`. `None`: no such endpoint.
     pub status: Option<Box<dyn Fn() -> String + Send + Sync>>,
     /// Called before each scrape, to update gauges.
@@ -159,6 +165,10 @@ fn route(state: &OpsState, request: &Request<Incoming>) -> Response<Full<Bytes>>
             "only GET and HEAD are supported\n".into(),
         );
     }
+    let ready = match &state.ready_without_engines {
+        Some(ready) if request.uri().query() == Some(WITHOUT_ENGINES) => ready,
+        Some(_) | None => &state.ready,
+    };
     match request.uri().path() {
         "/metrics" => {
             if let Some(refresh) = &state.before_scrape {
@@ -168,7 +178,7 @@ fn route(state: &OpsState, request: &Request<Incoming>) -> Response<Full<Bytes>>
             reply(StatusCode::OK, kind, state.registry.encode())
         }
         LIVE | LIVE_OLD => reply(StatusCode::OK, TEXT, "live\n".into()),
-        READY | READY_OLD => match (state.ready)() {
+        READY | READY_OLD => match ready() {
             Ok(()) => reply(StatusCode::OK, TEXT, "ready\n".into()),
             Err(reason) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
         },

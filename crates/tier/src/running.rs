@@ -173,6 +173,7 @@ async fn open_metrics_port(
     let address = config.metrics.listen;
     let for_status = tier.clone();
     let state = OpsState {
+        ready_without_engines: None,
         registry,
         // The port for engines is open by now, and the tier needs nothing else.
         ready: Box::new(|| Ok(())),

@@ -29,6 +29,12 @@ impl Credentials {
         tokens.as_ref().is_some_and(|tokens| tokens.matches(sent))
     }
 
+    /// Whether `sent` is the cluster token.
+    #[must_use]
+    pub fn is_cluster_token(&self, sent: &[u8]) -> bool {
+        self.admits(Caller::IndexNode, sent) == Some(true)
+    }
+
     /// Whether an `authorization` header has the cluster token or the operator token. `None` if neither is configured.
     #[must_use]
     pub fn admits_operator(&self, authorization: Option<&[u8]>) -> Option<bool> {

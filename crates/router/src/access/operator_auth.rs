@@ -1,4 +1,5 @@
-//! Who may use the operator endpoints: clients with the operator token, or loopback clients if none is configured.
+//! Who may use the operator endpoints: clients with the operator token. If none is configured, loopback clients and those with
+//! the cluster token.
 //!
 //! A proxy on the router's host is a loopback client too, and anybody may be behind it. Its requests are recognised by
 //! the headers that proxies add, and by a `host` that isn't a loopback address.
@@ -37,23 +38,22 @@ impl OperatorAuth {
         &self.credentials
     }
 
-    /// Whether operators need a token.
+    /// Whether there is a token that admits operators.
     pub(crate) fn has_token(&self) -> bool {
-        self.credentials.has_operator_token()
+        self.credentials.admits_operator(None).is_some()
     }
 
     /// Whether a request comes from an operator.
     pub(crate) fn allows(&self, headers: &HeaderMap, peer: SocketAddr) -> bool {
-        if !self.credentials.has_operator_token() {
-            let proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(name));
-            return peer.ip().to_canonical().is_loopback() && !proxied && names_loopback(headers);
-        }
-        let bearer = bearer_token(headers);
         let own = headers.get(OPERATOR_HEADER).map(|v| v.as_bytes());
-        [bearer, own]
-            .into_iter()
-            .flatten()
-            .any(|sent| self.credentials.is_operator_token(sent))
+        let mut sent = [bearer_token(headers), own].into_iter().flatten();
+        if self.credentials.has_operator_token() {
+            return sent.any(|sent| self.credentials.is_operator_token(sent));
+        }
+        let proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(name));
+        let is_local = peer.ip().to_canonical().is_loopback() && !proxied && names_loopback(headers);
+        // The cluster token admits everything at the index nodes, so it gives no new right here.
+        is_local || sent.any(|sent| self.credentials.is_cluster_token(sent))
     }
 }
 
@@ -73,6 +73,28 @@ fn names_loopback(headers: &HeaderMap) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cluster_token_is_accepted_unless_operators_have_their_own() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |token: &str| {
+            std::fs::write(dir.path().join(token), token).unwrap();
+            dir.path().join(token)
+        };
+        let (cluster, operator) = ("token-of-the-cluster", "token-of-the-operators");
+        let allows = |has_own: bool, sent: &str| {
+            let security = cairn_net::security::Security {
+                cluster_token_file: Some(file(cluster)),
+                operator_token_file: has_own.then(|| file(operator)),
+                ..Default::default()
+            };
+            let mut headers = HeaderMap::new();
+            headers.insert(OPERATOR_HEADER, sent.parse().unwrap());
+            OperatorAuth::new(security.load().unwrap()).allows(&headers, "10.0.0.1:9".parse().unwrap())
+        };
+        assert!(allows(false, cluster) && !allows(false, operator) && !allows(false, ""));
+        assert!(allows(true, operator) && !allows(true, cluster));
+    }
 
     #[test]
     fn without_a_token_only_direct_loopback_clients_are_operators() {

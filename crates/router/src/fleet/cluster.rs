@@ -24,6 +24,8 @@ pub(crate) struct Cluster {
     fleet: ArcSwap<Fleet>,
     store_check: StoreCheck,
     pub memory: Memory,
+    /// Whether the router has been able to use an engine, or has known that there is none.
+    pub has_started: std::sync::OnceLock<()>,
     /// Notified when the fleet has to be rebuilt.
     changed: Arc<Notify>,
 }
@@ -38,6 +40,7 @@ impl Cluster {
             fleet: ArcSwap::from_pointee(Fleet::default()),
             store_check: StoreCheck::default(),
             memory: Memory::default(),
+            has_started: std::sync::OnceLock::new(),
             changed,
         }
     }

@@ -19,7 +19,7 @@ use crate::front::origin_form::to_origin_form;
 use crate::front::read_body::discard;
 use crate::front::response::{self, ResponseBody};
 use crate::front::routes::{Route, route};
-use crate::operator::readiness::ready;
+use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{adapters, endpoints};
 use crate::pipeline::prepare::{ExplainOptions, Prepared, RequestHead};
 use crate::pipeline::queue::Place;
@@ -214,7 +214,11 @@ async fn serve_other(
         _ if route == Route::Own => models::get(&front.cluster.fleet(), path.trim_start_matches("/v1/models/")),
         "/livez" | "/live" => response::own(StatusCode::OK, TEXT, "live\n"),
         "/readyz" | "/ready" | "/ping" | "/health" | "/health_generate" => {
-            match ready(&front.admission, &front.cluster) {
+            let check = match parts.uri.query() {
+                Some(cairn_telemetry::WITHOUT_ENGINES) => ready_without_engines,
+                Some(_) | None => ready,
+            };
+            match check(&front.admission, &front.cluster) {
                 Ok(()) => response::own(StatusCode::OK, TEXT, "ready\n"),
                 Err(reason) => response::own(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
             }

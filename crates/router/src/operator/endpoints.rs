@@ -49,7 +49,7 @@ pub(crate) fn not_allowed() -> Response<ResponseBody> {
         "authentication_error",
         "operators_only",
         "this path requires the operator token (`operator_token_file`) as `Authorization: Bearer`; if none is configured, \
-         only clients on the router's own host may use it, and not through a proxy",
+         it takes the cluster token, and needs none from the router's own host without a proxy",
     ))
 }
 

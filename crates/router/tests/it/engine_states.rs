@@ -67,6 +67,20 @@ async fn missing_engine_key_is_named() {
 }
 
 #[tokio::test]
+async fn readiness_without_engines_waits_only_for_the_start() {
+    let engine = Engine::start("m").await;
+    engine.state.lock().api_key = Some("engine-key".into());
+    let running = cairn_router::start(config(&[&engine])).await.unwrap();
+    let status = async |path| send(running.addr, get(path)).await.status;
+    assert_eq!(status("/readyz?exclude=engines").await, 503, "it has no key");
+    engine.state.lock().api_key = None;
+    eventually("the start", async || status("/readyz?exclude=engines").await == 200).await;
+    drop(engine);
+    eventually("no engine", async || status("/readyz").await == 503).await;
+    assert_eq!(status("/readyz?exclude=engines").await, 200);
+}
+
+#[tokio::test]
 async fn paused_engine_gets_no_requests() {
     for sglang in [false, true] {
         let engines = Engine::several::<2>("m").await;
