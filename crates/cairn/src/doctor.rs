@@ -13,6 +13,7 @@ mod finding;
 mod fleet;
 mod index;
 mod outcomes;
+mod pods;
 mod probe;
 mod report;
 mod routers;
@@ -79,6 +80,7 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
     index::check(&fleet, &mut findings);
     routers::check(&fleet, &mut findings);
     outcomes::check(&fleet, &mut findings);
+    pods::check(&fleet, &mut findings);
     engines::check(&fleet, &mut findings);
     events::check(&fleet, &mut findings);
     caches::check(&fleet, &mut findings);

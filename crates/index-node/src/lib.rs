@@ -25,6 +25,7 @@ mod peers;
 mod recovery;
 mod running;
 mod service;
+mod starvation;
 
 pub use config::{Config, ConfigError, InitialMember, KeySeed};
 pub use running::{Running, StartError, recover, restore, start, start_on};

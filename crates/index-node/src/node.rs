@@ -22,6 +22,7 @@ use crate::leases::Leases;
 use crate::load_sync::LoadHub;
 use crate::metrics::{Levels, Metrics};
 use crate::peers::{FORWARDED, Peers};
+use crate::starvation::Starvation;
 
 /// How long a call waits for a leader, so that most callers don't notice an election.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,6 +48,7 @@ pub(crate) struct Node {
     pub(crate) batcher: Batcher,
     pub(crate) leases: Leases,
     pub(crate) metrics: Metrics,
+    pub(crate) starvation: Mutex<Starvation>,
     /// Whether `config.advertise` was configured. Otherwise it is only the address that this node listens on.
     pub(crate) has_configured_address: bool,
     /// What this node waits for before it is a member of a cluster. Empty for a member.
@@ -196,7 +198,10 @@ impl Node {
                 remedy: warning.remedy,
                 costly: warning.costly,
             });
+        let (starved_elections, stall_ms) = self.starvation.lock().summary();
         v1::Member {
+            starved_elections,
+            stall_ms,
             id: view.node,
             address,
             role: view.role.to_owned(),

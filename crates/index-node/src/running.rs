@@ -183,6 +183,7 @@ pub async fn start_on(mut config: Config, listener: TcpListener) -> Result<Runni
         leases: Leases::default(),
         metrics,
         has_configured_address,
+        starvation: Mutex::default(),
         waits_for: Mutex::default(),
         other_directory: OnceLock::new(),
         stopping: stopping.clone(),
@@ -200,6 +201,7 @@ pub async fn start_on(mut config: Config, listener: TcpListener) -> Result<Runni
     tokio::spawn(bootstrap::init_cluster(Arc::downgrade(&node)));
     tokio::spawn(feature_levels::run(Arc::downgrade(&node)));
     tokio::spawn(disk_alarm::run(Arc::downgrade(&node)));
+    tokio::spawn(crate::starvation::run(Arc::downgrade(&node)));
     tokio::spawn(watch_addresses(Arc::downgrade(&node), fatal_sender.clone()));
     tokio::spawn(become_member(node.clone(), fatal_sender));
 
@@ -275,6 +277,7 @@ async fn serve_metrics(
     let guard = credentials.operators_guard(address)?.map(OpsGuard::from);
     let (ready, scraped) = (Arc::downgrade(node), Arc::downgrade(node));
     let state = OpsState {
+        ready_without_engines: None,
         registry,
         ready: Box::new(move || match ready.upgrade() {
             Some(node) => node.ready(),

@@ -7,6 +7,8 @@ use super::fleet::Fleet;
 
 /// Log entries by which a healthy follower may be behind when it is queried. A busy cluster writes some hundreds per second.
 const ENTRIES_BEHIND_MAX: u64 = 2_000;
+/// Elections after stalls from which a node counts as starved. One or two can follow from a paused virtual machine.
+const STARVED_ELECTIONS_MIN: u32 = 3;
 
 /// Checks the members of the index.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
@@ -29,6 +31,20 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     let mut digests: BTreeMap<u64, Vec<(&str, u64)>> = BTreeMap::new();
     for member in &index.members {
         let place = format!("index node {} ({})", member.id, member.address);
+        if member.starved_elections >= STARVED_ELECTIONS_MIN {
+            findings.add(
+                Severity::Warning,
+                "index_starved",
+                place.clone(),
+                format!(
+                    "it doesn't get the CPU: {} elections in five minutes followed pauses of up to {} ms, and nothing is written \
+                     during an election",
+                    member.starved_elections, member.stall_ms
+                ),
+                "reserve CPU for it, and set no CPU limit: `index.resources.requests.cpu` in the chart, `CPUWeight` in systemd; \
+                 or move it to another host. Check that its host doesn't swap",
+            );
+        }
         let (problem, change) = match member.role.as_str() {
             "unreachable" => (
                 match member.disk_alarm.as_str() {

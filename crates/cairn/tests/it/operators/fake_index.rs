@@ -66,7 +66,11 @@ fn index_members_out_of_step_are_found() {
         node: 1,
         leader: 1,
         members: vec![
-            member(1, "leader", 50_000, "aa"),
+            Member {
+                starved_elections: 20,
+                stall_ms: 1_800,
+                ..member(1, "leader", 50_000, "aa")
+            },
             member(2, "follower", 50_000, "bb"),
             member(3, "follower", 100, "cc"),
             member(4, "unreachable", 0, ""),
@@ -92,6 +96,7 @@ fn index_members_out_of_step_are_found() {
     assert_eq!(report.code, 1);
     for (place, check, change) in [
         ("index nodes 1, 2", "index_differs", "data_dir"),
+        ("index node 1 ", "index_starved", "CPU"),
         ("index node 3 ", "index_behind", "disk"),
         ("index node 4 ", "index_member", "cairn members remove 4"),
         ("index node 5 ", "index_learner", "cairn members add 5"),
