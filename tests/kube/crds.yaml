@@ -1,4 +1,4 @@
-# The kinds of cert-manager and of the Prometheus operator that the chart can create, with only the fields that it uses. They stand in
+# The kinds of cert-manager, of the Prometheus operator and of gateways that the chart uses, with only the fields that it uses. They stand in
 # for the real ones on clusters that don't have them, so that the API server rejects misspelt fields.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -132,3 +132,24 @@ spec:
                             for: {type: string}
                             labels: {type: object, additionalProperties: {type: string}}
                             annotations: {type: object, additionalProperties: {type: string}}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: inferencepools.inference.networking.k8s.io, annotations: {api-approved.kubernetes.io: "unapproved, a stand-in for tests"}}
+spec:
+  group: inference.networking.k8s.io
+  scope: Namespaced
+  names: {plural: inferencepools, singular: inferencepool, kind: InferencePool}
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      schema:
+        openAPIV3Schema:
+          type: object
+          properties:
+            spec:
+              type: object
+              properties:
+                selector: {type: object, properties: {matchLabels: {type: object, additionalProperties: {type: string}}}}
+                targetPorts: {type: array, items: {type: object, properties: {number: {type: integer}}}}

@@ -15,15 +15,22 @@ class Client:
     """Sends requests to the router's Service with the engines' key, over TLS and with a new connection for each."""
 
     def __init__(self, address, name, ca, key):
-        self.address, self.name = address, name
+        self.address, self.name, self.ca = address, name, ca
         self.headers = {"content-type": "application/json", "connection": "close", "authorization": f"Bearer {key}"}
         self.tls = ssl.create_default_context(cadata=ca)
 
     def post(self, path, body, timeout=60):
+        return self.send("POST", path, json.dumps(body), self.headers, timeout)
+
+    def get(self, path, headers=()):
+        """A request without the key."""
+        return self.send("GET", path, None, dict(headers), 60)
+
+    def send(self, method, path, body, headers, timeout):
         connection = http.client.HTTPConnection(self.name, timeout=timeout)
         plain = socket.create_connection(self.address, timeout)
         connection.sock = self.tls.wrap_socket(plain, server_hostname=self.name)
-        connection.request("POST", path, json.dumps(body), self.headers)
+        connection.request(method, path, body, headers)
         return connection.getresponse()
 
 

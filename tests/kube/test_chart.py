@@ -3,6 +3,7 @@
 Needs helm: in PATH, or in the directory KUBE_BIN."""
 
 import re
+import shutil
 import subprocess
 import textwrap
 import tomllib
@@ -16,7 +17,13 @@ CHART = ROOT / "deploy" / "helm" / "cairn"
 GOOD = [
     ([], ["kind: StatefulSet", "kind: DaemonSet", "replicas: 3", "kind: NetworkPolicy", "memory: 236Mi"]),
     (["index.replicas=1"], ["replicas: 1"]),
-    (["fleet.workers=1000", "fleet.blocksPerWorker=100000"], ["memory: 1844Mi"]),
+    (["fleet.workers=1000", "fleet.blocksPerWorker=100000"], ["cpu: 1000m\n              memory: 1844Mi"]),
+    (["index.priorityClass.create=true"], ["priorityClassName: cairn-index.serving", "kind: PriorityClass", "value: 1000000\n"]),
+    (["fullnameOverride=kv"], ["name: kv-router", 'cluster = "kv"', "kv-index-0.kv-index.serving.svc"]),
+    ([f"image.digest=sha256:{'a' * 64}", "image.tag=v1"], [f"image: cairn:v1@sha256:{'a' * 64}"]),
+    (["engines.port=8200-8207\\,http"], ['port = "8200-8207,http"']),
+    (["engines.inferencePools={a,ml/b,ml/c}"], ['inference_pools = ["serving/a","ml/b","ml/c"]', 'resourceNames: ["b","c"]', "namespace: ml"]),
+    (["networkPolicy.clients[0].ipBlock.cidr=10.0.0.0/8"], ['- ports:\n        - {port: 8444}\n    - from: [{"ipBlock":{"cidr":"10.0.0.0/8"}}]']),
     (["router.autoscaling.enabled=true"], ["kind: HorizontalPodAutoscaler"]),
     (["agent.kind=Deployment"], ['id = "cairn-agent"', "type: Recreate"]),
     (["engines.namespaces={*}"], ["kind: ClusterRole", "namespaces = []"]),
@@ -56,19 +63,26 @@ BAD = [
     ("router.config=[security]", "security.NAME = VALUE"),
     ("agent.config=[ metrics ]", "metrics.NAME = VALUE"),
     ("tier.chunks=512", "chunks"),
+    ("image.digest=abc", "digest"),
+    ("fullnameOverride=Cairn", "fullnameOverride"),
+    ("env[0].value=x", "name"),
+    ("podLabels.app\\.kubernetes\\.io/name=mine", "selects its Pods"),
+    ("router.podAnnotations.cairn/config=x", "router.config"),
+    ("engines.inferencePools={a/b/c}", "inferencePools"),
+    ("networkPolicy.clients[0].pods=all", "clients"),
 ]
 
 
-def template(*values, show=(), release="cairn"):
-    command = [tool("helm"), "template", release, str(CHART), "--namespace", "serving", "--kube-version", "1.34"]
+def template(*values, show=(), release="cairn", chart=CHART):
+    command = [tool("helm"), "template", release, str(chart), "--namespace", "serving", "--kube-version", "1.34"]
     command += [word for value in values for word in ("--set", value)] + [word for file in show for word in ("--show-only", file)]
     return subprocess.run(command, capture_output=True, text=True)
 
 
 def files(text):
-    """The TOML files in rendered ConfigMaps, by name."""
-    found = re.findall(r"^  (\w+\.toml): \|\s*\n((?:    .*\n|\s*\n)+)", text, re.M)
-    return {name: tomllib.loads(textwrap.dedent(body)) for name, body in found}
+    """The configuration files in the annotations of rendered Pods, by name."""
+    found = re.findall(r"^        cairn/config: \|\s*\n((?: {10}.*\n|\s*\n)+)(?s:.*?)path: (\w+\.toml)", text, re.M)
+    return {name: tomllib.loads(textwrap.dedent(body)) for body, name in found}
 
 
 def test_lint():
@@ -89,23 +103,22 @@ def test_bad_values_are_rejected(value, word):
 
 
 def test_configuration_files():
-    config = "templates/config.yaml"
-    configs = files(template(show=[config]).stdout)
+    configs = files(template().stdout)
     assert [member["id"] for member in configs["index.toml"]["initial_members"]] == [1, 2, 3]
     assert configs["agent.toml"]["kubernetes"]["namespaces"] == ["serving"]
     assert len(configs["router.toml"]["index"]) == 3
     assert "tier.toml" not in configs
-    tier = files(template("tier.enabled=true", "tier.config=lease_ms = 5000", show=[config]).stdout)["tier.toml"]
+    tier = files(template("tier.enabled=true", "tier.config=lease_ms = 5000").stdout)["tier.toml"]
     assert (tier["memory_mib"], tier["lease_ms"], tier["siblings"]) == (16384, 5000, ["cairn-tier-siblings.serving.svc:6380"])
     # Each agent reports the blocks in the tier of its node, if there is one agent per node.
     for kind, urls in [("DaemonSet", ["redis://cairn-tier.serving.svc:6380"]), ("Deployment", [])]:
-        agent = template("tier.enabled=true", f"agent.kind={kind}", "agent.config=[kubernetes.engine]\nkind = \"vllm\"", show=[config]).stdout
+        agent = template("tier.enabled=true", f"agent.kind={kind}", "agent.config=[kubernetes.engine]\nkind = \"vllm\"").stdout
         agent = files(agent)["agent.toml"]
         assert [store["url"] for store in agent.get("store", [])] == urls
         assert agent["kubernetes"]["engine"] == {"kind": "vllm"}
     # Settings of the user are plain ones and tables. They can extend the chart's tables.
     user = 'policy = "prefix"\nsecurity.tls_client_ca_file = "/ca"\n[[pool]]\nname = "m"'
-    router = files(template(f"router.config={user}", show=[config]).stdout)["router.toml"]
+    router = files(template(f"router.config={user}").stdout)["router.toml"]
     assert (router["policy"], router["pool"]) == ("prefix", [{"name": "m"}])
     assert {"tls_client_ca_file", "cluster_token_file"} <= router["security"].keys()
 
@@ -117,3 +130,33 @@ def test_pod_fields_and_long_names():
     # Releases with long names have objects of their own, and names that the alert CairnTargetDown recognises.
     names = [re.search("name: (.*)-index\n", template(release="a" * 49 + end, show=["templates/index.yaml"]).stdout)[1] for end in "xy"]
     assert names[0] != names[1] and all(len(name) <= 40 and "cairn" in name for name in names), names
+
+
+def test_values_of_a_role_go_before_those_for_all():
+    def values(prefix, value):
+        return [f"{prefix}podLabels.team={value}", f"{prefix}podAnnotations.note={value}", f"{prefix}env[0].name=MINE", f"{prefix}env[0].value={value}"]
+
+    for role, value in (("router", "own"), ("index", "all"), ("agent", "all"), ("tier", "all")):
+        text = template("tier.enabled=true", *values("", "all"), *values("router.", "own"), show=[f"templates/{role}.yaml"]).stdout
+        assert re.findall(r"(?:team|note|name: MINE\s+value): (.*)", text) == [value] * 3, text
+
+
+def test_as_a_subchart(tmp_path):
+    shutil.copytree(CHART, tmp_path / "charts" / "cairn")
+    dependency = "{name: cairn, version: '*', condition: cairn.enabled}"
+    (tmp_path / "Chart.yaml").write_text(f"apiVersion: v2\nname: platform\nversion: 1.0.0\ndependencies: [{dependency}]\n")
+    for enabled in (True, False):
+        done = template(f"cairn.enabled={str(enabled).lower()}", "global.region=eu", release="ml", chart=tmp_path)
+        assert done.returncode == 0 and ("name: ml-cairn-router" in done.stdout) == enabled, done.stderr
+
+
+def test_nothing_is_generated_with_secrets_of_the_user():
+    values = ("credentials.existingSecret=mine", "tier.enabled=true", "tier.passwordSecret=mine")
+    first = template(*values).stdout
+    assert first == template(*values).stdout and "kind: StatefulSet" in first and "kind: Secret" not in first
+
+
+def test_default_selectors_are_those_of_the_agent():
+    source = (ROOT / "crates/agent/src/config/kubernetes.rs").read_text()
+    defaults = re.findall('"(.*)"', re.search(r"selectors: vec!\[(.*?)\]", source, re.S)[1])
+    assert files(template().stdout)["agent.toml"]["kubernetes"]["selectors"] == defaults

@@ -2,10 +2,8 @@
 
 tests/kube/kubernetes.py says which cluster. Takes about four minutes."""
 
-import base64
 import json
 import re
-import secrets
 import socket
 import urllib.error
 import urllib.request
@@ -13,80 +11,29 @@ import urllib.request
 import network
 import pytest
 from kubernetes import Cluster
+from release import CAIRN, CHART, EXAMPLE, MODEL, UNREACHABLE, Release, is_ready, serves
 from streams import Client, Streams
 from testkit import ROOT, wait_until
 
-MODEL = "cairn-tiny"
-CAIRN = "/usr/bin/cairn"
 STREAMS = 50
-CHART = str(ROOT / "deploy" / "helm" / "cairn")
-EXAMPLE = ROOT / "deploy" / "helm" / "examples" / "vllm.yaml"
 # Values that create optional objects.
 OPTIONAL = [
     ["credentials.certManager.enabled=true"],
     ["credentials.certManager.enabled=true", "credentials.certManager.issuerRef.name=ours", "credentials.certManager.issuerRef.kind=ClusterIssuer"],
     ["monitoring.serviceMonitor=true", "monitoring.alertRules=true", "monitoring.dashboard=true", "monitoring.labels.release=prometheus"],
-    ["router.autoscaling.enabled=true"],
-    ["tier.enabled=true", "tier.memoryMiB=1024"],
+    ["router.autoscaling.enabled=true", "index.priorityClass.create=true"],
+    ["tier.enabled=true", "tier.memoryMiB=1024", "podLabels.team=ml", "podAnnotations.a=b", "env[0].name=A", "fullnameOverride=kv", f"image.digest=sha256:{'0' * 64}"],
     ["agent.kind=Deployment", "engines.namespaces={*}", "agent.hostPath="],
     ["agent.hostPath=/var/lib/cairn", "credentials.existingSecret=ours", "index.storage.className=fast", "router.service.type=LoadBalancer"],
 ]
 
-# Streams last about ten seconds. A terminating Pod serves them for longer than that.
-ENGINES = """
-apiVersion: v1
-kind: Secret
-metadata: {name: engine}
-stringData: {api-key: KEY}
----
-apiVersion: v1
-kind: ConfigMap
-metadata: {name: engine}
-data:
-  engine.toml: |
-    allow_remote = true
-    listen = "0.0.0.0:8000"
-    model = "MODEL"
-    [timing]
-    speed = 0.1
-    [responses]
-    tokens_min = 80
-    tokens_max = 120
-    [events]
-    endpoint = "tcp://*:5557"
-    replay_endpoint = "tcp://*:5657"
-    [security]
-    cluster_token_file = "/etc/engine/api-key"
----
-apiVersion: apps/v1
-kind: Deployment
-metadata: {name: engine}
+POOL = """
+apiVersion: inference.networking.k8s.io/v1
+kind: InferencePool
+metadata: {name: engines}
 spec:
-  replicas: 4
-  selector:
-    matchLabels: {app: vllm}
-  template:
-    metadata:
-      labels: {app: vllm, llm-d.ai/inference-serving: "true"}
-    spec:
-      terminationGracePeriodSeconds: 60
-      securityContext: {runAsUser: 65532, runAsNonRoot: true}
-      containers:
-        - name: engine
-          image: IMAGE
-          args: [engine, --config, /etc/cairn/engine.toml]
-          ports: [{name: http, containerPort: 8000}]
-          readinessProbe:
-            httpGet: {path: /health, port: http}
-            periodSeconds: 1
-          lifecycle:
-            preStop: {sleep: {seconds: 25}}
-          volumeMounts:
-            - {name: config, mountPath: /etc/cairn}
-            - {name: key, mountPath: /etc/engine}
-      volumes:
-        - {name: config, configMap: {name: engine}}
-        - {name: key, secret: {secretName: engine}}
+  selector: {matchLabels: {pool: engines}}
+  targetPorts: [{number: 8000}, {number: 8001}]
 """
 CRASHING = """
 apiVersion: v1
@@ -112,55 +59,47 @@ def installed(request):
 
 
 @pytest.mark.usefixtures("installed")
-class TestChart:
-    key = secrets.token_hex(16)
-
-    def helm(self, command, *arguments):
-        self.cluster.run("helm", command, "cairn", *arguments, "--wait", "--timeout", "8m")
-
-    def upgrade(self, *values):
-        self.helm("upgrade", CHART, "--reset-then-reuse-values", *(word for value in values for word in ("--set", value)))
-
-    def manifest(self, text):
-        return text.replace("IMAGE", f"{self.cluster.image}:{self.cluster.tag}").replace("MODEL", MODEL).replace("KEY", self.key)
-
-    def routers(self):
-        pods = self.cluster.items("pods", "app.kubernetes.io/component=router")
-        return [pod["metadata"]["name"] for pod in pods if "deletionTimestamp" not in pod["metadata"] and is_ready(pod)]
-
-    def status(self):
-        return json.loads(self.cluster.execute(self.routers()[0], CAIRN, "status", "--json"))
-
-    def workers(self):
-        """The workers in the index by URL."""
-        return {worker["engine_url"]: worker for worker in self.status()["workers"]}
-
-    def blocks(self):
-        """Number of cached blocks that the index knows."""
-        return sum(worker["blocks"]["gpu"] for worker in self.workers().values())
-
-    def follow(self, what, count):
-        """Waits until `count` engine Pods are ready, and are the workers."""
-        def are_workers():
-            pods = self.cluster.items("pods", "llm-d.ai/inference-serving=true")
-            ready = {f"http://{pod['status']['podIP']}:8000" for pod in pods if is_ready(pod) and "deletionTimestamp" not in pod["metadata"]}
-            return len(ready) == count and set(self.workers()) == ready
-
-        wait_until(f"{what}: {count} workers", are_workers, pause=0.5)
-
+class TestChart(Release):
     def install(self):
-        self.cluster.apply(self.manifest(ENGINES))
+        """The installation succeeds without engines, and finds them when they start."""
+        self.start_engines(0)
         # The policy that protects the engines of the example.
         self.cluster.apply(EXAMPLE.read_text().split("\n---\n")[-1])
-        service = "ClusterIP" if self.cluster.starts else "NodePort"
-        image = f"image.repository={self.cluster.image},image.tag={self.cluster.tag}"
-        self.helm("install", CHART, "--set", f"{image},router.service.type={service},engines.apiKeySecret=engine")
+        self.helm("install", CHART, *self.values())
+        client = self.connect()
+        assert wait_until("the Service", lambda: client.get("/readyz").status, ignore=UNREACHABLE) == 503
+        self.start_engines(4)
         self.follow("after the installation", 4)
         members = self.status()["members"]
         assert sorted(member["role"] for member in members) == ["follower", "follower", "leader"], members
-        secret = json.loads(self.cluster.kubectl("get", "secret", "cairn-credentials", "-o", "json"))["data"]
-        ca = base64.b64decode(secret["ca.crt"]).decode()
-        return Client(self.cluster.address("cairn-router"), "cairn-router.default.svc", ca, self.key)
+        for router in self.cluster.items("pods", "app.kubernetes.io/component=router") if self.cluster.starts else ():
+            direct = Client((router["status"]["podIP"], 8443), client.name, client.ca, self.key)
+            wait_until("each router to have an engine", lambda direct=direct: direct.get("/readyz").status == 200)
+        self.await_response("an engine")
+        return client
+
+    def define_kinds(self):
+        kinds = self.cluster.kubectl("get", "customresourcedefinitions", "-o", "name")
+        for definition in (ROOT / "tests" / "kube" / "crds.yaml").read_text().split("\n---\n"):
+            name = re.search(r"metadata: {name: ([\w.-]*)", definition)[1]
+            if name not in kinds:
+                self.cluster.apply(definition)
+                self.cluster.kubectl("wait", "--for=condition=Established", f"customresourcedefinition/{name}", "--timeout=60s")
+
+    def test_console(self):
+        """The console takes the token that the documentation names."""
+        token = self.documented("kubernetes.md", "{.data.token}").strip()
+        assert self.client.get("/cairn/console").status == 200
+        for sent, expected in ((token, 200), (self.key, 401)):
+            assert self.client.get("/cairn/status", {"x-cairn-operator": sent}).status == expected
+
+    def test_notes(self):
+        """The notes say who can use the engines, and which Pods are engines."""
+        def notes(*values):
+            return self.cluster.run("helm", "install", "other", CHART, "--dry-run=client", *values).split("NOTES:")[1]
+
+        assert re.search("llm-d.ai/role.*WARNING: Every Pod of the cluster can use.*networkPolicy.clients", notes(), re.S)
+        assert "Every Pod" not in notes("--set", "networkPolicy.clients[0].podSelector.matchLabels.app=chat")
 
     def test_request(self):
         """The second of two equal requests finds its prompt in an engine's cache, and `cairn explain` says so."""
@@ -204,12 +143,7 @@ class TestChart:
 
     def test_objects(self):
         """The API server accepts all optional objects of the chart."""
-        kinds = self.cluster.kubectl("get", "customresourcedefinitions", "-o", "name")
-        for definition in (ROOT / "tests" / "kube" / "crds.yaml").read_text().split("\n---\n"):
-            name = re.search(r"metadata: {name: (.*)}", definition)[1]
-            if name not in kinds:
-                self.cluster.apply(definition)
-                self.cluster.kubectl("wait", "--for=condition=Established", f"customresourcedefinition/{name}", "--timeout=60s")
+        self.define_kinds()
         for values in OPTIONAL:
             sets = [word for value in values for word in ("--set", value)]
             rendered = self.cluster.run("helm", "template", "other", CHART, "--kube-version", "1.34", *sets)
@@ -259,6 +193,11 @@ class TestChart:
             self.cluster.kubectl("uncordon", node)
         assert not streams.failures, streams.failures[:5]
 
+    def test_mistake(self):
+        """A mistake in the configuration doesn't reach the routers of the revision before."""
+        self.survive_mistake()
+        self.helm("rollback")
+
     def test_lost_index(self):
         """All index nodes killed at once keep every acknowledged change, and requests succeed meanwhile."""
         for number in range(8):
@@ -305,16 +244,40 @@ class TestChart:
         self.cluster.kubectl("label", "pod", pod, "llm-d.ai/inference-serving=true", "--overwrite")
         self.follow("the label restored", 2)
 
+    def test_inference_pool(self):
+        """Workers follow an InferencePool, routers stay in the Service when it is empty, and only the named clients reach them."""
+        self.define_kinds()
+        self.cluster.apply(POOL)
+        engine = next(pod for pod in self.cluster.items("pods", "app=vllm") if serves(pod))
+        name = engine["metadata"]["name"]
+        self.cluster.kubectl("label", "pod", name, "pool=engines")
+        self.cluster.kubectl("annotate", "pod", name, "llm-d.ai/active-ports=8000")
+        self.upgrade("engines.inferencePools={engines}", "networkPolicy.clients[0].podSelector.matchLabels.app=chat")
+        self.cluster.kubectl("rollout", "status", "daemonset/cairn-agent", "--timeout=120s")
+        wait_until("the pool's Pod", lambda: set(self.workers()) == {f"http://{engine['status']['podIP']}:8000"}, pause=0.5)
+
+        policies, router = self.cluster.items("networkpolicies"), self.cluster.items("pods", "app.kubernetes.io/component=router")[0]
+        assert network.admits(policies, {"metadata": {"labels": {"app": "chat"}}}, router, 8443)
+        assert not network.admits(policies, engine, router, 8443)
+
+        self.cluster.kubectl("label", "pod", name, "pool-")
+        wait_until("a fleet at zero", lambda: not self.workers(), pause=0.5)
+        if self.cluster.starts:
+            wait_until("a router without engines", lambda: self.client.get("/readyz").status == 503)
+            probe = router["spec"]["containers"][0]["readinessProbe"]["httpGet"]["path"]
+            assert self.client.get(probe).status == 200
+            agent = self.cluster.items("pods", "app.kubernetes.io/component=agent")[0]["metadata"]["name"]
+            doctor = (CAIRN, "doctor", "--config", "/etc/cairn/agent.toml", "--json")
+            advice = "no Pod matches `pool=engines` in namespace default"
+            wait_until("doctor to name the selector", lambda: advice in self.cluster.execute(agent, *doctor, check=False), pause=0.5)
+
     def uninstall(self):
         self.helm("uninstall")
         left = self.cluster.kubectl("get", "deploy,sts,ds,svc,pdb,cm,secret,sa,netpol,role,rolebinding", "-l", "app.kubernetes.io/name=cairn", "-o", "name")
         assert not left, left
         self.cluster.kubectl("delete", "deployment/engine", "configmap/engine", "secret/engine", "networkpolicy/vllm", "pod/crashing",
                              "--ignore-not-found", "--wait=false")
-
-
-def is_ready(pod):
-    return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in pod["status"].get("conditions", []))
+        self.cluster.kubectl("delete", "inferencepool/engines", check=False)
 
 
 def status(url):

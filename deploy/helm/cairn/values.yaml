@@ -1,7 +1,19 @@
 # docs/kubernetes.md explains these values with examples.
 
-# Built with deploy/image/Containerfile. An empty tag is the chart's appVersion. For a private registry: pullSecrets: [{name: SECRET}].
-image: {repository: cairn, tag: "", pullPolicy: IfNotPresent, pullSecrets: []}
+# For `condition: cairn.enabled` in a chart that has this one as a dependency. This chart doesn't read it.
+enabled: true
+
+# Prefix of all names, and the name of the cluster. Choose it at the installation. Empty: from the name of the release.
+fullnameOverride: ""
+
+# Built with deploy/image/Containerfile. An empty tag is the chart's appVersion. A digest (sha256:...) goes before the tag. For a private
+# registry: pullSecrets: [{name: SECRET}].
+image: {repository: cairn, tag: "", digest: "", pullPolicy: IfNotPresent, pullSecrets: []}
+
+# For the Pods of all roles. Each role has the same three values, which go before these. `env` is a list, as in a container.
+podAnnotations: {}
+podLabels: {}
+env: []
 
 # true: listen at IPv6 addresses too, for clusters whose Pods have no IPv4 address.
 ipv6: false
@@ -11,14 +23,18 @@ fleet: {workers: 64, blocksPerWorker: 100000}
 
 # Which Pods are engines. Agents read everything else from the engines.
 engines:
-  # A Pod is an engine if it matches one of these label selectors. The defaults match the charts of llm-d and production-stack.
+  # A Pod is an engine if it matches one of these label selectors. The defaults match the guides of llm-d, KServe and production-stack.
   selectors:
     - llm-d.ai/inference-serving=true
+    - llm-d.ai/role,!llm-d.ai/inference-serving
     - helm-release-name,model
   # Namespaces of the Pods. Empty: the namespace of this release. ["*"]: all, which needs cluster-wide read access to Pods.
   namespaces: []
-  # Name or number of the engines' HTTP port. Empty: the first port of each Pod. A Pod's annotation cairn/port takes precedence.
+  # Ports of the engines' HTTP API: names, numbers or ranges such as 8200-8207, separated by commas. Empty: the first port of each Pod, and
+  # those of the other ranks if its name is like rank0. A Pod's annotation cairn/port takes precedence.
   port: ""
+  # InferencePools, as NAME or NAMESPACE/NAME. If there is one, their selectors and targetPorts replace the three values above.
+  inferencePools: []
   # Secret of yours whose key `api-key` has the engines' --api-key, if they have one.
   apiKeySecret: ""
 
@@ -41,9 +57,15 @@ index:
   membersRemoved: false
   # Disks on which fdatasync is durable. Kubernetes doesn't let an upgrade change them; docs/kubernetes.md says how to enlarge them.
   storage: {size: 10Gi, className: ""}
+  # Creates a PriorityClass, with which index nodes are scheduled before other Pods and evicted after them. It belongs to no namespace, so
+  # Helm needs rights in the whole cluster. To use a class of yours, set pod.priorityClassName.
+  priorityClass: {create: false, value: 1000000}
   config: ""
   volumes: []
   volumeMounts: []
+  podAnnotations: {}
+  podLabels: {}
+  env: []
   resources: {}
   pod: {}
 
@@ -57,6 +79,9 @@ router:
   config: ""
   volumes: []
   volumeMounts: []
+  podAnnotations: {}
+  podLabels: {}
+  env: []
   resources: {}
   pod: {}
 
@@ -69,6 +94,9 @@ agent:
   config: ""
   volumes: []
   volumeMounts: []
+  podAnnotations: {}
+  podLabels: {}
+  env: []
   resources: {}
   pod:
     tolerations: [{key: nvidia.com/gpu, operator: Exists}]
@@ -87,12 +115,19 @@ tier:
   config: ""
   volumes: []
   volumeMounts: []
+  podAnnotations: {}
+  podLabels: {}
+  env: []
   resources: {}
   pod:
     tolerations: [{key: nvidia.com/gpu, operator: Exists}]
 
 # Restricts who can connect to the index nodes, and to which ports of the other Pods.
-networkPolicy: {enabled: true}
+networkPolicy:
+  enabled: true
+  # Who can send requests to the routers, as `from` in a NetworkPolicy. Empty: everybody.
+  # Example: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: apps}}}]
+  clients: []
 
 monitoring:
   # For the Prometheus operator: scrape all Pods, and load the alert rules.

@@ -78,9 +78,13 @@ index = {{ include "cairn.index.urls" . }}
 {{- if eq .Values.agent.kind "Deployment" }}
 agent.id = {{ printf "%s-agent" (include "cairn.fullname" .) | quote }}
 {{- end }}
+{{- if .Values.engines.inferencePools }}
+kubernetes.inference_pools = {{ include "cairn.engines.pools" . }}
+{{- else }}
 kubernetes.selectors = {{ .Values.engines.selectors | toJson }}
 kubernetes.namespaces = {{ include "cairn.engines.namespaces" . }}
 kubernetes.port = {{ .Values.engines.port | toString | quote }}
+{{- end }}
 metrics.listen = "{{ include "cairn.any" . }}:7402"
 {{ include "cairn.security" . }}
 {{- end }}

@@ -5,7 +5,7 @@ never have the same prefix. */}}
 {{- if gt (len $name) 40 -}}
 {{- $name = printf "%s-%s-cairn" (.Release.Name | trunc 25 | trimSuffix "-") (.Release.Name | sha256sum | trunc 8) -}}
 {{- end -}}
-{{ $name }}
+{{ .Values.fullnameOverride | default $name }}
 {{- end }}
 
 {{/* The roles with Pods, separated by spaces. */}}
@@ -50,6 +50,20 @@ helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version }}
 {{- end -}}
 {{- end }}
 
+{{/* The InferencePools as NAMESPACE/NAME, as JSON. */}}
+{{- define "cairn.engines.pools" -}}
+{{- $pools := list -}}
+{{- range .Values.engines.inferencePools -}}
+{{- $pools = append $pools (ternary . (printf "%s/%s" $.Release.Namespace .) (contains "/" .)) -}}
+{{- end -}}
+{{ $pools | uniq | toJson }}
+{{- end }}
+
+{{/* Name of the index nodes' PriorityClass. It belongs to no namespace, and releases in several can have the same name. */}}
+{{- define "cairn.priorityClass" -}}
+{{ include "cairn.fullname" . }}-index.{{ .Release.Namespace }}
+{{- end }}
+
 {{/* Names of the Secrets with the token and with the certificate. */}}
 {{- define "cairn.tokenSecret" -}}
 {{ .Values.credentials.existingSecret | default (printf "%s-credentials" (include "cairn.fullname" .)) }}
@@ -79,7 +93,8 @@ helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version }}
 
 {{/*
 Resource requests of a role, from docs/scale.md: 9 bytes per block location in index nodes and routers, which index nodes need twice
-while they write a snapshot, and 39 bytes per block in agents. Arguments: root, role.
+while they write a snapshot, and 39 bytes per block in agents. A request for CPU is the share that a Pod gets on a busy node. Index nodes
+ask for more than they use, and have no limit: one that waits for the CPU causes elections. Arguments: root, role.
 */}}
 {{- define "cairn.resources" -}}
 {{- $given := (index .root.Values .role).resources -}}
@@ -97,7 +112,7 @@ limits: {memory: {{ $memory }}Mi}
 {{- $locationsMi := div (mul $workers $blocks 9) 1048576 -}}
 requests:
 {{- if eq .role "index" }}
-  cpu: {{ add 200 (div $workers 4) }}m
+  cpu: {{ add 500 (div $workers 2) }}m
   memory: {{ add 128 (mul 2 $locationsMi) }}Mi
 {{- else if eq .role "router" }}
   cpu: 500m
@@ -109,6 +124,36 @@ requests:
 {{- end }}
 {{- end -}}
 {{- end -}}
+{{- end }}
+
+{{/*
+Labels and annotations of a Pod. An annotation has the role's configuration file, so that each revision of a workload has its own: in a
+ConfigMap, a mistake would also reach the Pods that are to stay until the new ones work. Arguments: root, role.
+*/}}
+{{- define "cairn.podMetadata" -}}
+{{- $own := index .root.Values .role -}}
+{{- $labels := include "cairn.selector" . | fromYaml -}}
+{{- $annotations := dict -}}
+{{- range $values := list .root.Values $own -}}
+{{- range $name, $value := $values.podLabels -}}
+{{- if hasKey (include "cairn.selector" $ | fromYaml) $name -}}
+{{- fail (printf "podLabels: the chart selects its Pods by the label %s. Use another name." $name) -}}
+{{- end -}}
+{{- $_ := set $labels $name $value -}}
+{{- end -}}
+{{- range $name, $value := $values.podAnnotations -}}
+{{- $_ := set $annotations $name $value -}}
+{{- end -}}
+{{- end -}}
+{{- if hasKey $annotations "cairn/config" -}}
+{{- fail (printf "podAnnotations: cairn/config has the configuration file. Use the value %s.config." .role) -}}
+{{- end -}}
+labels: {{ toYaml $labels | nindent 2 }}
+annotations:
+  {{- with $annotations }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+  cairn/config: | {{ include "cairn.config" . | nindent 4 }}
 {{- end }}
 
 {{/* Fields of a Pod's spec, apart from containers and volumes. Those in the role's value `pod` replace the chart's. Arguments: root, role. */}}
@@ -135,6 +180,9 @@ securityContext:
   fsGroup: 65532
   seccompProfile: {type: RuntimeDefault}
 {{- if eq .role "index" }}
+{{- if (.root.Values.index.priorityClass).create }}
+priorityClassName: {{ include "cairn.priorityClass" .root }}
+{{- end }}
 affinity:
   podAntiAffinity:
     preferredDuringSchedulingIgnoredDuringExecution:
@@ -157,7 +205,7 @@ terminationGracePeriodSeconds: {{ add .root.Values.router.drainSeconds 15 }}
 {{/* Fields that the containers of all roles have. Arguments: root, role. */}}
 {{- define "cairn.container" -}}
 name: {{ .role }}
-image: {{ .root.Values.image.repository }}:{{ .root.Values.image.tag | default .root.Chart.AppVersion }}
+image: {{ .root.Values.image.repository }}:{{ .root.Values.image.tag | default .root.Chart.AppVersion }}{{ with .root.Values.image.digest }}@{{ . }}{{ end }}
 imagePullPolicy: {{ .root.Values.image.pullPolicy }}
 args: [{{ .role }}, --config, /etc/cairn/{{ .role }}.toml]
 securityContext:
@@ -165,6 +213,9 @@ securityContext:
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
 resources: {{ include "cairn.resources" . | nindent 2 }}
+{{- with include "cairn.env" . }}
+env: {{ . | nindent 2 }}
+{{- end }}
 volumeMounts:
   - {name: config, mountPath: /etc/cairn}
   - {name: credentials, mountPath: /etc/cairn-credentials}
@@ -177,7 +228,8 @@ volumeMounts:
 {{/* Volumes that all Pods have, except `data`. Arguments: root, role. */}}
 {{- define "cairn.volumes" -}}
 - name: config
-  configMap: {name: {{ include "cairn.fullname" .root }}-{{ .role }}}
+  downwardAPI:
+    items: [{path: {{ .role }}.toml, fieldRef: {fieldPath: "metadata.annotations['cairn/config']"}}]
 - name: credentials
   projected:
     defaultMode: 0440
@@ -204,6 +256,29 @@ volumeMounts:
 {{- with (index .root.Values .role).volumes }}
 {{ toYaml . }}
 {{- end }}
+{{- end }}
+
+{{/* Environment of a container: the chart's, then that for all roles, then the role's. The last one with a name counts. Arguments: root, role. */}}
+{{- define "cairn.env" -}}
+{{- $all := list -}}
+{{- if has .role (list "index" "router") -}}
+{{- $all = include "cairn.cli" .root | fromYamlArray -}}
+{{- end -}}
+{{- if eq .role "router" -}}
+{{- $all = prepend $all (dict "name" "CAIRN_ROUTER" "value" "https://localhost:8443") -}}
+{{- else if and (eq .role "agent") (eq .root.Values.agent.kind "DaemonSet") -}}
+{{- $all = list (dict "name" "CAIRN_NODE_NAME" "valueFrom" (dict "fieldRef" (dict "fieldPath" "spec.nodeName"))) -}}
+{{- end -}}
+{{- $all = concat $all (.root.Values.env | default list) ((index .root.Values .role).env | default list) -}}
+{{- $kept := list -}}
+{{- $seen := dict -}}
+{{- range reverse $all -}}
+{{- if not (hasKey $seen .name) -}}
+{{- $kept = prepend $kept . -}}
+{{- $_ := set $seen .name true -}}
+{{- end -}}
+{{- end -}}
+{{- with $kept }}{{ toYaml . }}{{ end -}}
 {{- end }}
 
 {{/* Environment with which `kubectl exec ... -- cairn status` and `cairn explain` need no options. */}}

@@ -1,4 +1,4 @@
-{{- /* Only agents use the Kubernetes API. They list and watch Pods. */}}
+{{- /* Only agents use the Kubernetes API. They list and watch Pods, and read their InferencePools. */}}
 {{- $name := include "cairn.fullname" . }}
 {{- range $role := splitList " " (include "cairn.roles" .) }}
 ---
@@ -9,8 +9,13 @@ metadata:
   labels: {{ include "cairn.labels" (dict "root" $ "role" $role) | nindent 4 }}
 automountServiceAccountToken: false
 {{- end }}
-{{- $everywhere := has "*" .Values.engines.namespaces }}
-{{- range $namespace := ternary (list "") (.Values.engines.namespaces | default (list .Release.Namespace)) $everywhere }}
+{{- $pools := dict }}
+{{- range include "cairn.engines.pools" . | fromJsonArray }}
+{{- $_ := set $pools (dir .) (append (get $pools (dir .) | default list) (base .)) }}
+{{- end }}
+{{- $everywhere := and (not $pools) (has "*" .Values.engines.namespaces) }}
+{{- $namespaces := keys $pools | sortAlpha | default .Values.engines.namespaces | default (list .Release.Namespace) }}
+{{- range $namespace := ternary (list "") $namespaces $everywhere }}
 {{- /* Outside the release's namespace, releases of the same name would have the same role. */}}
 {{- $role := ternary (printf "%s-agent" $name) (printf "%s-%s-agent" $.Release.Namespace $name) (eq $namespace $.Release.Namespace) }}
 ---
@@ -24,6 +29,9 @@ metadata:
   labels: {{ include "cairn.labels" (dict "root" $ "role" "agent") | nindent 4 }}
 rules:
   - {apiGroups: [""], resources: [pods], verbs: [list, watch]}
+  {{- with get $pools $namespace }}
+  - {apiGroups: [inference.networking.k8s.io], resources: [inferencepools], resourceNames: {{ toJson . }}, verbs: [get]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ ternary "ClusterRoleBinding" "RoleBinding" $everywhere }}

@@ -18,19 +18,11 @@ spec:
   selector:
     matchLabels: {{ include "cairn.selector" $root | nindent 6 }}
   template:
-    metadata:
-      labels: {{ include "cairn.selector" $root | nindent 8 }}
-      annotations:
-        checksum/config: {{ include "cairn.config" $root | sha256sum }}
+    metadata: {{- include "cairn.podMetadata" $root | nindent 6 }}
     spec:
       {{- include "cairn.pod" $root | nindent 6 }}
       containers:
         - {{- include "cairn.container" $root | nindent 10 }}
-          {{- if $perNode }}
-          env:
-            - name: CAIRN_NODE_NAME
-              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-          {{- end }}
           ports:
             - {name: metrics, containerPort: 7402}
           livenessProbe:

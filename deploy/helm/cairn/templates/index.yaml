@@ -22,15 +22,11 @@ spec:
   selector:
     matchLabels: {{ include "cairn.selector" $root | nindent 6 }}
   template:
-    metadata:
-      labels: {{ include "cairn.selector" $root | nindent 8 }}
-      annotations:
-        checksum/config: {{ include "cairn.config" $root | sha256sum }}
+    metadata: {{- include "cairn.podMetadata" $root | nindent 6 }}
     spec:
       {{- include "cairn.pod" $root | nindent 6 }}
       containers:
         - {{- include "cairn.container" $root | nindent 10 }}
-          env: {{ include "cairn.cli" . | nindent 12 }}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: metrics, containerPort: 7401}
@@ -82,4 +78,14 @@ spec:
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{ include "cairn.selector" $root | nindent 6 }}
+{{- end }}
+{{- if (.Values.index.priorityClass).create }}
+---
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: {{ include "cairn.priorityClass" . }}
+  labels: {{ include "cairn.labels" $root | nindent 4 }}
+value: {{ .Values.index.priorityClass.value | default 1000000 | int }}
+description: Index nodes of Cairn, which need a majority to run.
 {{- end }}

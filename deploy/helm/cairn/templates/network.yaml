@@ -1,7 +1,8 @@
 {{- if .Values.networkPolicy.enabled }}
 {{- $name := include "cairn.fullname" . }}
 {{- /* Metrics ports are open to all Pods: they require the token. Probes of the node are always allowed. */}}
-{{- $open := dict "index" (list 7401) "router" (list 8443 8444) "agent" (list 7402) }}
+{{- $clients := .Values.networkPolicy.clients }}
+{{- $open := dict "index" (list 7401) "router" (ternary (list 8443 8444) (list 8444) (empty $clients)) "agent" (list 7402) }}
 {{- if (.Values.tier).enabled }}
 {{- /* Engines may be in other namespaces. The port requires a password. */}}
 {{- $_ := set $open "tier" (list 6380 7403) }}
@@ -30,6 +31,10 @@ spec:
               app.kubernetes.io/instance: {{ $.Release.Name }}
       ports:
         - {port: 7400}
+    {{- else if and (eq $role "router") $clients }}
+    - from: {{ toJson $clients }}
+      ports:
+        - {port: 8443}
     {{- end }}
 {{- end }}
 {{- end }}

@@ -20,17 +20,11 @@ spec:
   selector:
     matchLabels: {{ include "cairn.selector" $root | nindent 6 }}
   template:
-    metadata:
-      labels: {{ include "cairn.selector" $root | nindent 8 }}
-      annotations:
-        checksum/config: {{ include "cairn.config" $root | sha256sum }}
+    metadata: {{- include "cairn.podMetadata" $root | nindent 6 }}
     spec:
       {{- include "cairn.pod" $root | nindent 6 }}
       containers:
         - {{- include "cairn.container" $root | nindent 10 }}
-          env:
-            - {name: CAIRN_ROUTER, value: "https://localhost:8443"}
-            {{- include "cairn.cli" . | nindent 12 }}
           ports:
             - {name: https, containerPort: 8443}
             - {name: metrics, containerPort: 8444}
@@ -41,9 +35,9 @@ spec:
             httpGet: {path: /livez, port: metrics, scheme: HTTPS}
             periodSeconds: 10
             failureThreshold: 6
-          # A router is ready once it knows a healthy engine.
+          # Without engines, a router stays in the Service, and tells clients that there is none.
           readinessProbe:
-            httpGet: {path: /readyz, port: metrics, scheme: HTTPS}
+            httpGet: {path: "/readyz?exclude=engines", port: metrics, scheme: HTTPS}
             periodSeconds: 2
       volumes:
         - {name: data, emptyDir: {}}
@@ -70,7 +64,7 @@ metadata:
   labels: {{ include "cairn.labels" $root | nindent 4 }}
 spec:
   maxUnavailable: 1
-  # Routers that know no engine aren't ready. They must not keep a node from being drained.
+  # Routers that aren't ready must not keep a node from being drained.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{ include "cairn.selector" $root | nindent 6 }}

@@ -12,10 +12,7 @@ spec:
   selector:
     matchLabels: {{ include "cairn.selector" $root | nindent 6 }}
   template:
-    metadata:
-      labels: {{ include "cairn.selector" $root | nindent 8 }}
-      annotations:
-        checksum/config: {{ include "cairn.config" $root | sha256sum }}
+    metadata: {{- include "cairn.podMetadata" $root | nindent 6 }}
     spec:
       {{- include "cairn.pod" $root | nindent 6 }}
       containers:
