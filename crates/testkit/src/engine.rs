@@ -73,6 +73,8 @@ pub struct State {
     pub mode: Mode,
     /// Behaves like SGLang where the types differ.
     pub sglang: bool,
+    /// As SGLang, reports this mode instead of `prefill`.
+    pub disaggregation_mode: Option<&'static str>,
     /// Served names, with the parent of each adapter.
     pub models: Vec<(String, Option<String>)>,
     pub max_model_len: u32,

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use cairn_agent::{Config, KubernetesConfig, Running};
+use cairn_index::Role;
 use cairn_testkit::engine::{Engine, Options};
 use cairn_testkit::index::Index;
 use cairn_testkit::{eventually, http, metric};
@@ -206,4 +207,22 @@ async fn workers_follow_an_inference_pool() {
     });
     workers(&index, "the active port", &[&engines[2]]).await;
     agent.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sglang_with_the_label_decode_serves_whole_requests_unless_it_is_disaggregated() {
+    for (mode, role) in [("null", Role::Both), ("decode", Role::Decode)] {
+        let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
+        let engine = Engine::with_events(Options::default()).await;
+        engine.state.lock().sglang = true;
+        engine.state.lock().disaggregation_mode = Some(mode);
+        kubernetes.put("a", engine.addr.port(), |pod| {
+            pod["metadata"]["labels"]["llm-d.ai/role"] = json!("decode");
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let agent = start(&index, &kubernetes, dir.path()).await;
+        workers(&index, "the engine", &[&engine]).await;
+        assert_eq!(index.workers()[0].role, role);
+        agent.stop().await;
+    }
 }

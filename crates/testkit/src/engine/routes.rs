@@ -94,7 +94,8 @@ impl State {
         json!({
             "model_path": self.root, "page_size": self.options.block_size, "dp_size": self.options.ranks,
             "kv_events_config": self.events_config(&self.logs[0]).to_string(), "max_total_num_tokens": 4096,
-            "max_running_requests": 32, "chunked_prefill_size": 2048, "disaggregation_mode": "prefill",
+            "max_running_requests": 32, "chunked_prefill_size": 2048,
+            "disaggregation_mode": self.disaggregation_mode.unwrap_or("prefill"),
             "disaggregation_bootstrap_port": 8998, "internal_states": [{}],
         })
     }
