@@ -58,7 +58,7 @@ mod tests {
             "policy": "kv", "parameters": {"name": "kv"}, "seed": 1, "hit": hit, "oracle_fraction": 1.0, "fetched": 0.0,
             "split_share": 0.0, "predicted_hit": hit, "ttft_ms": {"p50": 1.0, "p90": 1.0, "p99": 1.0, "mean": 1.0},
             "ttft_curve_ms": [], "utilisation": 0.1, "throughput_rps": 1.0, "overflow": 0, "reasons": {}, "refused": 0,
-            "retries": 0, "request_share": [], "work_share": [], "work_max_over_mean": 1.0, "preemptions": 0,
+            "queued": 0, "retries": 0, "request_share": [], "work_share": [], "work_max_over_mean": 1.0, "preemptions": 0,
             "changes_s": [], "windows": []
         }))
         .unwrap()

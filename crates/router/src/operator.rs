@@ -2,7 +2,7 @@
 
 pub(crate) mod adapters;
 pub(crate) mod console;
-mod demand;
+pub(crate) mod demand;
 pub(crate) mod endpoints;
 pub(crate) mod findings;
 pub(crate) mod readiness;

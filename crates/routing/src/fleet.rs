@@ -37,6 +37,10 @@ pub(crate) struct WorkerState {
     pub(crate) adapter_slots: AdapterSlots,
     /// Prefill work that this router has ever sent to the worker.
     pub(crate) sent_work: u64,
+    /// Time of the prefills that other routers have ever sent there, if it isn't slow.
+    pub(crate) others_us: u64,
+    /// Prefills since the last one that measured its speed.
+    pub(crate) unmeasured: u32,
     /// Tokens of the conversations that all routers have recently sent there.
     pub(crate) recent_tokens: RecentWork,
     /// Prompts that were sent before this time are no longer cached.
@@ -230,6 +234,8 @@ impl Fleet {
             pace: Pace::default(),
             adapter_slots: AdapterSlots::default(),
             sent_work: 0,
+            others_us: 0,
+            unmeasured: 0,
             recent_tokens: RecentWork::default(),
             cached_since: now,
             conversation_error: PredictionError::default(),

@@ -28,6 +28,8 @@ pub(crate) struct Timed {
     pub(crate) took_us: f64,
     /// Estimated time of its own prefill and of those that it waited for, on a worker that isn't slow.
     pub(crate) prefills_us: f64,
+    /// Prefills that other routers sent meanwhile. They may have delayed it, or not.
+    pub(crate) others_us: f64,
     /// Steps after its first token.
     pub(crate) steps: f64,
 }
@@ -36,6 +38,12 @@ impl Timed {
     /// The estimate, if each step takes `step_us`.
     pub(crate) fn estimate_us(&self, step_us: f64) -> f64 {
         (self.prefills_us + self.steps * step_us).max(1.0)
+    }
+
+    /// The longest time that is normal in a pool with the `usual` ratio. Waits for prefills are often shorter than estimated,
+    /// which says nothing about the next wait.
+    pub(crate) fn usual_us(&self, step_us: f64, usual: f64) -> f64 {
+        ((self.prefills_us + self.others_us) * usual.max(1.0) + self.steps * step_us * usual).max(1.0)
     }
 }
 
@@ -77,23 +85,26 @@ impl Pace {
         self.response_time = Micros(timed.took_us as u64);
     }
 
-    fn ratio(&self, step_us: f64, noise_us: f64) -> f64 {
-        let kept = self.last.iter().take(self.count);
-        let ratios = kept.map(|timed| (timed.took_us - noise_us) / timed.estimate_us(step_us));
-        ratios.fold(f64::INFINITY, f64::min)
+    fn least(&self, ratio: impl Fn(&Timed) -> f64) -> f64 {
+        self.last
+            .iter()
+            .take(self.count)
+            .map(ratio)
+            .fold(f64::INFINITY, f64::min)
     }
 
     /// The ratio of real to estimated time; `None` without a recent response.
     pub(crate) fn recent(&self, now: Micros, step_us: f64) -> Option<f64> {
-        (self.count > 0 && now.since(self.observed) < FRESH).then(|| self.ratio(step_us, 0.0))
+        (self.count > 0 && now.since(self.observed) < FRESH)
+            .then(|| self.least(|timed| timed.took_us / timed.estimate_us(step_us)))
     }
 
     /// Compares the worker with the `usual` ratio of its pool.
     pub(crate) fn compare(&mut self, step_us: f64, usual: f64) {
+        let late = |noise_us: f64| self.least(|timed| (timed.took_us - noise_us) / timed.usual_us(step_us, usual));
         // The first response of an engine is often slow.
-        let is_slow = self.count > 1 && self.ratio(step_us, NOISE_US) >= usual * SLOW_FROM;
-        self.slowdown = if is_slow {
-            (self.ratio(step_us, 0.0) / usual).min(SLOWDOWN_MAX)
+        self.slowdown = if self.count > 1 && late(NOISE_US) >= SLOW_FROM {
+            late(0.0).min(SLOWDOWN_MAX)
         } else {
             1.0
         };

@@ -1,12 +1,14 @@
 //! The conversations of a pool that are about to be continued, and how many of their tokens the caches can keep.
 //!
 //! Beyond that limit, conversations evict each other, and every turn computes its whole prompt. The limit isn't a fixed share
-//! of the caches: it depends on pauses, growth, tiers and other traffic. So there is none until busy engines spend much of
-//! their time on prompts that they had cached moments ago. It then falls while that goes on, and rises while it doesn't, like
+//! of the caches: it depends on pauses, growth, tiers and other traffic. So there is none until the caches are nearly
+//! full, or busy engines compute prompts that they had cached moments ago. It falls while they do, and rises otherwise, like
 //! the window of CONCUR (arXiv 2601.22705). Conversations that lose their cache wait like new ones, as in ThunderAgent
 //! (arXiv 2602.13692).
 
 use std::collections::BTreeMap;
+
+use cairn_index::WorkerId;
 
 use crate::Micros;
 use crate::conversations::{Prompt, Turn};
@@ -29,8 +31,23 @@ const LOST_LOW: f64 = 0.05;
 const BUSY: f64 = 0.7;
 /// Factors on the limit: at first, after too many losses, and without losses.
 const FIRST: f64 = 0.8;
-const DECREASE: f64 = 0.93;
+const DECREASE: f64 = 0.97;
 const INCREASE: f64 = 1.02;
+/// From this share of the GPU caches, losses are near. Without a tier, a limit then begins if prefills take [`ACTIVE`] of the
+/// engines' time, and rises only slowly.
+const NEARLY_FULL: f64 = 0.85;
+const ACTIVE: f64 = 0.3;
+/// A limit only begins if turns repeat so many tokens for each new one. With less reuse, losses can't make the fleet collapse,
+/// and waiting costs more than they do.
+const REUSE_MIN: f64 = 2.0;
+const CAUTIOUS_INCREASE: f64 = 1.002;
+/// Cost of new tokens on a worker whose cache is full of conversations, in percent of their prefill time. From 500 to 2,000,
+/// throughput hardly differs.
+const EVICTION_PERCENT: f64 = 1_500.0;
+/// A request that has waited for this long is overdue. The oldest then goes first, whatever its class and whatever it evicts.
+pub(crate) const PATIENCE: Micros = Micros::from_ms(30_000);
+/// Overdue requests take at most this part of the engines' time, so that they can't bring the collapse back.
+pub(crate) const OVERDUE_DIVISOR: u64 = 24;
 /// The limit ends after so many periods in which nothing waited for it.
 const CALM_PERIODS: u32 = 30;
 
@@ -48,17 +65,17 @@ struct Period {
     began: Micros,
     prefill_us: u64,
     lost_us: u64,
-    uses_tier: bool,
 }
 
 /// The working set of one pool.
 #[derive(Debug, Default)]
 pub(crate) struct WorkingSet {
     /// Own tokens of running turns by the bucket of their start, and of ended ones by the bucket of their end.
-    open: BTreeMap<u64, u64>,
-    idle: BTreeMap<u64, u64>,
-    /// The sum of both.
+    open: BTreeMap<(u64, WorkerId), u64>,
+    idle: BTreeMap<(u64, WorkerId), u64>,
+    /// The sum of both, and its parts.
     tokens: u64,
+    by_worker: BTreeMap<WorkerId, u64>,
     /// Decaying sums of own tokens: of continued prompts by their pause, and of prompts that have left `idle`.
     pauses: [f64; BINS],
     lapsed: f64,
@@ -67,12 +84,19 @@ pub(crate) struct WorkingSet {
     /// Pause within which nearly all turns come that do come.
     usual_pause: Micros,
     mean_tokens: f64,
+    /// Quickly decaying sums of own tokens: those that turns repeated, and new ones.
+    repeated: f64,
+    fresh: f64,
     limit: Option<f64>,
     period: Period,
     /// Shares of the engines' time in the last periods: all prefills, and those of lost prefixes.
     busy: f64,
     lost: f64,
     calm_periods: u32,
+    /// Whether blocks were ever loaded from outside of the GPUs, so that the set may be larger than their caches.
+    has_tier: bool,
+    /// The latest overdue turn of any router: its start, its wait and its prefill.
+    overdue: (Micros, Micros, u64),
 }
 
 fn bin_end(bin: usize) -> Micros {
@@ -84,10 +108,32 @@ fn bin_end(bin: usize) -> Micros {
     })
 }
 
+fn subtract(sums: &mut BTreeMap<WorkerId, u64>, worker: WorkerId, tokens: u64) {
+    let sum = sums.entry(worker).or_default();
+    *sum -= tokens;
+    if *sum == 0 {
+        sums.remove(&worker);
+    }
+}
+
 impl WorkingSet {
+    /// What new tokens on a worker cost by evicting other conversations, in percent of their prefill time. Only while the
+    /// set is limited, so that conversations then stay where they are and new ones go where there is room.
+    pub(crate) fn eviction_percent(&self, worker: WorkerId, capacity_tokens: u64) -> u32 {
+        if self.limit.is_none() || capacity_tokens == 0 {
+            return 0;
+        }
+        let full = (self.by_worker.get(&worker).copied().unwrap_or(0) as f64 / capacity_tokens as f64).min(2.0);
+        (EVICTION_PERCENT * full * full) as u32
+    }
+
     /// A turn starts. `replaced` are the prompts whose place it takes.
     pub(crate) fn on_start(&mut self, now: Micros, turn: &Turn, replaced: [Option<Prompt>; 2]) {
         let mut is_prompt_reply = false;
+        let repeated = replaced.iter().flatten().map(|prompt| prompt.own_tokens).max();
+        let repeated = repeated.unwrap_or(0).min(turn.own_tokens);
+        self.repeated += f64::from(repeated);
+        self.fresh += f64::from(turn.own_tokens - repeated);
         for prompt in replaced.into_iter().flatten() {
             let was_counted = self.remove(&prompt);
             let pause = prompt
@@ -101,32 +147,45 @@ impl WorkingSet {
             is_prompt_reply |= pause <= self.horizon && (self.limit.is_none() || turn.waited <= self.horizon);
             self.mean_tokens += (f64::from(turn.own_tokens) - self.mean_tokens) / 16.0;
         }
-        *self.open.entry(now.0 / BUCKET_US).or_default() += u64::from(turn.own_tokens);
+        *self.open.entry((now.0 / BUCKET_US, turn.worker)).or_default() += u64::from(turn.own_tokens);
+        *self.by_worker.entry(turn.worker).or_default() += u64::from(turn.own_tokens);
         self.tokens += u64::from(turn.own_tokens);
+        if turn.waited >= PATIENCE {
+            self.overdue = (now, turn.waited, turn.prefill_us);
+        }
         let period = &mut self.period;
         period.prefill_us = period.prefill_us.saturating_add(turn.prefill_us);
         period.lost_us = period.lost_us.saturating_add(u64::from(is_prompt_reply) * turn.lost_us);
-        period.uses_tier |= turn.uses_tier;
+        self.has_tier |= turn.uses_tier;
     }
 
     /// The response to `prompt` has ended.
     pub(crate) fn on_end(&mut self, now: Micros, prompt: &Prompt) {
         self.remove(prompt);
-        *self.idle.entry(now.0 / BUCKET_US).or_default() += u64::from(prompt.own_tokens);
+        *self.idle.entry((now.0 / BUCKET_US, prompt.worker)).or_default() += u64::from(prompt.own_tokens);
+        *self.by_worker.entry(prompt.worker).or_default() += u64::from(prompt.own_tokens);
         self.tokens += u64::from(prompt.own_tokens);
     }
 
     /// Takes a prompt out. Returns whether it was still counted.
     fn remove(&mut self, prompt: &Prompt) -> bool {
         let bucket = match prompt.ended {
-            Some(ended) => self.idle.get_mut(&(ended.0 / BUCKET_US)),
-            None => self.open.get_mut(&(prompt.started.0 / BUCKET_US)),
+            Some(ended) => self.idle.get_mut(&(ended.0 / BUCKET_US, prompt.worker)),
+            None => self.open.get_mut(&(prompt.started.0 / BUCKET_US, prompt.worker)),
         };
         let Some(bucket) = bucket else { return false };
         let tokens = u64::from(prompt.own_tokens).min(*bucket);
         *bucket -= tokens;
+        subtract(&mut self.by_worker, prompt.worker, tokens);
         self.tokens -= tokens;
         true
+    }
+
+    /// Whether a request that has `waited` needs to be forced through. It doesn't while others with such waits get their turns.
+    pub(crate) fn neglects(&self, now: Micros, waited: Micros, workers: u32) -> bool {
+        let (started, their_wait, prefill_us) = self.overdue;
+        let pause = Micros(prefill_us.saturating_mul(OVERDUE_DIVISOR) / u64::from(workers.max(1)));
+        waited >= PATIENCE && (now >= started.plus(pause) || waited.0 / 3 > their_wait.0 / 2)
     }
 
     /// Whether [`WorkingSet::update`] is due.
@@ -140,9 +199,10 @@ impl WorkingSet {
         for (buckets, age, lapses) in [(&mut self.idle, kept, 1.0), (&mut self.open, OPEN_MAX_US, 0.0)] {
             while let Some(oldest) = buckets
                 .first_entry()
-                .filter(|oldest| (oldest.key() + 1) * BUCKET_US + age < now.0)
+                .filter(|oldest| (oldest.key().0 + 1) * BUCKET_US + age < now.0)
             {
-                let tokens = oldest.remove();
+                let ((_, worker), tokens) = oldest.remove_entry();
+                subtract(&mut self.by_worker, worker, tokens);
                 self.tokens -= tokens;
                 self.lapsed += lapses * tokens as f64;
             }
@@ -168,20 +228,33 @@ impl WorkingSet {
         } else {
             self.calm_periods.saturating_add(1)
         };
+        let room = if capacity > 0.0 && !self.has_tier {
+            capacity
+        } else {
+            f64::INFINITY
+        };
+        let overflows = tokens > NEARLY_FULL * room && self.busy > ACTIVE;
+        let thrashes = self.lost > LOST_HIGH && self.busy > BUSY && tokens > capacity / 2.0;
+        let can_collapse = self.repeated > REUSE_MIN * self.fresh;
+        (self.repeated, self.fresh) = (0.7 * self.repeated, 0.7 * self.fresh);
         self.limit = match self.limit {
             _ if self.horizon == Micros(0) => None,
-            None if self.lost > LOST_HIGH && self.busy > BUSY && tokens > capacity / 2.0 => {
+            None if can_collapse && (overflows || thrashes) => {
                 self.calm_periods = 0;
-                let is_bounded = capacity > 0.0 && !period.uses_tier;
-                Some(FIRST * if is_bounded { tokens.min(capacity) } else { tokens })
+                Some(FIRST * tokens.min(room))
             }
             None => None,
             Some(_) if self.calm_periods > CALM_PERIODS => None,
             // While the set is above the limit, the last decrease hasn't had its effect yet.
             Some(limit) if self.lost > LOST_HIGH && tokens <= limit => Some((limit * DECREASE).max(capacity / 4.0)),
-            Some(limit) if self.lost < LOST_LOW && has_held && tokens > limit - 2.0 * self.mean_tokens => {
-                Some(limit * INCREASE)
-            }
+            Some(limit) if self.lost < LOST_LOW && has_held && tokens > limit - 2.0 * self.mean_tokens => Some(
+                limit
+                    * if limit < NEARLY_FULL * room {
+                        INCREASE
+                    } else {
+                        CAUTIOUS_INCREASE
+                    },
+            ),
             Some(limit) => Some(limit),
         };
     }

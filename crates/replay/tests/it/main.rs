@@ -3,6 +3,7 @@
 
 mod engine_model;
 mod full_cache;
+mod overload;
 mod replay;
 mod reuse;
 mod sick_fleets;

@@ -138,6 +138,7 @@ fn overloaded_fleet_rejects_requests_and_bounds_latency() {
     let trace = contexts(3_000).faster(20.0);
     let options = Options {
         scenario: Scenario::Overload,
+        queue: false,
         ..options()
     };
     let report = run(&trace, &["kv", "max-hit"], &options);

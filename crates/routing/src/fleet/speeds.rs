@@ -110,9 +110,9 @@ impl Fleet {
             return;
         };
         let (speeds, slowdown) = (&mut pool.speeds, state.pace.slowdown);
-        let estimate_us = timed.estimate_us(speeds.step_us);
+        let estimate_us = timed.estimate_us(speeds.step_us) + timed.others_us / 2.0;
         let late = (timed.took_us / slowdown / estimate_us).clamp(1.0 / OUTLIER_FACTOR, OUTLIER_FACTOR);
-        let prefill_share = (timed.prefills_us / estimate_us).min(1.0);
+        let prefill_share = ((timed.prefills_us + timed.others_us / 2.0) / estimate_us).min(1.0);
         speeds.step_weight = (speeds.step_weight + 1.0 - prefill_share).clamp(1.0, STEP_RESPONSES);
         let change = (late - 1.0) * (1.0 - prefill_share) / speeds.step_weight;
         speeds.step_us = (speeds.step_us * (1.0 + change)).clamp(10.0, 1e7);
@@ -157,7 +157,7 @@ impl Fleet {
     /// How long a response takes on the workers of this one's pool that aren't slow; `None` if that isn't known yet.
     pub(crate) fn usual_us(&self, worker: WorkerId, timed: &Timed) -> Option<f64> {
         let speeds = self.speeds(&self.by_id(worker)?.facts.pool)?;
-        Some(timed.estimate_us(speeds.step_us) * speeds.usual_pace?)
+        Some(timed.usual_us(speeds.step_us, speeds.usual_pace?))
     }
 
     /// What the workers of a pool have in common.

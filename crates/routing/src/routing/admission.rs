@@ -9,6 +9,7 @@ use cairn_index::{Role, WorkerId};
 use super::Routing;
 use crate::ids::Slot;
 use crate::queue::{Claim, Entry, Line, QueueId, WaitReason};
+use crate::working_set::{OVERDUE_DIVISOR, PATIENCE};
 use crate::{Choice, ChoiceError, Micros, PolicyConfig, RequestFacts, ReuseByWorker};
 
 /// Longest time between two looks at the queue: room also comes with time, as engines get on with their prefills.
@@ -22,10 +23,6 @@ const LOOKAHEAD_STEPS: u64 = 4;
 const PIN_TIME: Micros = Micros::from_ms(250);
 /// Maximum number of requests that wait for other workers and are passed over in one look.
 const PASSED_MAX: usize = 256;
-/// A request that has waited for this long is overdue. The oldest then goes first, whatever its class and whatever it evicts.
-const PATIENCE: Micros = Micros::from_ms(30_000);
-/// Overdue requests take at most this part of the engines' time, so that they can't bring the collapse back.
-const OVERDUE_DIVISOR: u64 = 12;
 /// Only tenants with at least this share of continued conversations wait for the working set.
 const REUSE_MIN: f32 = 0.1;
 
@@ -194,7 +191,7 @@ impl Routing {
             entry.pin.filter(is_blocked).map(|(worker, _)| worker)
         };
         let (oldest, first) = line.entries.first_key_value()?;
-        if is_overdue(now, line, first) && blocker(first).is_none() {
+        if self.is_overdue(now, pool, first) && blocker(first).is_none() {
             return Some(*oldest);
         }
         let (mut passed, mut may_release) = (0, true);
@@ -222,17 +219,21 @@ impl Routing {
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
     ) -> Admission {
+        let oldest = self
+            .lines
+            .get(request.pool)
+            .and_then(|line| line.entries.first_key_value());
+        let is_overdue =
+            oldest.is_some_and(|(oldest, entry)| *oldest == id && self.is_overdue(now, request.pool, entry));
         let line = self.lines.get_mut(request.pool);
         let found = line.and_then(|line| {
-            let is_oldest = line.entries.first_key_value().is_some_and(|(oldest, _)| *oldest == id);
             let is_due = line.due(now) == Some(id);
-            line.remove(id)
-                .map(|entry| (entry, is_oldest && is_overdue(now, line, &entry), is_due))
+            line.remove(id).map(|entry| (entry, is_due))
         });
         std::mem::swap(&mut self.ahead, &mut self.passed);
         let considered = self.consider(now, request, reuse);
         self.ahead.clear();
-        let (choice, (mut entry, is_overdue, is_due)) = match (considered, found) {
+        let (choice, (mut entry, is_due)) = match (considered, found) {
             (Ok(choice), Some(found)) => (choice, found),
             (Ok(_), None) => return Admission::Refuse(Refusal::NoWorker(ChoiceError::EmptyPool)),
             (Err(error), _) => return Admission::Refuse(Refusal::NoWorker(error)),
@@ -295,10 +296,7 @@ impl Routing {
             .get(request.pool)
             .and_then(|line| line.flows.get(&entry.flow));
         let has_reuse = !request.keys.is_empty() && flow.is_some_and(|flow| flow.reuse >= REUSE_MIN);
-        let (tokens, reused) = (
-            u64::from(terms.new_tokens),
-            request.prompt_tokens.saturating_sub(terms.new_tokens),
-        );
+        let (tokens, reused) = (u64::from(terms.new_tokens), self.most_reused(request, choice));
         let previous = self.conversation.filter(|previous| !previous.is_continued);
         let is_warm =
             previous.is_some_and(|previous| previous.tokens.saturating_sub(reused) <= previous.own_tokens / 2);
@@ -396,8 +394,14 @@ impl Routing {
             .next()
             .map_or(Micros(0), |oldest| now.since(oldest.arrived))
     }
-}
 
-fn is_overdue(now: Micros, line: &Line, oldest: &Entry) -> bool {
-    now.since(oldest.arrived) >= PATIENCE && now >= line.overdue_from
+    fn is_overdue(&self, now: Micros, pool: &str, oldest: &Entry) -> bool {
+        let (waited, workers) = (now.since(oldest.arrived), self.fleet.pool(pool).len() as u32);
+        waited >= PATIENCE
+            && self.lines.get(pool).is_some_and(|line| now >= line.overdue_from)
+            && self
+                .fleet
+                .working_set(pool)
+                .is_none_or(|set| set.neglects(now, waited, workers))
+    }
 }

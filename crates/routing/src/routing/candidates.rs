@@ -59,6 +59,7 @@ impl Routing {
         };
         let cold = in_flight_tokens > half && slots.iter().all(lacked_half);
         let load_penalty_percent = cost::load_penalty_percent(fleet.utilization(request.pool), cold);
+        let working_set = fleet.working_set(request.pool).filter(|_| self.queue_limits.is_some());
         self.candidates.clear();
         for &slot in slots {
             let Some(state) = fleet.get(slot) else { continue };
@@ -70,7 +71,7 @@ impl Routing {
             if let Some(previous) = self
                 .conversation
                 .filter(|previous| previous.worker == state.facts.worker)
-                && (request.key_source != KeySource::Exact || state.facts.is_approximate())
+                && request.key_source != KeySource::Exact
                 && previous.started >= state.cached_since
             {
                 // The index can't know this prompt, but its conversation was here.
@@ -125,7 +126,11 @@ impl Routing {
                 }),
                 // Other clients' requests were prefills not long ago.
                 recent_work: state.recent_work.work(now) + u64::from(load.unexplained_running) * self.typical_work,
-                load_penalty_percent: load_penalty_percent + arrivals_penalty_percent,
+                load_penalty_percent: load_penalty_percent
+                    + arrivals_penalty_percent
+                    + working_set.map_or(0, |set| {
+                        set.eviction_percent(state.facts.worker, state.facts.capacity_tokens)
+                    }),
                 replication_credit_us: 0,
                 adapter_slot_us: adapter.map_or(0, |adapter| {
                     let loaded = state.facts.adapters.len();

@@ -23,6 +23,10 @@ pub(super) fn apply(routing: &mut Routing, now: Micros, frame: &RouterFrame) -> 
         routing.speculative.replace_router(now, &frame.router, with_slots);
         for turn in frame.turns.iter().take(crate::MAX_FRAME_TURNS) {
             routing.apply_turn(now, turn);
+            if let Some(state) = routing.fleet.by_id_mut(turn.worker).filter(|_| !turn.has_ended) {
+                let time_us = (turn.prefill_us as f64 / state.pace.slowdown) as u64;
+                state.others_us = state.others_us.saturating_add(time_us);
+            }
         }
     }
     outcome

@@ -22,6 +22,9 @@ const SPECULATIVE_TTL_MAX: Micros = Micros::from_ms(60_000);
 /// Lifetime of a prefix in the approximate cache of a worker without KV events.
 const APPROXIMATE_TTL: Micros = Micros::from_ms(600_000);
 
+/// After so many prefills in a row that shared their worker, its speed is learned from such prefills too.
+const UNMEASURED_MAX: u32 = 3;
+
 /// A reserved request. It isn't `Clone`, so that it is given back to [`Routing::finish`] exactly once (INV-13).
 #[derive(Debug)]
 #[must_use = "the request counts as load until its ticket is given back to `finish`"]
@@ -73,6 +76,8 @@ pub(super) struct Awaited {
     pub(super) first_token_us: f64,
     /// The work that the worker had been sent by then, with this request.
     pub(super) sent_work: u64,
+    /// The same for other routers, as time.
+    pub(super) others_us: u64,
 }
 
 impl Ticket {
@@ -180,6 +185,7 @@ impl Routing {
             work: terms.new_work,
             first_token_us: terms.ttft().0.saturating_sub(terms.transfer_us) as f64 / slowdown.max(1.0),
             sent_work: state.sent_work,
+            others_us: state.others_us,
         };
         let text = request.key_source == KeySource::Text;
         let block = request.block_tokens.max(1);
@@ -257,7 +263,7 @@ impl Routing {
             return;
         }
         ticket.prefill_done = Some(now);
-        self.on_prefill(now, ticket.prefill);
+        self.on_prefill(now, ticket);
         self.ledger.release(now, ticket.prefill);
         self.on_worker_success(now, ticket.prefill_worker());
         self.await_confirmation(now, ticket);
@@ -286,6 +292,7 @@ impl Routing {
                 work: 0,
                 first_token_us: transfer_us as f64,
                 sent_work: state.sent_work,
+                others_us: state.others_us,
             };
         }
     }
@@ -316,7 +323,7 @@ impl Routing {
                 self.on_worker_success(now, to);
             }
             (_, Plan::Whole { .. } | Plan::Split { .. }) => {
-                self.on_prefill(now, ticket.prefill);
+                self.on_prefill(now, ticket);
                 self.on_worker_success(now, ticket.prefill_worker());
                 self.await_confirmation(now, ticket);
             }
@@ -357,13 +364,34 @@ impl Routing {
         }
     }
 
-    fn on_prefill(&mut self, now: Micros, id: ReservationId) {
-        let Some(seen) = self.ledger.first_token(now, id) else {
+    fn on_prefill(&mut self, now: Micros, ticket: &Ticket) {
+        let Some(seen) = self.ledger.first_token(now, ticket.prefill) else {
             return;
         };
-        if seen.alone && seen.demand.new_work > 0 {
-            self.fleet
-                .observe_prefill(now, seen.slot, seen.demand.new_work, seen.service, 1.0);
+        let work = seen.demand.new_work;
+        if let Some(state) = self.fleet.get_mut(seen.slot) {
+            state.unmeasured = if seen.alone {
+                0
+            } else {
+                state.unmeasured.saturating_add(1)
+            };
+        }
+        if seen.alone && work > 0 {
+            self.fleet.observe_prefill(now, seen.slot, work, seen.service, 1.0);
+        } else if let Some(state) = self.fleet.get(seen.slot)
+            && work > 0
+            && self.ledger.load(now, seen.slot).others.waiting > 0
+        {
+            // Under overload, other routers always have requests there. Their work is only roughly known, so only a first token
+            // that is very late counts. All prefills are then assumed to be late by the same factor.
+            let own_us = state.learned_speeds.current().prefill_us(work) as f64;
+            let estimate_us = ticket.awaited.first_token_us.max(own_us);
+            let late = seen.ttft.0 as f64 / estimate_us / state.pace.slowdown;
+            if late > 2.0 && state.unmeasured >= UNMEASURED_MAX {
+                let time = Micros((own_us * late.min(4.0) * state.pace.slowdown) as u64);
+                self.fleet
+                    .observe_prefill(now, seen.slot, work, time, 0.25 * own_us / estimate_us);
+            }
         }
     }
 

@@ -15,8 +15,12 @@ impl Routing {
     ) -> Option<Turn> {
         let (tokens, terms) = (request.prompt_tokens, &choice.terms);
         let previous = self.conversation.filter(|previous| !previous.is_continued);
-        let reused = tokens.saturating_sub(terms.new_tokens);
-        let lost = previous.map_or(0, |previous| previous.tokens.min(tokens).saturating_sub(reused));
+        let lost = previous.map_or(0, |previous| {
+            previous
+                .tokens
+                .min(tokens)
+                .saturating_sub(self.most_reused(request, choice))
+        });
         // Up to the end of the previous prompt, a few blocks are always computed again.
         let lost = if lost > tokens / 16 { lost } else { 0 };
         let turn = Turn {
@@ -39,6 +43,18 @@ impl Routing {
         self.apply_turn(now, &turn);
         self.conversations.announce(turn);
         Some(turn)
+    }
+
+    /// The most tokens of the last decision's prompt that a worker has cached. A conversation that moves hasn't lost its cache.
+    pub(super) fn most_reused(&self, request: &RequestFacts<'_>, choice: &Choice) -> u32 {
+        let eligible = self
+            .candidates
+            .iter()
+            .filter(|candidate| candidate.ineligible_reason.is_none());
+        let new_tokens = eligible
+            .map(|candidate| candidate.terms.new_tokens)
+            .fold(choice.terms.new_tokens, u32::min);
+        request.prompt_tokens.saturating_sub(new_tokens)
     }
 
     /// Records the end of a request. `cached` and `output` are the engine's numbers of tokens.

@@ -156,16 +156,15 @@ impl Routing {
     fn timed(&self, now: Micros, ticket: &Ticket, output: u32) -> Option<Timed> {
         let awaited = &ticket.awaited;
         let slot = self.fleet.slot(awaited.worker)?;
-        let (state, load) = (self.fleet.get(slot)?, self.ledger.load(now, slot));
+        let state = self.fleet.get(slot)?;
         let steps = u64::from(output.saturating_sub(1));
-        // Other routers are assumed to send as much work for each of their requests as this one.
         let own = state.sent_work.saturating_sub(awaited.sent_work);
-        let all = own.saturating_mul(load.in_flight().max(1).into()) / u64::from(load.own.requests.max(1));
-        let interruptions = all.min(steps * STEP_TOKENS) as f64;
+        let interruptions = own.min(steps * STEP_TOKENS) as f64;
         let ns_per_token = f64::from(state.learned_speeds.current().prefill_ns_per_token);
         Some(Timed {
             took_us: now.since(awaited.since).0 as f64,
             prefills_us: awaited.first_token_us + interruptions * ns_per_token / 1_000.0,
+            others_us: state.others_us.saturating_sub(awaited.others_us) as f64,
             steps: steps as f64,
         })
     }
