@@ -73,7 +73,9 @@ def test_adapter_stays_loaded_until_it_is_unloaded(today):
     engine = restart(today, engine)
     today.eventually("the adapter is back", 0, lambda: other.complete({"model": "sql", "prompt": "hi"}).status == 200)
     today.eventually("it is unloaded", 0, lambda: post(f"{other.url}/v1/unload_lora_adapter", {"lora_name": "sql"}).status == 200)
-    today.eventually("both routers forget it", 0, lambda: {r.complete({"model": "sql", "prompt": "hi"}).status for r in (first, other)} == {404})
+    today.eventually(
+        "both routers forget it", 0, lambda: {r.complete({"model": "sql", "prompt": "hi"}).status for r in (first, other)} == {404}
+    )
 
 
 def test_known_model_without_engines_is_unavailable(today):

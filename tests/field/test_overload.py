@@ -14,9 +14,13 @@ def request(number, length=4_000):
     return {"model": "m", "prompt": tokens(number, length), "max_tokens": 1, "stream": True}
 
 
-def waiting(router):
+def total(router, metric):
     lines = get(f"{router.url}/metrics").body.decode().splitlines()
-    return sum(float(line.split()[-1]) for line in lines if line.startswith("cairn_router_queue_requests{"))
+    return sum(float(line.split()[-1]) for line in lines if line.startswith(metric + "{"))
+
+
+def waiting(router):
+    return total(router, "cairn_router_queue_requests")
 
 
 def flood(bed, router, count):
@@ -41,7 +45,7 @@ def test_higher_class_overtakes_and_clients_that_leave_free_their_places(today):
     for connection in connections:
         connection.close()
     today.eventually("the queue is empty", 0, lambda: waiting(router) == 0)
-    assert sum(each["requests"] for each in get(f"{router.url}/cairn/savings").json()["pools"]) < 55
+    assert 0 < total(router, "cairn_router_decisions_total") < 55
 
 
 def test_stopping_router_loses_no_waiting_request(today):
@@ -56,7 +60,9 @@ def test_stopping_router_loses_no_waiting_request(today):
 def test_long_wait_is_not_silent(today):
     engine = today.engine(timing={"speed": 0.002})
     router = today.router([engine])
-    response = flood(today, router, 6)[-1].getresponse()
+    connections = [*flood(today, router, 6), connect(router.url)]
+    connections[-1].request("POST", "/v1/completions", json.dumps(request(100)))
+    response = connections[-1].getresponse()
     assert (response.status, response.readline()[:1]) == (200, b":")
 
 

@@ -136,7 +136,9 @@ def test_adapters_keep_their_slots(today):
     names = [f"adapter-{number}" for number in range(8)]
     settings = {"timing": {"speed": 0.5}, "scheduler": {"max_loras": 2}, "adapters": [{"name": name} for name in names]}
     router = today.cluster([today.engine(**settings) for _ in range(4)])
-    today.eventually("the router knows the slots", 0, lambda: router.explain({"model": names[0], "prompt": "a"})["candidates"][3]["queue_ms"] > 100)
+    today.eventually(
+        "the router knows the slots", 0, lambda: router.explain({"model": names[0], "prompt": "a"})["candidates"][3]["queue_ms"] > 100
+    )
 
     def placed(number):
         return names[number % 8], served_by(router, {"model": names[number % 8], "prompt": tokens(number, 20), "max_tokens": 60})

@@ -62,7 +62,7 @@ pub struct Config {
     pub allow_policy_header: bool,
     /// Directory for state that survives a restart (the last known engines, models and adapters); empty for none.
     pub data_dir: String,
-    /// File with the operators' token for `/cairn/...` and `/metrics`. Empty: only clients on this host may use these paths.
+    /// File with the operators' token for `/cairn/...` and `/metrics`. Empty: they need the cluster token, or a client on this host.
     pub operator_token_file: String,
     /// Whether operators get routing details in response headers if they send `x-cairn-debug: 1`.
     pub decision_headers: bool,
