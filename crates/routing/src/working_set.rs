@@ -261,15 +261,12 @@ impl WorkingSet {
 
     fn learn_pauses(&mut self) {
         let continued: f64 = self.pauses.iter().sum();
-        let beyond = |tokens: f64| {
-            let mut longer = continued;
-            let bin = self.pauses.iter().position(|sum| {
-                longer -= sum;
-                longer <= tokens
-            });
-            bin_end(bin.unwrap_or(BINS - 1))
-        };
-        self.usual_pause = beyond(RARE_PAUSES * continued);
+        let mut longer = continued;
+        let bin = self.pauses.iter().position(|sum| {
+            longer -= sum;
+            longer <= RARE_PAUSES * continued
+        });
+        self.usual_pause = bin_end(bin.unwrap_or(BINS - 1));
         self.horizon = if continued > self.lapsed {
             self.usual_pause
         } else {

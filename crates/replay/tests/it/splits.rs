@@ -7,11 +7,12 @@ use cairn_replay::{Options, SplitRule};
 use cairn_routing::PolicyConfig;
 use cairn_testkit::fixture;
 
-/// Mean time to first token with 2 prefill and 6 decode engines.
+/// Mean time to first token with 2 prefill and 6 decode engines. The queue would hide a part of what a bad threshold costs.
 fn mean_ttft(trace: &Trace, split: SplitRule) -> f64 {
     let options = Options {
         prefill: 2,
         split,
+        queue: false,
         ..Options::default()
     };
     let run = cairn_replay::run(trace, &PolicyConfig::default(), 1, &options, &mut |_| {}).unwrap();

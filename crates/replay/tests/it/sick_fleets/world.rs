@@ -356,7 +356,7 @@ impl<'a> World<'a> {
             engine.stands = is_frozen || fault == Some(Fault::Hang) || (fault == Some(Fault::FlapHang) && age % 20 < 8);
             engine.facts.draining = matches!(rolled, Some(0..10));
             engine.facts.fails_checks = (is_frozen && age >= 5) || (fault == Some(Fault::FailChecks) && age >= 2);
-            engine.facts.healthy = !is_down && !(is_frozen && age >= 16);
+            engine.facts.healthy = !(is_down || (is_frozen && age >= 16));
             if let Some(Fault::Slow(factor)) = fault {
                 engine.model.set_slowdown(factor);
             }
@@ -368,10 +368,10 @@ impl<'a> World<'a> {
             }
             if is_down {
                 engine.model = model();
-                let lost = self
-                    .calls
-                    .extract_if(.., |_, call| call.attempt.as_ref().is_some_and(|(on, _)| *on == at));
-                for (id, call) in lost.collect::<Vec<_>>() {
+                let is_lost = |(_, call): &(u64, Call)| call.attempt.as_ref().is_some_and(|(on, _)| *on == at);
+                let lost: BTreeMap<u64, Call>;
+                (lost, self.calls) = std::mem::take(&mut self.calls).into_iter().partition(is_lost);
+                for (id, call) in lost {
                     self.retry(id, call, Failure::Broken);
                 }
             }
