@@ -106,6 +106,7 @@ export function Decision({ decision }) {
     ["Pool", decision.pool],
     ["Prompt", `${count(decision.tokens)} tokens, ${percent(chosen && 1 - chosen.new_tokens / Math.max(decision.tokens, 1))} reused`],
     ["Policy", `${decision.policy}: ${words(decision.reason)}`],
+    decision.wait_reason && ["Waited", `${count(decision.wait_ms)} ms: ${words(decision.wait_reason)}`],
     ["Decided in", `${decision.took_us} µs`],
     ["Tokens known", decision.degraded ? `not exactly: ${words(decision.degraded)}` : "exactly"],
     decision.shadow && ["Shadow policy", decision.shadow],
