@@ -177,10 +177,10 @@ class App extends Component {
         ${hasToken() && html`<button type="button" onClick=${() => (dropToken(), this.setState({ denied: true, wrong: false, fleet: null }))}>Sign out</button>`}
       </header>
       ${state.problem && html`<p class="alert" role="alert">The router doesn't respond (${state.problem}). The page shows its last data.</p>`}
-      ${fleet.findings.slice(0, 3).map(
+      ${(fleet.findings ?? []).slice(0, 3).map(
         (found) => html`<p class="alert" role="status" title=${`Remedy: ${found.change}`}>${found.worker || (found.pool && `Pool ${found.pool}`) || "Router"}: ${found.problem}</p>`,
       )}
-      ${fleet.findings.length > 3 && html`<p class="alert" role="status">cairn doctor lists ${fleet.findings.length - 3} more findings.</p>`}
+      ${fleet.findings?.length > 3 && html`<p class="alert" role="status">cairn doctor lists ${fleet.findings.length - 3} more findings.</p>`}
       <main>
         ${!state.opened && html`<${Summary} ...${state} />`}
         ${this.view(state)}
