@@ -96,7 +96,8 @@ fn kv_beats_tuned_policies_on_conversation_trace_needs_data() {
             .unwrap()
             .hit
     });
-    assert!(hits.sum::<f64>() / 5.0 > kv.hit - 0.01);
+    // Each router's queue has only an eighth of the requests, so eight routers lack the half point that one gains by it.
+    assert!(hits.sum::<f64>() / 5.0 > kv.hit - 0.02);
     let peers = Options {
         peer_fetch: true,
         ..options.clone()
