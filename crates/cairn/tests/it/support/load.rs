@@ -129,6 +129,10 @@ fn try_once(router: &str, body: &serde_json::Value, streamed: bool) -> Result<()
     let mut text = String::new();
     let read = response.into_body().into_reader().read_to_string(&mut text);
     read.map_err(|e| Failed::Router(format!("{router}: the connection broke: {e}")))?;
+    // A load balancer wouldn't have chosen a router that isn't ready yet.
+    if status == 503 && text.contains("\"code\":\"starting\"") {
+        return Err(Failed::Router(format!("{router} is still starting")));
+    }
     if status != 200 {
         return Err(Failed::Response(format!("{router} returned {status}: {text}")));
     }
