@@ -43,6 +43,8 @@ pub(crate) struct WorkerState {
     pub(crate) unmeasured: u32,
     /// Tokens of the conversations that all routers have recently sent there.
     pub(crate) recent_tokens: RecentWork,
+    /// Whose request this router has sent there last.
+    pub(crate) last_flow: Option<crate::queue::FlowKey>,
     /// Prompts that were sent before this time are no longer cached.
     pub(crate) cached_since: Micros,
     /// Like `prediction_error`, for tokens that were only expected because the conversation was here before.
@@ -237,6 +239,7 @@ impl Fleet {
             others_us: 0,
             unmeasured: 0,
             recent_tokens: RecentWork::default(),
+            last_flow: None,
             cached_since: now,
             conversation_error: PredictionError::default(),
         };

@@ -14,7 +14,7 @@ const SLOW_FROM: f64 = 2.0;
 /// Largest slowdown that is believed.
 const SLOWDOWN_MAX: f64 = 64.0;
 /// A response that is late by less than this says nothing about the engine.
-const NOISE_US: f64 = 100_000.0;
+pub(crate) const NOISE_US: f64 = 100_000.0;
 /// Age at which a pace is no longer a measure for other workers.
 const FRESH: Micros = Micros::from_ms(60_000);
 /// Time without a request after which a slow worker gets one as a trial.

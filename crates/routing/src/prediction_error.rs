@@ -39,14 +39,20 @@ pub struct PredictionError {
 }
 
 impl PredictionError {
-    /// Compares one request. `cached` is the engine's `cached_tokens`.
-    pub fn observe(&mut self, predicted: u32, cached: u32) {
+    /// Adds one request to the totals, but learns nothing from it. `cached` is the engine's `cached_tokens`.
+    pub(crate) fn count(&mut self, predicted: u32, cached: u32) {
         let (predicted, cached) = (predicted.min(MAX_TOKENS), cached.min(MAX_TOKENS));
         self.compared += 1;
         self.predicted_tokens += u64::from(predicted);
         self.cached_tokens += u64::from(cached);
         self.over_tokens += u64::from(predicted.saturating_sub(cached));
         self.under_tokens += u64::from(cached.saturating_sub(predicted));
+    }
+
+    /// Counts one request, and learns from it.
+    pub fn observe(&mut self, predicted: u32, cached: u32) {
+        self.count(predicted, cached);
+        let (predicted, cached) = (predicted.min(MAX_TOKENS), cached.min(MAX_TOKENS));
         let decayed =
             |sum: u64, tokens: u32| sum * (16 - NEWEST_WEIGHT_16THS) / 16 + u64::from(tokens) * NEWEST_WEIGHT_16THS;
         if cached > 0 {

@@ -82,6 +82,8 @@ pub(crate) struct Entry {
     /// Its prefill on the best worker, as work and as time.
     pub(crate) work: u64,
     pub(crate) prefill_us: u64,
+    /// The part of that time which counts for its rank.
+    pub(crate) ranked_us: u64,
     /// Tokens that it would add to the working set, if it waits for room there.
     pub(crate) held: Option<u64>,
     pub(crate) was_held: bool,
@@ -93,7 +95,7 @@ impl Entry {
     pub(crate) fn rank(&self) -> u64 {
         self.arrived
             .0
-            .saturating_add(self.prefill_us.saturating_mul(WORK_WEIGHT))
+            .saturating_add(self.ranked_us.saturating_mul(WORK_WEIGHT))
     }
 
     /// When it leaves in any case.
@@ -208,6 +210,12 @@ impl Line {
             .collect();
         flows.sort_by_key(|(key, flow)| (key.0, flow.used_us));
         flows
+    }
+
+    /// Whether `first` has its turn before `second`.
+    pub(crate) fn precedes(&self, first: FlowKey, second: FlowKey) -> bool {
+        let place = |key: FlowKey| (key.0, self.flows.get(&key).map_or(u64::MAX, |flow| flow.used_us));
+        place(first) < place(second)
     }
 
     /// A flow has its turn. `continues`: the request continues a conversation.

@@ -20,7 +20,7 @@ const BINS: usize = 25;
 /// A turn whose end was never heard of counts for this long. Its router may have died.
 const OPEN_MAX_US: u64 = 600_000_000;
 /// The longest pauses, up to this share of all, don't count as "about to be continued".
-const RARE_PAUSES: f64 = 0.05;
+const RARE_PAUSES: f64 = 0.025;
 /// Shortest time between two changes of the limit.
 const PERIOD_MIN: Micros = Micros::from_ms(1_000);
 /// Shares of the engines' time for computing lost prefixes: above the first there is too much of that, and below the second
@@ -30,20 +30,25 @@ const LOST_LOW: f64 = 0.05;
 /// Share of the engines' time for prefills from which losses cost throughput.
 const BUSY: f64 = 0.7;
 /// Factors on the limit: at first, after too many losses, and without losses.
-const FIRST: f64 = 0.8;
+const FIRST: f64 = 0.72;
 const DECREASE: f64 = 0.97;
 const INCREASE: f64 = 1.02;
+/// From this share of the GPU caches, the limit rises by at most so much in a second. Conversations grow after they begin.
+const CAUTIOUS_FROM: f64 = 0.75;
+const CAUTIOUS_INCREASE: f64 = 0.0015;
 /// From this share of the GPU caches, losses are near. Without a tier, a limit then begins if prefills take [`ACTIVE`] of the
-/// engines' time, and rises only slowly.
+/// engines' time.
 const NEARLY_FULL: f64 = 0.85;
 const ACTIVE: f64 = 0.3;
-/// A limit only begins if turns repeat so many tokens for each new one. With less reuse, losses can't make the fleet collapse,
-/// and waiting costs more than they do.
-const REUSE_MIN: f64 = 2.0;
-const CAUTIOUS_INCREASE: f64 = 1.002;
-/// Cost of new tokens on a worker whose cache is full of conversations, in percent of their prefill time. From 500 to 2,000,
-/// throughput hardly differs.
-const EVICTION_PERCENT: f64 = 1_500.0;
+/// A limit only begins if tokens are repeated so many times. With less reuse, losses can't make the fleet collapse. If pauses
+/// are long, so are the waits for the limit, and it has to save more.
+const REPEATS_MIN: f64 = 2.0;
+const REPEATS_MIN_LONG_PAUSES: f64 = 10.0;
+/// The recent share of repeated tokens is taken over this part of the set, so that a few requests can't decide it.
+const RECENT_DIVISOR: f64 = 8.0;
+/// Cost of new tokens on a worker whose cache is full of conversations, in percent of their prefill time. From 1,500 to
+/// 4,000, throughput hardly differs.
+const EVICTION_PERCENT: f64 = 3_000.0;
 /// A request that has waited for this long is overdue. The oldest then goes first, whatever its class and whatever it evicts.
 pub(crate) const PATIENCE: Micros = Micros::from_ms(30_000);
 /// Overdue requests take at most this part of the engines' time, so that they can't bring the collapse back.
@@ -84,9 +89,10 @@ pub(crate) struct WorkingSet {
     /// Pause within which nearly all turns come that do come.
     usual_pause: Micros,
     mean_tokens: f64,
-    /// Quickly decaying sums of own tokens: those that turns repeated, and new ones.
+    /// Quickly decaying sums of own tokens: of turns that ended, and those that later turns repeated. A burst of new
+    /// conversations changes neither.
+    ended: f64,
     repeated: f64,
-    fresh: f64,
     limit: Option<f64>,
     period: Period,
     /// Shares of the engines' time in the last periods: all prefills, and those of lost prefixes.
@@ -131,9 +137,7 @@ impl WorkingSet {
     pub(crate) fn on_start(&mut self, now: Micros, turn: &Turn, replaced: [Option<Prompt>; 2]) {
         let mut is_prompt_reply = false;
         let repeated = replaced.iter().flatten().map(|prompt| prompt.own_tokens).max();
-        let repeated = repeated.unwrap_or(0).min(turn.own_tokens);
-        self.repeated += f64::from(repeated);
-        self.fresh += f64::from(turn.own_tokens - repeated);
+        self.repeated += f64::from(repeated.unwrap_or(0).min(turn.own_tokens));
         for prompt in replaced.into_iter().flatten() {
             let was_counted = self.remove(&prompt);
             let pause = prompt
@@ -162,6 +166,8 @@ impl WorkingSet {
     /// The response to `prompt` has ended.
     pub(crate) fn on_end(&mut self, now: Micros, prompt: &Prompt) {
         self.remove(prompt);
+        let kept = 1.0 / (1.0 + RECENT_DIVISOR * f64::from(prompt.own_tokens) / self.tokens.max(1) as f64);
+        (self.ended, self.repeated) = (kept * self.ended + f64::from(prompt.own_tokens), kept * self.repeated);
         *self.idle.entry((now.0 / BUCKET_US, prompt.worker)).or_default() += u64::from(prompt.own_tokens);
         *self.by_worker.entry(prompt.worker).or_default() += u64::from(prompt.own_tokens);
         self.tokens += u64::from(prompt.own_tokens);
@@ -218,7 +224,8 @@ impl WorkingSet {
                 ..Period::default()
             },
         );
-        let engine_us = now.since(period.began).0.max(1) as f64 * f64::from(supply.workers.max(1));
+        let period_us = now.since(period.began).0.max(1) as f64;
+        let engine_us = period_us * f64::from(supply.workers.max(1));
         self.busy += (period.prefill_us as f64 / engine_us - self.busy) / 2.0;
         self.lost += (period.lost_us as f64 / engine_us - self.lost) / 2.0;
         self.learn_pauses();
@@ -235,11 +242,10 @@ impl WorkingSet {
         };
         let overflows = tokens > NEARLY_FULL * room && self.busy > ACTIVE;
         let thrashes = self.lost > LOST_HIGH && self.busy > BUSY && tokens > capacity / 2.0;
-        let can_collapse = self.repeated > REUSE_MIN * self.fresh;
-        (self.repeated, self.fresh) = (0.7 * self.repeated, 0.7 * self.fresh);
+        let cautious = INCREASE.min(1.0 + CAUTIOUS_INCREASE * period_us / 1e6);
         self.limit = match self.limit {
             _ if self.horizon == Micros(0) => None,
-            None if can_collapse && (overflows || thrashes) => {
+            None if (overflows || thrashes) && self.can_collapse() => {
                 self.calm_periods = 0;
                 Some(FIRST * tokens.min(room))
             }
@@ -249,14 +255,25 @@ impl WorkingSet {
             Some(limit) if self.lost > LOST_HIGH && tokens <= limit => Some((limit * DECREASE).max(capacity / 4.0)),
             Some(limit) if self.lost < LOST_LOW && has_held && tokens > limit - 2.0 * self.mean_tokens => Some(
                 limit
-                    * if limit < NEARLY_FULL * room {
+                    * if limit < CAUTIOUS_FROM * room {
                         INCREASE
                     } else {
-                        CAUTIOUS_INCREASE
+                        cautious
                     },
             ),
             Some(limit) => Some(limit),
         };
+    }
+
+    /// Whether tokens are repeated so often that a limit is worth its waits, both lately and over many pauses.
+    fn can_collapse(&self) -> bool {
+        let repeats = if self.horizon < PATIENCE {
+            REPEATS_MIN
+        } else {
+            REPEATS_MIN_LONG_PAUSES
+        };
+        self.repeated > repeats * (self.ended - self.repeated)
+            && self.pauses.iter().sum::<f64>() > repeats * self.lapsed
     }
 
     fn learn_pauses(&mut self) {

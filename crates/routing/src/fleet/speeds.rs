@@ -6,7 +6,7 @@ use super::Fleet;
 use crate::Micros;
 use crate::ids::Slot;
 use crate::learned_speeds::{DEFAULT_SPEEDS, LearnedSpeeds, OUTLIER_FACTOR};
-use crate::pace::{DEFAULT_STEP_US, Timed};
+use crate::pace::{DEFAULT_STEP_US, NOISE_US, Timed};
 
 /// Minimum time between two updates of all workers of a pool.
 const UPDATE_INTERVAL: Micros = Micros::from_ms(100);
@@ -84,6 +84,13 @@ impl Fleet {
         // The slowdown is applied to the learned speeds.
         let time = Micros((time.0 as f64 / state.pace.slowdown) as u64);
         state.learned_speeds.observe_weighted(now, work, time, weight);
+        self.observe_pool_prefill(now, slot, work, time, weight);
+    }
+
+    fn observe_pool_prefill(&mut self, now: Micros, slot: Slot, work: u64, time: Micros, weight: f64) {
+        let Some(state) = self.slots[slot.at()].as_ref() else {
+            return;
+        };
         let Some(pool) = self.pools.get_mut(&state.facts.pool) else {
             return;
         };
@@ -121,7 +128,12 @@ impl Fleet {
             let time_us = state.learned_speeds.current().prefill_us(work) as f64 * late;
             // A time that is only inferred must not make cache hits look worthless.
             let time_us = time_us.max(DEFAULT_SPEEDS.prefill_us(work) as f64 / OUTLIER_FACTOR);
-            self.observe_prefill(now, slot, work, Micros((time_us * slowdown) as u64), prefill_share);
+            // Noise must not set workers apart. One that seems a little slower gets no request of an idle pool, and stays so.
+            if (timed.took_us / slowdown - estimate_us).abs() > NOISE_US.max(estimate_us / 8.0) {
+                self.observe_prefill(now, slot, work, Micros((time_us * slowdown) as u64), prefill_share);
+            } else {
+                self.observe_pool_prefill(now, slot, work, Micros(time_us as u64), prefill_share);
+            }
         }
         self.observe_pace(now, worker, timed);
     }

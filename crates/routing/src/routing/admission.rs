@@ -7,6 +7,7 @@
 use cairn_index::WorkerId;
 
 use super::Routing;
+use crate::conversations::Prompt;
 use crate::ids::Slot;
 use crate::queue::{Claim, Entry, Line, QueueId, WaitReason};
 use crate::working_set::{OVERDUE_DIVISOR, PATIENCE};
@@ -119,6 +120,7 @@ impl Routing {
             arrived: now,
             work: 0,
             prefill_us: 0,
+            ranked_us: 0,
             held: None,
             was_held: false,
             pin: None,
@@ -187,7 +189,8 @@ impl Routing {
             return None;
         }
         let blocker = |entry: &Entry| {
-            let is_blocked = |(worker, until): &(WorkerId, Micros)| now < *until && !self.worker_has_room(now, *worker);
+            let is_blocked =
+                |(worker, until): &(WorkerId, Micros)| now < *until && !self.takes(now, *worker, line, entry);
             entry.pin.filter(is_blocked).map(|(worker, _)| worker)
         };
         let (oldest, first) = line.entries.first_key_value()?;
@@ -284,27 +287,40 @@ impl Routing {
             terms.new_work,
             terms.prefill_us.saturating_add(terms.fetch_us).min(1 << 40),
         );
+        let previous = self.conversation.filter(|previous| !previous.is_continued);
+        // A conversation that has lost its cache within moments keeps its rank. Behind a backlog of first turns, nothing would
+        // show that conversations evict each other.
+        let is_recent = |previous: &Prompt| {
+            previous
+                .ended
+                .is_some_and(|ended| entry.arrived.since(ended) < PATIENCE)
+        };
+        let ranked = previous.filter(is_recent).map_or(terms.new_tokens, |previous| {
+            terms
+                .new_tokens
+                .min(request.prompt_tokens.saturating_sub(previous.tokens))
+        });
+        entry.ranked_us = entry.prefill_us.saturating_mul(ranked.max(1).into()) / u64::from(terms.new_tokens.max(1));
+        let Some(line) = self.lines.get(request.pool) else {
+            return;
+        };
         // A transfer needs no prefill on its decode worker, but a slot and memory.
         let takes_transfer = |worker: &WorkerId| {
             let slot = self.fleet.slot(*worker).filter(|_| *worker != choice.prefill_worker());
             slot.is_none_or(|slot| self.has_room(now, slot, false))
         };
-        let full = Some(choice.prefill_worker()).filter(|worker| !self.worker_has_room(now, *worker));
+        let full = Some(choice.prefill_worker()).filter(|worker| !self.takes(now, *worker, line, entry));
         let full = full.or(Some(choice.answering_worker()).filter(|worker| !takes_transfer(worker)));
         entry.pin = full.map(|worker| (worker, now.plus(PIN_TIME)));
         entry.held = None;
         let Some(set) = self.fleet.working_set(request.pool).filter(|set| set.is_limited()) else {
             return;
         };
-        let flow = self
-            .lines
-            .get(request.pool)
-            .and_then(|line| line.flows.get(&entry.flow));
+        let flow = line.flows.get(&entry.flow);
         let has_reuse = !request.keys.is_empty() && flow.is_some_and(|flow| flow.reuse >= REUSE_MIN);
         let (tokens, reused) = (u64::from(terms.new_tokens), self.most_reused(request, choice));
-        let previous = self.conversation.filter(|previous| !previous.is_continued);
         let is_warm =
-            previous.is_some_and(|previous| previous.tokens.saturating_sub(reused) <= previous.own_tokens / 2);
+            previous.is_some_and(|previous| previous.tokens.saturating_sub(reused) <= previous.own_tokens / 4);
         // A conversation that has only lost its cache is still counted.
         let added = previous.map_or(tokens, |previous| tokens.saturating_sub(previous.own_tokens.into()));
         let waits = match previous {
@@ -339,6 +355,9 @@ impl Routing {
             );
             line.charge(entry.flow, entry.claim.weight, 0, entry.prefill_us);
         }
+        if let Some(state) = self.fleet.by_id_mut(choice.prefill_worker()) {
+            state.last_flow = Some(entry.flow);
+        }
         self.admitted = Some(Admitted {
             entry,
             ordinal: choice.ordinal,
@@ -346,10 +365,17 @@ impl Routing {
         Admission::Send(choice)
     }
 
-    fn worker_has_room(&self, now: Micros, worker: WorkerId) -> bool {
-        self.fleet
-            .slot(worker)
-            .is_none_or(|slot| self.has_room(now, slot, true))
+    /// Whether a worker has room for the prompt of `entry`. A long prompt doesn't follow a request with an earlier turn that the
+    /// engine hasn't begun: the engine would compute both in one step, and answer neither before its end.
+    fn takes(&self, now: Micros, worker: WorkerId, line: &Line, entry: &Entry) -> bool {
+        let Some(slot) = self.fleet.slot(worker) else {
+            return true;
+        };
+        let last = self.fleet.get(slot).and_then(|state| state.last_flow);
+        let delays = entry.prefill_us > LOOKAHEAD_US
+            && last.is_some_and(|last| line.precedes(last, entry.flow))
+            && self.ledger.load(now, slot).own.waiting > 1;
+        !delays && self.has_room(now, slot, true)
     }
 
     /// Whether a worker needs another request to stay busy. Each router may always have one waiting there, so that none is

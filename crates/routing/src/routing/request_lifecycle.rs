@@ -40,6 +40,9 @@ pub struct Ticket {
     prefill_done: Option<Micros>,
     /// Whether the engine's `cached_tokens` can be compared with `predicted`.
     comparable: bool,
+    /// Whether requests take most of the worker's KV memory. Blocks may then be evicted before the engine gets to this one, and
+    /// a miss says nothing about the index.
+    may_be_evicted: bool,
     /// Whether the first token has arrived or is assumed to exist.
     has_first_token: bool,
     pub(super) saw_first_token: bool,
@@ -236,6 +239,11 @@ impl Routing {
             transfer_tokens: self.transfer_tokens(choice, request),
             prefill_done: None,
             comparable: is_exact && choice.speculative_tokens <= predicted,
+            may_be_evicted: at.is_ok_and(|at| {
+                let inputs = &self.candidates[at].inputs;
+                let used = inputs.capacity_tokens * u64::from(inputs.kv_usage) / 1024;
+                inputs.capacity_tokens > 0 && used + inputs.queued_work > inputs.capacity_tokens / 2
+            }),
             has_first_token: false,
             saw_first_token: false,
             is_streamed: request.streamed,
@@ -505,8 +513,12 @@ impl Routing {
         if slot.is_some() && slot != self.fleet.slot(worker) {
             return;
         }
-        if let Some(state) = self.fleet.by_id_mut(worker) {
-            state.prediction_error.observe(ticket.predicted, cached);
+        match self.fleet.by_id_mut(worker) {
+            Some(state) if ticket.may_be_evicted && cached < ticket.predicted => {
+                state.prediction_error.count(ticket.predicted, cached);
+            }
+            Some(state) => state.prediction_error.observe(ticket.predicted, cached),
+            None => {}
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::{Routing, Ticket};
 use crate::conversations::{Turn, mark_of};
+use crate::cost::Terms;
 use crate::{Choice, Micros, RequestFacts, cost};
 
 impl Routing {
@@ -45,16 +46,17 @@ impl Routing {
         Some(turn)
     }
 
-    /// The most tokens of the last decision's prompt that a worker has cached. A conversation that moves hasn't lost its cache.
+    /// The most tokens of the last decision's prompt that a worker has cached. A conversation hasn't lost its cache if it moves,
+    /// or if the predictions for its worker are in doubt.
     pub(super) fn most_reused(&self, request: &RequestFacts<'_>, choice: &Choice) -> u32 {
         let eligible = self
             .candidates
             .iter()
             .filter(|candidate| candidate.ineligible_reason.is_none());
-        let new_tokens = eligible
-            .map(|candidate| candidate.terms.new_tokens)
-            .fold(choice.terms.new_tokens, u32::min);
-        request.prompt_tokens.saturating_sub(new_tokens)
+        let reused = |terms: &Terms| request.prompt_tokens.saturating_sub(terms.new_tokens);
+        eligible
+            .map(|candidate| reused(&candidate.terms).max(candidate.inputs.cached_tokens()))
+            .fold(reused(&choice.terms), u32::max)
     }
 
     /// Records the end of a request. `cached` and `output` are the engine's numbers of tokens.
