@@ -1,5 +1,7 @@
-//! `cairn bench decide`: time of one routing decision, from token ids to the reservation, while the view changes.
+//! `cairn bench decide`: time of one routing decision, from token ids to the reservation, while the view changes. Then the
+//! time of a dispatch from a long queue.
 
+mod dispatch;
 mod feed;
 mod measure;
 mod workload;
@@ -17,6 +19,8 @@ use self::measure::{Options, Row, measure};
 const PROMPT_TOKENS: [usize; 2] = [8_000, 128_000];
 /// Workers per pool.
 const WORKERS: [u32; 4] = [8, 64, 256, 1_000];
+/// Requests that wait for the largest pool.
+const QUEUED: usize = 8_000;
 
 /// Arguments of `cairn bench decide`.
 #[derive(Args, Debug)]
@@ -52,12 +56,21 @@ pub fn run(args: &DecideBenchArgs) -> anyhow::Result<()> {
             progress.add(1);
         }
     }
+    let dispatch = (!interrupt.is_requested())
+        .then(|| dispatch::measure(WORKERS[3], QUEUED, args.decisions as usize))
+        .transpose()?;
     progress.clear();
     if args.json {
-        crate::version::print_json(&json!({ "rows": rows }))?;
+        crate::version::print_json(&json!({ "rows": rows, "dispatch": dispatch }))?;
     } else {
         crate::version::print()?;
         rows.iter().for_each(print);
+        if let Some(row) = dispatch {
+            output::line(format!(
+                "{QUEUED:>7} queued, {:>5} workers: a dispatch takes {:.1} us and {:.2} choices, a decision without the queue {:.1} us",
+                row.workers, row.dispatch_us, row.choices, row.decision_us
+            ));
+        }
     }
     interrupt.check()
 }

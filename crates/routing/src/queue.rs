@@ -10,9 +10,9 @@ use cairn_index::WorkerId;
 
 use crate::Micros;
 
-/// A second of prefill ranks like arriving this many seconds later. From 10 to 100, the median wait on public traces hardly
-/// differs; larger values make long prompts wait longer.
-const WORK_WEIGHT: u64 = 30;
+/// A second of prefill ranks like arriving this many seconds later. Under lasting overload, larger values serve more
+/// requests in time, and make long prompts wait longer. Otherwise the value hardly matters.
+const WORK_WEIGHT: u64 = 200;
 /// Maximum number of tenants that are told apart in a pool. Further ones count as one.
 const FLOWS_MAX: usize = 1_024;
 

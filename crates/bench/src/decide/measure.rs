@@ -86,7 +86,7 @@ pub fn measure(options: Options) -> anyhow::Result<Row> {
 }
 
 /// The routing core of a router that knows all workers of the index.
-fn routing(state: &IndexState) -> anyhow::Result<Routing> {
+pub(super) fn routing(state: &IndexState) -> anyhow::Result<Routing> {
     let config = RoutingConfig {
         router: RouterName(POOL.into()),
         boot: 1,

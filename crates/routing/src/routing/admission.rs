@@ -20,6 +20,9 @@ pub const DISPATCH_INTERVAL: Micros = Micros::from_ms(20);
 /// it has run out of work. With half of it, requests of busy but healthy fleets wait, and their p90 rises by 5 %.
 const LOOKAHEAD_US: u64 = 300_000;
 const LOOKAHEAD_STEPS: u64 = 4;
+/// A request's best worker takes it so much earlier for each worker of the pool, up to twice the lookahead. In a large pool, the
+/// best worker is rarely the one that has just got room, and to choose again is expensive.
+const SLACK_US_PER_WORKER: u64 = 1_000;
 /// Time after which a request that waits for one worker is compared with the others again.
 const PIN_TIME: Micros = Micros::from_ms(250);
 /// Maximum number of requests that wait for other workers and are passed over in one look.
@@ -185,12 +188,13 @@ impl Routing {
             facts.is_some_and(|facts| facts.healthy && !facts.draining && !facts.asleep)
         };
         let mut usable = self.fleet.pool(pool).iter().filter(|slot| is_usable(slot)).peekable();
-        if usable.peek().is_some() && !usable.any(|slot| self.has_room(now, *slot, true)) {
+        if usable.peek().is_some() && !usable.any(|slot| self.has_room(now, *slot, Some(0))) {
             return None;
         }
+        let slack_us = self.slack_us(pool);
         let blocker = |entry: &Entry| {
             let is_blocked =
-                |(worker, until): &(WorkerId, Micros)| now < *until && !self.takes(now, *worker, line, entry);
+                |(worker, until): &(WorkerId, Micros)| now < *until && !self.takes(now, *worker, line, entry, slack_us);
             entry.pin.filter(is_blocked).map(|(worker, _)| worker)
         };
         let (oldest, first) = line.entries.first_key_value()?;
@@ -307,9 +311,10 @@ impl Routing {
         // A transfer needs no prefill on its decode worker, but a slot and memory.
         let takes_transfer = |worker: &WorkerId| {
             let slot = self.fleet.slot(*worker).filter(|_| *worker != choice.prefill_worker());
-            slot.is_none_or(|slot| self.has_room(now, slot, false))
+            slot.is_none_or(|slot| self.has_room(now, slot, None))
         };
-        let full = Some(choice.prefill_worker()).filter(|worker| !self.takes(now, *worker, line, entry));
+        let slack_us = self.slack_us(request.pool);
+        let full = Some(choice.prefill_worker()).filter(|worker| !self.takes(now, *worker, line, entry, slack_us));
         let full = full.or(Some(choice.answering_worker()).filter(|worker| !takes_transfer(worker)));
         entry.pin = full.map(|worker| (worker, now.plus(PIN_TIME)));
         entry.held = None;
@@ -365,9 +370,13 @@ impl Routing {
         Admission::Send(choice)
     }
 
+    fn slack_us(&self, pool: &str) -> u64 {
+        (self.fleet.pool(pool).len() as u64 * SLACK_US_PER_WORKER).min(LOOKAHEAD_US)
+    }
+
     /// Whether a worker has room for the prompt of `entry`. A long prompt doesn't follow a request with an earlier turn that the
     /// engine hasn't begun: the engine would compute both in one step, and answer neither before its end.
-    fn takes(&self, now: Micros, worker: WorkerId, line: &Line, entry: &Entry) -> bool {
+    fn takes(&self, now: Micros, worker: WorkerId, line: &Line, entry: &Entry, slack_us: u64) -> bool {
         let Some(slot) = self.fleet.slot(worker) else {
             return true;
         };
@@ -375,12 +384,13 @@ impl Routing {
         let delays = entry.prefill_us > LOOKAHEAD_US
             && last.is_some_and(|last| line.precedes(last, entry.flow))
             && self.ledger.load(now, slot).own.waiting > 1;
-        !delays && self.has_room(now, slot, true)
+        !delays && self.has_room(now, slot, Some(slack_us))
     }
 
     /// Whether a worker needs another request to stay busy. Each router may always have one waiting there, so that none is
-    /// crowded out by other routers or by clients that bypass them. `prefills`: the worker would compute the prompt.
-    fn has_room(&self, now: Micros, slot: Slot, prefills: bool) -> bool {
+    /// crowded out by other routers or by clients that bypass them. `slack_us` adds to the lookahead; it is `None` if the
+    /// worker wouldn't compute the prompt.
+    fn has_room(&self, now: Micros, slot: Slot, slack_us: Option<u64>) -> bool {
         let (Some(state), load) = (self.fleet.get(slot), self.ledger.load(now, slot)) else {
             return true;
         };
@@ -397,8 +407,8 @@ impl Routing {
         let reported = facts.capacity_tokens * u64::from(load.kv_usage) / 1024;
         let used = reported.max(load.own.decode_tokens + load.others.decode_tokens) + load.own.prefill_tokens;
         let has_memory = facts.capacity_tokens == 0 || used < facts.capacity_tokens;
-        let is_computing = backlog_us >= lookahead_us + u64::from(speeds.prefill_start_us);
-        has_slot && has_memory && !(prefills && is_computing && load.own.waiting > 0)
+        let is_computing = |slack_us| backlog_us >= lookahead_us + slack_us + u64::from(speeds.prefill_start_us);
+        has_slot && has_memory && !(slack_us.is_some_and(is_computing) && load.own.waiting > 0)
     }
 
     /// How long a new request will wait in the queue.

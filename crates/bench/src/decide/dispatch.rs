@@ -1,0 +1,211 @@
+//! Times the dispatch of waiting requests, beside decisions without a queue on the same fleet.
+//!
+//! Time is virtual. Each worker computes one prompt after the other, and a new request arrives for each one that is sent.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::time::Duration;
+
+use anyhow::bail;
+use cairn_blocks::{BlockSize, Chain, Token};
+use cairn_index::{IndexState, Query, WorkerId, WorkerOverlap};
+use cairn_routing::{
+    Admission, Choice, Claim, DISPATCH_INTERVAL, Ending, Micros, QueueId, RequestFacts, Routing, Ticket,
+};
+use rustix::time::{ClockId, clock_gettime};
+use serde::Serialize;
+
+use super::measure::routing;
+use super::workload::{self, POOL, PROMPTS, chain_root};
+
+/// Length of the prompts that workers have cached, and the most tokens that a request adds to one.
+const KNOWN_TOKENS: usize = 4_000;
+const NEW_TOKENS_MAX: usize = 8_000;
+const TENANTS: usize = 16;
+
+/// Mean CPU times for each request that is sent.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct Dispatch {
+    /// Workers in the pool.
+    pub workers: u32,
+    /// Requests that wait all the time.
+    pub queued: usize,
+    /// Block keys, overlap, choice and reservation, without a queue.
+    pub decision_us: f64,
+    /// All looks at the queue, overlaps and choices, also those that send nothing, and the reservation.
+    pub dispatch_us: f64,
+    /// Choices, also those after which a request waits further.
+    pub choices: f64,
+}
+
+struct Fleet {
+    state: IndexState,
+    routing: Routing,
+    prompts: Vec<Vec<Token>>,
+    overlaps: Vec<WorkerOverlap>,
+    now: Micros,
+    arrived: usize,
+    waiting: BTreeMap<QueueId, Chain>,
+    /// When each worker has computed what it was sent, and the ends of those prefills.
+    busy_until: BTreeMap<WorkerId, Micros>,
+    ends: BinaryHeap<Reverse<(Micros, u64)>>,
+    tickets: BTreeMap<u64, Ticket>,
+}
+
+/// The CPU time that this thread has used.
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+fn facts(chain: &Chain) -> RequestFacts<'_> {
+    RequestFacts {
+        pool: POOL,
+        prompt_tokens: chain.keys.len() as u32 * 16,
+        block_tokens: 16,
+        expected_output: 1,
+        keys: &chain.keys,
+        streamed: true,
+        ..RequestFacts::default()
+    }
+}
+
+impl Fleet {
+    fn new(workers: u32) -> anyhow::Result<Self> {
+        let prompts: Vec<_> = (0..PROMPTS as u32).map(|n| workload::prompt(n, KNOWN_TOKENS)).collect();
+        let (state, ..) = workload::index(workers, &prompts)?;
+        Ok(Self {
+            routing: routing(&state)?,
+            state,
+            prompts,
+            overlaps: Vec::new(),
+            now: Micros(1),
+            arrived: 0,
+            waiting: BTreeMap::new(),
+            busy_until: BTreeMap::new(),
+            ends: BinaryHeap::new(),
+            tickets: BTreeMap::new(),
+        })
+    }
+
+    fn look_up(&mut self, chain: &Chain) {
+        let query = Query {
+            pool: POOL,
+            keys: &chain.keys,
+            prompt_tokens: facts(chain).prompt_tokens,
+            block_size: BlockSize::DEFAULT,
+            chunks: &[],
+        };
+        self.state.overlap(&query, &mut self.overlaps);
+    }
+
+    /// Offers a new request. Returns the time that this takes.
+    fn arrive(&mut self) -> anyhow::Result<Duration> {
+        self.arrived += 1;
+        let mut tokens = self.prompts[self.arrived % PROMPTS].clone();
+        tokens.resize(
+            KNOWN_TOKENS + self.arrived * 7_919 % NEW_TOKENS_MAX,
+            self.arrived as Token,
+        );
+        let claim = Claim {
+            tenant: (self.arrived / PROMPTS % TENANTS) as u64,
+            ..Claim::default()
+        };
+        let start = cpu_time();
+        let chain = Chain::new(chain_root(), BlockSize::DEFAULT, &tokens, &[]);
+        self.look_up(&chain);
+        let admission = self.routing.offer(self.now, &facts(&chain), &self.overlaps, claim);
+        self.follow(admission, chain)?;
+        Ok(cpu_time().saturating_sub(start))
+    }
+
+    /// Returns whether the request was sent.
+    fn follow(&mut self, admission: Admission, chain: Chain) -> anyhow::Result<bool> {
+        match admission {
+            Admission::Send(choice) => self.send(&choice, &chain),
+            Admission::Wait(id, _) => return Ok(self.waiting.insert(id, chain).is_some()),
+            Admission::Refuse(refusal) => bail!("a request was refused: {refusal:?}"),
+        }
+        Ok(true)
+    }
+
+    fn send(&mut self, choice: &Choice, chain: &Chain) {
+        let busy_until = self.busy_until.entry(choice.prefill_worker()).or_default();
+        *busy_until = self.now.max(*busy_until).plus(Micros(choice.terms.prefill_us));
+        self.ends.push(Reverse((*busy_until, choice.ordinal)));
+        let ticket = self.routing.reserve(self.now, choice, &facts(chain));
+        self.tickets.extend(ticket.map(|ticket| (choice.ordinal, ticket)));
+    }
+
+    /// Goes on to the next first token, or to the next look at the queue.
+    fn advance(&mut self) {
+        self.now = self.now.plus(DISPATCH_INTERVAL);
+        if let Some(&Reverse((end, ordinal))) = self.ends.peek().filter(|next| next.0.0 <= self.now) {
+            self.ends.pop();
+            self.now = end;
+            if let Some(mut ticket) = self.tickets.remove(&ordinal) {
+                self.routing.first_token(self.now, &mut ticket);
+                self.routing
+                    .finish(self.now, ticket, Ending::Done { cached_tokens: None }, None);
+            }
+        }
+    }
+
+    /// Sends at least `requests` from a queue of `queued`. Returns the time and the choices for each.
+    fn dispatch(&mut self, queued: usize, requests: usize) -> anyhow::Result<(f64, f64)> {
+        let (mut time, mut sent, mut choices) = (Duration::ZERO, 0, 0);
+        while sent < requests {
+            while self.waiting.len() < queued {
+                self.arrive()?;
+            }
+            self.advance();
+            let start = cpu_time();
+            while let Some(id) = self.routing.next_waiting(self.now) {
+                let Some(chain) = self.waiting.remove(&id) else {
+                    bail!("the queue named a request that doesn't wait");
+                };
+                self.look_up(&chain);
+                let admission = self.routing.examine(self.now, id, &facts(&chain), &self.overlaps);
+                sent += usize::from(self.follow(admission, chain)?);
+                choices += 1;
+            }
+            time += cpu_time().saturating_sub(start);
+        }
+        Ok((time.as_secs_f64() * 1e6 / sent as f64, f64::from(choices) / sent as f64))
+    }
+}
+
+/// Measures `requests` decisions and as many dispatches.
+pub fn measure(workers: u32, queued: usize, requests: usize) -> anyhow::Result<Dispatch> {
+    let (mut direct, mut fleet) = (Fleet::new(workers)?, Fleet::new(workers)?);
+    direct.routing.set_queue(None);
+    let mut decisions = Duration::ZERO;
+    for n in 0..workers as usize + requests {
+        if n < workers as usize {
+            direct.arrive()?;
+        } else {
+            direct.advance();
+            decisions += direct.arrive()?;
+        }
+    }
+    // At first, all workers become free at about the same time.
+    fleet.dispatch(queued, 2 * workers as usize)?;
+    let (dispatch_us, choices) = fleet.dispatch(queued, requests)?;
+    Ok(Dispatch {
+        workers,
+        queued,
+        decision_us: decisions.as_secs_f64() * 1e6 / requests as f64,
+        dispatch_us,
+        choices,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_queue_needs_few_choices_for_each_request() {
+        let dispatch = measure(1_000, 2_000, 500).unwrap();
+        assert!((1.0..2.0).contains(&dispatch.choices), "{dispatch:?}");
+    }
+}
