@@ -1,10 +1,17 @@
 //! `cairn bench live`: sends a trace to real router and engine processes, and compares the hit rates with `cairn replay`. With
-//! `--compare`, it compares Cairn with other routers instead.
+//! `--compare`, it compares Cairn with other routers instead, and with `--users` or `--slo-ttft` it measures capacity.
 
+mod capacity;
 mod cluster;
 mod compare;
+mod cpu_use;
 mod load;
+mod markdown;
 mod prompts;
+mod setting;
+mod side_by_side;
+mod targets;
+mod text;
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -23,6 +30,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use self::cluster::{Cluster, Front, Shape};
+use self::setting::Setting;
 
 /// Interval at which agents read the load of their engines; the replay simulates the same one.
 const LOAD_INTERVAL_MS: u64 = 500;
@@ -49,35 +57,38 @@ pub struct LiveBenchArgs {
     trace: Option<String>,
     #[command(flatten)]
     compare: compare::CompareArgs,
-    /// Routing policies to measure [default: kv,prefix,random; with --compare kv,round-robin].
+    #[command(flatten)]
+    capacity: capacity::CapacityArgs,
+    /// Routing policies to measure [default: kv,prefix,random; with --compare kv,round-robin; for capacity kv]. For capacity, each
+    /// may have options, as in kv:routers=2 or kv:no-queue:gate=28. With a gate, the client keeps only so many conversations going.
     #[arg(long, value_name = "A,B,...")]
     policies: Option<String>,
     /// Number of engine processes.
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=ENGINES_MAX))]
     engines: u32,
-    /// Number of Cairn's router processes; requests are sent to them in turn [default: 2; with --compare 1].
+    /// Number of Cairn's router processes; requests are sent to them in turn [default: 2; with --compare or for capacity 1].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
     routers: Option<u32>,
-    /// Cache size of each engine, in KV tokens [default: 3000000; with --compare 64000].
+    /// Cache size of each engine, in KV tokens [default: 3000000; with --compare or for capacity 64000].
     #[arg(long, value_name = "TOKENS")]
     capacity_tokens: Option<u64>,
-    /// Tokens per engine block; default: the trace's block size, limited to 16-128, and with --compare 16.
+    /// Tokens per engine block; default: the trace's block size, limited to 16-128, and with --compare or for capacity 16.
     #[arg(long, value_name = "TOKENS")]
     block_size: Option<u32>,
-    /// Speed of the trace and of the engines relative to real time. With --compare, engines compute in real time.
+    /// Speed of the trace and of the engines relative to real time. With --compare or for capacity, engines compute in real time, and outputs are as many times shorter.
     #[arg(long, value_name = "X", default_value_t = 10.0)]
     speed: f64,
     /// Unit of the times of traces, as for `cairn replay`: s, ms, us or ns.
     #[arg(long, value_name = "UNIT")]
     time_unit: Option<TimeUnit>,
-    /// Use only the first N requests of each trace [default: all; with --compare 1000].
+    /// Use only the first N requests of each trace [default: all; with --compare 1000, except for capacity].
     #[arg(long, value_name = "N")]
     requests: Option<NonZeroUsize>,
-    /// Number of live runs per policy, each with new engines; the result is their mean, and with --compare their median.
+    /// Number of live runs per policy, each with new engines; the result is their mean, and with --compare or for capacity their median.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(RUNS_MAX)))]
     runs: u32,
     /// Fail if a request fails, or if a policy's live and replayed hit rates differ by more than this many percentage points.
-    #[arg(long, value_name = "POINTS", conflicts_with = "compare")]
+    #[arg(long, value_name = "POINTS", conflicts_with_all = ["compare", "capacity"])]
     within: Option<f64>,
     /// Print JSON.
     #[arg(long)]
@@ -86,13 +97,13 @@ pub struct LiveBenchArgs {
 
 impl LiveBenchArgs {
     /// Reads the first requests of a trace, and prints what was read.
-    fn open(&self, source: &str, requests: Option<NonZeroUsize>) -> anyhow::Result<Trace> {
+    fn open(&self, source: &str, requests: Option<NonZeroUsize>, speed: f64) -> anyhow::Result<Trace> {
         let reading = TraceOptions {
             requests,
             time_unit: self.time_unit,
             ..TraceOptions::default()
         };
-        let trace = open_trace(source, self.speed, &reading)?;
+        let trace = open_trace(source, speed, &reading)?;
         output::note(trace.summary().to_string());
         Ok(trace)
     }
@@ -130,10 +141,13 @@ pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
     if !args.speed.is_finite() || args.speed <= 0.0 {
         bail!("--speed is {}; use a number above 0", args.speed);
     }
+    if args.capacity.is_wanted() {
+        return capacity::run(args);
+    }
     let Some(trace) = &args.trace else {
         return compare::run(args);
     };
-    let trace = args.open(trace, args.requests)?;
+    let trace = args.open(trace, args.requests, args.speed)?;
     let policies = policies(args.policies.as_deref().unwrap_or("kv,prefix,random"))?;
     let options = options(args, &trace);
     options.validate()?;
@@ -214,7 +228,7 @@ async fn measure(
     for number in 1..=args.runs {
         output::note(format!("{}: run {number} of {}", policy.name(), args.runs));
         let shape = Shape::new(trace, options);
-        let cluster = Cluster::start(&shape, &Front::Cairn { policy: policy.name() }).await?;
+        let cluster = Cluster::start(&shape, &Front::Cairn(Setting::of(policy))).await?;
         let requests = trace.rows.iter().enumerate().map(|(index, row)| {
             let body = Bytes::from(prompts::body(trace, index, policy));
             (Duration::from_micros(row.at.0), body)

@@ -2,6 +2,7 @@
 
 pub mod dynamo;
 mod process;
+mod program_scheduling;
 
 use std::path::{Path, PathBuf};
 
@@ -22,6 +23,8 @@ pub struct OtherRouter {
     pub name: &'static str,
     /// The settings that a comparison tries, as `POLICY[:option=value...]`. The first is the router's cache-aware default.
     pub settings: &'static [&'static str],
+    /// The settings that a measurement of capacity tries.
+    pub overload_settings: &'static [&'static str],
     python: &'static str,
     /// PyPI packages, in the versions that the settings are for.
     packages: &'static str,
@@ -43,6 +46,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
             "power_of_two",
         ],
+        overload_settings: &["cache_aware"],
         python: "python3",
         packages: "sglang-router==0.3.2",
         launch: &["sglang-router", "launch"],
@@ -57,6 +61,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             "cache_aware:cache-threshold=0.7",
             "least_load",
         ],
+        overload_settings: &["cache_aware"],
         python: "python3",
         packages: "smg==1.13.0",
         launch: &["smg", "launch"],
@@ -71,6 +76,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
             "power_of_two",
         ],
+        overload_settings: &[KV_AWARE],
         python: "python3",
         packages: "vllm-router==0.1.17",
         launch: &["vllm-router"],
@@ -94,6 +100,7 @@ pub const DYNAMO: &OtherRouter = &OtherRouter {
         "kv:router-prefill-load-scale=16:router-kv-overlap-score-credit=2",
         "kv:no-router-track-active-blocks",
     ],
+    overload_settings: &["kv"],
     python: "python3.10",
     packages: "ai-dynamo==1.6.1 aiohttp",
     launch: &["python"],
@@ -157,15 +164,20 @@ impl Installed {
         if self.router == DYNAMO {
             command.args(dynamo::prepare(dir.path(), policy, model?)?);
         } else {
-            command.args(["--host", "127.0.0.1", "--policy", policy, "--log-level", "error"]);
+            command.args(["--host", "127.0.0.1", "--log-level", "error"]);
             command.args([
                 "--prometheus-host",
                 "127.0.0.1",
                 "--prometheus-port",
                 &free_port()?.to_string(),
             ]);
-            if policy == KV_AWARE {
+            if policy == program_scheduling::POLICY {
+                command.args(program_scheduling::arguments(model?, &mut options));
+            } else if policy == KV_AWARE {
+                command.args(["--policy", policy]);
                 command.args(event_options(engines, model?.block_size).await?);
+            } else {
+                command.args(["--policy", policy]);
             }
         }
         command.args(options.map(|option| format!("--{option}")));

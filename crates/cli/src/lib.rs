@@ -9,8 +9,10 @@ pub mod progress;
 mod random_prompt;
 pub mod role_process;
 pub mod settings;
+mod time;
 mod tokenizer;
 mod trace;
 
 pub use random_prompt::{RandomPrompts, TOKEN_IDS};
+pub use time::time;
 pub use trace::{TraceOptions, open_trace};

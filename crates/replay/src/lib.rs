@@ -20,5 +20,5 @@ pub use cache_size::smallest_useful;
 pub use calibrate::{CalibrateError, Calibration, Sample, fit};
 pub use options::{ENGINES_MAX, InvalidOptions, Model, Options, ROUTERS_MAX, Scenario, SplitRule, reference_timing};
 pub use report::{Difference, FirstToken, Goodput, Report, Run, Window};
-pub use run::{ReplayError, run, run_until};
+pub use run::{Conversations, ReplayError, run, run_until};
 pub use tune::{best, grid};

@@ -10,6 +10,8 @@ mod routers;
 mod shared_store;
 mod users;
 
+pub use users::Conversations;
+
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::ControlFlow;
@@ -92,7 +94,7 @@ pub fn run_until(
         published: VecDeque::new(),
         results: vec![RequestResult::default(); trace.rows.len()],
         unfinished: if options.users > 0 { 0 } else { trace.rows.len() },
-        conversations: (options.users > 0).then(|| users::Conversations::of(trace)),
+        conversations: (options.users > 0).then(|| Conversations::of(trace)),
         is_dispatching: false,
         arrived: trace.rows.len(),
         path: Vec::new(),
@@ -167,7 +169,7 @@ struct Simulation<'a> {
     results: Vec<RequestResult>,
     unfinished: usize,
     /// `None` if requests arrive at their recorded times.
-    conversations: Option<users::Conversations>,
+    conversations: Option<Conversations>,
     /// Whether an [`Event::Dispatch`] is scheduled.
     is_dispatching: bool,
     /// Number of requests that arrived before an interruption; all, if there was none.
@@ -195,7 +197,7 @@ impl Simulation<'_> {
         for user in 0..u64::from(self.options.users) {
             // Users join during the first tenth of the time.
             let at = Micros(self.options.duration.0 / 10 / u64::from(self.options.users) * user);
-            if let Some(first) = self.conversations.as_mut().and_then(users::Conversations::begin) {
+            if let Some(first) = self.conversations.as_mut().and_then(Conversations::begin) {
                 self.unfinished += 1;
                 self.schedule(at, Event::Arrival(first));
             }

@@ -16,6 +16,7 @@ use futures::future::join_all;
 use serde_json::Value;
 
 use super::LOAD_INTERVAL_MS;
+use super::setting::Setting;
 use crate::free_port;
 use crate::other_routers::{Installed, RouterProcess};
 use crate::router::MODEL;
@@ -33,10 +34,7 @@ const OUTPUT_TOKENS_MAX: u32 = 1 << 20;
 /// What is in front of the engines.
 pub enum Front<'a> {
     /// Cairn's index node, agent and routers.
-    Cairn {
-        /// The routing policy.
-        policy: &'a str,
-    },
+    Cairn(Setting),
     /// Another router.
     Other {
         /// Which one.
@@ -52,6 +50,13 @@ pub struct Shape {
     routers: u32,
     model: ModelConfig,
     timing: Timing,
+    /// Number of Cairn's tenants. Their keys come from [`api_key`].
+    pub tenants: usize,
+}
+
+/// The API key of the tenant with this index.
+pub fn api_key(tenant: usize) -> String {
+    format!("key-of-a-benchmark-tenant-{tenant:016}")
 }
 
 impl Shape {
@@ -68,6 +73,7 @@ impl Shape {
             routers: options.routers,
             model: options.model_config(longest),
             timing: options.default_timing(),
+            tenants: 0,
         }
     }
 
@@ -119,7 +125,7 @@ impl Cluster {
     async fn start_all(&mut self, shape: &Shape, front: &Front<'_>) -> anyhow::Result<()> {
         let engines = self.start_engines(shape).await?;
         match front {
-            Front::Cairn { policy } => self.start_cairn(shape, policy, &engines).await,
+            Front::Cairn(setting) => self.start_cairn(shape, setting, &engines).await,
             Front::Other { router, setting } => {
                 let router = router.start(setting, &engines, Some(&shape.model)).await?;
                 self.routers.push(router.url.clone());
@@ -143,7 +149,7 @@ impl Cluster {
         Ok(urls)
     }
 
-    async fn start_cairn(&mut self, shape: &Shape, policy: &str, engines: &[String]) -> anyhow::Result<()> {
+    async fn start_cairn(&mut self, shape: &Shape, setting: &Setting, engines: &[String]) -> anyhow::Result<()> {
         let port = free_port()?;
         let index = format!(
             "cluster = \"bench-live\"\nnode_id = 1\nlisten = \"127.0.0.1:{port}\"\nadvertise = \"127.0.0.1:{port}\"\n\
@@ -163,10 +169,11 @@ impl Cluster {
             let _ = write!(agent, "\n[[engine]]\nurl = \"{url}\"\nblock_size = {size}\n");
         }
         self.spawn("agent", "agent", &agent).await?;
-        for number in 1..=shape.routers {
+        let (policy, has_queue, tenants) = (setting.policy, setting.has_queue, self.tenants(shape)?);
+        for number in 1..=setting.routers.unwrap_or(shape.routers) {
             let router = format!(
                 "listen = \"127.0.0.1:0\"\nname = \"router-{number}\"\nindex = [\"http://127.0.0.1:{port}\"]\npolicy = \"{policy}\"\n\n\
-                 [telemetry]\nlog = \"warn\"\n",
+                 [queue]\nenabled = {has_queue}\n\n[telemetry]\nlog = \"warn\"\n{tenants}",
             );
             let url = self.spawn("router", &format!("router-{number}"), &router).await?;
             self.routers.push(url);
@@ -175,6 +182,22 @@ impl Cluster {
             self.wait_until_serving(url, engines).await?;
         }
         Ok(())
+    }
+
+    /// Writes the tenants' keys; returns their sections of a router's configuration.
+    fn tenants(&self, shape: &Shape) -> anyhow::Result<String> {
+        let mut sections = String::new();
+        for tenant in 0..shape.tenants {
+            let file = self.dir.path().join(format!("tenant-{tenant}.key"));
+            std::fs::write(&file, api_key(tenant)).with_context(|| format!("cannot write {}", file.display()))?;
+            let file = quoted(&file);
+            // Writing to a string does not fail.
+            let _ = write!(
+                sections,
+                "\n[[tenant]]\nname = \"tenant-{tenant}\"\napi_key_file = {file}\n"
+            );
+        }
+        Ok(sections)
     }
 
     /// Starts one process; returns its URL, which is empty for roles without an HTTP API.

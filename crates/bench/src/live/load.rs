@@ -3,24 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use bytes::Bytes;
 use cairn_cli::output;
 use cairn_cli::progress::Progress;
 use cairn_net::http::{Client, Limits};
-use http::{Request, StatusCode};
+use http::{Request, StatusCode, request};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::events::Events;
 
 /// Limits of one response.
-const LIMITS: Limits = Limits {
-    time: Duration::from_secs(300),
-    bytes: 256 << 20,
-};
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(300);
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Maximum number of failures whose error is printed.
-const FAILURES_PRINTED: u64 = 3;
+pub const FAILURES_PRINTED: u64 = 3;
 
 /// Results of one run, or of several.
 #[derive(Default)]
@@ -32,10 +30,20 @@ pub struct Outcome {
     pub behind_ms_max: f64,
 }
 
-struct Response {
-    prompt_tokens: u64,
-    cached_tokens: u64,
+/// A complete response.
+pub struct Response {
+    pub prompt_tokens: u64,
+    pub cached_tokens: u64,
     first_token: Duration,
+}
+
+/// A response with another status than 200.
+#[derive(Debug, thiserror::Error)]
+#[error("status {status}: {text}")]
+pub struct Rejection {
+    pub status: StatusCode,
+    pub retry_after: Option<Duration>,
+    text: String,
 }
 
 impl Outcome {
@@ -90,7 +98,10 @@ pub async fn run(
         tokio::time::sleep_until(due).await;
         outcome.behind_ms_max = outcome.behind_ms_max.max(due.elapsed().as_secs_f64() * 1e3);
         let (client, url) = (client.clone(), urls[index % urls.len()].clone());
-        pending.spawn(async move { send(&client, &url, body).await.context(url) });
+        pending.spawn(async move {
+            let response = send(&client, Request::post(&*url), body, RESPONSE_TIME_MAX, || {}).await;
+            response.context(url)
+        });
         progress.add(1);
         while let Some(response) = pending.try_join_next() {
             outcome.add(response.context("a request's task panicked")?);
@@ -102,18 +113,31 @@ pub async fn run(
     Ok(outcome)
 }
 
-async fn send(client: &Client, url: &str, body: Bytes) -> anyhow::Result<Response> {
-    let request = Request::post(url).header("content-type", "application/json");
-    let sent = Instant::now();
-    let mut response = client.send(request, body, LIMITS).await?;
+/// Sends a request, and reads its stream for at most `time`. An error may be a [`Rejection`].
+pub async fn send(
+    client: &Client,
+    request: request::Builder,
+    body: Bytes,
+    time: Duration,
+    on_first_token: impl Fn(),
+) -> anyhow::Result<Response> {
+    let request = request.header("content-type", "application/json");
+    let (sent, bytes) = (Instant::now(), RESPONSE_BYTES_MAX);
+    let mut response = client.send(request, body, Limits { time, bytes }).await?;
     if response.status != StatusCode::OK {
-        let text = response.bytes().await?;
-        bail!("status {}: {}", response.status, String::from_utf8_lossy(&text).trim());
+        let retry_after = response.headers.get("retry-after");
+        let retry_after = retry_after.and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
+        return Err(anyhow::Error::new(Rejection {
+            status: response.status,
+            retry_after: retry_after.map(|seconds| Duration::from_secs(seconds.into())),
+            text: String::from_utf8_lossy(&response.bytes().await?).trim().to_owned(),
+        }));
     }
     let (mut events, mut first) = (Events::default(), None);
     while let Some(data) = response.chunk().await? {
         if events.push(&data) {
             first = Some(sent.elapsed());
+            on_first_token();
         }
     }
     let (prompt_tokens, cached_tokens) = events.usage().context("the response contains no usage")?;

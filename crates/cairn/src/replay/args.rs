@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use cairn_cli::progress::Progress;
-use cairn_cli::{TraceOptions, open_trace};
+use cairn_cli::{TraceOptions, open_trace, time};
 use cairn_replay::engine_model::{Micros, Timing};
 use cairn_replay::trace::{TimeUnit, Trace};
 use cairn_replay::{Model, Options, Scenario, SplitRule};
@@ -26,7 +26,7 @@ const ONE_SEED_ABOVE: usize = 200_000;
 pub struct ReplayArgs {
     /// Trace to replay. A file, or `-` for standard input: a public trace (Mooncake, Azure, BurstGPT, ShareGPT and others), a request log (OpenAI-style,
     /// LiteLLM, vLLM, Cairn), or a table with times and lengths, also compressed; docs/replay.md lists all formats. Or a
-    /// synthetic workload: synthetic:longctx, chat, rag, agent, sagemaker-8k, system-prompts, unique or mixed.
+    /// synthetic workload: synthetic:longctx, chat, rag, agent, sagemaker-8k, system-prompts, unique, mixed, overload or flood.
     #[arg(long, value_name = "FILE|synthetic:NAME", required_unless_present_any = ["show_model", "verify"])]
     pub trace: Option<String>,
     /// Policies to simulate; `cairn policy --help` describes them. The report compares the others with the first one. Set
@@ -304,17 +304,4 @@ fn read_timing(file: &Path) -> anyhow::Result<Timing> {
             file.display()
         )
     })
-}
-
-/// Reads a time such as `5s`, `800ms` or `10m`.
-fn time(text: &str) -> Result<Micros, String> {
-    let units = [("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3_600.0)];
-    let in_unit = |(unit, factor): (&str, f64)| Some(text.strip_suffix(unit)?.trim().parse::<f64>().ok()? * factor);
-    let seconds = units
-        .into_iter()
-        .find_map(in_unit)
-        .filter(|seconds| (1e-3..=1e7).contains(seconds));
-    seconds
-        .map(Micros::from_seconds)
-        .ok_or_else(|| "give a time of 1 ms or more with its unit, such as 5s or 800ms".to_owned())
 }

@@ -9,7 +9,8 @@ const PAUSE_MAX: Micros = Micros(60_000_000);
 const RECORDED_TOKEN_US: u64 = 20_000;
 
 /// The conversations of a trace.
-pub(super) struct Conversations {
+#[derive(Clone)]
+pub struct Conversations {
     /// First turns that no user has begun, the next one last.
     unused: Vec<usize>,
     /// For each row the next turn of its conversation.
@@ -19,7 +20,8 @@ pub(super) struct Conversations {
 impl Conversations {
     /// A turn follows the previous one of its session. Without a session, it follows the earlier request of which it repeats
     /// nearly all.
-    pub(super) fn of(trace: &Trace) -> Self {
+    #[must_use]
+    pub fn of(trace: &Trace) -> Self {
         let (mut unused, mut next) = (Vec::new(), vec![None; trace.rows.len()]);
         let mut by_session = vec![None; trace.sessions.len() + 1];
         let (mut by_block, mut path) = (vec![None; trace.chains.len() + 1], Vec::new());
@@ -45,15 +47,20 @@ impl Conversations {
     }
 
     /// The first turn of another conversation.
-    pub(super) fn begin(&mut self) -> Option<usize> {
+    pub fn begin(&mut self) -> Option<usize> {
         self.unused.pop()
     }
 
     /// What the user of a request sends after its answer, and after which pause.
     pub(super) fn after(&mut self, trace: &Trace, index: usize) -> Option<(usize, Micros)> {
-        let Some(next) = self.next[index] else {
-            return self.begin().map(|first| (first, Micros(0)));
-        };
+        self.next_turn(trace, index)
+            .or_else(|| self.begin().map(|first| (first, Micros(0))))
+    }
+
+    /// The turn that follows a request in its conversation, and the pause before it.
+    #[must_use]
+    pub fn next_turn(&self, trace: &Trace, index: usize) -> Option<(usize, Micros)> {
+        let next = self.next[index]?;
         let row = &trace.rows[index];
         let answered = row.at.plus(Micros(u64::from(row.output) * RECORDED_TOKEN_US));
         Some((next, trace.rows[next].at.since(answered).min(PAUSE_MAX)))

@@ -1,5 +1,6 @@
 //! Generates synthetic workloads from a seed: long shared contexts, short chats, retrieval, coding agents, a published
-//! benchmark with 8,000-token prefixes, conversations behind shared system prompts, and prompts that share nothing.
+//! benchmark with 8,000-token prefixes, conversations behind shared system prompts, prompts that share nothing, and two kinds
+//! of overload.
 //!
 //! Mathematical functions come from `libm` instead of the platform, so that a seed gives the same trace on every
 //! machine.
@@ -8,7 +9,7 @@ use super::{Builder, Row, Trace};
 use crate::engine_model::{Micros, Timing, hash};
 
 /// Names that [`synthetic`] accepts.
-pub const SYNTHETIC_NAMES: [&str; 8] = [
+pub const SYNTHETIC_NAMES: [&str; 10] = [
     "longctx",
     "chat",
     "rag",
@@ -17,6 +18,8 @@ pub const SYNTHETIC_NAMES: [&str; 8] = [
     "system-prompts",
     "unique",
     "mixed",
+    "overload",
+    "flood",
 ];
 
 /// Tokens per block.
@@ -91,6 +94,8 @@ pub fn synthetic(name: &str, seed: u64) -> Option<Trace> {
         "system-prompts" => system_prompts(own(5)),
         "unique" => unique(own(6)),
         "mixed" => mixed(own(7)),
+        "overload" => overload(own(8)),
+        "flood" => flood(own(9)),
         _ => return None,
     };
     let mut trace = builder.build(&format!("synthetic:{name}"), BLOCK);
@@ -325,6 +330,35 @@ fn mixed(seed: u64) -> Builder {
             push_request(&mut builder, at, output, &segments, &number.to_string());
             at += draw.exponential(seconds_between);
         }
+    }
+    builder
+}
+
+/// Agents with short pauses. Their conversations have 20 turns, share nothing, and grow to about 8,000 tokens.
+fn overload(seed: u64) -> Builder {
+    let (mut draw, mut builder, mut start) = (SeededRandom::new(seed), Builder::new(), 0.0);
+    for session in 1..=1_000 {
+        let (mut at, mut length, output) = (start, 4_500, 16);
+        for _ in 0..20 {
+            length += draw.integer(60, 240);
+            let segments = [(content_id(1, session), length)];
+            push_request(&mut builder, at, output, &segments, &session.to_string());
+            length += output;
+            at += 0.02 * f64::from(output) + draw.exponential(1.5);
+        }
+        start += draw.exponential(1.0);
+    }
+    builder
+}
+
+/// The session `chat` sends a short prompt every half second. After 10 s, the session `batch` sends 200 long ones at once.
+fn flood(seed: u64) -> Builder {
+    let (mut draw, mut builder) = (SeededRandom::new(seed), Builder::new());
+    let chat = (0..100).map(|number| ("chat", f64::from(number) / 2.0, 300));
+    let batch = std::iter::repeat_n(("batch", 10.0, 4_500), 200);
+    for (number, (session, at, tokens)) in chat.chain(batch).enumerate() {
+        let segments = [(content_id(1, number), draw.integer(tokens - 50, tokens + 50))];
+        push_request(&mut builder, at, 16, &segments, session);
     }
     builder
 }

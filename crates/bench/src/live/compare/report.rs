@@ -5,10 +5,11 @@ use std::fmt::Write as _;
 use cairn_replay::{FirstToken, Options};
 use serde::Serialize;
 
-use super::cpu_use::CpuUse;
-use super::targets::Target;
 use super::workload::Facts;
+use crate::live::cpu_use::CpuUse;
 use crate::live::load::Outcome;
+use crate::live::markdown;
+use crate::live::targets::Target;
 use crate::stats::median;
 
 /// Median and range over the runs.
@@ -184,7 +185,7 @@ impl Report {
                     .collect(),
             );
         }
-        markdown_table(&rows)
+        markdown::table(&rows)
     }
 }
 
@@ -226,7 +227,7 @@ impl LoadReport {
         let head = ["router", "cached %", "TTFT p50", "p90", "p99", "errors"];
         let mut rows = vec![head.map(str::to_owned).to_vec()];
         rows.extend(self.routers.iter().map(RouterReport::row));
-        text + &markdown_table(&rows)
+        text + &markdown::table(&rows)
     }
 }
 
@@ -277,22 +278,6 @@ impl RouterReport {
     }
 }
 
-/// A Markdown table with aligned columns; the first row is the header.
-fn markdown_table(rows: &[Vec<String>]) -> String {
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..rows[0].len()).map(width).collect();
-    let rule = widths.iter().map(|width| "-".repeat(*width)).collect();
-    let mut text = String::new();
-    for row in rows[..1].iter().chain([&rule]).chain(&rows[1..]) {
-        for (cell, width) in row.iter().zip(&widths) {
-            // Writing to a string does not fail.
-            let _ = write!(text, "| {cell:<width$} ");
-        }
-        text.push_str("|\n");
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -320,14 +305,5 @@ mod tests {
         });
         let best: Vec<bool> = RouterReport::all(&runs).iter().map(|router| router.best).collect();
         assert_eq!(best, [false, false, true, false, true]);
-    }
-
-    #[test]
-    fn table_is_markdown_with_aligned_columns() {
-        let rows = [["a", "ms"], ["cairn", "1"]].map(|row| row.map(str::to_owned).to_vec());
-        assert_eq!(
-            markdown_table(&rows),
-            "| a     | ms |\n| ----- | -- |\n| cairn | 1  |\n"
-        );
     }
 }

@@ -3,23 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use cairn_replay::Options;
 use cairn_replay::engine_model::{Micros, Timing};
 use cairn_replay::trace::Trace;
 use serde::Serialize;
-use serde_json::json;
 
-use super::text::{Words, scaled};
 use crate::live::load::TimedRequest;
-use crate::router::MODEL;
+use crate::live::text::{self, Words};
 
 /// Longest run. Requests that are due later are sent in the same minute, as those of further users.
 const RUN: Micros = Micros(60_000_000);
 /// Greatest mean length of the prompts. Longer ones would need more CPU than engines, routers and client may use.
 const MEAN_TOKENS_MAX: f64 = 8_000.0;
-/// Tokens that the chat template adds to a prompt, at most.
-const TEMPLATE_TOKENS: u32 = 64;
 
 /// What is sent, for the report.
 #[derive(Clone, Debug, Serialize)]
@@ -52,24 +47,16 @@ impl Workload {
         within_one_run(&mut trace);
         let work = Work::new(&trace, options);
         let factor = work.length_factor(utilization);
-        let output = |tokens: u32| scaled(tokens, 1.0 / speed);
-        let bodies = trace.rows.iter().enumerate().map(|(index, row)| {
-            let body = json!({
-                "model": MODEL,
-                "messages": [{"role": "user", "content": words.prompt(&trace, index, factor)}],
-                "max_tokens": output(row.output),
-                "stream": true,
-                "stream_options": {"include_usage": true},
-            });
-            (Duration::from_micros(row.at.0), Bytes::from(body.to_string()))
+        let rows = trace.rows.iter().enumerate();
+        let bodies = rows.map(|(index, row)| {
+            (
+                Duration::from_micros(row.at.0),
+                words.chat(&trace, index, factor, speed),
+            )
         });
-        let lengths = trace
-            .rows
-            .iter()
-            .map(|row| scaled(row.input, factor) + output(row.output));
         Self {
             requests: bodies.collect(),
-            longest: lengths.max().unwrap_or_default() + TEMPLATE_TOKENS,
+            longest: text::longest(&trace, factor, speed),
             facts: Facts {
                 name: trace.name.clone(),
                 requests: trace.rows.len(),

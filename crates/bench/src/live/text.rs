@@ -1,10 +1,16 @@
 //! Prompt texts for traces that only show which blocks prompts share: equal blocks get equal text.
 
 use anyhow::Context;
+use bytes::Bytes;
 use cairn_replay::trace::Trace;
 use cairn_tokens::ModelTokens;
+use serde_json::json;
 
-use crate::live::prompts::{block, content};
+use super::prompts::{block, content};
+use crate::router::MODEL;
+
+/// Tokens that the chat template adds to a prompt, at most.
+const TEMPLATE_TOKENS: u32 = 64;
 
 /// Words that are one token each for the engines' tokenizer, so that a prompt has as many words as tokens.
 pub struct Words(Vec<String>);
@@ -24,8 +30,20 @@ impl Words {
         Ok(Self(words))
     }
 
+    /// The request `index` as a streamed chat. Its prompt is `factor` times as long as recorded, its output `speed` times shorter.
+    pub fn chat(&self, trace: &Trace, index: usize, factor: f64, speed: f64) -> Bytes {
+        let body = json!({
+            "model": MODEL,
+            "messages": [{"role": "user", "content": self.prompt(trace, index, factor)}],
+            "max_tokens": scaled(trace.rows[index].output, 1.0 / speed),
+            "stream": true,
+            "stream_options": {"include_usage": true},
+        });
+        body.to_string().into()
+    }
+
     /// The prompt of the request `index`, with all lengths multiplied by `factor`.
-    pub fn prompt(&self, trace: &Trace, index: usize, factor: f64) -> String {
+    fn prompt(&self, trace: &Trace, index: usize, factor: f64) -> String {
         let row = &trace.rows[index];
         let mut path = Vec::new();
         trace.chains.path(row.last, &mut path);
@@ -37,6 +55,13 @@ impl Words {
         }
         text
     }
+}
+
+/// Prompt and output tokens of the longest request that [`Words::chat`] makes of a trace.
+pub fn longest(trace: &Trace, factor: f64, speed: f64) -> u32 {
+    let rows = trace.rows.iter();
+    let lengths = rows.map(|row| scaled(row.input, factor).saturating_add(scaled(row.output, 1.0 / speed)));
+    lengths.max().unwrap_or_default().saturating_add(TEMPLATE_TOKENS)
 }
 
 /// A length of the trace multiplied by `factor`; at least one token.

@@ -3,17 +3,17 @@
 use std::path::Path;
 use std::str::FromStr;
 
-use cairn_routing::PolicyConfig;
-
-use crate::live::cluster::Front;
-use crate::other_routers::{OTHER_ROUTERS, OtherRouter};
+use super::cluster::Front;
+use super::setting::Setting;
+use crate::other_routers::{DYNAMO, OTHER_ROUTERS, OtherRouter, dynamo};
 use crate::version;
 
 /// Another router and its settings, given as `ROUTER[/POLICY[:option=value...]]`.
 #[derive(Clone, Debug)]
 pub struct Compared {
-    pub router: &'static OtherRouter,
-    settings: Vec<String>,
+    router: &'static OtherRouter,
+    /// `None`: several, depending on what is measured.
+    setting: Option<String>,
 }
 
 impl FromStr for Compared {
@@ -25,11 +25,8 @@ impl FromStr for Compared {
             let names = OTHER_ROUTERS.map(|router| router.name).join(", ");
             return Err(format!("unknown router {name:?}; use {names}"));
         };
-        let settings = match setting {
-            "" => router.settings.iter().map(|setting| (*setting).to_owned()).collect(),
-            _ => vec![setting.to_owned()],
-        };
-        Ok(Self { router, settings })
+        let setting = (!setting.is_empty()).then(|| setting.to_owned());
+        Ok(Self { router, setting })
     }
 }
 
@@ -43,20 +40,32 @@ pub struct Target<'a> {
     pub front: Front<'a>,
 }
 
-/// Cairn with each policy, and the routers that are installed in `dir` with each setting.
-pub fn all<'a>(policies: &'a [PolicyConfig], others: &'a [Compared], dir: &Path) -> anyhow::Result<Vec<Target<'a>>> {
+/// Cairn with each of its `own` settings, and the routers that are installed in `dir` with the given setting or the `usual` ones.
+/// For Dynamo, this starts the command again in a network of its own.
+pub fn all<'a>(
+    own: Vec<Setting>,
+    others: &'a [Compared],
+    usual: fn(&OtherRouter) -> &'static [&'static str],
+    dir: &Path,
+) -> anyhow::Result<Vec<Target<'a>>> {
+    if others.iter().any(|other| other.router == DYNAMO) {
+        dynamo::leave_network()?;
+    }
     let mut targets = Vec::new();
-    for policy in policies.iter().map(PolicyConfig::name) {
+    for setting in own {
         targets.push(Target {
-            name: format!("cairn/{policy}"),
-            row: format!("cairn/{policy}"),
+            name: format!("cairn/{}", setting.name),
+            row: format!("cairn/{}", setting.name),
             version: version::own()?,
-            front: Front::Cairn { policy },
+            front: Front::Cairn(setting),
         });
     }
-    for Compared { router, settings } in others {
+    for Compared { router, setting } in others {
         let installed = router.find(dir)?;
-        targets.extend(settings.iter().map(|setting| Target {
+        let settings = setting
+            .as_deref()
+            .map_or_else(|| usual(router).to_vec(), |one| vec![one]);
+        targets.extend(settings.into_iter().map(|setting| Target {
             name: format!("{}/{setting}", router.name),
             row: router.name.to_owned(),
             version: installed.version.clone(),
@@ -89,16 +98,11 @@ mod tests {
 
     #[test]
     fn router_has_the_given_setting_or_several() {
-        let settings = |text: &str| text.parse::<Compared>().map(|compared| compared.settings);
-        assert_eq!(settings("vllm-router/round_robin").unwrap(), ["round_robin"]);
-        assert_eq!(settings("smg").unwrap()[0], "cache_aware");
+        let setting = |text: &str| text.parse::<Compared>().map(|compared| compared.setting);
+        assert_eq!(setting("vllm-router/round_robin").unwrap().unwrap(), "round_robin");
+        assert_eq!(setting("smg").unwrap(), None);
         assert!(
-            OTHER_ROUTERS
-                .iter()
-                .all(|router| settings(router.name).unwrap().len() > 2)
-        );
-        assert!(
-            settings("nginx")
+            setting("nginx")
                 .unwrap_err()
                 .contains("sglang-router, smg, vllm-router, dynamo")
         );

@@ -1,0 +1,191 @@
+//! The figures of one router in one run.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use cairn_replay::FirstToken;
+use serde::{Deserialize, Serialize};
+
+use super::client::{Log, Record};
+use crate::live::cpu_use::CpuUse;
+use crate::live::targets::Target;
+
+/// What is the same for all routers. Measurements are comparable if these are equal.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Conditions {
+    pub load: String,
+    pub trace_requests: usize,
+    pub prompt_tokens_mean: u32,
+    pub speed_percent: u64,
+    pub tenants: usize,
+    /// 0: requests arrive at their recorded times.
+    pub users: u32,
+    pub engines: u32,
+    pub routers: u32,
+    pub capacity_tokens: u64,
+    pub block_size: u32,
+    pub duration_ms: u64,
+    pub slo_ttft_ms: u64,
+}
+
+impl fmt::Display for Conditions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.users {
+            0 => write!(f, "{}", self.load),
+            users => write!(f, "{}, {users} users", self.load),
+        }
+    }
+}
+
+/// One router in one run.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Measurement {
+    #[serde(flatten)]
+    pub conditions: Conditions,
+    pub router: String,
+    /// As the program reports it.
+    pub version: String,
+    #[serde(flatten)]
+    pub figures: Figures,
+    pub cpu_busy_mean: f64,
+    /// Whether processes waited for a CPU, so that the results are unreliable.
+    pub cpu_too_busy: bool,
+}
+
+impl Measurement {
+    pub fn new(conditions: &Conditions, target: &Target<'_>, log: &Log, cpu: &CpuUse) -> Self {
+        Self {
+            conditions: conditions.clone(),
+            router: target.name.clone(),
+            version: target.version.clone(),
+            figures: Figures::new(log, Duration::from_millis(conditions.slo_ttft_ms)),
+            cpu_busy_mean: cpu.mean(),
+            cpu_too_busy: cpu.is_too_high(),
+        }
+    }
+}
+
+/// What a client saw.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Figures {
+    pub seconds: f64,
+    /// Requests that were due, those with a complete response, and those without a first token at the end.
+    pub requests: usize,
+    pub served: usize,
+    pub unanswered: usize,
+    pub goodput: Goodput,
+    /// Share of the served prompt tokens that were cached.
+    pub hit: f64,
+    /// Mean number of requests that wait for their first token. Unlike a percentile, it shows a few very long waits in full.
+    pub waiting_mean: f64,
+    /// Times to the first token, by group of requests. Unanswered ones count with their wait until the end.
+    pub ttft_ms: BTreeMap<String, Waits>,
+    pub refusals: u64,
+    pub errors: u64,
+    /// Whether the trace had too few conversations to keep all users busy.
+    pub ran_out: bool,
+}
+
+/// The served requests whose first token came within the target.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Goodput {
+    /// Per second.
+    pub rps: f64,
+    /// Share of all requests that were due.
+    pub request_share: f64,
+    /// Their prompt tokens per second. Serving only short prompts doesn't raise this.
+    pub prompt_tokens_per_s: f64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Waits {
+    pub p50: f64,
+    pub p90: f64,
+    pub max: f64,
+}
+
+impl Figures {
+    fn new(log: &Log, target: Duration) -> Self {
+        let (records, seconds) = (&log.records, log.end.as_secs_f64().max(1e-3));
+        let wait = |record: &Record| record.first_token.unwrap_or(log.end).saturating_sub(record.due);
+        let served = || records.iter().filter_map(|record| record.usage);
+        let good = || {
+            records
+                .iter()
+                .filter(|record| wait(record) <= target)
+                .filter_map(|record| record.usage)
+        };
+        let (prompt, cached) = served().fold((0, 0), |sum, usage| (sum.0 + usage.0, sum.1 + usage.1));
+        let mut groups: BTreeMap<String, Vec<f64>> = BTreeMap::new();
+        for record in records {
+            groups
+                .entry(record.group.clone())
+                .or_default()
+                .push(wait(record).as_secs_f64() * 1e3);
+        }
+        Self {
+            seconds,
+            requests: records.len(),
+            served: served().count(),
+            unanswered: records.iter().filter(|record| record.first_token.is_none()).count(),
+            goodput: Goodput {
+                rps: good().count() as f64 / seconds,
+                request_share: good().count() as f64 / records.len().max(1) as f64,
+                prompt_tokens_per_s: good().map(|(prompt, _)| prompt).sum::<u64>() as f64 / seconds,
+            },
+            hit: cached as f64 / prompt.max(1) as f64,
+            waiting_mean: records.iter().map(wait).sum::<Duration>().as_secs_f64() / seconds,
+            ttft_ms: groups.into_iter().map(|(group, ms)| (group, Waits::of(ms))).collect(),
+            refusals: log.refusals,
+            errors: log.errors,
+            ran_out: log.ran_out,
+        }
+    }
+}
+
+impl Waits {
+    fn of(ms: Vec<f64>) -> Self {
+        let max = ms.iter().copied().fold(0.0, f64::max);
+        let FirstToken { p50, p90, .. } = FirstToken::of(ms);
+        Self { p50, p90, max }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_complete_responses_in_time_are_good_and_every_wait_counts() {
+        let record = |group: &str, due, first_token: Option<u64>, usage| Record {
+            group: group.to_owned(),
+            due: Duration::from_secs(due),
+            first_token: first_token.map(Duration::from_secs),
+            usage,
+        };
+        let log = Log {
+            records: vec![
+                record("later", 1, Some(3), Some((100, 80))),
+                record("later", 1, Some(4), Some((300, 20))),
+                // Cut off after its first token; held back for the whole run; due just before the end.
+                record("later", 8, Some(9), None),
+                record("first", 0, None, None),
+                record("first", 9, None, None),
+            ],
+            end: Duration::from_secs(10),
+            ..Log::default()
+        };
+        let figures = Figures::new(&log, Duration::from_secs(2));
+        assert_eq!((figures.requests, figures.served, figures.unanswered), (5, 2, 2));
+        let goodput = Goodput {
+            rps: 0.1,
+            request_share: 0.2,
+            prompt_tokens_per_s: 10.0,
+        };
+        assert_eq!(figures.goodput, goodput);
+        assert_eq!((figures.hit, figures.waiting_mean), (0.25, 1.7));
+        let (first, later) = (figures.ttft_ms["first"], figures.ttft_ms["later"]);
+        assert_eq!((first.max, later.p50, later.max), (10_000.0, 2_000.0, 3_000.0));
+    }
+}

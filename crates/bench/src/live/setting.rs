@@ -1,0 +1,96 @@
+//! How Cairn is set up for a measurement.
+
+use std::str::FromStr;
+
+use anyhow::{Context, bail};
+use cairn_routing::PolicyConfig;
+
+/// Most routers; each is a process.
+const ROUTERS_MAX: u32 = 16;
+/// Widest gate.
+const GATE_MAX: u32 = 1_000_000;
+
+/// A policy and options, given as `POLICY[:no-queue][:routers=N][:gate=N]`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Setting {
+    /// As it was given.
+    pub name: String,
+    pub policy: &'static str,
+    pub has_queue: bool,
+    /// Number of routers, if it differs from the other settings'.
+    pub routers: Option<u32>,
+    /// The client keeps only so many conversations going. That shows what a router can reach by holding back the others.
+    pub gate: Option<u32>,
+}
+
+impl Setting {
+    /// A policy with default settings.
+    pub fn of(policy: &PolicyConfig) -> Self {
+        Self {
+            name: policy.name().to_owned(),
+            policy: policy.name(),
+            has_queue: true,
+            routers: None,
+            gate: None,
+        }
+    }
+}
+
+impl FromStr for Setting {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        let mut parts = text.trim().split(':');
+        let mut setting = Self::of(&PolicyConfig::by_name(parts.next().unwrap_or_default())?);
+        text.trim().clone_into(&mut setting.name);
+        for option in parts {
+            let number = |value: &str, most: u32| {
+                let number = value.parse().ok().filter(|number| (1..=most).contains(number));
+                number.with_context(|| format!("{option} in --policies is out of range; use 1 to {most}"))
+            };
+            match option.split_once('=') {
+                None if option == "no-queue" => setting.has_queue = false,
+                Some(("routers", value)) => setting.routers = Some(number(value, ROUTERS_MAX)?),
+                Some(("gate", value)) => setting.gate = Some(number(value, GATE_MAX)?),
+                Some(_) | None => bail!("unknown option {option:?} in --policies; use no-queue, routers=N or gate=N"),
+            }
+        }
+        Ok(setting)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+    use rand::rngs::SmallRng;
+    use rand::seq::IndexedRandom;
+
+    use super::*;
+
+    #[test]
+    fn any_options_are_read_or_the_wrong_one_is_named() {
+        let (good, bad) = (
+            ["no-queue", "routers=2", "gate=28"],
+            ["", "gate", "gate=0", "routers=17", "routers=x", "no-queue=1"],
+        );
+        let all = [&good[..], &good, &bad].concat();
+        let mut draw = SmallRng::seed_from_u64(1);
+        for case in 0..500 {
+            let options: Vec<&str> = (0..case % 4).map(|_| *all.choose(&mut draw).unwrap()).collect();
+            let text = [&["kv"], &options[..]].concat().join(":");
+            let read = text.parse::<Setting>();
+            if let Some(wrong) = options.iter().find(|option| bad.contains(option)) {
+                assert!(read.unwrap_err().to_string().contains(wrong), "{text}");
+                continue;
+            }
+            let expected = Setting {
+                name: text,
+                policy: "kv",
+                has_queue: !options.contains(&good[0]),
+                routers: options.contains(&good[1]).then_some(2),
+                gate: options.contains(&good[2]).then_some(28),
+            };
+            assert_eq!(read.unwrap(), expected);
+        }
+    }
+}

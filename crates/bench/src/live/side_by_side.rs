@@ -1,0 +1,67 @@
+//! Measures several routers at the same time, each in front of its own simulated engines with empty caches.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use cairn_replay::Options;
+use cairn_replay::engine_model::Timing;
+use futures::future::join_all;
+use tokio::time::Instant;
+
+use super::LiveBenchArgs;
+use super::cluster::{Cluster, Shape};
+use super::cpu_use::{self, CpuUse};
+use super::targets::Target;
+
+/// Engines accept at least this length, for the request that shows whether a router serves.
+pub const FIRST_REQUEST_TOKENS: u32 = 2_200;
+/// Default cache size of each engine in KV tokens. A run has the traffic of ten minutes in one, so caches are a tenth of those of
+/// large models on GPUs.
+const CAPACITY_TOKENS: u64 = 64_000;
+/// Tokens per engine block, the default of vLLM.
+const BLOCK_SIZE: u32 = 16;
+/// Time between the last router's start and the first request. Some routers serve before they know all engines.
+const SETTLE: Duration = Duration::from_secs(2);
+/// Delay of each router's requests after those of the router before it, so that equal requests don't wait for the same CPU.
+const STAGGER: Duration = Duration::from_millis(5);
+
+/// The fleet behind each router. Its engines compute 5,000 prompt tokens per second, such as those of a large model on few GPUs.
+pub fn fleet(args: &LiveBenchArgs) -> anyhow::Result<Options> {
+    let options = Options {
+        engines: args.engines,
+        routers: args.routers.unwrap_or(1),
+        capacity_tokens: args.capacity_tokens.unwrap_or(CAPACITY_TOKENS),
+        block_size: args.block_size.unwrap_or(BLOCK_SIZE),
+        timing: Some(Timing {
+            step_base_s: 0.012,
+            prefill_token_s: 2e-4,
+            prefill_pair_s: 2e-9,
+            ..Timing::llama_8b_h100()
+        }),
+        ..Options::default()
+    };
+    options.validate()?;
+    Ok(options)
+}
+
+/// Runs a client for each target, and returns their results in the same order. `client` gets the routers' URLs and its start.
+pub async fn measure<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+    shape: &Shape,
+    targets: &[&Target<'_>],
+    client: impl Fn(&Target<'_>, Vec<String>, Instant) -> F,
+) -> anyhow::Result<(Vec<T>, CpuUse)> {
+    let mut clusters = Vec::new();
+    for target in targets {
+        let cluster = Cluster::start(shape, &target.front).await;
+        clusters.push(cluster.with_context(|| format!("cannot start {}", target.name))?);
+    }
+    let start = Instant::now() + SETTLE;
+    let clients = targets.iter().zip(&clusters).zip(0u32..);
+    let clients = clients.map(|((target, cluster), at)| client(target, cluster.routers.clone(), start + STAGGER * at));
+    let clients: Vec<_> = clients.map(tokio::spawn).collect();
+    tokio::time::sleep_until(start).await;
+    let (finished, cpu) = cpu_use::during(join_all(clients)).await?;
+    join_all(clusters.into_iter().map(Cluster::stop)).await;
+    let results = finished.into_iter().collect::<Result<_, _>>();
+    Ok((results.context("a client panicked")?, cpu))
+}

@@ -1,0 +1,37 @@
+//! The queue for agents in vLLM's router. It is no policy there, and takes its settings as JSON.
+
+use cairn_replay::engine_model::ModelConfig;
+use serde_json::{Value, json};
+
+/// Stands for the policy in a setting.
+pub const POLICY: &str = "program";
+
+/// The router's arguments. It is told the engines' cache size and costs, and `options` such as `global_queue=false` go on top.
+pub fn arguments<'a>(model: &ModelConfig, options: impl Iterator<Item = &'a str>) -> [String; 3] {
+    let timing = &model.timing;
+    let mut config = json!({
+        "program_scheduling_enable_key": "auto",
+        "global_queue": true,
+        "token_capacity_per_dp_rank": (model.gpu_blocks - 1) * model.block_size,
+        "prefill_cost_model": {
+            "intercept_seconds": timing.step_base_s,
+            "linear_seconds_per_1k_tokens": timing.prefill_token_s * 1e3,
+            // A prompt has half as many pairs of tokens as the square of its length.
+            "quadratic_seconds_per_1k_tokens_squared": timing.prefill_pair_s * 1e6 / 2.0,
+        },
+        "decode_throughput_model": {
+            "fixed_step_seconds": timing.step_base_s,
+            "batch_step_seconds_per_request": timing.decode_sequence_s,
+            "context_step_seconds_per_token": timing.decode_context_s,
+        },
+    });
+    for option in options {
+        let (name, value) = option.split_once('=').unwrap_or((option, "true"));
+        config[name] = serde_json::from_str(value).unwrap_or_else(|_| Value::from(value));
+    }
+    [
+        "--policy=cache_aware".to_owned(),
+        "--enable-program-scheduling".to_owned(),
+        format!("--program-scheduling-config-json={config}"),
+    ]
+}
