@@ -23,7 +23,7 @@ pub struct OtherRouter {
     pub name: &'static str,
     /// The settings that a comparison tries, as `POLICY[:option=value...]`. The first is the router's cache-aware default.
     pub settings: &'static [&'static str],
-    /// The settings that a measurement of capacity tries.
+    /// The settings that a measurement of capacity tries. docs/bench.md says how they were chosen.
     pub overload_settings: &'static [&'static str],
     python: &'static str,
     /// PyPI packages, in the versions that the settings are for.
@@ -46,7 +46,11 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
             "power_of_two",
         ],
-        overload_settings: &["cache_aware"],
+        // Its queue limits concurrent requests, and served fewer.
+        overload_settings: &[
+            "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
+            "manual:assignment-mode=min_group",
+        ],
         python: "python3",
         packages: "sglang-router==0.3.2",
         launch: &["sglang-router", "launch"],
@@ -61,7 +65,11 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             "cache_aware:cache-threshold=0.7",
             "least_load",
         ],
-        overload_settings: &["cache_aware"],
+        // Its queue limits concurrent requests, and served fewer.
+        overload_settings: &[
+            "cache_aware:cache-threshold=0.7:disable-worker-overload-protection",
+            "cache_aware:sticky-sessions",
+        ],
         python: "python3",
         packages: "smg==1.13.0",
         launch: &["smg", "launch"],
@@ -76,7 +84,11 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
             "power_of_two",
         ],
-        overload_settings: &[KV_AWARE],
+        overload_settings: &[
+            "program:binding_strategy=least_program_count:low_watermark_ratio=0.7:stats_window_size=20:\
+             enable_batch_gain_admission=false",
+            "sticky_least_loaded",
+        ],
         python: "python3",
         packages: "vllm-router==0.1.17",
         launch: &["vllm-router"],
@@ -100,7 +112,10 @@ pub const DYNAMO: &OtherRouter = &OtherRouter {
         "kv:router-prefill-load-scale=16:router-kv-overlap-score-credit=2",
         "kv:no-router-track-active-blocks",
     ],
-    overload_settings: &["kv"],
+    overload_settings: &[
+        "kv:router-queue-threshold=0:router-queue-policy=wspt:no-router-track-active-blocks",
+        "kv:router-queue-threshold=0:router-queue-policy=wspt:router-session-affinity-ttl-secs=60",
+    ],
     python: "python3.10",
     packages: "ai-dynamo==1.6.1 aiohttp",
     launch: &["python"],

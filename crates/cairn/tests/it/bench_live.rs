@@ -132,6 +132,116 @@ fn comparison_sends_the_same_load_through_every_router() {
 }
 
 #[test]
+fn capacity_is_measured_once_and_drawn() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+    let (load, results, chart, venv) = (path("trace.jsonl"), path("results"), path("chart.svg"), path(""));
+    std::fs::write(&load, trace()).unwrap();
+    install_relay(&folder.path().join("smg"), "smg 9.9");
+    let command = |users: &str| {
+        let mut args = vec![
+            "bench",
+            "live",
+            "--compare",
+            "smg/random",
+            "--compare-venv",
+            &venv,
+            "--load",
+            &load,
+        ];
+        args.extend([
+            "--policies",
+            "kv:routers=2",
+            "--engines",
+            "2",
+            "--prompt-tokens",
+            "300",
+            "--speed",
+            "200",
+        ]);
+        args.extend(["--users", users, "--slo-ttft", "60s", "--duration", "60s"]);
+        args.extend(["--results", &results, "--chart", &chart, "--json"]);
+        run_json(&args)["measurements"].as_array().unwrap().clone()
+    };
+    let first = command("1");
+    let both = command("2,1");
+    assert_eq!(std::fs::read_to_string(&results).unwrap().lines().count(), 4);
+    for (one, (router, users)) in
+        both.iter()
+            .zip([("cairn/kv:routers=2", 1), ("smg/random", 1), ("cairn/kv:routers=2", 2)])
+    {
+        assert!(one["router"] == router && one["users"] == users, "{one}");
+        assert!(
+            one["served"] == REQUESTS && one["errors"] == 0 && one["ran_out"] == true,
+            "{one}"
+        );
+        assert_eq!(one["goodput"]["request_share"], 1.0, "{one}");
+    }
+    assert_eq!(
+        first[1]["hit"].as_f64().map(|hit| hit > 0.5),
+        Some(true),
+        "{}",
+        first[1]
+    );
+    let chart = std::fs::read_to_string(&chart).unwrap();
+    assert!(chart.contains("within 60 s") && chart.contains(">smg<"), "{chart}");
+}
+
+#[test]
+fn tenants_are_served_and_reported_apart() {
+    let mut args = vec![
+        "bench",
+        "live",
+        "--trace",
+        "synthetic:flood",
+        "--requests",
+        "30",
+        "--tenants",
+        "--json",
+    ];
+    args.extend([
+        "--policies",
+        "kv,kv:no-queue",
+        "--engines",
+        "1",
+        "--prompt-tokens",
+        "200",
+        "--slo-ttft",
+        "1ms",
+    ]);
+    let report = run_json(&args);
+    let measurements = report["measurements"].as_array().unwrap();
+    assert_eq!(measurements.len(), 2);
+    for one in measurements {
+        assert!(one["served"] == 30 && one["errors"] == 0, "{one}");
+        // No step of an engine is as short as the target.
+        assert_eq!(one["goodput"]["rps"], 0.0, "{one}");
+        let groups: Vec<&String> = one["ttft_ms"].as_object().unwrap().keys().collect();
+        assert_eq!(groups, ["batch", "chat"]);
+    }
+}
+
+#[test]
+fn capacity_rejects_what_it_cannot_measure() {
+    let other = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(other.path(), trace()).unwrap();
+    for (options, expected) in [
+        (&["--users", "2", "--tenants"][..], "at most 16 sessions"),
+        (&["--users", "2", "--capacity-tokens", "5000"], "lower --prompt-tokens"),
+        (&["--users", "2", "--policies", "kv:fast"], "use no-queue"),
+        (
+            &["--users", "2", "--results", other.path().to_str().unwrap()],
+            "name another file",
+        ),
+        (&["--users", "0"], "--users"),
+        (&["--duration", "5s"], "--users"),
+    ] {
+        let error = run_error(&[&["bench", "live", "--trace", "synthetic:overload"], options].concat());
+        assert!(error.contains(expected), "{options:?}: {error}");
+    }
+}
+
+#[test]
 fn script_of_another_package_is_not_measured_as_smg() {
     let venv = tempfile::tempdir().unwrap();
     install_relay(venv.path(), "sgl-model-gateway 0.3.2");

@@ -212,3 +212,104 @@ impl Run {
         asked.unwrap_or_default().max(RETRY_AFTER)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use bytes::Bytes;
+    use cairn_replay::trace::synthetic;
+    use http_body_util::{BodyExt, Full};
+    use hyper::service::service_fn;
+    use hyper_util::rt::TokioIo;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    const STREAM: &str = "data: {\"choices\":[{\"delta\":{\"content\":\"a\"}}],\"usage\":{\"prompt_tokens\":7}}\n\n";
+
+    /// A router that answers with these statuses and then with 200. Returns its URL, and the conversation of each request.
+    async fn router(statuses: &'static [u16]) -> (String, Arc<Mutex<Vec<String>>>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (url, seen) = (
+            format!("http://{}", listener.local_addr().unwrap()),
+            Arc::new(Mutex::new(Vec::new())),
+        );
+        let noted = Arc::clone(&seen);
+        let service = service_fn(move |request: Request<hyper::body::Incoming>| {
+            let mut seen = noted.lock();
+            let status = statuses.get(seen.len()).copied().unwrap_or(200);
+            seen.push(request.headers()["x-session-id"].to_str().unwrap().to_owned());
+            async move {
+                request.collect().await.unwrap();
+                let response = http::Response::builder().status(status).header("retry-after", "2");
+                Ok::<_, Infallible>(response.body(Full::<Bytes>::from(STREAM)).unwrap())
+            }
+        });
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let server = hyper::server::conn::http1::Builder::new();
+                tokio::spawn(server.serve_connection(TokioIo::new(stream), service.clone()));
+            }
+        });
+        (url, seen)
+    }
+
+    /// The first `conversations` of 20 turns each, with hardly any pauses. The users have joined when it starts.
+    fn plan(url: String, conversations: u32, users: u32, duration: Duration) -> Plan {
+        let mut trace = synthetic("overload", 0).unwrap();
+        trace.rows.retain(|row| row.session <= conversations);
+        Plan {
+            traffic: Arc::new(Traffic::new(trace, 1e4, Some(10), false).unwrap()),
+            routers: vec![url],
+            users,
+            start: Instant::now() - duration / 10,
+            duration,
+            gate: None,
+            names_sessions: true,
+        }
+    }
+
+    #[tokio::test]
+    async fn failed_request_is_repeated_and_its_wait_counts_from_the_first_attempt() {
+        let (url, seen) = router(&[429, 500]).await;
+        let log = run(plan(url, 1, 1, Duration::from_secs(120))).await;
+        assert_eq!(
+            (log.refusals, log.errors, log.records.len(), seen.lock().len()),
+            (1, 1, 20, 22)
+        );
+        let first = &log.records[0];
+        assert!(
+            first.first_token.unwrap() >= first.due + Duration::from_secs(4),
+            "{first:?}"
+        );
+        let mut turns = log.records.windows(2);
+        assert!(turns.all(|pair| pair[1].due >= pair[0].first_token.unwrap() && pair[1].group == "later turns"));
+        assert!(log.ran_out && log.records.iter().all(|record| record.usage == Some((7, 0))));
+    }
+
+    #[tokio::test]
+    async fn gate_holds_whole_conversations_and_their_wait_counts() {
+        let (url, seen) = router(&[]).await;
+        let mut plan = plan(url, 2, 2, Duration::from_secs(120));
+        plan.gate = Some(1);
+        let log = run(plan).await;
+        let turns: Vec<usize> = seen.lock().chunk_by(|a, b| a == b).map(<[String]>::len).collect();
+        assert_eq!(turns, [20, 20]);
+        // The second conversation was due at once, and answered after the last turn of the first.
+        let (held, last) = (&log.records[1], &log.records[20]);
+        assert!(
+            held.group == "first turns" && held.first_token > last.first_token,
+            "{log:?}"
+        );
+    }
+
+    #[tokio::test]
+    async fn requests_that_a_router_never_answers_are_in_the_log() {
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", silent.local_addr().unwrap());
+        let log = run(plan(url, 5, 3, Duration::from_millis(500))).await;
+        assert_eq!((log.records.len(), log.ran_out), (3, false));
+        assert!(log.records.iter().all(|record| record.first_token.is_none()));
+    }
+}
