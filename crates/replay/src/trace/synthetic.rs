@@ -334,13 +334,13 @@ fn mixed(seed: u64) -> Builder {
     builder
 }
 
-/// Agents with short pauses. Their conversations have 20 turns, share nothing, and grow to about 8,000 tokens.
+/// Agents with short pauses. Their conversations have 20 turns, share nothing, and grow to about 7,000 tokens.
 fn overload(seed: u64) -> Builder {
     let (mut draw, mut builder, mut start) = (SeededRandom::new(seed), Builder::new(), 0.0);
     for session in 1..=1_000 {
-        let (mut at, mut length, output) = (start, 4_500, 16);
+        let (mut at, mut length, output) = (start, 3_750, 16);
         for _ in 0..20 {
-            length += draw.integer(60, 240);
+            length += draw.integer(60, 220);
             let segments = [(content_id(1, session), length)];
             push_request(&mut builder, at, output, &segments, &session.to_string());
             length += output;
@@ -354,8 +354,8 @@ fn overload(seed: u64) -> Builder {
 /// The session `chat` sends a short prompt every half second. After 10 s, the session `batch` sends 200 long ones at once.
 fn flood(seed: u64) -> Builder {
     let (mut draw, mut builder) = (SeededRandom::new(seed), Builder::new());
-    let chat = (0..100).map(|number| ("chat", f64::from(number) / 2.0, 300));
-    let batch = std::iter::repeat_n(("batch", 10.0, 4_500), 200);
+    let chat = (0..100).map(|number| ("chat", f64::from(number) / 2.0, 250));
+    let batch = std::iter::repeat_n(("batch", 10.0, 3_750), 200);
     for (number, (session, at, tokens)) in chat.chain(batch).enumerate() {
         let segments = [(content_id(1, number), draw.integer(tokens - 50, tokens + 50))];
         push_request(&mut builder, at, 16, &segments, session);
