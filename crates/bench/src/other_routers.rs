@@ -50,6 +50,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
         overload_settings: &[
             "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
             "manual:assignment-mode=min_group",
+            "cache_aware",
         ],
         python: "python3",
         packages: "sglang-router==0.3.2",
@@ -69,6 +70,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
         overload_settings: &[
             "cache_aware:cache-threshold=0.7:disable-worker-overload-protection",
             "cache_aware:sticky-sessions",
+            "cache_aware",
         ],
         python: "python3",
         packages: "smg==1.13.0",
@@ -88,6 +90,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             "program:binding_strategy=least_program_count:low_watermark_ratio=0.7:stats_window_size=20:\
              enable_batch_gain_admission=false",
             "sticky_least_loaded",
+            program_scheduling::POLICY,
         ],
         python: "python3",
         packages: "vllm-router==0.1.17",
@@ -115,6 +118,7 @@ pub const DYNAMO: &OtherRouter = &OtherRouter {
     overload_settings: &[
         "kv:router-queue-threshold=0:router-queue-policy=wspt:no-router-track-active-blocks",
         "kv:router-queue-threshold=0:router-queue-policy=wspt:router-session-affinity-ttl-secs=60",
+        "kv:router-session-affinity-ttl-secs=60",
     ],
     python: "python3.10",
     packages: "ai-dynamo==1.6.1 aiohttp",
