@@ -2,6 +2,7 @@
 
 pub mod dynamo;
 mod process;
+mod program_scheduling;
 
 use std::path::{Path, PathBuf};
 
@@ -22,6 +23,8 @@ pub struct OtherRouter {
     pub name: &'static str,
     /// The settings that a comparison tries, as `POLICY[:option=value...]`. The first is the router's cache-aware default.
     pub settings: &'static [&'static str],
+    /// The settings that a measurement of capacity tries. docs/bench.md says how they were chosen.
+    pub overload_settings: &'static [&'static str],
     python: &'static str,
     /// PyPI packages, in the versions that the settings are for.
     packages: &'static str,
@@ -43,6 +46,12 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
             "power_of_two",
         ],
+        // Its queue limits concurrent requests, and served fewer.
+        overload_settings: &[
+            "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
+            "manual:assignment-mode=min_group",
+            "cache_aware",
+        ],
         python: "python3",
         packages: "sglang-router==0.3.2",
         launch: &["sglang-router", "launch"],
@@ -57,6 +66,12 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             "cache_aware:cache-threshold=0.7",
             "least_load",
         ],
+        // Its queue limits concurrent requests, and served fewer.
+        overload_settings: &[
+            "cache_aware:cache-threshold=0.7:disable-worker-overload-protection",
+            "cache_aware:sticky-sessions",
+            "cache_aware",
+        ],
         python: "python3",
         packages: "smg==1.13.0",
         launch: &["smg", "launch"],
@@ -70,6 +85,12 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             KV_AWARE,
             "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
             "power_of_two",
+        ],
+        overload_settings: &[
+            "program:binding_strategy=least_program_count:low_watermark_ratio=0.7:stats_window_size=20:\
+             enable_batch_gain_admission=false",
+            "sticky_least_loaded",
+            program_scheduling::POLICY,
         ],
         python: "python3",
         packages: "vllm-router==0.1.17",
@@ -93,6 +114,11 @@ pub const DYNAMO: &OtherRouter = &OtherRouter {
         "kv:router-prefill-load-scale=4",
         "kv:router-prefill-load-scale=16:router-kv-overlap-score-credit=2",
         "kv:no-router-track-active-blocks",
+    ],
+    overload_settings: &[
+        "kv:router-queue-threshold=0:router-queue-policy=wspt:no-router-track-active-blocks",
+        "kv:router-queue-threshold=0:router-queue-policy=wspt:router-session-affinity-ttl-secs=60",
+        "kv:router-session-affinity-ttl-secs=60",
     ],
     python: "python3.10",
     packages: "ai-dynamo==1.6.1 aiohttp",
@@ -157,15 +183,20 @@ impl Installed {
         if self.router == DYNAMO {
             command.args(dynamo::prepare(dir.path(), policy, model?)?);
         } else {
-            command.args(["--host", "127.0.0.1", "--policy", policy, "--log-level", "error"]);
+            command.args(["--host", "127.0.0.1", "--log-level", "error"]);
             command.args([
                 "--prometheus-host",
                 "127.0.0.1",
                 "--prometheus-port",
                 &free_port()?.to_string(),
             ]);
-            if policy == KV_AWARE {
+            if policy == program_scheduling::POLICY {
+                command.args(program_scheduling::arguments(model?, &mut options));
+            } else if policy == KV_AWARE {
+                command.args(["--policy", policy]);
                 command.args(event_options(engines, model?.block_size).await?);
+            } else {
+                command.args(["--policy", policy]);
             }
         }
         command.args(options.map(|option| format!("--{option}")));

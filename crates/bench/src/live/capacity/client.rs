@@ -1,0 +1,315 @@
+//! The client of a measurement of capacity. It notes each request when it is due, so that no wait is lost: at the client's gate,
+//! in a router's queue, in an engine, between two attempts, or at the end of the run.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use cairn_cli::output;
+use cairn_net::http::Client;
+use cairn_replay::Conversations;
+use futures::future::join_all;
+use http::{Request, request};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use super::traffic::Traffic;
+use crate::live::cluster::api_key;
+use crate::live::load::{self, FAILURES_PRINTED, Rejection};
+
+/// Pause before another attempt, unless the response asks for a longer one.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The statuses with which routers refuse a request for overload. 529 is Dynamo's.
+const REFUSALS: [u16; 4] = [408, 429, 503, 529];
+/// The headers by which vLLM's router, SMG and sglang-router, and Dynamo can recognise a conversation.
+const SESSION_HEADERS: [&str; 3] = ["x-session-id", "x-smg-routing-key", "x-dynamo-session-id"];
+
+/// What to send, where and when.
+pub struct Plan {
+    pub traffic: Arc<Traffic>,
+    /// Base URLs; requests go to them in turn.
+    pub routers: Vec<String>,
+    /// 0: every request is sent at its recorded time.
+    pub users: u32,
+    pub start: Instant,
+    pub duration: Duration,
+    /// Most conversations that go on at the same time.
+    pub gate: Option<u32>,
+    /// Whether requests name their conversation in headers.
+    pub names_sessions: bool,
+}
+
+/// What became of one request. Times count from the start.
+#[derive(Clone, Debug, Default)]
+pub struct Record {
+    /// Its tenant, or else its place in the conversation.
+    pub group: String,
+    pub due: Duration,
+    pub first_token: Option<Duration>,
+    /// Prompt tokens and cached ones, once the response is complete.
+    pub usage: Option<(u64, u64)>,
+}
+
+/// What became of all requests.
+#[derive(Debug, Default)]
+pub struct Log {
+    pub records: Vec<Record>,
+    /// Attempts that were refused for overload, and those that failed otherwise.
+    pub refusals: u64,
+    pub errors: u64,
+    /// Whether a user found no conversation left.
+    pub ran_out: bool,
+    /// When the run ended.
+    pub end: Duration,
+}
+
+struct Run {
+    plan: Plan,
+    http: Client,
+    gate: Semaphore,
+    conversations: Mutex<Conversations>,
+    attempts: AtomicU64,
+    log: Mutex<Log>,
+}
+
+/// Sends requests until all are served or the time is over.
+pub async fn run(plan: Plan) -> Log {
+    let run = Run {
+        http: Client::plain(),
+        gate: Semaphore::new(plan.gate.map_or(Semaphore::MAX_PERMITS, |width| width as usize)),
+        conversations: Mutex::new(plan.traffic.conversations.clone()),
+        attempts: AtomicU64::new(0),
+        log: Mutex::default(),
+        plan,
+    };
+    let plan = &run.plan;
+    let all = async {
+        if plan.users > 0 {
+            join_all((0..plan.users).map(|number| run.user(number))).await;
+        } else {
+            let rows = plan.traffic.trace.rows.iter().map(|row| plan.traffic.time(row.at));
+            let rows = rows.take_while(|at| *at < plan.duration).enumerate();
+            join_all(rows.map(|(row, at)| run.single(row, at))).await;
+        }
+    };
+    // Requests that are cut off stay in the log.
+    let _ = timeout_at(plan.start + plan.duration, all).await;
+    let end = plan.start.elapsed();
+    Log {
+        end,
+        ..run.log.into_inner()
+    }
+}
+
+impl Run {
+    /// As in a replay, users join during the first tenth of the time, and begin the trace's next conversation when one ends.
+    async fn user(&self, number: u32) {
+        let Plan {
+            traffic,
+            start,
+            duration,
+            users,
+            ..
+        } = &self.plan;
+        sleep_until(*start + *duration / 10 / *users * number).await;
+        while let Some(first) = self.begin() {
+            let (mut row, mut record) = (first, self.note(first, "first turns"));
+            let _place = self.gate.acquire().await;
+            loop {
+                self.serve(row, first, record).await;
+                let Some((next, pause)) = traffic.conversations.next_turn(&traffic.trace, row) else {
+                    break;
+                };
+                sleep(traffic.time(pause)).await;
+                (row, record) = (next, self.note(next, "later turns"));
+            }
+        }
+        self.log.lock().ran_out = true;
+    }
+
+    fn begin(&self) -> Option<usize> {
+        self.conversations.lock().begin()
+    }
+
+    /// Sends a request at its recorded time.
+    async fn single(&self, row: usize, at: Duration) {
+        sleep_until(self.plan.start + at).await;
+        let record = self.note(row, "all requests");
+        let _place = self.gate.acquire().await;
+        let rows = &self.plan.traffic.trace.rows;
+        let session = match rows[row].session {
+            0 => row,
+            session => rows.len() + session as usize,
+        };
+        self.serve(row, session, record).await;
+    }
+
+    /// Notes that a request is due; returns the index of its record.
+    fn note(&self, row: usize, place: &str) -> usize {
+        let traffic = &self.plan.traffic;
+        let group = traffic.tenant(row).map_or(place, |tenant| &traffic.tenants()[tenant]);
+        let records = &mut self.log.lock().records;
+        records.push(Record {
+            group: group.to_owned(),
+            due: self.plan.start.elapsed(),
+            ..Record::default()
+        });
+        records.len() - 1
+    }
+
+    /// Repeats a request until it is served.
+    async fn serve(&self, row: usize, session: usize, record: usize) {
+        let body = self.plan.traffic.body(row);
+        let on_first_token = || self.log.lock().records[record].first_token = Some(self.plan.start.elapsed());
+        loop {
+            let request = self.head(row, session);
+            match load::send(
+                &self.http,
+                request,
+                body.clone(),
+                self.plan.duration * 2,
+                on_first_token,
+            )
+            .await
+            {
+                Ok(response) => {
+                    self.log.lock().records[record].usage = Some((response.prompt_tokens, response.cached_tokens));
+                    return;
+                }
+                Err(error) => sleep(self.fail(record, &error)).await,
+            }
+        }
+    }
+
+    fn head(&self, row: usize, session: usize) -> request::Builder {
+        let routers = &self.plan.routers;
+        let router = &routers[self.attempts.fetch_add(1, Ordering::Relaxed) as usize % routers.len()];
+        let mut request = Request::post(format!("{router}/v1/chat/completions"));
+        if let Some(tenant) = self.plan.traffic.tenant(row) {
+            request = request.header("authorization", format!("Bearer {}", api_key(tenant)));
+        }
+        for name in SESSION_HEADERS.iter().filter(|_| self.plan.names_sessions) {
+            request = request.header(*name, format!("conversation-{session}"));
+        }
+        request
+    }
+
+    /// Counts a failed attempt; returns the pause before the next one.
+    fn fail(&self, record: usize, error: &anyhow::Error) -> Duration {
+        let mut log = self.log.lock();
+        log.records[record].first_token = None;
+        let rejection = error.downcast_ref::<Rejection>();
+        if rejection.is_some_and(|rejection| REFUSALS.contains(&rejection.status.as_u16())) {
+            log.refusals += 1;
+        } else {
+            log.errors += 1;
+            if log.errors <= FAILURES_PRINTED {
+                output::note(format!("a request to {} failed: {error:#}", self.plan.routers[0]));
+            }
+        }
+        let asked = rejection.and_then(|rejection| rejection.retry_after);
+        asked.unwrap_or_default().max(RETRY_AFTER)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use bytes::Bytes;
+    use cairn_replay::trace::synthetic;
+    use http_body_util::{BodyExt, Full};
+    use hyper::service::service_fn;
+    use hyper_util::rt::TokioIo;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    const STREAM: &str = "data: {\"choices\":[{\"delta\":{\"content\":\"a\"}}],\"usage\":{\"prompt_tokens\":7}}\n\n";
+
+    /// A router that answers with these statuses and then with 200. Returns its URL, and the conversation of each request.
+    async fn router(statuses: &'static [u16]) -> (String, Arc<Mutex<Vec<String>>>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (url, seen) = (
+            format!("http://{}", listener.local_addr().unwrap()),
+            Arc::new(Mutex::new(Vec::new())),
+        );
+        let noted = Arc::clone(&seen);
+        let service = service_fn(move |request: Request<hyper::body::Incoming>| {
+            let mut seen = noted.lock();
+            let status = statuses.get(seen.len()).copied().unwrap_or(200);
+            seen.push(request.headers()["x-session-id"].to_str().unwrap().to_owned());
+            async move {
+                request.collect().await.unwrap();
+                let response = http::Response::builder().status(status).header("retry-after", "2");
+                Ok::<_, Infallible>(response.body(Full::<Bytes>::from(STREAM)).unwrap())
+            }
+        });
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let server = hyper::server::conn::http1::Builder::new();
+                tokio::spawn(server.serve_connection(TokioIo::new(stream), service.clone()));
+            }
+        });
+        (url, seen)
+    }
+
+    /// The first `conversations` of 20 turns each, with hardly any pauses. The users have joined when it starts.
+    fn plan(url: String, conversations: u32, users: u32, duration: Duration) -> Plan {
+        let mut trace = synthetic("overload", 0).unwrap();
+        trace.rows.retain(|row| row.session <= conversations);
+        Plan {
+            traffic: Arc::new(Traffic::new(trace, 1e4, Some(10), false).unwrap()),
+            routers: vec![url],
+            users,
+            start: Instant::now() - duration / 10,
+            duration,
+            gate: None,
+            names_sessions: true,
+        }
+    }
+
+    #[tokio::test]
+    async fn failed_request_is_repeated_and_its_wait_counts_from_the_first_attempt() {
+        let (url, seen) = router(&[429, 500]).await;
+        let log = run(plan(url, 1, 1, Duration::from_secs(120))).await;
+        assert_eq!(
+            (log.refusals, log.errors, log.records.len(), seen.lock().len()),
+            (1, 1, 20, 22)
+        );
+        let first = &log.records[0];
+        assert!(
+            first.first_token.unwrap() >= first.due + Duration::from_secs(4),
+            "{first:?}"
+        );
+        let mut turns = log.records.windows(2);
+        assert!(turns.all(|pair| pair[1].due >= pair[0].first_token.unwrap() && pair[1].group == "later turns"));
+        assert!(log.ran_out && log.records.iter().all(|record| record.usage == Some((7, 0))));
+    }
+
+    #[tokio::test]
+    async fn gate_holds_whole_conversations_and_their_wait_counts() {
+        let (url, seen) = router(&[]).await;
+        let mut plan = plan(url, 2, 2, Duration::from_secs(120));
+        plan.gate = Some(1);
+        let log = run(plan).await;
+        let turns: Vec<usize> = seen.lock().chunk_by(|a, b| a == b).map(<[String]>::len).collect();
+        assert_eq!(turns, [20, 20]);
+        // The second conversation was due at once, and answered after the last turn of the first.
+        let (held, last) = (&log.records[1], &log.records[20]);
+        assert!(
+            held.group == "first turns" && held.first_token > last.first_token,
+            "{log:?}"
+        );
+    }
+
+    #[tokio::test]
+    async fn requests_that_a_router_never_answers_are_in_the_log() {
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", silent.local_addr().unwrap());
+        let log = run(plan(url, 5, 3, Duration::from_millis(500))).await;
+        assert_eq!((log.records.len(), log.ran_out), (3, false));
+        assert!(log.records.iter().all(|record| record.first_token.is_none()));
+    }
+}
