@@ -26,7 +26,7 @@ def test_engines_load_what_routers_predict(version, start, tmp_path):
     transfer = documented("--kv-transfer-config")
     transfer["kv_connector_extra_config"]["lmcache.mp.port"] = fleet.port
     arguments = ("--kv-transfer-config", json.dumps(transfer), "--max-model-len", 4_096)
-    engines = [start(Engine(f"engine-{n}", tmp_path, kv_mib=16, arguments=arguments, env=environment(version))) for n in (1, 2)]
+    engines = [start(Engine(f"engine-{n}", tmp_path, kv_mib=16, arguments=arguments, start_env=environment(version))) for n in (1, 2)]
     fleet.follow([engine.wait() for engine in engines])
     texts = [complete(engines[number % 2].url, prompt) for number, prompt in enumerate(PROMPTS)]
 

@@ -1,6 +1,6 @@
 """Starts and stops the processes of a test: real engines and a Cairn cluster."""
 
-import ctypes
+import functools
 import json
 import os
 import pathlib
@@ -13,12 +13,14 @@ import urllib.request
 
 import pytest
 import testkit
+from fork_server import die_with_parent
+from forked import ForkServer
 from testkit import cairn_binary
 
 HERE = pathlib.Path(__file__).resolve().parent
 VLLM_DIR = pathlib.Path(os.environ.get("CAIRN_VLLM_DIR") or testkit.CACHE / "vllm")
 MODEL = "tiny"
-START_SECONDS = 600  # imports take 25 CPU seconds per engine, and several engines start at once on few cores
+START_SECONDS = 600  # imports take 25 CPU seconds, and several processes start at once on few cores
 STOP_SECONDS = 30
 BLOCK = 32  # the smallest block size of vLLM's CPU attention
 
@@ -36,12 +38,7 @@ def computes_bfloat16():
 # The engines' data type. Cache sizes are given in MiB of bfloat16; float32 needs twice that for the same number of tokens.
 DTYPE, KV_SCALE = ("bfloat16", 1) if computes_bfloat16() else ("float32", 2)
 
-PR_SET_PDEATHSIG = 1  # linux/prctl.h
-
-
-def die_with_parent():
-    """Runs in a child process: requests SIGTERM when the test process exits for any reason."""
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+LAYERS = 4  # as in tiny_model.py
 
 
 def need_vllm():
@@ -128,29 +125,47 @@ class Process:
             pass
 
 
-class Engine(Process):
-    """A real vLLM engine on CPU that publishes KV events."""
+@functools.cache
+def fork_server(**variables):
+    """The fork server for engines that need these environment variables from their start."""
+    env = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
+    env |= {
+        "HF_HUB_OFFLINE": "1", "TRANSFORMERS_OFFLINE": "1", "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1",
+        "VLLM_SERVER_DEV_MODE": "1",  # enables /reset_prefix_cache
+        "VLLM_CPU_OMP_THREADS_BIND": "nobind", "OMP_NUM_THREADS": "1", "VLLM_HOST_IP": "127.0.0.1",
+        "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # runs the worker in the process of the engine core
+        "VLLM_CACHE_ROOT": str(VLLM_DIR / "cache"), "LD_LIBRARY_PATH": str(VLLM_DIR / "stubs")}
+    return ForkServer(VLLM_DIR / "venv" / "bin" / "python", env | variables)
 
-    def __init__(self, name, directory, *, kv_mib=64, seqs=4, buffer_steps=10_000, arguments=(), env=None):
+
+class Engine(Process):
+    """A real vLLM engine on CPU that publishes KV events.
+
+    With `one_layer`, it caches as many tokens and computes them in a quarter of the time. That suits tests that only count cached tokens.
+    `env` has variables that the running engine reads, and `start_env` those that Python or a library reads when it is loaded.
+    """
+
+    def __init__(self, name, directory, *, kv_mib=64, seqs=4, buffer_steps=10_000, arguments=(), one_layer=False, env=None, start_env=None):
         need_vllm()
+        self.server = fork_server(**start_env or {})
         self.port, self.events, self.replay = free_ports(3)
         self.url = f"http://127.0.0.1:{self.port}"
         events = {
             "enable_kv_cache_events": True, "publisher": "zmq", "topic": "", "buffer_steps": buffer_steps,
             "endpoint": f"tcp://*:{self.events}", "replay_endpoint": f"tcp://*:{self.replay}"}
-        own = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-        own |= {
-            "HF_HUB_OFFLINE": "1", "TRANSFORMERS_OFFLINE": "1", "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1",
-            "VLLM_SERVER_DEV_MODE": "1",  # enables /reset_prefix_cache
-            "VLLM_CPU_OMP_THREADS_BIND": "nobind", "OMP_NUM_THREADS": "1", "VLLM_HOST_IP": "127.0.0.1",
-            "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # runs the engine core in the server process
-            "VLLM_CACHE_ROOT": str(VLLM_DIR / "cache"), "LD_LIBRARY_PATH": str(VLLM_DIR / "stubs")}
+        kv_bytes = (kv_mib << 20) * KV_SCALE
+        if one_layer:
+            kv_bytes //= LAYERS
+            arguments = ["--load-format", "dummy", "--hf-overrides", '{"num_hidden_layers": 1}', *arguments]
         command = [
-            VLLM_DIR / "venv" / "bin" / "python", "-m", "vllm.entrypoints.openai.api_server", "--model", VLLM_DIR / "model",
+            "--model", VLLM_DIR / "model",
             "--served-model-name", MODEL, "--host", "127.0.0.1", "--port", self.port, "--dtype", DTYPE, "--max-model-len", 8192,
-            "--max-num-seqs", seqs, "--block-size", BLOCK, "--kv-cache-memory-bytes", (kv_mib << 20) * KV_SCALE, "--enable-prefix-caching",
+            "--max-num-seqs", seqs, "--block-size", BLOCK, "--kv-cache-memory-bytes", kv_bytes, "--enable-prefix-caching",
             "--enforce-eager", "--enable-prompt-tokens-details", "--kv-events-config", json.dumps(events), *arguments]
-        super().__init__(name, command, directory, own | (env or {}))
+        super().__init__(name, command, directory, env or {})
+
+    def start(self):
+        self.child = self.server.fork(self.command, self.env, self.log)
 
     def wait(self):
         restarts = 0

@@ -64,7 +64,7 @@ def measure(load, engines, policy, seed):
 
 @pytest.fixture(scope="module")
 def load(start, tmp_path_factory):
-    engines = [start(Engine(f"engine-{n}", tmp_path_factory.mktemp("engine"))) for n in range(3)]
+    engines = [start(Engine(f"engine-{n}", tmp_path_factory.mktemp("engine"), one_layer=True)) for n in range(3)]
     cluster = start(Cluster([engine.wait() for engine in engines])).wait()
     return Load(cluster, start(Events(cluster)))
 

@@ -38,7 +38,7 @@ class Conversations:
 
 
 def test_late_agent_learns_cached_blocks(start, tmp_path):
-    engine = start(Engine("engine", tmp_path, buffer_steps=BUFFER_STEPS)).wait()
+    engine = start(Engine("engine", tmp_path, buffer_steps=BUFFER_STEPS, one_layer=True)).wait()
     conversations = Conversations()
     conversations.send(engine.url, WARM_UP)
     cluster = start(Cluster([engine], index=1, routers=1)).wait()

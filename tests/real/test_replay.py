@@ -96,7 +96,7 @@ def judge(real, predicted):
 
 
 def test_replay_predicts_hit_rates(start, tmp_path):
-    engines = [start(Engine(f"engine-{n}", tmp_path, kv_mib=KV_MIB)) for n in range(3)]
+    engines = [start(Engine(f"engine-{n}", tmp_path, kv_mib=KV_MIB, one_layer=True)) for n in range(3)]
     # One router, because the round-robin order of two routers depends on timing.
     cluster = start(Cluster([engine.wait() for engine in engines], routers=1)).wait()
     capacity = capacity_of(engines[0])

@@ -14,7 +14,6 @@ import random
 import time
 from typing import Any
 
-import processes
 import pytest
 from events import Events
 from load import empty, tokens
@@ -129,7 +128,7 @@ def test_loads_from_the_store_are_predicted(start, tmp_path, program):
         "kv_connector": "TierConnector", "kv_role": "kv_both", "kv_connector_module_path": "tier_connector",
         "kv_connector_extra_config": {"host": "127.0.0.1", "port": port}}
     limits = ("--max-model-len", 4_096)
-    environment = {"PYTHONHASHSEED": "0", "PYTHONPATH": str(processes.HERE)}
+    environment = {"PYTHONHASHSEED": "0"}
     readers = [
         Engine(f"engine-{n}", tmp_path, kv_mib=KV_MIB, arguments=("--kv-transfer-config", json.dumps(transfer), *limits), env=environment)
         for n in (1, 2)]

@@ -1,0 +1,63 @@
+"""Imports vLLM once, and forks its API servers. Otherwise every engine spends 25 CPU seconds on imports, half of them in its engine core.
+
+It runs in vLLM's environment. Each line of its input is a request, `[arguments, environment, log file]`, and each line of its output the
+id of the new process. It ends with its input, and its engines with it. It reaps them only then, so no id is used again while it runs.
+"""
+
+import ctypes
+import gc
+import importlib
+import json
+import os
+import runpy
+import signal
+import sys
+
+API_SERVER = "vllm.entrypoints.openai.api_server"
+IMPORTS = [API_SERVER, "vllm.v1.engine.core", "vllm.v1.worker.cpu_worker", "vllm.model_executor.models.llama"]
+PR_SET_PDEATHSIG = 1  # linux/prctl.h
+
+
+def die_with_parent() -> None:
+    """Runs in a child process: requests SIGTERM when its parent exits for any reason."""
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+
+
+def run_engine(arguments: list[str], environment: dict[str, str], log: str) -> None:
+    os.setsid()
+    die_with_parent()
+    with open(os.devnull) as nothing, open(log, "a") as output:
+        for file, number in ((nothing, 0), (output, 1), (output, 2)):
+            os.dup2(file.fileno(), number)
+    del os.environ["PYTHONHASHSEED"]
+    os.environ.update(environment)
+    sys.argv[1:] = arguments
+    gc.enable()
+    runpy.run_module(API_SERVER, run_name="__main__")
+
+
+def main() -> None:
+    # vLLM logs to standard output.
+    replies = os.dup(1)
+    os.dup2(2, 1)
+    gc.disable()
+    for module in IMPORTS:
+        importlib.import_module(module)
+    gc.freeze()
+    # vLLM's default. On CPUs it sets the variable of this name to `spawn`, for the sake of thread pools, which these engines don't have.
+    vars(importlib.import_module("vllm.envs"))["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"
+    pids = []
+    for line in sys.stdin:
+        if pid := os.fork():
+            pids.append(pid)
+            os.write(replies, b"%d\n" % pid)
+        else:
+            os.close(replies)
+            return run_engine(*json.loads(line))
+    for pid in pids:
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+
+
+if __name__ == "__main__":
+    main()
