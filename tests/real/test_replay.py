@@ -65,12 +65,12 @@ def replayed(path, policies, capacity):
     return {policy: sum(run["hit"] for run in runs if run["policy"] == policy) / SEEDS for policy in policies}
 
 
-def measured(load, engines, work, policy, at_once):
+def measured(load, work, policy, at_once):
     empty(load.cluster)
     started = time.monotonic()
     done = load.run(work, policy, workers=at_once)
     print(f"{policy}: {len(done)} requests in {time.monotonic() - started:.1f} s", flush=True)
-    wait_until("the engines to be idle", lambda: sum(e.metric("vllm:num_requests_running") for e in engines) == 0)
+    wait_until("the engines to be idle", lambda: sum(e.metric("vllm:num_requests_running") for e in load.cluster.engines) == 0)
     return sum(response["cached"] for response in done) / (len(work) * PROMPT)
 
 
@@ -95,20 +95,25 @@ def judge(real, predicted):
     return problems
 
 
-def test_replay_predicts_hit_rates(start, tmp_path):
-    engines = [start(Engine(f"engine-{n}", tmp_path, kv_mib=KV_MIB, one_layer=True)) for n in range(3)]
+def fleet(start, directory, one_layer):
+    engines = [start(Engine(f"engine-{one_layer:d}{n}", directory, kv_mib=KV_MIB, one_layer=one_layer)) for n in range(3)]
     # One router, because the round-robin order of two routers depends on timing.
     cluster = start(Cluster([engine.wait() for engine in engines], routers=1)).wait()
-    capacity = capacity_of(engines[0])
-    load = Load(cluster, None)  # no event tracking: this test has no audits
+    return Load(cluster, None)  # no event tracking: this test has no audits
+
+
+def test_replay_predicts_hit_rates(start, tmp_path):
+    # Only the choices of `kv` depend on how long a prefill takes.
+    deep, shallow = fleet(start, tmp_path, one_layer=False), fleet(start, tmp_path, one_layer=True)
+    capacity = capacity_of(shallow.cluster.engines[0])
     work = prompts(1, GROUPS)
-    real = {policy: measured(load, engines, work, policy, AT_ONCE) for policy in POLICIES}
+    real = {policy: measured(deep if policy == "kv" else shallow, work, policy, AT_ONCE) for policy in POLICIES}
     path = tmp_path / "shared.jsonl"
     trace(path, 1, GROUPS)
     predicted = replayed(path, POLICIES, capacity)
     many = round(OVERFULL * capacity / PROMPT)
     name = f"round-robin, {many} prefixes"
-    real[name] = measured(load, engines, prompts(2, many), "round-robin", 1)
+    real[name] = measured(shallow, prompts(2, many), "round-robin", 1)
     path = tmp_path / "overfull.jsonl"
     trace(path, 2, many)
     predicted[name] = replayed(path, ["round-robin"], capacity)["round-robin"]
