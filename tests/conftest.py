@@ -1,8 +1,12 @@
 """Options, retries and fixtures of all Python suites."""
 
 import contextlib
+import os
 
 import pytest
+
+# Routers download the tokenizer of a model whose name looks like one on Hugging Face. A test that wants that sets this to 0.
+os.environ["HF_HUB_OFFLINE"] = "1"
 
 # The only tests that run again after a failure, each with the reason.
 RETRIED = {

@@ -67,6 +67,7 @@ def test_predictions_need_no_set_up(start, tmp_path, monkeypatch, name):
         ]
     online = {"HF_HUB_OFFLINE": "0", "TRANSFORMERS_OFFLINE": "0", "HF_HUB_CACHE": str(tmp_path / "engine-cache")}
     engine = start(Engine("engine", tmp_path, arguments=arguments, start_env=online)).wait()
+    monkeypatch.setenv("HF_HUB_OFFLINE", "0")
     monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "router-cache"))
     router = start(Cluster([engine], index=1, routers=1, router_extra="tokenize_budget_ms = 10000")).wait().router_urls[0]
     wait_until("a verified tokenizer", lambda: "token ids" in call_json(router + "/cairn/status")["pools"][0]["tokenizer"])

@@ -63,6 +63,8 @@ pub fn nextest(root: &Path, step: &mut Step, filter: &str) -> Command {
         "cargo nextest run --cargo-profile quick --workspace --no-fail-fast --color never",
     );
     run.args(["--run-ignored", "all", "-E", &filter]);
+    // Routers download the tokenizer of a model whose name looks like one on Hugging Face.
+    run.env("HF_HUB_OFFLINE", "1");
     run.envs(prometheus.map(|path| ("PROMETHEUS_BIN", path)));
     run
 }
