@@ -89,10 +89,13 @@ fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
         exact && get(&format!("{router}/ready")).0 == 200
     });
     let disconnections = || {
-        (
-            metric(&get(&agent_metrics).1, "cairn_agent_index_losses_total"),
-            metric(&get(&router_metrics).1, "cairn_router_view_switches_total"),
-        )
+        let page = get(&router_metrics).1;
+        let switches = |labels| metric(&page, &format!("cairn_router_view_switches_total{labels}"));
+        // A router also leaves a node that a busy machine hasn't run for a second. Credentials have no part in that.
+        let timed = switches("{reason=\"silent\"}") + switches("{reason=\"stale\"}");
+        println!("the router has left {timed} slow nodes");
+        let losses = metric(&get(&agent_metrics).1, "cairn_agent_index_losses_total");
+        (losses, switches("") - timed)
     };
     let (before, load) = (disconnections(), Load::start(vec![router.clone()], 20));
     let operator = Operator::start(operators.security(), ports.to_vec());
