@@ -14,7 +14,7 @@ pub enum KeySource {
     /// The token ids of the prompt's first part, because only the engine knows the others or the tokenizer reached its time
     /// limit.
     PartialTokens,
-    /// The prompt's text, because there is no tokenizer (see [`crate::text_keys`]). Such keys never match the index.
+    /// The prompt's text, because there is no tokenizer. Such keys never match the index.
     Text,
 }
 

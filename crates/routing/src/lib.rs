@@ -30,7 +30,6 @@ mod retry_budget;
 mod routing;
 mod seeded_random;
 mod selection;
-mod text_keys;
 mod time;
 mod transfer_health;
 mod utilization;
@@ -61,7 +60,6 @@ pub use routing::{
     QueueLimits, Refusal, Routing, RoutingConfig, Ticket, Verdict, ViewState, WATCH_INTERVAL,
 };
 pub use selection::{ChoiceError, Plan};
-pub use text_keys::{TEXT_BLOCK_BYTES, text_keys};
 pub use time::Micros;
 pub use transfer_health::TransferHealth;
 

@@ -304,10 +304,12 @@ fn cache_is_estimated_without_events_or_view() {
 
 #[test]
 fn equal_text_finds_its_cache_without_tokenizer() {
+    use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
     let mut routing = core(1, &workers(4));
     let place = |routing: &mut cairn_routing::Routing, now: Micros, text: &str| {
-        let mut keys = Vec::new();
-        cairn_routing::text_keys(5, text.as_bytes(), &mut keys);
+        let key = |blocks| cairn_blocks::BlockKey(hasher.hash_one(&text.as_bytes()[..blocks * 64]));
+        let keys: Vec<_> = (1..=text.len() / 64).map(key).collect();
         let tokens = (text.len() / 4) as u32;
         let facts = RequestFacts {
             keys: &keys,
