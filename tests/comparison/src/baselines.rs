@@ -7,7 +7,7 @@ use dashmap::DashMap;
 use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
 
 use crate::index_under_test::IndexUnderTest;
-use crate::log::{BlockId, Event, Log};
+use crate::log::{Event, Log};
 
 /// Blocks that a worker stored or removed.
 pub struct Change {
@@ -32,10 +32,6 @@ fn changes(log: &Log, events: &[Event]) -> Vec<Change> {
         Event::Match { .. } => None,
     };
     events.iter().filter_map(change).collect()
-}
-
-fn query(log: &Log, prompt: &[BlockId]) -> Vec<BlockKey> {
-    prompt.iter().map(|id| log.blocks.key[*id as usize]).collect()
 }
 
 /// Counts for each worker how many leading keys it has. `first` lists the workers with the first key; `next` moves the workers
@@ -81,7 +77,6 @@ pub struct MapOfSets {
 
 impl IndexUnderTest for MapOfSets {
     type Batch = Vec<Change>;
-    type Query = Vec<BlockKey>;
     type Key = BlockKey;
 
     fn new(_: &Log) -> Self {
@@ -110,14 +105,6 @@ impl IndexUnderTest for MapOfSets {
         }
     }
 
-    fn query(&self, log: &Log, prompt: &[BlockId]) -> Vec<BlockKey> {
-        query(log, prompt)
-    }
-
-    fn keys(query: &Vec<BlockKey>) -> &[BlockKey] {
-        query
-    }
-
     fn find(&mut self, query: &mut Vec<BlockKey>) {
         let map = &self.map;
         count_leading(
@@ -144,7 +131,6 @@ pub struct ShardedMap {
 
 impl IndexUnderTest for ShardedMap {
     type Batch = Vec<Change>;
-    type Query = Vec<BlockKey>;
     type Key = BlockKey;
 
     fn new(_: &Log) -> Self {
@@ -174,14 +160,6 @@ impl IndexUnderTest for ShardedMap {
                 }
             }
         }
-    }
-
-    fn query(&self, log: &Log, prompt: &[BlockId]) -> Vec<BlockKey> {
-        query(log, prompt)
-    }
-
-    fn keys(query: &Vec<BlockKey>) -> &[BlockKey] {
-        query
     }
 
     fn find(&mut self, query: &mut Vec<BlockKey>) {
@@ -220,7 +198,6 @@ pub struct Empty {
 
 impl IndexUnderTest for Empty {
     type Batch = Vec<Change>;
-    type Query = Vec<BlockKey>;
     type Key = BlockKey;
 
     fn new(_: &Log) -> Self {
@@ -235,14 +212,6 @@ impl IndexUnderTest for Empty {
         for change in batch {
             self.sum ^= change.keys.iter().fold(0, |sum, key| sum ^ key.0);
         }
-    }
-
-    fn query(&self, log: &Log, prompt: &[BlockId]) -> Vec<BlockKey> {
-        query(log, prompt)
-    }
-
-    fn keys(query: &Vec<BlockKey>) -> &[BlockKey] {
-        query
     }
 
     fn find(&mut self, _: &mut Vec<BlockKey>) {

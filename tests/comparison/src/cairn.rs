@@ -49,7 +49,6 @@ pub struct Cairn {
 
 impl IndexUnderTest for Cairn {
     type Batch = Ops;
-    type Query = Vec<BlockKey>;
     type Key = BlockKey;
 
     fn new(log: &Log) -> Self {
@@ -132,14 +131,6 @@ impl IndexUnderTest for Cairn {
                 }
             }
         }
-    }
-
-    fn query(&self, log: &Log, prompt: &[BlockId]) -> Vec<BlockKey> {
-        prompt.iter().map(|id| log.blocks.key[*id as usize]).collect()
-    }
-
-    fn keys(query: &Vec<BlockKey>) -> &[BlockKey] {
-        query
     }
 
     fn find(&mut self, query: &mut Vec<BlockKey>) {

@@ -17,7 +17,7 @@ use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
 use crate::clock::CpuClock;
-use crate::index_under_test::IndexUnderTest;
+use crate::index_under_test::{IndexUnderTest, QueryKey};
 use crate::log::{BlockId, Event, Log, NONE};
 
 /// Jump size of the positional index, as in its own benchmarks.
@@ -58,11 +58,10 @@ fn router_events(log: &Log, events: &[Event]) -> Vec<RouterEvent> {
     events.iter().filter_map(convert).collect()
 }
 
-fn local_hashes(log: &Log, prompt: &[BlockId]) -> Vec<LocalBlockHash> {
-    prompt
-        .iter()
-        .map(|id| LocalBlockHash(log.blocks.content(*id)))
-        .collect()
+impl QueryKey for LocalBlockHash {
+    fn of(log: &Log, block: BlockId) -> Self {
+        Self(log.blocks.content(block))
+    }
 }
 
 /// Converts scores to pairs of worker and number of leading blocks.
@@ -84,7 +83,6 @@ pub struct Radix {
 
 impl IndexUnderTest for Radix {
     type Batch = Vec<RouterEvent>;
-    type Query = Vec<LocalBlockHash>;
     type Key = LocalBlockHash;
 
     fn new(_: &Log) -> Self {
@@ -106,15 +104,7 @@ impl IndexUnderTest for Radix {
         }
     }
 
-    fn query(&self, log: &Log, prompt: &[BlockId]) -> Self::Query {
-        local_hashes(log, prompt)
-    }
-
-    fn keys(query: &Self::Query) -> &[LocalBlockHash] {
-        query
-    }
-
-    fn find(&mut self, query: &mut Self::Query) {
+    fn find(&mut self, query: &mut Vec<Self::Key>) {
         self.found = self.tree.find_matches(std::mem::take(query), false);
     }
 
@@ -137,7 +127,6 @@ pub struct Positional {
 
 impl IndexUnderTest for Positional {
     type Batch = Vec<RouterEvent>;
-    type Query = Vec<LocalBlockHash>;
     type Key = LocalBlockHash;
 
     fn new(_: &Log) -> Self {
@@ -160,15 +149,7 @@ impl IndexUnderTest for Positional {
         }
     }
 
-    fn query(&self, log: &Log, prompt: &[BlockId]) -> Self::Query {
-        local_hashes(log, prompt)
-    }
-
-    fn keys(query: &Self::Query) -> &[LocalBlockHash] {
-        query
-    }
-
-    fn find(&mut self, query: &mut Self::Query) {
+    fn find(&mut self, query: &mut Vec<Self::Key>) {
         self.found = self.index.find_matches(query, false);
     }
 
@@ -268,7 +249,6 @@ impl Compressed {
 
 impl IndexUnderTest for Compressed {
     type Batch = Vec<RouterEvent>;
-    type Query = Vec<LocalBlockHash>;
     type Key = LocalBlockHash;
 
     fn new(_: &Log) -> Self {
@@ -304,15 +284,7 @@ impl IndexUnderTest for Compressed {
         self.flush_and_block();
     }
 
-    fn query(&self, log: &Log, prompt: &[BlockId]) -> Self::Query {
-        local_hashes(log, prompt)
-    }
-
-    fn keys(query: &Self::Query) -> &[LocalBlockHash] {
-        query
-    }
-
-    fn find(&mut self, query: &mut Self::Query) {
+    fn find(&mut self, query: &mut Vec<Self::Key>) {
         self.found = self.index.find_matches(query, false);
     }
 

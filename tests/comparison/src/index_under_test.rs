@@ -1,16 +1,28 @@
 //! The interface through which every index is measured. Each implementation uses the fastest calls of its index.
 
+use cairn_blocks::BlockKey;
+
 use crate::clock::CpuClock;
 use crate::log::{BlockId, Event, Log};
+
+/// What an index looks up for each block of a prompt.
+pub trait QueryKey {
+    /// Converts a block; not timed.
+    fn of(log: &Log, block: BlockId) -> Self;
+}
+
+impl QueryKey for BlockKey {
+    fn of(log: &Log, block: BlockId) -> Self {
+        log.blocks.key[block as usize]
+    }
+}
 
 /// One index under measurement.
 pub trait IndexUnderTest: Sized {
     /// Events, converted for this index.
     type Batch;
-    /// A query, converted for this index.
-    type Query;
     /// An element of a query.
-    type Key;
+    type Key: QueryKey;
 
     /// An empty index for the workers of a log.
     fn new(log: &Log) -> Self;
@@ -19,11 +31,11 @@ pub trait IndexUnderTest: Sized {
     /// Applies events; timed. The rest of the batch is dropped afterwards, outside the timing.
     fn ingest(&mut self, batch: &mut Self::Batch);
     /// Converts a prompt; not timed.
-    fn query(&self, log: &Log, prompt: &[BlockId]) -> Self::Query;
-    /// The elements of a query, which are moved into or out of the CPU cache before it runs.
-    fn keys(query: &Self::Query) -> &[Self::Key];
+    fn query(&self, log: &Log, prompt: &[BlockId]) -> Vec<Self::Key> {
+        prompt.iter().map(|block| Self::Key::of(log, *block)).collect()
+    }
     /// Runs a query; timed.
-    fn find(&mut self, query: &mut Self::Query);
+    fn find(&mut self, query: &mut Vec<Self::Key>);
     /// The result of the last query as pairs of worker and number of leading blocks; not timed.
     fn result(&self, out: &mut Vec<(u32, u32)>);
     /// CPU clock of the thread that ingests.

@@ -6,7 +6,7 @@ use cairn_blocks::BlockKey;
 use cairn_ingest::{Effect, EventBatch, ReplayEnd};
 
 use crate::index_under_test::IndexUnderTest;
-use crate::log::{BlockId, Event, Log, mix};
+use crate::log::{Event, Log, mix};
 use crate::mirror::{Mirrored, NOW};
 
 /// One of this many messages is lost.
@@ -44,7 +44,6 @@ impl Lossy {
 
 impl IndexUnderTest for Lossy {
     type Batch = Vec<(u32, EventBatch)>;
-    type Query = Vec<BlockKey>;
     type Key = BlockKey;
 
     fn new(log: &Log) -> Self {
@@ -82,14 +81,6 @@ impl IndexUnderTest for Lossy {
             self.inner.sources[worker as usize].tick(NOW.after(self.now));
             self.serve_replays(worker);
         }
-    }
-
-    fn query(&self, log: &Log, prompt: &[BlockId]) -> Vec<BlockKey> {
-        self.inner.query(log, prompt)
-    }
-
-    fn keys(query: &Vec<BlockKey>) -> &[BlockKey] {
-        query
     }
 
     fn find(&mut self, query: &mut Vec<BlockKey>) {

@@ -80,9 +80,9 @@ fn replay<C: IndexUnderTest>(log: &Log, with_ingest: bool) -> Value {
         pending = at + 1;
         let mut query = index.query(log, log.span(*blocks));
         let timed = at > log.events.len() / 2;
-        let is_cold = timed && matches % 2 == 1 && make_cold(C::keys(&query));
+        let is_cold = timed && matches % 2 == 1 && make_cold(&query);
         if !is_cold {
-            make_warm(C::keys(&query));
+            make_warm(&query);
         }
         let start = Instant::now();
         index.find(&mut query);
@@ -124,7 +124,7 @@ fn query_cpu_ns<C: IndexUnderTest>(index: &mut C, log: &Log) -> f64 {
         Event::Match { blocks, .. } => Some(*blocks),
         Event::Store { .. } | Event::Remove { .. } => None,
     });
-    let mut queries: Vec<C::Query> = last
+    let mut queries: Vec<Vec<C::Key>> = last
         .take(CPU_QUERIES)
         .map(|span| index.query(log, log.span(span)))
         .collect();

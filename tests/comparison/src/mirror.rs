@@ -61,7 +61,6 @@ impl Mirrored {
 
 impl IndexUnderTest for Mirrored {
     type Batch = Vec<(u32, EventBatch)>;
-    type Query = Vec<BlockKey>;
     type Key = BlockKey;
 
     fn new(log: &Log) -> Self {
@@ -131,14 +130,6 @@ impl IndexUnderTest for Mirrored {
             }
             self.apply_batches(worker);
         }
-    }
-
-    fn query(&self, log: &Log, prompt: &[BlockId]) -> Vec<BlockKey> {
-        prompt.iter().map(|id| log.blocks.key[*id as usize]).collect()
-    }
-
-    fn keys(query: &Vec<BlockKey>) -> &[BlockKey] {
-        query
     }
 
     fn find(&mut self, query: &mut Vec<BlockKey>) {

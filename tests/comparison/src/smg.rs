@@ -3,7 +3,7 @@
 use kv_index::{ChainBlockMap, ChainIndex, ContentHash, SequenceHash, StoredBlock};
 use radix_tree::{Config, HolderId, Overlap, OverlapScratch, RadixTree};
 
-use crate::index_under_test::IndexUnderTest;
+use crate::index_under_test::{IndexUnderTest, QueryKey};
 use crate::log::{BlockId, Event, Log, NONE};
 
 /// An event in the types of an index: `Block` has both hashes of a block, `Name` only the engine's.
@@ -58,7 +58,6 @@ pub struct Chain<const MAP: bool> {
 
 impl<const MAP: bool> IndexUnderTest for Chain<MAP> {
     type Batch = Vec<Change<StoredBlock, SequenceHash>>;
-    type Query = Vec<ContentHash>;
     type Key = ContentHash;
 
     fn new(log: &Log) -> Self {
@@ -102,14 +101,6 @@ impl<const MAP: bool> IndexUnderTest for Chain<MAP> {
         }
     }
 
-    fn query(&self, log: &Log, prompt: &[BlockId]) -> Vec<ContentHash> {
-        prompt.iter().map(|id| ContentHash(log.blocks.content(*id))).collect()
-    }
-
-    fn keys(query: &Vec<ContentHash>) -> &[ContentHash] {
-        query
-    }
-
     fn find(&mut self, query: &mut Vec<ContentHash>) {
         self.found.clear();
         if MAP {
@@ -142,7 +133,6 @@ pub struct Radix {
 
 impl IndexUnderTest for Radix {
     type Batch = Vec<Change<(u64, u64), u64>>;
-    type Query = Vec<u64>;
     type Key = u64;
 
     fn new(log: &Log) -> Self {
@@ -176,14 +166,6 @@ impl IndexUnderTest for Radix {
         }
     }
 
-    fn query(&self, log: &Log, prompt: &[BlockId]) -> Vec<u64> {
-        prompt.iter().map(|id| log.blocks.content(*id)).collect()
-    }
-
-    fn keys(query: &Vec<u64>) -> &[u64] {
-        query
-    }
-
     fn find(&mut self, query: &mut Vec<u64>) {
         self.tree.overlap(query, &mut self.scratch, &mut self.found);
     }
@@ -194,5 +176,17 @@ impl IndexUnderTest for Radix {
 
     fn refused(&self) -> u64 {
         self.refused
+    }
+}
+
+impl QueryKey for ContentHash {
+    fn of(log: &Log, block: BlockId) -> Self {
+        Self(log.blocks.content(block))
+    }
+}
+
+impl QueryKey for u64 {
+    fn of(log: &Log, block: BlockId) -> Self {
+        log.blocks.content(block)
     }
 }
