@@ -49,7 +49,7 @@ def test_prompt_probabilities_say_nothing_about_the_cache(bed: Testbed) -> None:
     sources = Reply(200, {"0": {"endpoint": events.endpoint, "replay_endpoint": None, "topic": ""}})
     engine = MockEngine("m", routes={"/v1/completions": complete, "/kv_event_sources": lambda _: sources})
     router = bed.cluster([engine])
-    wait_until("the agent follows the engine", events.subscribed.is_set)
+    wait_until("the agent follows the engine", events.has_subscriber)
     events.publish(stored(range(1, 201), None, prompt[:-1], BLOCK))
     wait_until("the blocks are known", lambda: known(router, prompt) > 0)
     for _ in range(20):

@@ -14,7 +14,7 @@ def test_token_pairs_of_sglang_with_eagle_are_understood(bed: Testbed) -> None:
     router = bed.cluster([sglang(kv_events_config={"publisher": "zmq", "endpoint": events.endpoint})])
     prompt = tokens(1, 10 * BLOCK + 1)
     pairs = [list(pair) for pair in zip(prompt, prompt[1:], strict=False)]
-    wait_until("the agent follows the engine", events.subscribed.is_set)
+    wait_until("the agent follows the engine", events.has_subscriber)
     events.publish(stored(range(1, 11), None, pairs, BLOCK))
     bed.eventually("the blocks are known", 10, lambda: known(router, prompt) >= 9 * BLOCK, pause=0.2)
 
