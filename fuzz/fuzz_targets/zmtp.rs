@@ -1,27 +1,17 @@
 //! Frames from an engine's event socket, in parts of any size.
 #![no_main]
 
-use bytes::BytesMut;
 use cairn_agent::zmtp::{Decoder, Item};
 use cairn_fuzz::{memory_for, parts, within};
+use cairn_testkit::damage::decode_parts;
 use libfuzzer_sys::fuzz_target;
 
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
 /// Everything up to the first error, and that error.
 fn items(parts: &[&[u8]]) -> (Vec<Item>, Option<String>) {
-    let (mut decoder, mut buffer, mut items) = (Decoder::new(MESSAGE_BYTES_MAX), BytesMut::new(), Vec::new());
-    for part in parts {
-        buffer.extend_from_slice(part);
-        loop {
-            match decoder.decode(&mut buffer) {
-                Ok(Some(item)) => items.push(item),
-                Ok(None) => break,
-                Err(error) => return (items, Some(error.to_string())),
-            }
-        }
-    }
-    (items, None)
+    let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
+    decode_parts(parts, |buffer| decoder.decode(buffer))
 }
 
 fuzz_target!(|data: &[u8]| {

@@ -1,5 +1,6 @@
 //! Damages valid inputs of parsers at random. Equal seeds give equal inputs.
 
+use bytes::BytesMut;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -57,4 +58,34 @@ pub fn parts<'a>(mut input: &'a [u8], random: &mut SmallRng) -> Vec<&'a [u8]> {
         input = rest;
     }
     parts
+}
+
+/// Gives a decoder one part after the other. Returns everything up to the first error, and that error.
+pub fn decode_parts<T, E: ToString>(
+    parts: &[&[u8]],
+    mut decode: impl FnMut(&mut BytesMut) -> Result<Option<T>, E>,
+) -> (Vec<T>, Option<String>) {
+    let (mut buffer, mut items) = (BytesMut::new(), Vec::new());
+    for part in parts {
+        buffer.extend_from_slice(part);
+        while let Some(item) = decode(&mut buffer).transpose() {
+            match item {
+                Ok(item) => items.push(item),
+                Err(error) => return (items, Some(error.to_string())),
+            }
+        }
+    }
+    (items, None)
+}
+
+/// Corrects the length and the checksum of an agent's checkpoint, so that everything after them is read.
+pub fn sealed_checkpoint(bytes: &[u8]) -> Vec<u8> {
+    // Magic, version, length and checksum.
+    const HEADER: usize = 24;
+    let mut sealed = bytes.to_vec();
+    if let Some(body) = bytes.get(HEADER..) {
+        sealed[12..20].copy_from_slice(&(body.len() as u64).to_le_bytes());
+        sealed[20..24].copy_from_slice(&crc32fast::hash(body).to_le_bytes());
+    }
+    sealed
 }

@@ -13,6 +13,12 @@ thread_local! {
     static HELD: Cell<(i64, i64)> = const { Cell::new((0, 0)) };
 }
 
+/// Memory in bytes that a parser may need for an input. The factor covers values of one byte, such as an element of a list,
+/// that become a structure.
+pub fn memory_for(input: &[u8]) -> usize {
+    (1 << 20) + 200 * input.len()
+}
+
 /// Runs `work`. Panics if it needed more than `limit` bytes at one time.
 #[track_caller]
 pub fn within<T>(limit: usize, work: impl FnOnce() -> T) -> T {

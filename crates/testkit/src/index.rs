@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use cairn_blocks::{BlockKey, BlockSize, Chain, ClusterSeed, Depth, Namespace};
 use cairn_index::{
-    Batch, Command, HolderId, Incarnation, IndexState, LogIndex, Op, Overlap, Query, RegisterOutcome, Reply, Role, Seq,
-    SourceId, SourceSpec, SyncState, Tier, WorkerId, WorkerSpec, codec,
+    Batch, Command, HolderId, Incarnation, IndexState, LogIndex, Op, Overlap, Reply, Role, Seq, SourceId, SourceSpec,
+    SyncState, Tier, WorkerSpec, codec,
 };
 use cairn_net::security::Credentials;
 use cairn_proto::v1::{self, feed_frame::Frame};
@@ -19,6 +19,9 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+
+pub use crate::sources::Registered;
+use crate::{ops, sources};
 
 pub const SEED: ClusterSeed = ClusterSeed(99);
 
@@ -69,15 +72,6 @@ pub struct Node {
     pub follows: Vec<v1::FollowRequest>,
     /// Ends the open streams.
     closing: CancellationToken,
-}
-
-/// The result of a worker's registration.
-#[derive(Clone, Debug)]
-pub struct Registered {
-    pub source: SourceId,
-    pub incarnation: Incarnation,
-    pub worker: WorkerId,
-    pub holders: Vec<HolderId>,
 }
 
 #[derive(Clone)]
@@ -155,24 +149,17 @@ impl Index {
         ranks: u32,
         change: impl FnOnce(&mut WorkerSpec),
     ) -> Registered {
-        let mut spec = crate::sources::engine(url, "m", 16, &[Tier::Gpu, Tier::Cpu]);
+        let mut spec = sources::engine(url, "m", 16, &[Tier::Gpu, Tier::Cpu]);
         let (pool, worker) = (&mut spec.pool, &mut spec.worker);
         (spec.name, worker.role, worker.rank, worker.ranks) = (format!("{url}#{rank}"), role, rank, ranks);
         pool.models.push("alias/of-m".into());
         (pool.max_model_len, pool.model_root) = (Some(4096), Some("cairn:embedded".into()));
         (worker.capacity_blocks, worker.max_num_seqs, worker.max_batched_tokens) = (4096, 64, 2048);
         change(worker);
-        let reply = self.commit(&Command::RegisterSource { spec, resume: None });
-        let Reply::Register(RegisterOutcome::Registered { source, holders, .. }) = reply else {
-            panic!("{reply:?}");
+        let Reply::Register(outcome) = self.commit(&Command::RegisterSource { spec, resume: None }) else {
+            panic!("no outcome of the registration");
         };
-        let known = self.world.lock().state.registry().sources[&source].clone();
-        let registered = Registered {
-            source,
-            incarnation: known.incarnation,
-            worker: known.worker,
-            holders,
-        };
+        let registered = sources::registered(outcome);
         self.ops(&registered, vec![Op::SyncState(SyncState::Exact)]);
         registered
     }
@@ -196,14 +183,7 @@ impl Index {
     /// Stores the full blocks of `tokens` in one of the worker's caches. Returns their keys.
     pub fn store_in(&self, of: &Registered, holder: HolderId, tokens: &[u32], salt: &str) -> Vec<BlockKey> {
         let (anchor, keys) = root_and_keys("m", salt, tokens);
-        let store = Op::Store {
-            holder,
-            anchor,
-            anchor_depth: Depth(0),
-            skip: 0,
-            keys: keys.clone(),
-        };
-        self.ops(of, vec![store]);
+        self.ops(of, vec![ops::store(holder, anchor, Depth(0), 0, keys.clone())]);
         keys
     }
 
@@ -214,15 +194,8 @@ impl Index {
 
     /// Cached prefix of a prompt in the worker of `source`.
     pub fn overlap(&self, pool: &str, source: &str, tokens: &[u32]) -> Overlap {
-        let query = Query {
-            pool,
-            keys: &root_and_keys(pool, "", tokens).1,
-            prompt_tokens: tokens.len() as u32 + 1,
-            block_size: BlockSize::DEFAULT,
-            chunks: &[],
-        };
-        let (world, mut found) = (self.world.lock(), Vec::new());
-        world.state.overlap(&query, &mut found);
+        let (world, keys) = (self.world.lock(), root_and_keys(pool, "", tokens).1);
+        let found = sources::overlaps(&world.state, pool, BlockSize::DEFAULT, &keys, tokens.len() as u32 + 1);
         let sources = &world.state.registry().sources;
         let worker = world.source(source).map(|(id, _)| sources[&id].worker);
         let found = found.into_iter().find(|found| Some(found.worker) == worker);

@@ -1,4 +1,4 @@
-//! Files and settings of tests.
+//! Files, settings and numbers of tests.
 
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
@@ -23,6 +23,19 @@ pub fn write_file(folder: impl AsRef<Path>, name: &str, content: impl AsRef<[u8]
     path.to_str().unwrap().to_owned()
 }
 
+/// Copies a directory with its subdirectories. A running process may remove files meanwhile.
+pub fn copy_dir(from: impl AsRef<Path>, to: impl AsRef<Path>) {
+    std::fs::create_dir_all(&to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let target = to.as_ref().join(entry.file_name());
+        if entry.path().is_dir() {
+            copy_dir(entry.path(), target);
+        } else if let Err(error) = std::fs::copy(entry.path(), target) {
+            assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}");
+        }
+    }
+}
+
 /// Asserts that a file has this content. `CAIRN_BLESS=1` rewrites it. Relative paths start at the tested crate.
 #[track_caller]
 pub fn golden(path: impl AsRef<Path>, actual: impl AsRef<[u8]>) {
@@ -36,4 +49,26 @@ pub fn golden(path: impl AsRef<Path>, actual: impl AsRef<[u8]>) {
         assert_eq!(now, before, "line {line} of {path:?}; CAIRN_BLESS=1 rewrites it");
     }
     assert!(actual == expected, "{path:?} differs; CAIRN_BLESS=1 rewrites it");
+}
+
+/// SplitMix64 (Steele et al. 2014). Unlike those of `rand`, its numbers stay the same in every version.
+#[derive(Clone)]
+pub struct SplitMix(pub u64);
+
+impl SplitMix {
+    pub fn draw(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.0;
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        z ^ (z >> 31)
+    }
+
+    pub fn below(&mut self, n: u64) -> u64 {
+        self.draw() % n
+    }
+
+    pub fn happens(&mut self, percent: u64) -> bool {
+        self.below(100) < percent
+    }
 }

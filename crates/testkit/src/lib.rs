@@ -17,12 +17,17 @@ pub mod index;
 mod inputs;
 pub mod instructions;
 pub mod metrics;
+pub mod ops;
+#[cfg(feature = "mocks")]
+pub mod otlp;
 mod process;
+pub mod resp;
+pub mod rig;
 pub mod sources;
 pub mod tls;
 mod wait;
 
-pub use inputs::{env_or, fixture, golden, write_file};
+pub use inputs::{SplitMix, copy_dir, env_or, fixture, golden, write_file};
 pub use metrics::metric;
 pub use process::{Process, child_process, free_port};
 pub use rustix::process::Signal;

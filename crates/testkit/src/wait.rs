@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 /// A test that waits for this long hangs, even on a busy machine. The bound says nothing about speed.
 pub const HANG: Duration = Duration::from_secs(120);
 
-/// The result of one check: a `bool`, an `Option`, or a `Result` whose error shows the current state.
+/// The result of one check: a `bool`, an `Option`, a `Result` whose error shows the current state, or a `bool` with that state.
 pub trait Check {
     /// The value that ends the wait.
     type Value;
@@ -20,6 +20,14 @@ impl Check for bool {
 
     fn into_result(self) -> Result<(), String> {
         self.then_some(()).into_result()
+    }
+}
+
+impl<S: Debug> Check for (bool, S) {
+    type Value = ();
+
+    fn into_result(self) -> Result<(), String> {
+        self.0.then_some(()).ok_or(self.1).into_result()
     }
 }
 

@@ -7,33 +7,19 @@ use cairn_agent::testing::{Reader, RespValue, Sample, decode_resp, engines_of_wa
 use cairn_agent::wire::decode;
 use cairn_agent::zmtp::{Decoder, Endpoint, Item, encode_command, encode_message};
 use cairn_ingest::{EngineEvent, EngineHash, Medium, Removed, Stored};
-use cairn_testkit::damage::{each_damaged, parts};
+use cairn_testkit::damage::{decode_parts, each_damaged, parts};
 use cairn_testkit::engine::payload::{self, Value, ints, map, positional, text};
+use cairn_testkit::heap::memory_for;
 use cairn_testkit::{heap, instructions};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-
-/// Memory that a parser may need for this input.
-fn memory_for(bytes: &[u8]) -> usize {
-    (1 << 20) + 200 * bytes.len()
-}
 
 const MESSAGE_BYTES_MAX: usize = 1_024;
 const FRAMES_MAX: usize = 8;
 
 fn zmtp_items(parts: &[&[u8]]) -> (Vec<Item>, Option<String>) {
-    let (mut decoder, mut buffer, mut items) = (Decoder::new(MESSAGE_BYTES_MAX), BytesMut::new(), Vec::new());
-    for part in parts {
-        buffer.extend_from_slice(part);
-        loop {
-            match decoder.decode(&mut buffer) {
-                Ok(Some(item)) => items.push(item),
-                Ok(None) => break,
-                Err(error) => return (items, Some(error.to_string())),
-            }
-        }
-    }
-    (items, None)
+    let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
+    decode_parts(parts, |buffer| decoder.decode(buffer))
 }
 
 /// Encoded messages and commands, and what a decoder has to return for them.
@@ -335,19 +321,8 @@ fn random_reply(random: &mut SmallRng, depth: u32, bytes: &mut Vec<u8>) -> RespV
     }
 }
 
-fn replies(parts: &[&[u8]]) -> (Vec<RespValue>, Option<&'static str>) {
-    let (mut buffer, mut values) = (BytesMut::new(), Vec::new());
-    for part in parts {
-        buffer.extend_from_slice(part);
-        loop {
-            match decode_resp(&mut buffer) {
-                Ok(Some(value)) => values.push(value),
-                Ok(None) => break,
-                Err(fault) => return (values, Some(fault)),
-            }
-        }
-    }
-    (values, None)
+fn replies(parts: &[&[u8]]) -> (Vec<RespValue>, Option<String>) {
+    decode_parts(parts, decode_resp)
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! A real `redis-server` on a port of its own.
 
-use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
+use cairn_testkit::resp::{Client, Reply, encode};
 use cairn_testkit::{Process, eventually_blocking, free_port};
 
 /// The events that the agent needs.
@@ -55,46 +55,20 @@ impl Redis {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
-    /// Sends one command, and returns the first line of its reply.
-    pub fn call(&self, command: &[&str]) -> String {
-        self.call_all([command.iter().map(|&part| part.to_owned()).collect()])
-            .pop()
-            .unwrap()
+    pub fn call(&self, command: &[&str]) -> Reply {
+        let mut client = Client::connect(([127, 0, 0, 1], self.port).into());
+        client.send(&encode(command));
+        client.reply()
     }
 
-    /// Sends commands whose replies have one line each.
-    pub fn call_all(&self, commands: impl IntoIterator<Item = Vec<String>>) -> Vec<String> {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
-        let mut reader = BufReader::new(stream.try_clone().unwrap());
-        let (mut bytes, mut waiting, mut replies) = (Vec::new(), 0, Vec::new());
-        let mut flush = |bytes: &mut Vec<u8>, waiting: &mut usize| {
-            stream.write_all(bytes).unwrap();
-            bytes.clear();
-            for _ in 0..std::mem::take(waiting) {
-                let mut line = String::new();
-                reader.read_line(&mut line).unwrap();
-                if let Some(length) = line
-                    .strip_prefix('$')
-                    .and_then(|length| length.trim().parse::<usize>().ok())
-                {
-                    let mut text = vec![0; length + 2];
-                    reader.read_exact(&mut text).unwrap();
-                    line = String::from_utf8_lossy(&text).into_owned();
-                }
-                replies.push(line.trim().to_owned());
-            }
-        };
-        for command in commands {
-            write!(bytes, "*{}\r\n", command.len()).unwrap();
-            for part in &command {
-                write!(bytes, "${}\r\n{part}\r\n", part.len()).unwrap();
-            }
-            waiting += 1;
-            if waiting == PIPELINE {
-                flush(&mut bytes, &mut waiting);
-            }
+    pub fn call_all(&self, commands: impl IntoIterator<Item = Vec<String>>) -> Vec<Reply> {
+        let mut client = Client::connect(([127, 0, 0, 1], self.port).into());
+        let commands: Vec<_> = commands.into_iter().map(|command| encode(&command)).collect();
+        let mut replies = Vec::new();
+        for pipeline in commands.chunks(PIPELINE) {
+            client.send(&pipeline.concat());
+            replies.extend(pipeline.iter().map(|_| client.reply()));
         }
-        flush(&mut bytes, &mut waiting);
         replies
     }
 }

@@ -187,7 +187,7 @@ async fn stale_checkpoint_loses_no_acknowledged_batch() {
     })
     .await;
     // Simulates a crash: the second agent gets this checkpoint, and the index has newer batches.
-    copy_dir(dir.path(), copy.path());
+    cairn_testkit::copy_dir(dir.path(), copy.path());
     for i in 5..10u32 {
         engine.store(0, i, 2).await;
     }
@@ -205,19 +205,6 @@ async fn stale_checkpoint_loses_no_acknowledged_batch() {
 }
 
 /// Copies a directory in use: a file that is being written may have got its final name meanwhile.
-fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.path().is_dir() {
-            copy_dir(&entry.path(), &target);
-        } else if let Err(error) = std::fs::copy(entry.path(), target) {
-            assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}");
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_checkpoint_is_ignored() {
     let (index, engine, dir, first) = followed(Options::default(), 4).await;

@@ -8,6 +8,7 @@ use cairn_index::{Command, FeatureLevel, Reach, Role, Tier};
 use cairn_net::HeldPort;
 use cairn_testkit::engine::{Engine, Options};
 use cairn_testkit::index::{Index, SEED};
+use cairn_testkit::resp::{Reply, ok};
 use cairn_testkit::{bounded, eventually};
 
 use crate::config;
@@ -211,8 +212,7 @@ async fn hundred_thousand_keys_are_listed_and_evicted_needs_redis() {
     redis.call(&["CONFIG", "SET", "maxmemory", "6mb"]);
     // The server evicts until the limit is met, some keys with each command.
     eventually("the evictions in the index", async || {
-        let left = redis.call(&["DBSIZE"]).trim_start_matches(':').parse::<u64>().unwrap();
-        left < 90_000 && chunks(&index, &url) == left
+        matches!(redis.call(&["DBSIZE"]), Reply::Integer(left @ ..90_000) if chunks(&index, &url) == left as u64)
     })
     .await;
     eventually("an exact state", async || is_exact(&status(&agent))).await;
@@ -241,7 +241,7 @@ async fn all_primaries_of_a_cluster_are_followed_needs_redis() {
     nodes[0].call(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus_port]);
     for node in &nodes {
         eventually("the cluster to work", async || {
-            let line = node.call(&["CLUSTER", "INFO"]);
+            let line = node.call(&["CLUSTER", "INFO"]).text();
             line.contains("cluster_state:ok") && line.contains("cluster_known_nodes:2")
         })
         .await;
@@ -252,7 +252,7 @@ async fn all_primaries_of_a_cluster_are_followed_needs_redis() {
     // Each key belongs to one of the nodes, and the other one rejects it.
     let stored = nodes.iter().map(|node| {
         let replies = node.call_all((0..100).map(|chunk| set(&one_value(chunk))));
-        replies.iter().filter(|reply| *reply == "+OK").count()
+        replies.iter().filter(|reply| **reply == ok()).count()
     });
     let stored: Vec<usize> = stored.collect();
     assert!(

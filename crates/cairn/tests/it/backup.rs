@@ -1,10 +1,9 @@
 //! The index is saved from a running cluster and restored into a new one.
 
-use std::io::Write;
 use std::path::Path;
-use std::process::{Output, Stdio};
+use std::process::Output;
 
-use crate::support::{Cluster, RoleProcess, cairn, chat, post, prose, run_error, run_json};
+use crate::support::{Cluster, RoleProcess, cairn, chat, post, prose, run_error, run_json, with_input};
 use cairn_testkit::{assert_contains, eventually_blocking, free_port};
 use serde_json::{Value, json};
 
@@ -16,18 +15,8 @@ fn config(folder: &Path, cluster: &str, port: u16) -> String {
 /// Runs `cairn index snapshot ARGS --json` without a temporary directory, as in the chart's Pods.
 fn snapshot(args: &[&str], input: &[u8]) -> Output {
     let mut command = cairn(&["index", "snapshot"]);
-    command
-        .args(args)
-        .arg("--json")
-        .env("TMPDIR", "/nonexistent")
-        .current_dir("/proc");
-    let piped = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut child = piped.spawn().unwrap();
-    child.stdin.take().unwrap().write_all(input).unwrap();
-    child.wait_with_output().unwrap()
+    command.args(args).arg("--json");
+    with_input(command.env("TMPDIR", "/nonexistent").current_dir("/proc"), input)
 }
 
 fn parse(output: &[u8]) -> Value {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use cairn_testkit::{assert_contains, env_or, eventually_blocking, free_port, write_file};
 
-use crate::support::{RoleProcess, cairn, run, run_error, run_json, words};
+use crate::support::{RoleProcess, cairn, run, run_error, run_json, with_input, words};
 
 /// Starts a role with an invalid configuration, and checks the error.
 fn assert_rejected(role: &str, config: &str, parts: &[&str]) {
@@ -70,17 +70,8 @@ fn non_loopback_listen_requires_token_and_tls() {
 
 #[test]
 fn configuration_and_trace_can_come_from_standard_input() {
-    use std::io::Write;
-    use std::process::Stdio;
     let piped = |args: &[&str], input: &[u8]| {
-        let mut child = cairn(args)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        child.stdin.take().unwrap().write_all(input).unwrap();
-        let output = child.wait_with_output().unwrap();
+        let output = with_input(&mut cairn(args), input);
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     };
     // As Windows PowerShell writes it.
@@ -115,39 +106,24 @@ fn result_that_cant_be_written_is_an_error() {
 
 #[test]
 fn invalid_argument_errors_name_the_remedy() {
-    assert_contains!(run_error(&["explain"]), "--body", "--request", "--last");
-    assert_contains!(run_error(&["up", "--policy", "fastest"]), "fastest", "least-requests");
-    assert_contains!(
-        run_error(&["up", "--tokenizer", "/nonexistent"]),
-        "/nonexistent",
-        "tokenizer.json"
+    let check = |line, parts: &[&str]| {
+        let error = run_error(&words(line, &[]));
+        parts.iter().for_each(|part| assert_contains!(error, part));
+    };
+    check("explain", &["--body", "--request", "--last"]);
+    check("up --policy fastest", &["fastest", "least-requests"]);
+    check("up --tokenizer /nonexistent", &["/nonexistent", "tokenizer.json"]);
+    check(
+        "policy pool prefix:prefix_length=8192",
+        &["parameters", "[[pool]]", "options"],
     );
-    assert_contains!(
-        run_error(&["policy", "pool", "prefix:prefix_length=8192"]),
-        "parameters",
-        "[[pool]]",
-        "options"
-    );
-    assert_contains!(
-        run_error(&["index", "--config", "/nonexistent/cairn.toml"]),
-        "/nonexistent/cairn.toml"
-    );
-    assert_contains!(run_error(&["up", "--engines", "four"]), "sim:N", "--engine URL");
-    assert_contains!(
-        run_error(&["up", "--engine", "not a url", "--port", "0"]),
-        "not a url",
-        "http://host:port"
-    );
-    assert_contains!(run_error(&["up", "--index-nodes", "2"]), "majority");
-    assert_contains!(
-        run_error(&["status", "--index", "127.0.0.1:1"]),
-        "127.0.0.1:1",
-        "--index"
-    );
-    assert_contains!(
-        run_error(&["explain", "--router", "http://127.0.0.1:1", "--last"]),
-        "127.0.0.1:1"
-    );
+    check("index --config /nonexistent/cairn.toml", &["/nonexistent/cairn.toml"]);
+    check("up --engines four", &["sim:N", "--engine URL"]);
+    check("up --index-nodes 2", &["majority"]);
+    check("status --index 127.0.0.1:1", &["127.0.0.1:1", "--index"]);
+    check("explain --router http://127.0.0.1:1 --last", &["127.0.0.1:1"]);
+    let error = run_error(&["up", "--engine", "not a url", "--port", "0"]);
+    assert_contains!(error, "not a url", "http://host:port");
 }
 
 /// An engine without models that requires the API key `the-key`.

@@ -5,19 +5,12 @@ use std::time::Duration;
 use cairn_testkit::{eventually_blocking, metric};
 use serde_json::json;
 
-use crate::support::{get, get_json, post, roles, run_json};
+use crate::support::{get, get_json, post, roles, run_json, tokens};
 
 /// Conversations over four long system prompts, as token ids.
 struct Conversations {
-    all: Vec<Vec<u64>>,
-    turns: u64,
-}
-
-/// Token ids that differ for each `seed`.
-fn tokens(seed: u64, count: u64) -> Vec<u64> {
-    (0..count)
-        .map(|i| (seed * 7_919 + i * 131 + i * i * seed) % 3_900 + 10)
-        .collect()
+    all: Vec<Vec<u32>>,
+    turns: u32,
 }
 
 impl Conversations {
@@ -28,14 +21,14 @@ impl Conversations {
             let at = self.turns as usize % self.all.len();
             let mut prompt = self.all[at].clone();
             if prompt.len() > 3_000 {
-                prompt = tokens(at as u64 % 4 + 1, 900);
+                prompt = tokens(at as u32 % 4 + 1, 900);
             }
             prompt.extend(tokens(100 + self.turns, 60 + self.turns % 50));
             let body = json!({"model": "cairn-demo", "prompt": prompt, "max_tokens": 40, "return_token_ids": true});
             let (status, response) = post(&format!("{url}/v1/completions"), &body);
             assert_eq!(status, 200, "{response}");
             let output = response["choices"][0]["token_ids"].as_array().unwrap();
-            prompt.extend(output.iter().map(|token| token.as_u64().unwrap()));
+            prompt.extend(output.iter().map(|token| token.as_u64().unwrap() as u32));
             self.all[at] = prompt;
             // As long as a client needs for its next message, so that the engine's events arrive first.
             std::thread::sleep(Duration::from_millis(10));

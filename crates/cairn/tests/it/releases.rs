@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cairn_testkit::{eventually_blocking, fixture};
+use cairn_testkit::{copy_dir, eventually_blocking, fixture};
 use serde_json::{Value, json};
 
 use crate::support::{CAIRN, RoleProcess, get_json, post, run_json};
@@ -29,20 +29,6 @@ pub fn releases() -> Vec<Release> {
     found
 }
 
-/// Copies a directory with its subdirectories.
-pub fn copy(from: impl AsRef<Path>, to: impl AsRef<Path>) {
-    fs::create_dir_all(&to).unwrap();
-    let mut cp = Command::new("cp");
-    assert!(
-        cp.arg("-R")
-            .arg(from.as_ref().join("."))
-            .arg(to.as_ref())
-            .status()
-            .unwrap()
-            .success()
-    );
-}
-
 /// One release after the other, because their data contains their ports.
 #[test]
 #[ignore = "needs releases"]
@@ -52,7 +38,7 @@ fn data_of_every_release_opens_needs_releases() {
 
 fn open(release: &Release) {
     let folder = tempfile::tempdir().unwrap();
-    copy(release.data.join("data"), folder.path().join("data"));
+    copy_dir(release.data.join("data"), folder.path().join("data"));
     let text = |name: &str| fs::read_to_string(release.data.join(name)).unwrap();
     let recorded = |name: &str| serde_json::from_str::<Value>(&text(name)).unwrap();
     let config = |name: &str| text(&format!("config/{name}.toml"));
@@ -87,11 +73,10 @@ fn open(release: &Release) {
     eventually_blocking("all nodes have the recorded workers", || {
         let status = status();
         let agree = (1..3).all(|at| status["members"][at]["digest"] == status["members"][0]["digest"]);
-        if agree && workers(&status) == workers(&recorded("cli/status.json")) {
-            Ok(())
-        } else {
-            Err(status)
-        }
+        (
+            agree && workers(&status) == workers(&recorded("cli/status.json")),
+            status,
+        )
     });
 
     let (prompts, expected) = (recorded("probe_prompts.json"), recorded("probe_expected.json"));
@@ -116,11 +101,7 @@ fn open(release: &Release) {
                     )
                 })
                 .collect();
-            if found == expected {
-                Ok(())
-            } else {
-                Err(format!("{found}, not {expected}"))
-            }
+            (found == expected, format!("{found}, not {expected}"))
         });
     }
 
@@ -128,10 +109,6 @@ fn open(release: &Release) {
     let agent = start(this, "agent", "");
     eventually_blocking("the agent has read both checkpoints", || {
         let log = agent.logged();
-        if log.matches("engine restarted").count() >= 2 {
-            Ok(())
-        } else {
-            Err(log)
-        }
+        (log.matches("engine restarted").count() >= 2, log)
     });
 }

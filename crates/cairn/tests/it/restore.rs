@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cairn_testkit::{eventually_blocking, free_port};
+use cairn_testkit::{copy_dir, eventually_blocking, free_port};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::releases::{copy, releases};
+use crate::releases::releases;
 use crate::support::{CAIRN, RoleProcess, get_json, post, run_json, signal};
 
 const KEY_SEED: &str = "00000000000000a7";
@@ -169,11 +169,7 @@ impl Site {
                 let holders = candidates
                     .filter(|each| each["gpu_tokens"] == 64)
                     .map(|each| &each["worker"]);
-                if holders.eq([&json!(holder)]) {
-                    Ok(())
-                } else {
-                    Err(decision)
-                }
+                (holders.eq([&json!(holder)]), decision)
             });
         }
         eventually_blocking("the view equals the index", || {
@@ -184,11 +180,7 @@ impl Site {
             let is_equal = ["applied_index", "digest"]
                 .iter()
                 .all(|field| view[field] == node[field]);
-            if is_equal && view["state"] == "current" {
-                Ok(())
-            } else {
-                Err(format!("{view}, {node}"))
-            }
+            (is_equal && view["state"] == "current", format!("{view}, {node}"))
         });
     }
 
@@ -270,18 +262,18 @@ fn index_is_rebuilt_with_swapped_ids_and_another_seed() {
 fn old_data_is_copied_back_and_forced_into_a_new_cluster() {
     let mut site = Site::start(3);
     site.nodes.clear();
-    copy(site.path("data"), site.path("copy"));
+    copy_dir(site.path("data"), site.path("copy"));
     site.start_index();
     site.advance();
     site.lose_index();
-    copy(site.path("copy"), site.path("data"));
+    copy_dir(site.path("copy"), site.path("data"));
     site.start_index();
     site.agrees();
 
     // The only node that is left had stopped long before the others.
     site.advance();
     site.lose_index();
-    copy(site.path("copy/1"), site.path("data/1"));
+    copy_dir(site.path("copy/1"), site.path("data/1"));
     run_json(&[
         "members",
         "force-new-cluster",

@@ -1,10 +1,9 @@
 //! `cairn status` and `cairn doctor` report stores whose chunks routers can't credit.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::process::Command;
 
 use cairn_blocks::ChunkRule;
+use cairn_testkit::resp::{Client, ok};
 use cairn_testkit::{eventually_blocking, free_port};
 use serde_json::{Value, json};
 
@@ -62,20 +61,16 @@ impl Fleet {
 
     /// Stores the chunks of a prompt under LMCache's keys: its server's for `blake3`, otherwise those of an engine's process.
     /// Like LMCache's native client, the connection has no handshake.
-    fn store(&self, tier: usize, rule: &str, prompt: &[u32]) -> TcpStream {
-        let mut stream = TcpStream::connect(&self.tiers[tier]).unwrap();
+    fn store(&self, tier: usize, rule: &str, prompt: &[u32]) -> Client {
+        let mut client = Client::connect(self.tiers[tier].parse().unwrap());
         for hash in rule.parse::<ChunkRule>().unwrap().hashes(prompt) {
             let key = match rule.contains("blake3") {
                 true => format!("{MODEL}@01000100@0@{hash:016x}{:048}", 0),
                 false => format!("{MODEL}@1@0@{hash:x}@bfloat16"),
             };
-            let command = format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n$1\r\nv\r\n", key.len());
-            stream.write_all(command.as_bytes()).unwrap();
-            let mut reply = [0; 5];
-            stream.read_exact(&mut reply).unwrap();
-            assert_eq!(&reply, b"+OK\r\n");
+            assert_eq!(client.call(&[b"SET", key.as_bytes(), b"v"]), ok());
         }
-        stream
+        client
     }
 
     fn send(&self, path: &str, prompt: &[u32], salt: Option<&str>) -> Value {

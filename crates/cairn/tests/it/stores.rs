@@ -1,27 +1,20 @@
 //! A store of KV chunks sends requests to the workers that can read it.
 
 use cairn_blocks::{ChunkRule, Depth, chunk_keys, chunk_root};
-use cairn_index::{Batch, Op, Reach, RegisterOutcome, Seq, SourceSpec, SyncState, Tier};
+use cairn_index::{Batch, Op, Reach, Seq, SourceSpec, SyncState, Tier};
 use cairn_proto::{RegisterAnswer, v1};
-use cairn_testkit::{eventually_blocking, sources};
+use cairn_testkit::{eventually_blocking, ops, sources};
 use serde_json::{Value, json};
 use tokio_stream::StreamExt;
 use tonic::transport::Endpoint;
 
-use crate::support::{RoleProcess, get, get_json, items, post, roles, run_json};
+use crate::support::{RoleProcess, get, get_json, items, post, roles, run_json, tokens};
 
 const POOL: &str = "cairn-demo";
 const RULE: &str = "chunk=256; hash=builtin";
 
-/// Token ids that differ for each `seed`.
-fn tokens(seed: u32, count: u32) -> Vec<u32> {
-    (0..count)
-        .map(|i| (seed * 7_919 + i * 131 + i * i * seed) % 3_900 + 10)
-        .collect()
-}
-
-/// Registers a store over gRPC, and reports all chunks of a prompt.
-async fn report(index: &str, spec: SourceSpec, prompt: &[u32]) -> RegisterAnswer {
+/// Registers a store over gRPC, which must succeed, and reports all chunks of a prompt.
+async fn report(index: &str, spec: SourceSpec, prompt: &[u32]) {
     let channel = Endpoint::from_shared(format!("http://{index}")).unwrap().connect_lazy();
     let mut ingest = v1::ingest_client::IngestClient::new(channel);
     let request = v1::RegisterRequest {
@@ -30,27 +23,13 @@ async fn report(index: &str, spec: SourceSpec, prompt: &[u32]) -> RegisterAnswer
     };
     let reply = ingest.register(request).await.unwrap().into_inner();
     let answer = RegisterAnswer::try_from(reply).unwrap();
-    let RegisterOutcome::Registered {
-        source,
-        incarnation,
-        holders,
-        ..
-    } = &answer.outcome
-    else {
-        return answer;
-    };
+    let store = sources::registered(answer.outcome);
     let rule: ChunkRule = RULE.parse().unwrap();
     let keys = chunk_keys(answer.seed, POOL, None, &rule.hashes(prompt));
-    let chunk = |key| Op::Store {
-        holder: holders[0],
-        anchor: chunk_root(answer.seed, POOL),
-        anchor_depth: Depth(0),
-        skip: 0,
-        keys: vec![key],
-    };
+    let chunk = |key| ops::store(store.holders[0], chunk_root(answer.seed, POOL), Depth(0), 0, vec![key]);
     let batch = Batch {
-        source: *source,
-        incarnation: *incarnation,
+        source: store.source,
+        incarnation: store.incarnation,
         seq: Seq(1),
         ops: keys
             .into_iter()
@@ -65,7 +44,6 @@ async fn report(index: &str, spec: SourceSpec, prompt: &[u32]) -> RegisterAnswer
     let requests = tokio_stream::once(push).chain(tokio_stream::pending());
     let mut replies = ingest.push(requests).await.unwrap().into_inner();
     while replies.message().await.unwrap().unwrap().acks.is_empty() {}
-    answer
 }
 
 #[test]
@@ -90,11 +68,7 @@ fn request_goes_to_a_worker_that_can_read_its_chunks() {
     let prompts = [tokens(1, 2_000), tokens(2, 2_000)];
     for (host, prompt) in hosts.iter().zip(&prompts) {
         let store = sources::store(host, POOL, Tier::Cpu, Reach::Host((*host).into()));
-        let answer = runtime.block_on(report(&index, store, prompt));
-        assert!(
-            matches!(answer.outcome, RegisterOutcome::Registered { .. }),
-            "{answer:?}"
-        );
+        runtime.block_on(report(&index, store, prompt));
     }
 
     let router_status = || -> Value { get_json(&format!("{router}/cairn/status")) };

@@ -3,7 +3,6 @@
 pub mod hosts;
 pub mod jaeger;
 pub mod load;
-pub mod otlp;
 pub mod roles;
 pub mod secrets;
 
@@ -94,6 +93,14 @@ pub fn cairn(args: &[&str]) -> Command {
 /// Arguments: the words of `line`, then `more`, which may contain spaces.
 pub fn words<'a>(line: &'a str, more: &[&'a str]) -> Vec<&'a str> {
     line.split(' ').chain(more.iter().copied()).collect()
+}
+
+/// Runs a command with this standard input.
+pub fn with_input(command: &mut Command, input: &[u8]) -> std::process::Output {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input).unwrap();
+    child.wait_with_output().unwrap()
 }
 
 /// Runs `cairn ARGS`, which must succeed; returns its standard output.
@@ -208,6 +215,12 @@ pub fn chat(system: &str, user: &str, streamed: bool) -> Value {
         "model": "cairn-demo", "stream": streamed, "max_tokens": 8,
         "messages": [{"role": "system", "content": system}, {"role": "user", "content": user}],
     })
+}
+
+/// Token ids that differ for each `seed`.
+pub fn tokens(seed: u32, count: u32) -> Vec<u32> {
+    let token = |i| (seed * 7_919 + i * 131 + i * i * seed) % 3_900 + 10;
+    (0..count).map(token).collect()
 }
 
 /// Text of about `words` words that differs for each `seed`.

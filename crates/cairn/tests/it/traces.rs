@@ -4,8 +4,8 @@ use cairn_testkit::eventually_blocking;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use serde_json::Value;
 
-use crate::support::otlp::{Received, Receiver};
 use crate::support::{Cluster, agent, chat, prose};
+use cairn_testkit::otlp::{Received, Receiver};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const CALLER: &str = "00f067aa0ba902b7";

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_index::{BatchOutcome, RegisterOutcome};
+use cairn_index::{BatchOutcome, Tier};
 use cairn_net::security::AuthChannel;
 use cairn_proto::{BatchAnswer, RegisterAnswer, v1};
-use cairn_testkit::{HANG, eventually};
+use cairn_testkit::{HANG, eventually, sources};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
@@ -18,29 +18,11 @@ use crate::harness::channel;
 const RENEW_INTERVAL: Duration = Duration::from_millis(100);
 
 pub fn spec(name: &str, agent: &str) -> v1::SourceSpec {
-    v1::SourceSpec {
-        name: format!("http://{name}:8000#0"),
-        agent: agent.to_owned(),
-        pool: Some(v1::PoolSpec {
-            name: "pool".to_owned(),
-            models: vec!["model".to_owned()],
-            block_size: 16,
-            ..Default::default()
-        }),
-        worker: Some(v1::WorkerSpec {
-            engine_url: format!("http://{name}:8000"),
-            ranks: 1,
-            host: name.to_owned(),
-            engine_kind: "vllm".to_owned(),
-            engine_block_size: 16,
-            ..Default::default()
-        }),
-        holders: vec![v1::HolderSpec {
-            tier: v1::Tier::Gpu.into(),
-            fetch_unit: 16,
-            reach: Some(v1::holder_spec::Reach::Worker(true)),
-        }],
-    }
+    let mut spec = sources::engine(&format!("http://{name}:8000"), "pool", 16, &[Tier::Gpu]);
+    spec.agent = agent.to_owned();
+    spec.pool.models = vec!["model".to_owned()];
+    spec.worker.host = name.to_owned();
+    spec.into()
 }
 
 pub fn ingest(address: &str) -> v1::ingest_client::IngestClient<AuthChannel> {
@@ -121,22 +103,13 @@ impl Agent {
         let spec = spec(name, name);
         let answer = register(&addresses, &spec, 0).await;
         assert!(answer.lease_ms > 0);
-        let RegisterOutcome::Registered {
-            source,
-            incarnation,
-            worker,
-            holders,
-            ..
-        } = answer.outcome
-        else {
-            panic!("{:?}", answer.outcome);
-        };
+        let registered = sources::registered(answer.outcome);
         Self {
             addresses,
-            source: source.0,
-            incarnation: incarnation.0,
-            holder: holders[0].0,
-            worker: worker.0,
+            source: registered.source.0,
+            incarnation: registered.incarnation.0,
+            holder: registered.holders[0].0,
+            worker: registered.worker.0,
             acked: 0,
             attempts: 0,
         }

@@ -1,58 +1,71 @@
 //! Clusters of node processes, for tests that kill or pause a process.
 
-use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use cairn_index_node::Config;
+use cairn_index_node::{Config, start};
 use cairn_net::HeldPort;
 use cairn_proto::v1;
-use cairn_testkit::eventually;
+use cairn_testkit::{Process, Signal, eventually, fixture, write_file};
 
 use crate::harness::{initial_members, node_config, status_of};
-use crate::process;
+
+/// Environment variable with the path of the configuration.
+const VARIABLE: &str = "CAIRN_TEST_NODE_CONFIG";
 
 pub struct ChildNode {
-    pub config: Config,
-    path: PathBuf,
-    process: Option<Child>,
+    id: u64,
+    config: PathBuf,
+    process: Option<Process>,
     /// Reserves the port while the process is down.
-    _port: HeldPort,
+    port: HeldPort,
 }
 
 impl ChildNode {
-    pub fn start(config: Config, port: HeldPort, directory: &std::path::Path) -> Self {
-        let path = directory.join(format!("node-{}-{}.toml", config.node_id, config.listen.port()));
-        let mut node = Self {
-            config,
-            path,
+    /// A node with this configuration that doesn't run yet.
+    pub fn new(id: u64, config: &str, port: HeldPort, directory: &Path) -> Self {
+        Self {
+            id,
+            config: write_file(directory, &format!("node-{id}.toml"), config).into(),
             process: None,
-            _port: port,
-        };
-        node.restart();
-        node
+            port,
+        }
     }
 
+    /// Starts this version, in another run of the test binary.
     pub fn restart(&mut self) {
         assert!(self.process.is_none());
-        self.process = Some(process::spawn(&self.config, &self.path).unwrap());
+        let mut command = cairn_testkit::child_process(module_path!());
+        self.process = Some(Process::spawn(
+            command.env(VARIABLE, &self.config).stdout(Stdio::null()),
+        ));
+    }
+
+    /// Starts the program of a release.
+    pub fn start_release(&mut self, program: &Path) {
+        let mut command = Command::new(program);
+        command.args(["index", "--config"]).arg(&self.config);
+        self.process = Some(Process::spawn(command.stdout(Stdio::null())));
     }
 
     pub fn address(&self) -> String {
-        self.config.listen.to_string()
+        self.port.address().to_string()
     }
 
     /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            process.kill().unwrap();
-            process.wait().unwrap();
-        }
+        self.process = None;
     }
 
-    pub fn signal(&self, signal: &str) {
-        let id = self.process.as_ref().unwrap().id().to_string();
-        assert!(Command::new("kill").args([signal, &id]).status().unwrap().success());
+    /// Stops the process with SIGTERM.
+    pub fn stop(&mut self) {
+        self.signal(Signal::TERM);
+        self.process.take().unwrap().exit_status();
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        self.process.as_ref().unwrap().signal(signal);
     }
 
     pub async fn status(&self) -> Option<v1::StatusReply> {
@@ -63,17 +76,24 @@ impl ChildNode {
     }
 }
 
-impl Drop for ChildNode {
-    fn drop(&mut self) {
-        self.kill();
+/// The body of the node process.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "other tests start it"]
+async fn child_process() {
+    let config: Config = toml::from_str(&std::fs::read_to_string(fixture(VARIABLE)).unwrap()).unwrap();
+    let mut node = start(config).await.unwrap();
+    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()).unwrap();
+    tokio::select! {
+        ended = node.wait() => panic!("the node ended: {ended:?}"),
+        _ = terminate.recv() => node.stop().await,
     }
 }
 
 /// Starts three nodes.
-pub async fn three(directory: &std::path::Path) -> Vec<ChildNode> {
+pub async fn three(directory: &Path) -> Vec<ChildNode> {
     let ports: Vec<HeldPort> = (0..3).map(|_| HeldPort::hold(0).unwrap()).collect();
     let members = initial_members(&ports);
-    let nodes: Vec<ChildNode> = (1u64..)
+    let mut nodes: Vec<ChildNode> = (1u64..)
         .zip(ports)
         .map(|(id, port)| {
             let data = directory.join(format!("data-{id}"));
@@ -82,9 +102,10 @@ pub async fn three(directory: &std::path::Path) -> Vec<ChildNode> {
                 lease_ms: 60_000,
                 ..node_config(id, port.address(), data)
             };
-            ChildNode::start(config, port, directory)
+            ChildNode::new(id, &toml::to_string(&config).unwrap(), port, directory)
         })
         .collect();
+    nodes.iter_mut().for_each(ChildNode::restart);
     leader(&nodes).await;
     nodes
 }
@@ -96,7 +117,7 @@ pub async fn leader(nodes: &[ChildNode]) -> usize {
             if let Some(status) = node.status().await {
                 let leads = |m: &&v1::Member| m.role == "leader" && m.id == status.leader;
                 if let Some(member) = status.members.iter().find(leads) {
-                    return nodes.iter().position(|node| node.config.node_id == member.id);
+                    return nodes.iter().position(|node| node.id == member.id);
                 }
             }
         }
@@ -105,13 +126,13 @@ pub async fn leader(nodes: &[ChildNode]) -> usize {
     .await
 }
 
-/// Waits until all members have the same applied index and the same digest.
-pub async fn agree(nodes: &[ChildNode]) {
+/// Waits until all members have the same applied index and the same digest. Returns one of them.
+pub async fn agree(nodes: &[ChildNode]) -> v1::Member {
     eventually("all nodes have the same state", async || {
         let status = nodes[0].status().await?;
         let first = status.members.first()?;
         let same = |m: &v1::Member| m.applied_index == first.applied_index && m.digest == first.digest && m.term > 0;
-        (status.members.len() == nodes.len() && status.members.iter().all(same)).then_some(())
+        (status.members.len() == nodes.len() && status.members.iter().all(same)).then(|| first.clone())
     })
-    .await;
+    .await
 }

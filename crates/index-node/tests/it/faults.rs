@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use cairn_index_node::{Config, start};
 use cairn_proto::v1;
-use cairn_testkit::{assert_contains, env_or, eventually};
+use cairn_testkit::{Signal, assert_contains, env_or, eventually};
 
 use crate::agent::{Agent, Push};
 use crate::child::{self, ChildNode};
@@ -151,12 +151,12 @@ async fn paused_leader_reports_the_age_of_its_replies() {
     let mut agent = Agent::register(addresses(&nodes), "a").await;
     agent.push_until(5, BLOCKS).await;
     let paused = child::leader(&nodes).await;
-    nodes[paused].signal("-STOP");
+    nodes[paused].signal(Signal::STOP);
     let others: Vec<String> = (0..3).filter(|i| *i != paused).map(|i| nodes[i].address()).collect();
     agent.addresses = others;
     tokio::time::sleep(Duration::from_secs(4)).await;
     agent.push_until(10, BLOCKS).await;
-    nodes[paused].signal("-CONT");
+    nodes[paused].signal(Signal::CONT);
     // Each reply either has the batches acknowledged during the pause, or reports its age.
     let request = || v1::OverlapRequest {
         pool: "pool".to_owned(),
@@ -190,7 +190,7 @@ async fn isolated_leader_ends_push_streams() {
     let address = nodes[leader].address();
     let mut push = Push::open(&address).await.unwrap();
     let others: Vec<&ChildNode> = (0..3).filter(|i| *i != leader).map(|i| &nodes[i]).collect();
-    others.iter().for_each(|node| node.signal("-STOP"));
+    others.iter().for_each(|node| node.signal(Signal::STOP));
     push.send(vec![agent.batch(6, BLOCKS)]).await;
     // The tests in `leadership.rs` check when a leader counts as isolated.
     let ended = eventually("the stream ends", async || push.answers().await.err()).await;
@@ -198,7 +198,7 @@ async fn isolated_leader_ends_push_streams() {
     let status = Push::open(&address).await.err().expect("a new stream is rejected");
     assert_eq!(status.code(), tonic::Code::Unavailable);
     assert!(status.message().contains("no contact to a majority"), "{status}");
-    others.iter().for_each(|node| node.signal("-CONT"));
+    others.iter().for_each(|node| node.signal(Signal::CONT));
     agent.push_until(10, BLOCKS).await;
     child::agree(&nodes).await;
 }

@@ -24,7 +24,7 @@ fn damaged_bodies_are_rejected_in_limited_memory() {
     assert_eq!(serde_json::from_str::<Registration>(INSTANCE).unwrap().http_port, 8080);
     let samples = [EVENTS, LOOKUP, INSTANCE].map(str::as_bytes);
     each_damaged(&samples, 3_000, |bytes| {
-        heap::within((1 << 20) + 200 * bytes.len(), || {
+        heap::within(heap::memory_for(bytes), || {
             let events = serde_json::from_slice::<Events>(bytes);
             for entry in events
                 .iter()

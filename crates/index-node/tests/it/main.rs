@@ -11,7 +11,6 @@ mod lmcache;
 mod lmcache_bodies;
 mod load_sync;
 mod members;
-mod process;
 mod released_data;
 mod restore;
 mod security;

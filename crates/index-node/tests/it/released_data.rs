@@ -1,6 +1,5 @@
 //! Data directories of every released version open in this one.
 
-use std::fs;
 use std::path::Path;
 
 use cairn_index_node::start;
@@ -8,26 +7,12 @@ use cairn_testkit::eventually;
 
 use crate::harness::node_config;
 
-/// Copies a directory with its subdirectories.
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), target).unwrap();
-        }
-    }
-}
-
 /// Opens the directory of a release: a snapshot and log entries after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_of_release_4ebd320_opens_with_the_same_digest() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/release_4ebd320");
     let directory = tempfile::tempdir().unwrap();
-    copy(&released, directory.path());
+    cairn_testkit::copy_dir(&released, directory.path());
     let mut config = node_config(1, "127.0.0.1:0".parse().unwrap(), directory.path().to_owned());
     config.cluster = "golden".to_owned();
     let node = start(config).await.unwrap();

@@ -2,82 +2,33 @@
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use cairn_net::HeldPort;
 use cairn_proto::v1;
-use cairn_testkit::{eventually, fixture};
-use rustix::process::{Pid, Signal, kill_process};
+use cairn_testkit::fixture;
 
 use crate::agent::Agent;
+use crate::child::{ChildNode, agree};
 use crate::feed::View;
-use crate::harness::{admin, channel};
-use crate::process;
+use crate::harness::channel;
 
 const BLOCKS: u64 = 8;
 
-/// A node whose configuration file both releases can read.
-struct Node {
-    config: PathBuf,
-    port: HeldPort,
-    process: Option<Child>,
-}
-
-impl Node {
-    fn address(&self) -> String {
-        self.port.address().to_string()
-    }
-
-    /// Starts this version, or the previous one if its path is given.
-    fn start(&mut self, previous: Option<&Path>) {
-        let process = match previous {
-            Some(program) => Command::new(program)
-                .args(["index", "--config"])
-                .arg(&self.config)
-                .stdout(Stdio::null())
-                .spawn()
-                .unwrap(),
-            None => process::spawn_at(&self.config).unwrap(),
-        };
-        self.process = Some(process);
-    }
-
-    fn stop(&mut self) {
-        let Some(mut process) = self.process.take() else { return };
-        let pid = Pid::from_child(&process);
-        kill_process(pid, Signal::TERM).unwrap();
-        process.wait().unwrap();
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
-    }
-}
-
-fn nodes(directory: &Path) -> Vec<Node> {
+/// Nodes whose configuration files all releases can read.
+fn nodes(directory: &Path) -> Vec<ChildNode> {
     let ports: Vec<HeldPort> = (0..3).map(|_| HeldPort::hold(0).unwrap()).collect();
     let mut peers = String::new();
     for (id, port) in (1..).zip(&ports) {
         writeln!(peers, "[[peers]]\nid = {id}\naddress = \"{}\"", port.address()).unwrap();
     }
     let node = |(id, port): (u64, HeldPort)| {
-        let (config, data) = (directory.join(format!("{id}.toml")), directory.join(id.to_string()));
+        let data = directory.join(id.to_string());
         let text = format!(
             "cluster = \"test\"\nnode_id = {id}\nlisten = \"{}\"\ndata_dir = {data:?}\nlease_ms = 60000\nfree_disk_mib_min = 0\n{peers}",
             port.address()
         );
-        std::fs::write(&config, text).unwrap();
-        Node {
-            config,
-            port,
-            process: None,
-        }
+        ChildNode::new(id, &text, port, directory)
     };
     (1..).zip(ports).map(node).collect()
 }
@@ -94,20 +45,6 @@ async fn follow(address: &str, view: &View) -> tonic::Streaming<v1::FeedFrame> {
     client.follow(request).await.unwrap().into_inner()
 }
 
-async fn agree(nodes: &[Node]) -> v1::Member {
-    eventually("all nodes have the same state", || async {
-        let status = admin(&nodes[0].address())
-            .status(v1::StatusRequest {})
-            .await
-            .ok()?
-            .into_inner();
-        let first = status.members.first()?.clone();
-        let same = |m: &v1::Member| m.applied_index == first.applied_index && m.digest == first.digest && m.term > 0;
-        (status.members.len() == 3 && status.members.iter().all(same)).then_some(first)
-    })
-    .await
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs releases"]
 async fn rolling_upgrade_and_back_lose_no_batch_needs_releases() {
@@ -122,8 +59,8 @@ async fn rolling_upgrade_and_back_lose_no_batch_needs_releases() {
 async fn upgrade_and_back(previous: PathBuf) {
     let directory = tempfile::tempdir().unwrap();
     let mut nodes = nodes(directory.path());
-    nodes.iter_mut().for_each(|node| node.start(Some(&previous)));
-    let addresses: Vec<String> = nodes.iter().map(Node::address).collect();
+    nodes.iter_mut().for_each(|node| node.start_release(&previous));
+    let addresses: Vec<String> = nodes.iter().map(ChildNode::address).collect();
     let mut agent = Agent::register(addresses.clone(), "a").await;
     agent.push_until(20, BLOCKS).await;
     agree(&nodes).await;
@@ -136,7 +73,10 @@ async fn upgrade_and_back(previous: PathBuf) {
             let replacing = async {
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 tokio::task::block_in_place(|| nodes[at].stop());
-                nodes[at].start(program);
+                match program {
+                    Some(program) => nodes[at].start_release(program),
+                    None => nodes[at].restart(),
+                }
             };
             tokio::join!(agent.push_until(upto, BLOCKS), replacing);
             let agreed = agree(&nodes).await;

@@ -4,7 +4,7 @@ use cairn_testkit::heap;
 
 use crate::support::*;
 use cairn_blocks::{BlockKey, ClusterSeed, Depth};
-use cairn_index::codec::{DecodeError, decode_command, decode_snapshot, encode_command, encode_snapshot};
+use cairn_index::codec::{DecodeError, decode_command, decode_snapshot, encode_command};
 use cairn_index::{
     Batch, Command, DegradedReason, HolderId, Incarnation, IndexState, LogIndex, Op, Seq, SourceId, SyncState, WorkerId,
 };
@@ -16,20 +16,20 @@ fn any_op() -> impl Strategy<Value = Op> {
     let keys = prop::collection::vec(any::<u64>().prop_map(BlockKey), 1..200);
     prop_oneof![
         (any::<u32>(), any::<u64>(), any::<u32>(), any::<u32>(), keys).prop_map(
-            |(holder, anchor, depth, skip, keys)| Op::Store {
-                holder: HolderId(holder),
-                anchor: BlockKey(anchor),
-                anchor_depth: Depth(depth),
+            |(holder, anchor, depth, skip, keys)| ops::store(
+                HolderId(holder),
+                BlockKey(anchor),
+                Depth(depth),
                 skip,
                 keys
-            }
+            )
         ),
-        (any::<u32>(), any::<u64>(), any::<u32>(), any::<u32>()).prop_map(|(holder, key, depth, count)| Op::Remove {
-            holder: HolderId(holder),
-            key: BlockKey(key),
-            depth: Depth(depth),
+        (any::<u32>(), any::<u64>(), any::<u32>(), any::<u32>()).prop_map(|(holder, key, depth, count)| ops::remove(
+            HolderId(holder),
+            BlockKey(key),
+            Depth(depth),
             count
-        }),
+        )),
         any::<u32>().prop_map(|holder| Op::Clear {
             holder: HolderId(holder)
         }),
@@ -106,7 +106,7 @@ proptest! {
             *at.get_mut(&mut bytes) = value;
         }
         for bytes in [&bytes[..], &bytes[..cut.index(bytes.len())]] {
-            let _ = heap::within((1 << 20) + 200 * bytes.len(), || decode_command(bytes));
+            let _ = heap::within(heap::memory_for(bytes), || decode_command(bytes));
         }
     }
 
@@ -172,17 +172,11 @@ fn history(seed: u64, len: usize) -> Vec<Command> {
             },
             1 if !sources.is_empty() => {
                 let of = &sources[rng.random_range(0..sources.len())].0;
-                Command::LapseLease {
-                    source: of.source,
-                    incarnation: of.incarnation,
-                }
+                of.lapse_lease()
             }
             2 if !sources.is_empty() && rng.random_bool(0.3) => {
                 let of = &sources[rng.random_range(0..sources.len())].0;
-                Command::RemoveSource {
-                    source: of.source,
-                    incarnation: of.incarnation,
-                }
+                of.remove()
             }
             _ if !sources.is_empty() => {
                 let at = rng.random_range(0..sources.len());
@@ -228,33 +222,16 @@ fn random_op(rng: &mut SmallRng, of: &Registered) -> Op {
                 0
             };
             let keys = (1..rng.random_range(2..70)).map(key).collect();
-            Op::Store {
-                holder,
-                anchor: ROOT,
-                anchor_depth: Depth(0),
-                skip,
-                keys,
-            }
+            ops::store(holder, ROOT, Depth(0), skip, keys)
         }
         4 => {
             let depth = rng.random_range(1..60);
             let keys = (depth + 1..depth + 20).map(key).collect();
-            Op::Store {
-                holder,
-                anchor: key(depth),
-                anchor_depth: Depth(depth as u32),
-                skip: 0,
-                keys,
-            }
+            ops::store(holder, key(depth), Depth(depth as u32), 0, keys)
         }
         5..=8 => {
             let depth = rng.random_range(1..70u64);
-            Op::Remove {
-                holder,
-                key: key(depth),
-                depth: Depth(depth as u32),
-                count: rng.random_range(1..30),
-            }
+            ops::remove(holder, key(depth), Depth(depth as u32), rng.random_range(1..30))
         }
         _ if rng.random_bool(0.2) => Op::Clear { holder },
         _ => Op::SyncState(SyncState::Exact),
@@ -266,12 +243,6 @@ fn replay(mut state: IndexState, commands: &[Command], from: usize) -> IndexStat
         state.apply(LogIndex(i as u64 + 1), command);
     }
     state
-}
-
-fn snapshot(state: &IndexState) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    encode_snapshot(state, &mut bytes).unwrap();
-    bytes
 }
 
 #[test]

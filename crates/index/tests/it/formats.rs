@@ -1,24 +1,24 @@
 //! Golden files of the stored formats. `CAIRN_BLESS=1` writes them; a released file never changes.
 
 use cairn_blocks::{BlockKey, ClusterSeed, Depth};
-use cairn_index::codec::{check_supported, decode_command, decode_snapshot, encode_command, encode_snapshot};
+use cairn_index::codec::{check_supported, decode_command, decode_snapshot, encode_command};
 use cairn_index::{
-    Batch, Command, FeatureLevel, HolderId, Incarnation, IndexState, LogIndex, Op, Reach, Reply, Seq, SourceId, Tier,
+    Batch, Command, FeatureLevel, HolderId, Incarnation, IndexState, LogIndex, Reach, Reply, Seq, SourceId, Tier,
 };
 use cairn_testkit::{assert_contains, golden};
 
-use crate::support::{self, spec, store_spec};
+use crate::support::{self, ops, spec, store_spec};
 
 /// A state with one source that holds a chain of blocks, and with a store if the level allows it.
 fn state(level: FeatureLevel) -> IndexState {
     let mut state = IndexState::new();
-    let store = Op::Store {
-        holder: HolderId(0),
-        anchor: BlockKey(7),
-        anchor_depth: Depth(0),
-        skip: 0,
-        keys: (100..140).map(BlockKey).collect(),
-    };
+    let store = ops::store(
+        HolderId(0),
+        BlockKey(7),
+        Depth(0),
+        0,
+        (100..140).map(BlockKey).collect(),
+    );
     let batch = Batch {
         source: SourceId(0),
         incarnation: Incarnation(2),
@@ -47,12 +47,6 @@ fn state(level: FeatureLevel) -> IndexState {
     state
 }
 
-fn encoded(state: &IndexState) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    encode_snapshot(state, &mut bytes).unwrap();
-    bytes
-}
-
 #[test]
 fn snapshots_of_all_versions_are_read_and_written_unchanged() {
     for (version, level) in [
@@ -60,7 +54,7 @@ fn snapshots_of_all_versions_are_read_and_written_unchanged() {
         (2, FeatureLevel(1)),
         (3, FeatureLevel::STORES),
     ] {
-        let (state, written) = (state(level), encoded(&state(level)));
+        let (state, written) = (state(level), support::snapshot(&state(level)));
         golden(format!("tests/golden/snapshot_v{version}.bin"), &written);
         assert_eq!(written[8], version);
         let read = decode_snapshot(&written[..]).unwrap();
@@ -83,7 +77,7 @@ fn formats_of_newer_versions_are_named() {
     for newer in [[known[0] + 1, known[1]], [known[0], 200]] {
         check_supported(&newer).unwrap_err();
     }
-    let mut snapshot = encoded(&state(FeatureLevel::FIRST));
+    let mut snapshot = support::snapshot(&state(FeatureLevel::FIRST));
     snapshot[8] = 9;
     let message = decode_snapshot(&snapshot[..]).unwrap_err().to_string();
     assert!(message.contains("version 9"), "{message}");

@@ -2,8 +2,8 @@
 
 use crate::support::*;
 use cairn_blocks::{BlockKey, Depth};
-use cairn_index::codec::{DecodeError, decode_snapshot, encode_snapshot};
-use cairn_index::{HolderId, IndexState, Op, Residency};
+use cairn_index::codec::{DecodeError, decode_snapshot};
+use cairn_index::{HolderId, IndexState, Residency};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -77,19 +77,8 @@ fn replicas_agree_on_contradictory_keys() {
             let key = BlockKey(rng.random_range(0..30));
             let depth = Depth(rng.random_range(0..20));
             let ops = vec![
-                Op::Store {
-                    holder,
-                    anchor,
-                    anchor_depth,
-                    skip: rng.random_range(0..3),
-                    keys,
-                },
-                Op::Remove {
-                    holder,
-                    key,
-                    depth,
-                    count: rng.random_range(0..9),
-                },
+                ops::store(holder, anchor, anchor_depth, rng.random_range(0..3), keys),
+                ops::remove(holder, key, depth, rng.random_range(0..9)),
             ];
             let outcome = push(state, &of, seq, ops.clone());
             for copy in copies {
@@ -98,9 +87,7 @@ fn replicas_agree_on_contradictory_keys() {
             }
         };
         (0..100).for_each(|_| step(&mut state, &mut Vec::new()));
-        let mut bytes = Vec::new();
-        encode_snapshot(&state, &mut bytes).unwrap();
-        let mut copies = vec![state.clone(), decode_snapshot(&bytes[..]).unwrap()];
+        let mut copies = vec![state.clone(), decode_snapshot(&snapshot(&state)[..]).unwrap()];
         (0..100).for_each(|_| step(&mut state, &mut copies));
     }
 }
@@ -113,30 +100,19 @@ fn manipulated_snapshot_is_rejected_or_consistent() {
         let ops = vec![
             store(of.holders[0], &keys(0..40)),
             store(of.holders[1], &keys(0..70)),
-            Op::Remove {
-                holder: of.holders[1],
-                key: keys(30..31)[0],
-                depth: Depth(31),
-                count: 5,
-            },
-            Op::Remove {
-                holder: of.holders[1],
-                key: keys(9..10)[0],
-                depth: Depth(10),
-                count: 3,
-            },
-            Op::Store {
-                holder: of.holders[0],
-                anchor: keys(19..20)[0],
-                anchor_depth: Depth(20),
-                skip: 3,
-                keys: keys(u64::from(n) * 100 + 500..u64::from(n) * 100 + 530),
-            },
+            ops::remove(of.holders[1], keys(30..31)[0], Depth(31), 5),
+            ops::remove(of.holders[1], keys(9..10)[0], Depth(10), 3),
+            ops::store(
+                of.holders[0],
+                keys(19..20)[0],
+                Depth(20),
+                3,
+                keys(u64::from(n) * 100 + 500..u64::from(n) * 100 + 530),
+            ),
         ];
         push(&mut state, &of, 1, ops);
     }
-    let mut bytes = Vec::new();
-    encode_snapshot(&state, &mut bytes).unwrap();
+    let bytes = snapshot(&state);
     let body = bytes.len() - 8;
     let mut rng = SmallRng::seed_from_u64(1);
     let mut accepted = 0;

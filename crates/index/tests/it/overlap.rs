@@ -64,13 +64,7 @@ fn state_of(engine_kind: &str, units: Vec<HolderSpec>) -> (IndexState, Registere
 
 /// Stores the blocks `held` of the chain 0..100. Earlier blocks are only named as ancestors.
 fn part(holder: HolderId, held: std::ops::Range<u64>) -> Op {
-    Op::Store {
-        holder,
-        anchor: ROOT,
-        anchor_depth: Depth(0),
-        skip: held.start as u32,
-        keys: keys(0..held.end),
-    }
+    ops::store(holder, ROOT, Depth(0), held.start as u32, keys(0..held.end))
 }
 
 #[test]
@@ -134,12 +128,7 @@ fn cpu_and_shared_holders_continue_the_gpu_prefix() {
         &mut state,
         &source,
         3,
-        vec![Op::Remove {
-            holder: cpu,
-            key: keys(6..7)[0],
-            depth: Depth(7),
-            count: 1,
-        }],
+        vec![ops::remove(cpu, keys(6..7)[0], Depth(7), 1)],
     );
     assert_eq!(one(&state, &keys(0..20), 321), (64, 32, 0));
 }

@@ -80,12 +80,7 @@ fn random_op(rng: &mut SmallRng, holder: HolderId, chunk: Option<u32>) -> Op {
         let key = chunk_key(line, tokens, at);
         return match rng.random_range(0..20) {
             0..=14 => store(holder, &[key]),
-            15..=18 => Op::Remove {
-                holder,
-                key,
-                depth: Depth(1),
-                count: 1,
-            },
+            15..=18 => ops::remove(holder, key, Depth(1), 1),
             _ => Op::Clear { holder },
         };
     }
@@ -97,34 +92,17 @@ fn random_op(rng: &mut SmallRng, holder: HolderId, chunk: Option<u32>) -> Op {
                 0
             };
             let keys = chain(line, 1..=rng.random_range(1..40));
-            Op::Store {
-                holder,
-                anchor: ROOT,
-                anchor_depth: Depth(0),
-                skip,
-                keys,
-            }
+            ops::store(holder, ROOT, Depth(0), skip, keys)
         }
         5 => {
             let depth = rng.random_range(1..30);
             let keys = chain(line, depth + 1..=depth + rng.random_range(1..10));
-            Op::Store {
-                holder,
-                anchor: key(line, depth),
-                anchor_depth: Depth(depth as u32),
-                skip: 0,
-                keys,
-            }
+            ops::store(holder, key(line, depth), Depth(depth as u32), 0, keys)
         }
         6..=8 => {
             let depth = rng.random_range(1..40);
             let count = rng.random_range(1..12);
-            Op::Remove {
-                holder,
-                key: key(line, depth),
-                depth: Depth(depth as u32),
-                count,
-            }
+            ops::remove(holder, key(line, depth), Depth(depth as u32), count)
         }
         _ => Op::Clear { holder },
     }

@@ -3,24 +3,16 @@
 use cairn_blocks::{BlockSize, ClusterSeed, Depth};
 use cairn_index::{
     BatchOutcome, Command, DegradedReason, FeatureLevel, HolderSpec, Incarnation, IndexState, LeaseState, LogIndex, Op,
-    Query, Reach, RegisterOutcome, Reply, Seq, SourceId, SourceSpec, SyncState, Tier, WorkerId,
+    Reach, RegisterOutcome, Reply, Seq, SourceId, SourceSpec, SyncState, Tier, WorkerId,
 };
 use cairn_testkit::assert_contains;
-use cairn_testkit::sources::apply;
+use cairn_testkit::sources::{apply, overlaps};
 
 use crate::support::*;
 
 fn gpu_tokens(state: &IndexState, worker: WorkerId, range: std::ops::Range<u64>) -> u32 {
     let keys = keys(range);
-    let mut out = Vec::new();
-    let query = Query {
-        pool: "llama",
-        keys: &keys,
-        prompt_tokens: keys.len() as u32 * 16 + 1,
-        block_size: BlockSize::new(16).unwrap(),
-        chunks: &[],
-    };
-    state.overlap(&query, &mut out);
+    let out = overlaps(state, "llama", BlockSize::DEFAULT, &keys, keys.len() as u32 * 16 + 1);
     out.iter().find(|o| o.worker == worker).map_or(0, |o| o.overlap.gpu)
 }
 
@@ -158,10 +150,7 @@ fn second_agent_takes_over_only_after_lease_expiry() {
     assert_eq!(outcome(&mut state, rival.clone(), Some(first.incarnation)), held);
     assert_eq!(gpu_tokens(&state, first.worker, 0..4), 64);
 
-    let lapse = Command::LapseLease {
-        source: first.source,
-        incarnation: first.incarnation,
-    };
+    let lapse = first.lapse_lease();
     assert_eq!(apply(&mut state, &lapse), Reply::Done);
     let lapsed = &state.registry().sources[&first.source];
     assert_eq!(lapsed.lease, LeaseState::Lapsed(state.applied()));
@@ -196,13 +185,7 @@ fn renamed_source_takes_over_worker_only_after_lease_expiry() {
             agent: "agent-1".into()
         }
     );
-    apply(
-        &mut state,
-        &Command::LapseLease {
-            source: first.source,
-            incarnation: first.incarnation,
-        },
-    );
+    apply(&mut state, &first.lapse_lease());
     let second = register(&mut state, renamed);
     assert_eq!(second.worker, first.worker);
     assert_ne!(second.source, first.source);
@@ -244,10 +227,7 @@ fn inv_06_removed_source_leaves_no_blocks_and_id_stays_unused() {
             store(removed.holders[1], &keys(0..60)),
         ],
     );
-    let remove = Command::RemoveSource {
-        source: removed.source,
-        incarnation: removed.incarnation,
-    };
+    let remove = removed.remove();
     assert_eq!(apply(&mut state, &remove), Reply::Done);
     assert_eq!(apply(&mut state, &remove), Reply::Unknown);
     assert_eq!((state.residency().known_blocks(), state.residency().weight()), before);
@@ -268,18 +248,12 @@ fn pool_without_workers_is_removed_unless_policy_is_set() {
     };
     assert_eq!(apply(&mut state, &policy("kv")), Reply::Unknown);
     let first = register(&mut state, spec(1));
-    let remove = Command::RemoveSource {
-        source: first.source,
-        incarnation: first.incarnation,
-    };
+    let remove = first.remove();
     apply(&mut state, &remove);
     assert!(state.registry().pools.is_empty());
     let first = register(&mut state, spec(1));
     assert_eq!(apply(&mut state, &policy("prefix")), Reply::Done);
-    let remove = Command::RemoveSource {
-        source: first.source,
-        incarnation: first.incarnation,
-    };
+    let remove = first.remove();
     apply(&mut state, &remove);
     assert_eq!(state.registry().pools["llama"].policy, "prefix");
 }
@@ -303,12 +277,7 @@ fn changes_to_holders_of_other_sources_are_rejected() {
     let holder = a.holders[0];
     let ops = vec![
         Op::Clear { holder },
-        Op::Remove {
-            holder,
-            key: keys(0..8)[7],
-            depth: Depth(8),
-            count: 8,
-        },
+        ops::remove(holder, keys(0..8)[7], Depth(8), 8),
         store(holder, &keys(50..60)),
     ];
     assert_eq!(push(&mut state, &b, 1, ops), APPLIED);
@@ -321,13 +290,7 @@ fn unknown_anchor_is_reported_and_batch_counts_as_applied() {
     let mut state = IndexState::new();
     let first = register(&mut state, spec(1));
     let holder = first.holders[0];
-    let below = |n: u64| Op::Store {
-        holder,
-        anchor: keys(n..n + 1)[0],
-        anchor_depth: Depth(n as u32 + 1),
-        skip: 0,
-        keys: keys(n + 1..n + 2),
-    };
+    let below = |n: u64| ops::store(holder, keys(n..n + 1)[0], Depth(n as u32 + 1), 0, keys(n + 1..n + 2));
     let ops = vec![below(6), store(holder, &keys(0..4)), below(3), below(9)];
     assert_eq!(
         push(&mut state, &first, 1, ops),
@@ -337,13 +300,7 @@ fn unknown_anchor_is_reported_and_batch_counts_as_applied() {
     );
     assert_eq!(gpu_tokens(&state, first.worker, 0..10), 80);
     // A store can be anchored in another cache of the same source, but not in a cache of another source.
-    let cpu = Op::Store {
-        holder: first.holders[1],
-        anchor: keys(3..4)[0],
-        anchor_depth: Depth(4),
-        skip: 0,
-        keys: keys(4..6),
-    };
+    let cpu = ops::store(first.holders[1], keys(3..4)[0], Depth(4), 0, keys(4..6));
     assert_eq!(push(&mut state, &first, 2, vec![cpu]), APPLIED);
 }
 
@@ -435,13 +392,7 @@ fn digest_covers_blocks_sequence_numbers_and_registry() {
         },
     );
     differs(&state);
-    apply(
-        &mut state,
-        &Command::LapseLease {
-            source: first.source,
-            incarnation: first.incarnation,
-        },
-    );
+    apply(&mut state, &first.lapse_lease());
     differs(&state);
 }
 
@@ -450,12 +401,7 @@ fn audit_matches_digest_of_mirror() {
     let mut state = IndexState::new();
     let first = register(&mut state, spec(1));
     push(&mut state, &first, 1, vec![store(first.holders[0], &keys(0..30))]);
-    let ops = vec![Op::Remove {
-        holder: first.holders[0],
-        key: keys(29..30)[0],
-        depth: Depth(30),
-        count: 10,
-    }];
+    let ops = vec![ops::remove(first.holders[0], keys(29..30)[0], Depth(30), 10)];
     push(&mut state, &first, 2, ops);
     let mut mirror = cairn_index::HolderDigest::default();
     mirror.add_all(&keys(0..30));

@@ -2,10 +2,12 @@
 
 use cairn_blocks::{BlockKey, Depth};
 use cairn_index::{
-    Batch, BatchOutcome, Command, FeatureLevel, HolderId, HolderSpec, Incarnation, IndexState, LogIndex, Op, Reach,
-    RegisterOutcome, Reply, Role, Seq, SourceId, SourceSpec, Tier, WorkerId, WorkerSpec,
+    Batch, BatchOutcome, Command, FeatureLevel, HolderId, HolderSpec, IndexState, LogIndex, Op, Reach, Reply, Role,
+    Seq, SourceSpec, Tier, WorkerSpec,
 };
+pub use cairn_testkit::ops;
 use cairn_testkit::sources;
+pub use cairn_testkit::sources::{APPLIED, Registered, outcome, registered};
 
 pub fn spec(n: u32) -> SourceSpec {
     let mut spec = sources::engine(&format!("http://10.0.0.{n}:8000"), "llama", 16, &[Tier::Gpu, Tier::Cpu]);
@@ -48,47 +50,14 @@ pub fn latest_state() -> IndexState {
     state
 }
 
-/// The content of [`RegisterOutcome::Registered`].
-#[derive(Clone, Debug, PartialEq)]
-pub struct Registered {
-    pub source: SourceId,
-    pub incarnation: Incarnation,
-    pub worker: WorkerId,
-    pub holders: Vec<HolderId>,
-    pub seq: Seq,
-    pub resumed: bool,
-}
-
-pub fn outcome(state: &mut IndexState, spec: SourceSpec, resume: Option<Incarnation>) -> RegisterOutcome {
-    match sources::apply(state, &Command::RegisterSource { spec, resume }) {
-        Reply::Register(outcome) => outcome,
-        other => panic!("{other:?}"),
-    }
-}
-
 pub fn register(state: &mut IndexState, spec: SourceSpec) -> Registered {
     registered(outcome(state, spec, None))
 }
 
-pub fn registered(outcome: RegisterOutcome) -> Registered {
-    match outcome {
-        RegisterOutcome::Registered {
-            source,
-            incarnation,
-            worker,
-            holders,
-            seq,
-            resumed,
-        } => Registered {
-            source,
-            incarnation,
-            worker,
-            holders,
-            seq,
-            resumed,
-        },
-        other => panic!("{other:?}"),
-    }
+pub fn snapshot(state: &IndexState) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    cairn_index::codec::encode_snapshot(state, &mut bytes).unwrap();
+    bytes
 }
 
 pub fn push(state: &mut IndexState, of: &Registered, seq: u64, ops: Vec<Op>) -> BatchOutcome {
@@ -98,10 +67,7 @@ pub fn push(state: &mut IndexState, of: &Registered, seq: u64, ops: Vec<Op>) -> 
         seq: Seq(seq),
         ops,
     };
-    match sources::apply(state, &Command::Batches(vec![batch])) {
-        Reply::Batches(mut outcomes) => outcomes.pop().unwrap(),
-        other => panic!("{other:?}"),
-    }
+    sources::push(state, batch)
 }
 
 pub fn keys(range: std::ops::Range<u64>) -> Vec<BlockKey> {
@@ -111,15 +77,5 @@ pub fn keys(range: std::ops::Range<u64>) -> Vec<BlockKey> {
 pub const ROOT: BlockKey = BlockKey(1);
 
 pub fn store(holder: HolderId, keys: &[BlockKey]) -> Op {
-    Op::Store {
-        holder,
-        anchor: ROOT,
-        anchor_depth: Depth(0),
-        skip: 0,
-        keys: keys.to_vec(),
-    }
+    ops::store(holder, ROOT, Depth(0), 0, keys.to_vec())
 }
-
-pub const APPLIED: BatchOutcome = BatchOutcome::Applied {
-    unknown_anchors: Vec::new(),
-};

@@ -1,11 +1,9 @@
 //! The checkpoint format: agents must be able to read the files of earlier versions.
 
-use crate::rig;
-
 use std::path::PathBuf;
 
-use crate::rig::{Options, Rig, batch, offload, store, stored, tokens};
 use cairn_ingest::{AuditOutcome, EngineEvent, ReplayEnd, Source, Stored};
+use cairn_testkit::rig::{self, Options, Rig, batch, offload, store, stored, tokens};
 
 /// A source with blocks that straddle canonical ones, copies in two tiers, a salted chain and unverified blocks.
 fn source() -> Rig {

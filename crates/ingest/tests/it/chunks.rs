@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use cairn_blocks::{ClusterSeed, chunk_key};
 use cairn_index::{
-    BatchOutcome, Command, DegradedReason, FeatureLevel, HolderDigest, IndexState, Op, Reach, Reply, SyncState, Tier,
+    BatchOutcome, Command, DegradedReason, FeatureLevel, HolderDigest, IndexState, Op, Reach, SyncState, Tier,
 };
 use cairn_ingest::{AuditOutcome, ChunkId, ChunkPart, ChunkSource, Effect, HolderAudit, Millis};
 use cairn_testkit::sources;
@@ -54,34 +54,22 @@ struct Rig {
 impl Rig {
     fn new() -> Self {
         let mut rig = Self {
-            index: IndexState::new(),
+            index: sources::new_index(SEED),
             source: ChunkSource::new(POOL),
             stores: 0,
             clears: 0,
         };
-        let cluster = "test".to_owned();
-        sources::apply(&mut rig.index, &Command::InitCluster { cluster, seed: SEED });
-        sources::apply(
-            &mut rig.index,
-            &Command::SetFeatureLevel {
-                level: FeatureLevel::LATEST,
-            },
-        );
+        let level = FeatureLevel::LATEST;
+        sources::apply(&mut rig.index, &Command::SetFeatureLevel { level });
         rig
     }
 
     fn register(&mut self, resume: bool) {
         let spec = sources::store("store", POOL, Tier::Shared, Reach::Pool);
-        let known = self
-            .index
-            .registry()
-            .sources
-            .values()
-            .next()
-            .map(|source| source.incarnation);
-        let resume = known.filter(|_| resume);
-        let (_, registration) = sources::register(&mut self.index, spec, resume);
-        self.source.registered(registration, SEED);
+        let known = self.index.registry().sources.values().next();
+        let resume = known.map(|source| source.incarnation).filter(|_| resume);
+        let registered = sources::register(&mut self.index, spec, resume);
+        self.source.registered(registered.into(), SEED);
     }
 
     /// Sends all batches. Each answer may get lost with the connection.
@@ -90,15 +78,13 @@ impl Rig {
             self.stores += batch.ops.iter().filter(|op| matches!(op, Op::Store { .. })).count();
             self.clears += batch.ops.iter().filter(|op| matches!(op, Op::Clear { .. })).count();
             let (incarnation, seq) = (batch.incarnation, batch.seq);
-            let Reply::Batches(outcomes) = sources::apply(&mut self.index, &Command::Batches(vec![batch])) else {
-                panic!()
-            };
+            let outcome = sources::push(&mut self.index, batch);
             if random.random_bool(0.1) {
                 self.source.push_stream_lost();
                 self.register(true);
                 continue;
             }
-            assert_eq!(self.source.acked(incarnation, seq, &outcomes[0]), None);
+            assert_eq!(self.source.acked(incarnation, seq, &outcome), None);
         }
     }
 

@@ -1,8 +1,8 @@
 //! Blocks that KV connectors store outside of the GPU: chunks with hashes of their own, and removals that nobody reports.
 
-use crate::rig::{Options, Rig, batch, hashes, keys, offload, remove, remove_from, store, tokens};
 use cairn_blocks::{ChunkRule, Token};
 use cairn_ingest::{AuditOutcome, EngineEvent, Medium, RefusalReason, Stored};
+use cairn_testkit::rig::{Options, Rig, batch, hashes, keys, offload, remove, remove_from, store, tokens};
 
 /// An event as LMCache's in-process connector sends it for each chunk.
 fn chunk(hash: u64, parent: Option<u64>, tokens: &[Token]) -> EngineEvent {

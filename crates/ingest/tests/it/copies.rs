@@ -4,7 +4,7 @@ use cairn_index::{DegradedReason, SyncState, Tier};
 use cairn_ingest::{AuditOutcome, EngineEvent, Medium, RefusalReason, Removed, Stored};
 use cairn_testkit::instructions;
 
-use crate::rig::{Options, Rig, batch, hashes, offload, remove, remove_from, store, stored, tokens};
+use cairn_testkit::rig::{Options, Rig, batch, hashes, offload, remove, remove_from, store, stored, tokens};
 
 #[test]
 fn block_stays_until_its_last_copy_is_removed() {
@@ -210,11 +210,10 @@ fn sleeping_engine_loses_its_blocks_without_a_clear_event() {
         0,
         batch(0, vec![store(&[1, 2, 3, 4], None, &prompt, 16), offload(&[1])]),
     );
-    let now = rig.now;
-    rig.members[0].source.asleep(now, true);
+    rig.members[0].source.asleep(rig.now, true);
     rig.settle();
     assert_eq!(rig.hit(&prompt), (0, 0));
-    rig.members[0].source.asleep(now, false);
+    rig.members[0].source.asleep(rig.now, false);
     rig.live(0, batch(1, vec![store(&[1, 2], None, &prompt[..32], 16)]));
     assert_eq!(rig.hit(&prompt), (32, 0));
     assert_eq!(rig.members[0].source.stats().purges, 1);

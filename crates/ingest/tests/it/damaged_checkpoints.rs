@@ -1,33 +1,17 @@
 //! A damaged checkpoint with a valid checksum gives an error, or a source that works.
 
-use cairn_testkit::damage;
-use cairn_testkit::heap;
-
-use crate::rig::{Options, Rig, batch, config, store, tokens};
-use cairn_index::{BatchOutcome, HolderId, Incarnation, Seq, SourceId};
+use cairn_index::Seq;
 use cairn_ingest::{CheckpointError, Registration, Source};
-
-/// Magic, version, length and checksum.
-const HEADER: usize = 24;
-
-/// Corrects the length and the checksum.
-fn sealed(bytes: &[u8]) -> Vec<u8> {
-    let mut sealed = bytes.to_vec();
-    if let Some(body) = bytes.get(HEADER..) {
-        sealed[12..20].copy_from_slice(&(body.len() as u64).to_le_bytes());
-        sealed[20..24].copy_from_slice(&crc32fast::hash(body).to_le_bytes());
-    }
-    sealed
-}
+use cairn_testkit::damage::{self, sealed_checkpoint as sealed};
+use cairn_testkit::rig::{Options, Rig, batch, config, store, tokens};
+use cairn_testkit::{heap, sources};
 
 fn register(source: &mut Source, rig: &Rig, seq: Seq, resumed: bool) {
     source.connected(rig.now);
     let registration = Registration {
-        source: SourceId(1),
-        incarnation: Incarnation(1),
-        holders: vec![HolderId(1), HolderId(2)],
         seq,
         resumed,
+        ..sources::registration(2)
     };
     source.registered(rig.now, registration);
 }
@@ -35,12 +19,7 @@ fn register(source: &mut Source, rig: &Rig, seq: Seq, resumed: bool) {
 /// Reports all blocks of a source to an index that doesn't know it.
 fn report_all(source: &mut Source, rig: &Rig) {
     register(source, rig, Seq(0), false);
-    while let Some((incarnation, seq)) = source.next_batch(rig.now).map(|batch| (batch.incarnation, batch.seq)) {
-        let applied = BatchOutcome::Applied {
-            unknown_anchors: Vec::new(),
-        };
-        source.acked(rig.now, incarnation, seq, &applied);
-    }
+    sources::acknowledge_all(source, rig.now);
     source.live(rig.now, batch(90, vec![store(&[70, 71], None, &tokens(0, 32), 16)]));
     source.tick(rig.now.after(1_000));
 }
@@ -67,7 +46,7 @@ fn damaged_checkpoint_is_rejected_or_gives_a_working_source() {
     damage::each_damaged(&[golden], 30_000, |bytes| {
         let bytes = sealed(bytes);
         let read = || Source::restore(config(&Options::default()), rig.now, &bytes);
-        match heap::within((1 << 20) + 200 * bytes.len(), read) {
+        match heap::within(heap::memory_for(&bytes), read) {
             Err(_) => rejected += 1,
             Ok(mut source) => {
                 Source::restore(config(&Options::default()), rig.now, &source.checkpoint()).unwrap();

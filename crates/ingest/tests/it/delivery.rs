@@ -1,10 +1,9 @@
 //! Delivery of batches to the index, and checkpoints.
 
-use crate::rig;
-
-use crate::rig::{Options, Rig, batch, offload, remove, store, tokens};
-use cairn_index::{Batch, BatchOutcome, Command, Incarnation, LogIndex, Op, Reply, Seq, SyncState};
+use cairn_index::{Batch, BatchOutcome, Incarnation, Op, Seq, SyncState};
 use cairn_ingest::{AuditOutcome, CheckpointError, Effect, EngineEvent, Source};
+use cairn_testkit::rig::{self, Options, Rig, batch, offload, remove, store, tokens};
+use cairn_testkit::sources::{self, APPLIED};
 
 /// Stores `n` blocks as a separate chain.
 fn chain(i: u64, n: u32) -> EngineEvent {
@@ -18,24 +17,17 @@ fn drop_chain(i: u64, n: u32) -> EngineEvent {
 }
 
 fn take(rig: &mut Rig) -> Vec<Batch> {
-    let now = rig.now;
-    std::iter::from_fn(|| rig.members[0].source.next_batch(now).cloned()).collect()
+    std::iter::from_fn(|| rig.members[0].source.next_batch(rig.now).cloned()).collect()
 }
 
 fn ack(rig: &mut Rig, batch: &Batch, outcome: &BatchOutcome) {
-    let now = rig.now;
-    rig.members[0].source.acked(now, batch.incarnation, batch.seq, outcome);
-}
-
-fn applied() -> BatchOutcome {
-    BatchOutcome::Applied {
-        unknown_anchors: Vec::new(),
-    }
+    rig.members[0]
+        .source
+        .acked(rig.now, batch.incarnation, batch.seq, outcome);
 }
 
 fn feed(rig: &mut Rig, seq: u64, events: Vec<EngineEvent>) {
-    let now = rig.now;
-    rig.members[0].source.live(now, batch(seq, events));
+    rig.members[0].source.live(rig.now, batch(seq, events));
 }
 
 #[test]
@@ -55,7 +47,7 @@ fn neighbouring_blocks_share_one_op() {
         panic!("{:?}", one.ops.len())
     };
     assert_eq!(keys.len(), 101);
-    ack(&mut rig, one, &applied());
+    ack(&mut rig, one, &APPLIED);
     feed(&mut rig, 2, vec![remove(&[9_000]), drop_chain(1, 100)]);
     let batches = take(&mut rig);
     assert!(
@@ -85,7 +77,7 @@ fn removing_an_unsent_tail_shortens_the_queued_store() {
     };
     assert_eq!(keys.len(), 30);
     // The removal of unsent and sent blocks becomes one op for the sent ones.
-    ack(&mut rig, &batches[0], &applied());
+    ack(&mut rig, &batches[0], &APPLIED);
     let below = store(&[77, 78], Some(1 << 32 | 29), &tokens(5, 32), 16);
     let gone = remove(&[78, 77, 1 << 32 | 29, 1 << 32 | 28, 1 << 32 | 27]);
     feed(&mut rig, 2, vec![below, gone]);
@@ -101,8 +93,7 @@ fn chain_removed_from_its_head_takes_one_op() {
     let mut rig = Rig::with_defaults();
     rig.live(0, batch(0, vec![chain(1, 100)]));
     let list: Vec<u64> = (0..100).map(|j| 1 << 32 | j).collect();
-    let now = rig.now;
-    rig.members[0].source.live(now, batch(1, vec![remove(&list)]));
+    rig.members[0].source.live(rig.now, batch(1, vec![remove(&list)]));
     let batches = take(&mut rig);
     assert!(
         matches!(batches[0].ops.as_slice(), [Op::Remove { count: 100, .. }]),
@@ -154,7 +145,7 @@ fn chain_longer_than_a_batch_is_sent_completely_in_order() {
         }
     }
     assert_eq!(depth, 10_000);
-    batches.iter().for_each(|b| ack(&mut rig, b, &applied()));
+    batches.iter().for_each(|b| ack(&mut rig, b, &APPLIED));
     // If the index lost the chain, all of it is sent again.
     feed(
         &mut rig,
@@ -196,7 +187,7 @@ fn unacknowledged_batches_are_bounded() {
             .map(|op| if let Op::Store { keys, .. } = op { keys.len() } else { 1 })
             .sum();
         assert!(keys <= 4_096, "{keys}");
-        ack(&mut rig, batch, &applied());
+        ack(&mut rig, batch, &APPLIED);
     }
     assert!(rig.members[0].source.stats().window_full > 0);
     assert!(!take(&mut rig).is_empty());
@@ -285,7 +276,7 @@ fn unacknowledged_batches_are_resent_after_disconnect() {
         feed(&mut rig, i, vec![chain(i, 4_000)]);
     }
     let batches = take(&mut rig);
-    ack(&mut rig, &batches[0], &applied());
+    ack(&mut rig, &batches[0], &APPLIED);
     rig.members[0].source.push_stream_lost();
     let again = take(&mut rig);
     assert_eq!(again, batches[1..]);
@@ -296,7 +287,7 @@ fn unknown_anchor_resends_the_chain_from_its_root() {
     let mut rig = Rig::with_defaults();
     feed(&mut rig, 0, vec![chain(1, 8)]);
     let first = take(&mut rig);
-    ack(&mut rig, &first[0], &applied());
+    ack(&mut rig, &first[0], &APPLIED);
     let below = store(&[77, 78], Some(1 << 32 | 7), &tokens(5, 32), 16);
     feed(&mut rig, 1, vec![below]);
     let second = take(&mut rig);
@@ -352,29 +343,19 @@ fn audit_mismatch_resends_all_blocks() {
             holder: registration.holders[0],
         }],
     };
-    let mut index = rig.index;
-    let at = LogIndex(index.applied().0 + 1);
-    assert!(matches!(
-        index.apply(at, &Command::Batches(vec![stray])),
-        Reply::Batches(_)
-    ));
-    let audit = index.audit(registration.source).unwrap();
-    rig.index = index;
-    let holders: Vec<_> = audit
-        .holders
-        .iter()
-        .map(|(h, d)| cairn_ingest::HolderAudit {
-            holder: *h,
-            blocks: d.blocks,
-            digest: d.digest,
-        })
-        .collect();
-    let now = rig.now;
-    assert_eq!(rig.members[0].source.audit(now, seq, &holders), AuditOutcome::Mismatch);
+    sources::push(&mut rig.index, stray);
+    let holders = rig::holders_of(&rig.index.audit(registration.source).unwrap());
+    assert_eq!(
+        rig.members[0].source.audit(rig.now, seq, &holders),
+        AuditOutcome::Mismatch
+    );
     assert_eq!(rig.members[0].source.stats().full_repairs, 1);
     let batches = take(&mut rig);
     assert!(matches!(batches[0].ops[0], Op::Clear { .. }));
-    assert_eq!(rig.members[0].source.audit(now, seq, &holders), AuditOutcome::InFlight);
+    assert_eq!(
+        rig.members[0].source.audit(rig.now, seq, &holders),
+        AuditOutcome::InFlight
+    );
 }
 
 #[test]
@@ -398,11 +379,10 @@ fn equal_blocks_with_two_hashes_cause_one_mismatch() {
 fn source_is_exact_only_after_the_last_pending_batch() {
     let mut rig = Rig::new(&Options::default());
     feed(&mut rig, 0, vec![chain(0, 6_000)]);
-    let now = rig.now;
-    rig.members[0].source.replayed(now, batch(0, vec![chain(0, 6_000)]));
+    rig.members[0].source.replayed(rig.now, batch(0, vec![chain(0, 6_000)]));
     rig.members[0]
         .source
-        .replay_ended(now, cairn_ingest::ReplayEnd::Complete);
+        .replay_ended(rig.now, cairn_ingest::ReplayEnd::Complete);
     let batches = take(&mut rig);
     assert!(batches.len() >= 2);
     let exact = |b: &Batch| b.ops.contains(&Op::SyncState(SyncState::Exact));

@@ -3,29 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use cairn_blocks::Token;
-use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Medium, Removed, Stored};
-
-/// SplitMix64 (Steele et al. 2014).
-#[derive(Clone)]
-pub struct Rng(pub u64);
-
-impl Rng {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
-    }
-
-    pub fn happens(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}
+use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Medium, Stored};
+use cairn_testkit::SplitMix;
+use cairn_testkit::rig::{remove_from, store};
 
 /// Contents of the CPU tier's events.
 #[derive(Clone, Copy, PartialEq)]
@@ -90,7 +70,7 @@ impl Engine {
             .chunks_exact(self.block_size as usize)
             .map(|block| {
                 for token in block {
-                    above = Rng(above ^ u64::from(*token)).next();
+                    above = SplitMix(above ^ u64::from(*token)).draw();
                 }
                 above
             })
@@ -102,7 +82,7 @@ impl Engine {
     }
 
     /// Serves a prompt. Returns a message with all changes of the cache.
-    pub fn serve(&mut self, prompt: &[Token], rng: &mut Rng) -> Option<EventBatch> {
+    pub fn serve(&mut self, prompt: &[Token], rng: &mut SplitMix) -> Option<EventBatch> {
         let size = self.block_size as usize;
         let hashes = self.hashes(prompt);
         for (i, hash) in hashes.iter().enumerate() {
@@ -124,21 +104,15 @@ impl Engine {
         if hit < hashes.len() && hashes.len() <= self.capacity {
             while self.gpu.len() + hashes.len() > self.capacity {
                 let victim = self.gpu.pop_front().unwrap();
-                events.push(removed(&[victim], Medium::Gpu));
+                events.push(remove_from(&[victim], Medium::Gpu));
             }
             // The end of a chain is evicted first.
             for hash in hashes[hit..].iter().rev() {
                 self.gpu.push_back(*hash);
             }
-            let parent = hit.checked_sub(1).map(|i| EngineHash(hashes[i]));
-            events.push(EngineEvent::Stored(Stored {
-                hashes: hashes[hit..].iter().map(|h| EngineHash(*h)).collect(),
-                parent,
-                tokens: prompt[hit * size..hashes.len() * size].to_vec(),
-                block_size: self.block_size,
-                has_extra_keys: true,
-                ..Stored::default()
-            }));
+            let parent = hit.checked_sub(1).map(|i| hashes[i]);
+            let tokens = &prompt[hit * size..hashes.len() * size];
+            events.push(store(&hashes[hit..], parent, tokens, self.block_size));
             for i in hit..hashes.len() {
                 let parent = i.checked_sub(1).map(|p| hashes[p]);
                 self.to_offload
@@ -152,7 +126,7 @@ impl Engine {
     }
 
     /// Copies the blocks of the last step to the CPU, in any order, and evicts others for them.
-    fn offload_events(&mut self, rng: &mut Rng) -> Vec<EngineEvent> {
+    fn offload_events(&mut self, rng: &mut SplitMix) -> Vec<EngineEvent> {
         let mut events = Vec::new();
         let mut fresh = std::mem::take(&mut self.to_offload);
         if self.offload == Offload::None {
@@ -166,7 +140,7 @@ impl Engine {
             victims.push(self.cpu.pop_front().unwrap());
         }
         if !victims.is_empty() {
-            events.push(removed(&victims, Medium::Cpu));
+            events.push(remove_from(&victims, Medium::Cpu));
         }
         fresh.truncate(self.cpu_capacity);
         while !fresh.is_empty() {
@@ -186,13 +160,13 @@ impl Engine {
     }
 
     /// Evicts a random GPU block, anywhere in a chain.
-    pub fn evict_any(&mut self, rng: &mut Rng) -> Option<EventBatch> {
+    pub fn evict_any(&mut self, rng: &mut SplitMix) -> Option<EventBatch> {
         if self.gpu.is_empty() {
             return None;
         }
         let at = rng.below(self.gpu.len() as u64) as usize;
         let hash = self.gpu.remove(at).unwrap();
-        self.publish(vec![removed(&[hash], Medium::Gpu)])
+        self.publish(vec![remove_from(&[hash], Medium::Gpu)])
     }
 
     pub fn clear(&mut self) -> Option<EventBatch> {
@@ -208,7 +182,7 @@ impl Engine {
         }
         let batch = EventBatch {
             seq: self.seq,
-            content: Rng(self.restarts << 32 | self.seq).next(),
+            content: SplitMix(self.restarts << 32 | self.seq).draw(),
             ts: self.restarts as f64 * 1e6 + self.seq as f64,
             rank: None,
             events,
@@ -241,17 +215,8 @@ impl Engine {
     }
 }
 
-fn removed(list: &[u64], medium: Medium) -> EngineEvent {
-    let hashes = list.iter().map(|h| EngineHash(*h)).collect();
-    EngineEvent::Removed(Removed {
-        hashes,
-        medium,
-        ..Removed::default()
-    })
-}
-
 /// A random prompt that shares a prefix with others.
-pub fn prompt(rng: &mut Rng, longest: u64) -> Vec<Token> {
+pub fn prompt(rng: &mut SplitMix, longest: u64) -> Vec<Token> {
     let len = 1 + rng.below(longest);
     let mut tokens = Vec::new();
     let mut branch = rng.below(3) as u32;

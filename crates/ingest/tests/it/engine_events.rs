@@ -1,12 +1,12 @@
 //! Events as real engines send them: unknown parents, cache groups, adapters, salts, images and block sizes.
 
-use crate::rig::{Options, Rig, batch, hashes, remove, store, stored, tokens};
 use cairn_blocks::MediaSpan;
 use cairn_index::{DegradedReason, SyncState};
 use cairn_ingest::{
     AuditOutcome, BlockExtra, EngineEvent, ExtraValue, Medium, RefusalReason, Removed, ReplayEnd, Served, SpecKind,
     Stored,
 };
+use cairn_testkit::rig::{Options, Rig, batch, hashes, remove, store, stored, tokens};
 
 #[test]
 fn blocks_with_unknown_parent_are_quarantined() {

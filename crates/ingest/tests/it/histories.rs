@@ -2,10 +2,11 @@
 
 use std::collections::VecDeque;
 
-use crate::engine::{Engine, Offload, Rng, prompt};
-use crate::rig::{Options, Rig, config};
+use crate::engine::{Engine, Offload, prompt};
 use cairn_index::SyncState;
 use cairn_ingest::{AuditOutcome, EventBatch, ReplayEnd, Source};
+use cairn_testkit::SplitMix;
+use cairn_testkit::rig::{Options, Rig, config};
 
 const SHAPES: [(u32, u32); 9] = [
     (16, 16),
@@ -20,7 +21,7 @@ const SHAPES: [(u32, u32); 9] = [
 ];
 
 struct World {
-    rng: Rng,
+    rng: SplitMix,
     engine: Engine,
     rig: Rig,
     canonical: u32,
@@ -33,7 +34,7 @@ struct World {
 
 impl World {
     fn new(seed: u64, offload: Offload) -> Self {
-        let mut rng = Rng(seed);
+        let mut rng = SplitMix(seed);
         let (block_size, canonical) = SHAPES[rng.below(SHAPES.len() as u64) as usize];
         let room = 1_500 / block_size as usize;
         let engine = Engine::new(block_size, room, room * 2, offload);
@@ -70,8 +71,7 @@ impl World {
     fn deliver(&mut self, batch: EventBatch) {
         self.delivered += 1;
         if self.delivered.is_multiple_of(3) {
-            let now = self.rig.now;
-            self.rig.members[0].source.live(now, batch);
+            self.rig.members[0].source.live(self.rig.now, batch);
         } else {
             self.rig.live(0, batch);
         }
@@ -93,11 +93,7 @@ impl World {
         };
         match reply {
             Some(batch) => self.rig.replayed(0, batch),
-            None => {
-                let now = self.rig.now;
-                self.rig.members[0].source.replay_ended(now, ReplayEnd::Complete);
-                self.rig.settle();
-            }
+            None => self.rig.end_replay(ReplayEnd::Complete),
         }
         true
     }
@@ -105,9 +101,8 @@ impl World {
     fn reconnect(&mut self) {
         self.replies.clear();
         self.rig.members[0].replays.clear();
-        let now = self.rig.now;
-        self.rig.members[0].source.disconnected(now);
-        self.rig.members[0].source.connected(now);
+        self.rig.members[0].source.disconnected(self.rig.now);
+        self.rig.members[0].source.connected(self.rig.now);
         self.rig.settle();
     }
 
@@ -221,8 +216,7 @@ impl World {
         let last = self.saved.take().filter(|_| self.rng.happens(50));
         let bytes = last.unwrap_or_else(|| self.rig.members[0].source.checkpoint());
         let config = self.rig.members[0].source.config().clone();
-        let now = self.rig.now;
-        self.rig.members[0].source = Source::restore(config, now, &bytes).unwrap();
+        self.rig.members[0].source = Source::restore(config, self.rig.now, &bytes).unwrap();
         self.rig.register(0);
         self.reconnect();
     }
@@ -232,20 +226,15 @@ impl World {
 fn lost_events_leave_no_stale_blocks_after_cache_replacement() {
     for seed in 4_000..4_020 {
         let mut world = World::new(seed, Offload::None);
-        world.rig.members[0].source = Source::new(
-            cairn_ingest::SourceConfig {
-                replay: false,
-                ..config(&Options {
-                    block_size: world.canonical,
-                    capacity: world.engine.capacity as u64,
-                    ..Options::default()
-                })
-            },
-            world.rig.now,
-        );
+        let options = Options {
+            block_size: world.canonical,
+            capacity: world.engine.capacity as u64,
+            replay: false,
+            ..Options::default()
+        };
+        world.rig.members[0].source = Source::new(config(&options), world.rig.now);
         world.rig.register(0);
-        let now = world.rig.now;
-        world.rig.members[0].source.connected(now);
+        world.rig.members[0].source.connected(world.rig.now);
         for _ in 0..40 {
             if let Some(batch) = world.step() {
                 world.rig.live(0, batch);
@@ -257,17 +246,11 @@ fn lost_events_leave_no_stale_blocks_after_cache_replacement() {
         let mut stored = 0;
         while stored <= world.engine.capacity {
             if let Some(batch) = world.step() {
-                stored += batch
-                    .events
-                    .iter()
-                    .map(|e| {
-                        if let cairn_ingest::EngineEvent::Stored(s) = e {
-                            s.hashes.len()
-                        } else {
-                            0
-                        }
-                    })
-                    .sum::<usize>();
+                for event in &batch.events {
+                    if let cairn_ingest::EngineEvent::Stored(event) = event {
+                        stored += event.hashes.len();
+                    }
+                }
                 world.rig.live(0, batch);
             }
         }

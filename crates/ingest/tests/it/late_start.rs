@@ -3,11 +3,12 @@
 
 use std::collections::VecDeque;
 
-use crate::engine::{Engine, Offload, Rng};
-use crate::rig::{Options, Rig, batch, keys, remove, root, store, stored, tokens};
+use crate::engine::{Engine, Offload};
 use cairn_blocks::{BlockSize, Chain, Token};
 use cairn_index::{DegradedReason, SyncState};
 use cairn_ingest::{AuditOutcome, EngineEvent, Served, SpecKind, Stored};
+use cairn_testkit::SplitMix;
+use cairn_testkit::rig::{Options, Rig, batch, keys, remove, root, store, stored, tokens};
 
 const GAP: SyncState = SyncState::Degraded(DegradedReason::Gap);
 
@@ -19,8 +20,7 @@ fn late(capacity: u64, block_size: u32) -> Rig {
         replay: false,
         ..Options::default()
     });
-    let now = rig.now;
-    rig.members[0].source.connected(now);
+    rig.members[0].source.connected(rig.now);
     rig.settle();
     rig
 }
@@ -101,8 +101,7 @@ fn reused_tokens_alone_show_blocks_until_the_engine_lacks_them() {
     let mut rig = late(8, 16);
     let (prompt, other) = (tokens(0, 100), tokens(1_000, 100));
     assert_eq!(rig.sync_state(0), SyncState::Exact, "nothing was computed yet");
-    let now = rig.now;
-    rig.members[0].source.served(now, computed(5_000));
+    rig.members[0].source.served(rig.now, computed(5_000));
     rig.settle();
     assert_eq!(rig.sync_state(0), GAP, "the engine may have cached it before");
     report(&mut rig, &prompt, 96);
@@ -125,8 +124,7 @@ fn reused_tokens_alone_show_blocks_until_the_engine_lacks_them() {
 #[test]
 fn first_message_of_a_new_engine_shows_that_nothing_was_missed() {
     let mut rig = late(8, 16);
-    let now = rig.now;
-    rig.members[0].source.served(now, computed(16));
+    rig.members[0].source.served(rig.now, computed(16));
     rig.settle();
     assert_eq!(rig.sync_state(0), GAP);
     rig.live(0, batch(0, vec![store(&[1], None, &tokens(0, 16), 16)]));
@@ -197,7 +195,7 @@ fn one_token_pages_are_placed_from_the_next_whole_block_on() {
 
 /// Conversations over a few system prompts, on an engine that ran before the source started.
 struct World {
-    rng: Rng,
+    rng: SplitMix,
     engine: Engine,
     rig: Rig,
     systems: Vec<Vec<Token>>,
@@ -217,7 +215,7 @@ struct Score {
 
 impl World {
     fn new(seed: u64, (block_size, canonical): (u32, u32)) -> Self {
-        let mut rng = Rng(seed);
+        let mut rng = SplitMix(seed);
         let room = 24_000 / block_size as usize;
         let mut world = Self {
             engine: Engine::new(block_size, room, 0, Offload::None),
@@ -226,7 +224,7 @@ impl World {
             conversations: Vec::new(),
             reports: VecDeque::new(),
             canonical,
-            rng: Rng(rng.next()),
+            rng: SplitMix(rng.draw()),
         };
         world.systems = (0..4).map(|_| world.text(200, 900)).collect();
         world.conversations = (0..12).map(|i| world.systems[i % 4].clone()).collect();

@@ -13,5 +13,4 @@ mod engine_events;
 mod histories;
 mod late_start;
 mod restored_index;
-mod rig;
 mod stream;

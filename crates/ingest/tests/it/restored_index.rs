@@ -1,9 +1,9 @@
 //! A source meets an index that has its sequence numbers from another history.
 
 use cairn_index::HolderId;
-use cairn_ingest::{AuditOutcome, HolderAudit};
+use cairn_ingest::AuditOutcome;
 
-use crate::rig::{Rig, batch, store, tokens};
+use cairn_testkit::rig::{Rig, batch, holders_of, store, tokens};
 
 fn store_block(rig: &mut Rig, seq: u64, content: u32) {
     rig.live(
@@ -20,20 +20,11 @@ fn audit_of_a_busy_source_finds_other_content() {
         store_block(&mut restored, 0, content);
         let id = own.members[0].source.registration().unwrap().source;
         let audit = restored.index.audit(id).unwrap();
-        let holders = audit.holders.iter().map(|&(holder, held)| HolderAudit {
-            holder,
-            blocks: held.blocks,
-            digest: held.digest,
-        });
         // The source goes on while the reply travels.
         store_block(&mut own, 1, 3);
         assert!(own.seq(0) > audit.seq);
-        assert_eq!(
-            own.members[0]
-                .source
-                .audit(own.now, audit.seq, &holders.collect::<Vec<_>>()),
-            outcome
-        );
+        let found = own.members[0].source.audit(own.now, audit.seq, &holders_of(&audit));
+        assert_eq!(found, outcome);
     }
 }
 

@@ -2,11 +2,10 @@
 
 mod engine_restarts;
 mod lost_events;
-use crate::rig;
 mod stream_order;
 
-use crate::rig::{Options, Rig, batch, store, tokens};
 use cairn_ingest::{EventBatch, ReplayEnd};
+use cairn_testkit::rig::{Options, Rig, batch, store, tokens};
 
 /// Message `i` of a stream in which each message appends one block to a chain.
 pub fn link(i: u64) -> EventBatch {
@@ -28,9 +27,8 @@ pub fn replays(rig: &mut Rig) -> Vec<u64> {
 }
 
 pub fn reconnect(rig: &mut Rig) {
-    let now = rig.now;
-    rig.members[0].source.disconnected(now);
-    rig.members[0].source.connected(now);
+    rig.members[0].source.disconnected(rig.now);
+    rig.members[0].source.connected(rig.now);
     rig.settle();
 }
 

@@ -2,6 +2,7 @@
 
 use cairn_testkit::damage;
 use cairn_testkit::heap;
+use cairn_testkit::ops;
 
 use cairn_blocks::{BlockKey, BlockSize, ClusterSeed, Depth};
 use cairn_index::{
@@ -63,19 +64,8 @@ fn batch() -> Batch {
         incarnation: Incarnation(77),
         seq: Seq(9),
         ops: vec![
-            Op::Store {
-                holder: HolderId(1),
-                anchor: BlockKey(42),
-                anchor_depth: Depth(7),
-                skip: 2,
-                keys,
-            },
-            Op::Remove {
-                holder: HolderId(1),
-                key: BlockKey(u64::MAX),
-                depth: Depth(4),
-                count: 4,
-            },
+            ops::store(HolderId(1), BlockKey(42), Depth(7), 2, keys),
+            ops::remove(HolderId(1), BlockKey(u64::MAX), Depth(4), 4),
             Op::Clear { holder: HolderId(2) },
             Op::SyncState(SyncState::Exact),
             Op::SyncState(SyncState::Degraded(DegradedReason::Hybrid)),
@@ -299,7 +289,7 @@ fn damaged_messages_are_rejected_or_valid() {
     let read_registration = |message: v1::RegisterRequest| <(SourceSpec, Option<Incarnation>)>::try_from(message).ok();
     let read_batch = |message: v1::Batch| Batch::try_from(message).ok();
     damage::each_damaged(&[&registration, &batch], 20_000, |bytes| {
-        let limit = (1 << 20) + 200 * bytes.len();
+        let limit = heap::memory_for(bytes);
         let found = heap::within(limit, || read_registration(v1::RegisterRequest::decode(bytes).ok()?));
         if let Some(found) = found {
             assert_eq!(read_registration(found.clone().into()), Some(found));

@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use cairn_blocks::{BlockKey, Depth};
-use cairn_index::{Batch, Command, HolderId, Incarnation, Op, Seq, SourceId, codec};
+use cairn_index::{Batch, Command, HolderId, Incarnation, Seq, SourceId, codec};
 use cairn_raft_store::{COMMAND_BYTES_MAX, ProposeError};
+use cairn_testkit::ops;
 use cairn_testkit::{HANG, bounded, eventually};
 
 use crate::harness::{Group, HEARTBEAT, commit};
@@ -93,13 +94,13 @@ async fn command_that_is_too_large_for_the_log_is_rejected() {
     let node = group.start_all(1).await.remove(0);
     let refused = node.propose(vec![0; COMMAND_BYTES_MAX + 1].into()).await.err().unwrap();
     assert!(matches!(refused, ProposeError::TooLarge { .. }), "{refused}");
-    let store = Op::Store {
-        holder: HolderId(0),
-        anchor: BlockKey(0),
-        anchor_depth: Depth(0),
-        skip: 0,
-        keys: vec![BlockKey(1); COMMAND_BYTES_MAX / 8 - 4],
-    };
+    let store = ops::store(
+        HolderId(0),
+        BlockKey(0),
+        Depth(0),
+        0,
+        vec![BlockKey(1); COMMAND_BYTES_MAX / 8 - 4],
+    );
     let batch = Batch {
         source: SourceId(0),
         incarnation: Incarnation(1),

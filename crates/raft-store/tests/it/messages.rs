@@ -141,7 +141,7 @@ fn damaged_messages_are_rejected_or_valid() {
         let samples: Vec<&[u8]> = samples.iter().map(Vec::as_slice).collect();
         damage::each_damaged(&samples, 200, |bytes| {
             let bytes = Bytes::copy_from_slice(bytes);
-            if let Ok(again) = heap::within((1 << 20) + 200 * bytes.len(), || recode(what, bytes)) {
+            if let Ok(again) = heap::within(heap::memory_for(&bytes), || recode(what, bytes)) {
                 assert_eq!(recode(what, again.clone()), Ok(again), "{what:?}");
             }
         });

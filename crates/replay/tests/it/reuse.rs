@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use cairn_blocks::{BlockSize, Chain, ClusterSeed, Namespace, Token};
-use cairn_index::{Command, IndexState, LogIndex, Query, Reply, SourceSpec, SyncState, Tier};
+use cairn_blocks::{BlockSize, Token};
+use cairn_index::{IndexState, SourceSpec, SyncState, Tier};
 use cairn_ingest::{
     Effect, EngineEvent, EngineHash, EngineReuse, EventBatch, Millis, Removed, ReplayEnd, Source, SourceConfig,
     SpecKind, Stored,
@@ -12,12 +12,11 @@ use cairn_ingest::{
 use cairn_replay::engine_model::{
     CacheEvent, Completion, CpuStorePolicy, CpuTierConfig, EngineModel, Medium, Micros, ModelConfig, Request, RequestId,
 };
+use cairn_testkit::rig::{self, POOL, SEED};
 use cairn_testkit::sources;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-const SEED: ClusterSeed = ClusterSeed(7);
-const POOL: &str = "pool";
 const BLOCK: u32 = 16;
 const NOW: Millis = Millis(1_000);
 /// A window that needs one block. Such layers cache like those of Mamba, so their events say that they are.
@@ -41,9 +40,6 @@ struct Rig {
 
 impl Rig {
     fn new(config: ModelConfig, is_described: bool) -> Self {
-        let mut index = IndexState::new();
-        let cluster = "test".into();
-        index.apply(LogIndex(1), &Command::InitCluster { cluster, seed: SEED });
         let mut rig = Self {
             engine: EngineModel::new(config).unwrap(),
             config,
@@ -51,7 +47,7 @@ impl Rig {
             source: Source::new(source_config(), NOW),
             spec: sources::engine("http://engine:8000", POOL, BLOCK, &[Tier::Gpu, Tier::Cpu]),
             reuse: EngineReuse::default(),
-            index,
+            index: sources::new_index(SEED),
             now: Micros(0),
             log: Vec::new(),
         };
@@ -66,8 +62,8 @@ impl Rig {
         let mut spec = self.spec.clone();
         self.reuse.describe(&mut spec);
         let resume = self.source.resume();
-        let (_, registration) = sources::register(&mut self.index, spec, resume);
-        self.source.registered(NOW, registration);
+        let registered = sources::register(&mut self.index, spec, resume);
+        self.source.registered(NOW, registered.into());
     }
 
     /// Does what an agent does after each message.
@@ -86,10 +82,8 @@ impl Rig {
         }
         while let Some(batch) = self.source.next_batch(NOW).cloned() {
             let (incarnation, seq) = (batch.incarnation, batch.seq);
-            let Reply::Batches(outcomes) = sources::apply(&mut self.index, &Command::Batches(vec![batch])) else {
-                panic!("no outcome")
-            };
-            self.source.acked(NOW, incarnation, seq, &outcomes[0]);
+            let outcome = sources::push(&mut self.index, batch);
+            self.source.acked(NOW, incarnation, seq, &outcome);
         }
     }
 
@@ -103,25 +97,8 @@ impl Rig {
     }
 
     fn predicted(&self, prompt: &[Token]) -> u32 {
-        let block_size = BlockSize::new(BLOCK).unwrap();
-        let root = Namespace {
-            seed: SEED,
-            pool: POOL,
-            block_size,
-            adapter: "",
-            salt: "",
-        }
-        .root();
-        let chain = Chain::new(root, block_size, prompt, &[]);
-        let query = Query {
-            pool: POOL,
-            keys: &chain.keys,
-            prompt_tokens: prompt.len() as u32,
-            block_size,
-            chunks: &[],
-        };
-        let mut found = Vec::new();
-        self.index.overlap(&query, &mut found);
+        let keys = rig::keys(prompt);
+        let found = sources::overlaps(&self.index, POOL, BlockSize::DEFAULT, &keys, prompt.len() as u32);
         found[0].overlap.total()
     }
 
@@ -211,16 +188,7 @@ impl Rig {
 }
 
 fn source_config() -> SourceConfig {
-    SourceConfig {
-        seed: SEED,
-        pool: POOL.into(),
-        block_size: BlockSize::new(BLOCK).unwrap(),
-        tiers: vec![Tier::Gpu, Tier::Cpu],
-        capacity_blocks: 0,
-        multimodal: false,
-        replay: true,
-        events: true,
-    }
+    rig::config(&rig::Options::default())
 }
 
 fn model() -> ModelConfig {

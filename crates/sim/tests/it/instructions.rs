@@ -8,43 +8,21 @@
 use std::collections::VecDeque;
 use std::hint::black_box;
 
-use cairn_blocks::{BlockKey, BlockSize, Chain, ClusterSeed, Depth, Token};
-use cairn_index::{
-    BatchOutcome, HolderId, Incarnation, Overlap, Residency, Seq, SourceId, Stored as Outcome, Tier, WorkerId,
-    WorkerOverlap,
-};
-use cairn_ingest::{
-    EngineEvent, EngineHash, EventBatch, Millis, Registration, Removed, ReplayEnd, Source, SourceConfig, Stored,
-};
+use cairn_blocks::{BlockKey, BlockSize, Chain, Depth, Token};
+use cairn_index::{HolderId, Overlap, Residency, Stored as Outcome, Tier, WorkerId, WorkerOverlap};
+use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Millis, Removed, ReplayEnd, Source, Stored};
 use cairn_routing::{Ending, Micros, RequestFacts, RouterName, Routing, RoutingConfig, WorkerFacts};
 use cairn_testkit::instructions::{Counter, counting};
-use cairn_testkit::{env_or, metric};
+use cairn_testkit::{SplitMix, env_or, metric, rig, sources};
 
 /// Permitted ratio of measured to expected count. What the compiler inlines can depend on unrelated code and on the
 /// folder of the build, which changes counts by up to a tenth.
 const GROWTH: f64 = 1.25;
 
-/// A deterministic pseudo-random generator.
-struct Numbers(u64);
-
-impl Numbers {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
-    }
-}
-
 /// A chain of `len` block keys. All chains share the first `shared` keys, the rest depends on `family`.
 fn chain(family: u64, shared: u64, len: u64) -> Vec<BlockKey> {
     let key = |i: u64| if i < shared { i } else { family << 20 | i };
-    (0..len).map(|i| BlockKey(Numbers(key(i) + 1).next())).collect()
+    (0..len).map(|i| BlockKey(SplitMix(key(i) + 1).draw())).collect()
 }
 
 const ROOT: BlockKey = BlockKey(77);
@@ -99,7 +77,7 @@ fn random(counter: &mut Counter) -> (u64, u64) {
     for (n, keys) in chains.iter().enumerate() {
         residency.store(HolderId(n as u32 % 4), ROOT, Depth(0), 0, keys);
     }
-    let mut numbers = Numbers(5);
+    let mut numbers = SplitMix(5);
     counter.count(|| {
         let mut blocks = 0;
         for _ in 0..20_000 {
@@ -119,25 +97,14 @@ fn random(counter: &mut Counter) -> (u64, u64) {
 }
 
 fn source() -> Source {
-    let config = SourceConfig {
-        seed: ClusterSeed(7),
-        pool: "counted".into(),
-        block_size: BlockSize::DEFAULT,
+    let options = rig::Options {
         tiers: vec![Tier::Gpu],
-        capacity_blocks: 8_192,
-        multimodal: false,
+        capacity: 8_192,
         replay: false,
-        events: true,
+        ..rig::Options::default()
     };
-    let mut source = Source::new(config, Millis(1));
-    let registration = Registration {
-        source: SourceId(0),
-        incarnation: Incarnation(1),
-        holders: vec![HolderId(0)],
-        seq: Seq(0),
-        resumed: false,
-    };
-    source.registered(Millis(1), registration);
+    let mut source = Source::new(rig::config(&options), Millis(1));
+    source.registered(Millis(1), sources::registration(1));
     source.connected(Millis(1));
     source.replay_ended(Millis(1), ReplayEnd::Complete);
     source
@@ -150,7 +117,7 @@ fn messages() -> (Vec<EventBatch>, u64) {
     let mut held: VecDeque<EngineHash> = VecDeque::new();
     let mut blocks = 0;
     for prompt in 0..200u64 {
-        let hash = |i: u64| EngineHash(Numbers(prompt << 20 | i | 1 << 60).next());
+        let hash = |i: u64| EngineHash(SplitMix(prompt << 20 | i | 1 << 60).draw());
         let pieces = std::iter::once((0, 150)).chain((150..170).map(|i| (i, i + 1)));
         for (start, end) in pieces {
             let mut events = Vec::new();
@@ -193,13 +160,7 @@ fn mirror(counter: &mut Counter) -> (u64, u64) {
     counter.count(|| {
         for message in messages {
             source.live(Millis(1), message);
-            while let Some(batch) = source.next_batch(Millis(1)) {
-                let (incarnation, seq) = (batch.incarnation, batch.seq);
-                let outcome = BatchOutcome::Applied {
-                    unknown_anchors: Vec::new(),
-                };
-                source.acked(Millis(1), incarnation, seq, &outcome);
-            }
+            sources::acknowledge_all(&mut source, Millis(1));
         }
         blocks
     })
@@ -219,7 +180,7 @@ fn keys(counter: &mut Counter) -> (u64, u64) {
 fn matches(counter: &mut Counter) -> (u64, u64) {
     let mut residency = residency();
     let prompts: Vec<_> = (0..32).map(|family| chain(family, 60, 500)).collect();
-    let mut numbers = Numbers(9);
+    let mut numbers = SplitMix(9);
     for (n, keys) in prompts.iter().enumerate() {
         for holder in (0..HOLDERS).map(HolderId) {
             let held = if (holder.0 + n as u32).is_multiple_of(3) {

@@ -7,7 +7,8 @@ mod siblings;
 use std::path::Path;
 
 use cairn_testkit::eventually_blocking;
-use client::{Client, Reply, Server, content, ok};
+use cairn_testkit::resp::{Client, Reply, ok};
+use client::{Server, content};
 
 const PASSWORD: &str = "a-password-for-tests";
 

@@ -76,7 +76,7 @@ async fn changes_during_listings_are_not_missing_events() {
     until_known(&index, &url, (100, "exact")).await;
     // Each listing ends with a PING.
     let listings = || {
-        let stats = redis.call(&["INFO", "commandstats"]);
+        let stats = redis.call(&["INFO", "commandstats"]).text();
         stats
             .split_once("cmdstat_ping:calls=")?
             .1
@@ -130,21 +130,22 @@ async fn cluster_is_followed_after_its_named_node_fails_over() {
     named.call(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     let (port, bus_port) = (replica.port.to_string(), bus[1].address().port().to_string());
     named.call(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus_port]);
-    let id = named.call(&["CLUSTER", "MYID"]);
+    let id = named.call(&["CLUSTER", "MYID"]).text();
     eventually("a replica", async || {
-        replica.call(&["CLUSTER", "REPLICATE", &id]) == "+OK"
+        replica.call(&["CLUSTER", "REPLICATE", &id]) == ok()
     })
     .await;
     let (index, dir, url) = (index().await, tempfile::tempdir().unwrap(), named.url());
     let agent = follow(&index, &url, dir.path(), "one").await;
-    let id = replica.call(&["CLUSTER", "MYID"]);
+    let id = replica.call(&["CLUSTER", "MYID"]).text();
     eventually("the agent has saved the replica", async || {
         write(&named, 0..10);
         let files = std::fs::read_dir(dir.path().join("checkpoints/stores"))
             .into_iter()
             .flatten();
         let mut saved = files.filter_map(|file| std::fs::read(file.ok()?.path()).ok());
-        saved.any(|bytes| String::from_utf8_lossy(&bytes).contains(&id)) && replica.call(&["DBSIZE"]) == ":10"
+        saved.any(|bytes| String::from_utf8_lossy(&bytes).contains(&id))
+            && replica.call(&["DBSIZE"]) == Reply::Integer(10)
     })
     .await;
     until_known(&index, &url, (10, "exact")).await;
@@ -152,7 +153,7 @@ async fn cluster_is_followed_after_its_named_node_fails_over() {
     named.stop();
     replica.call(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
     eventually("a new primary", async || {
-        replica.call(&["SET", &one_value(10), "value"]) == "+OK"
+        replica.call(&["SET", &one_value(10), "value"]) == ok()
     })
     .await;
     until_known(&index, &url, (11, "exact")).await;

@@ -6,10 +6,10 @@ use cairn_testkit::{eventually_blocking, free_port};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::support::otlp::Receiver;
 use crate::support::secrets::Secrets;
 use crate::support::{RoleProcess, post};
 use crate::telemetry::chat;
+use cairn_testkit::otlp::Receiver;
 
 #[test]
 fn sampler_of_other_programs_matters_only_with_a_collector() {

@@ -3,9 +3,9 @@
 use cairn_testkit::{Signal, eventually_blocking, free_port, write_file};
 use serde_json::{Value, json};
 
-use crate::support::otlp::Receiver;
 use crate::support::{self, RoleProcess, agent, get, post, prose, roles};
 use crate::telemetry::chat;
+use cairn_testkit::otlp::Receiver;
 
 #[test]
 fn secrets_reach_no_log_span_metric_or_crash_output() {

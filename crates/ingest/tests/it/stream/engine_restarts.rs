@@ -3,8 +3,8 @@
 use cairn_index::{DegradedReason, SyncState};
 use cairn_ingest::{EngineEvent, ReplayEnd};
 
-use crate::rig::{Options, Rig, batch, batch_of_process, remove, store, tokens};
 use crate::stream::{fail_all, link, reconnect, replays, rig};
+use cairn_testkit::rig::{Options, Rig, batch, batch_of_process, remove, store, tokens};
 
 /// An engine without a replay socket, whose process started at 100.
 fn without_replay() -> Rig {
@@ -13,8 +13,7 @@ fn without_replay() -> Rig {
         ..Options::default()
     });
     rig.fresh(0);
-    let now = rig.now;
-    rig.members[0].source.process_started(now, 100);
+    rig.members[0].source.process_started(rig.now, 100);
     rig
 }
 
@@ -50,12 +49,11 @@ fn engine_without_messages_after_reconnect_has_restarted() {
 #[test]
 fn new_process_start_time_means_restart() {
     let mut rig = rig();
-    let now = rig.now;
-    rig.members[0].source.process_started(now, 100);
+    rig.members[0].source.process_started(rig.now, 100);
     rig.live(0, link(0));
-    rig.members[0].source.process_started(now, 100);
+    rig.members[0].source.process_started(rig.now, 100);
     assert_eq!(rig.members[0].source.stats().restarts, 0);
-    rig.members[0].source.process_started(now, 101);
+    rig.members[0].source.process_started(rig.now, 101);
     rig.settle();
     assert_eq!(rig.hit(&tokens(0, 16)), (0, 0));
     assert_eq!(replays(&mut rig), [0]);
@@ -68,14 +66,13 @@ fn new_process_start_time_means_restart() {
 #[test]
 fn late_start_time_of_the_ended_process_is_ignored() {
     let mut rig = without_replay();
-    let now = rig.now;
     rig.live(0, link(0));
-    rig.members[0].source.process_started(now, 101);
+    rig.members[0].source.process_started(rig.now, 101);
     rig.settle();
     rig.live(0, batch_of_process(1, 0, vec![store(&[9], None, &tokens(0, 16), 16)]));
     // A slow discovery began before the restart.
-    rig.members[0].source.process_started(now, 100);
-    rig.members[0].source.process_started(now, 101);
+    rig.members[0].source.process_started(rig.now, 100);
+    rig.members[0].source.process_started(rig.now, 101);
     rig.settle();
     assert_eq!(rig.members[0].source.stats().restarts, 1);
     assert_eq!(
@@ -87,7 +84,6 @@ fn late_start_time_of_the_ended_process_is_ignored() {
 #[test]
 fn restart_without_replay_counts_once_and_keeps_new_blocks() {
     let mut rig = without_replay();
-    let now = rig.now;
     for i in 0..3 {
         rig.live(0, link(i));
     }
@@ -98,9 +94,9 @@ fn restart_without_replay_counts_once_and_keeps_new_blocks() {
     };
     rig.live(0, new(0));
     // The metrics are read less often than events arrive, so they still have the old process.
-    rig.members[0].source.process_started(now, 100);
+    rig.members[0].source.process_started(rig.now, 100);
     rig.live(0, new(1));
-    rig.members[0].source.process_started(now, 101);
+    rig.members[0].source.process_started(rig.now, 101);
     rig.settle();
     rig.live(0, new(2));
     assert_eq!(rig.members[0].source.stats().restarts, 1);
@@ -110,7 +106,7 @@ fn restart_without_replay_counts_once_and_keeps_new_blocks() {
     assert_eq!(rig.hit(&tokens(0, 48)), (0, 0));
     assert_eq!(rig.sync_state(0), SyncState::Exact);
     // The next restart shows only in the start time.
-    rig.members[0].source.process_started(now, 102);
+    rig.members[0].source.process_started(rig.now, 102);
     rig.settle();
     assert_eq!(rig.members[0].source.stats().restarts, 2);
 }
@@ -218,8 +214,7 @@ fn restart_is_detected_without_a_replay_socket() {
         capacity: 8,
         ..Options::default()
     });
-    let now = rig.now;
-    rig.members[0].source.connected(now);
+    rig.members[0].source.connected(rig.now);
     for i in 0..3 {
         rig.live(0, link(i));
     }

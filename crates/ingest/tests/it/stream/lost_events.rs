@@ -3,8 +3,8 @@
 use cairn_index::{DegradedReason, SyncState};
 use cairn_ingest::{AuditOutcome, EngineEvent, ReplayEnd};
 
-use crate::rig::{Rig, batch, keys, remove, store, tokens};
 use crate::stream::{link, rig};
+use cairn_testkit::rig::{Rig, batch, keys, remove, store, tokens};
 
 /// Loses message 2 for good. Two blocks were held before.
 fn with_lost_batch() -> Rig {

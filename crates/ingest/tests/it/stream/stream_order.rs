@@ -3,8 +3,8 @@
 use cairn_index::{DegradedReason, SyncState};
 use cairn_ingest::{EventBatch, RefusalReason, ReplayEnd};
 
-use crate::rig::{Options, Rig, batch, remove, store, tokens};
 use crate::stream::{fail_all, link, replays, rig};
+use cairn_testkit::rig::{Options, Rig, batch, remove, store, tokens};
 
 #[test]
 fn gap_is_filled_by_a_replay() {
@@ -27,10 +27,9 @@ fn gap_is_filled_by_a_replay() {
 #[test]
 fn borrowed_message_is_taken_only_if_it_must_wait() {
     let (mut lending, mut giving) = (rig(), rig());
-    let now = lending.now;
     let mut lend = |i: u64| {
         let mut lent = link(i);
-        lending.members[0].source.live_from(now, &mut lent);
+        lending.members[0].source.live_from(lending.now, &mut lent);
         lending.settle();
         giving.live(0, link(i));
         assert_eq!(lending.members[0].source.stats(), giving.members[0].source.stats());
@@ -70,8 +69,7 @@ fn live_messages_during_a_replay_are_applied_in_order() {
 #[test]
 fn late_message_after_a_replay_is_ignored() {
     let mut rig = Rig::new(&Options::default());
-    let now = rig.now;
-    rig.members[0].source.connected(now);
+    rig.members[0].source.connected(rig.now);
     rig.settle();
     assert_eq!(replays(&mut rig), [0]);
     // The engine's replay buffer no longer has its first messages.
@@ -193,8 +191,7 @@ fn late_first_message_degrades_the_source() {
         capacity: 4,
         ..Options::default()
     });
-    let now = rig.now;
-    rig.members[0].source.connected(now);
+    rig.members[0].source.connected(rig.now);
     rig.live(0, batch(700, vec![store(&[9], Some(8), &tokens(0, 16), 16)]));
     rig.replayed(0, batch(500, vec![store(&[5], None, &tokens(500, 16), 16)]));
     for i in 501..701 {

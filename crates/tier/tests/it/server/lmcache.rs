@@ -2,7 +2,9 @@
 
 use cairn_testkit::eventually_blocking;
 
-use super::client::{Client, Reply, Server, ok};
+use cairn_testkit::resp::{Client, Reply, ok};
+
+use super::client::Server;
 
 const LEN: usize = 256 << 10;
 

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use cairn_testkit::resp::{Client, Reply, ok};
 use cairn_testkit::{eventually, eventually_blocking, tls, with_frozen_clock, write_file};
 use tokio::task::spawn_blocking;
 
-use crate::server::client::{Client, Reply, Server, content, ok};
+use crate::server::client::{Server, content};
 
 const LEN: usize = 300_000;
 const DOWN: &str = "cairn_tier_siblings{state=\"down\"}";

@@ -9,6 +9,7 @@ use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value as Any;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message;
+use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Identity, ServerTlsConfig};
 use tonic::{Request, Response, Status};
 
@@ -37,16 +38,8 @@ impl Received {
     }
 
     pub fn attribute(&self, key: &str) -> Option<String> {
-        let value = self
-            .span
-            .attributes
-            .iter()
-            .find(|a| a.key == key)?
-            .value
-            .as_ref()?
-            .value
-            .as_ref()?;
-        Some(match value {
+        let attribute = self.span.attributes.iter().find(|a| a.key == key)?;
+        Some(match attribute.value.as_ref()?.value.as_ref()? {
             Any::StringValue(text) => text.clone(),
             Any::IntValue(n) => n.to_string(),
             Any::DoubleValue(x) => x.to_string(),
@@ -139,12 +132,15 @@ impl Receiver {
         if let Some(identity) = identity {
             server = server.tls_config(ServerTlsConfig::new().identity(identity)).unwrap();
         }
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
         let port = listener.local_addr().unwrap().port();
-        let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
         let server = server.add_service(TraceServiceServer::new(store));
-        std::thread::spawn(move || runtime.block_on(server.serve_with_incoming(incoming)).unwrap());
+        let serve = async move {
+            let incoming = TcpListenerStream::new(tokio::net::TcpListener::from_std(listener).unwrap());
+            server.serve_with_incoming(incoming).await.unwrap();
+        };
+        std::thread::spawn(|| tokio::runtime::Runtime::new().unwrap().block_on(serve));
         Self {
             endpoint: format!("{scheme}:{port}"),
             spans,

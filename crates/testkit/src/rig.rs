@@ -1,14 +1,13 @@
 //! Sources that are connected directly to an index, which applies and acknowledges every batch at once.
 
 use cairn_blocks::{BlockKey, BlockSize, Chain, ClusterSeed, MediaSpan, Namespace, Token};
-use cairn_index::{
-    BatchOutcome, Command, IndexState, Query, Reply, Seq, SourceSpec, SyncState, Tier, WorkerId, WorkerOverlap,
-};
+use cairn_index::{IndexState, Op, Seq, SourceSpec, SyncState, Tier, WorkerId, WorkerOverlap};
 use cairn_ingest::{
     AuditOutcome, Effect, EngineEvent, EngineHash, EventBatch, HolderAudit, Medium, Millis, Removed, ReplayEnd, Source,
     SourceConfig, Stored,
 };
-use cairn_testkit::sources;
+
+use crate::sources::{self, APPLIED};
 
 pub const SEED: ClusterSeed = ClusterSeed(7);
 pub const POOL: &str = "pool";
@@ -32,8 +31,15 @@ pub struct Rig {
     block_size: BlockSize,
 }
 
+/// What a source asks for or sends.
+pub enum Step<'a> {
+    Effect(&'a Effect),
+    Op(&'a Op),
+}
+
 #[derive(Clone)]
 pub struct Options {
+    pub seed: ClusterSeed,
     pub block_size: u32,
     pub tiers: Vec<Tier>,
     pub capacity: u64,
@@ -44,6 +50,7 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
+            seed: SEED,
             block_size: 16,
             tiers: vec![Tier::Gpu, Tier::Cpu],
             capacity: 0,
@@ -68,20 +75,13 @@ impl Rig {
 
     pub fn new(options: &Options) -> Self {
         let mut rig = Self {
-            index: IndexState::new(),
+            index: sources::new_index(options.seed),
             members: Vec::new(),
             now: Millis(1_000),
             ops: 0,
             batches: 0,
             block_size: BlockSize::new(options.block_size).unwrap(),
         };
-        sources::apply(
-            &mut rig.index,
-            &Command::InitCluster {
-                cluster: "test".into(),
-                seed: SEED,
-            },
-        );
         rig.join(options);
         rig
     }
@@ -105,9 +105,9 @@ impl Rig {
     pub fn register(&mut self, i: usize) {
         let resume = self.members[i].source.resume();
         let spec = self.members[i].spec.clone();
-        let (worker, registration) = sources::register(&mut self.index, spec, resume);
-        self.members[i].worker = worker;
-        self.members[i].source.registered(self.now, registration);
+        let registered = sources::register(&mut self.index, spec, resume);
+        self.members[i].worker = registered.worker;
+        self.members[i].source.registered(self.now, registered.into());
     }
 
     /// Connects to an engine that hasn't sent a message yet.
@@ -154,9 +154,15 @@ impl Rig {
 
     /// Carries out effects and sends batches until none are left.
     pub fn settle(&mut self) {
+        self.settle_and(|_| ());
+    }
+
+    /// Like [`Rig::settle`], and shows `observe` each step.
+    pub fn settle_and(&mut self, mut observe: impl FnMut(Step<'_>)) {
         for i in 0..self.members.len() {
             loop {
                 while let Some(effect) = self.members[i].source.poll_effect() {
+                    observe(Step::Effect(&effect));
                     match effect {
                         Effect::RequestReplay { from } => self.members[i].replays.push(from),
                         Effect::Reregister => self.register(i),
@@ -169,14 +175,9 @@ impl Rig {
                 let (incarnation, seq) = (batch.incarnation, batch.seq);
                 self.batches += 1;
                 self.ops += batch.ops.len();
-                let Reply::Batches(outcomes) = sources::apply(&mut self.index, &Command::Batches(vec![batch])) else {
-                    panic!("no answer")
-                };
-                assert!(
-                    matches!(&outcomes[0], BatchOutcome::Applied { unknown_anchors } if unknown_anchors.is_empty()),
-                    "{outcomes:?}"
-                );
-                self.members[i].source.acked(self.now, incarnation, seq, &outcomes[0]);
+                batch.ops.iter().map(Step::Op).for_each(&mut observe);
+                assert_eq!(sources::push(&mut self.index, batch), APPLIED);
+                self.members[i].source.acked(self.now, incarnation, seq, &APPLIED);
             }
         }
     }
@@ -189,17 +190,8 @@ impl Rig {
         media: &[MediaSpan<'_>],
     ) -> Vec<WorkerOverlap> {
         let chain = Chain::new(root(self.block_size, adapter, salt), self.block_size, tokens, media);
-        let mut out = Vec::new();
         // One token more than the blocks have, because the last token of a prompt never counts as cached.
-        let query = Query {
-            pool: POOL,
-            keys: &chain.keys,
-            prompt_tokens: tokens.len() as u32 + 1,
-            block_size: self.block_size,
-            chunks: &[],
-        };
-        self.index.overlap(&query, &mut out);
-        out
+        sources::overlaps(&self.index, POOL, self.block_size, &chain.keys, tokens.len() as u32 + 1)
     }
 
     pub fn overlap(&self, tokens: &[Token]) -> Vec<WorkerOverlap> {
@@ -222,16 +214,7 @@ impl Rig {
     pub fn audit(&mut self, i: usize) -> AuditOutcome {
         let id = self.members[i].source.registration().unwrap().source;
         let audit = self.index.audit(id).unwrap();
-        let holders: Vec<_> = audit
-            .holders
-            .iter()
-            .map(|(holder, d)| HolderAudit {
-                holder: *holder,
-                blocks: d.blocks,
-                digest: d.digest,
-            })
-            .collect();
-        self.members[i].source.audit(self.now, audit.seq, &holders)
+        self.members[i].source.audit(self.now, audit.seq, &holders_of(&audit))
     }
 
     pub fn sync_state(&self, i: usize) -> SyncState {
@@ -243,6 +226,16 @@ impl Rig {
         let id = self.members[i].source.registration().unwrap().source;
         self.index.registry().sources[&id].seq
     }
+}
+
+/// An index's audit, as a source gets it.
+pub fn holders_of(audit: &cairn_index::SourceAudit) -> Vec<HolderAudit> {
+    let holders = audit.holders.iter().map(|&(holder, held)| HolderAudit {
+        holder,
+        blocks: held.blocks,
+        digest: held.digest,
+    });
+    holders.collect()
 }
 
 /// Root key of a namespace.
@@ -271,7 +264,7 @@ fn pick(all: &[WorkerOverlap], worker: WorkerId) -> (u32, u32) {
 
 pub fn config(options: &Options) -> SourceConfig {
     SourceConfig {
-        seed: SEED,
+        seed: options.seed,
         pool: POOL.into(),
         block_size: BlockSize::new(options.block_size).unwrap(),
         tiers: options.tiers.clone(),
