@@ -122,11 +122,19 @@ def talk(router: str, end: threading.Event, number: int) -> None:
 
 
 @pytest.fixture(scope="module")
-def browser():
+def chromium():
     program = os.environ.get("CHROMIUM") or tool("chromium", "chromium-browser", "google-chrome")
     expect.set_options(timeout=1_000 * HANG_SECONDS)
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=program, args=QUIET) as launched:
         yield launched
+
+
+@pytest.fixture
+def browser(chromium):
+    """Closes a test's pages. They would go on polling and drawing."""
+    yield chromium
+    for context in chromium.contexts:
+        context.close()
 
 
 @pytest.fixture(scope="module")
@@ -277,6 +285,7 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pytestcon
         if view != "events":
             expect(page.locator("tbody tr")).not_to_have_count(0)
         dark.check()
+    dark.page.close()
 
     # A killed engine is failing. It is gone 70 s after its agent stopped reporting it: that is the lease and the time until the
     # index removes its blocks.
