@@ -11,6 +11,10 @@ pub fn command(root: &Path, line: &str) -> Command {
     let mut words = line.split_whitespace();
     let mut command = Command::new(words.next().unwrap_or_default());
     command.current_dir(root).args(words).env("PATH", search_path());
+    // Cargo keeps what it has built, with or without the wrapper.
+    if env::var_os("RUSTC_WRAPPER").is_none() && (line.contains("cargo test ") || line.contains("cargo nextest ")) {
+        command.env("RUSTC_WRAPPER", root.join("tests/rustc_for_tests.sh"));
+    }
     // `cargo run` sets these for xtask. Build scripts that watch them would run again after each build outside of xtask.
     for (name, _) in env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"]
