@@ -31,15 +31,8 @@ fn ask(router: &str, seed: u64, words: usize) {
 #[test]
 fn engine_that_sleeps_or_is_paused_gets_no_requests() {
     let cluster = Cluster::small(&["--engines", "sim:2", "--sim-speed", "0"]);
-    let router = cluster.router(0);
-    // In an idle fleet, the engine that seems faster may get every request. So each round stops the engine that served the last one.
-    let rounds = [
-        (0, "/sleep", "/wake_up"),
-        (1, "/pause", "/resume"),
-        (0, "/pause", "/resume"),
-    ];
-    for (engine, stop, start) in rounds {
-        let engine = cluster.engine(engine);
+    let (router, engine) = (cluster.router(0), cluster.engine(0));
+    for (stop, start) in [("/sleep", "/wake_up"), ("/pause", "/resume")] {
         assert_eq!(post(&format!("{engine}{stop}"), &json!({})).0, 200);
         eventually_blocking("the router knows that the engine is out of service", || {
             workers(&router).iter().any(|worker| worker["why_not"] == "asleep")
@@ -48,8 +41,11 @@ fn engine_that_sleeps_or_is_paused_gets_no_requests() {
         (0..8).for_each(|seed| ask(&router, seed, 300));
         assert_eq!(prompt_tokens(&engine), before, "{stop}");
         assert_eq!(post(&format!("{engine}{start}"), &json!({})).0, 200);
-        eventually_blocking("the engine may get requests again", || {
-            workers(&router).iter().all(|worker| worker["eligible"] == true)
+        let mut seed = 100;
+        eventually_blocking("the engine gets requests again", || {
+            seed += 1;
+            ask(&router, seed, 300);
+            prompt_tokens(&engine) > before
         });
     }
     cluster.stop();

@@ -1,32 +1,11 @@
 //! More users than the caches have room for.
 
-use std::fmt::Write as _;
-
 use cairn_replay::engine_model::{Micros, Timing};
-use cairn_replay::trace::{ReadOptions, Trace, read};
+use cairn_replay::trace::{Trace, synthetic};
 use cairn_replay::{Model, Options, Run};
 use cairn_routing::PolicyConfig;
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
 
 use crate::targets::data;
-
-/// Conversations of 20 turns that begin with 3,900 tokens, and pause for 1.5 s on average.
-fn agents() -> Trace {
-    let (mut random, mut text) = (SmallRng::seed_from_u64(1), String::new());
-    for session in 0..600_u32 {
-        let (mut tokens, mut at_ms) = (3_900_u32, session * 10);
-        for _ in 0..20 {
-            tokens += 64 * random.random_range(1..5);
-            let ids: Vec<u32> = (0..tokens.div_ceil(64)).map(|block| session * 1_000 + block).collect();
-            let row = serde_json::json!({"timestamp": at_ms, "input_length": tokens.next_multiple_of(64), "output_length": 16,
-                "hash_ids": ids, "session_id": session.to_string()});
-            writeln!(text, "{row}").unwrap();
-            at_ms += 320 + (-1_500.0 * random.random_range(1e-9..1.0_f64).ln()) as u32;
-        }
-    }
-    read("agents.jsonl", text.as_bytes(), &ReadOptions::default()).unwrap()
-}
 
 fn kv(trace: &Trace, options: &Options) -> Run {
     cairn_replay::run(trace, &PolicyConfig::by_name("kv").unwrap(), 1, options, &mut |_| {}).unwrap()
@@ -34,7 +13,7 @@ fn kv(trace: &Trace, options: &Options) -> Run {
 
 #[test]
 fn fleet_keeps_its_throughput_with_three_times_the_users() {
-    let trace = agents();
+    let trace = synthetic("overload", 1).unwrap();
     let options = |users, routers, queue| Options {
         users,
         routers,
@@ -42,7 +21,7 @@ fn fleet_keeps_its_throughput_with_three_times_the_users() {
         engines: 4,
         capacity_tokens: 64_000,
         block_size: 16,
-        duration: Micros(400_000_000),
+        duration: Micros(150_000_000),
         timing: Some(Timing {
             step_base_s: 0.02,
             prefill_token_s: 2e-4,
@@ -52,15 +31,33 @@ fn fleet_keeps_its_throughput_with_three_times_the_users() {
     };
     let fitting = kv(&trace, &options(28, 1, false)).throughput_rps;
     assert!(kv(&trace, &options(96, 1, false)).throughput_rps < 0.5 * fitting);
-    for routers in [1, 3] {
+    for routers in [1, 2, 3] {
         let run = kv(&trace, &options(96, routers, true));
         assert!(
-            run.throughput_rps > 0.95 * fitting,
+            run.throughput_rps > fitting,
             "{routers}: {} {fitting}",
             run.throughput_rps
         );
         assert_eq!(run.refused, 0);
-        assert!(run.ttft_curve_ms.last().is_some_and(|longest| *longest < 200_000.0));
+        assert!(run.hit > 0.87, "{routers}: {}", run.hit);
+        assert!(run.ttft_curve_ms.last().is_some_and(|longest| *longest < 120_000.0));
+    }
+}
+
+/// These traces pause for minutes and repeat their tokens only a few times. A limit would leave engines idle while requests wait.
+#[test]
+#[ignore = "needs CAIRN_DATA"]
+fn small_caches_do_not_hold_back_traffic_with_little_reuse_needs_data() {
+    for (file, capacity_tokens) in [
+        ("mooncake_conversation.jsonl.gz", 3_000_000),
+        ("mooncake_synthetic.jsonl.gz", 500_000),
+    ] {
+        let options = Options {
+            capacity_tokens,
+            ..Options::default()
+        };
+        let run = kv(&data(file).faster(2.0), &options);
+        assert!(run.ttft_ms.p90 < 10_000.0, "{file}: {:?}", run.ttft_ms);
     }
 }
 

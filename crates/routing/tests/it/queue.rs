@@ -214,6 +214,31 @@ fn flood_of_one_tenant_hardly_delays_another() {
 }
 
 #[test]
+fn long_prompt_does_not_share_the_step_of_a_tenant_with_an_earlier_turn() {
+    let mut bench = Bench::new(1, QueueLimits::default());
+    for _ in 0..20 {
+        bench.offer(8_000, of_tenant(1, 1));
+    }
+    (0..200).for_each(|_| bench.tick());
+    for _ in 0..5 {
+        let chat = bench.offer(200, of_tenant(2, 1));
+        while !bench.left.contains_key(&chat) {
+            bench.tick();
+        }
+        // Nothing follows it until the engine has begun it. Then the next prompt is there in time.
+        let (sent, prefills) = (bench.left.len(), |bench: &Bench| {
+            bench.engines.values().map(VecDeque::len).sum::<usize>()
+        });
+        assert_eq!(prefills(&bench), 2);
+        while bench.left.len() == sent {
+            bench.tick();
+        }
+        assert!(prefills(&bench) <= 2);
+        bench.tick();
+    }
+}
+
+#[test]
 fn request_that_cannot_meet_its_deadline_is_refused_at_once() {
     let mut bench = Bench::new(1, QueueLimits::default());
     for _ in 0..100 {
