@@ -12,7 +12,7 @@ class EventSocket:
     def __init__(self) -> None:
         # Unlike PUB, XPUB shows subscriptions.
         self._socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.XPUB)
-        self._socket.linger = 0
+        self._socket.setsockopt(zmq.LINGER, 0)
         self.endpoint = f"tcp://127.0.0.1:{self._socket.bind_to_random_port('tcp://127.0.0.1')}"
         self._seq = 0
 

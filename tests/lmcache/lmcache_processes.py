@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 from faulty_tier import FaultyTier
-from processes import MODEL, START_SECONDS, VLLM_DIR, Cluster, Process, call_json, die_with_parent, free_ports
+from fork_server import die_with_parent
+from processes import MODEL, START_SECONDS, VLLM_DIR, Cluster, Process, call_json, free_ports
 from testkit import CACHE, HANG_SECONDS, ROOT, wait_until
 
 VERSIONS = ["0.5.6", "0.5.7"]
