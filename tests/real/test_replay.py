@@ -6,6 +6,7 @@ round-robin, 300 requests with more prefixes than the engines' caches hold, so t
 - Policies whose measured hit rates differ by more than 3 percentage points are predicted in the same order.
 """
 
+import contextlib
 import itertools
 import json
 import random
@@ -95,25 +96,33 @@ def judge(real, predicted):
     return problems
 
 
-def fleet(start, directory, one_layer):
-    engines = [start(Engine(f"engine-{one_layer:d}{n}", directory, kv_mib=KV_MIB, one_layer=one_layer)) for n in range(3)]
-    # One router, because the round-robin order of two routers depends on timing.
-    cluster = start(Cluster([engine.wait() for engine in engines], routers=1)).wait()
-    return Load(cluster, None)  # no event tracking: this test has no audits
+@contextlib.contextmanager
+def fleet(directory, one_layer):
+    """Three engines and their cluster. They stop afterwards, because they use CPU also while they are idle."""
+    with contextlib.ExitStack() as stack:
+        engines = [Engine(f"engine-{one_layer:d}{n}", directory, kv_mib=KV_MIB, one_layer=one_layer) for n in range(3)]
+        for engine in engines:
+            stack.callback(engine.stop)
+        # One router, because the round-robin order of two routers depends on timing.
+        cluster = Cluster([engine.wait() for engine in engines], routers=1)
+        stack.callback(cluster.stop)
+        yield Load(cluster.wait(), None)  # no event tracking: this test has no audits
 
 
-def test_replay_predicts_hit_rates(start, tmp_path):
-    # Only the choices of `kv` depend on how long a prefill takes.
-    deep, shallow = fleet(start, tmp_path, one_layer=False), fleet(start, tmp_path, one_layer=True)
-    capacity = capacity_of(shallow.cluster.engines[0])
+def test_replay_predicts_hit_rates(tmp_path):
     work = prompts(1, GROUPS)
-    real = {policy: measured(deep if policy == "kv" else shallow, work, policy, AT_ONCE) for policy in POLICIES}
+    # Only the choices of `kv` depend on how long a prefill takes.
+    with fleet(tmp_path, one_layer=False) as load:
+        real = {"kv": measured(load, work, "kv", AT_ONCE)}
+    with fleet(tmp_path, one_layer=True) as load:
+        real |= {policy: measured(load, work, policy, AT_ONCE) for policy in POLICIES if policy != "kv"}
+        capacity = capacity_of(load.cluster.engines[0])
+        many = round(OVERFULL * capacity / PROMPT)
+        name = f"round-robin, {many} prefixes"
+        real[name] = measured(load, prompts(2, many), "round-robin", 1)
     path = tmp_path / "shared.jsonl"
     trace(path, 1, GROUPS)
     predicted = replayed(path, POLICIES, capacity)
-    many = round(OVERFULL * capacity / PROMPT)
-    name = f"round-robin, {many} prefixes"
-    real[name] = measured(shallow, prompts(2, many), "round-robin", 1)
     path = tmp_path / "overfull.jsonl"
     trace(path, 2, many)
     predicted[name] = replayed(path, ["round-robin"], capacity)["round-robin"]
