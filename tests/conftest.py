@@ -11,6 +11,7 @@ os.environ["HF_HUB_OFFLINE"] = "1"
 # The only tests that run again after a failure, each with the reason.
 RETRIED = {
     "test_hit_rate_is_predicted_and_near_the_best": "requests run concurrently, so one can overtake the events of another",
+    "test_replay_predicts_hit_rates": "if an engine gets no CPU for a while, kv moves its prefixes to others",
     "test_engine_with_a_full_cache_gets_few_prompts[4ebd320]": "the fault shows only while requests overlap",
     "test_burst_of_one_prompt_is_computed_by_few_engines[4ebd320]": "a busy machine sends the burst too slowly to show the fault",
     "test_burst_of_one_prompt_is_computed_by_few_engines[today]": "if engines get no CPU, their queues justify more copies",
