@@ -5,6 +5,7 @@
 
 mod cause;
 pub mod http;
+pub mod kubernetes;
 mod port;
 pub mod redis;
 pub mod security;

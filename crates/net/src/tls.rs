@@ -1,12 +1,12 @@
-//! Which servers a TLS client trusts.
+//! Which servers a TLS client trusts, and a server that nobody verifies.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use rustls::client::WantsClientCert;
-use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig};
 
 /// The certificates in a PEM file. The error continues a sentence that begins with the file's name.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
@@ -43,4 +43,17 @@ pub fn trusting(roots: impl Into<Arc<RootCertStore>>) -> ConfigBuilder<ClientCon
         .with_safe_default_protocol_versions()
         .expect("ring has cipher suites for the default versions of TLS")
         .with_root_certificates(roots)
+}
+
+/// The settings of a gRPC server with a new certificate for `name` that it signs itself. They allow TLS 1.2 and 1.3.
+pub fn self_signed(name: &str) -> Result<Arc<ServerConfig>, rustls::Error> {
+    let made = rcgen::generate_simple_self_signed([name.to_owned()]);
+    let made = made.map_err(|error| rustls::Error::General(error.to_string()))?;
+    let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+    let mut config = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(vec![made.cert.into()], key.into())?;
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(Arc::new(config))
 }

@@ -1,5 +1,6 @@
 //! The router's configuration: fields, defaults and validation.
 
+mod picker;
 mod queue;
 
 use std::net::SocketAddr;
@@ -13,6 +14,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::runtime::io_threads::IO_THREADS_MAX;
+pub use picker::{PickerConfig, PickerTls};
 pub use queue::QueueConfig;
 
 /// The configuration of a router.
@@ -104,6 +106,8 @@ pub struct Config {
     pub drain_grace_ms: u64,
     /// When requests wait in the router.
     pub queue: QueueConfig,
+    /// The endpoint picker for gateways.
+    pub picker: PickerConfig,
     /// Tokens and TLS. Required if `listen`, `metrics_listen` or an index node isn't on a loopback address.
     pub security: cairn_net::security::Security,
     /// Logs and traces.
@@ -265,6 +269,7 @@ impl Default for Config {
             tenant: Vec::new(),
             tenants_file: String::new(),
             queue: QueueConfig::default(),
+            picker: PickerConfig::default(),
             tokenizer: String::new(),
             download_tokenizers: true,
             session_header: String::new(),
@@ -362,6 +367,9 @@ impl Config {
                     self.metrics_listen
                 ),
             );
+        }
+        if let Some((field, problem)) = self.picker.problem(self.security.tls_cert_file.is_some()) {
+            return wrong(field, problem);
         }
         if let Err(error) = PolicyConfig::by_name(&self.policy) {
             return wrong("policy", error.to_string());

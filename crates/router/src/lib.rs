@@ -1,6 +1,7 @@
 //! The router: an HTTP proxy that sends each request to the inference engine with the best cache hit and load.
 //!
 //! `front` receives a request, `pipeline` decides about it stage by stage, and `proxy` carries it to engines and back.
+//! `picker` leads the requests of a gateway through the same pipeline, and leaves the carrying to the gateway.
 //! `fleet` knows the engines, `tokenize` their token ids, and `operator` answers operators. `assemble` gives each part what it
 //! needs. The rules themselves are those of `cairn-routing`, on data of `cairn-index`; this crate adds sockets, clocks and tasks.
 
@@ -15,6 +16,7 @@ mod fleet;
 mod front;
 mod metrics;
 mod operator;
+mod picker;
 mod pipeline;
 mod proxy;
 mod runtime;
@@ -23,5 +25,5 @@ mod start;
 pub mod testing;
 mod tokenize;
 
-pub use config::{Config, ConfigError, EngineConfig, PoolConfig, QueueConfig, TenantConfig};
+pub use config::{Config, ConfigError, EngineConfig, PickerConfig, PickerTls, PoolConfig, QueueConfig, TenantConfig};
 pub use start::{Running, StartError, check, start};

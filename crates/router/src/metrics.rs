@@ -174,7 +174,7 @@ impl Metrics {
                     r,
                     "retries",
                     "Retries by cause: cut (engine's connection broke), back_pressure (status 429 or 503), stalled (engine \
-                     makes no progress). \
+                     makes no progress), gateway (a gateway used another endpoint than the picked one). \
                      no_budget: retries that the retry budget prevented. Retries after refused connections \
                      aren't counted",
                 ),
@@ -262,7 +262,7 @@ impl Metrics {
                     "Attempts at disaggregated requests: done, no_transfer (the prefill engine has no KV \
                      connector, so the decode engine computed the prompt), prefill_refused (rejected by the \
                      prefill engine), prefill_failed, decode_failed, bootstrap_failed (either engine failed, \
-                     with SGLang)",
+                     with SGLang), sidecar (left to llm-d's sidecar by the picker)",
                 ),
                 view_applied_index: add(
                     r,

@@ -153,7 +153,7 @@ impl Proxy {
                 retry_after.or_insert(HeaderValue::from_static("1"));
             }
             let head = ResponseHead {
-                worker: outcome.worker,
+                worker: Some(outcome.worker),
                 status: response.head.status,
                 headers: &mut response.head.headers,
                 strip_usage: outcome.strip_usage,
@@ -280,7 +280,7 @@ fn log_failure(outcome: &Outcome, chosen: &Chosen, exchange: &Exchange) {
 }
 
 /// The error for a client whose last attempt got no response.
-fn no_response(failure: Failure, can_repeat: bool) -> ApiError {
+pub(crate) fn no_response(failure: Failure, can_repeat: bool) -> ApiError {
     if failure == Failure::Unreachable {
         let message = "no engine accepts connections at the moment; retry the request";
         return ApiError::unavailable("engines_unreachable", message);

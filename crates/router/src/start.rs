@@ -22,6 +22,8 @@ use crate::front::Front;
 use crate::front::listener::{self, Shutdown};
 use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{Operator, console, endpoints};
+use crate::picker::objectives::Classes;
+use crate::picker::server::{Port, Server};
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::runtime::io_threads::{self, IoThreads};
 use crate::tokenize::{hub, samples};
@@ -77,6 +79,11 @@ pub struct Running {
     pub addr: SocketAddr,
     /// Address of the metrics port, if there is one.
     pub ops_addr: Option<SocketAddr>,
+    /// Address of the endpoint picker, if there is one.
+    pub picker_addr: Option<SocketAddr>,
+    /// Address of the picker's port for health checks, if there is one.
+    pub picker_health_addr: Option<SocketAddr>,
+    picker: Option<Arc<Server>>,
     front: Arc<Front>,
     shutdown: Shutdown,
     tasks: JoinSet<()>,
@@ -100,13 +107,7 @@ async fn open(config: Config) -> Result<Running, StartError> {
     config.security.check_bind(address)?;
     let credentials = load_credentials(&config)?;
     warn_of_unusable_nodes(&config, &credentials);
-    let bind_error = |source| StartError::Bind {
-        address: config.listen.clone(),
-        field: "listen",
-        source,
-    };
-    let listener = TcpListener::bind(address).await.map_err(bind_error)?;
-    let addr = listener.local_addr().map_err(bind_error)?;
+    let (listener, addr) = bind("listen", &config.listen).await?;
     check_sources(&config)?;
     let last_registry = registry::load(&config.data_dir).map_err(|problem| StartError::file("data_dir", problem))?;
     let front = Arc::new(build(config, &credentials)?);
@@ -123,17 +124,70 @@ async fn open(config: Config) -> Result<Running, StartError> {
         Arc::clone(&io_threads),
         shutdown.clone(),
     ));
+    let (picker, [picker_addr, picker_health_addr]) =
+        open_picker(&front, &credentials, &io_threads, &mut tasks).await?;
     spawn_background(&front, credentials, last_registry, &mut tasks);
     tracing::info!(%addr, router = front.operator.name, "router started");
     Ok(Running {
         addr,
         ops_addr: ops.as_ref().map(|ops| ops.addr),
+        picker_addr,
+        picker_health_addr,
+        picker,
         front,
         shutdown,
         tasks,
         _io_threads: io_threads,
         _ops: ops,
     })
+}
+
+async fn bind(field: &'static str, address: &str) -> Result<(TcpListener, SocketAddr), StartError> {
+    let failed = |source| StartError::Bind {
+        address: address.to_owned(),
+        field,
+        source,
+    };
+    let listener = TcpListener::bind(parse_address(field, address)?)
+        .await
+        .map_err(failed)?;
+    let bound = listener.local_addr().map_err(failed)?;
+    Ok((listener, bound))
+}
+
+/// Starts the endpoint picker, if there is one. Also returns the addresses of its port for gateways and of that for health.
+async fn open_picker(
+    front: &Arc<Front>,
+    credentials: &Credentials,
+    io_threads: &Arc<IoThreads>,
+    tasks: &mut JoinSet<()>,
+) -> Result<(Option<Arc<Server>>, [Option<SocketAddr>; 2]), StartError> {
+    let (config, mut addresses) = (&front.config.picker, [None; 2]);
+    if config.listen.is_empty() {
+        return Ok((None, addresses));
+    }
+    let classes = Arc::new(Classes::new(front.config.clone()));
+    let server = Arc::new(Server::new(
+        front.clone(),
+        classes.clone(),
+        credentials.clone(),
+        io_threads.clone(),
+    )?);
+    let ports = [
+        ("picker.listen", &config.listen, Port::Gateways),
+        ("picker.health_listen", &config.health_listen, Port::Health),
+    ];
+    for ((field, address, port), bound) in ports.into_iter().zip(&mut addresses) {
+        if !address.is_empty() {
+            let (listener, address) = bind(field, address).await?;
+            tasks.spawn(server.clone().accept(listener, port));
+            *bound = Some(address);
+        }
+    }
+    if !config.inference_pools.is_empty() {
+        tasks.spawn(classes.follow());
+    }
+    Ok((Some(server), addresses))
 }
 
 /// Checks a configuration and the files that it names. Opens no port and writes nothing.
@@ -369,7 +423,17 @@ impl Running {
         self.front.proxy.chooser.routing.lock().flush_queue();
         self.shutdown.drain.cancel();
         let admission = &self.front.admission;
-        if tokio::time::timeout(grace, admission.idle()).await.is_err() {
+        if self.picker.is_some() {
+            // Gateways need a health check to notice.
+            tokio::time::sleep(Duration::from_millis(self.front.config.picker.shutdown_delay_ms)).await;
+        }
+        let drained = async {
+            if let Some(picker) = &self.picker {
+                picker.close().await;
+            }
+            admission.idle().await;
+        };
+        if tokio::time::timeout(grace, drained).await.is_err() {
             tracing::warn!(
                 requests = admission.in_flight(),
                 "the grace period has ended; aborting the remaining requests"

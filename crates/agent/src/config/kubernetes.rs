@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use cairn_net::kubernetes::{self, SERVICE_ACCOUNT, is_name};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -9,8 +10,6 @@ use super::{ConfigError, EngineConfig, EventsConfig, field};
 
 /// Environment variable with the name of the node on which the agent runs. The Helm chart sets it.
 const NODE_VARIABLE: &str = "CAIRN_NODE_NAME";
-/// Directory in which Kubernetes puts the credentials of a Pod's service account.
-const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Maximum number of selectors times namespaces. Each combination is one connection to the API server.
 pub const MAX_POD_QUERIES: usize = 128;
 /// Maximum number of API servers in one Pod. Each has at least one accelerator.
@@ -82,20 +81,13 @@ impl KubernetesConfig {
     /// # Errors
     /// When neither the configuration nor the environment names it.
     pub fn server_url(&self) -> Result<String, ConfigError> {
-        if !self.api_server.is_empty() {
-            return Ok(self.api_server.trim_end_matches('/').to_owned());
-        }
-        let variable = |name| std::env::var(name).ok().filter(|value: &String| !value.is_empty());
-        let Some(host) = variable("KUBERNETES_SERVICE_HOST") else {
-            return Err(field(
+        kubernetes::server_url(&self.api_server).ok_or_else(|| {
+            field(
                 "kubernetes.api_server",
                 "is empty, and KUBERNETES_SERVICE_HOST isn't set, because the agent doesn't run in a Pod; write the URL of the \
                  API server, or http://127.0.0.1:8001 and run `kubectl proxy`",
-            ));
-        };
-        let port = variable("KUBERNETES_SERVICE_PORT").unwrap_or_else(|| "443".to_owned());
-        let host = if host.contains(':') { format!("[{host}]") } else { host };
-        Ok(format!("https://{host}:{port}"))
+            )
+        })
     }
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
@@ -116,21 +108,13 @@ impl KubernetesConfig {
                 ),
             ));
         }
-        let is_name = |name: &String| {
-            !name.is_empty()
-                && name.len() <= 253
-                && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-.".contains(&b))
-        };
-        if !self.namespaces.iter().all(is_name) {
+        if !self.namespaces.iter().all(|name| is_name(name)) {
             return Err(field(
                 "kubernetes.namespaces",
                 "has a name that Kubernetes doesn't allow; write names as `kubectl get namespaces` prints them",
             ));
         }
-        let is_pool = |pool: &String| {
-            let parts: Vec<String> = pool.split('/').map(str::to_owned).collect();
-            parts.len() == 2 && parts.iter().all(is_name)
-        };
+        let is_pool = |pool: &String| kubernetes::namespaced(pool).is_some();
         if self.inference_pools.len() > MAX_POD_QUERIES || !self.inference_pools.iter().all(is_pool) {
             return Err(field(
                 "kubernetes.inference_pools",
@@ -155,18 +139,7 @@ impl KubernetesConfig {
 
     /// The token must not travel without TLS, except on loopback.
     fn validate_server(&self) -> Result<(), ConfigError> {
-        if self.api_server.is_empty() {
-            return Ok(());
-        }
-        let url = url::Url::parse(&self.api_server).ok();
-        let loopback = |url: &url::Url| match url.host() {
-            Some(url::Host::Domain(name)) => name == "localhost",
-            Some(url::Host::Ipv4(ip)) => ip.is_loopback(),
-            Some(url::Host::Ipv6(ip)) => ip.is_loopback(),
-            None => false,
-        };
-        let allowed = url.is_some_and(|url| url.scheme() == "https" || (url.scheme() == "http" && loopback(&url)));
-        if allowed {
+        if self.api_server.is_empty() || kubernetes::protects_token(&self.api_server) {
             Ok(())
         } else {
             Err(field(

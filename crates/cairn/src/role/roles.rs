@@ -157,7 +157,13 @@ impl Role for RouterRole {
 
 impl RunningRole for cairn_router::Running {
     fn ready(&self) -> Value {
-        json!({"http": self.url(), "ops": self.ops_addr.map(|a| a.to_string())})
+        let mut ready = json!({"http": self.url(), "ops": self.ops_addr.map(|a| a.to_string())});
+        for (name, address) in [("picker", self.picker_addr), ("picker_health", self.picker_health_addr)] {
+            if let Some(address) = address {
+                ready[name] = address.to_string().into();
+            }
+        }
+        ready
     }
 
     async fn failed(&mut self) -> anyhow::Error {

@@ -63,24 +63,8 @@ async fn dispatch(
     received: Instant,
 ) -> Response<ResponseBody> {
     let route = route(&parts.method, parts.uri.path());
-    let endpoint = match route {
-        Route::Engine(endpoint) => Some(endpoint),
-        Route::Invocations => None,
-        // Without tenants, clients send the engines' key themselves.
-        Route::Administration if !front.proxy.preparer.tenants.are_required() => Some(Endpoint::Other),
-        Route::Administration => {
-            let message =
-                "this path administers an engine, which tenants may not do; operators send it to the engine itself";
-            return response::error(&ApiError::new(
-                StatusCode::FORBIDDEN,
-                "permission_error",
-                "operators_only",
-                message,
-            ));
-        }
-        Route::AllEngines | Route::Own | Route::WrongMethod | Route::Unknown => {
-            return serve_other(front, route, &parts, body, peer).await;
-        }
+    let Some(endpoint) = forwarded_to(front, route) else {
+        return serve_other(front, route, &parts, body, peer).await;
     };
     let request_id = request_id(&mut parts.headers);
     let debug = endpoints::wants_debug_headers(&front.operator, &parts.headers, peer);
@@ -92,6 +76,7 @@ async fn dispatch(
         method: parts.method,
         uri: parts.uri,
         headers: parts.headers,
+        gateway: None,
     };
     let (mut exchange, span) = front.proxy.tracker.begin(&head, request_id, debug);
     // Pinned before it is instrumented. Instrumented by value, the large future would be copied.
@@ -121,6 +106,17 @@ async fn dispatch(
         headers.insert(header::CONNECTION, http::HeaderValue::from_static("close"));
     }
     response
+}
+
+/// The endpoint of a request that goes to one engine, as in [`RequestHead`].
+pub(crate) fn forwarded_to(front: &Front, route: Route) -> Option<Option<Endpoint>> {
+    match route {
+        Route::Engine(endpoint) => Some(Some(endpoint)),
+        Route::Invocations => Some(None),
+        // Without tenants, clients send the engines' key themselves.
+        Route::Administration if !front.proxy.preparer.tenants.are_required() => Some(Some(Endpoint::Other)),
+        Route::Administration | Route::AllEngines | Route::Own | Route::WrongMethod | Route::Unknown => None,
+    }
 }
 
 /// How far a request has come when its response begins.
@@ -177,8 +173,22 @@ async fn serve_other(
     body: &mut Incoming,
     peer: SocketAddr,
 ) -> Response<ResponseBody> {
+    let (method, path) = (&parts.method, parts.uri.path());
+    if route == Route::AllEngines {
+        adapters::serve(&front.operator, parts, body, peer).await
+    } else if path.starts_with("/cairn/") {
+        endpoints::serve(&front.operator, parts, body, peer).await
+    } else if path == "/metrics" && (method == Method::GET || method == Method::HEAD) {
+        endpoints::metrics(&front.operator, parts, peer)
+    } else {
+        answer(front, route, method, &parts.uri)
+    }
+}
+
+/// The router's own response to any client.
+pub(crate) fn answer(front: &Front, route: Route, method: &Method, uri: &http::Uri) -> Response<ResponseBody> {
     const TEXT: &str = "text/plain; charset=utf-8";
-    let path = parts.uri.path();
+    let path = uri.path();
     let wrong_method = |message: String| {
         response::error_at(
             path,
@@ -193,28 +203,34 @@ async fn serve_other(
     if route == Route::WrongMethod {
         return wrong_method(format!("use POST on {path}"));
     }
-    if route == Route::AllEngines {
-        return adapters::serve(&front.operator, parts, body, peer).await;
+    let forbidden = |message| {
+        let status = StatusCode::FORBIDDEN;
+        response::error(&ApiError::new(status, "permission_error", "operators_only", message))
+    };
+    if route == Route::Administration {
+        return forbidden(
+            "this path administers an engine, which tenants may not do; operators send it to the engine itself",
+        );
     }
-    if path.starts_with("/cairn/") {
-        return endpoints::serve(&front.operator, parts, body, peer).await;
+    if route == Route::AllEngines {
+        return forbidden("operators load and unload adapters at the router's own port");
     }
     let own = route == Route::Own
         || matches!(
             path,
             "/livez" | "/live" | "/readyz" | "/ready" | "/ping" | "/health" | "/health_generate" | "/metrics"
         );
-    let reads = parts.method == Method::GET || parts.method == Method::HEAD;
+    let reads = method == Method::GET || method == Method::HEAD;
     // SageMaker's health check uses either method.
     if own && !reads && path != "/ping" {
-        return wrong_method(format!("{} isn't allowed on {path}", parts.method));
+        return wrong_method(format!("{method} isn't allowed on {path}"));
     }
     match path {
         "/v1/models" => models::list(&front.cluster.fleet()),
         _ if route == Route::Own => models::get(&front.cluster.fleet(), path.trim_start_matches("/v1/models/")),
         "/livez" | "/live" => response::own(StatusCode::OK, TEXT, "live\n"),
         "/readyz" | "/ready" | "/ping" | "/health" | "/health_generate" => {
-            let check = match parts.uri.query() {
+            let check = match uri.query() {
                 Some(cairn_telemetry::WITHOUT_ENGINES) => ready_without_engines,
                 Some(_) | None => ready,
             };
@@ -223,7 +239,6 @@ async fn serve_other(
                 Err(reason) => response::own(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
             }
         }
-        "/metrics" => endpoints::metrics(&front.operator, parts, peer),
         _ => response::error(&ApiError::new(
             StatusCode::NOT_FOUND,
             "invalid_request_error",

@@ -1,11 +1,12 @@
 //! The HTTP server: accepts client connections and assigns them to I/O threads.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_net::security::Credentials;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -35,27 +36,7 @@ pub(crate) async fn accept(
     shutdown: Shutdown,
 ) {
     let permits = Arc::new(Semaphore::new(front.config.max_connections));
-    loop {
-        let permit = tokio::select! {
-            permit = Arc::clone(&permits).acquire_owned() => permit,
-            () = shutdown.stop.cancelled() => return,
-        };
-        let Ok(permit) = permit else { return };
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = shutdown.stop.cancelled() => return,
-        };
-        let (stream, peer) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::warn!(%error, "accepting a connection failed");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
-        };
-        // With Nagle's algorithm, every second small write of a stream would wait for the client's delayed
-        // acknowledgement, up to 40 ms.
-        let _ = stream.set_nodelay(true);
+    while let Some(Some((stream, peer, permit))) = shutdown.stop.run_until_cancelled(next(&listener, &permits)).await {
         let front = Arc::clone(&front);
         let tls = credentials.http2_server_tls().map(tokio_rustls::TlsAcceptor::from);
         let close = if front.admission.is_draining() {
@@ -63,7 +44,6 @@ pub(crate) async fn accept(
         } else {
             shutdown.drain.clone()
         };
-        let Ok(stream) = stream.into_std() else { continue };
         let (io_thread, slot) = io_threads.assign();
         let work = async move {
             // Registers the socket with the I/O thread's own reactor.
@@ -76,5 +56,29 @@ pub(crate) async fn accept(
             drop((permit, slot));
         };
         shutdown.connections.spawn_on(work, io_thread);
+    }
+}
+
+/// Waits for a permit, and then for a connection that an I/O thread can take.
+pub(crate) async fn next(
+    listener: &TcpListener,
+    permits: &Arc<Semaphore>,
+) -> Option<(std::net::TcpStream, SocketAddr, OwnedSemaphorePermit)> {
+    let permit = Arc::clone(permits).acquire_owned().await.ok()?;
+    loop {
+        match listener.accept().await {
+            Ok((stream, peer)) => {
+                // With Nagle's algorithm, every second small write of a stream would wait for the client's delayed
+                // acknowledgement, up to 40 ms.
+                let _ = stream.set_nodelay(true);
+                if let Ok(stream) = stream.into_std() {
+                    return Some((stream, peer, permit));
+                }
+            }
+            Err(error) => {
+                tracing::warn!(%error, "accepting a connection failed");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
     }
 }

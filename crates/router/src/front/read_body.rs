@@ -100,7 +100,8 @@ impl BodyReader {
         let result = if length > limits.bytes_max as u64 {
             Err(ReadError::TooLarge { max: limits.bytes_max })
         } else {
-            self.collect(body, is_enough).await
+            self.collect(&mut (&mut *body).map_err(ReadError::Incomplete), is_enough)
+                .await
         };
         if matches!(result, Err(ReadError::TooLarge { .. })) && length <= DISCARDED_MAX && !expects_continue {
             // The error response is sent in any case.
@@ -109,11 +110,12 @@ impl BodyReader {
         result
     }
 
-    async fn collect(
+    /// Like [`BodyReader::read_until`], for a body from any source.
+    pub(crate) async fn collect<E: From<ReadError>>(
         &self,
-        body: &mut (impl Body<Data = Bytes, Error = hyper::Error> + Unpin),
+        body: &mut (impl Body<Data = Bytes, Error = E> + Unpin),
         is_enough: impl Fn(&[u8]) -> bool,
-    ) -> Result<HeldBody, ReadError> {
+    ) -> Result<HeldBody, E> {
         let (max, after) = (self.limits.bytes_max, self.limits.timeout);
         let length = body.size_hint().exact().and_then(|length| usize::try_from(length).ok());
         let mut deadline = Instant::now() + after;
@@ -123,12 +125,12 @@ impl BodyReader {
         let mut rest = BytesMut::new();
         let (mut is_whole, mut asked) = (true, false);
         while let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(late)? {
-            let Ok(data) = frame.map_err(ReadError::Incomplete)?.into_data() else {
+            let Ok(data) = frame?.into_data() else {
                 continue;
             };
             let size = first.as_ref().map_or(rest.len(), Bytes::len) + data.len();
             if size > max {
-                return Err(ReadError::TooLarge { max });
+                return Err(ReadError::TooLarge { max }.into());
             }
             match first.take() {
                 None if rest.is_empty() => first = Some(data),

@@ -184,6 +184,7 @@ async fn explain_request(
         method: parts.method.clone(),
         uri: parts.uri.clone(),
         headers: parts.headers.clone(),
+        gateway: None,
     };
     let prepared = operator.preparer.prepare(head, held, &options, None).await?;
     let (record, request) = (operator.chooser.explain(&prepared)?, &prepared.routing);

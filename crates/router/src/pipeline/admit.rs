@@ -37,12 +37,17 @@ impl Admission {
         self.count.load(Ordering::Acquire)
     }
 
+    /// Counts one more request, also while the router stops.
+    pub(crate) fn count(self: &Arc<Self>) -> Admitted {
+        self.count.fetch_add(1, Ordering::AcqRel);
+        self.gauge.inc();
+        Admitted(Arc::clone(self))
+    }
+
     /// Admits one more request.
     pub(crate) fn admit(self: &Arc<Self>) -> Result<Admitted, ApiError> {
         // Counted first, so that a router that begins to stop now waits for it.
-        self.count.fetch_add(1, Ordering::AcqRel);
-        self.gauge.inc();
-        let admitted = Admitted(Arc::clone(self));
+        let admitted = self.count();
         if self.is_draining() {
             let message = "this router is shutting down; send the request to another one";
             return Err(ApiError::unavailable("draining", message));

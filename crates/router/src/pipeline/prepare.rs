@@ -1,6 +1,7 @@
 //! Prepares a request for routing: parses its body, finds its pool, tokenizes its prompts and computes their block
 //! keys.
 
+pub(crate) mod gateway;
 mod prompts;
 pub(crate) mod routing_request;
 mod split_rules;
@@ -27,6 +28,7 @@ use crate::metrics::savings::Account;
 use crate::metrics::{Metrics, Reason};
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::choose::policies;
+use crate::pipeline::prepare::gateway::Gateway;
 use crate::pipeline::prepare::prompts::{Prompts, Reader};
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::split_rules::can_split;
@@ -64,6 +66,8 @@ pub(crate) struct RequestHead {
     pub uri: Uri,
     /// Its headers.
     pub headers: HeaderMap,
+    /// The gateway that carries it; `None` if the router does.
+    pub gateway: Option<Box<Gateway>>,
 }
 
 /// Options of `/cairn/explain`, which evaluates a request without sending it to an engine.
@@ -130,7 +134,7 @@ impl Parsed {
     }
 
     /// Says which workers a request can go to.
-    fn restrict(&self, request: &mut RoutingRequest, target: &Target<'_>) {
+    fn restrict(&self, request: &mut RoutingRequest, target: &Target<'_>, head: &RequestHead) -> Result<(), ApiError> {
         request.other_pools = target.others.iter().map(|pool| pool.name.clone()).collect();
         target.unsuitable.clone_into(&mut request.unsuitable);
         let workers = || target.pools().flat_map(|pool| &pool.workers);
@@ -139,6 +143,13 @@ impl Parsed {
             let others = workers().filter(|worker| worker.engine.tag != tag);
             request.unsuitable.extend(others.map(|worker| worker.id));
         }
+        if let Some(gateway) = &head.gateway {
+            gateway.check(target)?;
+            let others = workers().filter(|worker| !gateway.reaches(worker));
+            request.unsuitable.extend(others.map(|worker| worker.id));
+            request.streamed &= !gateway.buffers_response;
+        }
+        Ok(())
     }
 }
 
@@ -186,7 +197,7 @@ impl Preparer {
         let fleet = self.cluster.fleet();
         let target = request.parsed.target(&fleet)?;
         if request.routing.follow(&fleet, &target) {
-            request.parsed.restrict(&mut request.routing, &target);
+            request.parsed.restrict(&mut request.routing, &target, &request.head)?;
         } else {
             let options = ExplainOptions::default();
             // Boxed, because few requests need it and every request's future would have to hold it.
@@ -209,7 +220,10 @@ impl Preparer {
         if let Some(journal) = &mut journal {
             journal.endpoint(endpoint);
         }
-        let queue = &self.config.queue;
+        let queue = head
+            .gateway
+            .as_ref()
+            .map_or(&self.config.queue, |gateway| &gateway.queue);
         let claim = claim_of(
             queue,
             &head.headers,
@@ -271,7 +285,7 @@ impl Preparer {
         {
             request.affinity = session.to_vec();
         }
-        parsed.restrict(&mut request, &target);
+        parsed.restrict(&mut request, &target, head)?;
         Ok((parsed, request))
     }
 

@@ -19,6 +19,7 @@ mod invalid_input;
 mod kv_source;
 mod module_graph;
 mod parsers;
+mod picker;
 mod proxy;
 mod rendering;
 mod routing;

@@ -49,9 +49,11 @@ const NOT_OVERRIDDEN: [&str; 5] = [
     "disagg-prefill-dp-rank",
     "routed-dp-rank",
 ];
+/// Names the prefill engine to llm-d's sidecar.
+pub(crate) const PREFILLER: &str = "x-prefiller-host-port";
 /// Headers that name an address to which llm-d's sidecar or SGLang connects, or hide the body from the router.
 const NOT_FROM_CLIENTS: [&str; 6] = [
-    "x-prefiller-host-port",
+    PREFILLER,
     "x-encoder-hosts-ports",
     "x-kv-cache-source-host-port",
     "x-data-parallel-host-port",
@@ -102,6 +104,15 @@ pub(crate) fn forwarded(headers: &HeaderMap) -> HeaderMap {
         forwarded.append(name.clone(), value.clone());
     }
     forwarded
+}
+
+/// The client's headers that a gateway must not forward. It takes care of those of its connections itself.
+pub(crate) fn withheld(headers: &HeaderMap) -> impl Iterator<Item = &HeaderName> {
+    headers.keys().filter(|name| {
+        name.as_str().starts_with(INTERNAL_PREFIX)
+            || [header::ACCEPT_ENCODING, DATA_PARALLEL_RANK].contains(name)
+            || replaces_router_member(name)
+    })
 }
 
 /// Adds the client's address to those that the request came from.

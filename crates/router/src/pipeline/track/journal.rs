@@ -160,6 +160,13 @@ impl Journal {
         }
     }
 
+    /// A gateway has used another worker than the chosen one. `name` returns its name.
+    pub(crate) fn served_by(&mut self, name: impl FnOnce() -> String) {
+        if let Some(entries) = &mut self.0 {
+            (entries.worker, entries.predicted) = (Some(name()), 0);
+        }
+    }
+
     /// The request is sent to another engine because of `reason`.
     pub(crate) fn retry(&mut self, reason: &'static str) {
         if let Some(entries) = &mut self.0 {

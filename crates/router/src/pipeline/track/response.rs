@@ -33,8 +33,8 @@ const TAIL_BYTES: usize = 64 * 1024;
 
 /// The head of an engine's response.
 pub(crate) struct ResponseHead<'a> {
-    /// The worker that sent it.
-    pub worker: WorkerId,
+    /// The worker that sent it; `None` if a gateway chose one for which nothing is reserved.
+    pub worker: Option<WorkerId>,
     /// Its status.
     pub status: StatusCode,
     /// Its headers. The router's own are added to them.
@@ -49,7 +49,7 @@ pub(crate) struct TrackedResponse {
     admitted: Option<Admitted>,
     journal: Journal,
     received: Instant,
-    worker: WorkerId,
+    worker: Option<WorkerId>,
     engine: Option<Arc<Engine>>,
     /// Whether there was output since the last call of [`TrackedResponse::is_given_up`].
     has_output: bool,
@@ -80,9 +80,15 @@ impl TrackedResponse {
         chosen: Chosen,
         head: ResponseHead<'_>,
     ) -> Self {
-        let (parsed, routing, status) = (&request.parsed, request.routing.at(head.worker), head.status);
+        let (parsed, status) = (&request.parsed, head.status);
+        let routing = head
+            .worker
+            .map_or(&request.routing, |worker| request.routing.at(worker));
         tracker.count_response(parsed.endpoint.label(), status);
-        let worker = chosen.fleet.worker(head.worker).map(|(_, worker)| worker);
+        let worker = head
+            .worker
+            .and_then(|id| chosen.fleet.worker(id))
+            .map(|(_, worker)| worker);
         // Another rank's number of cached tokens says nothing about this one's cache.
         let addressed = worker.filter(|worker| worker.is_addressed_at(parsed.endpoint));
         head.headers.entry(REQUEST_ID).or_insert(exchange.request_id.clone());
@@ -103,7 +109,7 @@ impl TrackedResponse {
             } else {
                 Content::Complete(Tail::default())
             },
-            first_output: (parsed.streamed && status.is_success()).then(FirstOutput::default),
+            first_output: (request.routing.streamed && status.is_success()).then(FirstOutput::default),
             reservation: Some(chosen.reservation),
             account: parsed.account.clone(),
             feedback: addressed.map(|worker| CacheFeedback::new(routing, &chosen.choice, worker)),
@@ -127,6 +133,13 @@ impl TrackedResponse {
             return false;
         };
         matches!(reservation.watch(has_output, |_| Some(engine)), Verdict::GiveUp(_))
+    }
+
+    /// The first token is due, and can't be seen.
+    pub(crate) fn assume_first_token(&self) {
+        if let Some(reservation) = &self.reservation {
+            reservation.assume_first_token();
+        }
     }
 
     /// Reads a chunk. Returns the bytes for the client, which may be empty.
@@ -215,11 +228,11 @@ impl TrackedResponse {
             if self.comparable {
                 record_prediction(metrics, predicted, cached.into(), self.prompt_tokens);
             }
-            if let Some(feedback) = self.feedback.take() {
-                feedback.send(view, load_sync, self.worker, predicted, cached);
+            if let Some((feedback, worker)) = self.feedback.take().zip(self.worker) {
+                feedback.send(view, load_sync, worker, predicted, cached);
             }
         }
-        let speeds = reservation.finish(ending, Some(self.worker));
+        let speeds = reservation.finish(ending, self.worker);
         if let (Ending::Done { .. }, Some(account)) = (ending, &self.account) {
             account.add(CacheUse {
                 prompt_tokens: self.prompt_tokens,

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, DefaultHasher, Hash, Hasher};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::HeaderValue;
@@ -18,6 +19,7 @@ struct Parts {
     host: HeaderValue,
     /// The path of the engine's URL, which precedes that of each request; empty if it has none.
     path: String,
+    address: Option<SocketAddr>,
     /// Hash of host and port, computed once: every request looks up its engine's connections twice.
     hash: u64,
 }
@@ -38,7 +40,12 @@ impl Origin {
         let host = HeaderValue::from_str(host).ok()?;
         let mut hasher = DefaultHasher::new();
         authority.as_str().hash(&mut hasher);
+        let port = authority
+            .port_u16()
+            .unwrap_or(if scheme == Scheme::HTTPS { 443 } else { 80 });
+        let address = format!("{}:{port}", authority.host()).parse().ok();
         Some(Self(Arc::new(Parts {
+            address: address.filter(|_| path.trim_end_matches('/').is_empty()),
             scheme,
             authority,
             host,
@@ -69,6 +76,11 @@ impl Origin {
     /// The host without the port.
     pub(crate) fn hostname(&self) -> &str {
         self.0.authority.host()
+    }
+
+    /// The address by which gateways know it; `None` if the URL has a host name or a path.
+    pub(crate) fn address(&self) -> Option<SocketAddr> {
+        self.0.address
     }
 
     /// The port, if the URL names one.

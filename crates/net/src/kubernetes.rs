@@ -1,0 +1,43 @@
+//! How a process finds the Kubernetes API, and names its objects.
+
+use std::net::IpAddr;
+
+use http::Uri;
+
+/// Directory in which Kubernetes puts the credentials of a Pod's service account.
+pub const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+
+/// URL of the API server, without a trailing slash: the configured one, or if that is empty, the one that Kubernetes names to each Pod.
+#[must_use]
+pub fn server_url(configured: &str) -> Option<String> {
+    if !configured.is_empty() {
+        return Some(configured.trim_end_matches('/').to_owned());
+    }
+    let variable = |name| std::env::var(name).ok().filter(|value: &String| !value.is_empty());
+    let host = variable("KUBERNETES_SERVICE_HOST")?;
+    let port = variable("KUBERNETES_SERVICE_PORT").unwrap_or_else(|| "443".to_owned());
+    let host = if host.contains(':') { format!("[{host}]") } else { host };
+    Some(format!("https://{host}:{port}"))
+}
+
+/// Whether a URL has TLS or stays on loopback.
+#[must_use]
+pub fn protects_token(url: &str) -> bool {
+    let Ok(url) = url.parse::<Uri>() else { return false };
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+    let is_loopback = host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    url.scheme_str() == Some("https") || (url.scheme_str() == Some("http") && is_loopback)
+}
+
+/// Whether an object can have this name.
+#[must_use]
+pub fn is_name(name: &str) -> bool {
+    (1..=253).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-.".contains(&b))
+}
+
+/// The parts of `NAMESPACE/NAME`.
+#[must_use]
+pub fn namespaced(text: &str) -> Option<(&str, &str)> {
+    text.split_once('/')
+        .filter(|(namespace, name)| is_name(namespace) && is_name(name))
+}
