@@ -5,5 +5,10 @@ from testkit import Role
 
 
 @pytest.fixture(scope="module")
-def url(start):
-    return start(Role("up", "--port", "0", "--sim-speed", "20")).ready["routers"][0]
+def cluster(start):
+    return start(Role("up", "--port", "0", "--sim-speed", "20")).ready
+
+
+@pytest.fixture(scope="module")
+def url(cluster):
+    return cluster["routers"][0]

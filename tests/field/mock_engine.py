@@ -138,9 +138,16 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
     server: _Server
 
+    def _body(self) -> bytes:
+        if self.headers.get("transfer-encoding") != "chunked":
+            return self.rfile.read(int(self.headers.get("content-length") or 0))
+        body = b""
+        while chunk := self.rfile.read(int(self.rfile.readline(), 16) + 2)[:-2]:
+            body += chunk
+        return body
+
     def _respond(self) -> None:
-        length = int(self.headers.get("content-length") or 0)
-        request = Request(urlsplit(self.path).path, self.headers, self.rfile.read(length))
+        request = Request(urlsplit(self.path).path, self.headers, self._body())
         engine = self.server.engine
         route = engine.routes.get(request.path)
         if request.body.endswith(b'"prompt":"1","max_tokens":1}'):

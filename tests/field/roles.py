@@ -79,6 +79,10 @@ class Process:
     def signal(self, number: int) -> None:
         self._process.send_signal(number)
 
+    def wait(self) -> int:
+        """Waits for its end. Returns its exit status."""
+        return self._process.wait(HANG_SECONDS)
+
     def kill(self) -> None:
         self._process.kill()
         self._process.wait(STOP_SECONDS)

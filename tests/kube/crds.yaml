@@ -153,3 +153,31 @@ spec:
               properties:
                 selector: {type: object, properties: {matchLabels: {type: object, additionalProperties: {type: string}}}}
                 targetPorts: {type: array, items: {type: object, properties: {number: {type: integer}}}}
+                endpointPickerRef:
+                  type: object
+                  required: [name]
+                  properties:
+                    name: {type: string}
+                    port: {type: object, properties: {number: {type: integer}}}
+                    failureMode: {type: string, enum: [FailOpen, FailClose]}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: inferenceobjectives.llm-d.ai}
+spec:
+  group: llm-d.ai
+  scope: Namespaced
+  names: {plural: inferenceobjectives, singular: inferenceobjective, kind: InferenceObjective}
+  versions:
+    - name: v1alpha2
+      served: true
+      storage: true
+      schema:
+        openAPIV3Schema:
+          type: object
+          properties:
+            spec:
+              type: object
+              properties:
+                priority: {type: integer}
+                poolRef: {type: object, properties: {name: {type: string}}}

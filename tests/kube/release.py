@@ -152,10 +152,10 @@ class Release:
         wait_until("routers of the old revision", lambda: len(set(self.routers()) - old) == 2, pause=0.5)
         self.await_response("the old revision to serve")
 
-    def documented(self, page: str, part: str, directory: pathlib.Path = ROOT) -> str:
+    def documented(self, page: str, part: str, directory: pathlib.Path = ROOT, pool: str = "POOL") -> str:
         """Runs the block of commands in docs/`page` that contains `part`, and returns its output."""
         blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs" / page).read_text(), re.S)
-        [block] = [block.replace(" serving ", " default ") for block in blocks if part in block]
+        [block] = [block.replace(" serving ", " default ").replace(" POOL ", f" {pool} ") for block in blocks if part in block]
         with tempfile.TemporaryDirectory() as programs:
             os.symlink(cairn_binary(), f"{programs}/cairn")
             stand_in = f'kubectl() {{ "{sys.executable}" "{ROOT}/tests/kube/kubectl.py" "$@"; }}\n' if self.cluster.starts else ""

@@ -13,6 +13,7 @@ from testkit import ROOT, run, tool
 
 CHART = ROOT / "deploy" / "helm" / "cairn"
 
+PICKER = ["picker.enabled=true", "networkPolicy.gateways[0].podSelector.matchLabels.app=gateway"]
 # Values, and what the rendered objects must contain.
 GOOD = [
     ([], ["kind: StatefulSet", "kind: DaemonSet", "replicas: 3", "kind: NetworkPolicy", "memory: 236Mi"]),
@@ -24,6 +25,9 @@ GOOD = [
     (["engines.port=8200-8207\\,http"], ['port = "8200-8207,http"']),
     (["engines.inferencePools={a,ml/b,ml/c}"], ['inference_pools = ["serving/a","ml/b","ml/c"]', 'resourceNames: ["b","c"]', "namespace: ml"]),
     (["networkPolicy.clients[0].ipBlock.cidr=10.0.0.0/8"], ['- ports:\n        - {port: 8444}\n    - from: [{"ipBlock":{"cidr":"10.0.0.0/8"}}]']),
+    (PICKER, ["name: cairn-picker", 'picker.tls = "self-signed"', '{"app":"gateway"}}}]\n      ports:\n        - {port: 9002}']),
+    ([*PICKER, "engines.inferencePools={ml/a,ml/b}"], ['picker.inference_pools = ["ml/a","ml/b"]', "name: serving-cairn-router\n  namespace: ml"]),
+    ([*PICKER, "picker.pool.create=true", "picker.pool.matchLabels.app=vllm"], ["kind: InferencePool", 'kubernetes.inference_pools = ["serving/cairn"]']),
     (["router.autoscaling.enabled=true"], ["kind: HorizontalPodAutoscaler"]),
     (["agent.kind=Deployment"], ['id = "cairn-agent"', "type: Recreate"]),
     (["engines.namespaces={*}"], ["kind: ClusterRole", "namespaces = []"]),
@@ -70,6 +74,8 @@ BAD = [
     ("router.podAnnotations.cairn/config=x", "router.config"),
     ("engines.inferencePools={a/b/c}", "inferencePools"),
     ("networkPolicy.clients[0].pods=all", "clients"),
+    ("picker.enabled=true", "networkPolicy.gateways"),
+    ("picker.pool.create=true", "matchLabels"),
 ]
 
 
@@ -107,7 +113,7 @@ def test_configuration_files():
     assert [member["id"] for member in configs["index.toml"]["initial_members"]] == [1, 2, 3]
     assert configs["agent.toml"]["kubernetes"]["namespaces"] == ["serving"]
     assert len(configs["router.toml"]["index"]) == 3
-    assert "tier.toml" not in configs
+    assert "tier.toml" not in configs and "picker" not in configs["router.toml"]
     tier = files(template("tier.enabled=true", "tier.config=lease_ms = 5000").stdout)["tier.toml"]
     assert (tier["memory_mib"], tier["lease_ms"], tier["siblings"]) == (16384, 5000, ["cairn-tier-siblings.serving.svc:6380"])
     # Each agent reports the blocks in the tier of its node, if there is one agent per node.

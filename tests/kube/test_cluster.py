@@ -8,8 +8,10 @@ import socket
 import urllib.error
 import urllib.request
 
+import client as plain
 import network
 import pytest
+from gateway import Envoy
 from kubernetes import Cluster
 from release import CAIRN, CHART, EXAMPLE, MODEL, UNREACHABLE, Release, is_ready, serves
 from streams import Client, Streams
@@ -23,6 +25,7 @@ OPTIONAL = [
     ["monitoring.serviceMonitor=true", "monitoring.alertRules=true", "monitoring.dashboard=true", "monitoring.labels.release=prometheus"],
     ["router.autoscaling.enabled=true", "index.priorityClass.create=true"],
     ["tier.enabled=true", "tier.memoryMiB=1024", "podLabels.team=ml", "podAnnotations.a=b", "env[0].name=A", "fullnameOverride=kv", f"image.digest=sha256:{'0' * 64}"],
+    ["picker.enabled=true", "networkPolicy.enabled=false", "picker.pool.create=true", "picker.pool.matchLabels.app=vllm"],
     ["agent.kind=Deployment", "engines.namespaces={*}", "agent.hostPath="],
     ["agent.hostPath=/var/lib/cairn", "credentials.existingSecret=ours", "index.storage.className=fast", "router.service.type=LoadBalancer"],
 ]
@@ -34,6 +37,12 @@ metadata: {name: engines}
 spec:
   selector: {matchLabels: {pool: engines}}
   targetPorts: [{number: 8000}, {number: 8001}]
+  endpointPickerRef: {name: epp, port: {number: 9002}}
+---
+apiVersion: llm-d.ai/v1alpha2
+kind: InferenceObjective
+metadata: {name: interactive}
+spec: {poolRef: {name: engines}, priority: 10}
 """
 CRASHING = """
 apiVersion: v1
@@ -244,7 +253,29 @@ class TestChart(Release):
         self.cluster.kubectl("label", "pod", pod, "llm-d.ai/inference-serving=true", "--overwrite")
         self.follow("the label restored", 2)
 
-    def test_inference_pool(self):
+    def pick(self, folder):
+        """The documented commands point the pool to the routers and back. They pick for an Envoy, and know the pool's objectives."""
+        def reference():
+            return json.loads(self.cluster.kubectl("get", "inferencepool/engines", "-o", "json"))["spec"]["endpointPickerRef"]
+
+        self.documented("gateways.md", '"name": "cairn-picker"', folder, pool="engines")
+        picker = reference()
+        host, port = self.cluster.address(picker["name"])
+        assert port == picker["port"]["number"]
+        envoy = Envoy(folder, [f"{host}:{port}"], [])
+        try:
+            def send(**headers):
+                body = {"model": MODEL, "prompt": "x", "max_tokens": 1}
+                return plain.post(f"{envoy.urls['header']}/v1/completions", body, {"authorization": f"Bearer {self.key}", **headers})
+
+            wait_until("a response through the gateway", lambda: send().status == 200)
+            wait_until("the objective", lambda: b"one of: interactive" in send(**{"x-cairn-class": "other"}).body)
+        finally:
+            envoy.stop()
+        self.documented("gateways.md", "$(cat picker-before.json)", folder, pool="engines")
+        assert reference()["name"] == "epp"
+
+    def test_inference_pool(self, tmp_path):
         """Workers follow an InferencePool, routers stay in the Service when it is empty, and only the named clients reach them."""
         self.define_kinds()
         self.cluster.apply(POOL)
@@ -252,13 +283,18 @@ class TestChart(Release):
         name = engine["metadata"]["name"]
         self.cluster.kubectl("label", "pod", name, "pool=engines")
         self.cluster.kubectl("annotate", "pod", name, "llm-d.ai/active-ports=8000")
-        self.upgrade("engines.inferencePools={engines}", "networkPolicy.clients[0].podSelector.matchLabels.app=chat")
+        self.upgrade("engines.inferencePools={engines}", "networkPolicy.clients[0].podSelector.matchLabels.app=chat",
+                     "picker.enabled=true", "picker.tls=security", "networkPolicy.gateways[0].podSelector.matchLabels.app=gateway")
         self.cluster.kubectl("rollout", "status", "daemonset/cairn-agent", "--timeout=120s")
         wait_until("the pool's Pod", lambda: set(self.workers()) == {f"http://{engine['status']['podIP']}:8000"}, pause=0.5)
 
         policies, router = self.cluster.items("networkpolicies"), self.cluster.items("pods", "app.kubernetes.io/component=router")[0]
         assert network.admits(policies, {"metadata": {"labels": {"app": "chat"}}}, router, 8443)
         assert not network.admits(policies, engine, router, 8443)
+        assert network.admits(policies, {"metadata": {"labels": {"app": "gateway"}}}, router, 9002)
+        assert not network.admits(policies, {"metadata": {"labels": {"app": "chat"}}}, router, 9002)
+        if self.cluster.starts:
+            self.pick(tmp_path)
 
         self.cluster.kubectl("label", "pod", name, "pool-")
         wait_until("a fleet at zero", lambda: not self.workers(), pause=0.5)
@@ -277,7 +313,7 @@ class TestChart(Release):
         assert not left, left
         self.cluster.kubectl("delete", "deployment/engine", "configmap/engine", "secret/engine", "networkpolicy/vllm", "pod/crashing",
                              "--ignore-not-found", "--wait=false")
-        self.cluster.kubectl("delete", "inferencepool/engines", check=False)
+        self.cluster.kubectl("delete", "inferencepool/engines", "inferenceobjective/interactive", check=False)
 
 
 def status(url):

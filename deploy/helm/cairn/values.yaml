@@ -85,6 +85,17 @@ router:
   resources: {}
   pod: {}
 
+# Lets the routers pick endpoints for a gateway, at the Service NAME-picker and port 9002. docs/gateways.md has the steps.
+picker:
+  # Needs networkPolicy.gateways: gateways send no token.
+  enabled: false
+  # self-signed, security (the chart's certificate) or "off".
+  tls: self-signed
+  # Whether routers read the InferenceObjectives of the InferencePools, for priorities.
+  objectives: true
+  # Creates an InferencePool, named like the release, with these Pods and ports. Its Pods are the engines.
+  pool: {create: false, matchLabels: {}, targetPorts: [8000], failureMode: FailClose}
+
 agent:
   # DaemonSet: one agent per node, for the engines there. Deployment: one agent for up to 256 engines on all nodes.
   kind: DaemonSet
@@ -128,6 +139,8 @@ networkPolicy:
   # Who can send requests to the routers, as `from` in a NetworkPolicy. Empty: everybody.
   # Example: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: apps}}}]
   clients: []
+  # Who can use the picker, in the same form. Empty isn't allowed with picker.enabled.
+  gateways: []
 
 monitoring:
   # For the Prometheus operator: scrape all Pods, and load the alert rules.

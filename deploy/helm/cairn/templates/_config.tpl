@@ -7,7 +7,7 @@ sections. Lists of sections, which the user's can extend, come last.
 {{- define "cairn.config" -}}
 {{- $own := include (printf "cairn.%s.settings" .role) .root -}}
 {{- $given := (index .root.Values .role).config | default "" -}}
-{{- range $section := list "agent" "kubernetes" "metrics" "security" -}}
+{{- range $section := list "agent" "kubernetes" "metrics" "picker" "security" -}}
 {{- if and (regexMatch (printf `(?m)^%s\.` $section) $own) (regexMatch (printf `(?m)^\s*\[\s*%s\s*\]` $section) $given) -}}
 {{- fail (printf "%s.config: the chart has settings of the section [%s], and TOML allows it only once. Write yours above all sections, as %s.NAME = VALUE." $.role $section $section) -}}
 {{- end -}}
@@ -67,6 +67,15 @@ data_dir = "/var/lib/cairn/router"
 index = {{ include "cairn.index.urls" . }}
 drain_grace_ms = {{ mul .Values.router.drainSeconds 1000 }}
 {{- include "cairn.engineKey" . }}
+{{- if (.Values.picker).enabled }}
+picker.listen = "{{ include "cairn.any" . }}:9002"
+picker.health_listen = "{{ include "cairn.any" . }}:9003"
+picker.allow_remote = true
+picker.tls = {{ .Values.picker.tls | default "self-signed" | quote }}
+{{- if include "cairn.readsObjectives" . }}
+picker.inference_pools = {{ include "cairn.engines.pools" . }}
+{{- end }}
+{{- end }}
 {{ include "cairn.security" . }}
 {{- end }}
 {{- define "cairn.router.sections" }}{{ end }}
@@ -78,7 +87,7 @@ index = {{ include "cairn.index.urls" . }}
 {{- if eq .Values.agent.kind "Deployment" }}
 agent.id = {{ printf "%s-agent" (include "cairn.fullname" .) | quote }}
 {{- end }}
-{{- if .Values.engines.inferencePools }}
+{{- if include "cairn.engines.pools" . | fromJsonArray }}
 kubernetes.inference_pools = {{ include "cairn.engines.pools" . }}
 {{- else }}
 kubernetes.selectors = {{ .Values.engines.selectors | toJson }}

@@ -56,7 +56,15 @@ helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version }}
 {{- range .Values.engines.inferencePools -}}
 {{- $pools = append $pools (ternary . (printf "%s/%s" $.Release.Namespace .) (contains "/" .)) -}}
 {{- end -}}
+{{- if ((.Values.picker).pool).create -}}
+{{- $pools = append $pools (printf "%s/%s" .Release.Namespace (include "cairn.fullname" .)) -}}
+{{- end -}}
 {{ $pools | uniq | toJson }}
+{{- end }}
+
+{{/* Not empty if routers read InferenceObjectives. */}}
+{{- define "cairn.readsObjectives" -}}
+{{- if and (.Values.picker).enabled (.Values.picker).objectives (include "cairn.engines.pools" . | fromJsonArray) }}true{{ end -}}
 {{- end }}
 
 {{/* Name of the index nodes' PriorityClass. It belongs to no namespace, and releases in several can have the same name. */}}
@@ -171,7 +179,7 @@ annotations:
 imagePullSecrets: {{ toJson . }}
 {{- end }}
 serviceAccountName: {{ include "cairn.fullname" .root }}-{{ .role }}
-automountServiceAccountToken: {{ eq .role "agent" }}
+automountServiceAccountToken: {{ or (eq .role "agent") (and (eq .role "router") (not (empty (include "cairn.readsObjectives" .root)))) }}
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true

@@ -1,4 +1,4 @@
-{{- /* Only agents use the Kubernetes API. They list and watch Pods, and read their InferencePools. */}}
+{{- /* Agents list and watch Pods, and read their InferencePools. picker.yaml has the only right of routers. */}}
 {{- $name := include "cairn.fullname" . }}
 {{- range $role := splitList " " (include "cairn.roles" .) }}
 ---

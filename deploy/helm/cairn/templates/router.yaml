@@ -28,6 +28,10 @@ spec:
           ports:
             - {name: https, containerPort: 8443}
             - {name: metrics, containerPort: 8444}
+            {{- if (.Values.picker).enabled }}
+            - {name: picker, containerPort: 9002}
+            - {name: picker-health, containerPort: 9003}
+            {{- end }}
           lifecycle:
             # The router serves new requests until all nodes know that it is going.
             preStop: {sleep: {seconds: 8}}

@@ -1,0 +1,89 @@
+"""Requests wait in the picker, by the priorities of InferenceObjectives."""
+
+import http.client
+import itertools
+import random
+
+import client
+from mock_engine import MockEngine, Reply
+from pickers import PICKER, await_idle, await_metric, begin, metric
+from testkit import wait_until
+
+OBJECTIVES = "/apis/llm-d.ai/v1alpha2/namespaces/ml/inferenceobjectives"
+
+
+def request(seed, **more):
+    return {"model": "m", "prompt": random.Random(seed).choices(range(5, 400), k=30_000), "max_tokens": 1, "stream": True, **more}
+
+
+def status(connection):
+    with connection:
+        response = http.client.HTTPResponse(connection)
+        response.begin()
+        response.close()
+        return response.status
+
+
+class Busy:
+    """A picker before an engine that needs minutes for a prompt."""
+
+    def __init__(self, site, **queue):
+        engine = site.engine(timing={"speed": 0.001})
+        self.router = site.router([engine], picker=PICKER, queue=queue)
+        self.urls = site.envoy([self.router], [engine]).urls
+        self.numbers, self.running = itertools.count(), []
+
+    def send_until(self, name, style):
+        """Returns the connection of the first request that raises a metric instead of going to the engine."""
+        while True:
+            decided = metric(self.router, "decisions_total")
+            connection = begin(self.urls[style], request(next(self.numbers)))
+            wait_until("a decision", lambda old=decided: metric(self.router, "decisions_total") > old or metric(self.router, name))
+            if metric(self.router, name):
+                return connection
+            self.running.append(connection)
+
+    def leave(self):
+        for connection in self.running:
+            connection.close()
+
+
+def test_requests_wait_until_they_leave_or_have_their_turn(site):
+    busy = Busy(site)
+    busy.send_until("queue_requests", "metadata").close()
+    await_metric(busy.router, "in_flight", len(busy.running))
+    wait_until("Envoy's own timeout", lambda: status(begin(busy.urls["impatient"], request(next(busy.numbers)))) in (408, 504), pause=0)
+    await_metric(busy.router, "in_flight", len(busy.running))
+    waiting = busy.send_until("queue_requests", "header")
+    busy.leave()
+    assert status(waiting) == 200
+    await_idle(busy.router)
+
+
+def test_requests_are_shed(site):
+    busy = Busy(site, max_requests=0, refuse_when_full=True)
+    with busy.send_until("refused_total", "metadata") as shed:
+        head = shed.recv(1000).decode()
+    assert all(part in head for part in ("HTTP/1.1 429", "retry-after: ", "x-llm-d-request-dropped-reason: rejected-saturated")), head
+    late = client.post(f"{busy.urls['buffered']}/v1/completions", request("late"), {"x-llm-d-slo-ttft-ms": "1"})
+    assert (late.status, late.headers["x-llm-d-request-dropped-reason"]) == (429, "rejected-ttl-expired")
+    busy.leave()
+    await_idle(busy.router)
+
+
+def test_objectives_are_priorities(site):
+    def objective(name, pool, **spec):
+        return {"metadata": {"name": name}, "spec": {"poolRef": {"name": pool}, **spec}}
+
+    items = [objective("chat", "qwen", priority=10), objective("batch", "qwen", priority=-3), objective("plain", "qwen")]
+    kubernetes = MockEngine(routes={OBJECTIVES: lambda _: Reply(200, {"items": [*items, objective("foreign", "other", priority=99)]})})
+    engine = MockEngine()
+    picker = PICKER | {"inference_pools": ["ml/qwen"], "api_server": kubernetes.url}
+    router = site.router([engine], picker=picker, queue={"engine_priorities": True})
+    url = site.envoy([router], [engine]).urls["header"]
+    wait_until("the objectives", lambda: "read the InferenceObjectives" in router.role.text())
+    # vLLM takes lower numbers first.
+    for name, priority in (("chat", -10), ("batch", 3), ("plain", 0), ("foreign", 0)):
+        body = {"model": "m", "prompt": "Hello", "priority": -50}
+        assert client.post(f"{url}/v1/completions", body, {"x-llm-d-inference-objective": name}).status == 200
+        assert engine.completions()[-1].json()["priority"] == priority
