@@ -16,6 +16,7 @@ use futures::future::join_all;
 use serde_json::Value;
 
 use super::LOAD_INTERVAL_MS;
+use super::envoy::Envoy;
 use super::setting::Setting;
 use crate::free_port;
 use crate::other_routers::{Installed, RouterProcess};
@@ -96,6 +97,7 @@ pub struct Cluster {
     /// Base URLs of the routers.
     pub routers: Vec<String>,
     other: Option<RouterProcess>,
+    envoys: Vec<Envoy>,
     processes: Vec<RoleProcess>,
     dir: tempfile::TempDir,
 }
@@ -110,6 +112,7 @@ impl Cluster {
         let mut cluster = Self {
             routers: Vec::new(),
             other: None,
+            envoys: Vec::new(),
             processes: Vec::new(),
             dir,
         };
@@ -171,15 +174,22 @@ impl Cluster {
         self.spawn("agent", "agent", &agent).await?;
         let (policy, has_queue, tenants) = (setting.policy, setting.has_queue, self.tenants(shape)?);
         for number in 1..=setting.routers.unwrap_or(shape.routers) {
+            let picker_port = setting.has_envoy.then(free_port).transpose()?;
+            let picker =
+                picker_port.map(|port| format!("[picker]\nlisten = \"127.0.0.1:{port}\"\nshutdown_delay_ms = 0\n"));
+            let picker = picker.unwrap_or_default();
             let router = format!(
                 "listen = \"127.0.0.1:0\"\nname = \"router-{number}\"\nindex = [\"http://127.0.0.1:{port}\"]\npolicy = \"{policy}\"\n\n\
-                 [queue]\nenabled = {has_queue}\n\n[telemetry]\nlog = \"warn\"\n{tenants}",
+                 [queue]\nenabled = {has_queue}\n\n[telemetry]\nlog = \"warn\"\n{picker}{tenants}",
             );
             let url = self.spawn("router", &format!("router-{number}"), &router).await?;
-            self.routers.push(url);
-        }
-        for url in &self.routers {
-            self.wait_until_serving(url, engines).await?;
+            self.wait_until_serving(&url, engines).await?;
+            if let Some(port) = picker_port {
+                self.envoys
+                    .push(Envoy::start(self.dir.path(), port, SERVING_TIMEOUT).await?);
+            }
+            self.routers
+                .push(self.envoys.last().map_or(url, |envoy| envoy.url.clone()));
         }
         Ok(())
     }
@@ -232,6 +242,7 @@ impl Cluster {
     /// Stops all processes, routers first.
     pub async fn stop(mut self) {
         drop(self.other.take());
+        self.envoys.clear();
         while let Some(process) = self.processes.pop() {
             let name = process.spec.name.clone();
             if !process.stop(STOP_GRACE).await {
