@@ -26,7 +26,7 @@ pub enum BenchCommand {
     /// Time of one routing decision, while block changes are applied to the router's view.
     Decide(decide::DecideBenchArgs),
     /// Cache hit rates of real router and engine processes on a trace, compared with `cairn replay` on the same trace.
-    Live(live::LiveBenchArgs),
+    Live(Box<live::LiveBenchArgs>),
     /// The TCP relay that `cairn bench router --compare` measures next to the routers.
     #[command(hide = true)]
     TcpRelay(router::relay::RelayArgs),
