@@ -375,13 +375,15 @@ impl Routing {
     }
 
     /// Whether a worker has room for the prompt of `entry`. A long prompt doesn't follow a request with an earlier turn that the
-    /// engine hasn't begun: the engine would compute both in one step, and answer neither before its end.
+    /// engine hasn't begun: the engine would compute both in one step, and answer neither before its end. An overdue one
+    /// does, or endless short requests would starve it.
     fn takes(&self, now: Micros, worker: WorkerId, line: &Line, entry: &Entry, slack_us: u64) -> bool {
         let Some(slot) = self.fleet.slot(worker) else {
             return true;
         };
         let last = self.fleet.get(slot).and_then(|state| state.last_flow);
         let delays = entry.prefill_us > LOOKAHEAD_US
+            && now.since(entry.arrived) < PATIENCE
             && last.is_some_and(|last| line.precedes(last, entry.flow))
             && self.ledger.load(now, slot).own.waiting > 1;
         !delays && self.has_room(now, slot, Some(slack_us))

@@ -174,7 +174,7 @@ fn low_class_does_not_starve_under_endless_overload() {
     while !bench.left.contains_key(&low) {
         bench.offer(450, urgent);
         bench.tick();
-        assert!(bench.now < Micros::from_ms(180_000));
+        assert!(bench.now < Micros::from_ms(120_000));
     }
     assert!(first.iter().all(|urgent| bench.wait_ms(*urgent) < bench.wait_ms(low)));
 }
