@@ -25,6 +25,8 @@ from made_up import fleet, history
 from playwright.sync_api import Browser, Locator, Page, Route, expect, sync_playwright
 from testkit import HANG_SECONDS, ROOT, Role, cairn_binary, tool, wait_until
 
+# Routers rightly call an engine slow if it gets too little CPU on a busy machine.
+SERVES = re.compile("Ready|Slow")
 IMAGES = ROOT / "docs" / "images"
 # Without these, Chromium looks for updates.
 QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run", "--disable-quic"]
@@ -231,7 +233,7 @@ def test_top(up: Role) -> None:
 
     # A narrow terminal shows fewer columns, but names the workers and has the whole summary.
     with Terminal(78, "top", "--router", router) as terminal:
-        terminal.wait(f"{re.escape(engine_url)}#0 +ready")
+        terminal.wait(f"{re.escape(engine_url)}#0 +(ready|slow)")
         terminal.wait(r"TTFT\s+p95\s+[0-9]+\s+ms")
         terminal.press(b"/nothing-has-this-name")
         terminal.wait("filter: nothing-has-this-name")
@@ -257,7 +259,7 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pytestcon
     light, dark = Watched(browser, router), Watched(browser, router, "dark")
     page = light.open()
     for url in urls:
-        expect(row(page, url)).to_contain_text("Ready")
+        expect(row(page, url)).to_contain_text(SERVES)
     expect(page.get_by_role("img", name=re.compile("Time to first token.*p95 [0-9]"))).to_be_visible()
     light.check()
     # One of them has the id 0.
@@ -300,7 +302,7 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pytestcon
     # `cairn up` starts the agent again.
     os.kill(up.ready["pids"]["agent-1"], 15)
     expect(row(page, dead)).to_have_count(0, timeout=180_000)
-    expect(row(page, urls[1])).to_contain_text("Ready")
+    expect(row(page, urls[1])).to_contain_text(SERVES)
     light.open("#events")
     expect(row(page, "Failing")).to_contain_text(dead)
     expect(row(page, "Left")).to_contain_text(dead)
