@@ -381,11 +381,13 @@ impl Routing {
         let Some(slot) = self.fleet.slot(worker) else {
             return true;
         };
-        let last = self.fleet.get(slot).and_then(|state| state.last_flow);
+        let Some(state) = self.fleet.get(slot) else {
+            return true;
+        };
         let delays = entry.prefill_us > LOOKAHEAD_US
-            && now.since(entry.arrived) < PATIENCE
-            && last.is_some_and(|last| line.precedes(last, entry.flow))
-            && self.ledger.load(now, slot).own.waiting > 1;
+            && state.last_flow.is_some_and(|last| line.precedes(last, entry.flow))
+            && self.ledger.load(now, slot).own.waiting > 1
+            && !self.is_overdue(now, &state.facts.pool, entry);
         !delays && self.has_room(now, slot, Some(slack_us))
     }
 
