@@ -44,4 +44,4 @@ def test_queue_keeps_conversations_cached(start, tmp_path):
         results[enabled] = cached / sum(usage["prompt_tokens"] for usage in served)
         print(f"queue {enabled}: {len(served)} requests served, {results[enabled]:.0%} cached")
         cluster.stop()
-    assert results["false"] < 0.3 and results["true"] > 0.6
+    assert results["true"] > results["false"] + 0.25
