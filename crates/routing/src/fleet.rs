@@ -43,6 +43,8 @@ pub(crate) struct WorkerState {
     pub(crate) unmeasured: u32,
     /// Tokens of the conversations that all routers have recently sent there.
     pub(crate) recent_tokens: RecentWork,
+    /// Work and time of the prefills that have just ended together, while more may follow.
+    pub(crate) open_step: Option<(u64, Micros)>,
     /// Whose request this router has sent there last.
     pub(crate) last_flow: Option<crate::queue::FlowKey>,
     /// Prompts that were sent before this time are no longer cached.
@@ -239,6 +241,7 @@ impl Fleet {
             others_us: 0,
             unmeasured: 0,
             recent_tokens: RecentWork::default(),
+            open_step: None,
             last_flow: None,
             cached_since: now,
             conversation_error: PredictionError::default(),

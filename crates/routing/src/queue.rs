@@ -12,7 +12,7 @@ use crate::Micros;
 
 /// A second of prefill ranks like arriving this many seconds later. Under lasting overload, larger values serve more
 /// requests in time, and make long prompts wait longer. Otherwise the value hardly matters.
-const WORK_WEIGHT: u64 = 200;
+const WORK_WEIGHT: u64 = 400;
 /// Maximum number of tenants that are told apart in a pool. Further ones count as one.
 const FLOWS_MAX: usize = 1_024;
 

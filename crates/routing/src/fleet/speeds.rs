@@ -17,6 +17,9 @@ const IMMEDIATE_UPDATES: u32 = 16;
 /// The time of a step is a mean over at most so many responses.
 const STEP_RESPONSES: f64 = 32.0;
 
+/// A first token that follows another one within this part of that one's prefill time is from the same scheduler step.
+const SAME_STEP_DIVISOR: u64 = 32;
+
 /// Limits updates whose cost grows with the pool.
 #[derive(Clone, Copy, Debug, Default)]
 struct Throttle {
@@ -75,6 +78,21 @@ impl PoolSpeeds {
 }
 
 impl Fleet {
+    /// Learns from a first token that came `time` after the worker's previous one. Prompts that end in one step count as one
+    /// prefill. Otherwise the first would get all of their time, and length would seem not to matter. `is_last`: no other
+    /// prompt waits there.
+    pub(crate) fn observe_step(&mut self, now: Micros, slot: Slot, work: u64, time: Micros, is_last: bool) {
+        let Some(state) = self.get_mut(slot) else { return };
+        let (ended, step) = match state.open_step.take() {
+            Some(open) if time.0 <= open.1.0 / SAME_STEP_DIVISOR => (None, (open.0 + work, open.1.plus(time))),
+            open => (open, (work, time)),
+        };
+        state.open_step = (!is_last).then_some(step);
+        for (work, time) in ended.into_iter().chain(is_last.then_some(step)) {
+            self.observe_prefill(now, slot, work, time, 1.0);
+        }
+    }
+
     /// Adds a prefill time to the speeds of the worker and of its pool, and updates the priors of the pool's other
     /// workers. `weight` is 1 for a time that was measured.
     pub(crate) fn observe_prefill(&mut self, now: Micros, slot: Slot, work: u64, time: Micros, weight: f64) {

@@ -9,6 +9,7 @@ use cairn_index::WorkerId;
 use super::Routing;
 use crate::conversations::Prompt;
 use crate::ids::Slot;
+use crate::ledger::Reserved;
 use crate::queue::{Claim, Entry, Line, QueueId, WaitReason};
 use crate::working_set::{OVERDUE_DIVISOR, PATIENCE};
 use crate::{Choice, ChoiceError, Micros, PolicyConfig, RequestFacts, ReuseByWorker};
@@ -374,9 +375,9 @@ impl Routing {
         (self.fleet.pool(pool).len() as u64 * SLACK_US_PER_WORKER).min(LOOKAHEAD_US)
     }
 
-    /// Whether a worker has room for the prompt of `entry`. A long prompt doesn't follow a request with an earlier turn that the
-    /// engine hasn't begun: the engine would compute both in one step, and answer neither before its end. An overdue one
-    /// does, or endless short requests would starve it.
+    /// Whether a worker has room for the prompt of `entry`. A long prompt doesn't follow a request that waits there behind a long
+    /// prefill: the engine would compute both in one step, and answer neither before its end. It does if its tenant's turn comes
+    /// first, or if it is overdue, so that endless short requests can't starve it.
     fn takes(&self, now: Micros, worker: WorkerId, line: &Line, entry: &Entry, slack_us: u64) -> bool {
         let Some(slot) = self.fleet.slot(worker) else {
             return true;
@@ -384,9 +385,12 @@ impl Routing {
         let Some(state) = self.fleet.get(slot) else {
             return true;
         };
+        let is_behind_long = |own: Reserved| {
+            own.waiting > 1 && state.learned_speeds.current().prefill_us(own.prefill_work) > LOOKAHEAD_US
+        };
         let delays = entry.prefill_us > LOOKAHEAD_US
-            && state.last_flow.is_some_and(|last| line.precedes(last, entry.flow))
-            && self.ledger.load(now, slot).own.waiting > 1
+            && state.last_flow.is_some_and(|last| !line.precedes(entry.flow, last))
+            && is_behind_long(self.ledger.load(now, slot).own)
             && !self.is_overdue(now, &state.facts.pool, entry);
         !delays && self.has_room(now, slot, Some(slack_us))
     }

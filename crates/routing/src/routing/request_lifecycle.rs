@@ -385,7 +385,8 @@ impl Routing {
             };
         }
         if seen.alone && work > 0 {
-            self.fleet.observe_prefill(now, seen.slot, work, seen.service, 1.0);
+            let is_last = self.ledger.load(now, seen.slot).own.waiting == 0;
+            self.fleet.observe_step(now, seen.slot, work, seen.service, is_last);
         } else if let Some(state) = self.fleet.get(seen.slot)
             && work > 0
             && self.ledger.load(now, seen.slot).others.waiting > 0

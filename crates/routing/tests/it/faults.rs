@@ -524,6 +524,28 @@ fn assumed_first_token_ends_prefill_without_learning() {
 }
 
 #[test]
+fn prompts_that_end_in_one_step_teach_the_true_speed() {
+    // An engine computes 5 tokens in a millisecond. Each step has a short prompt and a longer one.
+    let mut routing = core(1, &workers(1));
+    let mut now = ms(1);
+    for step in 0..60 {
+        let lengths = [200, 1_000 + step % 6 * 1_000];
+        let tickets = lengths.map(|tokens| {
+            let choice = routing.decide(now, &request(tokens), &NONE).unwrap();
+            routing.reserve(now, &choice, &request(tokens)).unwrap()
+        });
+        now = now.plus(ms(20 + u64::from(lengths[0] + lengths[1]) / 5));
+        for mut ticket in tickets {
+            now = now.plus(Micros(300));
+            routing.first_token(now, &mut ticket);
+            routing.finish(now, ticket, Ending::Done { cached_tokens: None }, None);
+        }
+    }
+    let learned = routing.speeds(WorkerId(0)).unwrap().prefill_ns_per_token;
+    assert!((160_000..220_000).contains(&learned), "{learned}");
+}
+
+#[test]
 fn adapter_length_and_role_make_workers_ineligible() {
     let mut fleet = workers(3);
     fleet[0].adapters = vec!["b".to_owned(), "a".to_owned()];

@@ -214,14 +214,19 @@ fn flood_of_one_tenant_hardly_delays_another() {
 }
 
 #[test]
-fn long_prompt_does_not_share_the_step_of_a_tenant_with_an_earlier_turn() {
+fn long_prompt_does_not_share_the_step_of_a_request_that_overtook_it() {
+    overtake_long_prompts(of_tenant(2, 1));
+    overtake_long_prompts(of_tenant(1, 1));
+}
+
+fn overtake_long_prompts(claim: Claim) {
     let mut bench = Bench::new(1, QueueLimits::default());
     for _ in 0..20 {
         bench.offer(8_000, of_tenant(1, 1));
     }
     (0..200).for_each(|_| bench.tick());
     for _ in 0..5 {
-        let chat = bench.offer(200, of_tenant(2, 1));
+        let chat = bench.offer(200, claim);
         while !bench.left.contains_key(&chat) {
             bench.tick();
         }
@@ -235,6 +240,18 @@ fn long_prompt_does_not_share_the_step_of_a_tenant_with_an_earlier_turn() {
         }
         assert!(prefills(&bench) <= 2);
         bench.tick();
+    }
+}
+
+#[test]
+fn short_requests_do_not_hold_a_long_prompt_back_from_an_engine_with_room() {
+    for claim in [of_tenant(1, 1), of_tenant(2, 1)] {
+        let mut bench = Bench::new(1, QueueLimits::default());
+        for _ in 0..3 {
+            bench.offer(50, of_tenant(2, 1));
+        }
+        let long = bench.offer(8_000, claim);
+        assert_eq!(bench.left[&long], (Left::Sent, bench.now));
     }
 }
 
