@@ -62,7 +62,7 @@ pub struct LiveBenchArgs {
     capacity: capacity::CapacityArgs,
     /// Routing policies to measure [default: kv,prefix,random; with --compare kv,round-robin; for capacity kv]. For capacity, each
     /// may have options, as in kv:routers=2 or kv:no-queue:gate=28. With a gate, the client keeps only so many conversations going.
-    /// With kv:envoy, requests go through the program envoy and the routers' endpoint pickers.
+    /// With kv:envoy, requests go through the program envoy and the routers' endpoint pickers; with kv:envoy=metadata, in Istio's style.
     #[arg(long, value_name = "A,B,...")]
     policies: Option<String>,
     /// Number of engine processes.

@@ -1,4 +1,4 @@
-//! Times the dispatch of waiting requests, beside decisions without a queue on the same fleet.
+//! Times the dispatch of waiting requests, and decisions without a queue on the same fleet.
 //!
 //! Time is virtual. Each worker computes one prompt after the other, and a new request arrives for each one that is sent.
 

@@ -174,7 +174,7 @@ impl Cluster {
         self.spawn("agent", "agent", &agent).await?;
         let (policy, has_queue, tenants) = (setting.policy, setting.has_queue, self.tenants(shape)?);
         for number in 1..=setting.routers.unwrap_or(shape.routers) {
-            let picker_port = setting.has_envoy.then(free_port).transpose()?;
+            let picker_port = setting.envoy.map(|_| free_port()).transpose()?;
             let picker =
                 picker_port.map(|port| format!("[picker]\nlisten = \"127.0.0.1:{port}\"\nshutdown_delay_ms = 0\n"));
             let picker = picker.unwrap_or_default();
@@ -184,9 +184,9 @@ impl Cluster {
             );
             let url = self.spawn("router", &format!("router-{number}"), &router).await?;
             self.wait_until_serving(&url, engines).await?;
-            if let Some(port) = picker_port {
+            if let Some((style, port)) = setting.envoy.zip(picker_port) {
                 self.envoys
-                    .push(Envoy::start(self.dir.path(), port, SERVING_TIMEOUT).await?);
+                    .push(Envoy::start(self.dir.path(), style, port, engines, SERVING_TIMEOUT).await?);
             }
             self.routers
                 .push(self.envoys.last().map_or(url, |envoy| envoy.url.clone()));

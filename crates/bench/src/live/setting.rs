@@ -5,20 +5,22 @@ use std::str::FromStr;
 use anyhow::{Context, bail};
 use cairn_routing::PolicyConfig;
 
+use super::envoy::Style;
+
 /// Most routers; each is a process.
 const ROUTERS_MAX: u32 = 16;
 /// Widest gate.
 const GATE_MAX: u32 = 1_000_000;
 
-/// A policy and options, given as `POLICY[:no-queue][:envoy][:routers=N][:gate=N]`.
+/// A policy and options, given as `POLICY[:no-queue][:envoy[=metadata]][:routers=N][:gate=N]`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Setting {
     /// As it was given.
     pub name: String,
     pub policy: &'static str,
     pub has_queue: bool,
-    /// Whether each router is the endpoint picker of an Envoy, which carries the requests.
-    pub has_envoy: bool,
+    /// Set if each router is the endpoint picker of an Envoy, which carries the requests.
+    pub envoy: Option<Style>,
     /// Number of routers, if it differs from the other settings'.
     pub routers: Option<u32>,
     /// The client keeps only so many conversations going. That shows what a router can reach by holding back the others.
@@ -32,7 +34,7 @@ impl Setting {
             name: policy.name().to_owned(),
             policy: policy.name(),
             has_queue: true,
-            has_envoy: false,
+            envoy: None,
             routers: None,
             gate: None,
         }
@@ -53,11 +55,14 @@ impl FromStr for Setting {
             };
             match option.split_once('=') {
                 None if option == "no-queue" => setting.has_queue = false,
-                None if option == "envoy" => setting.has_envoy = true,
+                None if option == "envoy" => setting.envoy = Some(Style::Header),
+                Some(("envoy", "metadata")) => setting.envoy = Some(Style::Metadata),
                 Some(("routers", value)) => setting.routers = Some(number(value, ROUTERS_MAX)?),
                 Some(("gate", value)) => setting.gate = Some(number(value, GATE_MAX)?),
                 Some(_) | None => {
-                    bail!("unknown option {option:?} in --policies; use no-queue, envoy, routers=N or gate=N")
+                    bail!(
+                        "unknown option {option:?} in --policies; use no-queue, envoy, envoy=metadata, routers=N or gate=N"
+                    )
                 }
             }
         }
@@ -77,7 +82,7 @@ mod tests {
     fn any_options_are_read_or_the_wrong_one_is_named() {
         let (good, bad) = (
             ["no-queue", "routers=2", "gate=28", "envoy"],
-            ["", "gate", "gate=0", "routers=17", "routers=x", "no-queue=1"],
+            ["", "gate", "gate=0", "routers=17", "routers=x", "no-queue=1", "envoy=x"],
         );
         let all = [&good[..], &good, &bad].concat();
         let mut draw = SmallRng::seed_from_u64(1);
@@ -93,7 +98,7 @@ mod tests {
                 name: text,
                 policy: "kv",
                 has_queue: !options.contains(&good[0]),
-                has_envoy: options.contains(&good[3]),
+                envoy: options.contains(&good[3]).then_some(Style::Header),
                 routers: options.contains(&good[1]).then_some(2),
                 gate: options.contains(&good[2]).then_some(28),
             };

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 /// Stands for the policy in a setting.
 pub const POLICY: &str = "program";
 
-/// The router's arguments. It is told the engines' cache size and costs, and `options` such as `global_queue=false` go on top.
+/// The router's arguments. They have the engines' cache size and costs, and `options` such as `global_queue=false` go on top.
 pub fn arguments<'a>(model: &ModelConfig, options: impl Iterator<Item = &'a str>) -> [String; 3] {
     let timing = &model.timing;
     let mut config = json!({
