@@ -129,7 +129,7 @@ impl Agent {
                 engine_kind: "vllm".to_owned(),
                 engine_block_size: size,
                 capacity_blocks: u64::from(plan.gpu_blocks),
-                max_num_seqs: 16,
+                max_num_seqs: plan.slots,
                 max_batched_tokens: 512,
                 adapters: Vec::new(),
                 bootstrap: None,

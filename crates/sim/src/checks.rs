@@ -13,7 +13,7 @@ use cairn_routing::{Choice, DecisionRecord, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, 
 use crate::agents::{engine_url, registered};
 use crate::engines::block_size;
 use crate::model::{Event, RemovedWorker};
-use crate::requests::Request;
+use crate::requests::{Request, Stage};
 use crate::world::{BLOCK, POOL, SEED, World};
 
 /// Interval between periodic checks, in microseconds.
@@ -26,6 +26,8 @@ const UNACKED_MAX: u64 = 16;
 const QUARANTINE_MAX: u64 = 16 << 10;
 /// Maximum number of uncommitted entries on the leader.
 const PENDING_MAX: usize = 4_200;
+/// Longest wait in the queue of a router, in microseconds. Faults last for a few seconds.
+const QUEUED_MAX_US: u64 = 10_000_000;
 
 /// A violated invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -75,7 +77,7 @@ impl World {
         }
     }
 
-    fn count_check(&mut self, invariant: &'static str) {
+    pub(crate) fn count_check(&mut self, invariant: &'static str) {
         *self.check_state.checks.entry(invariant).or_default() += 1;
     }
 
@@ -312,6 +314,7 @@ impl World {
         self.after(CHECK_US, Event::Check);
         self.check_reservations();
         self.check_queues();
+        self.check_waiting();
         self.check_acknowledged();
         self.check_claims();
     }
@@ -334,6 +337,27 @@ impl World {
                 );
                 return self.violated("INV-13", what);
             }
+        }
+    }
+
+    /// INV-15: a router's queue holds exactly the requests that wait there, and none of them starves.
+    fn check_waiting(&mut self) {
+        let mut expected = vec![0; self.routers.len()];
+        let mut oldest = self.now;
+        for request in &self.requests {
+            if let Stage::Queued(_, since) = request.stage {
+                expected[request.router] += 1;
+                oldest = oldest.min(since);
+            }
+        }
+        let found: Vec<usize> = self.routers.iter().map(|router| router.routing.waiting()).collect();
+        if found != expected {
+            self.violated(
+                "INV-15",
+                format!("{expected:?} requests wait, but the queues have {found:?}"),
+            );
+        } else if self.now - oldest > QUEUED_MAX_US {
+            self.violated("INV-15", format!("a request has waited in a queue since {oldest} us"));
         }
     }
 
@@ -487,7 +511,11 @@ impl World {
                 );
             }
         }
-        let unfinished = self.requests.iter().filter(|r| r.reserved()).count();
+        let unfinished = self
+            .requests
+            .iter()
+            .filter(|r| r.reserved() || matches!(r.stage, Stage::Queued(..)))
+            .count();
         if unfinished > 0 {
             let engines: Vec<_> = self
                 .engines

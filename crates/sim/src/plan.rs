@@ -29,11 +29,13 @@ pub enum Bug {
     DoubleRelease,
     /// Agents and routers omit the cache salt from block keys (INV-14).
     SaltIgnored,
+    /// A request that its client aborts stays in the router's queue (INV-15).
+    AbortStaysQueued,
 }
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::NodeSkipsCommand,
         Self::ViewSkipsEntry,
         Self::SnapshotClaimsMore,
@@ -46,6 +48,7 @@ impl Bug {
         Self::AbortLeaks,
         Self::DoubleRelease,
         Self::SaltIgnored,
+        Self::AbortStaysQueued,
     ];
 }
 
@@ -86,6 +89,8 @@ pub struct Plan {
     pub load_loss_percent: u64,
     /// Maximum network delay, in microseconds.
     pub delay_us_max: u64,
+    /// Sequence slots that agents report for each engine. With few, requests wait in the routers' queues.
+    pub slots: u32,
     /// The bug to inject, if any.
     pub bug: Option<Bug>,
     /// Whether the trace keeps a line per event.
@@ -118,6 +123,7 @@ impl Plan {
             event_loss_percent: if rng.percent(50) { rng.range(1, 15) } else { 0 },
             load_loss_percent: if rng.percent(50) { rng.range(1, 40) } else { 0 },
             delay_us_max: [500, 3_000, 20_000][rng.index(3)],
+            slots: [1, 16, 16][rng.index(3)],
             bug: None,
             keep_trace: false,
         }

@@ -3,9 +3,10 @@
 use std::rc::Rc;
 
 use cairn_index::WorkerId;
-use cairn_routing::{Attempts, Ending};
+use cairn_routing::{Attempts, Ending, QueueId};
 
 use crate::model::Event;
+use crate::plan::Bug;
 use crate::world::World;
 
 /// Number of prompt families. The prompts of a family share a prefix.
@@ -16,6 +17,8 @@ const FAMILIES: u64 = 12;
 pub(crate) enum Stage {
     /// Waits for a router or worker.
     Waiting,
+    /// Has had this place in its router's queue since this time.
+    Queued(QueueId, u64),
     /// Sent to an engine, without output so far.
     Sent,
     /// Has at least one output token.
@@ -158,6 +161,14 @@ impl World {
     }
 
     pub(crate) fn abort(&mut self, request: usize) {
+        if let Stage::Queued(id, _) = self.requests[request].stage {
+            let process = &mut self.routers[self.requests[request].router];
+            process.queued.remove(&id);
+            if self.plan.bug != Some(Bug::AbortStaysQueued) {
+                process.routing.withdraw(id);
+            }
+            self.requests[request].stage = Stage::Aborted;
+        }
         if !self.requests[request].reserved() {
             return;
         }

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use cairn_blocks::{BlockKey, Chain, Namespace};
 use cairn_index::{IndexState, LogIndex, Query, WorkerId, WorkerOverlap, codec};
 use cairn_routing::{
-    Ending, Failure, LoadReport, Micros, Plan as Choice, RequestFacts, RetryBudget, RouterFrame, RouterName, Routing,
-    RoutingConfig, Ticket, ViewState, WorkerFacts,
+    Admission, Claim, Ending, Failure, LoadReport, Micros, Plan as Choice, QueueId, RequestFacts, RetryBudget,
+    RouterFrame, RouterName, Routing, RoutingConfig, Ticket, ViewState, WorkerFacts,
 };
 
 use crate::agents::{engine_url, source_name};
@@ -42,6 +42,8 @@ pub(crate) struct Router {
     pub(crate) quorum_age_us: u64,
     /// Reservations of requests in progress, by request.
     pub(crate) tickets: BTreeMap<usize, Ticket>,
+    /// Requests that wait in the queue of `routing`.
+    pub(crate) queued: BTreeMap<QueueId, usize>,
     overlaps: Vec<WorkerOverlap>,
     chain: Chain,
 }
@@ -71,6 +73,7 @@ impl Router {
             last_frame_at: 0,
             quorum_age_us: 0,
             tickets: BTreeMap::new(),
+            queued: BTreeMap::new(),
             overlaps: Vec::new(),
             chain: Chain::default(),
         }
@@ -90,7 +93,8 @@ impl World {
             return;
         }
         let boot = self.routers[router].generation.0 + 1;
-        let interrupted: Vec<usize> = self.routers[router].tickets.keys().copied().collect();
+        let Router { tickets, queued, .. } = &self.routers[router];
+        let interrupted: Vec<usize> = tickets.keys().chain(queued.values()).copied().collect();
         let mut fresh = Router::new(&self.plan, router, boot);
         fresh.up = false;
         self.routers[router] = fresh;
@@ -253,6 +257,7 @@ impl World {
                 }
             }
         }
+        self.dispatch_queued(router);
         let process = &mut self.routers[router];
         let quiet = self.now - process.last_frame_at > STALE_US;
         process.routing.set_view(if quiet || process.quorum_age_us > STALE_US {
@@ -342,7 +347,22 @@ impl World {
         (0..self.engines.len()).find(|e| engine_url(*e) == *url)
     }
 
-    /// Routes a new request, or one that is retried after a failure.
+    /// Routes the requests that have their turn in a router's queue.
+    fn dispatch_queued(&mut self, router: usize) {
+        let now = self.us();
+        while let Some(id) = self.routers[router].routing.next_waiting(now) {
+            let Some(request) = self.routers[router].queued.remove(&id) else {
+                return self.violated(
+                    "INV-15",
+                    format!("router {router}: {id:?} has a turn, but has left the queue"),
+                );
+            };
+            self.count_check("INV-15");
+            self.route(request);
+        }
+    }
+
+    /// Routes a new request, one that has its turn in the queue, or one that is retried after a failure.
     pub(crate) fn route(&mut self, request: usize) {
         let router = self.requests[request].router;
         let now = self.us();
@@ -385,7 +405,10 @@ impl World {
         process.chain.keys = keys;
         process.overlaps = overlaps;
         let Some((worker, predicted)) = chosen else {
-            return self.wait_for_worker(request);
+            if !matches!(self.requests[request].stage, Stage::Queued(..)) {
+                self.wait_for_worker(request);
+            }
+            return;
         };
         let Some(engine) = self.engine_of(router, worker) else {
             return self.violated(
@@ -447,10 +470,27 @@ impl World {
             excluded: if stale { &all } else { excluded },
             ..RequestFacts::default()
         };
-        let decided = process.routing.decide(now, &facts, overlaps);
-        let choice = match decided {
-            Ok(choice) => choice,
-            Err(_) => {
+        let claim = Claim {
+            tenant: entry.salt.as_ref().map_or(0, |salt| salt.bytes().map(u64::from).sum()),
+            ..Claim::default()
+        };
+        let (admission, since) = match entry.stage {
+            Stage::Queued(id, since) => (Some(process.routing.examine(now, id, &facts, overlaps)), since),
+            _ if excluded.is_empty() => (Some(process.routing.offer(now, &facts, overlaps, claim)), self.now),
+            _ => (
+                process.routing.decide(now, &facts, overlaps).ok().map(Admission::Send),
+                self.now,
+            ),
+        };
+        self.requests[request].stage = Stage::Waiting;
+        let choice = match admission {
+            Some(Admission::Send(choice)) => choice,
+            Some(Admission::Wait(id, _)) => {
+                process.queued.insert(id, request);
+                self.requests[request].stage = Stage::Queued(id, since);
+                return None;
+            }
+            Some(Admission::Refuse(_)) | None => {
                 self.check_refusal(router, excluded);
                 return None;
             }
@@ -517,6 +557,7 @@ impl World {
             EngineResponse::Failed => self.retry(request, now, Failure::Broken),
             EngineResponse::Rejected => self.retry(request, now, Failure::Overloaded { after: None }),
         }
+        self.dispatch_queued(router);
     }
 
     /// Retries a failed request on another worker, unless it has output already or the retry budget is exhausted.

@@ -19,6 +19,7 @@ fn expected(bug: Bug) -> &'static [&'static str] {
         Bug::StaleViewRefuses => &["INV-10"],
         Bug::AbortLeaks | Bug::DoubleRelease => &["INV-13"],
         Bug::SaltIgnored => &["INV-14", "INV-08"],
+        Bug::AbortStaysQueued => &["INV-15"],
     }
 }
 
@@ -53,6 +54,11 @@ fn snapshot_with_too_high_applied_index_is_detected() {
 #[test]
 fn acknowledgement_before_commit_is_detected() {
     assert_detected(Bug::AckBeforeCommit);
+}
+
+#[test]
+fn aborted_request_that_stays_in_the_queue_is_detected() {
+    assert_detected(Bug::AbortStaysQueued);
 }
 
 #[test]
