@@ -32,6 +32,10 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
         Some(file) => output_file::check("--html", file)?,
         None => {}
     }
+    let has_queue = options.queue && policies.iter().any(|policy| policy.label.starts_with("kv"));
+    if options.deadline.is_some() && !has_queue {
+        output::note("warning: only the queue of the policy kv refuses requests, so --deadline is ignored");
+    }
     let trace = args.open()?;
     let interrupt = Interrupt::watch()?;
     if !args.json {
@@ -80,6 +84,7 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
     for (policy, engines) in needed.iter().filter(|_| !args.json && !interrupt.is_requested()) {
         let goal = format!("{:.0} % of the requests in time", sizing::SHARE * 100.0);
         output::line(match engines.as_u64() {
+            Some(1) => format!("{policy} needs 1 engine to serve {goal}"),
             Some(engines) => format!("{policy} needs {engines} engines to serve {goal}"),
             None => format!("{policy} doesn't serve {goal} even with many more engines; raise --slo-ttft"),
         });

@@ -148,7 +148,7 @@ impl FirstToken {
             p50: quantile(ms, 0.5),
             p90: quantile(ms, 0.9),
             p99: quantile(ms, 0.99),
-            mean: ms.iter().sum::<f64>() / ms.len().max(1) as f64,
+            mean: ms.iter().fold(0.0, |sum, ms| sum + ms) / ms.len().max(1) as f64,
         }
     }
 }
@@ -205,6 +205,9 @@ impl Report {
             let mut remark = String::new();
             if splits {
                 let _ = write!(remark, "  {:.1} % disaggregated", mean(&|r| r.split_share * 100.0));
+            }
+            if runs.iter().any(|run| run.refused > 0) {
+                let _ = write!(remark, "  {:.0} refused", mean(&|r| r.refused as f64));
             }
             if runs.iter().any(|run| run.goodput.is_some()) {
                 let good = |of: fn(Goodput) -> f64| mean(&|r| r.goodput.map_or(0.0, of));
@@ -282,6 +285,14 @@ impl Report {
         let mut words: Vec<String> = policies[1..]
             .iter()
             .map(|(other, others)| {
+                // Refused requests have no time, so whoever refuses more would win.
+                let refused = |runs: &[&Run]| runs.iter().map(|run| run.refused).sum::<u64>() / runs.len() as u64;
+                let (own, theirs) = (refused(firsts), refused(others));
+                if own.abs_diff(theirs) * 100 > self.requests {
+                    return format!(
+                        "{first} refused {own} requests and {other} {theirs}, so their times can't be compared; use --slo-ttft"
+                    );
+                }
                 let gains: Vec<f64> = firsts
                     .iter()
                     .zip(others)

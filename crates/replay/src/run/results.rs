@@ -106,7 +106,7 @@ impl Simulation<'_> {
             let good = || self.results.iter().filter(|one| one.done && one.wait_us <= slo.0);
             Goodput {
                 request_share: good().count() as f64 / sent().count().max(1) as f64,
-                token_share: good().map(|one| f64::from(one.prompt)).sum::<f64>() / all,
+                token_share: good().map(|one| u64::from(one.prompt)).sum::<u64>() as f64 / all,
                 rps: rate(&mut good()),
             }
         });

@@ -86,3 +86,25 @@ fn queue_shortens_waits_of_chats_and_meets_deadlines_needs_data() {
     );
     assert!(run.goodput.unwrap().request_share > 0.7, "{:?}", run.goodput);
 }
+
+#[test]
+fn policy_that_refuses_requests_does_not_win_by_it() {
+    let trace = synthetic("flood", 1).unwrap();
+    let options = Options {
+        engines: 1,
+        deadline: Some(Micros(500_000)),
+        ..Options::default()
+    };
+    let random = PolicyConfig::by_name("random").unwrap();
+    let runs = vec![
+        kv(&trace, &options),
+        cairn_replay::run(&trace, &random, 1, &options, &mut |_| {}).unwrap(),
+    ];
+    let refused = runs[0].refused;
+    let table = cairn_replay::Report::new(&trace, runs).table();
+    assert!(table.contains(&format!("  {refused} refused")), "{table}");
+    assert!(
+        table.contains("can't be compared") && !table.contains("beats"),
+        "{table}"
+    );
+}
