@@ -74,6 +74,7 @@ BAD = [
     ("router.podAnnotations.cairn/config=x", "router.config"),
     ("engines.inferencePools={a/b/c}", "inferencePools"),
     ("networkPolicy.clients[0].pods=all", "clients"),
+    ("networkPolicy.gateways[0].podSelector.app=gateway", "matchLabels"),
     ("picker.enabled=true", "networkPolicy.gateways"),
     ("picker.pool.create=true", "matchLabels"),
 ]
