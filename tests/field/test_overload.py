@@ -5,6 +5,7 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 
 from client import connect, get
+from mock_engine import MockEngine
 from predictions import tokens
 
 SLOW_PREFILL = {"speed": 0.1}
@@ -76,3 +77,64 @@ def test_request_waits_for_the_first_engine(today):
         today.eventually("the request waits", 0, lambda: waiting(router) == 1)
         engine.control("/wake_up")
         assert response.result().status == 200
+
+
+def at_zero(bed, **queue):
+    """A router whose pool has never had an engine. Returns it and its index."""
+    index = bed.index()
+    return bed.router_of(index, [], pool=[{"name": "m"}], access_log=True, queue={"wait_for_engine_ms": 600_000, **queue}), index
+
+
+def send(router, body, headers=None):
+    connection = connect(router.url)
+    connection.request("POST", "/v1/completions", json.dumps(body), headers or {})
+    return connection
+
+
+def needed(router):
+    lines = get(f"{router.url}/metrics").body.decode().splitlines()
+    return max((float(line.split()[-1]) for line in lines if line.startswith("cairn_router_engines_needed{")), default=None)
+
+
+def test_pool_scales_from_zero_under_a_stream_that_is_kept_alive(today):
+    router, index = at_zero(today)
+    today.eventually("the pool is known", 0, lambda: needed(router) == 0)
+    response = send(router, request(1, 100)).getresponse()
+    assert (response.status, response.readline()[:1], needed(router)) == (200, b":", 1)
+    today.agent(index, [{"url": today.engine().url}])
+    assert b"[DONE]" in response.read()
+    # The request took next to no time, and the pool must not shrink to zero at once.
+    assert needed(router) >= 1
+    assert total(router, "cairn_router_queue_wait_seconds_bucket") > 0
+    assert "(no_engine)" in today.run("explain", "--last", "--router", router.url)
+
+
+def test_wait_for_the_first_engine_has_the_limits_of_the_queue(today):
+    router, _ = at_zero(today, max_requests=1, refuse_when_full=True, max_silent_wait_ms=100, trust_headers=True)
+    today.eventually("the pool is known", 0, lambda: needed(router) == 0)
+
+    def code(response):
+        return response.status, response.json()["error"]["code"]
+
+    assert code(router.complete(request(1, 100), {"x-llm-d-slo-ttft-ms": "500"})) == (429, "deadline")
+    assert needed(router) == 1
+    assert code(router.complete({**request(1, 100), "stream": False})) == (503, "no_engine")
+    first = send(router, request(1, 100))
+    today.eventually("the request waits", 0, lambda: waiting(router) == 1)
+    assert code(router.complete(request(2, 100))) == (429, "queue_full")
+    router.role.signal(signal.SIGTERM)
+    assert b"draining" in first.getresponse().read()
+
+
+def test_router_owns_the_priority_of_engines_where_there_are_classes(today):
+    engine = MockEngine()
+    for queue, expected in [({}, -99), ({"classes": {"low": -5}}, None), ({"classes": {"low": -5}, "engine_priorities": True}, 5)]:
+        headers = {"x-cairn-class": "low", "x-vllm-priority": "-99"}
+        assert today.router([engine], queue=queue).complete({"model": "m", "prompt": "a", "priority": -99}, headers).status == 200
+        sent = engine.completions()[-1]
+        assert (sent.json().get("priority"), "x-vllm-priority" in sent.headers) == (expected, not queue)
+
+
+def test_settings_without_effect_are_named(today):
+    router = today.router([MockEngine()], queue={"enabled": False, "deadline_ms": 500, "engine_priorities": True})
+    assert all(name in router.role.text() for name in ("queue.deadline_ms", "queue.engine_priorities"))

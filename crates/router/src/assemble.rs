@@ -56,6 +56,7 @@ pub(crate) fn assemble(
         admission: admission.clone(),
         preparer: proxy.preparer.clone(),
         chooser: proxy.chooser.clone(),
+        queue: proxy.queue.clone(),
         bodies: bodies.clone(),
         upstream: proxy.upstream.clone(),
         metrics: proxy.metrics.clone(),

@@ -21,6 +21,7 @@ use crate::pipeline::admit::Admission;
 use crate::pipeline::choose::Chooser;
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::pipeline::prepare::Preparer;
+use crate::pipeline::queue::Queue;
 use crate::proxy::upstream::Upstream;
 
 /// The parts that the operator endpoints show or use.
@@ -35,6 +36,7 @@ pub(crate) struct Operator {
     pub admission: Arc<Admission>,
     pub preparer: Arc<Preparer>,
     pub chooser: Arc<Chooser>,
+    pub queue: Arc<Queue>,
     pub bodies: BodyReader,
     pub upstream: Upstream,
     pub metrics: Metrics,

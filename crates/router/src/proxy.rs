@@ -1,5 +1,6 @@
 //! The proxy: carries requests to engines, and their responses back.
 
+pub(crate) mod begin;
 pub(crate) mod forward;
 pub(crate) mod relay;
 pub(crate) mod split;
@@ -16,11 +17,9 @@ use tracing::Instrument;
 
 use crate::error::ApiError;
 use crate::metrics::Metrics;
-use crate::pipeline::choose::routing_core::{Decided, Step};
-use crate::pipeline::choose::{Chooser, Chosen, decision_span};
+use crate::pipeline::choose::{Chooser, Chosen};
 use crate::pipeline::prepare::{Prepared, Preparer};
-use crate::pipeline::queue::claim::await_engine;
-use crate::pipeline::queue::{Place, Queue};
+use crate::pipeline::queue::Queue;
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::response::{ResponseHead, TrackedResponse};
 use crate::pipeline::track::{Exchange, Tracker};
@@ -32,16 +31,6 @@ use upstream::{Upstream, UpstreamError};
 
 /// Parts of the messages with which engines reject a request that is too long for them.
 const TOO_LONG: [&str; 4] = ["context length", "model length", "max_model_len", "too long"];
-
-/// A new request.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "nearly all requests go at once, and a box would cost each an allocation"
-)]
-pub(crate) enum Begun {
-    Chosen(Chosen),
-    Waiting(Place),
-}
 
 /// Makes the attempts of requests.
 pub(crate) struct Proxy {
@@ -55,61 +44,6 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// Chooses the workers of a new request, or gives it a place in the queue.
-    pub(crate) async fn begin(&self, request: &mut Prepared, exchange: &mut Exchange) -> Result<Begun, ApiError> {
-        self.chooser.routing.count_request();
-        exchange.journal.prompt_tokens(request.routing.prompt_tokens);
-        loop {
-            let offered = self
-                .preparer
-                .refresh(request, &mut exchange.journal)
-                .await
-                .and_then(|fleet| {
-                    let (routing, parsed, span) = (&request.routing, &request.parsed, decision_span());
-                    let step = Step::Offer(parsed.claim);
-                    let decided =
-                        span.in_scope(|| self.chooser.decide(routing, parsed.endpoint, &routing.unsuitable, step))?;
-                    let begun = match decided {
-                        Decided::Goes(decision) => {
-                            Begun::Chosen(self.chooser.adopt(fleet, request, decision, None, exchange, &span))
-                        }
-                        Decided::Waits(id, reason) => Begun::Waiting(self.queue.join(id, reason, request)),
-                    };
-                    self.metrics
-                        .router_seconds
-                        .observe(request.head.received.elapsed().as_secs_f64());
-                    Ok(begun)
-                });
-            match offered {
-                Ok(begun) => return Ok(begun),
-                Err(error) => {
-                    Box::pin(await_engine(
-                        &self.chooser.config,
-                        &self.metrics,
-                        request.head.received,
-                        error,
-                    ))
-                    .await?
-                }
-            }
-        }
-    }
-
-    /// Waits until a request leaves the queue. Can be cancelled and called again.
-    pub(crate) async fn wait(
-        &self,
-        place: &mut Place,
-        request: &Prepared,
-        exchange: &mut Exchange,
-    ) -> Result<Chosen, ApiError> {
-        let (decision, waited) = place.leave().await;
-        exchange.journal.waited(waited.time, waited.reason.as_str());
-        let fleet = self.chooser.cluster.fleet();
-        Ok(self
-            .chooser
-            .adopt(fleet, request, decision?, Some(waited), exchange, &decision_span()))
-    }
-
     /// Serves a request up to the first bytes of its response, with retries. `upload` is the whole body, if the request has only
     /// its start.
     pub(crate) async fn serve(

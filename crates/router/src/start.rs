@@ -346,13 +346,10 @@ fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError>
     });
     let mut routing = routing.map_err(|error| ConfigError::new("policy", error.to_string()))?;
     routing.set_view(ViewState::Absent);
-    routing.set_queue(config.queue.enabled.then_some(cairn_routing::QueueLimits {
-        requests: config.queue.max_requests,
-        // The rest stays free for reading bodies.
-        bytes: (config.body_memory_bytes / 2).min(config.body_memory_bytes.saturating_sub(config.max_body_bytes))
-            as u64,
-        refuses: config.queue.refuse_when_full,
-    }));
+    routing.set_queue(config.queue.enabled.then(|| config.queue_limits()));
+    for warning in config.queue_warnings() {
+        warning.report();
+    }
     let engine_keys =
         EngineKeys::load(&config, credentials).map_err(|error| StartError::file(&error.field, error.problem))?;
     let tenants =
@@ -420,7 +417,7 @@ impl Running {
     /// Like [`Running::stop`] with another grace period. `/readyz` fails immediately; `/livez` succeeds until the end.
     pub async fn stop_within(mut self, grace: Duration) {
         self.front.admission.start_draining();
-        self.front.proxy.chooser.routing.lock().flush_queue();
+        self.front.proxy.queue.flush();
         self.shutdown.drain.cancel();
         let admission = &self.front.admission;
         if self.picker.is_some() {

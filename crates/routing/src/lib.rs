@@ -25,6 +25,7 @@ pub mod policy;
 mod prediction_error;
 mod progress;
 mod queue;
+mod queue_limits;
 mod ranking;
 mod retry_budget;
 mod routing;
@@ -54,10 +55,11 @@ pub use policy::{Candidate, Policy, PolicyConfig, PolicyError, Reason};
 pub use prediction_error::PredictionError;
 pub use progress::{Counters, Inquiry, Probed};
 pub use queue::{Claim, QueueId, WaitReason};
+pub use queue_limits::{Occupancy, QueueLimits};
 pub use retry_budget::{RETRY_FLOOR, RETRY_PERCENT, RetryBudget};
 pub use routing::{
-    Admission, CONFIRMATION_TTL, Condition, DISPATCH_INTERVAL, Demand, Ending, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES,
-    QueueLimits, Refusal, Routing, RoutingConfig, Ticket, Verdict, ViewState, WATCH_INTERVAL,
+    Admission, CONFIRMATION_TTL, Condition, DISPATCH_INTERVAL, Demand, Ending, IN_USE_FOR, MAX_FRAME_KEYS,
+    MAX_FRAME_PREFIXES, Refusal, Routing, RoutingConfig, Ticket, Verdict, ViewState, WATCH_INTERVAL,
 };
 pub use selection::{ChoiceError, Plan};
 pub use time::Micros;

@@ -53,7 +53,7 @@ pub(crate) struct Pace {
     last: [Timed; RESPONSES],
     count: usize,
     observed: Micros,
-    sent: Option<Micros>,
+    pub(crate) sent: Option<Micros>,
     /// How long the latest response took, or has taken so far.
     pub(crate) response_time: Micros,
     /// By which factor the worker is slower than usual in its pool; 1 unless it is slow.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_index::WorkerId;
 
-use crate::Micros;
+use crate::{Micros, Occupancy};
 
 /// A second of prefill ranks like arriving this many seconds later. Under lasting overload, larger values serve more
 /// requests in time, and make long prompts wait longer. Otherwise the value hardly matters.
@@ -25,6 +25,8 @@ pub struct QueueId(pub(crate) u64);
 pub struct Claim {
     /// The tenant, as any number.
     pub tenant: u64,
+    /// Whose part of the queue's limits it takes. Several tenants can have one owner.
+    pub owner: u64,
     /// The tenant's weight, from 1.
     pub weight: u32,
     /// Higher classes go first.
@@ -41,11 +43,24 @@ impl Default for Claim {
     fn default() -> Self {
         Self {
             tenant: 0,
+            owner: 0,
             weight: 1,
             class: 0,
             deadline: None,
             max_wait: Micros(u64::MAX),
             bytes: 0,
+        }
+    }
+}
+
+impl Claim {
+    /// What is left of it when it has `waited` elsewhere.
+    #[must_use]
+    pub fn after(self, waited: Micros) -> Self {
+        Self {
+            deadline: self.deadline.map(|deadline| deadline.since(waited)),
+            max_wait: self.max_wait.since(waited),
+            ..self
         }
     }
 }
@@ -57,6 +72,8 @@ pub enum WaitReason {
     Busy,
     /// Its prompt would evict those of conversations that are about to be continued.
     WorkingSet,
+    /// Its pool has no engine yet. It then waits outside of the routing core.
+    NoEngine,
 }
 
 impl WaitReason {
@@ -66,6 +83,7 @@ impl WaitReason {
         match self {
             Self::Busy => "engines_busy",
             Self::WorkingSet => "working_set",
+            Self::NoEngine => "no_engine",
         }
     }
 }
@@ -79,7 +97,8 @@ pub(crate) struct Entry {
     pub(crate) flow: FlowKey,
     pub(crate) claim: Claim,
     pub(crate) arrived: Micros,
-    /// Its prefill on the best worker, as work and as time.
+    /// Its prefill on the best worker, as tokens, work and time.
+    pub(crate) new_tokens: u32,
     pub(crate) work: u64,
     pub(crate) prefill_us: u64,
     /// The part of that time which counts for its rank.
@@ -118,7 +137,6 @@ pub(crate) struct Flow {
     pub(crate) held: BTreeSet<QueueId>,
     /// Prefill time of the ready ones.
     pub(crate) ready_us: u64,
-    pub(crate) bytes: u64,
     /// Recent share of its requests that continued a conversation.
     pub(crate) reuse: f32,
 }
@@ -141,7 +159,7 @@ pub(crate) struct Line {
     /// For each class, the used time of the flow that last had its turn. A flow can't save up time while it sends nothing.
     clocks: BTreeMap<i32, u64>,
     pub(crate) held: usize,
-    pub(crate) bytes: u64,
+    pub(crate) occupancy: Occupancy,
     /// Time from which the next overdue request may go first.
     pub(crate) overdue_from: Micros,
 }
@@ -172,8 +190,7 @@ impl Line {
             flow.ready.insert((entry.rank(), id));
             flow.ready_us += entry.prefill_us;
         }
-        flow.bytes += entry.claim.bytes;
-        self.bytes += entry.claim.bytes;
+        self.occupancy.add(&entry.claim);
         self.active.insert(entry.flow);
         self.by_due.insert((entry.due(), id));
         self.entries.insert(id, entry);
@@ -187,8 +204,7 @@ impl Line {
         } else if flow.ready.remove(&(entry.rank(), id)) {
             flow.ready_us -= entry.prefill_us;
         }
-        flow.bytes -= entry.claim.bytes;
-        self.bytes -= entry.claim.bytes;
+        self.occupancy.remove(&entry.claim);
         if flow.len() == 0 {
             self.active.remove(&entry.flow);
         }

@@ -13,6 +13,7 @@ use crate::ledger::Ledger;
 use crate::overlay::{Overlay, OverlayLimits, SpeculativeBlocks};
 use crate::policy::{Candidate, PolicyConfig, PolicyError};
 use crate::queue::Line;
+use crate::queue_limits::QueueLimits;
 use crate::selection::{PairRule, Scratch, choose};
 use crate::transfer_health::TransferHealth;
 use crate::{
@@ -29,8 +30,8 @@ mod request_lifecycle;
 mod turns;
 mod watch;
 
-pub use admission::{Admission, DISPATCH_INTERVAL, QueueLimits, Refusal};
-pub use demand::Demand;
+pub use admission::{Admission, DISPATCH_INTERVAL, Refusal};
+pub use demand::{Demand, IN_USE_FOR};
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
 pub use request_lifecycle::{CONFIRMATION_TTL, Ending, Ticket};
 pub use watch::{Condition, Verdict, WATCH_INTERVAL};

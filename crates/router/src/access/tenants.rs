@@ -85,8 +85,13 @@ impl CredentialFiles for TenantList {
         let file = std::fs::File::open(&self.path).map_err(|error| self.invalid(error))?;
         let read = std::io::Read::read_to_string(&mut std::io::Read::take(file, 4 << 20), &mut text);
         read.map_err(|error| self.invalid(error))?;
-        let sections: Sections =
-            toml::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| self.invalid(error.message()))?;
+        let text = text.trim_start_matches('\u{feff}');
+        // The library's own text quotes the line, which may hold a key by mistake.
+        let sections: Sections = toml::from_str(text).map_err(|error| {
+            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+            let line = 1 + before.filter(|byte| *byte == b'\n').count();
+            self.invalid(format!("line {line}: {}", error.message()))
+        })?;
         let with_keys = |config: TenantConfig| {
             let files = TenantFiles {
                 config,

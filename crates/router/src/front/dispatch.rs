@@ -21,11 +21,10 @@ use crate::front::response::{self, ResponseBody};
 use crate::front::routes::{Route, route};
 use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{adapters, endpoints};
-use crate::pipeline::prepare::{ExplainOptions, Prepared, RequestHead};
-use crate::pipeline::queue::Place;
+use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::send::headers::{REQUEST_ID, add_forwarded_for, request_id};
 use crate::pipeline::track::Exchange;
-use crate::proxy::Begun;
+use crate::proxy::begin::{Begun, Waiting};
 use crate::proxy::upload::Upload;
 
 /// Answers one request.
@@ -88,7 +87,7 @@ async fn dispatch(
         Ok(Forwarded::Response(response)) => return response,
         Ok(Forwarded::Waiting(waiting)) => {
             let mut response = response::own(StatusCode::OK, "text/event-stream; charset=utf-8", "");
-            let events = long_wait::events(front.proxy.clone(), waiting.0, waiting.1, exchange, span);
+            let events = long_wait::events(front.proxy.clone(), waiting, exchange, span);
             *response.body_mut() = ResponseBody::Waiting(events);
             response
                 .headers_mut()
@@ -123,7 +122,7 @@ pub(crate) fn forwarded_to(front: &Front, route: Route) -> Option<Option<Endpoin
 enum Forwarded {
     Response(Response<ResponseBody>),
     /// It is streamed, and has waited for so long that its client needs a sign of life.
-    Waiting(Box<(Prepared, Place)>),
+    Waiting(Box<Waiting>),
 }
 
 /// Admits, reads and prepares a request, and gives it to the proxy.
@@ -140,24 +139,13 @@ async fn forward(
         |start: &[u8]| head.endpoint == Some(Endpoint::Other) && form::field(&head.headers, start, "model").is_some();
     let held = front.bodies.read_until(body, expects_continue, has_model).await?;
     let upload = (!held.is_whole).then(|| Upload::new(held.bytes.clone(), body, front.bodies.limits()));
-    let (options, journal) = (ExplainOptions::default(), Some(&mut exchange.journal));
-    let mut request = front.proxy.preparer.prepare(head, held, &options, journal).await?;
-    let chosen = match front.proxy.begin(&mut request, exchange).await? {
-        Begun::Chosen(chosen) => chosen,
-        Begun::Waiting(mut place) => {
-            let silence = if request.parsed.streamed {
-                long_wait::SILENCE_MAX
-            } else {
-                std::time::Duration::MAX
-            };
-            match Box::pin(tokio::time::timeout(
-                silence,
-                front.proxy.wait(&mut place, &request, exchange),
-            ))
-            .await
-            {
-                Ok(chosen) => chosen?,
-                Err(_) => return Ok(Forwarded::Waiting(Box::new((request, place)))),
+    let (mut request, chosen) = match front.proxy.begin(head, held, exchange).await? {
+        Begun::Chosen(request, chosen) => (request, chosen),
+        Begun::Waiting(waiting) if !waiting.is_streamed => Box::pin(front.proxy.wait(waiting, exchange)).await?,
+        Begun::Waiting(waiting) => {
+            match Box::pin(front.proxy.wait_for(long_wait::SILENCE_MAX, waiting, exchange)).await? {
+                Begun::Chosen(request, chosen) => (request, chosen),
+                Begun::Waiting(waiting) => return Ok(Forwarded::Waiting(waiting)),
             }
         }
     };

@@ -11,11 +11,10 @@ use http_body_util::{BodyDataStream, BodyExt, Limited};
 use tracing::Instrument;
 
 use crate::error::ApiError;
-use crate::pipeline::prepare::Prepared;
-use crate::pipeline::queue::Place;
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::sse::{SseReader, StreamFormat};
 use crate::proxy::Proxy;
+use crate::proxy::begin::Waiting;
 use crate::proxy::relay::{Relay, RelayError};
 
 /// Time after which the response begins, and between two comments. Until then, errors have their own status.
@@ -27,15 +26,9 @@ const ERROR_BYTES_MAX: usize = 16 << 10;
 /// The body of such a response.
 pub(crate) type Events = Pin<Box<dyn Stream<Item = Result<Bytes, RelayError>> + Send>>;
 
-/// Serves a request that still has its place in the queue.
-pub(crate) fn events(
-    proxy: Arc<Proxy>,
-    request: Prepared,
-    place: Place,
-    exchange: Exchange,
-    span: tracing::Span,
-) -> Events {
-    let serving = Box::pin(serve(proxy, request, place, exchange).instrument(span));
+/// Serves a request that still waits.
+pub(crate) fn events(proxy: Arc<Proxy>, waiting: Box<Waiting>, exchange: Exchange, span: tracing::Span) -> Events {
+    let serving = Box::pin(serve(proxy, waiting, exchange).instrument(span));
     let next = async |serving: Option<Pin<Box<_>>>| -> Option<(Events, _)> {
         let mut serving = serving?;
         Some(match tokio::time::timeout(SILENCE_MAX, &mut serving).await {
@@ -46,9 +39,10 @@ pub(crate) fn events(
     Box::pin(once(COMMENT).chain(stream::unfold(Some(serving), next).flatten()))
 }
 
-async fn serve(proxy: Arc<Proxy>, mut request: Prepared, mut place: Place, mut exchange: Exchange) -> Events {
-    let served = match proxy.wait(&mut place, &request, &mut exchange).await {
-        Ok(chosen) => proxy.serve(&mut request, chosen, None, &mut exchange).await,
+async fn serve(proxy: Arc<Proxy>, waiting: Box<Waiting>, mut exchange: Exchange) -> Events {
+    let endpoint = waiting.endpoint;
+    let served = match proxy.wait(waiting, &mut exchange).await {
+        Ok((mut request, chosen)) => proxy.serve(&mut request, chosen, None, &mut exchange).await,
         Err(error) => Err(error),
     };
     let error = match served {
@@ -57,11 +51,11 @@ async fn serve(proxy: Arc<Proxy>, mut request: Prepared, mut place: Place, mut e
         }
         Ok(response) => of_engine(response.status(), *response.into_body()).await,
         Err(error) => {
-            proxy.tracker.reject(&mut exchange, request.head.endpoint, &error);
+            proxy.tracker.reject(&mut exchange, Some(endpoint), &error);
             error
         }
     };
-    once(SseReader::new(StreamFormat::of(request.parsed.endpoint), false).error_event(&error))
+    once(SseReader::new(StreamFormat::of(endpoint), false).error_event(&error))
 }
 
 /// An engine's response that is no stream, as an error.

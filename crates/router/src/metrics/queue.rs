@@ -35,8 +35,6 @@ pub(crate) struct PoolReason {
 #[derive(Clone)]
 pub(crate) struct QueueMetrics {
     pub requests: Family<PoolReason, Gauge>,
-    /// Part of `requests` from the next scrape on.
-    pub awaiting_engine: Family<PoolLabel, Gauge>,
     pub bytes: Family<PoolLabel, Gauge>,
     pub wait_seconds: Histogram,
     pub saturation: Family<PoolLabel, Gauge<f64, AtomicU64>>,
@@ -57,7 +55,6 @@ impl QueueMetrics {
                 "Requests that wait in this router: engines_busy, working_set, no_engine",
                 Family::default(),
             ),
-            awaiting_engine: Family::default(),
             bytes: add(
                 r,
                 "queue_bytes",

@@ -51,13 +51,16 @@ pub(crate) fn update_gauges(operator: &Operator) {
             reason,
             pool: pool.clone(),
         };
-        let awaiting = metrics.awaiting_engine.get_or_create(&pool).get();
+        let (awaiting, is_asked_for) = operator.queue.first_engines.demand(name);
         for (reason, requests) in [
-            (WaitReason::Busy.as_str(), demand.waiting_for_engines as i64),
-            (WaitReason::WorkingSet.as_str(), demand.waiting_for_working_set as i64),
-            ("no_engine", awaiting),
+            (WaitReason::Busy, demand.waiting_for_engines),
+            (WaitReason::WorkingSet, demand.waiting_for_working_set),
+            (WaitReason::NoEngine, awaiting),
         ] {
-            metrics.requests.get_or_create(&with(reason)).set(requests);
+            metrics
+                .requests
+                .get_or_create(&with(reason.as_str()))
+                .set(requests as i64);
         }
         metrics.bytes.get_or_create(&pool).set(demand.bytes as i64);
         metrics.saturation.get_or_create(&pool).set(demand.saturation());
@@ -68,7 +71,7 @@ pub(crate) fn update_gauges(operator: &Operator) {
         metrics
             .engines_needed
             .get_or_create(&with("compute"))
-            .set(compute.max(awaiting.min(1) as f64));
+            .set(compute.max(f64::from(demand.is_in_use || is_asked_for)));
         metrics
             .engines_needed
             .get_or_create(&with("working_set"))

@@ -22,7 +22,7 @@ use crate::operator::{console, findings};
 use crate::pipeline::choose::decisions::DecisionFilter;
 use crate::pipeline::choose::explain::{Misses, explain};
 use crate::pipeline::choose::policies::pool_policy;
-use crate::pipeline::prepare::{ExplainOptions, RequestHead, policy_by_name};
+use crate::pipeline::prepare::{ExplainOptions, Received, RequestHead, policy_by_name};
 use crate::tokenize::{Degraded, PoolTokenizer};
 
 /// Requests debug headers in the response.
@@ -186,7 +186,8 @@ async fn explain_request(
         headers: parts.headers.clone(),
         gateway: None,
     };
-    let prepared = operator.preparer.prepare(head, held, &options, None).await?;
+    let preparing = operator.preparer.prepare(Received::new(head, held)?, &options, None);
+    let prepared = preparing.await.map_err(|failed| failed.1)?;
     let (record, request) = (operator.chooser.explain(&prepared)?, &prepared.routing);
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
     let mut value = explain(&fleet, &Misses::new(view, &fleet, request, &record), &record);

@@ -29,12 +29,12 @@ use crate::operator::endpoints::wants_debug_headers;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::choose::Chosen;
 use crate::pipeline::prepare::gateway::Gateway;
-use crate::pipeline::prepare::{ExplainOptions, Prepared, RequestHead};
+use crate::pipeline::prepare::{Prepared, RequestHead};
 use crate::pipeline::send::Attempt;
 use crate::pipeline::send::headers::{PREFILLER, REQUEST_ID, request_id, withheld};
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::journal::Ended;
-use crate::proxy::Begun;
+use crate::proxy::begin::Begun;
 
 /// Says why a request was shed, as llm-d does.
 const DROPPED_REASON: &str = "x-llm-d-request-dropped-reason";
@@ -169,13 +169,10 @@ impl Picker {
         let (held, framing) = self.read_body(stream, sent, &head).await?;
         let proxy = &self.front.proxy;
         let choosing = async {
-            let (options, journal) = (ExplainOptions::default(), Some(&mut exchange.journal));
-            let mut request = proxy.preparer.prepare(head, held, &options, journal).await?;
-            let chosen = match proxy.begin(&mut request, exchange).await? {
-                Begun::Chosen(chosen) => chosen,
-                Begun::Waiting(mut place) => proxy.wait(&mut place, &request, exchange).await?,
-            };
-            Ok::<_, ApiError>((request, chosen))
+            match proxy.begin(head, held, exchange).await? {
+                Begun::Chosen(request, chosen) => Ok((request, chosen)),
+                Begun::Waiting(waiting) => Box::pin(proxy.wait(waiting, exchange)).await,
+            }
         };
         let (request, chosen) = tokio::select! {
             biased;

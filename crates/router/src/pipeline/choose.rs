@@ -61,6 +61,12 @@ pub(crate) struct Waited {
     pub reason: WaitReason,
 }
 
+impl Waited {
+    pub(crate) fn micros(self) -> cairn_routing::Micros {
+        cairn_routing::Micros(self.time.as_micros() as u64)
+    }
+}
+
 /// The span of a decision.
 pub(crate) fn decision_span() -> tracing::Span {
     tracing::info_span!(

@@ -18,7 +18,7 @@ use http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
 use crate::access::tenants::Tenants;
 use crate::body::form;
 use crate::body::{Endpoint, Fields, ScannedBody};
-use crate::config::Config;
+use crate::config::{Config, TenantConfig};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
@@ -33,7 +33,7 @@ use crate::pipeline::prepare::prompts::{Prompts, Reader};
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::split_rules::can_split;
 use crate::pipeline::prepare::stored_responses::StoredResponse;
-use crate::pipeline::queue::claim::{await_engine, claim_of};
+use crate::pipeline::queue::claim::claim_of;
 use crate::pipeline::track::journal::Journal;
 use crate::tokenize::pools::Tokenizers;
 use crate::tokenize::{Degraded, too_long};
@@ -81,6 +81,26 @@ pub(crate) struct ExplainOptions {
     pub token_ids: bool,
 }
 
+/// A request with a valid body.
+pub(crate) struct Received {
+    pub head: RequestHead,
+    pub body: ScannedBody,
+    held: HeldBody,
+}
+
+impl Received {
+    pub(crate) fn new(head: RequestHead, held: HeldBody) -> Result<Self, ApiError> {
+        let body = scan(&head, &held.bytes)?;
+        Ok(Self { head, body, held })
+    }
+}
+
+impl From<Prepared> for Received {
+    fn from(Prepared { head, body, held, .. }: Prepared) -> Self {
+        Self { head, body, held }
+    }
+}
+
 /// A request that is ready for the choice of an engine. It owns all its parts, so it can wait.
 pub(crate) struct Prepared {
     /// What the client sent.
@@ -91,7 +111,7 @@ pub(crate) struct Prepared {
     pub parsed: Parsed,
     /// What routing needs.
     pub routing: RoutingRequest,
-    _held: HeldBody,
+    held: HeldBody,
 }
 
 /// What a request says.
@@ -110,8 +130,8 @@ pub(crate) struct Parsed {
     pub uses_cache: bool,
     /// Salt of its block keys.
     pub salt: String,
-    /// Whether a tenant sent it. `salt` then replaces the body's `cache_salt`, and the key in the headers isn't the engine's.
-    pub of_tenant: bool,
+    /// The tenant that sent it. `salt` then replaces the body's `cache_salt`, and the key in the headers isn't the engine's.
+    pub tenant: Option<Arc<TenantConfig>>,
     /// What it may wait for in the queue.
     pub claim: cairn_routing::Claim,
     /// Whether the router owns the engines' priority, and the class that engines get as that.
@@ -163,33 +183,24 @@ pub(crate) struct Preparer {
 }
 
 impl Preparer {
-    /// Prepares a request. One without a journal is only explained.
+    /// Prepares a request, or gives it back. One without a journal is only explained.
     pub(crate) async fn prepare(
         &self,
-        head: RequestHead,
-        held: HeldBody,
+        request: Received,
         options: &ExplainOptions,
-        mut journal: Option<&mut Journal>,
-    ) -> Result<Prepared, ApiError> {
-        let body = scan(&head, &held.bytes)?;
-        let (parsed, routing) = loop {
-            match self
-                .read(&self.cluster.fleet(), &head, &body, options, journal.as_deref_mut())
-                .await
-            {
-                Err(error) if journal.is_some() => {
-                    Box::pin(await_engine(&self.config, &self.metrics, head.received, error)).await?
-                }
-                read => break read?,
-            }
-        };
-        Ok(Prepared {
-            head,
-            body,
-            parsed,
-            routing,
-            _held: held,
-        })
+        journal: Option<&mut Journal>,
+    ) -> Result<Prepared, Box<(Received, ApiError)>> {
+        let fleet = self.cluster.fleet();
+        match self.read(&fleet, &request.head, &request.body, options, journal).await {
+            Ok((parsed, routing)) => Ok(Prepared {
+                head: request.head,
+                body: request.body,
+                parsed,
+                routing,
+                held: request.held,
+            }),
+            Err(error) => Err(Box::new((request, error))),
+        }
     }
 
     /// Brings a request up to date with the current fleet, and returns that fleet.
@@ -207,19 +218,14 @@ impl Preparer {
         Ok(fleet)
     }
 
-    async fn read(
+    /// Reads what doesn't depend on the fleet.
+    pub(crate) fn parse<'a>(
         &self,
-        fleet: &Fleet,
         head: &RequestHead,
-        body: &ScannedBody,
-        options: &ExplainOptions,
-        mut journal: Option<&mut Journal>,
-    ) -> Result<(Parsed, RoutingRequest), ApiError> {
+        body: &'a ScannedBody,
+    ) -> Result<(Parsed, Fields<'a>), ApiError> {
         let (endpoint, mut fields, model) = parse(head, body)?;
         let (salt, tenant) = self.tenants.salt(&head.headers, fields.cache_salt.as_deref())?;
-        if let Some(journal) = &mut journal {
-            journal.endpoint(endpoint);
-        }
         let queue = head
             .gateway
             .as_ref()
@@ -231,7 +237,7 @@ impl Preparer {
             fields.stream,
             body.bytes().len(),
         )?;
-        let mut parsed = Parsed {
+        let parsed = Parsed {
             claim,
             priority: (!queue.classes.is_empty()).then(|| queue.engine_priorities.then_some(claim.class)),
             endpoint,
@@ -241,9 +247,24 @@ impl Preparer {
             streamed: fields.stream,
             uses_cache: !fields.computes_whole_prompt,
             salt,
-            of_tenant: tenant.is_some(),
+            tenant,
             account: None,
         };
+        Ok((parsed, fields))
+    }
+
+    async fn read(
+        &self,
+        fleet: &Fleet,
+        head: &RequestHead,
+        body: &ScannedBody,
+        options: &ExplainOptions,
+        mut journal: Option<&mut Journal>,
+    ) -> Result<(Parsed, RoutingRequest), ApiError> {
+        let (mut parsed, mut fields) = self.parse(head, body)?;
+        if let Some(journal) = &mut journal {
+            journal.endpoint(parsed.endpoint);
+        }
         let target = parsed.target(fleet)?;
         let mut variants = target.variants();
         let pool = variants.next().unwrap_or(target.pool);
@@ -251,7 +272,7 @@ impl Preparer {
             let account = self
                 .metrics
                 .savings
-                .account(&pool.name, tenant.as_ref().map_or("", |tenant| &tenant.name));
+                .account(&pool.name, parsed.tenant.as_ref().map_or("", |tenant| &tenant.name));
             let engine_type = pool.engine_types.first().map(|kind| kind.as_str());
             journal.target(parsed.model.as_deref(), &account, engine_type);
             account

@@ -43,7 +43,7 @@ impl Attempt<'_> {
         let parsed = &self.request.parsed;
         // Outside of the endpoints that the router reads, only vLLM's have a salt. SGLang's reject unknown fields.
         let has_salt = parsed.endpoint != Endpoint::Other || worker.engine.engine_type() == EngineType::Vllm;
-        let replaces_salt = parsed.of_tenant && has_salt;
+        let replaces_salt = parsed.tenant.is_some() && has_salt;
         let mut extra = self.rank_at(worker);
         let has_own_id = || {
             self.request
@@ -52,7 +52,7 @@ impl Attempt<'_> {
                 .iter()
                 .any(|member| member.key == "request_id")
         };
-        if parsed.endpoint == Endpoint::Responses && (parsed.of_tenant || !has_own_id()) {
+        if parsed.endpoint == Endpoint::Responses && (parsed.tenant.is_some() || !has_own_id()) {
             extra.push(("request_id", stored_responses::new_id(&worker.engine)));
         }
         let is_sglang = worker.engine.engine_type() == EngineType::Sglang;
@@ -66,7 +66,7 @@ impl Attempt<'_> {
         EditPlan {
             removes_priority: parsed.priority.is_some(),
             has_default_usage: worker.engine.has_default_usage(),
-            removes_ids: parsed.of_tenant && (is_sglang || parsed.endpoint == Endpoint::Responses),
+            removes_ids: parsed.tenant.is_some() && (is_sglang || parsed.endpoint == Endpoint::Responses),
             cache_salt: replaces_salt.then(|| parsed.salt.clone()),
             model: self.model_at(worker),
             request_usage: StreamFormat::of(parsed.endpoint) == StreamFormat::Chunks && parsed.streamed,
@@ -134,7 +134,7 @@ impl Attempt<'_> {
             // It is malformed. An engine starts its own trace without it.
             remove.push(propagation::TRACEPARENT);
         }
-        if self.request.parsed.of_tenant {
+        if self.request.parsed.tenant.is_some() {
             // The client's key identified the tenant; it isn't the engine's.
             remove.extend([header::AUTHORIZATION, API_KEY, OVERRIDE_ID]);
             set.extend(worker.engine.key.header().map(|key| (header::AUTHORIZATION, key)));

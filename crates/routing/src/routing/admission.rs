@@ -9,10 +9,9 @@ use cairn_index::WorkerId;
 use super::Routing;
 use crate::conversations::Prompt;
 use crate::ids::Slot;
-use crate::ledger::Reserved;
 use crate::queue::{Claim, Entry, Line, QueueId, WaitReason};
 use crate::working_set::{OVERDUE_DIVISOR, PATIENCE};
-use crate::{Choice, ChoiceError, Micros, PolicyConfig, RequestFacts, ReuseByWorker};
+use crate::{Choice, ChoiceError, Micros, PolicyConfig, QueueLimits, RequestFacts, ReuseByWorker};
 
 /// Longest time between two looks at the queue: room also comes with time, as engines get on with their prefills.
 pub const DISPATCH_INTERVAL: Micros = Micros::from_ms(20);
@@ -30,27 +29,6 @@ const PIN_TIME: Micros = Micros::from_ms(250);
 const PASSED_MAX: usize = 256;
 /// Only tenants with at least this share of continued conversations wait for the working set.
 const REUSE_MIN: f32 = 0.1;
-
-/// The size of a pool's queue.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct QueueLimits {
-    /// Maximum number of requests. One tenant can have three quarters of both limits.
-    pub requests: usize,
-    /// Maximum memory of their bodies.
-    pub bytes: u64,
-    /// Whether a request that doesn't fit is refused. Otherwise it goes to an engine at once.
-    pub refuses: bool,
-}
-
-impl Default for QueueLimits {
-    fn default() -> Self {
-        Self {
-            requests: 10_000,
-            bytes: 256 << 20,
-            refuses: false,
-        }
-    }
-}
 
 /// What happens with a request now.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -93,6 +71,19 @@ impl Routing {
         self.lines.values().map(|line| line.entries.len()).sum()
     }
 
+    /// Whether a pool has a worker that is healthy, awake and not draining.
+    #[must_use]
+    pub fn has_usable_worker(&self, pool: &str) -> bool {
+        self.usable(pool).next().is_some()
+    }
+
+    fn usable(&self, pool: &str) -> impl Iterator<Item = Slot> {
+        self.fleet.pool(pool).iter().copied().filter(|slot| {
+            let facts = self.fleet.get(*slot).map(|state| &state.facts);
+            facts.is_some_and(|facts| facts.healthy && !facts.draining && !facts.asleep)
+        })
+    }
+
     /// Decides about a new request.
     pub fn offer(
         &mut self,
@@ -122,6 +113,7 @@ impl Routing {
             flow: line.flow_of(&claim),
             claim,
             arrived: now,
+            new_tokens: 0,
             work: 0,
             prefill_us: 0,
             ranked_us: 0,
@@ -144,17 +136,7 @@ impl Routing {
         if goes || claim.max_wait == Micros(0) {
             return self.send(request, choice, entry);
         }
-        let line = &self.lines[request.pool];
-        let own = line
-            .flows
-            .get(&entry.flow)
-            .map_or((0, 0), |flow| (flow.len(), flow.bytes));
-        let bytes: u64 = self.lines.values().map(|line| line.bytes).sum();
-        let fits = |requests: usize, bytes: u64, quarters: u64| {
-            4 * (requests as u64) < quarters * limits.requests as u64
-                && bytes + claim.bytes <= limits.bytes / 4 * quarters
-        };
-        match fits(self.waiting(), bytes, 4) && fits(own.0, own.1, 3) {
+        match limits.has_place(self.lines.values().map(|line| &line.occupancy), &claim) {
             true => {
                 self.queued += 1;
                 self.wait(request.pool, QueueId(self.queued), entry)
@@ -184,12 +166,8 @@ impl Routing {
 
     /// The first request of a line that may have a worker now. Collects the work that waits before it, by worker.
     fn next_in(&self, now: Micros, pool: &str, line: &Line, ahead: &mut Vec<(WorkerId, u64)>) -> Option<QueueId> {
-        let is_usable = |slot: &Slot| {
-            let facts = self.fleet.get(*slot).map(|state| &state.facts);
-            facts.is_some_and(|facts| facts.healthy && !facts.draining && !facts.asleep)
-        };
-        let mut usable = self.fleet.pool(pool).iter().filter(|slot| is_usable(slot)).peekable();
-        if usable.peek().is_some() && !usable.any(|slot| self.has_room(now, *slot, Some(0))) {
+        let mut usable = self.usable(pool).peekable();
+        if usable.peek().is_some() && !usable.any(|slot| self.has_room(now, slot, Some(0))) {
             return None;
         }
         let slack_us = self.slack_us(pool);
@@ -288,7 +266,8 @@ impl Routing {
     /// Notes in `entry` what the request needs, and what it has to wait for. `has_held`: others wait for the working set already.
     fn assess(&self, now: Micros, request: &RequestFacts<'_>, choice: &Choice, entry: &mut Entry, has_held: bool) {
         let terms = &choice.terms;
-        (entry.work, entry.prefill_us) = (
+        (entry.new_tokens, entry.work, entry.prefill_us) = (
+            terms.new_tokens,
             terms.new_work,
             terms.prefill_us.saturating_add(terms.fetch_us).min(1 << 40),
         );
@@ -375,9 +354,8 @@ impl Routing {
         (self.fleet.pool(pool).len() as u64 * SLACK_US_PER_WORKER).min(LOOKAHEAD_US)
     }
 
-    /// Whether a worker has room for the prompt of `entry`. A long prompt doesn't follow a request that waits there behind a long
-    /// prefill: the engine would compute both in one step, and answer neither before its end. It does if its tenant's turn comes
-    /// first, or if it is overdue, so that endless short requests can't starve it.
+    /// Whether a worker has room for the prompt of `entry`. A long prompt stays in the router while it would delay short ones
+    /// there. It doesn't if its tenant's turn comes first or it is overdue, so that endless short requests can't starve it.
     fn takes(&self, now: Micros, worker: WorkerId, line: &Line, entry: &Entry, slack_us: u64) -> bool {
         let Some(slot) = self.fleet.slot(worker) else {
             return true;
@@ -385,12 +363,18 @@ impl Routing {
         let Some(state) = self.fleet.get(slot) else {
             return true;
         };
-        let is_behind_long = |own: Reserved| {
-            own.waiting > 1 && state.learned_speeds.current().prefill_us(own.prefill_work) > LOOKAHEAD_US
+        let is_in_the_way = || {
+            let (load, capacity) = (self.ledger.load(now, slot), state.facts.capacity_tokens);
+            let backlog_us = state.learned_speeds.current().prefill_us(load.own.prefill_work);
+            // The engine would compute it in one step with a request that waits there, and answer neither before its end.
+            let shares_step = load.own.waiting > 1 && backlog_us > LOOKAHEAD_US;
+            // It would wait there for memory, and no request could pass it.
+            let used = capacity * u64::from(load.kv_usage) / 1024 + load.own.prefill_tokens;
+            shares_step || (load.own.requests > 0 && capacity > 0 && used + u64::from(entry.new_tokens) > capacity)
         };
         let delays = entry.prefill_us > LOOKAHEAD_US
             && state.last_flow.is_some_and(|last| !line.precedes(entry.flow, last))
-            && is_behind_long(self.ledger.load(now, slot).own)
+            && is_in_the_way()
             && !self.is_overdue(now, &state.facts.pool, entry);
         !delays && self.has_room(now, slot, Some(slack_us))
     }

@@ -2,11 +2,15 @@
 
 use super::Routing;
 use crate::Micros;
+use crate::ids::Slot;
 
 /// Share of an engine's time, slots and cache that the demand should take.
 const TARGET_USE: f64 = 0.8;
 /// Waiting prefills should be done within this time.
 const CATCH_UP_US: f64 = 30e6;
+
+/// A pool is in use for so long after a request.
+pub const IN_USE_FOR: Micros = Micros::from_ms(60_000);
 
 /// The demand on one pool.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
@@ -19,6 +23,8 @@ pub struct Demand {
     pub bytes: u64,
     /// Age of the oldest one.
     pub longest_wait: Micros,
+    /// Whether a request is running, or one was sent within [`IN_USE_FOR`]. The pool then needs an engine, however little it does.
+    pub is_in_use: bool,
     /// Workers that take requests.
     pub workers: u32,
     /// Workers that the prefills and the running responses need.
@@ -71,6 +77,8 @@ impl Routing {
             by_memory += f64::from(load.kv_usage) / 1024.0;
             running += f64::from(load.in_flight());
         }
+        let sent = |slot: &Slot| self.fleet.get(*slot)?.pace.sent;
+        let last_sent = self.fleet.pool(pool).iter().filter_map(sent).max();
         // Waiting requests are assumed to be like those that run.
         let by_responses = f64::max(by_slots, by_memory) * (1.0 + (all - held) as f64 / running.max(1.0));
         let ready_us: u64 = line.map_or(0, |line| line.flows.values().map(|flow| flow.ready_us).sum());
@@ -81,7 +89,8 @@ impl Routing {
         Demand {
             waiting_for_engines: all - held,
             waiting_for_working_set: held,
-            bytes: line.map_or(0, |line| line.bytes),
+            bytes: line.map_or(0, |line| line.occupancy.bytes()),
+            is_in_use: running > 0.0 || last_sent.is_some_and(|sent| now.since(sent) < IN_USE_FOR),
             longest_wait: line.map_or(Micros(0), |line| self.longest_wait(now, line)),
             workers: supply.workers,
             workers_for_compute: by_prefills.max(by_responses) / TARGET_USE,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use cairn_index::{WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Admission, Claim, DISPATCH_INTERVAL, Ending, Micros, QueueId, QueueLimits, Refusal, Routing, Ticket,
+    Admission, Claim, DISPATCH_INTERVAL, Ending, LoadReport, Micros, QueueId, QueueLimits, Refusal, Routing, Ticket,
 };
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -108,6 +108,7 @@ impl Bench {
 fn of_tenant(tenant: u64, weight: u32) -> Claim {
     Claim {
         tenant,
+        owner: tenant,
         weight,
         ..Claim::default()
     }
@@ -150,6 +151,30 @@ fn every_request_leaves_exactly_once() {
         assert_eq!(bench.left.len(), 300, "seed {seed}");
         assert!(limits.refuses || bench.left.values().all(|(how, _)| *how != Left::Full));
     }
+}
+
+#[test]
+fn one_owner_leaves_a_quarter_of_the_places_whatever_its_ids_and_classes() {
+    let limits = QueueLimits {
+        requests: 8,
+        refuses: true,
+        ..QueueLimits::default()
+    };
+    let mut bench = Bench::new(1, limits);
+    for tenant in 0..20 {
+        let class = tenant as i32 % 3;
+        bench.offer(
+            8_000,
+            Claim {
+                class,
+                owner: 1,
+                ..of_tenant(tenant, 1)
+            },
+        );
+    }
+    assert_eq!(bench.waiting.len(), 6);
+    bench.offer(8_000, of_tenant(2, 1));
+    assert_eq!(bench.waiting.len(), 7);
 }
 
 #[test]
@@ -253,6 +278,37 @@ fn short_requests_do_not_hold_a_long_prompt_back_from_an_engine_with_room() {
         let long = bench.offer(8_000, claim);
         assert_eq!(bench.left[&long], (Left::Sent, bench.now));
     }
+}
+
+#[test]
+fn long_prompt_waits_for_memory_where_short_ones_can_pass_it() {
+    let mut bench = Bench::new(1, QueueLimits::default());
+    let worker = WorkerId(0);
+    bench
+        .routing
+        .update_worker(worker, |facts| facts.capacity_tokens = 64_000);
+    let report = |bench: &mut Bench, kv_usage| {
+        let report = LoadReport {
+            running: 1,
+            waiting: 0,
+            kv_usage,
+            age: Micros(0),
+        };
+        bench.routing.on_load_report(bench.now, worker, &report);
+    };
+    // A response that goes on.
+    bench.offer(100, Claim::default());
+    let (_, mut running) = bench.engines.get_mut(&worker).unwrap().pop_front().unwrap();
+    bench.now = Micros::from_ms(30);
+    bench.routing.first_token(bench.now, &mut running);
+    report(&mut bench, 0.9);
+    let (long, short) = (bench.offer(8_000, Claim::default()), bench.offer(200, Claim::default()));
+    (0..10).for_each(|_| bench.tick());
+    assert!(bench.left.contains_key(&short) && !bench.left.contains_key(&long));
+    report(&mut bench, 0.8);
+    bench.tick();
+    assert!(bench.left.contains_key(&long));
+    bench.routing.finish(bench.now, running, Ending::Cancelled, None);
 }
 
 #[test]

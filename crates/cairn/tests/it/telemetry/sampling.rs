@@ -1,4 +1,4 @@
-//! Which requests a real Jaeger gets if a tenth of them is sampled.
+//! Which requests and spans a real Jaeger gets.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -74,4 +74,37 @@ fn failed_and_slowest_requests_are_traced_at_ten_percent_sampling_needs_jaeger()
             assert!(spans.iter().any(|span| span.name == name), "no {name} in {spans:?}");
         }
     }
+}
+
+#[test]
+#[ignore = "needs JAEGER_BIN"]
+fn wait_in_the_queue_is_a_span_needs_jaeger() {
+    let jaeger = Jaeger::start();
+    let folder = tempfile::tempdir().unwrap();
+    let (_engine, engine) = roles::engine(folder.path(), "engine", "[timing]\nspeed = 0.2\n");
+    let config = format!(
+        "[[engine]]\nurl = \"{engine}\"\n[telemetry]\notlp_endpoint = \"{}\"\nsample_ratio = 1.0\n",
+        jaeger.otlp
+    );
+    let (_process, router) = roles::router(folder.path(), 1, &config);
+    let url = format!("{router}/v1/completions");
+    std::thread::scope(|scope| {
+        for number in 0..12 {
+            let body = json!({"prompt": vec![10 + number; 4_000], "max_tokens": 1, "stream": true});
+            let sending = agent().post(&url);
+            scope.spawn(move || sending.send_json(body).unwrap().body_mut().read_to_string().unwrap());
+        }
+    });
+    eventually_blocking("a trace has the wait and the request that followed it", || {
+        let traces = jaeger.traces("/traces?service=cairn-router&operation=queue&limit=20");
+        let is_whole = |spans: &Vec<_>| {
+            let has = |name| {
+                spans
+                    .iter()
+                    .any(|span: &crate::support::jaeger::Span| span.name == name)
+            };
+            has("router.request") && has("queue") && has("forward")
+        };
+        traces.iter().any(is_whole).then_some(())
+    });
 }

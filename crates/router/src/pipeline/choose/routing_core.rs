@@ -168,7 +168,7 @@ impl RoutingCore {
     }
 }
 
-fn refused(refusal: Refusal) -> ApiError {
+pub(crate) fn refused(refusal: Refusal) -> ApiError {
     let (code, message, pause) = match refusal {
         Refusal::NoWorker(error) => return error.into(),
         Refusal::Deadline(pause) => (

@@ -1,22 +1,18 @@
-//! What a request may wait for: its tenant's share, its class and its deadline, and the first engine of its model.
+//! What a request may wait for: its tenant's share, its class and its deadline.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::time::{Duration, Instant};
 
 use cairn_routing::{Claim, Micros};
 use http::HeaderMap;
 
-use crate::config::{Config, QueueConfig, TenantConfig};
+use crate::config::{QueueConfig, TenantConfig};
 use crate::error::ApiError;
-use crate::metrics::{Metrics, PoolLabel};
 
 const CLASS: &str = "x-cairn-class";
 /// llm-d's headers, each with its earlier name.
 const OBJECTIVE: [&str; 2] = ["x-llm-d-inference-objective", "x-gateway-inference-objective"];
 const FAIRNESS_ID: [&str; 2] = ["x-llm-d-inference-fairness-id", "x-gateway-inference-fairness-id"];
 const DEADLINE: [&str; 2] = ["x-llm-d-slo-ttft-ms", "x-slo-ttft-ms"];
-/// Time between two looks for a first engine.
-const ENGINE_POLL: Duration = Duration::from_millis(250);
 
 /// The claim of a request whose body has `bytes`.
 pub(crate) fn claim_of(
@@ -56,10 +52,14 @@ pub(crate) fn claim_of(
             ));
         }
     };
-    let mut hasher = DefaultHasher::new();
-    (tenant.map(|tenant| &tenant.name), trusted(FAIRNESS_ID)).hash(&mut hasher);
+    let number = |fairness_id: Option<&str>| {
+        let mut hasher = DefaultHasher::new();
+        (tenant.map(|tenant| &tenant.name), fairness_id).hash(&mut hasher);
+        hasher.finish()
+    };
     Ok(Claim {
-        tenant: hasher.finish(),
+        tenant: number(trusted(FAIRNESS_ID)),
+        owner: number(trusted(FAIRNESS_ID).filter(|_| tenant.is_none())),
         weight: tenant.map_or(1, |tenant| tenant.weight),
         class: class.min(highest),
         deadline: (deadline_ms > 0).then(|| Micros::from_ms(deadline_ms)),
@@ -70,36 +70,6 @@ pub(crate) fn claim_of(
         }),
         bytes: bytes as u64,
     })
-}
-
-/// Returns `error`, unless it says that a known model has no engine and the request may wait for one. Then it waits a moment.
-pub(crate) async fn await_engine(
-    config: &Config,
-    metrics: &Metrics,
-    received: Instant,
-    error: ApiError,
-) -> Result<(), ApiError> {
-    /// Counts the request, also if its client leaves.
-    struct Counted(prometheus_client::metrics::gauge::Gauge);
-    impl Drop for Counted {
-        fn drop(&mut self) {
-            self.0.dec();
-        }
-    }
-    let may_wait = received.elapsed() < Duration::from_millis(config.queue.wait_for_engine_ms);
-    let Some(pool) = error.pool.as_deref().filter(|_| may_wait) else {
-        return Err(error);
-    };
-    let counted = Counted(
-        metrics
-            .queue
-            .awaiting_engine
-            .get_or_create(&PoolLabel::of(pool))
-            .clone(),
-    );
-    counted.0.inc();
-    tokio::time::sleep(ENGINE_POLL).await;
-    Ok(())
 }
 
 #[cfg(test)]
@@ -136,7 +106,9 @@ mod tests {
         config.trust_headers = true;
         let trusted = claim(&config, None, &of_gateway).unwrap();
         assert_eq!((trusted.class, trusted.deadline), (10, Some(Micros::from_ms(1_500))));
-        assert_ne!(trusted.tenant, plain.tenant);
+        assert!(trusted.tenant != plain.tenant && trusted.owner != plain.owner);
+        let owner = |sent| claim(&config, Some(&tenant), sent).unwrap().owner;
+        assert_eq!(owner(&of_gateway), owner(&[]));
         assert!(claim(&config, None, &[(DEADLINE[1], "NaN")]).is_err());
     }
 }

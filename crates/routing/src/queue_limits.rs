@@ -1,0 +1,94 @@
+//! How many requests may wait in a router, in all and of one owner.
+
+use std::collections::BTreeMap;
+
+use crate::Claim;
+
+/// The size of a router's queue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct QueueLimits {
+    /// Maximum number of requests. One owner can have three quarters of both limits.
+    pub requests: usize,
+    /// Maximum memory of their bodies.
+    pub bytes: u64,
+    /// Whether a request that doesn't fit is refused. Otherwise it goes to an engine at once.
+    pub refuses: bool,
+}
+
+impl Default for QueueLimits {
+    fn default() -> Self {
+        Self {
+            requests: 10_000,
+            bytes: 256 << 20,
+            refuses: false,
+        }
+    }
+}
+
+impl QueueLimits {
+    /// Whether one more request fits into a queue that has these `parts`.
+    pub fn has_place<'a>(&self, parts: impl IntoIterator<Item = &'a Occupancy>, claim: &Claim) -> bool {
+        let (mut all, mut own) = (Amount::default(), Amount::default());
+        for part in parts {
+            all.add(part.all);
+            own.add(part.by_owner.get(&claim.owner).copied().unwrap_or_default());
+        }
+        let fits = |used: Amount, quarters: u64| {
+            4 * used.requests < quarters.saturating_mul(self.requests as u64)
+                && used.bytes + claim.bytes <= self.bytes / 4 * quarters
+        };
+        fits(all, 4) && fits(own, 3)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Amount {
+    requests: u64,
+    bytes: u64,
+}
+
+impl Amount {
+    fn add(&mut self, other: Self) {
+        self.requests += other.requests;
+        self.bytes += other.bytes;
+    }
+}
+
+/// What waiting requests take of the limits.
+#[derive(Debug, Default)]
+pub struct Occupancy {
+    all: Amount,
+    by_owner: BTreeMap<u64, Amount>,
+}
+
+impl Occupancy {
+    /// Counts a request.
+    pub fn add(&mut self, claim: &Claim) {
+        let one = Amount {
+            requests: 1,
+            bytes: claim.bytes,
+        };
+        self.all.add(one);
+        self.by_owner.entry(claim.owner).or_default().add(one);
+    }
+
+    /// Stops counting a request that was added.
+    pub fn remove(&mut self, claim: &Claim) {
+        let Some(own) = self.by_owner.get_mut(&claim.owner) else {
+            return;
+        };
+        for amount in [&mut self.all, &mut *own] {
+            amount.requests -= 1;
+            amount.bytes -= claim.bytes;
+        }
+        if own.requests == 0 {
+            self.by_owner.remove(&claim.owner);
+        }
+    }
+
+    /// Memory of all bodies.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.all.bytes
+    }
+}
