@@ -2,6 +2,7 @@
 
 mod picker;
 mod queue;
+mod queue_effects;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -132,9 +132,16 @@ impl Fleet {
             .map(|state| &state.facts);
         let usable = all.filter(|facts| facts.healthy && !facts.draining && !facts.asleep);
         let computing = usable.filter(|facts| facts.role != Role::Decode || facts.decode_serves_whole);
-        computing.fold(Supply::default(), |sum, facts| Supply {
+        let none = Supply {
+            prefill_ns_per_token: self
+                .speeds(pool)
+                .map_or(0, |speeds| speeds.learned.current().prefill_ns_per_token),
+            ..Supply::default()
+        };
+        computing.fold(none, |sum, facts| Supply {
             workers: sum.workers + 1,
             capacity_tokens: sum.capacity_tokens + facts.capacity_tokens,
+            ..sum
         })
     }
 

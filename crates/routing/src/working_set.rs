@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 use cairn_index::WorkerId;
 
-use crate::Micros;
 use crate::conversations::{Prompt, Turn};
+use crate::{Micros, cost};
 
 /// Resolution of the times at which responses ended.
 const BUCKET_US: u64 = 250_000;
@@ -37,9 +37,11 @@ const INCREASE: f64 = 1.02;
 const CAUTIOUS_FROM: f64 = 0.75;
 const CAUTIOUS_INCREASE: f64 = 0.0015;
 /// From this share of the GPU caches, losses are near. Without a tier, a limit then begins if prefills take [`ACTIVE`] of the
-/// engines' time.
+/// engines' time, and would take [`BUSY`] without the caches.
 const NEARLY_FULL: f64 = 0.85;
 const ACTIVE: f64 = 0.3;
+/// The limit ends if prefills would take less than this share of the engines' time without the caches.
+const IDLE: f64 = 0.2;
 /// A limit only begins if tokens are repeated so many times. With less reuse, losses can't make the fleet collapse. If pauses
 /// are long, so are the waits for the limit, and it has to save more.
 const REPEATS_MIN: f64 = 2.0;
@@ -62,6 +64,8 @@ pub(crate) struct Supply {
     pub(crate) workers: u32,
     /// Tokens that fit into their GPU caches; 0 if that is unknown.
     pub(crate) capacity_tokens: u64,
+    /// Their time for a token of prefill work.
+    pub(crate) prefill_ns_per_token: u32,
 }
 
 /// What the turns of one period add up to.
@@ -70,6 +74,8 @@ struct Period {
     began: Micros,
     prefill_us: u64,
     lost_us: u64,
+    /// Prefill work if no conversation had its cache.
+    cold_work: u64,
 }
 
 /// The working set of one pool.
@@ -98,6 +104,8 @@ pub(crate) struct WorkingSet {
     /// Shares of the engines' time in the last periods: all prefills, and those of lost prefixes.
     busy: f64,
     lost: f64,
+    /// The same if no conversation had its cache.
+    cold: f64,
     calm_periods: u32,
     /// Whether blocks were ever loaded from outside of the GPUs, so that the set may be larger than their caches.
     has_tier: bool,
@@ -160,6 +168,8 @@ impl WorkingSet {
         let period = &mut self.period;
         period.prefill_us = period.prefill_us.saturating_add(turn.prefill_us);
         period.lost_us = period.lost_us.saturating_add(u64::from(is_prompt_reply) * turn.lost_us);
+        let cold_work = cost::work(turn.own_tokens, turn.tokens.saturating_sub(turn.own_tokens));
+        period.cold_work = period.cold_work.saturating_add(cold_work);
         self.has_tier |= turn.uses_tier;
     }
 
@@ -228,6 +238,8 @@ impl WorkingSet {
         let engine_us = period_us * f64::from(supply.workers.max(1));
         self.busy += (period.prefill_us as f64 / engine_us - self.busy) / 2.0;
         self.lost += (period.lost_us as f64 / engine_us - self.lost) / 2.0;
+        let cold_us = period.cold_work as f64 * f64::from(supply.prefill_ns_per_token) / 1e3;
+        self.cold += (cold_us / engine_us - self.cold) / 2.0;
         self.learn_pauses();
         let (tokens, capacity) = (self.tokens as f64, supply.capacity_tokens as f64);
         self.calm_periods = if has_held {
@@ -240,7 +252,7 @@ impl WorkingSet {
         } else {
             f64::INFINITY
         };
-        let overflows = tokens > NEARLY_FULL * room && self.busy > ACTIVE;
+        let overflows = tokens > NEARLY_FULL * room && self.busy > ACTIVE && self.cold > BUSY;
         let thrashes = self.lost > LOST_HIGH && self.busy > BUSY && tokens > capacity / 2.0;
         let cautious = INCREASE.min(1.0 + CAUTIOUS_INCREASE * period_us / 1e6);
         self.limit = match self.limit {
@@ -250,7 +262,7 @@ impl WorkingSet {
                 Some(FIRST * tokens.min(room))
             }
             None => None,
-            Some(_) if self.calm_periods > CALM_PERIODS => None,
+            Some(_) if self.calm_periods > CALM_PERIODS || self.cold.max(self.busy) < IDLE => None,
             // While the set is above the limit, the last decrease hasn't had its effect yet.
             Some(limit) if self.lost > LOST_HIGH && tokens <= limit => Some((limit * DECREASE).max(capacity / 4.0)),
             Some(limit) if self.lost < LOST_LOW && has_held && tokens > limit - 2.0 * self.mean_tokens => Some(

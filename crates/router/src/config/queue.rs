@@ -2,12 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use cairn_routing::QueueLimits;
-use cairn_telemetry::ConfigWarning;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use super::Config;
 
 /// The queue, in which requests of pools with the policy `kv` wait while the engines have no room.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -37,52 +33,6 @@ pub struct QueueConfig {
     /// Whether to follow llm-d's headers for objective, fairness id and deadline, and to let clients that aren't tenants name
     /// classes above 0. Set it if a gateway before the router controls these headers.
     pub trust_headers: bool,
-}
-
-impl Config {
-    pub(crate) fn queue_limits(&self) -> QueueLimits {
-        QueueLimits {
-            requests: self.queue.max_requests,
-            // The rest stays free for reading bodies.
-            bytes: (self.body_memory_bytes / 2).min(self.body_memory_bytes.saturating_sub(self.max_body_bytes)) as u64,
-            refuses: self.queue.refuse_when_full,
-        }
-    }
-
-    /// Settings of the queue that don't do what they say.
-    pub(crate) fn queue_warnings(&self) -> impl Iterator<Item = ConfigWarning> {
-        let queue = &self.queue;
-        let has_kv = self.policy == "kv" || self.pool.iter().any(|pool| pool.policy == "kv");
-        let without_queue = |is_set: bool| is_set && !(queue.enabled && has_kv);
-        let no_queue = (
-            "has no effect, because no pool has a queue",
-            "enable the queue, with the policy kv",
-        );
-        let no_classes = queue.classes.is_empty() && self.picker.listen.is_empty();
-        let checks = [
-            (without_queue(queue.deadline_ms > 0), "queue.deadline_ms", no_queue),
-            (
-                without_queue(queue.refuse_when_full),
-                "queue.refuse_when_full",
-                no_queue,
-            ),
-            (
-                queue.engine_priorities && no_classes,
-                "queue.engine_priorities",
-                ("has no effect without classes", "set queue.classes"),
-            ),
-            (
-                self.tenant.iter().any(|tenant| tenant.weight == 0),
-                "tenant.weight",
-                (
-                    "0 counts as 1",
-                    "give the other tenants higher weights, or this one a lower highest_class",
-                ),
-            ),
-        ];
-        let found = checks.into_iter().filter(|check| check.0);
-        found.map(|(_, field, (problem, remedy))| ConfigWarning::new(field, problem, remedy))
-    }
 }
 
 impl Default for QueueConfig {
