@@ -2,7 +2,6 @@
 
 mod picker;
 mod queue;
-mod queue_effects;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

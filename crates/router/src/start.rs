@@ -25,6 +25,7 @@ use crate::operator::{Operator, console, endpoints};
 use crate::picker::objectives::Classes;
 use crate::picker::server::{Port, Server};
 use crate::pipeline::choose::routing_core::RoutingCore;
+use crate::pipeline::queue;
 use crate::runtime::io_threads::{self, IoThreads};
 use crate::tokenize::{hub, samples};
 
@@ -346,8 +347,8 @@ fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError>
     });
     let mut routing = routing.map_err(|error| ConfigError::new("policy", error.to_string()))?;
     routing.set_view(ViewState::Absent);
-    routing.set_queue(config.queue.enabled.then(|| config.queue_limits()));
-    for warning in config.queue_warnings() {
+    routing.set_queue(config.queue.enabled.then(|| queue::settings::limits(&config)));
+    for warning in queue::settings::warnings(&config) {
         warning.report();
     }
     let engine_keys =

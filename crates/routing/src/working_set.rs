@@ -253,7 +253,7 @@ impl WorkingSet {
             f64::INFINITY
         };
         let overflows = tokens > NEARLY_FULL * room && self.busy > ACTIVE && self.cold > BUSY;
-        let thrashes = self.lost > LOST_HIGH && self.busy > BUSY && tokens > capacity / 2.0;
+        let thrashes = self.lost > LOST_HIGH && self.busy > BUSY && self.cold > ACTIVE && tokens > capacity / 2.0;
         let cautious = INCREASE.min(1.0 + CAUTIOUS_INCREASE * period_us / 1e6);
         self.limit = match self.limit {
             _ if self.horizon == Micros(0) => None,
@@ -262,7 +262,7 @@ impl WorkingSet {
                 Some(FIRST * tokens.min(room))
             }
             None => None,
-            Some(_) if self.calm_periods > CALM_PERIODS || self.cold.max(self.busy) < IDLE => None,
+            Some(_) if self.calm_periods > CALM_PERIODS || self.cold < IDLE => None,
             // While the set is above the limit, the last decrease hasn't had its effect yet.
             Some(limit) if self.lost > LOST_HIGH && tokens <= limit => Some((limit * DECREASE).max(capacity / 4.0)),
             Some(limit) if self.lost < LOST_LOW && has_held && tokens > limit - 2.0 * self.mean_tokens => Some(

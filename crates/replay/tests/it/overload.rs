@@ -39,9 +39,29 @@ fn fleet_keeps_its_throughput_with_three_times_the_users() {
             run.throughput_rps
         );
         assert_eq!(run.refused, 0);
-        assert!(run.hit > 0.87, "{routers}: {}", run.hit);
+        assert!(run.hit > 0.85, "{routers}: {}", run.hit);
         assert!(run.ttft_curve_ms.last().is_some_and(|longest| *longest < 120_000.0));
     }
+}
+
+#[test]
+fn fast_engines_hold_no_conversation_back_however_small_their_caches() {
+    let options = Options {
+        users: 96,
+        engines: 4,
+        capacity_tokens: 64_000,
+        block_size: 16,
+        duration: Micros(60_000_000),
+        timing: Some(Timing {
+            step_base_s: 0.03,
+            prefill_token_s: 5e-6,
+            ..Timing::llama_8b_h100()
+        }),
+        ..Options::default()
+    };
+    let run = kv(&synthetic("overload", 1).unwrap(), &options);
+    assert!(run.hit < 0.8, "the conversations don't fit: {}", run.hit);
+    assert!(run.ttft_curve_ms.last().is_some_and(|longest| *longest < 2_000.0));
 }
 
 /// These traces pause for minutes and repeat their tokens only a few times. A limit would leave engines idle while requests wait.

@@ -2,6 +2,7 @@
 
 pub(crate) mod claim;
 pub(crate) mod first_engine;
+pub(crate) mod settings;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -60,7 +61,7 @@ impl Queue {
         let config = &chooser.config;
         let wait = Duration::from_millis(config.queue.wait_for_engine_ms);
         Self {
-            first_engines: Arc::new(FirstEngines::new(wait, config.queue_limits())),
+            first_engines: Arc::new(FirstEngines::new(wait, settings::limits(config))),
             chooser,
             waiters: Mutex::default(),
             added: Notify::new(),

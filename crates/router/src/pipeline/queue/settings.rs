@@ -1,0 +1,51 @@
+//! What the queue's settings mean together with the others.
+
+use cairn_routing::QueueLimits;
+use cairn_telemetry::ConfigWarning;
+
+use crate::config::Config;
+
+pub(crate) fn limits(config: &Config) -> QueueLimits {
+    QueueLimits {
+        requests: config.queue.max_requests,
+        // The rest stays free for reading bodies.
+        bytes: (config.body_memory_bytes / 2).min(config.body_memory_bytes.saturating_sub(config.max_body_bytes))
+            as u64,
+        refuses: config.queue.refuse_when_full,
+    }
+}
+
+/// Settings of the queue that don't do what they say.
+pub(crate) fn warnings(config: &Config) -> impl Iterator<Item = ConfigWarning> {
+    let queue = &config.queue;
+    let has_kv = config.policy == "kv" || config.pool.iter().any(|pool| pool.policy == "kv");
+    let without_queue = |is_set: bool| is_set && !(queue.enabled && has_kv);
+    let no_queue = (
+        "has no effect, because no pool has a queue",
+        "enable the queue, with the policy kv",
+    );
+    let no_classes = queue.classes.is_empty() && config.picker.listen.is_empty();
+    let checks = [
+        (without_queue(queue.deadline_ms > 0), "queue.deadline_ms", no_queue),
+        (
+            without_queue(queue.refuse_when_full),
+            "queue.refuse_when_full",
+            no_queue,
+        ),
+        (
+            queue.engine_priorities && no_classes,
+            "queue.engine_priorities",
+            ("has no effect without classes", "set queue.classes"),
+        ),
+        (
+            config.tenant.iter().any(|tenant| tenant.weight == 0),
+            "tenant.weight",
+            (
+                "0 counts as 1",
+                "give the other tenants higher weights, or this one a lower highest_class",
+            ),
+        ),
+    ];
+    let found = checks.into_iter().filter(|check| check.0);
+    found.map(|(_, field, (problem, remedy))| ConfigWarning::new(field, problem, remedy))
+}
