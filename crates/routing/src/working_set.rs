@@ -37,7 +37,7 @@ const INCREASE: f64 = 1.02;
 const CAUTIOUS_FROM: f64 = 0.75;
 const CAUTIOUS_INCREASE: f64 = 0.0015;
 /// From this share of the GPU caches, losses are near. Without a tier, a limit then begins if prefills take [`ACTIVE`] of the
-/// engines' time, and would take [`BUSY`] without the caches.
+/// engines' time.
 const NEARLY_FULL: f64 = 0.85;
 const ACTIVE: f64 = 0.3;
 /// The limit ends if prefills would take less than this share of the engines' time without the caches.
@@ -252,12 +252,12 @@ impl WorkingSet {
         } else {
             f64::INFINITY
         };
-        let overflows = tokens > NEARLY_FULL * room && self.busy > ACTIVE && self.cold > BUSY;
-        let thrashes = self.lost > LOST_HIGH && self.busy > BUSY && self.cold > ACTIVE && tokens > capacity / 2.0;
+        let overflows = tokens > NEARLY_FULL * room && self.busy > ACTIVE;
+        let thrashes = self.lost > LOST_HIGH && self.busy > BUSY && tokens > capacity / 2.0;
         let cautious = INCREASE.min(1.0 + CAUTIOUS_INCREASE * period_us / 1e6);
         self.limit = match self.limit {
             _ if self.horizon == Micros(0) => None,
-            None if (overflows || thrashes) && self.can_collapse() => {
+            None if (overflows || thrashes) && self.can_collapse() && self.gains_by(FIRST * tokens.min(room)) => {
                 self.calm_periods = 0;
                 Some(FIRST * tokens.min(room))
             }
@@ -286,6 +286,15 @@ impl WorkingSet {
         };
         self.repeated > repeats * (self.ended - self.repeated)
             && self.pauses.iter().sum::<f64>() > repeats * self.lapsed
+    }
+
+    /// Whether the conversations within `limit` would overload the engines if they had no cache. If not, the engines serve more
+    /// by computing lost prefixes again.
+    fn gains_by(&self, limit: f64) -> bool {
+        let paused = self.idle.values().sum::<u64>() as f64;
+        // Turns that wait for prefills add to the set, but not to the rate of turns.
+        let unhindered = paused + (self.tokens as f64 - paused) * (1.0 - self.busy).max(0.0);
+        self.cold * limit > unhindered
     }
 
     fn learn_pauses(&mut self) {

@@ -53,8 +53,8 @@ fn fast_engines_hold_no_conversation_back_however_small_their_caches() {
         block_size: 16,
         duration: Micros(60_000_000),
         timing: Some(Timing {
-            step_base_s: 0.03,
-            prefill_token_s: 5e-6,
+            step_base_s: 0.02,
+            prefill_token_s: 1e-5,
             ..Timing::llama_8b_h100()
         }),
         ..Options::default()
