@@ -76,6 +76,8 @@ struct Period {
     lost_us: u64,
     /// Prefill work if no conversation had its cache.
     cold_work: u64,
+    turns: u64,
+    waited_us: u64,
 }
 
 /// The working set of one pool.
@@ -170,6 +172,8 @@ impl WorkingSet {
         period.lost_us = period.lost_us.saturating_add(u64::from(is_prompt_reply) * turn.lost_us);
         let cold_work = cost::work(turn.own_tokens, turn.tokens.saturating_sub(turn.own_tokens));
         period.cold_work = period.cold_work.saturating_add(cold_work);
+        period.turns += 1;
+        period.waited_us = period.waited_us.saturating_add(turn.waited.0);
         self.has_tier |= turn.uses_tier;
     }
 
@@ -254,10 +258,15 @@ impl WorkingSet {
         };
         let overflows = tokens > NEARLY_FULL * room && self.busy > ACTIVE;
         let thrashes = self.lost > LOST_HIGH && self.busy > BUSY && tokens > capacity / 2.0;
+        // Turns that wait long leave the set, so its size no longer says what a limit would gain.
+        let is_behind = period.waited_us / period.turns.max(1) >= PERIOD_MIN.0;
         let cautious = INCREASE.min(1.0 + CAUTIOUS_INCREASE * period_us / 1e6);
         self.limit = match self.limit {
             _ if self.horizon == Micros(0) => None,
-            None if (overflows || thrashes) && self.can_collapse() && self.gains_by(FIRST * tokens.min(room)) => {
+            None if (overflows || thrashes)
+                && self.can_collapse()
+                && (is_behind || self.gains_by(FIRST * tokens.min(room))) =>
+            {
                 self.calm_periods = 0;
                 Some(FIRST * tokens.min(room))
             }
