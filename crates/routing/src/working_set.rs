@@ -40,7 +40,7 @@ const CAUTIOUS_INCREASE: f64 = 0.0015;
 /// engines' time.
 const NEARLY_FULL: f64 = 0.85;
 const ACTIVE: f64 = 0.3;
-/// The limit ends if prefills would take less than this share of the engines' time without the caches.
+/// The limit ends if prefills take less than this share of the engines' time, with the caches and without them.
 const IDLE: f64 = 0.2;
 /// A limit only begins if tokens are repeated so many times. With less reuse, losses can't make the fleet collapse. If pauses
 /// are long, so are the waits for the limit, and it has to save more.
@@ -271,7 +271,7 @@ impl WorkingSet {
                 Some(FIRST * tokens.min(room))
             }
             None => None,
-            Some(_) if self.calm_periods > CALM_PERIODS || self.cold < IDLE => None,
+            Some(_) if self.calm_periods > CALM_PERIODS || self.cold.max(self.busy) < IDLE => None,
             // While the set is above the limit, the last decrease hasn't had its effect yet.
             Some(limit) if self.lost > LOST_HIGH && tokens <= limit => Some((limit * DECREASE).max(capacity / 4.0)),
             Some(limit) if self.lost < LOST_LOW && has_held && tokens > limit - 2.0 * self.mean_tokens => Some(
