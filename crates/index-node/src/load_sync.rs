@@ -139,8 +139,8 @@ impl LoadHub {
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let table = self.table.lock();
         let mut all: Vec<&Finding> = table.findings.values().flat_map(|(_, notes)| &notes.findings).collect();
-        all.sort_by_key(|finding| (&finding.pool, &finding.worker, &finding.check));
-        all.dedup_by_key(|finding| (&finding.pool, &finding.worker, &finding.check));
+        all.sort_by_key(|finding| finding.subject());
+        all.dedup_by_key(|finding| finding.subject());
         all.into_iter().take(FINDINGS_MAX).cloned().collect()
     }
 

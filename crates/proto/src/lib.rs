@@ -4,6 +4,7 @@
 //! the field. They convert replies with [`From`].
 
 mod convert;
+mod finding;
 
 pub use convert::{BatchAnswer, RegisterAnswer, WireError, check_push, check_reused, check_soft, limits};
 

@@ -16,7 +16,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::ControlFlow;
 
-use cairn_routing::{DISPATCH_INTERVAL, Failure, PolicyConfig, PolicyError, QueueId};
+use cairn_routing::{DISPATCH_INTERVAL, End, Observed, PolicyConfig, PolicyError, QueueId};
 
 use crate::engine_model::hash::LookupMap;
 use crate::engine_model::{CacheEvent, EngineHash, HashedPrompt, InvalidModel, Micros, Output, StepOutcome};
@@ -135,7 +135,7 @@ const PROGRESS_EVERY: usize = 256;
 /// Number of load reports between two progress reports while no request arrives.
 const REPORTS_EVERY: u64 = 4_096;
 /// What an engine with a full queue answers.
-const QUEUE_FULL: Failure = Failure::Overloaded { after: None };
+const QUEUE_FULL: u16 = 503;
 /// In [`Scenario::LostEvents`], one in this many event batches is lost and can't be replayed.
 const LOST_ONE_IN: u64 = 100;
 
@@ -380,7 +380,9 @@ impl Simulation<'_> {
                 Ok(outcome) => return self.apply_outcome(engine, outcome),
                 Err((prompt, outcome)) => {
                     self.disaggregated.remove(&(index as u64));
-                    let retries = self.routers.failed(self.now, index, engine, QUEUE_FULL);
+                    let retries = self
+                        .routers
+                        .failed(self.now, index, engine, Observed::with_status(QUEUE_FULL));
                     self.apply_outcome(engine, outcome);
                     hashes = prompt.hashes;
                     self.results[index].retries += 1;
@@ -512,7 +514,10 @@ impl Simulation<'_> {
     fn restart_engine(&mut self, engine: usize) {
         self.routers.clear_cache(engine);
         for index in self.fleet.restart(engine) {
-            if self.routers.failed(self.now, index, engine, Failure::Broken) {
+            if self
+                .routers
+                .failed(self.now, index, engine, Observed::without_response(End::Cut))
+            {
                 self.attempt(index);
             } else {
                 self.route(index);

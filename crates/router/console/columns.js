@@ -92,6 +92,7 @@ const EVENTS = {
   drain_started: ["warn", "Drain started"],
   drain_ended: ["good", "Drain ended"],
   failing: ["bad", "Failing"],
+  stalled: ["bad", "Stalled"],
   recovered: ["good", "Recovered"],
   cache_inexact: ["warn", "Cache data inexact"],
   cache_exact: ["good", "Cache data exact"],

@@ -113,11 +113,11 @@ fn proxy(
             metrics: metrics.clone(),
             history: Arc::default(),
             slow: Arc::default(),
+            timers: Arc::default(),
             view: cluster.view().clone(),
             load_sync: Arc::new(LoadSync::new(cluster.clone(), routing, metrics.clone())),
         }),
         upstream,
-        timers: Arc::default(),
         metrics,
     }
 }

@@ -91,9 +91,11 @@ pub struct Config {
     /// Time in ms between two health checks of an engine.
     #[serde(alias = "check_interval_ms")]
     pub health_check_interval_ms: u64,
-    /// Time in ms after which an engine that answers nothing and makes no progress is frozen. Its open requests are then retried
-    /// or ended. 0: they wait for ever.
+    /// Time in ms without progress after which an engine that answers nothing, or has closed its port, is given up. Its open
+    /// requests are then retried or ended. 0: only the limit for hung engines ends them.
     pub frozen_after_ms: u64,
+    /// Time in ms for which a request is refused after it was on two engines when they died. 0: none is refused.
+    pub quarantine_ms: u64,
     /// Maximum time in ms for tokenizing a request. After that, the router uses the tokens that are known so far.
     pub tokenize_budget_ms: u64,
     /// Additional time for tokenizing, in µs per KiB of text.
@@ -290,6 +292,7 @@ impl Default for Config {
             connect_timeout_ms: 1_000,
             health_check_interval_ms: 1_000,
             frozen_after_ms: 15_000,
+            quarantine_ms: 600_000,
             tokenize_budget_ms: 50,
             tokenize_budget_us_per_kib: 400,
             disaggregation: true,

@@ -55,9 +55,10 @@ impl ApiError {
         self
     }
 
-    /// The response body with the further member of Anthropic's format.
+    /// The response body with the further member and the types of Anthropic's format.
     pub(crate) fn anthropic_json(&self) -> String {
-        format!("{{\"type\":\"error\",{}", &self.json()[1..])
+        let kind = anthropic_type(self.status, self.kind);
+        format!("{{\"type\":\"error\",{}", &Self { kind, ..self.clone() }.json()[1..])
     }
 
     /// Adds a `retry-after` header.
@@ -100,6 +101,29 @@ impl ApiError {
         })
         .to_string()
     }
+}
+
+/// The type of an error in Anthropic's API, which has a fixed list: `own` if that is in it.
+pub(crate) fn anthropic_type(status: StatusCode, own: &str) -> &'static str {
+    const TYPES: [(u16, &str); 11] = [
+        (400, "invalid_request_error"),
+        (401, "authentication_error"),
+        (402, "billing_error"),
+        (403, "permission_error"),
+        (404, "not_found_error"),
+        (413, "request_too_large"),
+        (429, "rate_limit_error"),
+        (500, "api_error"),
+        (503, "overloaded_error"),
+        (504, "timeout_error"),
+        (529, "overloaded_error"),
+    ];
+    let by_status = |status: u16| TYPES.iter().find(|(known, _)| *known == status);
+    let named = TYPES.iter().find(|(_, name)| *name == own);
+    let found = named
+        .or(by_status(status.as_u16()))
+        .or(by_status(status.as_u16() / 100 * 100));
+    found.map_or("api_error", |(_, name)| name)
 }
 
 impl From<JsonError> for ApiError {

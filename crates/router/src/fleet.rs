@@ -5,7 +5,10 @@
 //! or an engine's models change.
 
 pub(crate) mod cluster;
+pub(crate) mod edit_tests;
+pub(crate) mod edits;
 pub(crate) mod engines;
+pub(crate) mod examine;
 pub(crate) mod health_checks;
 pub(crate) mod load_sync;
 pub(crate) mod memory;
@@ -15,6 +18,7 @@ pub(crate) mod properties;
 pub(crate) mod registry;
 pub(crate) mod store_check;
 pub(crate) mod target;
+pub(crate) mod trial;
 pub(crate) mod view;
 pub(crate) mod watch;
 

@@ -168,12 +168,14 @@ impl Metrics {
                     r,
                     "streams_ended",
                     "Engine responses by outcome: done, client_gone (client disconnected), upstream_cut \
-                     (engine's connection broke)",
+                     (engine's connection broke, or it was given up), failed (error or abort after status 200), empty (status \
+                     200 without a token)",
                 )),
                 retries: add(
                     r,
                     "retries",
-                    "Retries by cause: cut (engine's connection broke), back_pressure (status 429 or 503), stalled (engine \
+                    "Retries by cause: cut (engine's connection broke), error (status 5xx, or an error or abort before any \
+                     output), empty (status 200 without a token), edit (engine refused what the router added), back_pressure (status 429 or 503), stalled (engine \
                      makes no progress), gateway (a gateway used another endpoint than the picked one). \
                      no_budget: retries that the retry budget prevented. Retries after refused connections \
                      aren't counted",
@@ -298,18 +300,16 @@ impl Metrics {
             }
         });
         // A counter that appears with its first event has no rate at that time, so the counters of faults start at 0.
-        for reason in ["cut", "back_pressure", "stalled", "no_budget"] {
+        for reason in ["cut", "error", "empty", "back_pressure", "stalled", "no_budget"] {
             metrics.retries.get_or_create(&Reason { reason }).inc_by(0);
         }
         for tier in ["gpu", "cpu", "peer", "shared"] {
             metrics.overlap_tier_tokens.get_or_create(&TierLabel { tier }).inc_by(0);
         }
-        let reason = "upstream_cut";
-        metrics
-            .responses_ended
-            .family
-            .get_or_create(&Reason { reason })
-            .inc_by(0);
+        for reason in ["upstream_cut", "failed", "empty"] {
+            let ended = &metrics.responses_ended.family;
+            ended.get_or_create(&Reason { reason }).inc_by(0);
+        }
         metrics
     }
 }

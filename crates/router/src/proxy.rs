@@ -7,30 +7,32 @@ pub(crate) mod split;
 pub(crate) mod upload;
 pub(crate) mod upstream;
 
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::task::{Poll, ready};
+use std::time::Instant;
 
-use cairn_routing::{Attempts, Failure, Plan, Verdict, WATCH_INTERVAL};
+use cairn_routing::{Attempts, Ending, Failure, Plan, Refusal, Retry, Verdict};
 use http::{HeaderValue, Response, StatusCode, header};
 use tracing::Instrument;
 
 use crate::error::ApiError;
-use crate::metrics::Metrics;
+use crate::fleet::edit_tests::is_refusal;
+use crate::front::routes::{Route, route};
+use crate::metrics::{Metrics, Reason};
+use crate::pipeline::choose::routing_core::refused;
 use crate::pipeline::choose::{Chooser, Chosen};
 use crate::pipeline::prepare::{Prepared, Preparer};
 use crate::pipeline::queue::Queue;
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::response::{ResponseHead, TrackedResponse};
+use crate::pipeline::track::watch::Watch;
 use crate::pipeline::track::{Exchange, Tracker};
-use crate::runtime::timers::CoarseTimers;
-use forward::{Outcome, Sent, outcome, status_of};
+use forward::{Outcome, Recipient, ending_of, outcome, status_of};
 use relay::Relay;
 use upload::Upload;
 use upstream::{Upstream, UpstreamError};
-
-/// Parts of the messages with which engines reject a request that is too long for them.
-const TOO_LONG: [&str; 4] = ["context length", "model length", "max_model_len", "too long"];
 
 /// Makes the attempts of requests.
 pub(crate) struct Proxy {
@@ -39,8 +41,18 @@ pub(crate) struct Proxy {
     pub queue: Arc<Queue>,
     pub tracker: Arc<Tracker>,
     pub upstream: Upstream,
-    pub timers: Arc<CoarseTimers>,
     pub metrics: Metrics,
+}
+
+/// An attempt that was refused or has failed.
+struct Unserved<'a> {
+    outcome: &'a Outcome,
+    /// `None` if the engine says that the request is invalid.
+    failure: Option<Failure>,
+    /// When it began.
+    since: Instant,
+    /// Whether the router still has the whole body.
+    can_repeat: bool,
 }
 
 impl Proxy {
@@ -55,28 +67,32 @@ impl Proxy {
     ) -> Result<Response<Box<Relay>>, ApiError> {
         let mut attempts = Attempts::default();
         loop {
+            let is_hidden = !request.parsed.streamed && matches!(chosen.choice.plan, Plan::Whole { .. });
+            let mut watch = Watch::new(&self.tracker.timers, &chosen, is_hidden);
             let outcome = {
-                let may_move = upload.is_none();
+                let movable = upload.is_none().then_some(&attempts);
                 let sending = pin!(self.send(request, upload.as_mut(), exchange, &chosen, &attempts));
-                self.watch(sending, request, &chosen, may_move.then_some(&attempts))
+                self.wait_for_outcome(sending, &mut watch, request, &chosen, movable)
                     .await?
             };
             let can_repeat = !upload.as_ref().is_some_and(Upload::has_begun);
-            let failure = failure_of(&outcome.sent);
-            if let Some(failure) = failure {
-                log_failure(&outcome, &chosen, exchange);
-                self.chooser.failed(&chosen, outcome.worker, failure, &mut attempts);
-                if can_repeat
-                    && let Ok(fleet) = self.preparer.refresh(request, &mut exchange.journal).await
-                    && self.chooser.retries(request, failure, &mut attempts)
-                    && let Some(next) = self.chooser.choose_again(fleet, request, &attempts, exchange)
-                {
-                    exchange.journal.retry(failure.as_str());
+            let ending = ending_of(&outcome.sent);
+            let failure = ending.and_then(Ending::failure);
+            if matches!(ending, Some(Ending::Refused | Ending::Failed(_))) {
+                let unserved = Unserved {
+                    outcome: &outcome,
+                    failure,
+                    since: watch.since,
+                    can_repeat,
+                };
+                // Boxed, because few requests need it and every request's future would have to hold it.
+                if let Some(next) = Box::pin(self.next(request, &chosen, unserved, &mut attempts, exchange)).await? {
                     chosen = next;
                     continue;
                 }
             }
-            let mut response = outcome.sent.map_err(|error| no_response(error.failure(), can_repeat))?;
+            let no_response = |_| no_response(failure.unwrap_or(Failure::Broken), can_repeat);
+            let mut response = outcome.sent.map_err(no_response)?;
             if let Some(Failure::Overloaded { after }) = failure {
                 // A status of 429 with `retry-after` makes clients wait; after 503 without it, many repeat the request at once.
                 if response.head.status != StatusCode::TOO_MANY_REQUESTS {
@@ -88,20 +104,87 @@ impl Proxy {
             }
             let head = ResponseHead {
                 worker: Some(outcome.worker),
-                status: response.head.status,
+                is_of_sidecar: false,
                 headers: &mut response.head.headers,
-                strip_usage: outcome.strip_usage,
+                reader: response.reader,
+                watch,
             };
-            let tracked = TrackedResponse::new(&self.tracker, exchange, request, chosen, head);
             let relay = Relay {
                 first: response.first,
-                upstream: Some(response.rest),
-                length: response.length.filter(|_| !tracked.has_events()),
-                tracked,
-                watch: None,
+                upstream: response.rest,
+                length: response.length,
+                tracked: TrackedResponse::new(&self.tracker, exchange, request, chosen, head),
             };
             return Ok(Response::from_parts(response.head, Box::new(relay)));
         }
+    }
+
+    /// The workers of the next attempt after one that didn't serve the request; `None` if the client gets that one's result.
+    async fn next(
+        &self,
+        request: &mut Prepared,
+        chosen: &Chosen,
+        unserved: Unserved<'_>,
+        attempts: &mut Attempts,
+        exchange: &mut Exchange,
+    ) -> Result<Option<Chosen>, ApiError> {
+        let worker = unserved.outcome.worker;
+        let failure = if self.has_corrected_edits(request, chosen, &unserved, exchange).await {
+            chosen.reservation.finish(Ending::Refused, Some(worker));
+            None
+        } else if let Some(failure) = unserved.failure {
+            log_failure(unserved.outcome, failure, chosen, exchange);
+            self.chooser.failed(chosen, worker, failure, attempts);
+            Some(failure)
+        } else {
+            return Ok(None);
+        };
+        // It may have changed the engine's state.
+        let administers = route(&request.head.method, request.head.uri.path()) == Route::Administration;
+        if !unserved.can_repeat || (administers && failure == Some(Failure::Errored)) {
+            return Ok(None);
+        }
+        let Ok(fleet) = self.preparer.refresh(request, &mut exchange.journal).await else {
+            return Ok(None);
+        };
+        if let Some(failure) = failure {
+            let retry = self.chooser.retry(request, (worker, failure), attempts).await;
+            let routing = &self.chooser.routing;
+            let rest = || routing.lock().quarantined(routing.now(), request.routing.fingerprint);
+            if let Some(rest) = (retry == Retry::Quarantined).then(rest).flatten() {
+                return Err(refused(Refusal::Quarantined(rest)));
+            } else if !retry.is_granted() {
+                return Ok(None);
+            }
+        } else {
+            self.metrics.retries.get_or_create(&Reason { reason: "edit" }).inc();
+        }
+        let next = self.chooser.choose_again(fleet, request, attempts, exchange);
+        Ok(next.inspect(|_| exchange.journal.retry(failure.map_or("edit", Failure::as_str))))
+    }
+
+    /// Whether the engine has refused something that the router added, and no longer gets it. That happens once for each edit
+    /// and run of an engine.
+    async fn has_corrected_edits(
+        &self,
+        request: &Prepared,
+        chosen: &Chosen,
+        unserved: &Unserved<'_>,
+        exchange: &Exchange,
+    ) -> bool {
+        let refusal = unserved.outcome.sent.as_ref().ok();
+        let refusal = refusal.filter(|response| is_refusal(response.head.status.as_u16(), &response.first));
+        let Some((_, worker)) = refusal.and_then(|_| chosen.fleet.worker(unserved.outcome.worker)) else {
+            return false;
+        };
+        let attempt = Attempt {
+            request,
+            exchange,
+            fleet: &chosen.fleet,
+            is_repeated: false,
+        };
+        attempt.test_edits(worker, &self.upstream).await;
+        worker.engine.edits.has_changed_since(unserved.since)
     }
 
     /// Sends an attempt to the chosen workers. Splits and uploads are boxed, because few requests need them and every request's
@@ -132,81 +215,60 @@ impl Proxy {
         let mut edits = attempt.edits(worker);
         edits.kv_transfer_params = chosen.kv_transfer_params.clone();
         let edited = attempt.edit(&edits)?;
+        let to = Recipient {
+            headers,
+            expected: attempt.expected(&edited),
+            reservation: Some(reservation),
+        };
         let to_engine = attempt.engine_request(worker, &span, edited.body);
         let sending = pin!(async {
             match upload {
-                None => Ok(forward::send(upstream, to_engine, headers).await),
-                Some(upload) => Box::pin(forward::send_upload(upstream, to_engine, headers, upload)).await,
+                None => Ok(forward::send(upstream, to_engine, to).await),
+                Some(upload) => Box::pin(forward::send_upload(upstream, to_engine, to, upload)).await,
             }
         });
         let sent = sending.instrument(span.clone()).await?;
         attempt.record(&span, worker, status_of(&sent));
-        Ok(outcome(worker, sent, edited.strip_usage))
+        Ok(outcome(worker, sent))
     }
 
     /// Waits for the outcome of an attempt, unless its worker stalls. `attempts` is `None` if the request can't be sent again.
-    ///
-    /// The first token of a response that isn't streamed can't be observed. After the expected time, the request stops
-    /// counting as a waiting prefill.
-    async fn watch(
+    async fn wait_for_outcome(
         &self,
         mut sending: Pin<&mut impl Future<Output = Result<Outcome, ApiError>>>,
+        watch: &mut Watch,
         request: &Prepared,
         chosen: &Chosen,
         attempts: Option<&Attempts>,
     ) -> Result<Outcome, ApiError> {
-        let is_hidden = !request.parsed.streamed && matches!(chosen.choice.plan, Plan::Whole { .. });
-        let mut first_token = is_hidden.then(|| Duration::from_micros(chosen.choice.terms.ttft().0));
-        let interval = Duration::from_micros(WATCH_INTERVAL.0);
-        loop {
-            let (started, due) = (
-                Instant::now(),
-                self.timers.start(first_token.unwrap_or(interval).min(interval)),
-            );
-            tokio::select! {
-                biased;
-                outcome = sending.as_mut() => return outcome,
-                () = due.notified() => {}
+        let may_leave = |worker| {
+            let spare = |attempts| self.chooser.spare(request, attempts, Some(worker));
+            attempts.is_some_and(|attempts| spare(attempts).is_some_and(|spare| attempts.may_move(spare)))
+        };
+        poll_fn(|cx| {
+            if let Poll::Ready(outcome) = sending.as_mut().poll(cx) {
+                return Poll::Ready(outcome);
             }
-            first_token = first_token.map(|left| left.saturating_sub(started.elapsed()));
-            if first_token.take_if(|left| left.is_zero()).is_some() {
-                chosen.reservation.assume_first_token();
-            }
-            let may_leave = |worker| {
-                let spare = |attempts| self.chooser.spare(request, attempts, Some(worker));
-                attempts.is_some_and(|attempts| spare(attempts).is_some_and(|spare| attempts.may_move(spare)))
+            let worker = loop {
+                match ready!(watch.poll(cx, &chosen.reservation, 0)) {
+                    Verdict::Move(worker) if may_leave(worker) => break worker,
+                    Verdict::GiveUp(worker) => break worker,
+                    Verdict::Move(_) | Verdict::Wait => {}
+                }
             };
-            let engine_of = |id| chosen.fleet.worker(id).map(|(_, worker)| &worker.engine);
-            let worker = match chosen.reservation.watch(false, engine_of) {
-                Verdict::Move(worker) if may_leave(worker) => worker,
-                Verdict::GiveUp(worker) => worker,
-                Verdict::Move(_) | Verdict::Wait => continue,
-            };
-            return Ok(Outcome {
-                worker,
-                sent: Err(UpstreamError::Stalled),
-                strip_usage: false,
-            });
-        }
+            let sent = Err(UpstreamError::Stalled);
+            Poll::Ready(Ok(Outcome { worker, sent }))
+        })
+        .await
     }
 }
 
-fn failure_of(sent: &Sent) -> Option<Failure> {
-    match sent {
-        Ok(response) if response.head.status == StatusCode::BAD_REQUEST && response.says(&TOO_LONG) => {
-            Some(Failure::TooLong)
-        }
-        Ok(response) => Failure::of_status(response.head.status.as_u16(), response.retry_after()),
-        Err(error) => Some(error.failure()),
-    }
-}
-
-fn log_failure(outcome: &Outcome, chosen: &Chosen, exchange: &Exchange) {
+fn log_failure(outcome: &Outcome, failure: Failure, chosen: &Chosen, exchange: &Exchange) {
     if let (Err(error), Some((_, worker))) = (&outcome.sent, chosen.fleet.worker(outcome.worker)) {
         tracing::debug!(
             request_id = exchange.request_id.to_str().unwrap_or_default(),
             engine = worker.engine.url,
-            kind = error.failure().as_str(),
+            kind = failure.as_str(),
             reason = error.reason(),
             "a request to an engine failed"
         );

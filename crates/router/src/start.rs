@@ -251,13 +251,18 @@ fn spawn_background(
         upstream: proxy.upstream.clone(),
     };
     tasks.spawn(registry::sync(Arc::new(followers), last_registry));
-    let timers = proxy.timers.clone();
+    let timers = proxy.tracker.timers.clone();
     tasks.spawn(async move { timers.run().await });
     tasks.spawn(proxy.upstream.clone().close_idle());
     tasks.spawn(samples::compare(tokenizers.clone(), proxy.metrics.clone()));
     tasks.spawn(proxy.queue.clone().run());
     tasks.spawn(console::watch(front.operator.clone()));
     tasks.spawn(crate::fleet::watch::run(
+        cluster.clone(),
+        proxy.chooser.routing.clone(),
+        proxy.upstream.clone(),
+    ));
+    tasks.spawn(crate::fleet::examine::run(
         cluster.clone(),
         proxy.chooser.routing.clone(),
         proxy.upstream.clone(),
@@ -347,6 +352,10 @@ fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError>
     });
     let mut routing = routing.map_err(|error| ConfigError::new("policy", error.to_string()))?;
     routing.set_view(ViewState::Absent);
+    routing.set_time_limits(cairn_routing::TimeLimits {
+        silence: (config.frozen_after_ms > 0).then(|| cairn_routing::Micros::from_ms(config.frozen_after_ms)),
+        quarantine: cairn_routing::Micros::from_ms(config.quarantine_ms),
+    });
     routing.set_queue(config.queue.enabled.then(|| queue::settings::limits(&config)));
     for warning in queue::settings::warnings(&config) {
         warning.report();

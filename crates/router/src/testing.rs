@@ -101,7 +101,7 @@ pub fn relay_stream<'a>(endpoint: &str, strip_usage: bool, parts: impl IntoItera
     bytes.extend_from_slice(&reader.finish());
     RelayedStream {
         bytes,
-        is_complete: reader.done,
+        is_complete: reader.is_done(),
         usage: reader.usage.map(|usage| (usage.prompt_tokens, usage.cached())),
     }
 }

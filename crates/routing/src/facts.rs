@@ -4,6 +4,8 @@ use cairn_blocks::BlockKey;
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId, WorkerOverlap};
 use serde::{Deserialize, Serialize};
 
+use crate::Fingerprint;
+
 /// What a request's block keys were made from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -57,6 +59,11 @@ pub struct RequestFacts<'a> {
     pub policy: Option<&'a str>,
     /// Whether this kind of request can be split into a prefill and a decode worker.
     pub may_split: bool,
+    /// Equal for the request and its repetitions.
+    pub fingerprint: Fingerprint,
+    /// Whether the engine fetches a part of the prompt, such as an image, from another host. The request's time and its
+    /// failures then say nothing about the engine.
+    pub fetches: bool,
 }
 
 /// Leading tokens of a request that a worker has cached, by tier. Each tier continues where the ones before it end.
@@ -138,6 +145,8 @@ impl<F: Fn(WorkerId) -> Reuse> ReuseByWorker for F {
 pub struct WorkerFacts {
     /// The worker's id.
     pub worker: WorkerId,
+    /// Equal for the ranks of one engine, which die together, and on all routers.
+    pub engine: u64,
     /// Name of its pool.
     pub pool: String,
     /// Whether it serves prefill, decode or both.
@@ -177,6 +186,7 @@ impl WorkerFacts {
     pub fn new(worker: WorkerId, pool: &str) -> Self {
         Self {
             worker,
+            engine: worker.0.into(),
             pool: pool.to_owned(),
             role: Role::Both,
             decode_serves_whole: true,

@@ -8,13 +8,14 @@ use std::collections::BTreeMap;
 use cairn_index::{ByWorker, Role, WorkerId};
 
 use crate::adapter_slots::AdapterSlots;
-use crate::circuit_breaker::{BreakerState, CircuitBreaker};
+use crate::health::circuit_breaker::{BreakerState, CircuitBreaker};
+use crate::health::progress::Progress;
+use crate::health::suspicion::Suspicion;
 use crate::ids::Slot;
 use crate::learned_speeds::{DEFAULT_SPEEDS, LearnedSpeeds};
 use crate::ledger::{FRAME_TTL, Ledger};
 use crate::pace::Pace;
 use crate::prediction_error::PredictionError;
-use crate::progress::Progress;
 use crate::utilization::{RecentWork, Utilization};
 use crate::working_set::{Supply, WorkingSet};
 use crate::{Micros, RequestFacts, WorkerFacts};
@@ -26,6 +27,7 @@ pub(crate) struct WorkerState {
     pub(crate) facts: WorkerFacts,
     pub(crate) learned_speeds: LearnedSpeeds,
     pub(crate) circuit_breaker: CircuitBreaker,
+    pub(crate) suspicion: Suspicion,
     pub(crate) prediction_error: PredictionError,
     pub(crate) recent_work: RecentWork,
     /// Number of prefills, each counted as [`crate::utilization::RECENT_PREFILL`].
@@ -54,6 +56,17 @@ pub(crate) struct WorkerState {
 }
 
 impl WorkerState {
+    /// Call when its facts have changed. Once the health checks know that the engine is dead, they decide when it is back.
+    pub(crate) fn on_facts(&mut self) {
+        if self.fails_checks() && std::mem::take(&mut self.suspicion.is_dead) {
+            self.circuit_breaker.on_success();
+        }
+    }
+
+    pub(crate) fn fails_checks(&self) -> bool {
+        !self.facts.healthy || self.facts.fails_checks
+    }
+
     pub(crate) fn is_stalled(&self, now: Micros) -> bool {
         self.progress.is_stalled(now, self.learned_speeds.current().service_us)
     }
@@ -81,6 +94,8 @@ pub(crate) struct Fleet {
     pools: BTreeMap<String, Pool>,
     /// Slots of removed workers, with the time of their removal.
     retired: Vec<(Micros, Slot)>,
+    /// The progress of removed workers that requests still wait for.
+    departed: BTreeMap<WorkerId, Progress>,
 }
 
 impl Fleet {
@@ -103,6 +118,25 @@ impl Fleet {
     pub(crate) fn by_id_mut(&mut self, worker: WorkerId) -> Option<&mut WorkerState> {
         let slot = self.slot(worker)?;
         self.get_mut(slot)
+    }
+
+    /// The progress of a worker, also of a removed one while requests wait for it.
+    pub(crate) fn progress(&mut self, worker: WorkerId) -> Option<&mut Progress> {
+        match self.slot(worker) {
+            Some(slot) => self.get_mut(slot).map(|state| &mut state.progress),
+            None => self.departed.get_mut(&worker),
+        }
+    }
+
+    /// A request no longer waits for a worker. `was_answered`: the engine ended it, even if with an error.
+    pub(crate) fn stop_awaiting(&mut self, now: Micros, worker: WorkerId, was_answered: bool) {
+        if let Some(state) = self.by_id_mut(worker) {
+            let service_us = state.learned_speeds.current().service_us;
+            state.progress.on_ended(now, was_answered, service_us);
+        } else if let Some(progress) = self.departed.get_mut(&worker) {
+            progress.on_ended(now, was_answered, 0);
+            self.departed.retain(|_, progress| progress.is_awaited());
+        }
     }
 
     /// Takes a sample of how many workers of a pool have prefills to do.
@@ -196,8 +230,8 @@ impl Fleet {
             > 0
     }
 
-    /// Whether one more worker of this one's pool may be ejected for its share of failures. Half of the pool always stays:
-    /// failures everywhere are caused by requests.
+    /// Whether one more worker of this one's pool may be ejected for its share of failures. Half of the pool stays: a worker
+    /// that serves some requests is better than none.
     pub(crate) fn may_eject(&self, now: Micros, worker: WorkerId) -> bool {
         let slots = self.by_id(worker).map_or(&[][..], |state| self.pool(&state.facts.pool));
         let states = slots.iter().filter_map(|slot| self.get(*slot));
@@ -221,6 +255,7 @@ impl Fleet {
             let old_pool = (state.facts.pool != facts.pool).then(|| state.facts.pool.clone());
             let pool = facts.pool.clone();
             state.facts = facts;
+            state.on_facts();
             if let (Some(old), Some(slot)) = (old_pool, self.slot(worker)) {
                 self.remove_from_pool(&old, slot);
                 self.add_to_pool(&pool, worker, slot);
@@ -237,11 +272,12 @@ impl Fleet {
             facts,
             learned_speeds,
             circuit_breaker: CircuitBreaker::default(),
+            suspicion: Suspicion::default(),
             prediction_error: PredictionError::default(),
             recent_work: RecentWork::default(),
             recent_prefills: RecentWork::default(),
             last_chosen: None,
-            progress: Progress::default(),
+            progress: self.departed.remove(&worker).unwrap_or_default(),
             pace: Pace::default(),
             adapter_slots: AdapterSlots::default(),
             sent_work: 0,
@@ -290,6 +326,9 @@ impl Fleet {
         let slot = self.by_id.remove(&worker)?;
         if let Some(state) = self.slots[slot.at()].take() {
             self.remove_from_pool(&state.facts.pool, slot);
+            if state.progress.is_awaited() {
+                self.departed.insert(worker, state.progress);
+            }
         }
         self.retired.push((now, slot));
         Some(slot)

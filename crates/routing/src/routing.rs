@@ -1,13 +1,15 @@
 //! Routing for one router: takes worker facts and load, returns decisions, and tracks the requests in flight.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_index::WorkerId;
 
-use crate::circuit_breaker::BreakerState;
 use crate::conversations::{Conversations, Prompt};
 use crate::decision_record::{AvoidedPair, RECORD_VERSION};
 use crate::fleet::Fleet;
+use crate::health::circuit_breaker::BreakerState;
+use crate::health::quarantine::Quarantine;
+use crate::health::transfer_health::TransferHealth;
 use crate::hot_prefixes::{HotPrefixes, KnownPrefix, ReusedPrefix};
 use crate::ledger::Ledger;
 use crate::overlay::{Overlay, OverlayLimits, SpeculativeBlocks};
@@ -15,13 +17,13 @@ use crate::policy::{Candidate, PolicyConfig, PolicyError};
 use crate::queue::Line;
 use crate::queue_limits::QueueLimits;
 use crate::selection::{PairRule, Scratch, choose};
-use crate::transfer_health::TransferHealth;
 use crate::{
     Choice, ChoiceError, DecisionRecord, FrameOutcome, LedgerCounters, Load, LoadReport, Micros, Plan, PredictionError,
     RequestFacts, Reuse, ReuseByWorker, RouterFrame, RouterName, Speeds, WorkerFacts, seeded_random,
 };
 
 mod admission;
+mod blame;
 mod candidates;
 mod demand;
 mod frames;
@@ -31,10 +33,11 @@ mod turns;
 mod watch;
 
 pub use admission::{Admission, DISPATCH_INTERVAL, Refusal};
+pub use blame::TimeLimits;
 pub use demand::{Demand, IN_USE_FOR};
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
-pub use request_lifecycle::{CONFIRMATION_TTL, Ending, Ticket};
-pub use watch::{Condition, Verdict, WATCH_INTERVAL};
+pub use request_lifecycle::{CONFIRMATION_TTL, Ticket};
+pub use watch::{Condition, Reach, Verdict, WATCH_INTERVAL};
 
 /// Limits for prefixes that requests in flight are computing: a few seconds' worth at thousands of requests per second.
 const SPECULATIVE: OverlayLimits = OverlayLimits {
@@ -88,6 +91,10 @@ pub struct Routing {
     speculative: Overlay,
     approximate: Overlay,
     transfer_health: TransferHealth,
+    quarantine: Quarantine,
+    /// The workers that are still to be examined.
+    suspects: BTreeSet<WorkerId>,
+    time_limits: TimeLimits,
     /// Policies by name, for requests that name one.
     policies: BTreeMap<&'static str, PolicyConfig>,
     pool_policies: BTreeMap<String, PolicyConfig>,
@@ -137,6 +144,9 @@ impl Routing {
             speculative: Overlay::new(SPECULATIVE),
             approximate: Overlay::new(APPROXIMATE),
             transfer_health: TransferHealth::default(),
+            quarantine: Quarantine::default(),
+            suspects: BTreeSet::new(),
+            time_limits: TimeLimits::default(),
             policies,
             pool_policies: BTreeMap::new(),
             view: ViewState::Current,
@@ -177,6 +187,7 @@ impl Routing {
         // `change` can't move the worker to another id or pool; `set_worker` does that.
         state.facts.worker = id;
         state.facts.pool = pool;
+        state.on_facts();
         true
     }
 

@@ -27,7 +27,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     let mut seen = HashSet::new();
     for found in own.chain(fleet.index.iter().flat_map(|index| index.findings.iter().cloned())) {
         let place = crate::inspect::status::place_of(&found);
-        if seen.insert((place.clone(), found.check.clone())) {
+        if seen.insert(found.subject().map(str::to_owned)) {
             let mut named = [Severity::Error, Severity::Note].into_iter();
             let severity = named.find(|severity| severity.name() == found.severity);
             findings.add(
@@ -43,7 +43,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     let is_empty = fleet.index.iter().all(|index| index.workers.is_empty())
         && fleet.routers.iter().all(|router| !has_workers(&router.status));
     let was_read = fleet.index.is_some() || !fleet.routers.is_empty();
-    if was_read && is_empty && !seen.iter().any(|(_, check)| check == "no_engine") {
+    if was_read && is_empty && !seen.iter().any(|[_, _, check, _]| check == "no_engine") {
         let change = "start an engine, and check that its agent runs and can reach the index";
         findings.add(
             Severity::Error,

@@ -17,6 +17,7 @@ fn router(n: u64) -> v1::SoftFrames {
     let frame = v1::RouterFrame {
         notes: None,
         turns: Vec::new(),
+        deaths: Vec::new(),
         router: "r1".to_owned(),
         boot: 1,
         n,

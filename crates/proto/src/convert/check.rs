@@ -75,6 +75,7 @@ fn check_router(router: &v1::RouterFrame) -> Result<(), WireError> {
     count("router.workers", router.workers.len(), limits::RESERVATIONS_MAX)?;
     count("router.prefixes", router.prefixes.len(), limits::PREFIXES_MAX)?;
     count("router.turns", router.turns.len(), limits::TURNS_MAX)?;
+    count("router.deaths", router.deaths.len(), limits::DEATHS_MAX)?;
     let notes = router.notes.as_ref().map_or(0, prost::Message::encoded_len);
     count("router.notes", notes, limits::NOTES_BYTES_MAX)?;
     let keys = router.prefixes.iter().map(|prefix| prefix.keys.len()).sum();

@@ -29,6 +29,8 @@ pub const RESERVATIONS_MAX: usize = 16_384;
 pub const PREFIXES_MAX: usize = 4096;
 /// Turns in one router frame.
 pub const TURNS_MAX: usize = 4096;
+/// Deaths in one router frame.
+pub const DEATHS_MAX: usize = 4096;
 /// Adapters in one load report.
 pub const RUNNING_ADAPTERS_MAX: usize = 256;
 /// Bytes of a router's notes.

@@ -1,6 +1,8 @@
 //! Disaggregated requests: a prefill engine computes the prompt and holds its blocks, and a decode engine pulls them
 //! and generates the output.
 
+use cairn_routing::Observed;
+
 use super::{QUEUE_FULL, Simulation};
 use crate::engine_model::{CachedTokens, Finish, HashedPrompt};
 use crate::run::engines::EngineRequest;
@@ -47,7 +49,10 @@ impl Simulation<'_> {
                 self.release_prefill_blocks(index);
                 self.disaggregated.remove(&(index as u64));
                 self.results[index].retries += 1;
-                if self.routers.failed(self.now, index, decode, QUEUE_FULL) {
+                if self
+                    .routers
+                    .failed(self.now, index, decode, Observed::with_status(QUEUE_FULL))
+                {
                     self.attempt(index);
                 } else {
                     self.reject(index);

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use cairn_blocks::BlockKey;
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{
-    Admission, Attempts, Choice, Claim, Counters, Ending, Failure, LoadReport, Plan, PolicyConfig, PolicyError,
-    QueueId, QueueLimits, Reason, RequestFacts, RetryBudget, Reuse, RouterFrame, RouterName, Routing, RoutingConfig,
-    Ticket, WorkerFacts,
+    Admission, Attempts, Choice, Claim, Counters, Ending, Examination, Liveness, LoadReport, Observed, Plan,
+    PolicyConfig, PolicyError, QueueId, QueueLimits, Reason, RequestFacts, Retry, RetryBudget, Reuse, RouterFrame,
+    RouterName, Routing, RoutingConfig, Ticket, WorkerFacts,
 };
 
 use super::cache_view::CacheView;
@@ -399,22 +399,31 @@ impl Routers {
     }
 
     /// Records that a request failed at an engine. Returns whether the router retries it.
-    pub(super) fn failed(&mut self, now: Micros, index: usize, engine: usize, failure: Failure) -> bool {
+    pub(super) fn failed(&mut self, now: Micros, index: usize, engine: usize, observed: Observed) -> bool {
         let Some((at, ticket)) = self.tickets.remove(&(index as u64)) else {
             return false;
         };
         let (now, router) = (time(now), &mut self.routers[at]);
-        router.finish(now, ticket, failure.ending(), Some(worker(engine)));
+        let ending = observed.ending().unwrap_or(Ending::Cancelled);
+        router.finish(now, ticket, ending, Some(worker(engine)));
+        // An engine that rejects a request or restarts is alive. It rejects a test as it has the request.
+        for (worker, examination) in router.examinations(now) {
+            match (examination, observed.status) {
+                (Examination::Check, _) => router.on_checked(now, worker, Liveness::Alive),
+                (Examination::Test, Some(_)) => router.on_tested(now, worker, ending),
+                (Examination::Test, None) => router.on_tested(now, worker, Ending::Cancelled),
+            }
+        }
         let attempts = self.attempts.entry(index as u64).or_default();
         attempts.excluded.push(worker(engine));
         let facts = RequestFacts {
             pool: POOL,
-            excluded: &attempts.excluded,
+            excluded: &attempts.excluded.clone(),
             may_split: true,
             ..RequestFacts::default()
         };
-        let spare = router.spare(now, &facts);
-        spare.is_some_and(|spare| attempts.retry(now, failure, spare, &mut self.budgets[at]).is_granted())
+        let retry = |failure| router.retry(now, &facts, (worker(engine), failure), attempts, &mut self.budgets[at]);
+        ending.failure().map(retry).is_some_and(Retry::is_granted)
     }
 }
 

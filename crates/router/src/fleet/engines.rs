@@ -9,12 +9,15 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize,
 use std::time::{Duration, Instant};
 
 use cairn_index::EngineType;
+use cairn_routing::Reach;
 use dashmap::DashMap;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::Notify;
 
 use crate::access::engine_keys::{EngineKey, EngineKeys};
+use crate::body::Endpoint;
+use crate::fleet::edits::Edits;
 use crate::proxy::upstream::Origin;
 
 /// Number of consecutive failed checks that make an engine unhealthy.
@@ -60,6 +63,12 @@ pub(crate) struct Engine {
     pub admin_key: EngineKey,
     /// A hash of the URL, which is part of the ids of responses that the engine stores.
     pub tag: u64,
+    /// Which edits of requests it refuses.
+    pub edits: Edits,
+    /// Whether it has several data-parallel ranks.
+    pub has_ranks: AtomicBool,
+    /// The endpoint of the last request that failed, and whether it was streamed.
+    last_failed: Mutex<(Endpoint, bool)>,
     health: AtomicU8,
     /// Why it is unhealthy.
     failure: Mutex<Option<CheckFailure>>,
@@ -124,6 +133,9 @@ impl Engine {
             origin: Origin::with_path(parts.scheme?, parts.authority?, path)?,
             admin_key: key.clone(),
             tag: hash.fold(0, |number, byte| number << 8 | u64::from(byte)),
+            edits: Edits::default(),
+            has_ranks: AtomicBool::new(false),
+            last_failed: Mutex::new((Endpoint::Completions, false)),
             failure: Mutex::new(None),
             serves: AtomicBool::new(false),
             awaited: Mutex::new(None),
@@ -208,6 +220,25 @@ impl Engine {
     /// Whether its open requests are given up.
     pub(crate) fn is_frozen(&self) -> bool {
         matches!(*self.failure.lock(), Some(CheckFailure::Frozen(_)))
+    }
+
+    /// What its checks mean for its open requests.
+    pub(crate) fn reach(&self) -> Reach {
+        match *self.failure.lock() {
+            Some(CheckFailure::Frozen(_)) => Reach::Frozen,
+            Some(CheckFailure::Down(_) | CheckFailure::Status(_)) => Reach::Closed,
+            Some(CheckFailure::Late(_)) | None => Reach::Answers,
+        }
+    }
+
+    /// Records the kind of a request that has failed, so that the engine is tested with the same kind.
+    pub(crate) fn set_last_failed(&self, endpoint: Endpoint, is_streamed: bool) {
+        *self.last_failed.lock() = (endpoint, is_streamed);
+    }
+
+    /// See [`Engine::set_last_failed`].
+    pub(crate) fn last_failed(&self) -> (Endpoint, bool) {
+        *self.last_failed.lock()
     }
 
     /// Whether it passes its checks, or makes progress all the same.

@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cairn_index::EngineType;
@@ -10,6 +11,7 @@ use rand::Rng;
 use tokio::sync::Notify;
 
 use crate::config::Config;
+use crate::fleet::edit_tests::find_first_rank;
 use crate::fleet::engines::{CheckFailure, Engine, Engines, Health};
 use crate::fleet::own_requests::{NoResponse, get};
 use crate::fleet::properties::{read_models, read_run};
@@ -72,7 +74,7 @@ async fn check_server(
     let mut is_reported = false;
     // Whether the engine has endpoints that show whether it is paused. vLLM has them in its development mode only.
     let mut shows_pause = true;
-    let mut silent_since = None;
+    let (mut silent_since, mut knows_ranks) = (None, false);
     while engines.contains(engine) || engine.is_awaited() {
         // The list of models also has the type, which determines the check.
         let mut has_changed = engine.served().is_none() && read_models(engine, upstream).await;
@@ -83,7 +85,15 @@ async fn check_server(
         if passed && !has_changed && (models_due || engine.models_are_outdated()) {
             has_changed |= read_models(engine, upstream).await;
         }
-        if passed && (engine.take_run_outdated() || round.is_multiple_of(RUN_EVERY_CHECKS)) {
+        let may_have_restarted = passed && engine.take_run_outdated();
+        if may_have_restarted {
+            engine.edits.forget();
+            knows_ranks = false;
+        }
+        if passed && engine.has_ranks.load(Ordering::Acquire) && !std::mem::replace(&mut knows_ranks, true) {
+            find_first_rank(engine, upstream).await;
+        }
+        if may_have_restarted || (passed && round.is_multiple_of(RUN_EVERY_CHECKS)) {
             has_changed |= read_run(engine, upstream).await;
         }
         if passed && (models_due || shows_pause) {

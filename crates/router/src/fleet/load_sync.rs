@@ -13,7 +13,8 @@ use cairn_proto::limits::MESSAGE_BYTES_MAX;
 use cairn_proto::v1;
 use cairn_proto::v1::soft_client::SoftClient;
 use cairn_routing::{
-    Counters, LoadReport, Micros, RemoteReservation, RouterFrame, RouterName, SpeculativePrefix, ViewState,
+    Counters, Death, Fingerprint, LoadReport, Micros, RemoteReservation, RouterFrame, RouterName, SpeculativePrefix,
+    ViewState,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -136,7 +137,7 @@ impl LoadSync {
                 repeat = routing.reservations() > 0;
                 routing.frame(self.routing.now())
             };
-            repeat |= !frame.prefixes.is_empty();
+            repeat |= !frame.prefixes.is_empty() || !frame.deaths.is_empty();
             let reuse_reports = std::mem::take(&mut *self.reuse_reports.lock());
             let message = v1::SoftFrames {
                 frames: std::iter::once(v1::soft_frame::Frame::Router(to_proto(frame, self.notes.lock().take())))
@@ -224,7 +225,13 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
         uses_tier: turn.uses_tier,
         has_ended: turn.has_ended,
     };
+    let death = |death: v1::Death| Death {
+        request: Fingerprint(death.request),
+        engine: death.engine,
+        is_doubtful: death.is_doubtful,
+    };
     RouterFrame {
+        deaths: frame.deaths.into_iter().map(death).collect(),
         turns: frame.turns.into_iter().map(turn).collect(),
         router: RouterName(frame.router),
         boot: frame.boot,
@@ -268,8 +275,14 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
         uses_tier: turn.uses_tier,
         has_ended: turn.has_ended,
     };
+    let death = |death: Death| v1::Death {
+        request: death.request.0,
+        engine: death.engine,
+        is_doubtful: death.is_doubtful,
+    };
     v1::RouterFrame {
         notes,
+        deaths: frame.deaths.into_iter().map(death).collect(),
         turns: frame.turns.into_iter().map(turn).collect(),
         router: frame.router.0,
         boot: frame.boot,

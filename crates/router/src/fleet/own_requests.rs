@@ -43,6 +43,16 @@ pub(crate) async fn send(
     from: EngineRequest,
     timeout: Duration,
 ) -> Result<(StatusCode, Bytes), NoResponse> {
+    let (head, body) = exchange(upstream, from, timeout).await?;
+    Ok((head.status, body))
+}
+
+/// Like [`send`], with the whole head.
+pub(crate) async fn exchange(
+    upstream: &Upstream,
+    from: EngineRequest,
+    timeout: Duration,
+) -> Result<(http::response::Parts, Bytes), NoResponse> {
     let mut request = Request::new(RequestBody::Whole(Full::new(from.body)));
     (*request.method_mut(), *request.uri_mut()) = (from.method, from.path);
     *request.headers_mut() = from.set;
@@ -56,11 +66,11 @@ pub(crate) async fn send(
                 }
                 other => NoResponse::Refusal(other.reason().to_owned()),
             })?;
-        let status = response.status();
+        let (head, body) = response.into_parts();
         // Reads the body, so that the connection can be reused.
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
         Ok((
-            status,
+            head,
             body.map_err(|error| NoResponse::Refusal(error.to_string()))?.to_bytes(),
         ))
     };

@@ -74,7 +74,13 @@ impl Worker {
     /// Whether requests to an endpoint reach this rank. Older versions of vLLM ignore the rank's header at `/v1/responses`, so
     /// any rank of the engine may serve them.
     pub(crate) fn is_addressed_at(&self, endpoint: Endpoint) -> bool {
-        self.spec.ranks < 2 || self.spec.engine_type() != EngineType::Vllm || endpoint != Endpoint::Responses
+        let is_ignored = self.spec.engine_type() == EngineType::Vllm && endpoint == Endpoint::Responses;
+        self.spec.ranks < 2 || (!is_ignored && self.rank_header().is_some())
+    }
+
+    /// The value of the header that selects this rank; `None` if the engine needs or accepts none.
+    pub(crate) fn rank_header(&self) -> Option<u32> {
+        (self.spec.ranks > 1).then(|| self.engine.edits.number_of(self.spec.rank))?
     }
 
     /// Whether other engines can read its cached blocks.

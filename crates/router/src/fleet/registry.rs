@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cairn_index::{Command, IndexState, LogIndex, Registry, SourceSpec, WorkerId, codec};
@@ -115,6 +116,14 @@ fn update_routing(parts: &Followers, routing: &mut Routing, fleet: &Fleet, incar
             // Engines clear their caches when they are paused or put to sleep.
             routing.forget_cache(worker.id);
         }
+        if !worker
+            .engine
+            .has_ranks
+            .fetch_or(worker.spec.ranks > 1, Ordering::AcqRel)
+            && worker.spec.ranks > 1
+        {
+            worker.engine.check_now();
+        }
         routing.set_worker(now, facts(pool, worker));
         let Some(before) = incarnations.insert(worker.id, worker.clone()) else {
             continue;
@@ -145,6 +154,7 @@ fn update_routing(parts: &Followers, routing: &mut Routing, fleet: &Fleet, incar
 fn facts(pool: &Arc<Pool>, worker: &Worker) -> WorkerFacts {
     let spec = &worker.spec;
     WorkerFacts {
+        engine: worker.engine.tag,
         role: spec.role,
         decode_serves_whole: decode_serves_whole(spec.engine_type()),
         healthy: !worker.engine.is_down(),

@@ -5,18 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_index::{EngineType, WorkerId};
-use cairn_routing::{Counters, Inquiry, Micros, Probed, WATCH_INTERVAL};
-use http::{HeaderMap, Method, StatusCode};
-use serde_json::json;
+use cairn_routing::{Counters, Ending, Failure, Inquiry, Micros, Probed, WATCH_INTERVAL};
 use tokio::task::JoinSet;
 
+use crate::body::Endpoint;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::engines::Health;
-use crate::fleet::own_requests::{NoResponse, get, send};
+use crate::fleet::own_requests::get;
 use crate::fleet::pool::Worker;
+use crate::fleet::trial::Trial;
 use crate::pipeline::choose::routing_core::RoutingCore;
-use crate::pipeline::send::engine_request::EngineRequest;
-use crate::pipeline::send::headers::DATA_PARALLEL_RANK;
 use crate::proxy::upstream::Upstream;
 
 /// Time after which a probe is given up, and the next one is sent.
@@ -46,6 +44,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstre
             let mut core = routing.lock();
             (cluster.fleet(), core.inquiries(routing.now()))
         };
+        routing.review_suspects();
         let before = std::mem::take(&mut seqs);
         for (id, inquiry) in inquiries {
             let Some((_, worker)) = fleet.worker(id) else { continue };
@@ -110,31 +109,17 @@ fn counters_in(page: &str) -> Option<Counters> {
     })
 }
 
-/// Lets a worker generate one token. The prompt is shorter than a block, so it evicts nothing.
+/// Lets a worker generate one token.
 async fn probe(worker: &Worker, upstream: &Upstream) -> Probed {
-    let engine = &worker.engine;
-    let mut request = match engine.engine_type() {
-        EngineType::Vllm => {
-            let body = json!({"model": engine.model(), "prompt": "1", "max_tokens": 1});
-            EngineRequest::own(engine, "/v1/completions", body.to_string().into())
-        }
-        // This also works on engines that only compute prompts or only decode.
-        EngineType::Sglang => EngineRequest {
-            method: Method::GET,
-            ..EngineRequest::own(engine, "/health_generate", bytes::Bytes::new())
-        },
-    };
-    if worker.spec.ranks > 1 {
-        request
-            .set
-            .extend(HeaderMap::from_iter([(DATA_PARALLEL_RANK, worker.spec.rank.into())]));
+    let mut trial = Trial::like(worker, Endpoint::Completions, false);
+    if worker.engine.engine_type() == EngineType::Sglang {
+        // It passes on any output of the scheduler, so it doesn't wait in the queue.
+        trial.endpoint = None;
     }
-    let is_sglang = engine.engine_type() == EngineType::Sglang;
-    match send(upstream, request, PROBE_TIMEOUT).await {
-        Ok((StatusCode::OK, _)) => Probed::Served,
-        Ok((StatusCode::SERVICE_UNAVAILABLE, _)) if is_sglang => Probed::Silent,
-        Err(NoResponse::Silence(_)) => Probed::Silent,
-        Ok(_) | Err(NoResponse::Refusal(_)) => Probed::Refused,
+    match trial.send(&worker.engine, upstream, PROBE_TIMEOUT).await.0.ending() {
+        Some(Ending::Done { .. }) => Probed::Served,
+        Some(Ending::Failed(Failure::Stalled)) => Probed::Silent,
+        Some(_) | None => Probed::Refused,
     }
 }
 

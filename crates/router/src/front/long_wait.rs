@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
-use http_body_util::{BodyDataStream, BodyExt, Limited};
+use http_body_util::BodyDataStream;
 use tracing::Instrument;
 
-use crate::error::ApiError;
 use crate::pipeline::track::Exchange;
-use crate::pipeline::track::sse::{SseReader, StreamFormat};
+use crate::pipeline::track::error_event::error_event;
+use crate::pipeline::track::sse::StreamFormat;
 use crate::proxy::Proxy;
 use crate::proxy::begin::Waiting;
 use crate::proxy::relay::{Relay, RelayError};
@@ -20,8 +20,8 @@ use crate::proxy::relay::{Relay, RelayError};
 /// Time after which the response begins, and between two comments. Until then, errors have their own status.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(20);
 const COMMENT: Bytes = Bytes::from_static(b": waiting\n\n");
-/// Most bytes of an engine's error that are passed on.
-const ERROR_BYTES_MAX: usize = 16 << 10;
+/// Most bytes of an engine's error that are passed on. Its message may quote the whole request.
+const ERROR_BYTES_MAX: usize = 1 << 20;
 
 /// The body of such a response.
 pub(crate) type Events = Pin<Box<dyn Stream<Item = Result<Bytes, RelayError>> + Send>>;
@@ -45,32 +45,29 @@ async fn serve(proxy: Arc<Proxy>, waiting: Box<Waiting>, mut exchange: Exchange)
         Ok((mut request, chosen)) => proxy.serve(&mut request, chosen, None, &mut exchange).await,
         Err(error) => Err(error),
     };
-    let error = match served {
+    let (status, body) = match served {
         Ok(response) if response.body().tracked.has_events() => {
             return Box::pin(BodyDataStream::new(*response.into_body()));
         }
-        Ok(response) => of_engine(response.status(), *response.into_body()).await,
+        Ok(response) => (response.status(), start_of(*response.into_body()).await),
         Err(error) => {
             proxy.tracker.reject(&mut exchange, Some(endpoint), &error);
-            error
+            (error.status, error.json().into())
         }
     };
-    once(SseReader::new(StreamFormat::of(endpoint), false).error_event(&error))
+    once(error_event(StreamFormat::of(endpoint), 0, status, &body))
 }
 
-/// An engine's response that is no stream, as an error.
-async fn of_engine(status: http::StatusCode, body: Relay) -> ApiError {
-    let said = Limited::new(body, ERROR_BYTES_MAX)
-        .collect()
-        .await
-        .map(|all| all.to_bytes())
-        .unwrap_or_default();
-    let message = format!(
-        "the engine answered with status {}: {}",
-        status.as_u16(),
-        String::from_utf8_lossy(&said)
-    );
-    ApiError::new(status, "upstream_error", "engine_failed", message)
+/// The first [`ERROR_BYTES_MAX`] bytes of an engine's response that is no stream.
+async fn start_of(body: Relay) -> Vec<u8> {
+    let (mut frames, mut start) = (BodyDataStream::new(body), Vec::new());
+    while start.len() < ERROR_BYTES_MAX
+        && let Some(Ok(frame)) = frames.next().await
+    {
+        start.extend_from_slice(&frame);
+    }
+    start.truncate(ERROR_BYTES_MAX);
+    start
 }
 
 fn once(bytes: Bytes) -> Events {

@@ -47,7 +47,8 @@ pub(crate) async fn watch(operator: Arc<Operator>) {
     loop {
         ticks.tick().await;
         let recent = &operator.recent;
-        recent.events.observe(now_ms(), &operator.cluster.fleet());
+        let condition = |worker| operator.routing.lock().condition(operator.routing.now(), worker);
+        recent.events.observe(now_ms(), &operator.cluster.fleet(), condition);
         operator.metrics.savings.remember(Instant::now());
         if sampled.elapsed() >= STEP {
             sampled = Instant::now();

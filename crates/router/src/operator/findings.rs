@@ -11,6 +11,7 @@ use cairn_routing::{Condition, PredictionError};
 use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
+use crate::fleet::edits::Edit;
 use crate::fleet::pool::{Pool, Worker};
 use crate::metrics::{FindingLabels, PoolLabel};
 use crate::operator::Operator;
@@ -21,6 +22,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const INTERVALS_JUDGED: usize = 30;
 /// Maximum number of findings in notes and pages, the worst first.
 const FINDINGS_MAX: usize = 200;
+/// Maximum number of refused requests that are named.
+const QUARANTINED_MAX: usize = 10;
 /// Predictions are judged after so many requests, and if so many tokens were wrong.
 const COMPARED_MIN: u64 = 5;
 const WRONG_TOKENS_MIN: u64 = 256;
@@ -109,6 +112,7 @@ pub(crate) fn count(operator: &Operator) {
 fn find(operator: &Operator) -> Vec<Finding> {
     let (fleet, mut findings) = (operator.cluster.fleet(), Findings::default());
     of_responses(operator, &mut findings);
+    of_quarantine(operator, &mut findings);
     of_absent_pools(&fleet, &mut findings);
     for pool in &fleet.pools {
         findings.pool.clone_from(&pool.name);
@@ -136,6 +140,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         for (worker, (condition, predictions)) in pool.workers.iter().zip(states) {
             findings.worker = worker.name();
             of_worker(worker, condition, &mut findings);
+            of_edits(worker, &mut findings);
             if let Some(predictions) = predictions.filter(|_| worker.sync_state == SyncState::Exact) {
                 of_predictions(predictions, &mut findings);
             }
@@ -170,6 +175,58 @@ fn of_responses(operator: &Operator, findings: &mut Findings) {
             "failed_requests",
             problem,
             "see the other findings, and cairn_router_refused_total",
+        );
+    }
+}
+
+fn of_quarantine(operator: &Operator, findings: &mut Findings) {
+    let mut refused = operator.routing.quarantined();
+    refused.sort_by_key(|(_, rest)| *rest);
+    for (origin, _) in refused.iter().take(QUARANTINED_MAX) {
+        let id = origin.request_id.to_str().unwrap_or_default();
+        let tenant = origin
+            .tenant
+            .as_ref()
+            .map(|tenant| format!(" of tenant {}", tenant.name));
+        findings.add(
+            ERROR,
+            "quarantined",
+            format!("request {id}{} was on several engines when they died, so it is refused", tenant.unwrap_or_default()),
+            "read those engines' logs, and have the client change the request; it is accepted again after quarantine_ms",
+        );
+    }
+}
+
+fn of_edits(worker: &Worker, findings: &mut Findings) {
+    for (edit, message) in worker.engine.edits.refusals() {
+        let (severity, what, change) = match edit {
+            Edit::Rank(rank) if rank != worker.spec.rank => continue,
+            Edit::Rank(_) => (
+                WARNING,
+                "the header of this rank, so it chooses a rank itself",
+                "check that `ranks` is the engine's number of data-parallel ranks",
+            ),
+            Edit::Usage => (
+                WARNING,
+                "`stream_options`, so the router learns no usage of its streams",
+                "upgrade the engine",
+            ),
+            Edit::Priority => (
+                WARNING,
+                "`priority`, so it gets no classes",
+                "start it with priority scheduling, or set engine_priorities = false",
+            ),
+            Edit::Salt => (
+                ERROR,
+                "`cache_salt`, so it fails all requests of tenants",
+                "upgrade the engine",
+            ),
+        };
+        findings.add(
+            severity,
+            "edit_refused",
+            format!("it refuses {what} ({message})"),
+            change,
         );
     }
 }
@@ -261,7 +318,7 @@ fn of_worker(worker: &Worker, condition: Condition, findings: &mut Findings) {
         findings.add(
             ERROR,
             "failing",
-            format!("{failures} of its last 16 requests failed"),
+            format!("{failures} of its last 16 requests failed, and the requests aren't the cause"),
             LOG,
         );
     }

@@ -31,7 +31,7 @@ use crate::pipeline::choose::Chosen;
 use crate::pipeline::prepare::gateway::Gateway;
 use crate::pipeline::prepare::{Prepared, RequestHead};
 use crate::pipeline::send::Attempt;
-use crate::pipeline::send::headers::{PREFILLER, REQUEST_ID, request_id, withheld};
+use crate::pipeline::send::headers::{DATA_PARALLEL_RANK, PREFILLER, REQUEST_ID, request_id, withheld};
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::journal::Ended;
 use crate::proxy::begin::Begun;
@@ -255,6 +255,7 @@ impl Picker {
         let mut plan = attempt.edits(worker);
         plan.kv_transfer_params = chosen.kv_transfer_params.clone();
         let edited = attempt.edit(&plan)?;
+        let expected = attempt.expected(&edited);
         let to_engine = attempt.engine_request(worker, &span, edited.body);
         let mut edits = Edits {
             remove: withheld(&request.head.headers)
@@ -270,7 +271,12 @@ impl Picker {
             edits.set.insert(header::CONTENT_LENGTH, to_engine.body.len().into());
         }
         if let Plan::Split { prefill, .. } = chosen.choice.plan {
-            let prefiller = address(&request, attempt.worker(prefill)?)?.to_string();
+            let prefill = attempt.worker(prefill)?;
+            if prefill.rank_header() != worker.rank_header() {
+                // The sidecar gives both engines the same headers.
+                edits.set.remove(DATA_PARALLEL_RANK);
+            }
+            let prefiller = address(&request, prefill)?.to_string();
             edits.set.insert(
                 PREFILLER,
                 prefiller.parse().expect("an address is a valid header value"),
@@ -295,7 +301,7 @@ impl Picker {
             request,
             chosen,
             span,
-            strip_usage: edited.strip_usage,
+            expected,
         })
     }
 }

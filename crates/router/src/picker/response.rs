@@ -1,26 +1,29 @@
 //! Follows an engine's response as the gateway shows it, and gives every chunk back.
 
+use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::pin::Pin;
-use std::time::Duration;
+use std::task::Poll;
 
 use bytes::Bytes;
 use cairn_index::WorkerId;
-use cairn_routing::{Attempts, BodyEnd, Ending, Failure, Plan, Verdict, WATCH_INTERVAL};
+use cairn_routing::{Attempts, End, Ending, Failure, Observed, Plan};
 use http::{HeaderMap, StatusCode, header};
-use tokio::time::{Instant, Sleep};
 use tonic::Status;
 
 use super::messages::{Edits, Head, Mode, Part, Reply, Side};
 use super::stream::{Stream, out_of_order};
 use crate::error::ApiError;
+use crate::fleet::edit_tests::may_be_refusal;
 use crate::front::Front;
 use crate::metrics::Reason;
 use crate::pipeline::choose::Chosen;
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::Exchange;
+use crate::pipeline::track::reader::{Expected, ResponseReader};
 use crate::pipeline::track::response::{ResponseHead, TrackedResponse};
+use crate::pipeline::track::sse::Pieces;
+use crate::pipeline::track::watch::Watch;
 use crate::proxy::no_response;
 
 /// A request that the gateway is sending to its engine.
@@ -29,8 +32,7 @@ pub(super) struct Sent {
     pub chosen: Chosen,
     /// The span of the request to the engine.
     pub span: tracing::Span,
-    /// Whether to remove the usage event, because the client didn't request it.
-    pub strip_usage: bool,
+    pub expected: Expected,
 }
 
 /// Follows the response to its end. The inner error is for a client that has no response yet.
@@ -44,23 +46,28 @@ pub(super) async fn follow(
         request,
         mut chosen,
         span,
-        strip_usage,
+        expected,
     } = sent;
-    let expected = Duration::from_micros(chosen.choice.terms.ttft().0);
-    let mut watch = Watch::new((!request.routing.streamed).then_some(expected));
+    let timers = &front.proxy.tracker.timers;
+    let mut watch = Watch::new(timers, &chosen, !request.routing.streamed);
     let Some(head) = await_head(stream, &chosen, &mut watch).await? else {
-        record(&request, &chosen, exchange, span, Err(Failure::Stalled));
+        record(front, &request, &chosen, exchange, span, Err(Failure::Stalled));
         return Ok(Err(no_response(Failure::Stalled, true)));
     };
     let (status, mut headers) = head.response()?;
-    record(&request, &chosen, exchange, span, Ok(status.as_u16()));
+    record(front, &request, &chosen, exchange, span, Ok(status.as_u16()));
+    let picked = chosen.choice.answering_worker();
     let worker = responder(front, &request, &mut chosen, head.served(), status, exchange);
+    if worker != Some(picked) {
+        watch = Watch::new(timers, &chosen, false);
+    }
     let before = headers.clone();
     let response = ResponseHead {
         worker,
-        status,
+        is_of_sidecar: matches!(chosen.choice.plan, Plan::Split { .. }) && !status.is_success(),
+        reader: ResponseReader::new(expected, status, &headers),
         headers: &mut headers,
-        strip_usage,
+        watch,
     };
     let tracked = TrackedResponse::new(&front.proxy.tracker, exchange, &request, chosen, response);
     drop(request);
@@ -79,37 +86,45 @@ pub(super) async fn follow(
         ..Edits::default()
     };
     stream.send(Side::Response, Reply::Head(edits)).await?;
-    relay(stream, &head, Some(tracked), watch).await.map(Ok)
+    relay(stream, &head, Some(tracked)).await.map(Ok)
 }
 
 /// Gives a response of the gateway itself back as it is.
 pub(super) async fn pass(stream: &mut Stream, head: &Head) -> Result<(), Status> {
     stream.send(Side::Response, Reply::Head(Edits::default())).await?;
-    relay(stream, head, None, Watch::new(None)).await
+    relay(stream, head, None).await
 }
 
 /// `None` if the engine is given up. Unlike the proxy, the picker can't move a request to another one.
 async fn await_head(stream: &mut Stream, chosen: &Chosen, watch: &mut Watch) -> Result<Option<Box<Head>>, Status> {
     loop {
-        match watch.next(stream).await? {
-            Event::Part(Side::Response, Part::Head(head)) => return Ok(Some(head)),
-            // They follow the reply to a buffered body.
-            Event::Part(Side::Request, Part::Trailers) => stream.send(Side::Request, Reply::Trailers).await?,
-            Event::Part(..) => return Err(out_of_order()),
-            Event::FirstTokenDue => chosen.reservation.assume_first_token(),
-            Event::LookDue => {
-                let engine_of = |id| chosen.fleet.worker(id).map(|(_, worker)| &worker.engine);
-                if let Verdict::GiveUp(worker) = chosen.reservation.watch(false, engine_of) {
-                    chosen.reservation.finish(Failure::Stalled.ending(), Some(worker));
-                    return Ok(None);
-                }
+        let part = tokio::select! {
+            biased;
+            part = stream.next() => part?,
+            worker = poll_fn(|cx| watch.poll_given_up(cx, &chosen.reservation, 0)) => {
+                let ending = Observed::without_response(End::GivenUp).ending();
+                chosen.reservation.finish(ending.unwrap_or(Ending::Cancelled), Some(worker));
+                return Ok(None);
             }
+        };
+        match part {
+            (Side::Response, Part::Head(head)) => return Ok(Some(head)),
+            // They follow the reply to a buffered body.
+            (Side::Request, Part::Trailers) => stream.send(Side::Request, Reply::Trailers).await?,
+            _ => return Err(out_of_order()),
         }
     }
 }
 
-/// Completes the span of the request to the engine.
-fn record(request: &Prepared, chosen: &Chosen, exchange: &Exchange, span: tracing::Span, status: Result<u16, Failure>) {
+/// Completes the span of the request to the engine. Has a refusal examined, so that later requests are spared its cause.
+fn record(
+    front: &Front,
+    request: &Prepared,
+    chosen: &Chosen,
+    exchange: &Exchange,
+    span: tracing::Span,
+    status: Result<u16, Failure>,
+) {
     let attempt = Attempt {
         request,
         exchange,
@@ -119,6 +134,13 @@ fn record(request: &Prepared, chosen: &Chosen, exchange: &Exchange, span: tracin
     if let Ok(worker) = attempt.worker(chosen.choice.answering_worker()) {
         // A span ends when it was last entered.
         span.in_scope(|| attempt.record(&span, worker, status));
+    }
+    if status.is_ok_and(may_be_refusal) {
+        let (prefill, last) = (chosen.choice.prefill_worker(), chosen.choice.answering_worker());
+        let ids = [Some(last), (prefill != last).then_some(prefill)].into_iter().flatten();
+        for worker in ids.filter_map(|id| attempt.worker(id).ok()) {
+            tokio::spawn(attempt.test_edits(worker, &front.proxy.upstream));
+        }
     }
 }
 
@@ -169,98 +191,55 @@ fn responder(
 }
 
 /// Gives the body back, as `tracked` changes it.
-async fn relay(
-    stream: &mut Stream,
-    head: &Head,
-    mut tracked: Option<TrackedResponse>,
-    mut watch: Watch,
-) -> Result<(), Status> {
+async fn relay(stream: &mut Stream, head: &Head, mut tracked: Option<TrackedResponse>) -> Result<(), Status> {
     let end = |tracked: &mut Option<TrackedResponse>, how| {
         tracked.as_mut().map(|tracked| tracked.end(how)).unwrap_or_default()
     };
     if head.is_last {
-        end(&mut tracked, BodyEnd::Complete);
+        end(&mut tracked, End::Complete);
         return Ok(());
     }
     let is_duplex = stream.modes.1 == Mode::Duplex;
     loop {
-        match watch.next(stream).await? {
-            Event::Part(Side::Response, Part::Body { mut data, is_last }) => {
+        let given_up = poll_fn(|cx| {
+            tracked
+                .as_mut()
+                .map_or(Poll::Pending, |tracked| tracked.poll_given_up(cx))
+        });
+        let part = tokio::select! {
+            biased;
+            part = stream.next() => Some(part?),
+            () = given_up => None,
+        };
+        match part {
+            Some((Side::Response, Part::Body { mut data, is_last })) => {
                 if let Some(tracked) = tracked.as_mut().filter(|_| !data.is_empty()) {
                     data = tracked.chunk(data);
                 }
                 if is_last {
-                    let data = joined(data, end(&mut tracked, BodyEnd::Complete));
-                    return stream.send_body(Side::Response, data, true).await;
+                    let mut all = Pieces::default();
+                    all.add(data);
+                    all.add(end(&mut tracked, End::Complete));
+                    return stream.send_body(Side::Response, Bytes::from(all), true).await;
                 }
                 stream.send_body(Side::Response, data, false).await?;
             }
-            Event::Part(Side::Response, Part::Trailers) => {
-                let last = end(&mut tracked, BodyEnd::Complete);
+            Some((Side::Response, Part::Trailers)) => {
+                let last = end(&mut tracked, End::Complete);
                 if is_duplex {
                     stream.send_body(Side::Response, last, false).await?;
                 }
                 return stream.send(Side::Response, Reply::Trailers).await;
             }
             // The rest of a request that the gateway has answered itself.
-            Event::Part(Side::Request, Part::Body { .. } | Part::Trailers) => {}
-            Event::Part(_, Part::Head(_)) => return Err(out_of_order()),
-            Event::FirstTokenDue => tracked.iter().for_each(TrackedResponse::assume_first_token),
-            Event::LookDue if tracked.as_mut().is_some_and(TrackedResponse::is_given_up) => {
-                let error_event = end(&mut tracked, BodyEnd::Broken);
+            Some((Side::Request, Part::Body { .. } | Part::Trailers)) => {}
+            Some((_, Part::Head(_))) => return Err(out_of_order()),
+            None => {
+                let error_event = end(&mut tracked, End::GivenUp);
                 if is_duplex && !error_event.is_empty() {
                     return stream.send_body(Side::Response, error_event, true).await;
                 }
                 return Err(Status::aborted("the engine stopped before the end of the response"));
-            }
-            Event::LookDue => {}
-        }
-    }
-}
-
-fn joined(data: Bytes, more: Bytes) -> Bytes {
-    match more.is_empty() {
-        true => data,
-        false => [data, more].concat().into(),
-    }
-}
-
-/// What happens next with an open request.
-enum Event {
-    Part(Side, Part),
-    /// The first token is expected by now, and can't be seen.
-    FirstTokenDue,
-    /// It is time to look at the engine's progress.
-    LookDue,
-}
-
-/// The timers of an open request.
-struct Watch {
-    first_token: Option<Pin<Box<Sleep>>>,
-    look: Pin<Box<Sleep>>,
-}
-
-impl Watch {
-    const INTERVAL: Duration = Duration::from_micros(WATCH_INTERVAL.0);
-
-    fn new(first_token: Option<Duration>) -> Self {
-        Self {
-            first_token: first_token.map(|after| Box::pin(tokio::time::sleep(after))),
-            look: Box::pin(tokio::time::sleep(Self::INTERVAL)),
-        }
-    }
-
-    async fn next(&mut self, stream: &mut Stream) -> Result<Event, Status> {
-        tokio::select! {
-            biased;
-            part = stream.next() => part.map(|(side, part)| Event::Part(side, part)),
-            Some(()) = futures::future::OptionFuture::from(self.first_token.as_mut()) => {
-                self.first_token = None;
-                Ok(Event::FirstTokenDue)
-            }
-            () = &mut self.look => {
-                self.look.as_mut().reset(Instant::now() + Self::INTERVAL);
-                Ok(Event::LookDue)
             }
         }
     }

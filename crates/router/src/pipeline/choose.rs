@@ -3,6 +3,7 @@
 pub(crate) mod decisions;
 pub(crate) mod explain;
 mod kv_source;
+pub(crate) mod origin;
 pub(crate) mod policies;
 pub(crate) mod routing_core;
 
@@ -11,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use cairn_index::{WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Attempts, CandidateTerms, Choice, DecisionRecord, Failure, KeySource, PolicyConfig, Retry, Spare, WaitReason,
+    Attempts, CandidateTerms, Choice, DecisionRecord, Ending, Failure, KeySource, PolicyConfig, Retry, Spare,
+    WaitReason,
 };
 
 use crate::body::Endpoint;
@@ -28,10 +30,13 @@ use crate::tokenize::Degraded;
 use decisions::{PastDecision, RecentDecisions};
 use explain::Misses;
 use kv_source::KvSource;
+use origin::Origin;
 use routing_core::{Decided, Decision, Reservation, RoutingCore, Step};
 
 /// Maximum number of candidates that are recorded as events of a `select_worker` span.
 const SPAN_CANDIDATES_MAX: usize = 8;
+/// Time between two looks while a retry waits for the check of an engine.
+const CHECK_POLL: Duration = Duration::from_millis(10);
 
 /// The stage that chooses workers.
 pub(crate) struct Chooser {
@@ -141,6 +146,14 @@ impl Chooser {
             fleet = self.cluster.fleet();
         }
         exchange.journal.chosen(choice, || chosen_worker(&fleet, choice));
+        let engine_of = |id| fleet.worker(id).map(|(_, worker)| Arc::clone(&worker.engine));
+        decision.reservation.origin = Some(Origin {
+            request_id: exchange.request_id.clone(),
+            tenant: request.parsed.tenant.clone(),
+            endpoint: request.parsed.endpoint,
+            is_streamed: request.parsed.streamed,
+            engines: [choice.prefill_worker(), choice.answering_worker()].map(engine_of),
+        });
         self.record(&fleet, request, &mut decision, waited, exchange, span);
         Chosen {
             fleet,
@@ -162,7 +175,7 @@ impl Chooser {
 
     /// Ends an attempt that failed at `worker`. Excludes that worker, or all ranks of its engine if they would fail too.
     pub(crate) fn failed(&self, chosen: &Chosen, worker: WorkerId, failure: Failure, attempts: &mut Attempts) {
-        chosen.reservation.finish(failure.ending(), Some(worker));
+        chosen.reservation.finish(Ending::Failed(failure), Some(worker));
         attempts.excluded.push(worker);
         let Some((_, worker)) = chosen.fleet.worker(worker) else {
             return;
@@ -186,7 +199,7 @@ impl Chooser {
                     .excluded
                     .extend(workers.filter(|other| is_short(other)).map(|other| other.id));
             }
-            Failure::Overloaded { .. } | Failure::Stalled => {}
+            Failure::Errored | Failure::Empty | Failure::Overloaded { .. } | Failure::Stalled => {}
         }
     }
 
@@ -199,19 +212,30 @@ impl Chooser {
             .spare(self.routing.now(), &request.routing.facts(&excluded))
     }
 
-    /// Whether a request gets another attempt after [`Chooser::failed`].
-    pub(crate) fn retries(&self, request: &Prepared, failure: Failure, attempts: &mut Attempts) -> bool {
-        let Some(spare) = self.spare(request, attempts, None) else {
-            return false;
-        };
-        let retry = self.routing.retry(attempts, failure, spare);
-        let reason = match (retry, failure) {
-            (Retry::FromBudget, _) | (Retry::Free, Failure::Overloaded { .. } | Failure::Stalled) => failure.as_str(),
-            (Retry::NoBudget, _) => "no_budget",
-            (Retry::Free | Retry::LimitReached, _) => return retry.is_granted(),
-        };
-        self.metrics.retries.get_or_create(&Reason { reason }).inc();
-        retry.is_granted()
+    /// Whether a request gets another attempt after [`Chooser::failed`]. That may take a check of its engines.
+    pub(crate) async fn retry(
+        &self,
+        request: &Prepared,
+        failed: (WorkerId, Failure),
+        attempts: &mut Attempts,
+    ) -> Retry {
+        let excluded = excluded(request, attempts);
+        loop {
+            let retry = self.routing.retry(&request.routing.facts(&excluded), failed, attempts);
+            let reason = match (retry, failed.1) {
+                (Retry::Later, _) => {
+                    tokio::time::sleep(CHECK_POLL).await;
+                    continue;
+                }
+                (Retry::FromBudget, _) | (Retry::Free, Failure::Overloaded { .. } | Failure::Stalled) => {
+                    failed.1.as_str()
+                }
+                (Retry::NoBudget, _) => "no_budget",
+                (Retry::Free | Retry::LimitReached | Retry::NoWorker | Retry::Quarantined, _) => return retry,
+            };
+            self.metrics.retries.get_or_create(&Reason { reason }).inc();
+            return retry;
+        }
     }
 
     /// Records a decision: in its span, in metrics, and for operators.

@@ -2,6 +2,7 @@
 //! keys.
 
 pub(crate) mod gateway;
+mod identity;
 mod prompts;
 pub(crate) mod routing_request;
 mod split_rules;
@@ -296,6 +297,8 @@ impl Preparer {
                 .variants
                 .push(Box::pin(self.read_prompts(&reading, variant, &mut fields)).await?);
         }
+        request.fingerprint = identity::fingerprint(request.root, head.uri.path(), body.bytes());
+        request.fetches = identity::fetches(body.bytes());
         request.affinity = affinity(&head.headers, &fields)?;
         if request.affinity.is_empty()
             && let Some(session) = session(&self.config, &head.headers)

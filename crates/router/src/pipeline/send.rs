@@ -11,11 +11,15 @@ use http::{HeaderMap, Uri, header};
 
 use crate::body::{EditPlan, Edited, Endpoint, edit};
 use crate::error::ApiError;
-use crate::fleet::Fleet;
+use crate::fleet::edits::Edit;
 use crate::fleet::pool::Worker;
+use crate::fleet::trial::Trial;
+use crate::fleet::{Fleet, edit_tests};
 use crate::pipeline::prepare::{Prepared, stored_responses};
 use crate::pipeline::track::Exchange;
+use crate::pipeline::track::reader::Expected;
 use crate::pipeline::track::sse::StreamFormat;
+use crate::proxy::upstream::Upstream;
 use engine_request::EngineRequest;
 use headers::{API_KEY, DATA_PARALLEL_RANK, OVERRIDE_ID};
 
@@ -56,7 +60,8 @@ impl Attempt<'_> {
             extra.push(("request_id", stored_responses::new_id(&worker.engine)));
         }
         let is_sglang = worker.engine.engine_type() == EngineType::Sglang;
-        if let Some(class) = parsed.priority.flatten().filter(|_| parsed.endpoint != Endpoint::Other) {
+        let allows = |edit| worker.engine.edits.allows(edit);
+        if let Some(class) = self.class().filter(|_| allows(Edit::Priority)) {
             // vLLM takes lower numbers first.
             extra.push((
                 "priority",
@@ -69,15 +74,51 @@ impl Attempt<'_> {
             removes_ids: parsed.tenant.is_some() && (is_sglang || parsed.endpoint == Endpoint::Responses),
             cache_salt: replaces_salt.then(|| parsed.salt.clone()),
             model: self.model_at(worker),
-            request_usage: StreamFormat::of(parsed.endpoint) == StreamFormat::Chunks && parsed.streamed,
+            request_usage: self.needs_usage() && allows(Edit::Usage),
             extra,
             ..EditPlan::default()
         }
     }
 
+    /// The class that engines get as the priority.
+    fn class(&self) -> Option<i32> {
+        let parsed = &self.request.parsed;
+        parsed.priority.flatten().filter(|_| parsed.endpoint != Endpoint::Other)
+    }
+
+    fn needs_usage(&self) -> bool {
+        StreamFormat::of(self.request.parsed.endpoint) == StreamFormat::Chunks && self.request.parsed.streamed
+    }
+
+    /// Tests whether a worker has refused the request for something that the router added.
+    pub(crate) fn test_edits(&self, worker: &Worker, upstream: &Upstream) -> impl Future<Output = ()> + use<> {
+        let parsed = &self.request.parsed;
+        let made = [
+            (worker.spec.ranks > 1).then_some(Edit::Rank(worker.spec.rank)),
+            self.needs_usage().then_some(Edit::Usage),
+            self.class().map(|_| Edit::Priority),
+            parsed.tenant.as_ref().map(|_| Edit::Salt),
+        ];
+        let made: Vec<Edit> = made.into_iter().flatten().collect();
+        let like = Trial::like(worker, parsed.endpoint, false);
+        let (engine, upstream) = (worker.engine.clone(), upstream.clone());
+        async move { edit_tests::test(&engine, &upstream, like, &made).await }
+    }
+
+    /// What the engine is asked for by a body with these edits.
+    pub(crate) fn expected(&self, edited: &Edited) -> Expected {
+        let endpoint = self.request.parsed.endpoint;
+        let generates = !matches!(endpoint, Endpoint::Embeddings | Endpoint::Other);
+        Expected {
+            endpoint,
+            has_output: generates && self.request.routing.max_tokens != Some(0),
+            strip_usage: edited.strip_usage,
+        }
+    }
+
     /// The members that select a worker's data-parallel rank at SGLang's `/generate`, which ignores the header for it.
     fn rank_at(&self, worker: &Worker) -> Vec<(&'static str, String)> {
-        if self.request.parsed.endpoint != Endpoint::Generate || worker.spec.ranks < 2 {
+        if self.request.parsed.endpoint != Endpoint::Generate || worker.rank_header().is_none() {
             return Vec::new();
         }
         // Older versions only know the second name.
@@ -142,8 +183,8 @@ impl Attempt<'_> {
         if self.request.parsed.priority.is_some() {
             remove.extend(["x-vllm-priority", "x-override-priority"].map(http::HeaderName::from_static));
         }
-        if worker.spec.ranks > 1 {
-            set.insert(DATA_PARALLEL_RANK, worker.spec.rank.into());
+        if let Some(rank) = worker.rank_header() {
+            set.insert(DATA_PARALLEL_RANK, rank.into());
         }
         EngineRequest {
             origin: worker.engine.origin.clone(),

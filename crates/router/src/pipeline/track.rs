@@ -1,12 +1,16 @@
 //! Tracks a request from its arrival to the end of its response: trace, access log, metrics, and what routing learns.
 
 pub(crate) mod cache_feedback;
-pub(crate) mod first_output;
+pub(crate) mod error_event;
+mod event;
+mod fault;
 pub(crate) mod journal;
-pub(crate) mod opening;
+pub(crate) mod reader;
 pub(crate) mod response;
 pub(crate) mod slow_requests;
 pub(crate) mod sse;
+pub(crate) mod usage;
+pub(crate) mod watch;
 
 use std::sync::Arc;
 
@@ -25,6 +29,7 @@ use crate::metrics::{Metrics, PoolLabel, Reason, RequestLabels, status_class};
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::track::journal::{Arrival, Ended, Journal, Slow, Wanted};
+use crate::runtime::timers::CoarseTimers;
 
 /// The stage that tracks requests.
 pub(crate) struct Tracker {
@@ -32,6 +37,7 @@ pub(crate) struct Tracker {
     pub metrics: Metrics,
     pub history: Arc<History>,
     pub slow: Arc<Slow>,
+    pub timers: Arc<CoarseTimers>,
     pub view: Arc<View>,
     pub load_sync: Arc<LoadSync>,
 }

@@ -1,25 +1,31 @@
 //! Sends a request to an engine and waits for the first bytes of the response. The relay handles the rest.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use cairn_index::WorkerId;
-use cairn_routing::{BodyEnd, Ending, Failure, Micros};
+use cairn_routing::{End, Ending, Failure};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Body;
+use tokio::time::Instant;
 
 use crate::fleet::pool::Worker;
 use crate::front::read_body::ReadError;
+use crate::pipeline::choose::routing_core::Reservation;
 use crate::pipeline::send::engine_request::EngineRequest;
 use crate::pipeline::send::headers::{forwarded, strip_response};
-use crate::pipeline::track::opening::{Opening, is_event_stream, opening};
+use crate::pipeline::track::reader::{Expected, ResponseReader};
+use crate::pipeline::track::response::TOKEN_FOLLOWS_WITHIN;
+use crate::pipeline::track::sse::{Pieces, Stage};
 use crate::proxy::upload::Upload;
 use crate::proxy::upstream::{EngineBody, RequestBody, Upstream, UpstreamError, error_chain};
 
-/// Announcements and comments are held back for at most this time, which covers a stall, and up to these sizes. Later, the
-/// client needs them as a sign of life.
-const HELD_FOR: std::time::Duration = std::time::Duration::from_secs(5);
+/// Announcements and comments are held back for this time. Later, the client needs them as a sign of life.
+const HELD_FOR: Duration = Duration::from_secs(5);
+/// While the worker shows no progress, they are held for up to this multiple, so that the request can still move.
+const HELD_ROUNDS_MAX: u32 = 4;
 const HELD_BYTES_MAX: usize = 1 << 20;
-const HELD_FRAMES_MAX: usize = 64;
 
 /// What came of a request to an engine.
 pub(crate) type Sent = Result<StartedResponse, UpstreamError>;
@@ -30,134 +36,190 @@ pub(crate) struct Outcome {
     pub worker: WorkerId,
     /// Its response, or how it failed.
     pub sent: Sent,
-    /// Whether to remove the usage event, because the client didn't request it.
-    pub strip_usage: bool,
 }
 
 /// The outcome of a request to `worker`.
-pub(crate) fn outcome(worker: &Worker, sent: Sent, strip_usage: bool) -> Outcome {
+pub(crate) fn outcome(worker: &Worker, sent: Sent) -> Outcome {
     Outcome {
         worker: worker.id,
         sent,
-        strip_usage,
+    }
+}
+
+/// What an attempt was, if that is known by its start.
+pub(crate) fn ending_of(sent: &Sent) -> Option<Ending> {
+    match sent {
+        Ok(response) => response.reader.observed().ending(),
+        Err(error) => error.observed().ending(),
     }
 }
 
 /// The status of a response, or why there is none.
 pub(crate) fn status_of(sent: &Sent) -> Result<u16, Failure> {
-    let status = sent.as_ref().map(|response| response.head.status.as_u16());
-    status.map_err(UpstreamError::failure)
+    match sent {
+        Ok(response) => Ok(response.head.status.as_u16()),
+        Err(_) => Err(ending_of(sent).and_then(Ending::failure).unwrap_or(Failure::Broken)),
+    }
+}
+
+/// Whether an engine took a request on and then failed, as opposed to rejecting it or not being reached.
+pub(crate) fn has_broken(sent: &Sent) -> bool {
+    let failure = ending_of(sent).and_then(Ending::failure);
+    matches!(failure, Some(Failure::Broken | Failure::Errored | Failure::Empty))
+}
+
+/// Whom an engine's response is for.
+#[derive(Clone, Copy)]
+pub(crate) struct Recipient<'a> {
+    /// The client's headers, which the request edits.
+    pub headers: &'a HeaderMap,
+    pub expected: Expected,
+    pub reservation: Option<&'a Reservation>,
+}
+
+impl<'a> Recipient<'a> {
+    /// For a request that is no attempt.
+    pub(crate) fn router(headers: &'a HeaderMap) -> Self {
+        Self {
+            headers,
+            expected: Expected::ANYTHING,
+            reservation: None,
+        }
+    }
 }
 
 /// A response whose first bytes have arrived.
 pub(crate) struct StartedResponse {
     /// Status and headers, without the headers that apply to the engine's connection only.
     pub head: http::response::Parts,
-    /// The first bytes of the body; `None` if it is empty.
-    pub first: Option<Bytes>,
-    /// The rest of the body.
-    pub rest: EngineBody,
-    /// Length of the whole body, if the engine sent it.
+    /// Has read the first bytes.
+    pub reader: ResponseReader,
+    /// The first bytes for the client.
+    pub first: Bytes,
+    /// The rest of the body; `None` after its end.
+    pub rest: Option<EngineBody>,
+    /// Length of the whole body, if the engine sent it and it is no stream of events.
     pub length: Option<u64>,
 }
 
 impl StartedResponse {
-    /// Whether the first bytes contain one of these texts.
-    pub(crate) fn says(&self, texts: &[&str]) -> bool {
-        let first = self.first.as_deref().unwrap_or_default();
-        texts
-            .iter()
-            .any(|text| memchr::memmem::find(first, text.as_bytes()).is_some())
+    /// The whole body. Fails if more than `max` bytes follow the first ones.
+    pub(crate) async fn read_all(self, max: usize) -> Result<Bytes, UpstreamError> {
+        let mut all = Pieces::default();
+        all.add(self.first);
+        if let Some(rest) = self.rest {
+            let rest = Limited::new(rest, max).collect().await;
+            all.add(
+                rest.map_err(|error| UpstreamError::Broken(error_chain(&*error)))?
+                    .to_bytes(),
+            );
+        }
+        Ok(all.into())
     }
 
-    /// Holds a stream back until its first output, so that the request can still be retried. A stream that begins with an
-    /// error becomes a response with that error's status.
-    async fn read_opening(&mut self) -> Result<(), UpstreamError> {
-        let mut deadline = None;
-        for _ in 0..HELD_FRAMES_MAX {
-            let Some(held) = &self.first else { break };
-            match opening(held) {
-                Opening::Undecided if held.len() < HELD_BYTES_MAX => {}
-                Opening::Undecided | Opening::Output => break,
-                Opening::Error(status, json) => {
-                    let json = held.slice(json);
-                    self.head.status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
-                    self.head.headers.remove(header::CONTENT_LENGTH);
-                    self.head
-                        .headers
-                        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-                    (self.length, self.first) = (Some(json.len() as u64), Some(json));
+    /// Reads the first bytes. Holds a stream back until its first output, so that the request can still be retried.
+    async fn read_opening(&mut self, reservation: Option<&Reservation>) -> Result<(), UpstreamError> {
+        let (mut held, mut deadline, mut rounds) = (Pieces::default(), None, 1);
+        while let Some(rest) = &mut self.rest {
+            let next = match deadline {
+                None => Ok(next_bytes(rest).await),
+                // Boxed, because few requests need it and every request's future would have to hold it.
+                Some(deadline) => Box::pin(tokio::time::timeout_at(deadline, next_bytes(rest))).await,
+            };
+            let stage = self.reader.stage();
+            let Ok(data) = next else {
+                rounds += 1;
+                if stage > Stage::Waiting
+                    || rounds > HELD_ROUNDS_MAX
+                    || !reservation.is_some_and(Reservation::is_silent)
+                {
                     break;
                 }
+                deadline = Some(Instant::now() + HELD_FOR);
+                continue;
+            };
+            let data = data?;
+            let has_ended = data.as_ref().is_none_or(|data| Some(data.len() as u64) == self.length);
+            held.add(data.map(|data| self.reader.push(data)).unwrap_or_default());
+            if has_ended {
+                held.add(self.reader.end(End::Complete));
+                self.rest = None;
             }
-            let deadline = *deadline.get_or_insert_with(|| tokio::time::Instant::now() + HELD_FOR);
-            // Boxed, because few requests need it and every request's future would have to hold it.
-            match Box::pin(tokio::time::timeout_at(deadline, next_bytes(&mut self.rest))).await {
-                Ok(Ok(Some(more))) => self.first = Some([&held[..], &more].concat().into()),
-                Ok(Err(error)) => return Err(error),
-                Ok(Ok(None)) | Err(_) => break,
+            let is_decided = || self.reader.stage() == Stage::Output || self.reader.observed().ending().is_some();
+            if !self.reader.has_events() || held.len() >= HELD_BYTES_MAX || is_decided() {
+                break;
             }
+            if self.reader.stage() > stage {
+                deadline = Some(Instant::now() + TOKEN_FOLLOWS_WITHIN);
+            }
+            deadline.get_or_insert_with(|| Instant::now() + HELD_FOR);
         }
+        self.first = held.into();
         Ok(())
     }
 
-    /// Whether the engine rejected the request without failing: it is invalid, or the engine is overloaded.
-    pub(crate) fn is_rejection(&self) -> bool {
-        let ending = BodyEnd::Complete.ending(self.head.status.as_u16(), None);
-        matches!(ending, Ending::Refused | Ending::PushedBack { .. })
-    }
-
-    /// The time in the engine's `retry-after` header.
-    pub(crate) fn retry_after(&self) -> Option<Micros> {
-        let seconds = self.head.headers.get(header::RETRY_AFTER)?.to_str().ok()?.trim();
-        Some(Micros(seconds.parse::<u64>().ok()?.saturating_mul(1_000_000)))
+    /// Makes a stream that begins with an error a response with that error's status.
+    fn take_error_as_status(&mut self, expected: Expected) {
+        let begins_stream = self.reader.has_events() && self.reader.stage() < Stage::Output;
+        let fault = self.reader.fault().filter(|_| begins_stream);
+        let Some((status, body)) = fault.and_then(|fault| Some((fault.status, fault.body.clone()?))) else {
+            return;
+        };
+        let head = &mut self.head;
+        head.status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+        head.headers.remove(header::CONTENT_LENGTH);
+        head.headers
+            .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        self.reader = ResponseReader::new(expected, head.status, &head.headers);
+        (self.length, self.rest) = (Some(body.len() as u64), None);
+        self.first = self.reader.push(body);
+        self.reader.end(End::Complete);
     }
 }
 
-/// Sends a request and waits for the first byte of the response body. `headers` are the client's, which the request edits.
-/// Dropping the future cancels the request at the engine.
-pub(crate) async fn send(upstream: &Upstream, mut request: EngineRequest, headers: &HeaderMap) -> Sent {
+/// Sends a request and waits for the first bytes of the response body. Dropping the future cancels the request at the engine.
+pub(crate) async fn send(upstream: &Upstream, mut request: EngineRequest, to: Recipient<'_>) -> Sent {
     let body = RequestBody::Whole(Full::new(std::mem::take(&mut request.body)));
-    exchange(upstream, request, headers, body).await
+    exchange(upstream, request, to, body).await
 }
 
 /// Like [`send`], with `upload` as the body instead of the request's own. The outer error is the client's.
 pub(crate) async fn send_upload(
     upstream: &Upstream,
     request: EngineRequest,
-    headers: &HeaderMap,
+    to: Recipient<'_>,
     upload: &mut Upload<'_>,
 ) -> Result<Sent, ReadError> {
     let (body, feed) = upload.body();
-    let sending = exchange(upstream, request, headers, RequestBody::Upload(body));
+    let sending = exchange(upstream, request, to, RequestBody::Upload(body));
     upload.pass_on(feed, sending).await
 }
 
-async fn exchange(upstream: &Upstream, from: EngineRequest, headers: &HeaderMap, body: RequestBody) -> Sent {
+async fn exchange(upstream: &Upstream, from: EngineRequest, to: Recipient<'_>, body: RequestBody) -> Sent {
     let mut request = Request::new(body);
     *request.method_mut() = from.method;
     *request.uri_mut() = from.path;
-    *request.headers_mut() = forwarded(headers);
+    *request.headers_mut() = forwarded(to.headers);
     for name in from.remove {
         request.headers_mut().remove(name);
     }
     request.headers_mut().extend(from.set);
     let response = upstream.send(&from.origin, request).await?;
-    let (mut head, mut rest) = Response::into_parts(response);
-    let length = rest.size_hint().exact();
+    let (mut head, rest) = Response::into_parts(response);
     strip_response(&mut head.headers);
-    let mut response = StartedResponse {
-        first: next_bytes(&mut rest).await?,
-        head,
-        rest,
-        length,
-    };
-    if response.head.status.is_success() && is_event_stream(&response.head.headers) {
-        response.read_opening().await?;
-    } else if response.head.status == StatusCode::BAD_REQUEST && response.says(&["\"message\":\"503: "]) {
-        // SGLang's `/v1/responses` turns every error into status 400.
-        response.head.status = StatusCode::SERVICE_UNAVAILABLE;
+    let reader = ResponseReader::new(to.expected, head.status, &head.headers);
+    if reader.has_events() {
+        head.headers.remove(header::CONTENT_LENGTH);
     }
+    let mut response = StartedResponse {
+        length: rest.size_hint().exact().filter(|_| !reader.has_events()),
+        head,
+        reader,
+        first: Bytes::new(),
+        rest: Some(rest),
+    };
+    response.read_opening(to.reservation).await?;
+    response.take_error_as_status(to.expected);
     Ok(response)
 }
 

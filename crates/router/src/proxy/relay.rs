@@ -2,10 +2,9 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_routing::{BodyEnd, WATCH_INTERVAL};
+use cairn_routing::End;
 use hyper::body::{Body, Frame, SizeHint};
 
 use crate::pipeline::track::response::TrackedResponse;
@@ -19,35 +18,48 @@ pub(crate) struct RelayError(#[source] Option<EngineBodyError>);
 
 /// A response body that is being relayed.
 pub(crate) struct Relay {
-    /// The frame that was already received.
-    pub first: Option<Bytes>,
+    /// The first bytes, which `tracked` has read.
+    pub first: Bytes,
     /// The rest; `None` after the end.
     pub upstream: Option<EngineBody>,
     /// Bytes left to relay, if the engine sent a content length and nothing is removed.
     pub length: Option<u64>,
     /// Reads all frames.
     pub tracked: TrackedResponse,
-    /// Time of the next look at the engine's progress; `None` until the engine has been awaited.
-    pub watch: Option<Pin<Box<tokio::time::Sleep>>>,
 }
 
 impl Relay {
-    /// Ready if the rest of the response won't come.
-    fn poll_given_up(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let interval = Duration::from_micros(WATCH_INTERVAL.0);
-        let watch = self.watch.get_or_insert_with(|| Box::pin(tokio::time::sleep(interval)));
-        while watch.as_mut().poll(cx).is_ready() {
-            if self.tracked.is_given_up() {
-                return Poll::Ready(());
-            }
-            watch.as_mut().reset(tokio::time::Instant::now() + interval);
-        }
-        Poll::Pending
-    }
-
-    fn end(&mut self, end: BodyEnd) -> Bytes {
+    fn end(&mut self, end: End) -> Bytes {
         self.upstream = None;
         self.tracked.end(end)
+    }
+
+    /// The next bytes for the client, which may be empty; `None` after the end.
+    fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, RelayError>>> {
+        if !self.first.is_empty() {
+            return Poll::Ready(Some(Ok(std::mem::take(&mut self.first))));
+        }
+        let Some(upstream) = &mut self.upstream else {
+            return Poll::Ready(None);
+        };
+        let (end, error) = match Pin::new(upstream).poll_frame(cx) {
+            // Trailers aren't relayed.
+            Poll::Ready(Some(Ok(frame))) => {
+                let data = frame.into_data().map(|data| self.tracked.chunk(data));
+                return Poll::Ready(Some(Ok(data.unwrap_or_default())));
+            }
+            Poll::Ready(None) => (End::Complete, None),
+            Poll::Ready(Some(Err(error))) => (End::Cut, Some(error)),
+            Poll::Pending => {
+                ready!(self.tracked.poll_given_up(cx));
+                (End::GivenUp, None)
+            }
+        };
+        let last = self.end(end);
+        Poll::Ready(Some(match end == End::Complete || self.tracked.has_events() {
+            true => Ok(last),
+            false => Err(RelayError(error)),
+        }))
     }
 }
 
@@ -57,32 +69,12 @@ impl Body for Relay {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, RelayError>>> {
         let this = self.get_mut();
-        while let Some(upstream) = &mut this.upstream {
-            let next = match this.first.take() {
-                Some(first) => Some(Ok(Frame::data(first))),
-                None => match Pin::new(upstream).poll_frame(cx) {
-                    Poll::Ready(frame) => frame.map(|frame| frame.map_err(Some)),
-                    Poll::Pending => {
-                        ready!(this.poll_given_up(cx));
-                        Some(Err(None))
-                    }
-                },
-            };
-            let data = match next.map(|frame| frame.map(Frame::into_data)) {
-                Some(Ok(Ok(data))) => this.tracked.chunk(data),
-                Some(Ok(Err(_trailers))) => continue,
-                None => this.end(BodyEnd::Complete),
-                Some(Err(_)) if this.tracked.has_events() => this.end(BodyEnd::Broken),
-                Some(Err(error)) => {
-                    this.end(BodyEnd::Broken);
-                    return Poll::Ready(Some(Err(RelayError(error))));
-                }
-            };
+        while let Some(data) = ready!(this.poll_bytes(cx)).transpose()? {
             if !data.is_empty() {
                 this.length = this.length.map(|left| left.saturating_sub(data.len() as u64));
                 // A response with a known length ends with its last byte: the server doesn't poll the body again.
                 if this.length == Some(0) {
-                    this.end(BodyEnd::Complete);
+                    this.end(End::Complete);
                 }
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
@@ -91,7 +83,7 @@ impl Body for Relay {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.upstream.is_none()
+        self.upstream.is_none() && self.first.is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {

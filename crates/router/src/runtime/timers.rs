@@ -6,9 +6,12 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -25,47 +28,70 @@ pub(crate) struct CoarseTimers {
     earlier: Notify,
 }
 
+/// One timer.
+#[derive(Default)]
+pub(crate) struct Timer {
+    has_fired: AtomicBool,
+    waker: AtomicWaker,
+}
+
+impl Timer {
+    /// Ready once its time has passed.
+    pub(crate) fn poll(&self, cx: &Context<'_>) -> Poll<()> {
+        self.waker.register(cx.waker());
+        match self.has_fired.load(Ordering::Acquire) {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        }
+    }
+
+    fn fire(&self) {
+        self.has_fired.store(true, Ordering::Release);
+        self.waker.wake();
+    }
+}
+
 #[derive(Default)]
 struct Queue {
     /// Cancelled timers stay until they are due or outnumber the others. So the heap holds at most
     /// [`PURGE_ENTRIES_MIN`] entries, or twice the number of requests that were in flight if that is more.
-    timers: BinaryHeap<Reverse<Timer>>,
+    timers: BinaryHeap<Reverse<Entry>>,
     /// Number of timers left by the last purge.
     left_by_purge: usize,
     /// Deadline of the shared runtime timer; `None` while it isn't armed.
     armed: Option<Instant>,
 }
 
-struct Timer {
+struct Entry {
     due: Instant,
     /// Can't be upgraded once the timer is cancelled.
-    fired: Weak<Notify>,
+    fired: Weak<Timer>,
 }
 
-impl PartialEq for Timer {
+impl PartialEq for Entry {
     fn eq(&self, other: &Self) -> bool {
         self.due == other.due
     }
 }
 
-impl Eq for Timer {}
+impl Eq for Entry {}
 
-impl PartialOrd for Timer {
+impl PartialOrd for Entry {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Timer {
+impl Ord for Entry {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.due.cmp(&other.due)
     }
 }
 
 impl CoarseTimers {
-    /// Starts a timer. The returned [`Notify`] is notified after `delay`; dropping it cancels the timer.
-    pub(crate) fn start(&self, delay: Duration) -> Arc<Notify> {
-        let fired = Arc::new(Notify::new());
+    /// Starts a timer. It is ready after `delay`; dropping it cancels it.
+    pub(crate) fn start(&self, delay: Duration) -> Arc<Timer> {
+        let fired = Arc::new(Timer::default());
         let Some(due) = Instant::now().checked_add(delay) else {
             return fired;
         };
@@ -74,7 +100,7 @@ impl CoarseTimers {
             queue.timers.retain(|Reverse(timer)| timer.fired.strong_count() > 0);
             queue.left_by_purge = queue.timers.len();
         }
-        queue.timers.push(Reverse(Timer {
+        queue.timers.push(Reverse(Entry {
             due,
             fired: Arc::downgrade(&fired),
         }));
@@ -107,7 +133,7 @@ impl CoarseTimers {
         while let Some(Reverse(first)) = queue.timers.peek() {
             match first.fired.upgrade() {
                 Some(_) if first.due > now => break,
-                Some(fired) => fired.notify_one(),
+                Some(fired) => fired.fire(),
                 None => {}
             }
             queue.timers.pop();
@@ -130,7 +156,7 @@ mod tests {
         let late = timers.start(Duration::from_secs(3_600));
         let soon = timers.start(Duration::from_millis(30));
         drop(timers.start(Duration::from_millis(20)));
-        tokio::time::timeout(cairn_testkit::HANG, soon.notified())
+        tokio::time::timeout(cairn_testkit::HANG, std::future::poll_fn(|cx| soon.poll(cx)))
             .await
             .expect("the timer fires");
         assert!(started.elapsed() >= Duration::from_millis(30));

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use cairn_index::EngineType;
 use http::{HeaderMap, StatusCode};
-use http_body_util::{BodyExt, Limited};
 use parking_lot::Mutex;
 use serde::Deserialize;
 
@@ -18,7 +17,7 @@ use crate::fleet::engines::{Engine, Health};
 use crate::fleet::pool::Pool;
 use crate::metrics::{Metrics, Reason};
 use crate::pipeline::send::engine_request::EngineRequest;
-use crate::proxy::forward;
+use crate::proxy::forward::{self, Recipient};
 use crate::proxy::upstream::Upstream;
 use crate::tokenize::{Budget, EncodeInput};
 use pace::Pace;
@@ -211,7 +210,7 @@ impl EngineTokenizer {
 
     async fn query(&self, engine: &Engine, path: &'static str, body: &str) -> Result<Vec<u32>, TokenizeError> {
         let request = EngineRequest::own(engine, path, body.to_owned().into());
-        let response = forward::send(&self.upstream, request, &HeaderMap::new())
+        let response = forward::send(&self.upstream, request, Recipient::router(&HeaderMap::new()))
             .await
             .map_err(|_| TokenizeError::Failed)?;
         match response.head.status {
@@ -226,12 +225,10 @@ impl EngineTokenizer {
             status if status.is_client_error() => return Err(TokenizeError::Unsupported),
             _ => return Err(TokenizeError::Failed),
         }
-        let mut bytes = bytes::BytesMut::from(&response.first.unwrap_or_default()[..]);
-        let rest = Limited::new(response.rest, RESPONSE_BYTES_MAX)
-            .collect()
+        let bytes = response
+            .read_all(RESPONSE_BYTES_MAX)
             .await
             .map_err(|_| TokenizeError::Failed)?;
-        bytes.extend_from_slice(&rest.to_bytes());
         let response: TokenizeResponse = serde_json::from_slice(&bytes).map_err(|_| self.lacks(engine, path))?;
         Ok(response.tokens)
     }

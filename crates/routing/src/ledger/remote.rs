@@ -63,6 +63,8 @@ pub struct RouterFrame {
     pub prefixes: Vec<SpeculativePrefix>,
     /// Turns that the sender has begun and ended since its last frame.
     pub turns: Vec<crate::Turn>,
+    /// The requests that the sender has just found on engines that died.
+    pub deaths: Vec<crate::Death>,
 }
 
 /// What was done with a frame.

@@ -50,6 +50,8 @@ pub enum Refusal {
     Full(Micros),
     /// No worker can serve it.
     NoWorker(ChoiceError),
+    /// Engines have died with it. It is refused for this much longer.
+    Quarantined(Micros),
 }
 
 /// The request that was last let through, until it is reserved.
@@ -92,6 +94,9 @@ impl Routing {
         reuse: &(impl ReuseByWorker + ?Sized),
         claim: Claim,
     ) -> Admission {
+        if let Some(rest) = self.quarantined(now, request.fingerprint) {
+            return Admission::Refuse(Refusal::Quarantined(rest));
+        }
         // The other policies stand for other routers, and send at once as those do.
         let is_queued = matches!(self.policy_for(request), PolicyConfig::Kv(_));
         let Some(limits) = self.queue_limits.filter(|_| is_queued) else {
@@ -224,6 +229,9 @@ impl Routing {
             (Ok(_), None) => return Admission::Refuse(Refusal::NoWorker(ChoiceError::EmptyPool)),
             (Err(error), _) => return Admission::Refuse(Refusal::NoWorker(error)),
         };
+        if let Some(rest) = self.quarantined(now, request.fingerprint) {
+            return Admission::Refuse(Refusal::Quarantined(rest));
+        }
         self.assess(now, request, &choice, &mut entry, false);
         let (waited, can_go) = (
             now.since(entry.arrived),

@@ -4,13 +4,12 @@ use cairn_index::Role;
 
 use super::{Routing, ViewState};
 use crate::adapter_slots::Adapter;
-use crate::circuit_breaker::BreakerState;
 use crate::cost::{self, Inputs, NEVER_CHOSEN};
 use crate::fleet::{Fleet, WorkerState};
 use crate::ids::Slot;
 use crate::policy::Candidate;
 use crate::selection::is_last_resort;
-use crate::{IneligibleReason, KeySource, Load, Micros, RequestFacts, Reuse, ReuseByWorker, WorkerFacts};
+use crate::{BreakerState, IneligibleReason, KeySource, Load, Micros, RequestFacts, Reuse, ReuseByWorker, WorkerFacts};
 
 impl Routing {
     /// Rates each worker of the request's pool.

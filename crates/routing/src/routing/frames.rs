@@ -21,6 +21,9 @@ pub(super) fn apply(routing: &mut Routing, now: Micros, frame: &RouterFrame) -> 
         let prefixes = frame.prefixes.iter().take(MAX_FRAME_PREFIXES);
         let with_slots = prefixes.filter_map(|p| fleet.slot(p.worker).map(|slot| (slot, p)));
         routing.speculative.replace_router(now, &frame.router, with_slots);
+        for death in frame.deaths.iter().take(crate::MAX_FRAME_DEATHS) {
+            routing.quarantine.charge(now, *death);
+        }
         for turn in frame.turns.iter().take(crate::MAX_FRAME_TURNS) {
             routing.apply_turn(now, turn);
             if let Some(state) = routing.fleet.by_id_mut(turn.worker).filter(|_| !turn.has_ended) {
@@ -77,5 +80,6 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
         workers: workers.collect(),
         prefixes: prefixes.collect(),
         turns: routing.conversations.take_unsent(),
+        deaths: routing.quarantine.take_shared(now),
     }
 }

@@ -7,7 +7,7 @@ use crate::adapter_slots::Adapter;
 use crate::ledger::{Demand, ReservationId};
 use crate::overlay::OverlayId;
 use crate::utilization::RECENT_PREFILL;
-use crate::{Choice, KeySource, Micros, Plan, Reason, RequestFacts, Slot, Spare, Turn};
+use crate::{Choice, Ending, Failure, Fingerprint, KeySource, Micros, Plan, Reason, RequestFacts, Slot, Spare, Turn};
 
 /// Lifetime of a speculative prefix after its request's first token. The blocks exist by then, and the view shows them
 /// within a few hundred milliseconds.
@@ -58,6 +58,16 @@ pub struct Ticket {
     /// Tokens of an earlier turn on the same worker, if the index couldn't know them.
     remembered: Option<u32>,
     pub(super) charged: Option<Charged>,
+    pub(super) fingerprint: Fingerprint,
+    /// See [`RequestFacts::fetches`].
+    pub(super) fetches: bool,
+    pub(super) sent: Micros,
+    /// Whether nothing said that its engines were dead when it was sent.
+    pub(super) found_sound: bool,
+    /// Whether its worker has stalled with it, and it has had no output since.
+    pub(super) has_stalled: bool,
+    /// Time of an output token in its pool.
+    pub(super) step_us: f64,
 }
 
 /// The engine time that a request has added to its tenant's account.
@@ -95,32 +105,17 @@ impl Ticket {
         self.plan
     }
 
+    /// The fingerprint of the request.
+    #[must_use]
+    pub fn fingerprint(&self) -> Fingerprint {
+        self.fingerprint
+    }
+
     /// Tokens that the committed view predicted to be cached.
     #[must_use]
     pub fn predicted(&self) -> u32 {
         self.predicted
     }
-}
-
-/// How a request ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ending {
-    /// The engine sent the whole response.
-    Done {
-        /// `cached_tokens` from the engine's usage report; `None` if it has none.
-        cached_tokens: Option<u32>,
-    },
-    /// The client disconnected, or the router cancelled the request.
-    Cancelled,
-    /// The engine failed: the connection was refused or broke, the request timed out, or the status was 5xx.
-    Fault,
-    /// The engine is overloaded (status 503 or 429).
-    PushedBack {
-        /// The time from its `Retry-After` header; `None` if it has none.
-        after: Option<Micros>,
-    },
-    /// The engine rejected the request itself (status 4xx), so the worker isn't at fault.
-    Refused,
 }
 
 impl Routing {
@@ -158,8 +153,10 @@ impl Routing {
         // Decaying mean over about 16 requests.
         self.typical_work = (self.typical_work * 15 + terms.new_work) / 16;
         let adapter = Adapter::named(request.adapter);
+        let mut found_sound = true;
         for to in [Some(slot), split].into_iter().flatten() {
             if let Some(state) = self.fleet.get_mut(to) {
+                found_sound &= !state.facts.fails_checks && !state.suspicion.is_dead;
                 state.circuit_breaker.on_sent(now);
                 state.pace.on_sent(now);
                 if let Some(adapter) = adapter {
@@ -252,6 +249,15 @@ impl Routing {
             awaited,
             adapter,
             output_tokens: None,
+            fingerprint: request.fingerprint,
+            fetches: request.fetches,
+            sent: now,
+            found_sound,
+            has_stalled: false,
+            step_us: self
+                .fleet
+                .speeds(request.pool)
+                .map_or(0.0, |speeds| speeds.decode_us(1)),
         })
     }
 
@@ -286,7 +292,7 @@ impl Routing {
         ticket.saw_first_token = true;
         self.observe_response(now, ticket, 1);
         ticket.saw_first_token = false;
-        self.stop_awaiting(now, ticket, true);
+        self.fleet.stop_awaiting(now, prefill, true);
         if let Some(state) = self.fleet.by_id_mut(prefill) {
             state.circuit_breaker.on_complete();
         }
@@ -305,16 +311,11 @@ impl Routing {
         }
     }
 
-    fn stop_awaiting(&mut self, now: Micros, ticket: &Ticket, was_answered: bool) {
-        if let Some(state) = self.fleet.by_id_mut(ticket.awaited.worker) {
-            let service_us = state.learned_speeds.current().service_us;
-            state.progress.on_ended(now, was_answered, service_us);
-        }
-    }
-
     /// Call at the first token, or at the complete response if it arrives in one piece.
     pub fn first_token(&mut self, now: Micros, ticket: &mut Ticket) {
         if ticket.has_first_token {
+            // It was assumed, so its time teaches nothing.
+            ticket.saw_first_token |= ticket.is_streamed;
             return;
         }
         ticket.has_first_token = true;
@@ -376,6 +377,9 @@ impl Routing {
         let Some(seen) = self.ledger.first_token(now, ticket.prefill) else {
             return;
         };
+        if ticket.fetches {
+            return;
+        }
         let work = seen.demand.new_work;
         if let Some(state) = self.fleet.get_mut(seen.slot) {
             state.unmeasured = if seen.alone {
@@ -412,13 +416,13 @@ impl Routing {
 
     /// Call before [`Routing::finish`] if the KV transfer between the two workers of a split request failed.
     pub fn transfer_failed(&mut self, now: Micros, ticket: &Ticket) {
-        if let Plan::Split { prefill, decode } = ticket.plan {
+        if let (Plan::Split { prefill, decode }, false) = (ticket.plan, ticket.fetches) {
             self.transfer_health.observe(now, prefill, decode, false);
         }
     }
 
-    /// Releases a request. `blamed` is the worker that [`Ending::Fault`] or [`Ending::PushedBack`] refers to; `None`
-    /// means the worker that sends the response.
+    /// Releases a request. `blamed` is the worker that the ending comes from. With `None`, that is the worker that sends the
+    /// response, or either worker of a split whose prefill wasn't seen to end.
     pub fn finish(&mut self, now: Micros, mut ticket: Ticket, ending: Ending, blamed: Option<WorkerId>) {
         let (prefill_worker, response_worker) = match ticket.plan {
             Plan::Whole { worker } => (worker, worker),
@@ -441,12 +445,13 @@ impl Routing {
                 };
                 self.observe_overdue(now, &mut ticket, output);
             }
-            (Ending::Done { .. } | Ending::Fault | Ending::PushedBack { .. } | Ending::Refused, _) => {}
+            (Ending::Done { .. } | Ending::Refused | Ending::Failed(_), _) => {}
         }
-        self.stop_awaiting(now, &ticket, ending != Ending::Cancelled);
+        let was_answered = !matches!(ending, Ending::Cancelled | Ending::Failed(Failure::Stalled));
+        self.fleet.stop_awaiting(now, ticket.awaited.worker, was_answered);
         let cached = match ending {
             Ending::Done { cached_tokens } => cached_tokens,
-            Ending::Cancelled | Ending::Fault | Ending::PushedBack { .. } | Ending::Refused => None,
+            Ending::Cancelled | Ending::Refused | Ending::Failed(_) => None,
         };
         self.end_turn(now, &ticket, cached, ticket.output_tokens);
         if let Some(((remembered, cached), state)) =
@@ -460,14 +465,19 @@ impl Routing {
                 state.adapter_slots.on_ended(adapter);
             }
         }
+        let teaches = matches!(ending, Ending::Done { .. } | Ending::Cancelled);
         if ticket.prefill_done.is_none() {
-            self.release(now, ticket.prefill);
+            self.release(now, ticket.prefill, teaches);
         }
         if let Some(decode) = ticket.decode {
-            self.release(now, decode);
+            self.release(now, decode, teaches);
         }
-        let failed = !ticket.has_first_token && ticket.prefill_done.is_none() && !matches!(ending, Ending::Done { .. });
-        if failed {
+        let is_computed = match ending {
+            Ending::Done { .. } => true,
+            Ending::Cancelled => ticket.has_first_token,
+            Ending::Refused | Ending::Failed(_) => ticket.saw_first_token,
+        };
+        if !is_computed && ticket.prefill_done.is_none() {
             for (overlay, id) in [
                 (&mut self.speculative, ticket.speculative),
                 (&mut self.approximate, ticket.approximate),
@@ -477,31 +487,19 @@ impl Routing {
                 }
             }
         }
-        let blamed = blamed.unwrap_or(response_worker);
-        let may_eject = ending == Ending::Fault && self.fleet.may_eject(now, blamed);
-        match (ending, self.fleet.by_id_mut(blamed)) {
-            (Ending::Done { cached_tokens }, state) => {
-                if let Some(state) = state {
-                    state.circuit_breaker.on_complete();
-                }
-                self.on_worker_success(now, response_worker);
-                self.compare_prediction(slot, prefill_worker, &ticket, cached_tokens);
-            }
-            (Ending::Refused, Some(state)) => state.circuit_breaker.on_success(),
-            (Ending::Cancelled, Some(state)) => state.circuit_breaker.on_neutral(),
-            (Ending::Fault, Some(state)) => {
-                state.circuit_breaker.on_fault(now, may_eject);
-            }
-            (Ending::PushedBack { after }, Some(state)) => state.circuit_breaker.on_backpressure(now, after),
-            (Ending::Refused | Ending::Cancelled | Ending::Fault | Ending::PushedBack { .. }, None) => {}
+        self.assign_blame(now, &ticket, ending, blamed);
+        if let Ending::Done { cached_tokens } = ending {
+            self.on_progress(now, response_worker);
+            self.compare_prediction(slot, prefill_worker, &ticket, cached_tokens);
         }
     }
 
-    fn release(&mut self, now: Micros, id: ReservationId) {
+    /// `teaches`: the time for which the request held its slot is typical.
+    fn release(&mut self, now: Micros, id: ReservationId, teaches: bool) {
         let Some(ended) = self.ledger.release(now, id) else {
             return;
         };
-        if let (Some(time), Some(state)) = (ended.decode, self.fleet.get_mut(ended.slot)) {
+        if let (Some(time), Some(state)) = (ended.decode.filter(|_| teaches), self.fleet.get_mut(ended.slot)) {
             state.learned_speeds.observe_service(now, time);
         }
     }
@@ -525,7 +523,7 @@ impl Routing {
 }
 
 impl Ticket {
-    fn prefill_worker(&self) -> WorkerId {
+    pub(super) fn prefill_worker(&self) -> WorkerId {
         match self.plan {
             Plan::Whole { worker } => worker,
             Plan::Split { prefill, .. } => prefill,

@@ -3,9 +3,9 @@
 use cairn_index::WorkerId;
 
 use super::{Routing, Ticket};
+use crate::health::quarantine::Kind;
 use crate::pace::Timed;
-use crate::progress::{Counters, Inquiry, Probed};
-use crate::{BreakerState, Micros, Plan};
+use crate::{BreakerState, Counters, Inquiry, Micros, Plan, Probed};
 
 /// How often the caller asks [`Routing::watch`] about each open request, and [`Routing::inquiries`] about the workers.
 pub const WATCH_INTERVAL: Micros = Micros::from_ms(500);
@@ -15,6 +15,20 @@ const STEP_TOKENS: u64 = 8_192;
 
 /// A request that has taken this multiple of its estimate says that its worker is slow, even before it ends.
 const OVERDUE_FACTOR: f64 = 3.0;
+
+/// A response that isn't streamed takes at most this time on an engine that has closed its port.
+const UNSEEN_RESPONSE_MAX: Micros = Micros::from_ms(900_000);
+
+/// What the health checks say about an engine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reach {
+    /// It answers, perhaps late.
+    Answers,
+    /// It refuses connections or answers with an error. An engine that shuts down does that while it finishes its requests.
+    Closed,
+    /// It has long answered nothing at all.
+    Frozen,
+}
 
 /// What to do with an open request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,8 +62,8 @@ impl Routing {
     /// Call when a worker shows progress that no request of this router shows, such as a KV event.
     pub fn on_progress(&mut self, now: Micros, worker: WorkerId) {
         let has_prefills = self.load(now, worker).own.waiting > 0;
-        if let Some(state) = self.fleet.by_id_mut(worker) {
-            state.progress.on_progress(now, has_prefills);
+        if let Some(progress) = self.fleet.progress(worker) {
+            progress.on_progress(now, has_prefills);
         }
     }
 
@@ -70,12 +84,16 @@ impl Routing {
 
     /// What the caller should find out about silent workers. It reports the end of each probe to [`Routing::on_probed`].
     pub fn inquiries(&mut self, now: Micros) -> Vec<(WorkerId, Inquiry)> {
+        self.review_incidents(now);
         let mut due = Vec::new();
         for (slots, doubts_checks) in self.fleet.pools().map(|slots| (slots, self.fleet.doubts_checks(slots))) {
             let states = slots.iter().filter_map(|slot| self.fleet.get(*slot));
-            for state in states.filter(|state| state.facts.healthy && !state.facts.asleep) {
+            for state in states.filter(|state| !state.facts.asleep) {
                 if state.progress.silence(now) >= WATCH_INTERVAL {
                     due.push((state.facts.worker, Inquiry::Events));
+                }
+                if !state.facts.healthy {
+                    continue;
                 }
                 if state.progress.needs_counters(now) {
                     due.push((state.facts.worker, Inquiry::Counters));
@@ -106,33 +124,71 @@ impl Routing {
         }
     }
 
-    /// Judges an open request. `has_output`: it has had output since the last call. `is_frozen` says whether a worker's
-    /// server has long answered nothing at all.
+    /// Judges an open request. `has_output`: it has had output since the last call.
     pub fn watch(
         &mut self,
         now: Micros,
         ticket: &mut Ticket,
         has_output: bool,
-        is_frozen: impl Fn(WorkerId) -> bool,
+        reach: impl Fn(WorkerId) -> Reach,
     ) -> Verdict {
-        let worker = ticket.awaited.worker;
+        let (worker, since) = (ticket.awaited.worker, ticket.awaited.since);
         if has_output {
+            ticket.has_stalled = false;
             self.on_progress(now, worker);
             return Verdict::Wait;
         }
         self.observe_overdue(now, ticket, ticket.max_output);
-        let has_progress = |worker| self.fleet.by_id(worker).is_some_and(|w| w.progress.is_recent(now));
         // SGLang's prefill engine waits for the decode engine.
         let (Plan::Whole { worker: last } | Plan::Split { decode: last, .. }) = ticket.plan();
-        if let Some(frozen) = [worker, last].into_iter().find(|w| is_frozen(*w) && !has_progress(*w)) {
-            return Verdict::GiveUp(frozen);
+        for awaited in [worker, last] {
+            if reach(awaited) == Reach::Frozen && !self.fleet.progress(awaited).is_some_and(|own| own.is_recent(now)) {
+                self.note_stall(now, ticket, awaited);
+                return Verdict::GiveUp(awaited);
+            }
         }
-        match self.fleet.by_id(worker) {
-            Some(state) if state.facts.asleep || !state.is_stalled(now) => Verdict::Wait,
-            Some(state) if state.progress.is_hopeless() => Verdict::GiveUp(worker),
-            Some(state) if state.progress.was_silent_at(ticket.awaited.since) => Verdict::Move(worker),
-            Some(_) | None => Verdict::Wait,
+        let state = self.fleet.by_id(worker);
+        let (is_asleep, is_stalled) = state.map_or((false, false), |state| (state.facts.asleep, state.is_stalled(now)));
+        let engine = state.map_or(0, |state| state.facts.engine);
+        let limit = self.time_limits.silence.filter(|_| reach(worker) == Reach::Closed);
+        let Some(progress) = self.fleet.progress(worker) else {
+            return Verdict::Wait;
+        };
+        let has_stopped = limit.is_some_and(|limit| progress.is_silent_for(now, limit));
+        progress.is_gone |= has_stopped && ticket.saw_first_token;
+        let is_lost = match has_stopped {
+            true => progress.is_gone || now >= ticket.output_is_due(),
+            false => !is_asleep && progress.is_hopeless(now, ticket.saw_first_token),
+        };
+        if !is_lost && !has_stopped && (is_asleep || !is_stalled) {
+            ticket.has_stalled = false;
+            return Verdict::Wait;
         }
+        let (came_later, is_worth_it) = (progress.was_silent_at(since), progress.outweighs_work_since(now, since));
+        if !came_later {
+            self.note_stall(now, ticket, worker);
+        }
+        // A request that was there first may be the cause, for example of a compilation. So it moves only once.
+        if is_lost {
+            Verdict::GiveUp(worker)
+        } else if came_later || (is_worth_it && !self.quarantine.has_harmed_another(ticket.fingerprint, engine)) {
+            Verdict::Move(worker)
+        } else {
+            Verdict::Wait
+        }
+    }
+
+    fn note_stall(&mut self, now: Micros, ticket: &mut Ticket, worker: WorkerId) {
+        if !std::mem::replace(&mut ticket.has_stalled, true) {
+            self.add_incident(now, ticket, worker, Kind::Stall);
+        }
+    }
+
+    /// Whether the worker that a request waits for shows no progress at the moment, so that the request may still have to move.
+    #[must_use]
+    pub fn is_silent(&self, now: Micros, ticket: &Ticket) -> bool {
+        let state = self.fleet.by_id(ticket.awaited.worker);
+        state.is_some_and(|state| !state.facts.asleep && !state.progress.is_recent(now))
     }
 
     /// What the outcomes of requests say about a worker.
@@ -152,10 +208,11 @@ impl Routing {
         }
     }
 
-    /// The real and the estimated time of a request up to now, if it has generated `output` tokens.
+    /// The real and the estimated time of a request up to now, if it has generated `output` tokens. `None` if they say
+    /// nothing about its worker.
     fn timed(&self, now: Micros, ticket: &Ticket, output: u32) -> Option<Timed> {
         let awaited = &ticket.awaited;
-        let slot = self.fleet.slot(awaited.worker)?;
+        let slot = self.fleet.slot(awaited.worker).filter(|_| !ticket.fetches)?;
         let state = self.fleet.get(slot)?;
         let steps = u64::from(output.saturating_sub(1));
         let own = state.sent_work.saturating_sub(awaited.sent_work);
@@ -200,5 +257,18 @@ impl Routing {
             ticket.is_overdue = true;
             self.fleet.observe_pace(now, worker, timed);
         }
+    }
+}
+
+impl Ticket {
+    /// When the first output is long overdue. That of a response that isn't streamed is the whole response.
+    fn output_is_due(&self) -> Micros {
+        let steps = match (self.is_streamed, self.max_output) {
+            (true, _) => 0.0,
+            (false, 0) => return self.awaited.since.plus(UNSEEN_RESPONSE_MAX),
+            (false, tokens) => f64::from(tokens),
+        };
+        let time_us = OVERDUE_FACTOR * (self.awaited.first_token_us + steps * self.step_us);
+        self.awaited.since.plus(Micros(time_us as u64).min(UNSEEN_RESPONSE_MAX))
     }
 }

@@ -7,7 +7,7 @@ use crate::fixtures;
 use crate::fixtures::{POOL, core, keys, request, whole, workers};
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId};
 use cairn_routing::{
-    BreakerState, Ending, IneligibleReason, KeySource, LoadReport, Micros, Plan, Reason, RequestFacts, Reuse,
+    BreakerState, Ending, Failure, IneligibleReason, KeySource, LoadReport, Micros, Plan, Reason, RequestFacts, Reuse,
     ViewState, WorkerFacts,
 };
 
@@ -40,7 +40,7 @@ fn aborts_at_every_stage_leave_no_load() {
             3 => {
                 routing.first_token(ms(i + 1), &mut ticket);
                 routing.first_token(ms(i + 2), &mut ticket);
-                routing.finish(ms(i + 2), ticket, Ending::Fault, None);
+                routing.finish(ms(i + 2), ticket, Ending::Failed(Failure::Unreachable), None);
                 for w in 0..4 {
                     routing.set_worker(ms(i), WorkerFacts::new(WorkerId(w), POOL));
                 }
@@ -226,7 +226,7 @@ fn faults_open_the_breaker_and_backpressure_pauses() {
     for i in 0..3 {
         let choice = routing.decide(ms(i), &only_first, &NONE).unwrap();
         let ticket = routing.reserve(ms(i), &choice, &only_first).unwrap();
-        routing.finish(ms(i), ticket, Ending::Fault, None);
+        routing.finish(ms(i), ticket, Ending::Failed(Failure::Unreachable), None);
     }
     assert_eq!(routing.breaker(ms(3), WorkerId(0)), Some(BreakerState::Open));
     for i in 0..10 {
@@ -245,7 +245,12 @@ fn faults_open_the_breaker_and_backpressure_pauses() {
     };
     let choice = routing.decide(ms(5_000), &only_second, &NONE).unwrap();
     let ticket = routing.reserve(ms(5_000), &choice, &only_second).unwrap();
-    routing.finish(ms(5_000), ticket, Ending::PushedBack { after: Some(ms(2_000)) }, None);
+    routing.finish(
+        ms(5_000),
+        ticket,
+        Ending::Failed(Failure::Overloaded { after: Some(ms(2_000)) }),
+        None,
+    );
     assert_eq!(routing.breaker(ms(6_999), WorkerId(1)), Some(BreakerState::Paused));
     assert_eq!(routing.breaker(ms(7_000), WorkerId(1)), Some(BreakerState::Closed));
 }
@@ -399,8 +404,8 @@ fn split_releases_both_workers_for_every_outcome() {
     for ending in [
         Ending::Done { cached_tokens: Some(0) },
         Ending::Cancelled,
-        Ending::Fault,
-        Ending::PushedBack { after: None },
+        Ending::Failed(Failure::Unreachable),
+        Ending::Failed(Failure::Overloaded { after: None }),
         Ending::Refused,
     ] {
         for stage in 0..3 {

@@ -205,7 +205,12 @@ fn failed_request_removes_its_speculative_prefix() {
     let second = routing.decide(Micros(0), &facts, &nothing).unwrap();
     assert_eq!(second.plan, first.plan);
     assert_eq!(second.speculative_tokens, 496 * 16);
-    routing.finish(Micros(1), ticket, cairn_routing::Ending::Fault, None);
+    routing.finish(
+        Micros(1),
+        ticket,
+        cairn_routing::Ending::Failed(cairn_routing::Failure::Unreachable),
+        None,
+    );
     let third = routing.decide(Micros(2), &facts, &nothing).unwrap();
     assert_eq!(third.speculative_tokens, 0);
     assert_ne!(third.plan, first.plan, "other workers were chosen longer ago");

@@ -31,6 +31,7 @@ fn largest_numbers_of_all_reports_allow_decisions() {
         for router in 0..5 {
             let frame = RouterFrame {
                 turns: Vec::new(),
+                deaths: Vec::new(),
                 router: RouterName(format!("router-{router}")),
                 boot: 1,
                 n: 1,

@@ -10,8 +10,8 @@ use crate::fixtures::{POOL, core, request, whole, workers};
 use cairn_index::WorkerId;
 use cairn_routing::policy::Prefix;
 use cairn_routing::{
-    ChoiceError, Ending, IneligibleReason, Micros, Plan, PolicyConfig, PolicyError, Reason, RequestFacts, Reuse,
-    Routing,
+    ChoiceError, Ending, Failure, IneligibleReason, Micros, Plan, PolicyConfig, PolicyError, Reason, RequestFacts,
+    Reuse, Routing,
 };
 
 const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
@@ -59,7 +59,7 @@ fn failing_workers_are_used_as_last_resort() {
             let request = facts(policy, b"t");
             let choice = routing.decide(Micros(0), &request, &NONE).unwrap();
             let ticket = routing.reserve(Micros(0), &choice, &request).unwrap();
-            routing.finish(Micros(0), ticket, Ending::Fault, None);
+            routing.finish(Micros(0), ticket, Ending::Failed(Failure::Unreachable), None);
         }
         let choice = routing.decide(Micros(1), &facts(policy, b"t"), &NONE).unwrap();
         assert_eq!(choice.reason, Reason::LastResort, "{policy}");

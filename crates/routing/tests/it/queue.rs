@@ -68,7 +68,7 @@ impl Bench {
             }
             Admission::Refuse(Refusal::Deadline(_)) => Left::Deadline,
             Admission::Refuse(Refusal::Full(_)) => Left::Full,
-            Admission::Refuse(Refusal::NoWorker(error)) => panic!("{error}"),
+            Admission::Refuse(other @ (Refusal::NoWorker(_) | Refusal::Quarantined(_))) => panic!("{other:?}"),
         };
         assert_eq!(self.left.insert(number, (how, self.now)), None, "it left twice");
     }

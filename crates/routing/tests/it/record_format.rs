@@ -4,7 +4,7 @@ use std::path::Path;
 
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId};
 use cairn_routing::{
-    CandidateTerms, DecisionRecord, Ending, IneligibleReason, KeySource, LoadReport, Micros, PolicyConfig,
+    CandidateTerms, DecisionRecord, Ending, Failure, IneligibleReason, KeySource, LoadReport, Micros, PolicyConfig,
     RequestFacts, Reuse, Routing, WorkerFacts,
 };
 use cairn_testkit::golden;
@@ -51,8 +51,8 @@ fn ineligible_workers() -> Routing {
     let mut routing = core(7, &fleet);
     let outcomes = [
         (5, None),
-        (6, Some(Ending::Fault)),
-        (7, Some(Ending::PushedBack { after: Some(ms(5_000)) })),
+        (6, Some(Ending::Failed(Failure::Unreachable))),
+        (7, Some(Ending::Failed(Failure::Overloaded { after: Some(ms(5_000)) }))),
     ];
     for (worker, ending) in outcomes {
         let excluded: Vec<WorkerId> = (0..10).filter(|w| *w != worker).map(WorkerId).collect();

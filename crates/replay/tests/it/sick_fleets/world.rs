@@ -8,8 +8,9 @@ use cairn_replay::engine_model::{
     self, Completion, EngineHash, EngineModel, HashedPrompt, ModelConfig, Request, RequestId, Timing,
 };
 use cairn_routing::{
-    Attempts, Counters, Ending, Failure, Inquiry, LoadReport, Micros, PolicyConfig, Probed, RequestFacts, RetryBudget,
-    Reuse, RouterName, Routing, RoutingConfig, Ticket, Verdict, WorkerFacts,
+    Attempts, Counters, End, Ending, Examination, Fingerprint, Inquiry, Liveness, LoadReport, Micros, Observed,
+    PolicyConfig, Probed, Reach, RequestFacts, Retry, RetryBudget, Reuse, RouterName, Routing, RoutingConfig, Ticket,
+    Verdict, WorkerFacts,
 };
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -80,6 +81,7 @@ struct Engine {
 }
 
 struct Call {
+    id: u64,
     router: usize,
     sent: Micros,
     tokens: u32,
@@ -207,6 +209,7 @@ impl<'a> World<'a> {
         let router = id as usize % self.routers.len();
         self.routers[router].1.on_request(self.now);
         let call = Call {
+            id,
             router,
             sent: self.now,
             tokens,
@@ -233,6 +236,7 @@ impl<'a> World<'a> {
             max_output: u32::from(self.plan.has_limit) * call.output,
             streamed: self.plan.streamed,
             excluded,
+            fingerprint: Fingerprint(call.id + 1),
             ..RequestFacts::default()
         }
     }
@@ -251,15 +255,11 @@ impl<'a> World<'a> {
         let at = choice.prefill_worker().0 as usize;
         call.attempt = Some((at, routing.reserve(self.now, &choice, &facts).unwrap()));
         call.due = self.now.plus(choice.terms.ttft());
-        let engine = &mut self.engines[at];
-        engine.received += 1;
-        match engine.fault {
-            Some((_, Fault::Reject)) => return self.retry(id, call, Failure::Overloaded { after: None }),
-            Some((_, Fault::Fail(share))) if self.random.random_bool(share) => {
-                return self.end(call, Some(Ending::Fault));
-            }
-            _ => {}
+        self.engines[at].received += 1;
+        if let Some(status) = self.error_status(at) {
+            return self.retry(id, call, Observed::with_status(status));
         }
+        let engine = &mut self.engines[at];
         let prompt = HashedPrompt {
             tokens: call.tokens,
             hashes: call.hashes.clone(),
@@ -275,16 +275,52 @@ impl<'a> World<'a> {
         self.calls.insert(id, call);
     }
 
-    fn retry(&mut self, id: u64, mut call: Call, failure: Failure) {
+    /// The status with which an engine fails the next request, of a client or of a router.
+    fn error_status(&mut self, at: usize) -> Option<u16> {
+        match self.engines[at].fault {
+            Some((_, Fault::Reject)) => Some(503),
+            Some((_, Fault::Fail(share))) => self.random.random_bool(share).then_some(500),
+            _ => None,
+        }
+    }
+
+    /// A router examines the workers on which requests have failed.
+    fn examine(&mut self, router: usize) {
+        for (worker, examination) in self.routers[router].0.examinations(self.now) {
+            let at = worker.0 as usize;
+            let (is_up, stands) = (self.engines[at].facts.healthy, self.engines[at].stands);
+            let status = self.error_status(at).unwrap_or(200);
+            let routing = &mut self.routers[router].0;
+            match examination {
+                Examination::Check if is_up => routing.on_checked(self.now, worker, Liveness::Alive),
+                Examination::Check => routing.on_checked(self.now, worker, Liveness::Dead),
+                Examination::Test if stands => routing.on_tested(self.now, worker, Ending::Cancelled),
+                Examination::Test => {
+                    routing.on_tested(self.now, worker, Observed::with_status(status).ending().unwrap())
+                }
+            }
+        }
+    }
+
+    fn retry(&mut self, id: u64, mut call: Call, observed: Observed) {
         let (at, ticket) = call.attempt.take().unwrap();
         let engine = &mut self.engines[at];
         engine.model.cancel(engine.clock, RequestId(id));
         call.attempts.excluded.push(WorkerId(at as u32));
-        let facts = self.facts(&call, &[], &call.attempts.excluded);
+        let (excluded, ending) = (call.attempts.excluded.clone(), observed.ending().unwrap());
+        let facts = self.facts(&call, &[], &excluded);
+        self.routers[call.router].0.finish(self.now, ticket, ending, None);
+        self.examine(call.router);
         let (routing, budget) = &mut self.routers[call.router];
-        routing.finish(self.now, ticket, failure.ending(), None);
-        let spare = routing.spare(self.now, &facts).filter(|_| call.first_byte.is_none());
-        if spare.is_some_and(|spare| call.attempts.retry(self.now, failure, spare, budget).is_granted()) {
+        let failed = (WorkerId(at as u32), ending.failure().unwrap());
+        // A check that has to wait for its turn finds what the last one found.
+        let times = [self.now, self.now.plus(Micros::from_ms(2_000))].into_iter();
+        let mut retries = times.map(|now| routing.retry(now, &facts, failed, &mut call.attempts, budget));
+        if call.first_byte.is_none()
+            && retries
+                .find(|retry| *retry != Retry::Later)
+                .is_some_and(Retry::is_granted)
+        {
             self.send(id, call);
         } else {
             self.end(call, None);
@@ -310,6 +346,7 @@ impl<'a> World<'a> {
         }
         (0..self.engines.len()).for_each(|at| self.step(at));
         if ms.is_multiple_of(50) {
+            (0..self.routers.len()).for_each(|router| self.examine(router));
             let frames: Vec<_> = self
                 .routers
                 .iter_mut()
@@ -372,7 +409,7 @@ impl<'a> World<'a> {
                 let lost: BTreeMap<u64, Call>;
                 (lost, self.calls) = std::mem::take(&mut self.calls).into_iter().partition(is_lost);
                 for (id, call) in lost {
-                    self.retry(id, call, Failure::Broken);
+                    self.retry(id, call, Observed::without_response(End::Cut));
                 }
             }
         }
@@ -458,7 +495,11 @@ impl<'a> World<'a> {
         }
         let verdict = match age.0 % cairn_routing::WATCH_INTERVAL.0 {
             0 => routing.watch(self.now, ticket, std::mem::take(&mut call.has_output), |_| {
-                !self.engines[at].facts.healthy
+                if self.engines[at].facts.healthy {
+                    Reach::Answers
+                } else {
+                    Reach::Frozen
+                }
             }),
             _ => Verdict::Wait,
         };
@@ -473,7 +514,7 @@ impl<'a> World<'a> {
             }
         };
         if leaves {
-            self.retry(id, call, Failure::Stalled);
+            self.retry(id, call, Observed::without_response(End::GivenUp));
         } else {
             self.calls.insert(id, call);
         }

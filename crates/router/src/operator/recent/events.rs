@@ -1,8 +1,9 @@
-//! The latest changes of the fleet: workers that joined, left, drain, fail or recover, and caches that aren't known exactly.
+//! The latest changes of the fleet: workers that joined, left, drain, fail, stall or recover, and caches that aren't known exactly.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use cairn_index::{SyncState, WorkerId};
+use cairn_routing::Condition;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -24,6 +25,7 @@ enum Kind {
     DrainStarted,
     DrainEnded,
     Failing,
+    Stalled,
     Recovered,
     CacheInexact,
     CacheExact,
@@ -47,6 +49,7 @@ struct Seen {
     pool: String,
     draining: bool,
     failing: bool,
+    stalled: bool,
     exact: bool,
 }
 
@@ -65,13 +68,16 @@ pub(crate) struct Events {
 
 impl Events {
     /// Compares the fleet with the one of the last call. Equal changes become one event.
-    pub(crate) fn observe(&self, at_ms: u64, fleet: &Fleet) {
+    pub(crate) fn observe(&self, at_ms: u64, fleet: &Fleet, condition: impl Fn(WorkerId) -> Condition) {
         let now = fleet.workers().map(|(pool, worker)| {
+            let condition = condition(worker.id);
+            let failing = worker.engine.health() == Health::Unhealthy || condition.failures.is_some();
             let seen = Seen {
                 name: worker.name(),
                 pool: pool.name.clone(),
                 draining: worker.draining,
-                failing: worker.engine.health() == Health::Unhealthy,
+                failing,
+                stalled: condition.stalled.is_some() && !failing && !worker.engine.is_asleep(),
                 exact: worker.sync_state == SyncState::Exact,
             };
             (worker.id, seen)
@@ -100,7 +106,18 @@ impl Events {
             };
             for (was, is, begins, ends) in [
                 (old.draining, worker.draining, Kind::DrainStarted, Kind::DrainEnded),
-                (old.failing, worker.failing, Kind::Failing, Kind::Recovered),
+                (
+                    old.failing,
+                    worker.failing || (old.failing && worker.stalled),
+                    Kind::Failing,
+                    Kind::Recovered,
+                ),
+                (
+                    old.stalled,
+                    worker.stalled || (old.stalled && worker.failing),
+                    Kind::Stalled,
+                    Kind::Recovered,
+                ),
                 (old.exact, worker.exact, Kind::CacheExact, Kind::CacheInexact),
             ] {
                 if was != is {
@@ -152,6 +169,7 @@ mod tests {
                 pool: "m".into(),
                 draining,
                 failing,
+                stalled: false,
                 exact: true,
             };
             (WorkerId(id), seen)

@@ -1,20 +1,21 @@
 //! The routing core of `cairn-routing` behind a lock, with the clock that it needs and the reservations that it gives.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Admission, Attempts, Choice, ChoiceError, Claim, DecisionRecord, Ending, Failure, Micros, Plan, PolicyConfig,
-    QueueId, Refusal, RequestFacts, Retry, RetryBudget, ReuseByWorker, Routing, Spare, Speeds, Ticket, Verdict,
-    WaitReason,
+    Admission, Attempts, Choice, ChoiceError, Claim, DecisionRecord, Ending, Failure, Fingerprint, Micros, Plan,
+    PolicyConfig, QueueId, Reach, Refusal, RequestFacts, Retry, RetryBudget, ReuseByWorker, Routing, Speeds, Ticket,
+    Verdict, WaitReason,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::error::ApiError;
-use crate::fleet::engines::Engine;
+use crate::pipeline::choose::origin::Origin;
 
 /// With more workers than this, a decision's record is too large to be kept for every request.
 const RECORD_WORKERS_MAX: usize = 128;
@@ -33,6 +34,10 @@ pub(crate) struct RoutingCore {
     reservations_changed: Notify,
     /// Notified when a worker may have room again.
     room_changed: Notify,
+    /// Notified when a worker has to be examined.
+    suspects_changed: Notify,
+    /// Where the requests came from that the routing core suspects of killing engines.
+    suspects: Mutex<HashMap<Fingerprint, Arc<Origin>>>,
     /// Time in µs from which the next large record may be made.
     next_large_record: AtomicU64,
 }
@@ -47,6 +52,8 @@ impl RoutingCore {
             retries: Mutex::new(RetryBudget::default()),
             reservations_changed: Notify::new(),
             room_changed: Notify::new(),
+            suspects_changed: Notify::new(),
+            suspects: Mutex::default(),
             next_large_record: AtomicU64::new(0),
         }
     }
@@ -74,6 +81,39 @@ impl RoutingCore {
     /// Waits until a worker may have room again.
     pub(crate) async fn room_changed(&self) {
         self.room_changed.notified().await;
+    }
+
+    /// Has the next frame sent to the other routers soon.
+    pub(crate) fn want_frame(&self) {
+        self.reservations_changed.notify_one();
+    }
+
+    /// Waits until a worker has to be examined.
+    pub(crate) async fn suspects_changed(&self) {
+        self.suspects_changed.notified().await;
+    }
+
+    /// Follows the routing core's regular review of suspected workers and requests.
+    pub(crate) fn review_suspects(&self) {
+        let routing = self.routing.lock();
+        let mut suspects = self.suspects.lock();
+        if routing.has_suspects() {
+            self.suspects_changed.notify_one();
+        }
+        suspects.retain(|request, _| routing.suspects_request(*request));
+        if !suspects.is_empty() {
+            self.want_frame();
+        }
+    }
+
+    /// The requests of this router that are refused because engines died with them, and for how much longer.
+    pub(crate) fn quarantined(&self) -> Vec<(Arc<Origin>, Micros)> {
+        let (routing, now) = (self.routing.lock(), self.now());
+        let suspects = self.suspects.lock();
+        let rest = |(request, origin): (&Fingerprint, &Arc<Origin>)| {
+            Some((origin.clone(), routing.quarantined(now, *request)?))
+        };
+        suspects.iter().filter_map(rest).collect()
     }
 
     /// Number of this router's active reservations.
@@ -121,6 +161,7 @@ impl RoutingCore {
                 core: Arc::clone(self),
                 ticket: Mutex::new(Some(ticket)),
                 prefill_cached: Mutex::new(None),
+                origin: None,
             },
             record,
             shadow,
@@ -162,15 +203,30 @@ impl RoutingCore {
         self.retries.lock().on_request(self.now());
     }
 
-    /// Decides about a retry after a failure.
-    pub(crate) fn retry(&self, attempts: &mut Attempts, failure: Failure, spare: Spare) -> Retry {
-        attempts.retry(self.now(), failure, spare, &mut self.retries.lock())
+    /// Decides about a retry after a failure at a worker.
+    pub(crate) fn retry(
+        &self,
+        request: &RequestFacts<'_>,
+        failed: (WorkerId, Failure),
+        attempts: &mut Attempts,
+    ) -> Retry {
+        let mut routing = self.routing.lock();
+        routing.retry(self.now(), request, failed, attempts, &mut self.retries.lock())
     }
 }
 
 pub(crate) fn refused(refusal: Refusal) -> ApiError {
     let (code, message, pause) = match refusal {
         Refusal::NoWorker(error) => return error.into(),
+        // Clients repeat requests after 429 and 5xx.
+        Refusal::Quarantined(rest) => {
+            let message = format!(
+                "this request was on several engines when they died, so it is refused for {} s; change it, or send it again later",
+                rest.0.div_ceil(1_000_000)
+            );
+            let status = http::StatusCode::UNPROCESSABLE_ENTITY;
+            return ApiError::new(status, "invalid_request_error", "quarantined", message);
+        }
         Refusal::Deadline(pause) => (
             "deadline",
             "the first token would come after the deadline; retry the request later",
@@ -258,6 +314,8 @@ pub(crate) struct Reservation {
     ticket: Mutex<Option<Ticket>>,
     /// Cached tokens that the prefill engine of a disaggregated request reported.
     prefill_cached: Mutex<Option<u64>>,
+    /// `None` until the request has adopted the decision.
+    pub origin: Option<Origin>,
 }
 
 impl Reservation {
@@ -285,23 +343,20 @@ impl Reservation {
     }
 
     /// Whether to wait further. `has_output`: there was output since the last call.
-    pub(crate) fn watch<'a>(
-        &self,
-        has_output: bool,
-        engine_of: impl Fn(WorkerId) -> Option<&'a Arc<Engine>>,
-    ) -> Verdict {
+    pub(crate) fn watch(&self, has_output: bool, reach: impl Fn(WorkerId) -> Reach) -> Verdict {
         let Some(ticket) = &mut *self.ticket.lock() else {
             return Verdict::Wait;
-        };
-        let is_frozen = |worker| {
-            engine_of(worker)
-                .inspect(|engine| engine.set_awaited())
-                .is_some_and(|engine| engine.is_frozen())
         };
         self.core
             .routing
             .lock()
-            .watch(self.core.now(), ticket, has_output, is_frozen)
+            .watch(self.core.now(), ticket, has_output, reach)
+    }
+
+    /// Whether the awaited worker shows no progress at the moment.
+    pub(crate) fn is_silent(&self) -> bool {
+        let is_silent = |ticket| self.core.routing.lock().is_silent(self.core.now(), ticket);
+        self.ticket.lock().as_ref().is_some_and(is_silent)
     }
 
     fn update(&self, change: impl FnOnce(&mut Routing, Micros, &mut Ticket)) {
@@ -339,8 +394,19 @@ impl Reservation {
         let ticket = self.ticket.lock().take()?;
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = ticket.plan();
         let core = &self.core;
-        let mut routing = core.routing.lock();
+        let (mut routing, request) = (core.routing.lock(), ticket.fingerprint());
         routing.finish(core.now(), ticket, ending, responsible);
+        if let Some(origin) = self.origin.as_ref().filter(|_| !matches!(ending, Ending::Done { .. })) {
+            if ending.failure().is_some() {
+                origin
+                    .engines()
+                    .for_each(|engine| engine.set_last_failed(origin.endpoint, origin.is_streamed));
+                core.suspects_changed.notify_one();
+            }
+            if routing.suspects_request(request) {
+                core.suspects.lock().insert(request, Arc::new(origin.clone()));
+            }
+        }
         let speeds = routing.speeds(worker);
         drop(routing);
         core.reservations_changed.notify_one();

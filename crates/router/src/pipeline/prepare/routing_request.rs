@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cairn_blocks::{BlockKey, Chain, ClusterSeed, Namespace, chunk_keys};
 use cairn_index::{Query, WorkerId, WorkerOverlap};
-use cairn_routing::{KeySource, RequestFacts};
+use cairn_routing::{Fingerprint, KeySource, RequestFacts};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::fleet::Fleet;
@@ -65,6 +65,10 @@ pub(crate) struct RoutingRequest {
     pub policy: Option<&'static str>,
     /// Whether prefill and decode may run on different workers.
     pub may_split: bool,
+    /// Equal for the request and its repetitions.
+    pub fingerprint: Fingerprint,
+    /// Whether the engine downloads a part of the prompt.
+    pub fetches: bool,
     /// Workers that can't be chosen, because their engines don't know the model's name.
     pub unsuitable: Vec<WorkerId>,
 }
@@ -150,6 +154,8 @@ impl RoutingRequest {
             max_tokens: None,
             policy: None,
             may_split: false,
+            fingerprint: Fingerprint::default(),
+            fetches: false,
             unsuitable: Vec::new(),
         }
     }
@@ -201,6 +207,8 @@ impl RoutingRequest {
             excluded,
             policy: self.policy,
             may_split: self.may_split,
+            fingerprint: self.fingerprint,
+            fetches: self.fetches,
         }
     }
 

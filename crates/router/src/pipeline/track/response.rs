@@ -1,21 +1,20 @@
 //! Follows an engine's response from its head through its chunks to its end, and draws one outcome from it.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cairn_index::WorkerId;
-use cairn_routing::{BodyEnd, Ending, KeySource, Verdict};
-use http::{HeaderMap, StatusCode};
+use cairn_routing::{End, Ending, Failure, KeySource};
+use http::HeaderMap;
 
 use super::cache_feedback::CacheFeedback;
-use super::first_output::FirstOutput;
 use super::journal::{Ended, Journal};
-use super::opening::{Opening, is_event_stream, opening};
-use super::sse::{SseReader, StreamFormat, Usage, usage_in_tail};
+use super::reader::ResponseReader;
+use super::sse::Stage;
+use super::watch::Watch;
 use super::{Exchange, Tracker, add_debug_headers};
-use crate::error::ApiError;
-use crate::fleet::engines::Engine;
 use crate::metrics::savings::{Account, CacheUse};
 use crate::metrics::{Metrics, Reason};
 use crate::pipeline::admit::Admitted;
@@ -27,20 +26,20 @@ use crate::tokenize::Check;
 
 /// Weight of one request in the running mean of the prediction error.
 const PREDICTION_ERROR_WEIGHT: f64 = 0.05;
-/// Number of bytes at the end of a complete response that are searched for its usage. Engines write it after the
-/// choices.
-const TAIL_BYTES: usize = 64 * 1024;
+/// Time within which the first token follows the event that opens the output, unless a parser of the engine holds it back.
+pub(crate) const TOKEN_FOLLOWS_WITHIN: Duration = Duration::from_millis(100);
 
-/// The head of an engine's response.
+/// The start of an engine's response.
 pub(crate) struct ResponseHead<'a> {
     /// The worker that sent it; `None` if a gateway chose one for which nothing is reserved.
     pub worker: Option<WorkerId>,
-    /// Its status.
-    pub status: StatusCode,
+    /// Whether an error in it may come from the other worker of a split, by way of a sidecar.
+    pub is_of_sidecar: bool,
     /// Its headers. The router's own are added to them.
     pub headers: &'a mut HeaderMap,
-    /// Whether to remove the usage event, because the client didn't request it.
-    pub strip_usage: bool,
+    /// Has read what has arrived.
+    pub reader: ResponseReader,
+    pub watch: Watch,
 }
 
 /// A response on its way to the client. Dropping it before its end means that the client is gone.
@@ -50,13 +49,11 @@ pub(crate) struct TrackedResponse {
     journal: Journal,
     received: Instant,
     worker: Option<WorkerId>,
-    engine: Option<Arc<Engine>>,
-    /// Whether there was output since the last call of [`TrackedResponse::is_given_up`].
-    has_output: bool,
-    status: StatusCode,
-    content: Content,
-    /// `None` after the model's first output, and for responses that aren't streamed.
-    first_output: Option<FirstOutput>,
+    is_of_sidecar: bool,
+    reader: ResponseReader,
+    watch: Watch,
+    /// How far the output had come after the last chunk.
+    stage: Stage,
     /// `None` after the end.
     reservation: Option<Reservation>,
     account: Option<Arc<Account>>,
@@ -80,7 +77,7 @@ impl TrackedResponse {
         chosen: Chosen,
         head: ResponseHead<'_>,
     ) -> Self {
-        let (parsed, status) = (&request.parsed, head.status);
+        let (parsed, status) = (&request.parsed, head.reader.status());
         let routing = head
             .worker
             .map_or(&request.routing, |worker| request.routing.at(worker));
@@ -95,21 +92,21 @@ impl TrackedResponse {
         if exchange.debug {
             add_debug_headers(head.headers, &chosen.choice, worker);
         }
-        Self {
+        let mut tracked = Self {
             tracker: Arc::clone(tracker),
             admitted: exchange.admitted.take(),
             journal: std::mem::take(&mut exchange.journal),
             received: request.head.received,
             worker: head.worker,
-            engine: worker.map(|worker| Arc::clone(&worker.engine)),
-            has_output: false,
-            status,
-            content: if status.is_success() && is_event_stream(head.headers) {
-                Content::Events(SseReader::new(StreamFormat::of(parsed.endpoint), head.strip_usage))
+            is_of_sidecar: head.is_of_sidecar,
+            reader: head.reader,
+            watch: head.watch,
+            // A gateway that buffers the response hides the time of the first token.
+            stage: if request.routing.streamed {
+                Stage::Waiting
             } else {
-                Content::Complete(Tail::default())
+                Stage::Output
             },
-            first_output: (request.routing.streamed && status.is_success()).then(FirstOutput::default),
             reservation: Some(chosen.reservation),
             account: parsed.account.clone(),
             feedback: addressed.map(|worker| CacheFeedback::new(routing, &chosen.choice, worker)),
@@ -118,106 +115,97 @@ impl TrackedResponse {
             prompt_tokens: routing.prompt_tokens,
             block_tokens: routing.pool.block_size.tokens(),
             check: routing.check.clone(),
-        }
+        };
+        tracked.follow_stage();
+        tracked
     }
 
     /// Whether it is a stream of events. The client may then get other bytes than the engine sent.
     pub(crate) fn has_events(&self) -> bool {
-        matches!(self.content, Content::Events(_))
+        self.reader.has_events()
     }
 
-    /// Whether the rest of the response won't come. Called regularly while the engine is awaited.
-    pub(crate) fn is_given_up(&mut self) -> bool {
-        let has_output = std::mem::take(&mut self.has_output);
-        let (Some(reservation), Some(engine)) = (&self.reservation, &self.engine) else {
-            return false;
+    /// Ready if the rest of the response won't come. Polled while the engine is awaited.
+    pub(crate) fn poll_given_up(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(reservation) = &self.reservation else {
+            return Poll::Pending;
         };
-        matches!(reservation.watch(has_output, |_| Some(engine)), Verdict::GiveUp(_))
-    }
-
-    /// The first token is due, and can't be seen.
-    pub(crate) fn assume_first_token(&self) {
-        if let Some(reservation) = &self.reservation {
-            reservation.assume_first_token();
-        }
+        let given_up = self.watch.poll_given_up(cx, reservation, self.reader.progress());
+        given_up.map(drop)
     }
 
     /// Reads a chunk. Returns the bytes for the client, which may be empty.
     pub(crate) fn chunk(&mut self, data: Bytes) -> Bytes {
-        // The engine's server sends comments also while its scheduler hangs.
-        self.has_output |= self.first_output.is_none() && !data.starts_with(b":");
-        let is_first = self.first_output.take_if(|search| search.is_in(&data)).is_some();
-        if is_first && let Opening::Error(status, _) = opening(&data) {
-            // The client has status 200 already. For the worker, the error counts.
-            self.status = StatusCode::from_u16(status).unwrap_or(self.status);
-        } else if is_first {
-            let ttft = self.received.elapsed();
-            self.tracker.metrics.ttft_seconds.observe(ttft.as_secs_f64());
-            self.tracker.history.add_ttft(ttft);
-            self.journal.first_token();
-            if let Some(reservation) = &self.reservation {
-                reservation.first_token();
-            }
+        let data = self.reader.push(data);
+        self.follow_stage();
+        data
+    }
+
+    fn follow_stage(&mut self) {
+        if self.reader.stage() <= self.stage {
+            return;
         }
-        match &mut self.content {
-            Content::Events(reader) => reader.push(data),
-            Content::Complete(tail) => {
-                tail.push(&data);
-                data
-            }
+        self.stage = self.reader.stage();
+        if self.stage == Stage::Opened {
+            return self.watch.expect_first_token(TOKEN_FOLLOWS_WITHIN);
+        }
+        let ttft = self.received.elapsed();
+        self.tracker.metrics.ttft_seconds.observe(ttft.as_secs_f64());
+        self.tracker.history.add_ttft(ttft);
+        self.journal.first_token();
+        if let Some(reservation) = &self.reservation {
+            reservation.first_token();
         }
     }
 
-    /// The engine's body has ended. Returns the last bytes for the client: a stream that is incomplete gets an error event.
-    pub(crate) fn end(&mut self, mut end: BodyEnd) -> Bytes {
-        let mut last = Bytes::new();
-        if let Content::Events(reader) = &mut self.content {
-            if end == BodyEnd::Complete {
-                last = reader.finish();
-            }
-            if end == BodyEnd::Broken || !reader.done {
-                let message = "the engine stopped before the end of the response; retry the request";
-                last = reader.error_event(&ApiError::bad_gateway("upstream_cut", message));
-                end = BodyEnd::Broken;
-            }
+    /// The engine's body has ended. Returns the last bytes for the client. Records the outcome and releases what the request
+    /// holds; only the first call counts.
+    pub(crate) fn end(&mut self, end: End) -> Bytes {
+        let last = self.reader.end(end);
+        if let Some(reservation) = self.reservation.take() {
+            self.record(&reservation);
         }
-        self.record(end);
         last
     }
 
-    /// Records the outcome and releases what the request holds. Only the first call counts.
-    fn record(&mut self, end: BodyEnd) {
-        let Some(reservation) = self.reservation.take() else {
-            return;
-        };
+    fn record(&mut self, reservation: &Reservation) {
         let Tracker {
             metrics,
             view,
             load_sync,
             ..
         } = &*self.tracker;
-        let usage = match &self.content {
-            Content::Events(reader) => reader.usage,
-            Content::Complete(tail) => tail.usage(),
+        let (mut observed, usage, status) = (self.reader.observed(), self.reader.usage(), self.reader.status());
+        let cached = reservation.cached(observed.cached_tokens.map(u64::from));
+        let cached = cached.filter(|_| self.uses_cache);
+        let cached_tokens = cached.map(|tokens| u32::try_from(tokens).unwrap_or(u32::MAX));
+        observed.cached_tokens = cached_tokens;
+        let ending = observed.ending().unwrap_or(Ending::Cancelled);
+        // An error status has been counted with the head.
+        let (reason, has_failed) = match (ending.failure(), observed.end) {
+            _ if observed.error.is_some() => ("failed", true),
+            (Some(Failure::Empty), _) => ("empty", true),
+            (_, Some(End::Cut | End::GivenUp | End::Unreachable)) => ("upstream_cut", true),
+            (_, Some(End::ClientGone) | None) => ("client_gone", false),
+            (_, Some(End::Complete)) => ("done", false),
         };
-        metrics.responses_ended.inc(&Reason { reason: end.as_str() });
-        metrics.failed.inc_by(u64::from(end == BodyEnd::Broken));
-        if let Some(tokens) = usage.as_ref().and_then(|usage| usage.completion_tokens) {
-            reservation.set_output(u32::try_from(tokens).unwrap_or(u32::MAX));
+        metrics.responses_ended.inc(&Reason { reason });
+        metrics.failed.inc_by(u64::from(has_failed));
+        if let Some(tokens) = observed.output_tokens {
+            reservation.set_output(tokens);
         }
-        let reported = usage.as_ref().and_then(Usage::cached);
-        let cached = reservation.cached(reported).filter(|_| self.uses_cache);
         self.journal.end(Ended {
-            status: self.status.as_u16(),
-            error: (end != BodyEnd::Complete).then(|| end.as_str()),
-            failed: end == BodyEnd::Broken,
-            output_tokens: usage.as_ref().and_then(|usage| usage.completion_tokens),
+            status: observed
+                .error
+                .filter(|_| !observed.has_output)
+                .unwrap_or(status.as_u16()),
+            error: (reason != "done").then_some(reason),
+            failed: has_failed,
+            output_tokens: observed.output_tokens.map(u64::from),
             cached_tokens: cached,
             comparable: self.comparable,
         });
         let predicted = reservation.predicted();
-        let cached_tokens = cached.map(|tokens| u32::try_from(tokens).unwrap_or(u32::MAX));
-        let ending = end.ending(self.status.as_u16(), cached_tokens);
         if let (Ending::Done { .. }, Some(check), Some(usage)) = (ending, &self.check, &usage) {
             // A prediction lacks at most the blocks of the previous answer, unless ids or events are wrong.
             let expected = predicted.saturating_add(self.block_tokens).saturating_mul(2);
@@ -232,7 +220,7 @@ impl TrackedResponse {
                 feedback.send(view, load_sync, worker, predicted, cached);
             }
         }
-        let speeds = reservation.finish(ending, self.worker);
+        let speeds = reservation.finish(ending, self.worker.filter(|_| !self.is_of_sidecar));
         if let (Ending::Done { .. }, Some(account)) = (ending, &self.account) {
             account.add(CacheUse {
                 prompt_tokens: self.prompt_tokens,
@@ -247,7 +235,7 @@ impl TrackedResponse {
 
 impl Drop for TrackedResponse {
     fn drop(&mut self) {
-        self.record(BodyEnd::ClientGone);
+        self.end(End::ClientGone);
     }
 }
 
@@ -262,43 +250,4 @@ fn record_prediction(metrics: &Metrics, predicted: u32, cached: u64, prompt_toke
     metrics
         .prediction_error_ratio
         .set(mean + (error - mean) * PREDICTION_ERROR_WEIGHT);
-}
-
-enum Content {
-    Events(SseReader),
-    Complete(Tail),
-}
-
-/// The last frames of a response, kept without copying.
-#[derive(Default)]
-struct Tail {
-    frames: std::collections::VecDeque<Bytes>,
-    bytes: usize,
-}
-
-impl Tail {
-    fn push(&mut self, frame: &Bytes) {
-        self.bytes += frame.len();
-        self.frames.push_back(frame.clone());
-        while let Some(first) = self.frames.front()
-            && self.bytes - first.len() >= TAIL_BYTES
-        {
-            self.bytes -= first.len();
-            self.frames.pop_front();
-        }
-    }
-
-    fn usage(&self) -> Option<Usage> {
-        match self.frames.len() {
-            0 => None,
-            1 => usage_in_tail(&self.frames[0]),
-            _ => {
-                let mut all = Vec::with_capacity(self.bytes);
-                for frame in &self.frames {
-                    all.extend_from_slice(frame);
-                }
-                usage_in_tail(&all)
-            }
-        }
-    }
 }

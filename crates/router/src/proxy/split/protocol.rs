@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Limited};
 
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::pipeline::choose::routing_core::Reservation;
 use crate::pipeline::send::Attempt;
-use crate::proxy::forward::{Outcome, StartedResponse};
-use crate::proxy::upstream::{Upstream, UpstreamError, error_chain};
+use crate::pipeline::track::reader::Expected;
+use crate::proxy::forward::{Outcome, Recipient, StartedResponse};
+use crate::proxy::upstream::{Upstream, UpstreamError};
 
 /// Largest accepted response of a prefill engine: the block ids of a long prompt and one token.
 const PREFILL_BYTES_MAX: usize = 8 << 20;
@@ -40,13 +40,16 @@ pub(super) trait SplitProtocol {
     ) -> Result<(Outcome, &'static str), ApiError>;
 }
 
+/// The recipient of a response within an attempt.
+pub(super) fn recipient<'a>(attempt: &Attempt<'a>, expected: Expected, reservation: &'a Reservation) -> Recipient<'a> {
+    Recipient {
+        headers: &attempt.request.head.headers,
+        expected,
+        reservation: Some(reservation),
+    }
+}
+
 /// Reads the whole body of a prefill engine's response.
 pub(super) async fn read_body(response: StartedResponse) -> Result<Bytes, UpstreamError> {
-    let mut body = bytes::BytesMut::from(&response.first.unwrap_or_default()[..]);
-    let rest = Limited::new(response.rest, PREFILL_BYTES_MAX)
-        .collect()
-        .await
-        .map_err(|error| UpstreamError::Broken(error_chain(&*error)))?;
-    body.extend_from_slice(&rest.to_bytes());
-    Ok(body.freeze())
+    response.read_all(PREFILL_BYTES_MAX).await
 }

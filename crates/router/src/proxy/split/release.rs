@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_index::Role;
+use cairn_routing::{Ending, Failure};
 use http::{Method, Uri};
 
 use crate::fleet::Fleet;
 use crate::fleet::engines::Health;
 use crate::fleet::pool::Worker;
 use crate::pipeline::send::Attempt;
-use crate::proxy::forward::{self, Outcome};
-use crate::proxy::upstream::{Upstream, UpstreamError};
+use crate::proxy::forward::{self, Outcome, Recipient, ending_of};
+use crate::proxy::upstream::Upstream;
 
 /// Name of a model that no engine has.
 const NO_MODEL: &str = "cairn:release-kv-blocks";
@@ -30,15 +31,17 @@ pub(super) fn release_if_unused(
     params: &str,
     outcome: &Outcome,
 ) {
-    let messenger = match &outcome.sent {
-        Ok(response) if response.is_rejection() => decode,
-        Err(UpstreamError::Connect(_)) => match other_decode_worker(attempt.fleet, decode) {
+    let messenger = match ending_of(&outcome.sent) {
+        Some(Ending::Refused | Ending::Failed(Failure::Overloaded { .. } | Failure::NotFound | Failure::TooLong)) => {
+            decode
+        }
+        Some(Ending::Failed(Failure::Unreachable)) => match other_decode_worker(attempt.fleet, decode) {
             Some(other) => other,
             // The blocks stay until the prefill engine's timeout.
             None => return,
         },
         // The engine may have fetched them, and then they belong to other requests.
-        Ok(_) | Err(_) => return,
+        Some(_) | None => return,
     };
     let body = format!(r#"{{"model":"{NO_MODEL}","prompt":[0],"max_tokens":1,"kv_transfer_params":{params}}}"#);
     let mut request = attempt.engine_request(messenger, &tracing::Span::none(), Bytes::from(body));
@@ -47,7 +50,8 @@ pub(super) fn release_if_unused(
     let (upstream, headers) = (upstream.clone(), attempt.request.head.headers.clone());
     tokio::spawn(async move {
         // The response says that the model doesn't exist.
-        let _ = tokio::time::timeout(TIMEOUT, forward::send(&upstream, request, &headers)).await;
+        let to = Recipient::router(&headers);
+        let _ = tokio::time::timeout(TIMEOUT, forward::send(&upstream, request, to)).await;
     });
 }
 

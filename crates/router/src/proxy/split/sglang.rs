@@ -3,13 +3,14 @@
 
 use tracing::Instrument;
 
-use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body};
+use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body, recipient};
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::pipeline::choose::routing_core::Reservation;
 use crate::pipeline::send::Attempt;
-use crate::proxy::forward::{self, Outcome, outcome, status_of};
-use crate::proxy::upstream::{Upstream, UpstreamError};
+use crate::pipeline::track::reader::Expected;
+use crate::proxy::forward::{self, Outcome, has_broken, outcome, status_of};
+use crate::proxy::upstream::Upstream;
 
 /// SGLang's default port of the bootstrap server.
 const BOOTSTRAP_PORT: u16 = 8998;
@@ -27,10 +28,8 @@ impl SplitProtocol for Sglang {
         reservation: &Reservation,
     ) -> Result<(Outcome, &'static str), ApiError> {
         let outcome = run_both(upstream, prefill, decode, attempt, reservation).await?;
-        let reason = match outcome.sent {
-            Ok(_) => "done",
-            Err(_) => "bootstrap_failed",
-        };
+        let has_failed = outcome.sent.is_err() || has_broken(&outcome.sent);
+        let reason = if has_failed { "bootstrap_failed" } else { "done" };
         Ok((outcome, reason))
     }
 }
@@ -80,12 +79,12 @@ async fn run_both(
     let (for_prefill, for_decode) = (edited_for(prefill)?, edited_for(decode)?);
     let prefill_span = tracing::info_span!("prefill", otel.kind = "client", worker = prefill.name());
     let decode_span = tracing::info_span!("decode", otel.kind = "client", worker = decode.name());
+    let to_router = recipient(attempt, Expected::ANYTHING, reservation);
+    let to_client = recipient(attempt, attempt.expected(&for_decode), reservation);
     let prefill_request = attempt.engine_request(prefill, &prefill_span, for_prefill.body);
     let decode_request = attempt.engine_request(decode, &decode_span, for_decode.body);
-    let prefilling =
-        forward::send(upstream, prefill_request, &attempt.request.head.headers).instrument(prefill_span.clone());
-    let decoding =
-        forward::send(upstream, decode_request, &attempt.request.head.headers).instrument(decode_span.clone());
+    let prefilling = forward::send(upstream, prefill_request, to_router).instrument(prefill_span.clone());
+    let decoding = forward::send(upstream, decode_request, to_client).instrument(decode_span.clone());
     tokio::pin!(prefilling, decoding);
     let mut prefill_done = false;
     loop {
@@ -99,13 +98,7 @@ async fn run_both(
                         reservation.prefill_done(None);
                         tokio::spawn(tokio::time::timeout(PREFILL_TIMEOUT, read_body(response)));
                     }
-                    Ok(response) if !response.is_rejection() => {
-                        let status = response.head.status.as_u16();
-                        let error = UpstreamError::Broken(format!("the prefill engine responded with status {status}"));
-                        return Ok(outcome(prefill, Err(error), false));
-                    }
-                    // The client gets a rejection unchanged.
-                    sent => return Ok(outcome(prefill, sent, false)),
+                    sent => return Ok(outcome(prefill, sent)),
                 }
             }
             sent = &mut decoding => {
@@ -113,7 +106,7 @@ async fn run_both(
                 if sent.is_err() {
                     reservation.transfer_failed();
                 }
-                return Ok(outcome(decode, sent, for_decode.strip_usage));
+                return Ok(outcome(decode, sent));
             }
         }
     }

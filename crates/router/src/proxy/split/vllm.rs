@@ -6,14 +6,15 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use tracing::Instrument;
 
-use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body};
+use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body, recipient};
 use super::release::release_if_unused;
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::pipeline::choose::routing_core::Reservation;
 use crate::pipeline::send::Attempt;
-use crate::pipeline::track::sse::{Usage, usage_in_tail};
-use crate::proxy::forward::{self, Outcome, StartedResponse, outcome, status_of};
+use crate::pipeline::track::reader::Expected;
+use crate::pipeline::track::usage::{Usage, usage_in_tail};
+use crate::proxy::forward::{self, Outcome, Sent, has_broken, outcome, status_of};
 use crate::proxy::upstream::{Upstream, UpstreamError};
 
 /// `kv_transfer_params` of the prefill request: the engine keeps the prompt's blocks for another engine.
@@ -37,10 +38,8 @@ enum Prefill {
         /// Cached tokens that the engine reported.
         cached: Option<u64>,
     },
-    /// The engine rejected the request. The client gets its response.
-    Rejected(StartedResponse),
-    /// The engine failed.
-    Failed(UpstreamError),
+    /// The engine rejected the request, or failed.
+    Unserved(Box<Sent>),
 }
 
 /// See the module.
@@ -55,10 +54,16 @@ impl SplitProtocol for Vllm {
         attempt: &Attempt<'_>,
         reservation: &Reservation,
     ) -> Result<(Outcome, &'static str), ApiError> {
-        let (params, cached) = match run_prefill(upstream, prefill, attempt).await? {
+        let (params, cached) = match run_prefill(upstream, prefill, attempt, reservation).await? {
             Prefill::Done { params, cached } => (params, cached),
-            Prefill::Rejected(response) => return Ok((outcome(prefill, Ok(response), false), "prefill_refused")),
-            Prefill::Failed(error) => return Ok((outcome(prefill, Err(error), false), "prefill_failed")),
+            Prefill::Unserved(sent) => {
+                let reason = if sent.is_err() || has_broken(&sent) {
+                    "prefill_failed"
+                } else {
+                    "prefill_refused"
+                };
+                return Ok((outcome(prefill, *sent), reason));
+            }
         };
         reservation.prefill_done(cached);
         let transfers = params.is_some();
@@ -71,30 +76,24 @@ impl SplitProtocol for Vllm {
             // Not the engine's fault, but other pairs or whole requests cost less.
             reservation.transfer_failed();
         }
-        let mut outcome = run_decode(upstream, decode, attempt, params.as_deref()).await?;
-        if let Ok(response) = &outcome.sent
-            && response.head.status.is_server_error()
-            && !response.is_rejection()
-        {
-            let status = response.head.status.as_u16();
-            let reason = format!("the decode engine responded with status {status}");
-            outcome.sent = Err(UpstreamError::Broken(reason));
-        }
+        let outcome = run_decode(upstream, decode, attempt, params.as_deref(), reservation).await?;
         if let Some(params) = &params {
             release_if_unused(upstream, decode, attempt, params, &outcome);
         }
-        Ok(match outcome.sent {
-            Ok(_) if !transfers => (outcome, "no_transfer"),
-            Ok(_) => (outcome, "done"),
-            Err(_) => {
-                reservation.transfer_failed();
-                (outcome, "decode_failed")
-            }
-        })
+        if outcome.sent.is_err() || has_broken(&outcome.sent) {
+            reservation.transfer_failed();
+            return Ok((outcome, "decode_failed"));
+        }
+        Ok((outcome, if transfers { "done" } else { "no_transfer" }))
     }
 }
 
-async fn run_prefill(upstream: &Upstream, worker: &Worker, attempt: &Attempt<'_>) -> Result<Prefill, ApiError> {
+async fn run_prefill(
+    upstream: &Upstream,
+    worker: &Worker,
+    attempt: &Attempt<'_>,
+    reservation: &Reservation,
+) -> Result<Prefill, ApiError> {
     let span = tracing::info_span!("prefill", otel.kind = "client", worker = worker.name());
     let mut edits = attempt.edits(worker);
     edits.request_usage = false;
@@ -103,23 +102,16 @@ async fn run_prefill(upstream: &Upstream, worker: &Worker, attempt: &Attempt<'_>
     let edited = attempt.edit(&edits)?;
     let request = attempt.engine_request(worker, &span, edited.body);
     let work = async {
-        let sent = forward::send(upstream, request, &attempt.request.head.headers).await;
+        let sent = forward::send(upstream, request, recipient(attempt, Expected::ANYTHING, reservation)).await;
         attempt.record(&span, worker, status_of(&sent));
-        let response = match sent {
-            Ok(response) => response,
-            Err(error) => return Prefill::Failed(error),
+        let body = match sent {
+            Ok(response) if response.head.status.is_success() => read_body(response).await,
+            sent => return Prefill::Unserved(Box::new(sent)),
         };
-        let status = response.head.status;
-        if response.is_rejection() {
-            return Prefill::Rejected(response);
-        }
-        let body = match read_body(response).await {
+        let body = match body {
             Ok(body) => body,
-            Err(error) => return Prefill::Failed(error),
+            Err(error) => return Prefill::Unserved(Box::new(Err(error))),
         };
-        if !status.is_success() {
-            return failed(format!("the prefill engine responded with status {}", status.as_u16()));
-        }
         match serde_json::from_slice::<PrefillResponse<'_>>(&body) {
             Ok(PrefillResponse {
                 kv_transfer_params: Some(params),
@@ -142,7 +134,7 @@ async fn run_prefill(upstream: &Upstream, worker: &Worker, attempt: &Attempt<'_>
 }
 
 fn failed(reason: String) -> Prefill {
-    Prefill::Failed(UpstreamError::Broken(reason))
+    Prefill::Unserved(Box::new(Err(UpstreamError::Broken(reason))))
 }
 
 async fn run_decode(
@@ -150,16 +142,18 @@ async fn run_decode(
     worker: &Worker,
     attempt: &Attempt<'_>,
     params: Option<&str>,
+    reservation: &Reservation,
 ) -> Result<Outcome, ApiError> {
     let span = tracing::info_span!("decode", otel.kind = "client", worker = worker.name());
     let mut edits = attempt.edits(worker);
     edits.kv_transfer_params = params.map(str::to_owned);
     let edited = attempt.edit(&edits)?;
+    let to = recipient(attempt, attempt.expected(&edited), reservation);
     let request = attempt.engine_request(worker, &span, edited.body);
     // From the end of the prefill to the first byte: the transfer of the blocks and one decode step.
     let transfer = tracing::info_span!(parent: &span, "transfer", worker = worker.name());
-    let sending = forward::send(upstream, request, &attempt.request.head.headers).instrument(transfer);
+    let sending = forward::send(upstream, request, to).instrument(transfer);
     let sent = sending.instrument(span.clone()).await;
     attempt.record(&span, worker, status_of(&sent));
-    Ok(outcome(worker, sent, edited.strip_usage))
+    Ok(outcome(worker, sent))
 }

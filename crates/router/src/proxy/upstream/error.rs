@@ -1,6 +1,6 @@
 //! Why an engine sent no response.
 
-use cairn_routing::Failure;
+use cairn_routing::{End, Observed};
 
 /// A request that got no response.
 #[derive(Debug)]
@@ -22,13 +22,13 @@ impl UpstreamError {
         }
     }
 
-    /// What it means for routing.
-    pub(crate) fn failure(&self) -> Failure {
-        match self {
-            Self::Connect(_) => Failure::Unreachable,
-            Self::Broken(_) => Failure::Broken,
-            Self::Stalled => Failure::Stalled,
-        }
+    /// What was seen of the attempt.
+    pub(crate) fn observed(&self) -> Observed {
+        Observed::without_response(match self {
+            Self::Connect(_) => End::Unreachable,
+            Self::Broken(_) => End::Cut,
+            Self::Stalled => End::GivenUp,
+        })
     }
 }
 

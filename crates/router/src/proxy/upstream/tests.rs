@@ -190,7 +190,7 @@ async fn truncated_response_is_an_error_and_drops_the_connection() {
         .unwrap();
     assert!(collected.is_err());
     let broken = send(&upstream, engine.addr).await.err().unwrap();
-    assert_eq!(broken.failure().as_str(), "cut", "{broken:?}");
+    assert!(matches!(broken, UpstreamError::Broken(_)), "{broken:?}");
     assert_eq!(text(&upstream, engine.addr).await, "hello");
     assert_eq!(engine.count(), 3);
 }
@@ -199,5 +199,5 @@ async fn truncated_response_is_an_error_and_drops_the_connection() {
 async fn refused_connection_is_a_connect_error() {
     let unused = cairn_net::HeldPort::hold(0).unwrap();
     let refused = send(&upstream(), unused.address()).await.err().unwrap();
-    assert_eq!(refused.failure().as_str(), "connect", "{refused:?}");
+    assert!(matches!(refused, UpstreamError::Connect(_)), "{refused:?}");
 }

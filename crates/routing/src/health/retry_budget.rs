@@ -53,13 +53,13 @@ impl RetryBudget {
         self.requests[at] = self.requests[at].saturating_add(1);
     }
 
-    /// Takes one retry. Returns `false` if none is left.
-    pub(crate) fn try_retry(&mut self, now: Micros) -> bool {
+    /// Takes one retry. Returns `false` if none is left. `from_first_half`: the second half of the budget is for others.
+    pub(crate) fn try_retry(&mut self, now: Micros, from_first_half: bool) -> bool {
         let at = self.advance(now);
         let requests: u64 = self.requests.iter().map(|n| u64::from(*n)).sum();
         let retries: u64 = self.retries.iter().map(|n| u64::from(*n)).sum();
         let allowed = (requests * RETRY_PERCENT / 100).max(RETRY_FLOOR);
-        if retries >= allowed {
+        if retries >= allowed >> u32::from(from_first_half) {
             self.denied += 1;
             return false;
         }
@@ -85,7 +85,7 @@ mod tests {
         for i in 0..6_000u64 {
             let now = Micros::from_ms(i * 10);
             budget.on_request(now);
-            granted += u64::from(budget.try_retry(now));
+            granted += u64::from(budget.try_retry(now, false));
         }
         assert!(granted <= 600, "{granted}");
         assert!(granted >= 590, "{granted}");
@@ -97,11 +97,11 @@ mod tests {
         let mut budget = RetryBudget::default();
         let at = |s: u64| Micros::from_ms(s * 1_000);
         for _ in 0..RETRY_FLOOR {
-            assert!(budget.try_retry(at(100)));
+            assert!(budget.try_retry(at(100), false));
         }
-        assert!(!budget.try_retry(at(159)));
-        assert!(!budget.try_retry(at(3)));
-        assert!(budget.try_retry(at(160)));
-        assert!(budget.try_retry(at(1_000_000)));
+        assert!(!budget.try_retry(at(159), false));
+        assert!(!budget.try_retry(at(3), false));
+        assert!(budget.try_retry(at(160), false));
+        assert!(budget.try_retry(at(1_000_000), false));
     }
 }

@@ -77,6 +77,8 @@ pub(crate) struct Progress {
     is_probed: bool,
     /// When a request or a probe last had the chance to show progress.
     tried: Micros,
+    /// A stream has stayed silent after the engine closed its port. Its other requests won't end either.
+    pub(crate) is_gone: bool,
 }
 
 impl Progress {
@@ -101,9 +103,14 @@ impl Progress {
         }
     }
 
+    /// Whether requests of this router wait for the worker.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.open > 0
+    }
+
     /// The worker has made progress. `has_prefills`: further long steps may follow.
     pub(crate) fn on_progress(&mut self, now: Micros, has_prefills: bool) {
-        self.last = Some(now);
+        (self.last, self.is_gone) = (Some(now), false);
         self.silent_since = (self.open > 0).then_some(now);
         self.earlier_silence = Micros(0);
         self.probed_since = None;
@@ -139,7 +146,16 @@ impl Progress {
     }
 
     fn limit(&self) -> Micros {
-        SILENCE_MAX.plus(Micros(self.step_us.saturating_mul(STEPS_ALLOWED)))
+        self.with_steps(SILENCE_MAX)
+    }
+
+    fn with_steps(&self, time: Micros) -> Micros {
+        time.plus(Micros(self.step_us.saturating_mul(STEPS_ALLOWED)))
+    }
+
+    /// Whether the worker has been silent for `time`, in addition to its longest steps.
+    pub(crate) fn is_silent_for(&self, now: Micros, time: Micros) -> bool {
+        self.is_awaited() && self.silence(now) >= self.with_steps(time)
     }
 
     /// Silence up to the last reading of the counters. A router that gets no CPU time reads none, and blames nobody.
@@ -167,9 +183,21 @@ impl Progress {
             .is_some_and(|since| since.plus(COUNTERS_AFTER) <= sent)
     }
 
-    /// Whether the counters have stood still for longer than any step takes.
-    pub(crate) fn is_hopeless(&self) -> bool {
-        self.counted_silence() >= HOPELESS.plus(self.limit())
+    /// Whether the silence has lasted as long as the work that a request `sent` earlier would lose by a new start.
+    pub(crate) fn outweighs_work_since(&self, now: Micros, sent: Micros) -> bool {
+        self.silent_since
+            .is_some_and(|since| now.since(since) >= since.since(sent))
+    }
+
+    /// Whether the worker has stood still for longer than any step takes. `is_streaming`: a response that has begun is the
+    /// witness, so no counters are needed.
+    pub(crate) fn is_hopeless(&self, now: Micros, is_streaming: bool) -> bool {
+        let silence = if is_streaming {
+            self.silence(now)
+        } else {
+            self.counted_silence()
+        };
+        silence >= HOPELESS.plus(self.limit())
     }
 
     /// Whether the worker has made progress in the last seconds.

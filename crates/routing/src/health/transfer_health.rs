@@ -19,8 +19,13 @@ pub const FAILURES_MIN: u32 = 2;
 /// used ones.
 pub const MAX_PAIRS: usize = 16_384;
 
+/// Number of a pair's requests in a row that have to fail before the transfer is blamed, if it can't be seen.
+const SUSPECTED_MIN: u32 = 3;
+
 #[derive(Clone, Copy, Debug, Default)]
 struct PairHistory {
+    /// Requests in a row that failed for an unknown reason.
+    suspected: u32,
     /// Start of the current half window.
     since: Micros,
     /// Transfers and failures in the current half window.
@@ -53,18 +58,7 @@ pub struct TransferHealth {
 impl TransferHealth {
     /// Records a transfer from `prefill` to `decode`. Returns `true` if the pair is avoided from now on.
     pub fn observe(&mut self, now: Micros, prefill: WorkerId, decode: WorkerId, ok: bool) -> bool {
-        if self.pairs.len() >= MAX_PAIRS && !self.pairs.contains_key(&(prefill, decode)) {
-            self.evicted += 1;
-            if let Some(oldest) = self.pairs.iter().min_by_key(|(_, p)| p.last_used).map(|(k, _)| *k) {
-                self.pairs.remove(&oldest);
-            }
-        }
-        let pair = self.pairs.entry((prefill, decode)).or_insert(PairHistory {
-            since: now,
-            ..PairHistory::default()
-        });
-        pair.roll(now);
-        pair.last_used = now;
+        let pair = self.history(now, prefill, decode);
         pair.current.0 = pair.current.0.saturating_add(1);
         pair.current.1 = pair.current.1.saturating_add(u32::from(!ok));
         let (total, failed) = (pair.current.0 + pair.previous.0, pair.current.1 + pair.previous.1);
@@ -78,6 +72,38 @@ impl TransferHealth {
             return true;
         }
         false
+    }
+
+    /// Records a split request that failed somewhere behind a sidecar.
+    pub(crate) fn suspect(&mut self, now: Micros, prefill: WorkerId, decode: WorkerId) {
+        let pair = self.history(now, prefill, decode);
+        pair.suspected += 1;
+        if pair.suspected >= SUSPECTED_MIN {
+            (pair.suspected, pair.avoided_until) = (0, now.plus(WINDOW));
+        }
+    }
+
+    /// Records a split request that was served.
+    pub(crate) fn acquit(&mut self, prefill: WorkerId, decode: WorkerId) {
+        if let Some(pair) = self.pairs.get_mut(&(prefill, decode)) {
+            pair.suspected = 0;
+        }
+    }
+
+    fn history(&mut self, now: Micros, prefill: WorkerId, decode: WorkerId) -> &mut PairHistory {
+        if self.pairs.len() >= MAX_PAIRS && !self.pairs.contains_key(&(prefill, decode)) {
+            self.evicted += 1;
+            if let Some(oldest) = self.pairs.iter().min_by_key(|(_, p)| p.last_used).map(|(k, _)| *k) {
+                self.pairs.remove(&oldest);
+            }
+        }
+        let pair = self.pairs.entry((prefill, decode)).or_insert(PairHistory {
+            since: now,
+            ..PairHistory::default()
+        });
+        pair.roll(now);
+        pair.last_used = now;
+        pair
     }
 
     /// Whether a split should not use this pair.

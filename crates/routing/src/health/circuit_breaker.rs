@@ -1,14 +1,14 @@
-//! Circuit breaker of one worker: consecutive or frequent faults open it, and a successful trial request closes it again.
+//! Circuit breaker of one worker: proof of a fault opens it, and a successful trial request closes it again.
 //!
-//! Faults are failed or broken connections, timeouts and 5xx responses other than 503. Status 503 and 429 are
-//! backpressure: they pause the worker for the time it requests, and don't count as faults.
+//! A failed request is no proof, because it may be the cause itself; see [`super::suspicion`]. Status 503 and 429 are
+//! backpressure: they pause the worker for the time it requests, and don't count as failures.
 
 use crate::Micros;
 
-/// Consecutive faults that open the breaker.
+/// Consecutive failures from which proof opens the breaker in any case.
 pub const FAULTS_TO_OPEN: u32 = 3;
 
-/// Faults among the last 16 requests that open the breaker.
+/// Failures among the last 16 requests that are reported to operators, once there is proof.
 const FREQUENT_FAULTS: u32 = 3;
 
 /// Time for which faults and rejections are reported to operators.
@@ -53,9 +53,11 @@ pub struct CircuitBreaker {
     open_for: Micros,
     trial_since: Option<Micros>,
     paused_until: Micros,
-    /// One bit for each of the last requests, set for a fault.
+    /// Whether the engine has named the length of the last pause.
+    has_named_pause: bool,
+    /// One bit for each of the last requests, set for a failure.
     history: u16,
-    last_fault: Micros,
+    last_proof: Option<Micros>,
 }
 
 impl CircuitBreaker {
@@ -93,10 +95,10 @@ impl CircuitBreaker {
         }
     }
 
-    /// The faults among the last 16 requests, if they are frequent and recent.
+    /// The failures among the last 16 requests, if they are frequent and there is recent proof.
     #[must_use]
     pub fn failures(&self, now: Micros) -> Option<u32> {
-        let is_recent = now.since(self.last_fault) < REPORTED_FOR;
+        let is_recent = self.last_proof.is_some_and(|at| now.since(at) < REPORTED_FOR);
         Some(self.history.count_ones()).filter(|faults| *faults >= FREQUENT_FAULTS && is_recent)
     }
 
@@ -106,17 +108,32 @@ impl CircuitBreaker {
         self.paused_until > Micros(0) && now.since(self.paused_until) < REPORTED_FOR
     }
 
-    /// Call when the worker has failed. Returns `true` if that opened the breaker. `may_eject`: frequent faults open it, too.
-    pub fn on_fault(&mut self, now: Micros, may_eject: bool) -> bool {
+    /// Whether the breaker has opened, and the worker has served nothing since.
+    #[must_use]
+    pub fn is_on_trial(&self) -> bool {
+        self.open_until.is_some()
+    }
+
+    /// Call when a request has failed on the worker. A trial stays taken until it is known whose fault that was.
+    pub fn on_failure(&mut self) {
         self.faults = self.faults.saturating_add(1);
-        (self.history, self.last_fault) = (self.history << 1 | 1, now);
-        let trial = self.open_until.is_some();
-        let are_frequent = may_eject && self.failures(now).is_some();
-        if !trial && !are_frequent && self.faults < FAULTS_TO_OPEN {
-            return false;
+        self.history = self.history << 1 | 1;
+    }
+
+    /// Call when the worker has refused a connection. That is proof if it happens often, or to a trial.
+    pub fn on_fault(&mut self, now: Micros, may_eject: bool) {
+        self.on_failure();
+        if self.is_on_trial() || self.history.count_ones() >= FREQUENT_FAULTS {
+            self.on_proof(now, may_eject);
         }
-        if self.open_until.is_some_and(|until| now < until) {
-            return false;
+    }
+
+    /// Call when the worker is found to be at fault. Unless `may_eject` is set, the breaker opens only if it fails all requests.
+    pub fn on_proof(&mut self, now: Micros, may_eject: bool) {
+        self.last_proof = Some(now);
+        let opens = may_eject || self.is_on_trial() || self.faults >= FAULTS_TO_OPEN;
+        if !opens || self.open_until.is_some_and(|until| now < until) {
+            return;
         }
         let doubled = Micros(
             self.open_for
@@ -127,15 +144,22 @@ impl CircuitBreaker {
         self.open_for = doubled;
         self.open_until = Some(now.plus(doubled));
         self.trial_since = None;
-        true
     }
 
     /// Call when the worker has signalled backpressure, with the pause that it requested.
     pub fn on_backpressure(&mut self, now: Micros, after: Option<Micros>) {
         let pause = Micros(after.unwrap_or(PAUSE_DEFAULT).0.min(PAUSE_MAX.0));
         self.paused_until = self.paused_until.max(now.plus(pause));
+        self.has_named_pause = after.is_some();
         // An overloaded worker isn't broken: a trial that gets this response has succeeded.
         self.on_success();
+    }
+
+    /// Call when the worker's rejections have turned out to be no sign of overload.
+    pub fn on_no_overload(&mut self) {
+        if !self.has_named_pause {
+            self.paused_until = Micros(0);
+        }
     }
 
     /// Call when a request ended without information about the worker, for example because the client disconnected.
@@ -152,17 +176,32 @@ mod tests {
         Micros::from_ms(ms)
     }
 
+    fn opens(breaker: &mut CircuitBreaker, now: Micros, may_eject: bool) -> bool {
+        let before = breaker.open_until;
+        breaker.on_fault(now, may_eject);
+        breaker.open_until != before
+    }
+
+    #[test]
+    fn failures_without_proof_neither_open_it_nor_are_reported() {
+        let mut b = CircuitBreaker::default();
+        (0..16).for_each(|_| b.on_failure());
+        assert_eq!((b.state(ms(0)), b.failures(ms(0))), (BreakerState::Closed, None));
+        b.on_proof(ms(1), false);
+        assert_eq!((b.state(ms(2)), b.failures(ms(2))), (BreakerState::Open, Some(16)));
+    }
+
     #[test]
     fn three_faults_open_it_and_one_trial_may_close_it() {
         let mut b = CircuitBreaker::default();
-        assert!(!b.on_fault(ms(0), false) && !b.on_fault(ms(1), false));
+        assert!(!opens(&mut b, ms(0), false) && !opens(&mut b, ms(1), false));
         assert_eq!(b.state(ms(2)), BreakerState::Closed);
-        assert!(b.on_fault(ms(2), false));
+        assert!(opens(&mut b, ms(2), false));
         assert_eq!(b.state(ms(900)), BreakerState::Open);
         assert_eq!(b.state(ms(1_002)), BreakerState::Trial);
         b.on_sent(ms(1_002));
         assert_eq!(b.state(ms(1_003)), BreakerState::Open);
-        assert!(b.on_fault(ms(1_010), false));
+        assert!(opens(&mut b, ms(1_010), false));
         assert_eq!(b.state(ms(3_009)), BreakerState::Open);
         b.on_sent(ms(3_010));
         b.on_success();
@@ -173,8 +212,8 @@ mod tests {
     fn success_resets_the_count_of_faults() {
         let mut b = CircuitBreaker::default();
         for i in 0..10 {
-            assert!(!b.on_fault(ms(i), false));
-            assert!(!b.on_fault(ms(i), false));
+            assert!(!opens(&mut b, ms(i), false));
+            assert!(!opens(&mut b, ms(i), false));
             b.on_success();
         }
     }
@@ -184,7 +223,7 @@ mod tests {
         let mut b = CircuitBreaker::default();
         let mut opened = Vec::new();
         for second in (0..5).map(|round| 60 * round) {
-            opened.push(b.on_fault(ms(1_000 * second), true).then_some(b.open_for));
+            opened.push(opens(&mut b, ms(1_000 * second), true).then_some(b.open_for));
             b.on_success();
             b.on_complete();
         }
@@ -198,7 +237,7 @@ mod tests {
         let mut b = CircuitBreaker::default();
         let mut now = ms(0);
         for _ in 0..20 {
-            while !b.on_fault(now, false) {}
+            while !opens(&mut b, now, false) {}
             let mut open = 0;
             while b.state(now.plus(ms(open))) == BreakerState::Open {
                 open += 500;
@@ -212,20 +251,23 @@ mod tests {
     #[test]
     fn backpressure_pauses_without_counting_as_fault() {
         let mut b = CircuitBreaker::default();
-        b.on_fault(ms(0), false);
-        b.on_fault(ms(0), false);
+        opens(&mut b, ms(0), false);
+        opens(&mut b, ms(0), false);
         b.on_backpressure(ms(0), Some(ms(2_000)));
         assert_eq!(b.state(ms(1_999)), BreakerState::Paused);
         assert_eq!(b.state(ms(2_000)), BreakerState::Closed);
         b.on_backpressure(ms(5_000), Some(ms(3_600_000)));
         assert_eq!(b.state(ms(15_000)), BreakerState::Closed);
-        assert!(!b.on_fault(ms(15_000), false), "backpressure reset the count of faults");
+        assert!(
+            !opens(&mut b, ms(15_000), false),
+            "backpressure reset the count of faults"
+        );
     }
 
     #[test]
     fn unfinished_trial_is_given_up() {
         let mut b = CircuitBreaker::default();
-        while !b.on_fault(ms(0), false) {}
+        while !opens(&mut b, ms(0), false) {}
         b.on_sent(ms(1_000));
         assert_eq!(b.state(ms(30_999)), BreakerState::Open);
         assert_eq!(b.state(ms(31_000)), BreakerState::Trial);

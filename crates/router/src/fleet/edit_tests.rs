@@ -1,0 +1,114 @@
+//! Finds out whether an engine has refused a request for something that the router added.
+//!
+//! The engine's message can't decide that, because it may quote the client. So the router sends a request of its own with the
+//! edit, and one without. It does so once for each edit and run of an engine.
+
+use std::time::Duration;
+
+use cairn_index::EngineType;
+use memchr::memmem;
+
+use crate::body::Endpoint;
+use crate::fleet::edits::Edit;
+use crate::fleet::engines::Engine;
+use crate::fleet::own_requests::get;
+use crate::fleet::trial::{Trial, USAGE};
+use crate::proxy::upstream::Upstream;
+
+/// Engines refuse a request before it waits for their scheduler. One that isn't refused within this time is accepted.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest part of an engine's message that is kept.
+const MESSAGE_CHARS: usize = 200;
+
+/// Whether an edit may have caused a response with this status, whatever its body.
+pub(crate) fn may_be_refusal(status: u16) -> bool {
+    matches!(status, 400 | 422 | 503)
+}
+
+/// Whether an edit may have caused a response.
+pub(crate) fn is_refusal(status: u16, body: &[u8]) -> bool {
+    // SGLang's `--abort-on-priority-when-disabled`.
+    may_be_refusal(status) && (status != 503 || memmem::find(body, b"priority is disabled").is_some())
+}
+
+/// Tests those of `edits` that weren't tested yet. `like` is a trial for the worker that has refused a request.
+pub(crate) async fn test(engine: &Engine, upstream: &Upstream, like: Trial, edits: &[Edit]) {
+    if edits.iter().all(|edit| engine.edits.is_tested(*edit)) {
+        return;
+    }
+    let _testing = engine.edits.testing.lock().await;
+    let untested = edits.iter().filter(|edit| !engine.edits.is_tested(**edit));
+    futures::future::join_all(untested.map(|edit| test_one(engine, upstream, like, *edit))).await;
+}
+
+/// Finds out how an engine with several ranks numbers them, before a client's request does. With a hybrid load balancer, vLLM's
+/// Python frontend counts from 0 on each host, and its Rust frontend over all hosts.
+pub(crate) async fn find_first_rank(engine: &Engine, upstream: &Upstream) {
+    if engine.engine_type() != EngineType::Vllm || lowest_rank(engine, upstream).await.is_none() {
+        return;
+    }
+    let like = Trial {
+        endpoint: Some(Endpoint::Completions),
+        is_streamed: false,
+        rank: None,
+        member: None,
+    };
+    test(engine, upstream, like, &[Edit::Rank(0)]).await;
+}
+
+async fn test_one(engine: &Engine, upstream: &Upstream, like: Trial, edit: Edit) {
+    let refusal = async |trial: Trial| {
+        let (observed, body) = trial.send(engine, upstream, TIMEOUT).await;
+        let status = observed.error.or(observed.status)?;
+        is_refusal(status, &body).then(|| String::from_utf8_lossy(&body).chars().take(MESSAGE_CHARS).collect())
+    };
+    let plain = Trial {
+        is_streamed: edit == Edit::Usage,
+        rank: None,
+        member: None,
+        ..like
+    };
+    let with = |rank, member| Trial { rank, member, ..plain };
+    let edited = match edit {
+        Edit::Rank(rank) => with(engine.edits.number_of(rank), None),
+        Edit::Usage => with(None, Some(USAGE)),
+        Edit::Priority => with(None, Some(("priority", "1"))),
+        Edit::Salt => with(None, Some(("cache_salt", "\"cairn\""))),
+    };
+    let mut message: Option<String> = refusal(edited).await;
+    if message.is_some() && refusal(plain).await.is_some() {
+        message = None;
+    }
+    if let (Some(_), Edit::Rank(rank)) = (&message, edit)
+        && let Some(first) = lowest_rank(engine, upstream).await
+        && refusal(with(first.checked_add(rank), None)).await.is_none()
+    {
+        tracing::info!(
+            engine = engine.url,
+            first,
+            "the engine numbers its ranks over all hosts"
+        );
+        engine.edits.set_first_rank(first);
+        message = None;
+    }
+    if let Some(reason) = &message {
+        tracing::warn!(
+            engine = engine.url,
+            ?edit,
+            reason,
+            "the engine refuses something that the router adds to requests"
+        );
+    }
+    engine.edits.record(edit, message);
+}
+
+/// The lowest rank in an engine's metrics, unless that is 0.
+async fn lowest_rank(engine: &Engine, upstream: &Upstream) -> Option<u32> {
+    let (_, page) = get(engine, upstream, "/metrics", TIMEOUT).await.ok()?;
+    let page = String::from_utf8_lossy(&page);
+    let samples = page
+        .lines()
+        .filter(|line| line.starts_with("vllm:num_requests_running{"));
+    let ranks = samples.filter_map(|line| line.split_once("engine=\"")?.1.split_once('"')?.0.parse().ok());
+    ranks.min().filter(|lowest| *lowest > 0)
+}

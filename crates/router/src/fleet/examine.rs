@@ -1,0 +1,92 @@
+//! Examines workers on which requests have failed, so that the routing core learns whose fault that was.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_index::EngineType;
+use cairn_routing::{Ending, Examination, Liveness};
+use http::StatusCode;
+use tokio::task::JoinSet;
+
+use crate::fleet::cluster::Cluster;
+use crate::fleet::edits::Edit;
+use crate::fleet::engines::Engine;
+use crate::fleet::own_requests::{NoResponse, get};
+use crate::fleet::pool::Worker;
+use crate::fleet::trial::{Trial, USAGE};
+use crate::pipeline::choose::routing_core::RoutingCore;
+use crate::proxy::upstream::Upstream;
+
+/// Time between two looks while examinations are pending.
+const INTERVAL: Duration = Duration::from_millis(10);
+/// Time for a check. An engine that takes longer is busy or frozen, which its health checks find out.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Time for a test, which waits in the engine's queue.
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Makes the examinations that the routing core wants, for as long as the router runs.
+pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstream: Upstream) {
+    let mut tasks = JoinSet::new();
+    loop {
+        while tasks.try_join_next().is_some() {}
+        let (fleet, due, has_more) = {
+            let mut core = routing.lock();
+            (cluster.fleet(), core.examinations(routing.now()), core.has_suspects())
+        };
+        for (id, examination) in due {
+            let Some((_, worker)) = fleet.worker(id) else { continue };
+            let (worker, routing, upstream) = (worker.clone(), routing.clone(), upstream.clone());
+            tasks.spawn(async move {
+                match examination {
+                    Examination::Check => {
+                        let liveness = check(&worker.engine, &upstream).await;
+                        routing.lock().on_checked(routing.now(), id, liveness);
+                        // The other routers learn of a death with the next frame.
+                        routing.want_frame();
+                    }
+                    Examination::Test => {
+                        let ending = test(&worker, &upstream).await;
+                        routing.lock().on_tested(routing.now(), id, ending);
+                    }
+                }
+            });
+        }
+        drop(fleet);
+        match has_more {
+            true => tokio::time::sleep(INTERVAL).await,
+            false => routing.suspects_changed().await,
+        }
+    }
+}
+
+/// Two paths, because llm-d's sidecar answers the health check itself, and a dead vLLM still lists its models.
+async fn check(engine: &Engine, upstream: &Upstream) -> Liveness {
+    let of = async |path| match get(engine, upstream, path, CHECK_TIMEOUT).await {
+        Ok((status, _)) if status.is_server_error() => Liveness::Dead,
+        Ok(_) => Liveness::Alive,
+        Err(NoResponse::Refusal(_)) => Liveness::Dead,
+        Err(NoResponse::Silence(_)) => Liveness::Unknown,
+    };
+    let health = match engine.engine_type() {
+        EngineType::Vllm => "/health",
+        EngineType::Sglang => "/ping",
+    };
+    match of(health).await {
+        Liveness::Alive => of("/v1/models").await,
+        other @ (Liveness::Dead | Liveness::Unknown) => other,
+    }
+}
+
+async fn test(worker: &Worker, upstream: &Upstream) -> Ending {
+    let engine = &worker.engine;
+    let (endpoint, is_streamed) = engine.last_failed();
+    let trial = Trial {
+        member: (is_streamed && engine.edits.allows(Edit::Usage)).then_some(USAGE),
+        ..Trial::like(worker, endpoint, is_streamed)
+    };
+    let (observed, _) = trial.send(engine, upstream, TEST_TIMEOUT).await;
+    match observed.status == Some(StatusCode::NOT_IMPLEMENTED.as_u16()) {
+        true => Ending::Refused,
+        false => observed.ending().unwrap_or(Ending::Cancelled),
+    }
+}

@@ -1,0 +1,105 @@
+//! Requests for one token, with which the router tests a worker.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cairn_index::{EngineType, Role};
+use cairn_routing::{End, Observed};
+use http::{Method, StatusCode};
+use serde_json::json;
+
+use crate::body::Endpoint;
+use crate::fleet::engines::Engine;
+use crate::fleet::own_requests::{NoResponse, exchange};
+use crate::fleet::pool::Worker;
+use crate::pipeline::send::engine_request::EngineRequest;
+use crate::pipeline::send::headers::DATA_PARALLEL_RANK;
+use crate::pipeline::track::reader::{Expected, ResponseReader};
+use crate::proxy::upstream::Upstream;
+
+/// A request for one token. Its prompt is one token too, so it evicts nothing.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Trial {
+    /// The API that it stands for. `None`: SGLang's own check, which also works on engines that only compute prompts or only
+    /// decode.
+    pub endpoint: Option<Endpoint>,
+    pub is_streamed: bool,
+    /// The value of the rank's header.
+    pub rank: Option<u32>,
+    /// A further member of the body, with its JSON.
+    pub member: Option<(&'static str, &'static str)>,
+}
+
+impl Trial {
+    /// For a worker, in the API of a client's request.
+    pub(crate) fn like(worker: &Worker, endpoint: Endpoint, is_streamed: bool) -> Self {
+        let is_half = worker.engine.engine_type() == EngineType::Sglang && worker.spec.role != Role::Both;
+        Self {
+            endpoint: (!is_half).then_some(endpoint),
+            is_streamed,
+            rank: worker.rank_header(),
+            member: None,
+        }
+    }
+
+    /// Sends it. Returns what was seen, and the body of the response.
+    pub(crate) async fn send(self, engine: &Engine, upstream: &Upstream, timeout: Duration) -> (Observed, Bytes) {
+        let (request, expected) = self.request(engine);
+        match exchange(upstream, request, timeout).await {
+            Ok((head, body)) => {
+                let mut reader = ResponseReader::new(expected, head.status, &head.headers);
+                reader.push(body.clone());
+                reader.end(End::Complete);
+                match self.endpoint.is_none() && head.status == StatusCode::SERVICE_UNAVAILABLE {
+                    true => (Observed::without_response(End::GivenUp), body),
+                    false => (reader.observed(), body),
+                }
+            }
+            Err(NoResponse::Silence(_)) => (Observed::without_response(End::GivenUp), Bytes::new()),
+            Err(NoResponse::Refusal(_)) => (Observed::without_response(End::Cut), Bytes::new()),
+        }
+    }
+
+    fn request(self, engine: &Engine) -> (EngineRequest, Expected) {
+        let (endpoint, path, rest) = match self.endpoint {
+            None => (Endpoint::Other, "/health_generate", ""),
+            Some(Endpoint::Embeddings) => (Endpoint::Embeddings, "/v1/embeddings", r#""input":"1""#),
+            Some(Endpoint::Chat | Endpoint::Responses | Endpoint::Messages) => (
+                Endpoint::Chat,
+                "/v1/chat/completions",
+                r#""messages":[{"role":"user","content":"1"}],"max_tokens":1"#,
+            ),
+            Some(Endpoint::Completions | Endpoint::Generate | Endpoint::Other) => (
+                Endpoint::Completions,
+                "/v1/completions",
+                r#""prompt":"1","max_tokens":1"#,
+            ),
+        };
+        let generates = matches!(endpoint, Endpoint::Chat | Endpoint::Completions);
+        let stream = if self.is_streamed && generates {
+            r#""stream":true,"#
+        } else {
+            ""
+        };
+        let member = self.member.map(|(key, value)| format!("\"{key}\":{value},"));
+        let model = json!(engine.model());
+        let body = format!(r#"{{"model":{model},{stream}{}{rest}}}"#, member.unwrap_or_default());
+        let mut request = EngineRequest::own(engine, path, body.into());
+        if self.endpoint.is_none() {
+            (request.method, request.body) = (Method::GET, Bytes::new());
+        }
+        request
+            .set
+            .extend(self.rank.map(|rank| (DATA_PARALLEL_RANK, rank.into())));
+        let expected = Expected {
+            endpoint,
+            // A parser may swallow the token, so a stream shows it only by its usage.
+            has_output: generates && (stream.is_empty() || self.member == Some(USAGE)),
+            strip_usage: false,
+        };
+        (request, expected)
+    }
+}
+
+/// The member that requests the usage of a stream.
+pub(crate) const USAGE: (&str, &str) = ("stream_options", r#"{"include_usage":true}"#);

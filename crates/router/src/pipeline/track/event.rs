@@ -1,0 +1,86 @@
+//! What one server-sent event means for the progress of a response, in the formats of all APIs.
+
+use memchr::memmem;
+use serde_json::Value;
+
+/// One event.
+pub(super) struct Event<'a> {
+    pub name: Option<&'a [u8]>,
+    /// Its last line of data. Engines write one.
+    pub data: &'a [u8],
+}
+
+/// The place of an event in a response.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Kind {
+    /// Engines send it while the request still waits.
+    Announcement,
+    /// It opens the output, and has none.
+    Opening,
+    /// It has output of the model.
+    Output,
+    /// It has no output: it ends a part of the response, or has the usage or an error.
+    Closing,
+    /// No event follows.
+    Last,
+}
+
+impl<'a> Event<'a> {
+    /// `None` for a comment.
+    pub(super) fn parse(mut bytes: &'a [u8]) -> Option<Self> {
+        let (mut name, mut data) = (None, None);
+        while !bytes.is_empty() {
+            let (line, rest) = bytes.split_at(memchr::memchr(b'\n', bytes).map_or(bytes.len(), |at| at + 1));
+            let line = line.trim_ascii();
+            name = line.strip_prefix(b"event:").map(<[u8]>::trim_ascii_start).or(name);
+            data = line.strip_prefix(b"data:").map(<[u8]>::trim_ascii_start).or(data);
+            bytes = rest;
+        }
+        Some(Self { name, data: data? })
+    }
+
+    /// Its `sequence_number`.
+    pub(super) fn number(&self) -> Option<u64> {
+        const KEY: &[u8] = b"\"sequence_number\":";
+        let rest = self.data[memmem::rfind(self.data, KEY)? + KEY.len()..].trim_ascii_start();
+        let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+        std::str::from_utf8(&rest[..digits]).ok()?.parse().ok()
+    }
+
+    /// `after_output`: the stream has had output, so an event without a name isn't parsed and counts as more.
+    pub(super) fn kind(&self, after_output: bool) -> Kind {
+        match self.name {
+            _ if self.data == b"[DONE]" => Kind::Last,
+            Some(b"ping" | b"response.created" | b"response.queued" | b"response.in_progress") => Kind::Announcement,
+            Some(b"message_start" | b"content_block_start") => Kind::Opening,
+            Some(b"content_block_stop" | b"message_delta" | b"error") => Kind::Closing,
+            Some(b"message_stop" | b"response.completed" | b"response.incomplete") => Kind::Last,
+            Some(b"response.failed" | b"response.cancelled") => Kind::Last,
+            Some(name) if name.ends_with(b".added") => Kind::Opening,
+            Some(name) if name.ends_with(b".done") => Kind::Closing,
+            Some(_) => Kind::Output,
+            None if after_output => Kind::Output,
+            None => serde_json::from_slice(self.data).map_or(Kind::Output, |chunk| kind_of_chunk(&chunk)),
+        }
+    }
+}
+
+/// Anything unknown is output.
+fn kind_of_chunk(chunk: &Value) -> Kind {
+    let is_set = |value: &Value| !(value.is_null() || *value == "" || value.as_array().is_some_and(Vec::is_empty));
+    let has_content = |choice: &Value| {
+        let mut delta = choice["delta"].as_object().into_iter().flatten();
+        is_set(&choice["text"])
+            || is_set(&choice["token_ids"])
+            || delta.any(|(key, value)| key != "role" && is_set(value))
+    };
+    match chunk["choices"].as_array() {
+        Some(choices) if choices.iter().any(has_content) => Kind::Output,
+        Some(choices) if choices.iter().any(|choice| choice["finish_reason"].is_null()) => Kind::Opening,
+        Some(_) => Kind::Closing,
+        None if is_set(&chunk["error"]) || chunk["object"] == "error" => Kind::Closing,
+        // SGLang's `/generate`.
+        None if !chunk["meta_info"]["finish_reason"].is_null() && !is_set(&chunk["text"]) => Kind::Closing,
+        None => Kind::Output,
+    }
+}

@@ -1,0 +1,110 @@
+//! Finds errors and aborts in responses with status 200. Engines send that status before they know whether they can serve a
+//! request.
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use cairn_routing::Cause;
+use memchr::memmem;
+use serde_json::{Value, json};
+
+/// Parts of the messages with which engines reject a request that is too long for them.
+const TOO_LONG: [&str; 4] = ["context length", "model length", "max_model_len", "too long"];
+/// Parts of the messages with which SGLang ends requests that it has no room for. At `/v1/responses`, nothing else says so.
+const OVERLOADED: [&str; 3] = ["queue is full", "higher priority request", "waiting timeout"];
+/// Parts of Envoy's own responses if it has sent nothing to the engine.
+const NOT_CONNECTED: [&str; 3] = ["connection failure", "connection timeout", "no healthy upstream"];
+
+/// Only JSON with one of these strings is parsed. Inside a string, the last quote would follow a backslash.
+static MARKS: LazyLock<[memmem::Finder<'static>; 3]> =
+    LazyLock::new(|| ["\"error\"", "\"abort\"", "\"cancelled\""].map(memmem::Finder::new));
+
+/// An error or an abort.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Fault {
+    /// The status that it would have had before the head was sent.
+    pub status: u16,
+    /// The body that it would have had; `None` for an abort without an error.
+    pub body: Option<Bytes>,
+}
+
+impl Fault {
+    /// The fault in an event or in a whole response.
+    pub(super) fn find(json: &[u8]) -> Option<Self> {
+        let is_null = |rest: &[u8]| rest.starts_with(b":null") || rest.starts_with(b": null");
+        let is_in = |mark: &memmem::Finder<'_>| {
+            mark.find_iter(json)
+                .any(|at| !is_null(&json[at + mark.needle().len()..]))
+        };
+        let value: Value = MARKS.iter().any(is_in).then(|| serde_json::from_slice(json).ok())??;
+        let Some(error) = error_in(&value) else {
+            return is_aborted(&value).then_some(Self {
+                status: 500,
+                body: None,
+            });
+        };
+        let code = error["code"].as_u64().or(error["status_code"].as_u64());
+        let message = error["message"].as_str().unwrap_or_default();
+        let status = match (code, error["type"].as_str().unwrap_or_default()) {
+            (Some(code @ 400..600), _) => code as u16,
+            (_, "overloaded_error" | "ServiceUnavailableError") => 503,
+            (_, "rate_limit_error") => 429,
+            (_, "invalid_request_error" | "BadRequestError") => 400,
+            _ if OVERLOADED.iter().any(|part| message.contains(part)) => 503,
+            _ => 500,
+        };
+        let body = match value["error"].is_null() {
+            true => json!({ "error": error }).to_string().into(),
+            false => Bytes::copy_from_slice(json),
+        };
+        Some(Self {
+            status,
+            body: Some(body),
+        })
+    }
+
+    /// The abort in the last bytes of a long response.
+    pub(super) fn find_in_tail(tail: &[u8]) -> Option<Self> {
+        memmem::find(tail, b"\"finish_reason\":\"abort\"").map(|_| Self {
+            status: 500,
+            body: None,
+        })
+    }
+}
+
+/// The error in a body or an event of any API: an object, or its message alone.
+pub(super) fn error_in(value: &Value) -> Option<&Value> {
+    let abort = &value["meta_info"]["finish_reason"];
+    let mut errors = [&value["error"], &value["response"]["error"]].into_iter();
+    let nested = errors.find(|error| error.is_object() || error.as_str().is_some_and(|text| !text.is_empty()));
+    let flat = (value["object"] == "error" || value["type"] == "error").then_some(value);
+    nested.or(flat).or(abort["status_code"].is_number().then_some(abort))
+}
+
+fn is_aborted(value: &Value) -> bool {
+    let choices = value["choices"].as_array().into_iter().flatten();
+    let others = [
+        &value["meta_info"]["finish_reason"]["type"],
+        &value["delta"]["stop_reason"],
+        &value["stop_reason"],
+        &value["response"]["status"],
+        &value["status"],
+    ];
+    let mut reasons = choices.map(|choice| &choice["finish_reason"]).chain(others);
+    reasons.any(|reason| matches!(reason.as_str(), Some("abort" | "error" | "cancelled")))
+}
+
+/// What the body of an error says beyond its status.
+pub(super) fn cause_in(body: &[u8]) -> Option<Cause> {
+    let says = |part: &&str| memmem::find(body, part.as_bytes()).is_some();
+    // An engine's own message may quote any host that a client has named.
+    let is_of_envoy = body.starts_with(b"upstream connect error") || body.starts_with(b"no healthy upstream");
+    if is_of_envoy && NOT_CONNECTED.iter().any(says) {
+        Some(Cause::NoConnection)
+    } else if says(&"\"message\":\"503: ") {
+        // SGLang's `/v1/responses` turns every error into status 400.
+        Some(Cause::Overload)
+    } else {
+        TOO_LONG.iter().any(says).then_some(Cause::TooLong)
+    }
+}

@@ -1,0 +1,224 @@
+//! Reads a response from its head to its end, and says what was seen. `cairn-routing` judges that.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use cairn_routing::{End, Micros, Observed};
+use http::{HeaderMap, StatusCode, header};
+
+use super::error_event::error_event;
+use super::fault::{Fault, cause_in};
+use super::sse::{Pieces, SseReader, Stage, StreamFormat};
+use super::usage::{Usage, usage_in_tail};
+use crate::body::Endpoint;
+use crate::error::ApiError;
+
+/// Number of bytes at the end of a complete response that are searched for its usage. Engines write it after the
+/// choices.
+const TAIL_BYTES: usize = 64 * 1024;
+
+/// What a request has asked an engine for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Expected {
+    pub endpoint: Endpoint,
+    /// Whether it asks for at least one token.
+    pub has_output: bool,
+    /// Whether to remove the usage event, because the client didn't request it.
+    pub strip_usage: bool,
+}
+
+/// The reader of one response.
+pub(crate) struct ResponseReader {
+    expected: Expected,
+    status: StatusCode,
+    retry_after: Option<Micros>,
+    content: Content,
+    end: Option<End>,
+}
+
+enum Content {
+    Events(SseReader),
+    Whole(Tail),
+}
+
+/// The last frames of a response, kept without copying, and what they say once it has ended.
+#[derive(Default)]
+struct Tail {
+    frames: VecDeque<Bytes>,
+    bytes: usize,
+    /// Number of all frames.
+    count: u64,
+    usage: Option<Usage>,
+    fault: Option<Fault>,
+}
+
+impl Expected {
+    /// For a response whose content doesn't matter.
+    pub(crate) const ANYTHING: Self = Self {
+        endpoint: Endpoint::Other,
+        has_output: false,
+        strip_usage: false,
+    };
+}
+
+impl ResponseReader {
+    /// Begins with the head.
+    pub(crate) fn new(expected: Expected, status: StatusCode, headers: &HeaderMap) -> Self {
+        let text = |name| headers.get(name)?.to_str().ok().map(str::trim);
+        const EVENT_STREAM: &str = "text/event-stream";
+        let kind = text(header::CONTENT_TYPE).and_then(|kind| kind.get(..EVENT_STREAM.len()));
+        let has_events = status.is_success() && kind.is_some_and(|kind| kind.eq_ignore_ascii_case(EVENT_STREAM));
+        let pause = (!status.is_success()).then(|| text(header::RETRY_AFTER)?.parse::<u64>().ok());
+        Self {
+            expected,
+            status,
+            retry_after: pause.flatten().map(|seconds| Micros(seconds.saturating_mul(1_000_000))),
+            content: match has_events {
+                true => Content::Events(SseReader::new(
+                    StreamFormat::of(expected.endpoint),
+                    expected.strip_usage,
+                )),
+                false => Content::Whole(Tail::default()),
+            },
+            end: None,
+        }
+    }
+
+    /// Reads a frame. Returns the bytes for the client, which may be empty.
+    pub(crate) fn push(&mut self, data: Bytes) -> Bytes {
+        match &mut self.content {
+            Content::Events(events) => events.push(data),
+            Content::Whole(tail) => {
+                tail.push(&data);
+                data
+            }
+        }
+    }
+
+    /// The body has ended. Returns the last bytes for the client: a stream that is incomplete gets an error event. Only the first
+    /// call counts.
+    pub(crate) fn end(&mut self, mut end: End) -> Bytes {
+        if self.end.is_some() {
+            return Bytes::new();
+        }
+        let mut last = Pieces::default();
+        match &mut self.content {
+            Content::Whole(tail) => tail.read(self.status.is_success() && self.expected.has_output),
+            Content::Events(events) => {
+                let before = (events.next_number, events.in_long_event);
+                let rest = (end == End::Complete).then(|| events.finish());
+                let has_error = events.fault.as_ref().is_some_and(|fault| fault.body.is_some());
+                if events.is_done() || has_error {
+                    last.add(rest.unwrap_or_default());
+                    end = End::Complete;
+                } else if end != End::ClientGone {
+                    let message = "the engine stopped before the end of the response; retry the request";
+                    let error = ApiError::bad_gateway("upstream_cut", message);
+                    let format = StreamFormat::of(self.expected.endpoint);
+                    last.add(Bytes::from_static(if before.1 { b"\n\n" } else { b"" }));
+                    last.add(error_event(format, before.0, error.status, error.json().as_bytes()));
+                    end = if end == End::Complete { End::Cut } else { end };
+                }
+            }
+        }
+        self.end = Some(end);
+        last.into()
+    }
+
+    /// What was seen so far.
+    pub(crate) fn observed(&self) -> Observed {
+        let count = |tokens: u64| u32::try_from(tokens).unwrap_or(u32::MAX);
+        let (usage, fault) = (self.usage(), self.fault());
+        let output_tokens = usage.and_then(|usage| usage.completion_tokens).map(count);
+        let (has_output, message, end) = match &self.content {
+            Content::Events(events) => (
+                events.stage == Stage::Output,
+                None,
+                self.end.or(events.is_done().then_some(End::Complete)),
+            ),
+            Content::Whole(tail) => (
+                tail.bytes > 0 && output_tokens.is_none(),
+                tail.frames.front().filter(|_| !self.status.is_success()),
+                self.end,
+            ),
+        };
+        let message = message.or(fault.and_then(|fault| fault.body.as_ref()));
+        Observed {
+            status: Some(self.status.as_u16()),
+            retry_after: self.retry_after,
+            error: fault.map(|fault| fault.status),
+            cause: message.and_then(|message| cause_in(message)),
+            expects_output: self.expected.has_output,
+            has_output,
+            output_tokens,
+            cached_tokens: usage.as_ref().and_then(Usage::cached).map(count),
+            end,
+        }
+    }
+
+    pub(crate) fn status(&self) -> StatusCode {
+        self.status
+    }
+
+    /// Whether it is a stream of events. The client may then get other bytes than the engine sent.
+    pub(crate) fn has_events(&self) -> bool {
+        matches!(self.content, Content::Events(_))
+    }
+
+    /// How far the output of a stream has come.
+    pub(crate) fn stage(&self) -> Stage {
+        match &self.content {
+            Content::Events(events) => events.stage,
+            Content::Whole(_) => Stage::Waiting,
+        }
+    }
+
+    /// A number that rises whenever the engine sends output.
+    pub(crate) fn progress(&self) -> u64 {
+        match &self.content {
+            Content::Events(events) => events.events,
+            Content::Whole(tail) => tail.count * u64::from(self.status.is_success()),
+        }
+    }
+
+    pub(crate) fn usage(&self) -> Option<Usage> {
+        match &self.content {
+            Content::Events(events) => events.usage,
+            Content::Whole(tail) => tail.usage,
+        }
+    }
+
+    /// The error or the abort inside a response with status 200.
+    pub(crate) fn fault(&self) -> Option<&Fault> {
+        match &self.content {
+            Content::Events(events) => events.fault.as_ref(),
+            Content::Whole(tail) => tail.fault.as_ref(),
+        }
+    }
+}
+
+impl Tail {
+    fn push(&mut self, frame: &Bytes) {
+        self.bytes += frame.len();
+        self.count += 1;
+        self.frames.push_back(frame.clone());
+        while let Some(first) = self.frames.front()
+            && self.bytes - first.len() >= TAIL_BYTES
+        {
+            self.bytes -= first.len();
+            self.frames.pop_front();
+        }
+    }
+
+    fn read(&mut self, is_generated: bool) {
+        let mut all = Pieces::default();
+        self.frames.iter().for_each(|frame| all.add(frame.clone()));
+        let all = Bytes::from(all);
+        self.usage = usage_in_tail(&all);
+        self.fault = match self.count == self.frames.len() as u64 {
+            _ if !is_generated => None,
+            true => Fault::find(&all),
+            false => Fault::find_in_tail(&all),
+        };
+    }
+}

@@ -1,0 +1,100 @@
+//! Watches an open request from its decision to its end, in the proxy and in the picker.
+
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use cairn_index::WorkerId;
+use cairn_routing::{Reach, Verdict, WATCH_INTERVAL};
+
+use crate::fleet::engines::Engine;
+use crate::pipeline::choose::Chosen;
+use crate::pipeline::choose::routing_core::Reservation;
+use crate::runtime::timers::{CoarseTimers, Timer};
+
+const INTERVAL: Duration = Duration::from_micros(WATCH_INTERVAL.0);
+
+/// The watch over one attempt.
+pub(crate) struct Watch {
+    timers: Arc<CoarseTimers>,
+    /// `None` until the engine is awaited.
+    timer: Option<Arc<Timer>>,
+    /// When the attempt began.
+    pub since: Instant,
+    /// When the first token is assumed to exist, because it can't be seen.
+    first_token: Option<Instant>,
+    /// The engines of the prefill and of the response. They may have left the fleet.
+    engines: [Option<(WorkerId, Arc<Engine>)>; 2],
+    /// The progress of the response at the last look.
+    progress: u64,
+}
+
+impl Watch {
+    /// `is_hidden`: the end of the prefill can't be observed. After the expected time, the request stops counting as a waiting
+    /// prefill.
+    pub(crate) fn new(timers: &Arc<CoarseTimers>, chosen: &Chosen, is_hidden: bool) -> Self {
+        let (choice, since) = (&chosen.choice, Instant::now());
+        let engine_of = |id| Some((id, Arc::clone(&chosen.fleet.worker(id)?.1.engine)));
+        let expected = Duration::from_micros(choice.terms.ttft().0);
+        Self {
+            timers: Arc::clone(timers),
+            timer: None,
+            since,
+            first_token: since.checked_add(expected).filter(|_| is_hidden),
+            engines: [choice.prefill_worker(), choice.answering_worker()].map(engine_of),
+            progress: 0,
+        }
+    }
+
+    /// Assumes the first token after this time, unless it is seen before.
+    pub(crate) fn expect_first_token(&mut self, within: Duration) {
+        (self.first_token, self.timer) = (Some(Instant::now() + within), None);
+    }
+
+    /// Ready whenever the request shouldn't wait any longer; it may be polled again. `progress` rises with each output.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, reservation: &Reservation, progress: u64) -> Poll<Verdict> {
+        loop {
+            let timer = self.timer.get_or_insert_with(|| {
+                let left = self
+                    .first_token
+                    .map(|due| due.saturating_duration_since(Instant::now()));
+                self.timers.start(left.unwrap_or(INTERVAL).min(INTERVAL))
+            });
+            ready!(timer.poll(cx));
+            self.timer = None;
+            if self.first_token.take_if(|due| *due <= Instant::now()).is_some() {
+                reservation.assume_first_token();
+                if progress > 0 {
+                    reservation.first_token();
+                }
+            }
+            let has_output = std::mem::replace(&mut self.progress, progress) != progress;
+            match reservation.watch(has_output, |worker| self.reach(worker)) {
+                Verdict::Wait => {}
+                verdict @ (Verdict::Move(_) | Verdict::GiveUp(_)) => return Poll::Ready(verdict),
+            }
+        }
+    }
+
+    /// Like [`Watch::poll`], for a request that can't move. Has the worker that won't answer.
+    pub(crate) fn poll_given_up(
+        &mut self,
+        cx: &mut Context<'_>,
+        reservation: &Reservation,
+        progress: u64,
+    ) -> Poll<WorkerId> {
+        loop {
+            if let Verdict::GiveUp(worker) = ready!(self.poll(cx, reservation, progress)) {
+                return Poll::Ready(worker);
+            }
+        }
+    }
+
+    fn reach(&self, worker: WorkerId) -> Reach {
+        let found = self.engines.iter().flatten().find(|(id, _)| *id == worker);
+        found.map_or(Reach::Answers, |(_, engine)| {
+            engine.set_awaited();
+            engine.reach()
+        })
+    }
+}

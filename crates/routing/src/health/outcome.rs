@@ -1,0 +1,229 @@
+//! What an attempt was: the one judgement of an engine's response, for every front end.
+
+use crate::Micros;
+
+/// What was seen of an attempt so far.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Observed {
+    /// The status of the response; `None` if there is no head.
+    pub status: Option<u16>,
+    /// The time from its `Retry-After` header.
+    pub retry_after: Option<Micros>,
+    /// The status of an error inside a response that began as a success. An abort counts as 500.
+    pub error: Option<u16>,
+    /// What the message of an error says beyond its status.
+    pub cause: Option<Cause>,
+    /// Whether the request asks for at least one token.
+    pub expects_output: bool,
+    /// Whether the response has shown output of the model.
+    pub has_output: bool,
+    /// The engine's number of output tokens.
+    pub output_tokens: Option<u32>,
+    /// The engine's number of cached prompt tokens.
+    pub cached_tokens: Option<u32>,
+    /// How the exchange ended; `None` while it is open.
+    pub end: Option<End>,
+}
+
+/// What the message of an error says beyond its status.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Cause {
+    /// The prompt is too long for this engine.
+    TooLong,
+    /// A proxy before the engine couldn't connect to it.
+    NoConnection,
+    /// The engine is overloaded.
+    Overload,
+}
+
+/// How the exchange with an engine ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum End {
+    /// The engine sent its whole response.
+    Complete,
+    /// The engine accepted no connection.
+    Unreachable,
+    /// The connection broke, or a stream lacks its last event.
+    Cut,
+    /// The router stopped waiting.
+    GivenUp,
+    /// The client disconnected.
+    ClientGone,
+}
+
+/// What an attempt was.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Ending {
+    /// The engine served the request. Only this teaches speeds.
+    Done {
+        /// `cached_tokens` from the engine's usage report; `None` if it has none.
+        cached_tokens: Option<u32>,
+    },
+    /// The client disconnected, or the router cancelled the request.
+    Cancelled,
+    /// The request is invalid, so no other engine would serve it.
+    Refused,
+    /// The attempt failed, and another engine might serve the request.
+    Failed(Failure),
+}
+
+/// How an attempt failed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Failure {
+    /// The engine accepted no connection.
+    Unreachable,
+    /// The connection broke before the end of the response.
+    Broken,
+    /// The engine reported an error of its own, as a status or inside the response, or it aborted the request.
+    Errored,
+    /// The engine reported success and generated no token.
+    Empty,
+    /// The engine says that it is overloaded. A proxy before a dead engine says the same.
+    Overloaded {
+        /// The time from its `Retry-After` header.
+        after: Option<Micros>,
+    },
+    /// The engine restarted with another model, or another one has the stored response that the request names.
+    NotFound,
+    /// The engine rejects the request, and another one may accept longer prompts.
+    TooLong,
+    /// The engine makes no progress.
+    Stalled,
+}
+
+impl Observed {
+    /// An attempt that ended without a response.
+    #[must_use]
+    pub fn without_response(end: End) -> Self {
+        Self {
+            end: Some(end),
+            ..Self::default()
+        }
+    }
+
+    /// A whole response with this status, about whose body nothing is known.
+    #[must_use]
+    pub fn with_status(status: u16) -> Self {
+        Self {
+            status: Some(status),
+            ..Self::without_response(End::Complete)
+        }
+    }
+
+    /// What the attempt was; `None` while it is open and nothing has gone wrong. An error holds however the exchange ends:
+    /// most clients disconnect when they read one.
+    #[must_use]
+    pub fn ending(&self) -> Option<Ending> {
+        let status = self.status.filter(|status| !(200..300).contains(status));
+        let failure = match (status.or(self.error), self.cause) {
+            (Some(502 | 503), Some(Cause::NoConnection)) => Failure::Unreachable,
+            (Some(429 | 503), _) | (Some(_), Some(Cause::Overload)) => Failure::Overloaded {
+                after: self.retry_after,
+            },
+            (Some(400), Some(Cause::TooLong)) => Failure::TooLong,
+            (Some(404), _) => Failure::NotFound,
+            (Some(400..500), _) => return Some(Ending::Refused),
+            (Some(_), _) => Failure::Errored,
+            (None, _) => match self.end? {
+                End::Unreachable => Failure::Unreachable,
+                End::Cut => Failure::Broken,
+                End::GivenUp => Failure::Stalled,
+                End::ClientGone => return Some(Ending::Cancelled),
+                End::Complete if self.is_empty() => Failure::Empty,
+                End::Complete => {
+                    let cached_tokens = self.cached_tokens;
+                    return Some(Ending::Done { cached_tokens });
+                }
+            },
+        };
+        Some(Ending::Failed(failure))
+    }
+
+    /// A model that ends its response at once has generated one token, and engines count it.
+    fn is_empty(&self) -> bool {
+        self.expects_output && !self.has_output && self.output_tokens.unwrap_or(0) == 0
+    }
+}
+
+impl Ending {
+    /// How the attempt failed, if another engine might serve the request.
+    #[must_use]
+    pub fn failure(self) -> Option<Failure> {
+        match self {
+            Self::Failed(failure) => Some(failure),
+            Self::Done { .. } | Self::Cancelled | Self::Refused => None,
+        }
+    }
+}
+
+impl Failure {
+    /// Its name in metrics, traces and logs.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Unreachable => "connect",
+            Self::Broken => "cut",
+            Self::Errored => "error",
+            Self::Empty => "empty",
+            Self::Overloaded { .. } => "back_pressure",
+            Self::NotFound => "not_found",
+            Self::TooLong => "too_long",
+            Self::Stalled => "stalled",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn head_events_and_end_decide() {
+        let (ok, failed) = (Observed::with_status(200), Ending::Failed);
+        let answer = Observed {
+            expects_output: true,
+            ..ok
+        };
+        let said = |status, cause| Observed {
+            cause: Some(cause),
+            ..Observed::with_status(status)
+        };
+        let event = |error, end| Observed {
+            error: Some(error),
+            has_output: true,
+            end,
+            ..answer
+        };
+        let counted = |tokens| Observed {
+            output_tokens: Some(tokens),
+            ..answer
+        };
+        let (done, overloaded) = (
+            Ending::Done { cached_tokens: None },
+            failed(Failure::Overloaded { after: None }),
+        );
+        for (observed, ending) in [
+            (ok, done),
+            (counted(1), done),
+            (counted(0), failed(Failure::Empty)),
+            (answer, failed(Failure::Empty)),
+            (event(500, Some(End::Complete)), failed(Failure::Errored)),
+            (event(500, Some(End::ClientGone)), failed(Failure::Errored)),
+            (event(503, None), overloaded),
+            (event(400, None), Ending::Refused),
+            (Observed::with_status(422), Ending::Refused),
+            (Observed::with_status(404), failed(Failure::NotFound)),
+            (Observed::with_status(502), failed(Failure::Errored)),
+            (said(400, Cause::TooLong), failed(Failure::TooLong)),
+            (said(400, Cause::Overload), overloaded),
+            (said(503, Cause::NoConnection), failed(Failure::Unreachable)),
+            (said(500, Cause::NoConnection), failed(Failure::Errored)),
+            (Observed::without_response(End::Cut), failed(Failure::Broken)),
+            (Observed::without_response(End::GivenUp), failed(Failure::Stalled)),
+            (Observed::without_response(End::ClientGone), Ending::Cancelled),
+        ] {
+            assert_eq!(observed.ending(), Some(ending), "{observed:?}");
+        }
+        assert_eq!(Observed { end: None, ..answer }.ending(), None);
+    }
+}

@@ -1,0 +1,143 @@
+//! Finds out whether a worker is to blame for a failed request.
+//!
+//! A client can make any engine fail its own requests. So a failure only has the router send requests of its own: a check
+//! that the engine is alive, and tests of one token. A failed test is proof. So are several failures in a row of requests
+//! that other workers then serve, which covers faults that a test doesn't show.
+
+use crate::Micros;
+
+/// Tests after a failure, unless one fails. They find a worker that fails a fifth of all requests within two failures.
+const TESTS_PER_FAILURE: u8 = 4;
+/// Shortest times between two checks and between two tests of a worker. They bound the load that a client can cause.
+const CHECK_INTERVAL: Micros = Micros::from_ms(50);
+const TEST_INTERVAL: Micros = Micros::from_ms(250);
+/// Failures in a row, each of a request that another worker then served, that are proof. A request that fails by chance, at
+/// any rate, does this once in 4^5 tries at most, and only on a worker that serves nobody else meanwhile.
+const SERVED_ELSEWHERE_MIN: u8 = 5;
+/// Time for which a test decides whether a worker's rejections mean overload.
+const OVERLOAD_KNOWN_FOR: Micros = Micros::from_ms(60_000);
+
+/// A request of the router's own to a worker on which a request has failed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Examination {
+    /// Find out, without the engine's scheduler, whether it is alive. The answer goes to [`crate::Routing::on_checked`].
+    Check,
+    /// Let it generate one token, in the API of the failed request. The answer goes to [`crate::Routing::on_tested`].
+    Test,
+}
+
+/// The result of a check.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Liveness {
+    /// The engine answers.
+    Alive,
+    /// It refuses the connection, or it or its proxy answers with an error.
+    Dead,
+    /// No answer came in time.
+    Unknown,
+}
+
+/// One kind of examination of one worker. Only one runs at a time.
+#[derive(Clone, Copy, Debug, Default)]
+struct Series {
+    left: u8,
+    started: Option<Micros>,
+    is_running: bool,
+}
+
+impl Series {
+    fn start(&mut self, now: Micros, interval: Micros) -> bool {
+        let is_due = self.left > 0 && !self.is_running && self.started.is_none_or(|at| now.since(at) >= interval);
+        if is_due {
+            (self.left, self.started, self.is_running) = (self.left - 1, Some(now), true);
+        }
+        is_due
+    }
+}
+
+/// What is suspected of one worker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Suspicion {
+    checks: Series,
+    tests: Series,
+    /// Whether the last check found the engine dead, and its health checks haven't noticed that.
+    pub(crate) is_dead: bool,
+    last_served: Micros,
+    /// Requests that failed here since then, and were served elsewhere.
+    served_elsewhere: u8,
+    /// Whether a test was rejected as overload, and when. A rejection counts for longer than a later success.
+    overload: Option<(bool, Micros)>,
+}
+
+impl Suspicion {
+    /// Requests a check.
+    pub(crate) fn check(&mut self) {
+        self.checks.left = 1;
+    }
+
+    /// A request has failed. One test says enough about a rejection.
+    pub(crate) fn on_failure(&mut self, is_rejection: bool) {
+        self.check();
+        self.tests.left = self.tests.left.max(if is_rejection { 1 } else { TESTS_PER_FAILURE });
+    }
+
+    /// The examinations to start now.
+    pub(crate) fn due(&mut self, now: Micros) -> impl Iterator<Item = Examination> + use<> {
+        let check = self.checks.start(now, CHECK_INTERVAL).then_some(Examination::Check);
+        let test = self.tests.start(now, TEST_INTERVAL).then_some(Examination::Test);
+        check.into_iter().chain(test)
+    }
+
+    /// Whether further examinations will be due.
+    pub(crate) fn is_open(&self) -> bool {
+        self.checks.left > 0 || self.tests.left > 0
+    }
+
+    /// Whether no check has begun and ended since the last failure.
+    pub(crate) fn awaits_check(&self) -> bool {
+        self.checks.left > 0 || self.checks.is_running
+    }
+
+    pub(crate) fn on_checked(&mut self, is_dead: bool) {
+        (self.checks.is_running, self.is_dead) = (false, is_dead);
+    }
+
+    /// A test has ended. `is_served`: it has found nothing, so the remaining ones follow.
+    pub(crate) fn on_tested(&mut self, is_served: bool) {
+        self.tests.is_running = false;
+        self.tests.left *= u8::from(is_served);
+    }
+
+    /// Records whether a test was rejected as overload.
+    pub(crate) fn on_overload_tested(&mut self, now: Micros, is_overloaded: bool) {
+        if is_overloaded || self.overload(now) != Some(true) {
+            self.overload = Some((is_overloaded, now));
+        }
+    }
+
+    /// Whether recent tests have confirmed the worker's rejections; `None` if there were none.
+    pub(crate) fn overload(&self, now: Micros) -> Option<bool> {
+        let recent = self.overload.filter(|(_, at)| now.since(*at) < OVERLOAD_KNOWN_FOR);
+        recent.map(|(is_overloaded, _)| is_overloaded)
+    }
+
+    /// The worker has served a client's request.
+    pub(crate) fn on_served(&mut self, now: Micros) {
+        (self.last_served, self.served_elsewhere, self.is_dead) = (now, 0, false);
+    }
+
+    /// Another worker has served a request that `failed` here. Returns whether that is proof by now. `is_on_trial`: the worker
+    /// has served nothing since the last proof.
+    pub(crate) fn on_served_elsewhere(&mut self, failed: Micros, is_on_trial: bool) -> bool {
+        if failed < self.last_served {
+            return false;
+        }
+        self.served_elsewhere = self.served_elsewhere.saturating_add(1);
+        is_on_trial || self.served_elsewhere >= SERVED_ELSEWHERE_MIN
+    }
+
+    /// A request that failed here has failed on another worker too.
+    pub(crate) fn on_failed_elsewhere(&mut self) {
+        self.served_elsewhere = 0;
+    }
+}
