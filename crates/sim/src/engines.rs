@@ -10,8 +10,11 @@ use cairn_replay::engine_model::{
     Request as EngineRequest, RequestId, StepOutcome, Timing,
 };
 
+use cairn_routing::{End, Observed};
+
 use crate::model::{EngineResponse, Event, Generation, ReplayResponse, SentRequest};
 use crate::plan::{Bug, Plan};
+use crate::requests::Kind;
 use crate::rng::Rng;
 use crate::world::{Link, World};
 
@@ -34,6 +37,10 @@ pub(crate) struct Engine {
     pub(crate) computed: u64,
     /// Whether an agent permanently lost events since the start.
     pub(crate) lost_events: bool,
+    /// Until this time it answers without tokens.
+    pub(crate) empty_until: u64,
+    /// The end of its last fault.
+    pub(crate) faulty_until: u64,
 }
 
 fn model(plan: &Plan, engine: usize, rng: &mut Rng) -> EngineModel {
@@ -82,6 +89,8 @@ impl Engine {
             next_id: 0,
             computed: 0,
             lost_events: false,
+            empty_until: 0,
+            faulty_until: 0,
         }
     }
 
@@ -129,7 +138,33 @@ fn convert(event: CacheEvent, block_size: u32) -> EngineEvent {
     }
 }
 
+/// A response with status 200 and so many tokens.
+fn answer(tokens: u32) -> Observed {
+    Observed {
+        expects_output: true,
+        output_tokens: Some(tokens),
+        ..Observed::with_status(200)
+    }
+}
+
 impl World {
+    /// What any request to an engine gets now, if the engine has a fault.
+    pub(crate) fn fault_of(&self, engine: usize) -> Option<Observed> {
+        match self.engines[engine].up {
+            true => (self.now < self.engines[engine].empty_until).then(|| answer(0)),
+            false if self.plan.has_sidecars => Some(Observed::with_status(503)),
+            false => Some(Observed::without_response(End::Unreachable)),
+        }
+    }
+
+    fn end_response(&mut self, engine: usize, sent: &SentRequest, mut observed: Observed) {
+        let has_head = self.requests[sent.request].has_head();
+        if observed.end == Some(End::Cut) && self.plan.has_sidecars && !has_head {
+            observed = Observed::with_status(503);
+        }
+        self.send_response(engine, sent, EngineResponse::Ended(observed));
+    }
+
     pub(crate) fn engine_wake(&mut self, engine: usize, generation: Generation) {
         if self.engines[engine].generation == generation && self.engines[engine].up {
             self.engine_pump(engine);
@@ -153,8 +188,11 @@ impl World {
             if let Some(finish) = output.finish {
                 self.engines[engine].jobs.remove(&id);
                 self.engines[engine].computed += u64::from(finish.prompt_tokens - finish.cached.total());
-                let cached_tokens = finish.cached.total();
-                self.send_response(engine, &sent, EngineResponse::Done { cached_tokens });
+                let observed = Observed {
+                    cached_tokens: Some(finish.cached.total()),
+                    ..answer(self.requests[sent.request].output_tokens)
+                };
+                self.end_response(engine, &sent, observed);
             }
         }
         if let Some(at) = out.next_wakeup {
@@ -275,13 +313,31 @@ impl World {
     }
 
     pub(crate) fn engine_receive(&mut self, engine: usize, generation: Generation, sent: SentRequest) {
-        if !self.engines[engine].up || self.engines[engine].generation != generation {
-            self.send_response(engine, &sent, EngineResponse::Failed);
-            return;
+        if let Some(observed) = self.fault_of(engine) {
+            return self.end_response(engine, &sent, observed);
+        }
+        if self.engines[engine].generation != generation {
+            return self.end_response(engine, &sent, Observed::without_response(End::Cut));
         }
         if self.engines[engine].jobs.len() >= BUSY {
-            self.send_response(engine, &sent, EngineResponse::Rejected);
-            return;
+            return self.reject(engine, &sent);
+        }
+        match self.requests[sent.request].kind {
+            Kind::Plain => {}
+            Kind::FailsEverywhere => return self.end_response(engine, &sent, Observed::with_status(500)),
+            Kind::Poison { after_us } => {
+                let (request, process) = (sent.request, &mut self.engines[engine]);
+                process.jobs.insert(process.next_id, sent);
+                process.next_id += 1;
+                return self.after(
+                    after_us,
+                    Event::EngineDies {
+                        engine,
+                        generation,
+                        request,
+                    },
+                );
+            }
         }
         let request = &self.requests[sent.request];
         let process = &mut self.engines[engine];
@@ -294,8 +350,7 @@ impl World {
         let mut job = EngineRequest::new(RequestId(id), request.prompt.as_ref().clone(), output);
         job.salt = request.salt.as_deref().map(Arc::from);
         if process.model.submit(Micros(self.now), job).is_err() {
-            self.send_response(engine, &sent, EngineResponse::Rejected);
-            return;
+            return self.reject(engine, &sent);
         }
         self.record(
             "engine accepts request",
@@ -303,6 +358,11 @@ impl World {
         );
         self.engines[engine].jobs.insert(id, sent);
         self.engine_pump(engine);
+    }
+
+    fn reject(&mut self, engine: usize, sent: &SentRequest) {
+        self.engines[engine].faulty_until = self.now.max(self.engines[engine].faulty_until);
+        self.end_response(engine, sent, Observed::with_status(503));
     }
 
     /// Cancels a request on the engine after its connection closed.
@@ -329,18 +389,17 @@ impl World {
         self.engine_pump(engine);
     }
 
-    /// Crashes the process. All its requests fail.
-    pub(crate) fn engine_crash(&mut self, engine: usize) {
+    /// Crashes the process. Its requests get `end`, or nothing until the next start.
+    pub(crate) fn engine_crash(&mut self, engine: usize, end: Option<Observed>) {
         let process = &mut self.engines[engine];
         if !process.up {
             return;
         }
         process.up = false;
         process.generation.0 += 1;
-        let jobs: Vec<SentRequest> = std::mem::take(&mut process.jobs).into_values().collect();
         self.record("engine crashes", &[engine as u64]);
-        for sent in jobs {
-            self.send_response(engine, &sent, EngineResponse::Failed);
+        if let Some(end) = end {
+            self.end_jobs(engine, end);
         }
         if self.plan.bug != Some(Bug::RestartUnnoticed) {
             for agent in 0..self.agents.len() {
@@ -351,16 +410,24 @@ impl World {
         }
     }
 
+    fn end_jobs(&mut self, engine: usize, end: Observed) {
+        for sent in std::mem::take(&mut self.engines[engine].jobs).into_values() {
+            self.end_response(engine, &sent, end);
+        }
+    }
+
     /// Restarts the process with an empty cache, a new hash seed and sequence number 0.
     pub(crate) fn engine_revive(&mut self, engine: usize, generation: Generation) {
         if self.engines[engine].generation != generation || self.engines[engine].up {
             return;
         }
+        self.end_jobs(engine, Observed::without_response(End::Cut));
         let fresh = model(&self.plan, engine, &mut self.rng);
         let unnoticed = self.plan.bug == Some(Bug::RestartUnnoticed);
         let process = &mut self.engines[engine];
         process.model = fresh;
         process.up = true;
+        process.faulty_until = self.now.max(process.faulty_until);
         process.computed = 0;
         process.lost_events = false;
         if !unnoticed {

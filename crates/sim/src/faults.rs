@@ -1,8 +1,10 @@
 //! The faults that the simulation injects, and the recovery at the end of a run.
 
+use cairn_routing::{End, Observed};
+
 use crate::agents::Agent;
 use crate::agents::{engine_url, source_name};
-use crate::model::Event;
+use crate::model::{Event, Generation};
 use crate::world::World;
 
 impl World {
@@ -18,7 +20,7 @@ impl World {
         let agent = self.rng.index(self.agents.len());
         let node = self.rng.index(self.plan.nodes);
         let router = self.rng.index(self.plan.routers);
-        match self.rng.range(0, 15) {
+        match self.rng.range(0, 17) {
             0 | 1 => self.restart_engine(engine),
             2 => self.engine_reset_cache(engine),
             3 => self.restart_agent(agent),
@@ -32,6 +34,8 @@ impl World {
             11 => self.restart_router(router),
             12 => self.break_feed_connection(router),
             13 => self.drain(engine),
+            14 => self.stop_engine(engine),
+            15 => self.empty_engine(engine),
             _ => self.remove_engine(engine),
         }
     }
@@ -40,9 +44,43 @@ impl World {
         if !self.engines[engine].up {
             return;
         }
-        self.engine_crash(engine);
+        self.engine_crash(engine, Some(Observed::without_response(End::Cut)));
         let (generation, span) = (self.engines[engine].generation, self.rng.range(50_000, 1_500_000));
         self.after(span, Event::EngineRevive { engine, generation });
+    }
+
+    /// Like vLLM after SIGTERM: the port is closed, and open requests get nothing until the process is replaced.
+    fn stop_engine(&mut self, engine: usize) {
+        if self.engines[engine].up {
+            self.engine_crash(engine, None);
+            let (generation, span) = (self.engines[engine].generation, self.rng.range(1_000_000, 5_000_000));
+            self.after(span, Event::EngineRevive { engine, generation });
+        }
+    }
+
+    /// For a while, the engine answers at once with status 200 and no token.
+    fn empty_engine(&mut self, engine: usize) {
+        let until = self.now + self.rng.range(300_000, 2_000_000);
+        self.record("engine answers without tokens", &[engine as u64, until]);
+        let process = &mut self.engines[engine];
+        (process.empty_until, process.faulty_until) = (until, until.max(process.faulty_until));
+    }
+
+    /// An engine dies of a request. vLLM answers all its requests with status 500 first, unless it is killed.
+    pub(crate) fn die_of(&mut self, engine: usize, generation: Generation, request: usize) {
+        if self.engines[engine].generation != generation {
+            return;
+        }
+        let ends = [Observed::with_status(500), Observed::without_response(End::Cut)];
+        let end = ends[self.rng.index(2)];
+        self.engine_crash(engine, Some(end));
+        let generation = self.engines[engine].generation;
+        self.after(2_500_000, Event::EngineRevive { engine, generation });
+        self.count_check("INV-18");
+        self.requests[request].deaths += 1;
+        if self.requests[request].deaths > 3 {
+            self.violated("INV-18", format!("request {request} has killed a fourth engine"));
+        }
     }
 
     fn restart_agent(&mut self, agent: usize) {
@@ -162,7 +200,7 @@ impl World {
             return;
         }
         self.record("engine is removed", &[engine as u64]);
-        self.engine_crash(engine);
+        self.engine_crash(engine, Some(Observed::without_response(End::Cut)));
         for agent in 0..self.agents.len() {
             if self.agents[agent].engine == engine && self.agents[agent].up {
                 self.agents[agent].checkpoint = None;

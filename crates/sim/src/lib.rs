@@ -10,6 +10,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
 mod agents;
+mod attempts;
 mod checks;
 mod cluster;
 mod elections;

@@ -73,9 +73,7 @@ pub(crate) struct SentRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum EngineResponse {
     Token,
-    Done { cached_tokens: u32 },
-    Failed,
-    Rejected,
+    Ended(cairn_routing::Observed),
 }
 
 /// A reply of an engine's replay socket.
@@ -101,6 +99,21 @@ pub(crate) enum Event {
         engine: usize,
         generation: Generation,
         sent: SentRequest,
+    },
+    /// A poison request takes effect.
+    EngineDies {
+        engine: usize,
+        generation: Generation,
+        request: usize,
+    },
+    Examined {
+        router: usize,
+        generation: Generation,
+        worker: WorkerId,
+        examination: cairn_routing::Examination,
+    },
+    Retry {
+        request: usize,
     },
     EngineCancel {
         engine: usize,

@@ -31,11 +31,17 @@ pub enum Bug {
     SaltIgnored,
     /// A request that its client aborts stays in the router's queue (INV-15).
     AbortStaysQueued,
+    /// A request's failure counts against its engine, as if a test had failed too (INV-16).
+    FailureIsProof,
+    /// Routers keep waiting for an engine that has closed its port (INV-17).
+    ClosedPortIgnored,
+    /// Routers don't recognise a request that its client repeats (INV-18).
+    RepetitionUnnoticed,
 }
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 16] = [
         Self::NodeSkipsCommand,
         Self::ViewSkipsEntry,
         Self::SnapshotClaimsMore,
@@ -49,6 +55,9 @@ impl Bug {
         Self::DoubleRelease,
         Self::SaltIgnored,
         Self::AbortStaysQueued,
+        Self::FailureIsProof,
+        Self::ClosedPortIgnored,
+        Self::RepetitionUnnoticed,
     ];
 }
 
@@ -91,6 +100,14 @@ pub struct Plan {
     pub delay_us_max: u64,
     /// Sequence slots that agents report for each engine. With few, requests wait in the routers' queues.
     pub slots: u32,
+    /// Whether a proxy stands before each engine, and answers with status 503 when the engine doesn't.
+    pub has_sidecars: bool,
+    /// One bit for each router that is a gateway's picker. The others are proxies.
+    pub pickers: u64,
+    /// Share of requests that every engine fails, in percent.
+    pub failing_percent: u64,
+    /// Whether a request now and then kills every engine that gets it.
+    pub has_poison: bool,
     /// The bug to inject, if any.
     pub bug: Option<Bug>,
     /// Whether the trace keeps a line per event.
@@ -103,9 +120,11 @@ impl Plan {
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed ^ 0x0070_6c61_6e00);
         let faults_end_ms = rng.range(4_000, 7_000);
+        // Enough engines to survive a poison request.
+        let has_poison = seed % 5 == 2;
         Self {
             seed,
-            engines: rng.range(2, 5) as usize,
+            engines: rng.range(2, 5) as usize + 4 * usize::from(has_poison),
             nodes: 3,
             routers: rng.range(1, 4) as usize,
             gpu_blocks: rng.range(60, 260) as u32,
@@ -124,6 +143,10 @@ impl Plan {
             load_loss_percent: if rng.percent(50) { rng.range(1, 40) } else { 0 },
             delay_us_max: [500, 3_000, 20_000][rng.index(3)],
             slots: [1, 16, 16][rng.index(3)],
+            has_sidecars: rng.percent(40),
+            pickers: if rng.percent(50) { rng.next() } else { 0 },
+            failing_percent: [0, 3, 20][rng.index(3)],
+            has_poison,
             bug: None,
             keep_trace: false,
         }

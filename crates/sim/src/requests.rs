@@ -3,14 +3,29 @@
 use std::rc::Rc;
 
 use cairn_index::WorkerId;
-use cairn_routing::{Attempts, Ending, QueueId};
+use cairn_routing::{Attempts, Ending, Failure, Fingerprint, QueueId};
 
-use crate::model::Event;
+use crate::model::{Event, Generation};
 use crate::plan::Bug;
 use crate::world::World;
 
 /// Number of prompt families. The prompts of a family share a prefix.
 const FAMILIES: u64 = 12;
+
+/// A client sends a request so often before it gives up, as OpenAI's SDKs do.
+const TRIES: u32 = 3;
+
+/// What a request does to an engine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Kind {
+    Plain,
+    /// Every engine answers with status 500.
+    FailsEverywhere,
+    /// Every engine dies, this long after it has got the request.
+    Poison {
+        after_us: u64,
+    },
+}
 
 /// State of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,6 +38,8 @@ pub(crate) enum Stage {
     Sent,
     /// Has at least one output token.
     Streaming,
+    /// Its attempt at this worker has failed, and this run of its router decides about another one.
+    Failing(WorkerId, Failure, Generation),
     /// Completed.
     Completed,
     /// Failed.
@@ -48,6 +65,17 @@ pub(crate) struct Request {
     pub(crate) predicted: u32,
     pub(crate) attempts: Attempts,
     pub(crate) waits: u32,
+    pub(crate) kind: Kind,
+    pub(crate) fingerprint: Fingerprint,
+    pub(crate) is_streamed: bool,
+    /// Whether it has had output since its router last looked.
+    pub(crate) has_output: bool,
+    /// Start of its current attempt.
+    pub(crate) sent_at: u64,
+    /// How often its client has sent it.
+    tries: u32,
+    /// Engines that have died of it, as far as routers can know.
+    pub(crate) deaths: u32,
 }
 
 impl Request {
@@ -61,6 +89,10 @@ impl Request {
 
     pub(crate) fn aborted(&self) -> bool {
         self.stage == Stage::Aborted
+    }
+
+    pub(crate) fn has_head(&self) -> bool {
+        self.stage == Stage::Streaming
     }
 
     /// Whether its router holds a reservation for it.
@@ -119,7 +151,30 @@ impl World {
         if self.prompts.len() < 400 {
             self.prompts.push((Rc::clone(&prompt), salt.clone()));
         }
+        // All faults end together, and engines that restart at once would hide a death.
+        let may_be_poison = self.plan.has_poison && self.now + 1_500_000 < self.plan.faults_end_ms * 1_000;
+        let is_first = || {
+            !self
+                .requests
+                .iter()
+                .any(|other| matches!(other.kind, Kind::Poison { .. }))
+        };
+        let kind = if may_be_poison && self.rng.percent(10) && is_first() {
+            let after_us = [1, 150_000][self.rng.index(2)];
+            Kind::Poison { after_us }
+        } else if self.rng.percent(self.plan.failing_percent) {
+            Kind::FailsEverywhere
+        } else {
+            Kind::Plain
+        };
         Request {
+            kind,
+            fingerprint: Fingerprint(self.requests.len() as u64 + 1),
+            is_streamed: self.rng.percent(75),
+            has_output: false,
+            sent_at: 0,
+            tries: 1,
+            deaths: 0,
             prompt,
             salt,
             output_tokens: self.rng.range(1, 12) as u32,
@@ -158,6 +213,25 @@ impl World {
             self.routers[router].budget.on_request(now);
         }
         self.route(request);
+    }
+
+    /// The client gets an error. It sends the request again, to any router.
+    pub(crate) fn fail(&mut self, request: usize) {
+        self.record("request fails", &[request as u64]);
+        let entry = &mut self.requests[request];
+        if entry.tries == TRIES {
+            entry.stage = Stage::Failed;
+            return;
+        }
+        if self.plan.bug == Some(Bug::RepetitionUnnoticed) {
+            entry.fingerprint.0 += 1 << 32;
+        }
+        entry.attempt += 1;
+        (entry.stage, entry.before, entry.attempts) = (Stage::Waiting, entry.attempt, Attempts::default());
+        entry.router = self.rng.index(self.plan.routers);
+        entry.tries += 1;
+        let pause = 125_000 << entry.tries;
+        self.after(pause, Event::Arrive { request });
     }
 
     pub(crate) fn abort(&mut self, request: usize) {

@@ -6,17 +6,18 @@ use std::rc::Rc;
 use cairn_blocks::{BlockKey, Chain, Namespace};
 use cairn_index::{IndexState, LogIndex, Query, WorkerId, WorkerOverlap, codec};
 use cairn_routing::{
-    Admission, Claim, Ending, Failure, LoadReport, Micros, Plan as Choice, QueueId, RequestFacts, RetryBudget,
-    RouterFrame, RouterName, Routing, RoutingConfig, Ticket, ViewState, WorkerFacts,
+    Admission, Claim, Ending, LoadReport, Micros, Plan as Choice, QueueId, Refusal, RequestFacts, RetryBudget,
+    RouterFrame, RouterName, Routing, RoutingConfig, Ticket, TimeLimits, ViewState, WATCH_INTERVAL, WorkerFacts,
 };
 
 use crate::agents::{engine_url, source_name};
-use crate::model::{EngineResponse, Event, FeedFrame, Generation, SentRequest};
+use crate::attempts::SILENCE_US;
+use crate::model::{Event, FeedFrame, Generation, SentRequest};
 use crate::plan::{Bug, Plan};
 use crate::requests::Stage;
 use crate::world::{BLOCK, Link, POOL, SEED, World};
 
-/// Interval of health checks and of frames to other routers, in microseconds.
+/// Interval of frames to other routers, in microseconds.
 const TICK_US: u64 = 50_000;
 /// A router leaves a node that sent nothing or had no quorum for this time, in microseconds.
 const STALE_US: u64 = 1_000_000;
@@ -44,6 +45,13 @@ pub(crate) struct Router {
     pub(crate) tickets: BTreeMap<usize, Ticket>,
     /// Requests that wait in the queue of `routing`.
     pub(crate) queued: BTreeMap<QueueId, usize>,
+    /// Whether a gateway carries its requests, so that it can't repeat them.
+    pub(crate) is_picker: bool,
+    /// For each engine, since when its health checks fail.
+    pub(crate) closed_since: Vec<Option<u64>>,
+    /// For each engine, whether it was avoided at the last tick.
+    pub(crate) avoids: Vec<bool>,
+    watched: Micros,
     overlaps: Vec<WorkerOverlap>,
     chain: Chain,
 }
@@ -55,7 +63,12 @@ fn routing(seed: u64, router: usize, boot: u64) -> Routing {
         seed: seed ^ (router as u64) << 40 ^ boot,
         identity_seed: SEED.0,
     };
-    Routing::new(config).expect("the default policies are valid")
+    let mut routing = Routing::new(config).expect("the default policies are valid");
+    routing.set_time_limits(TimeLimits {
+        silence: Some(Micros(SILENCE_US)),
+        ..TimeLimits::default()
+    });
+    routing
 }
 
 impl Router {
@@ -74,6 +87,10 @@ impl Router {
             quorum_age_us: 0,
             tickets: BTreeMap::new(),
             queued: BTreeMap::new(),
+            is_picker: plan.pickers >> router & 1 == 1,
+            closed_since: vec![None; plan.engines],
+            avoids: vec![false; plan.engines],
+            watched: Micros(0),
             overlaps: Vec::new(),
             chain: Chain::default(),
         }
@@ -99,6 +116,8 @@ impl World {
         fresh.up = false;
         self.routers[router] = fresh;
         self.record("router crashes", &[router as u64, interrupted.len() as u64]);
+        // The router has forgotten which requests kill engines.
+        self.requests.iter_mut().for_each(|request| request.deaths = 0);
         for request in interrupted {
             self.handle_router_crash(request);
         }
@@ -226,9 +245,12 @@ impl World {
             }
         }
         for (&id, worker) in &registry.workers {
-            let healthy = process.routing.worker(id).is_none_or(|w| w.healthy);
             let mut facts = WorkerFacts::new(id, &worker.pool);
-            facts.healthy = healthy;
+            if let Some(known) = process.routing.worker(id) {
+                (facts.healthy, facts.fails_checks) = (known.healthy, known.fails_checks);
+            }
+            let engine = (0..self.engines.len()).find(|engine| engine_url(*engine) == worker.spec.engine_url);
+            facts.engine = engine.unwrap_or(0) as u64;
             facts.draining = worker.draining;
             facts.sync_state = registry
                 .sources
@@ -247,16 +269,13 @@ impl World {
         }
         self.after(TICK_US, Event::RouterTick { router, generation });
         let now = self.us();
-        for engine in 0..self.engines.len() {
-            let up = self.engines[engine].up;
-            if let Some(worker) = self.view_worker(router, engine) {
-                let was = self.routers[router].routing.worker(worker).is_some_and(|w| w.healthy);
-                self.routers[router].routing.update_worker(worker, |w| w.healthy = up);
-                if was && !up {
-                    self.routers[router].routing.forget_cache(worker);
-                }
-            }
+        let process = &mut self.routers[router];
+        if now.since(process.watched) >= WATCH_INTERVAL {
+            process.watched = now;
+            self.watch(router);
         }
+        self.examine(router);
+        self.check_avoidance(router);
         self.dispatch_queued(router);
         let process = &mut self.routers[router];
         let quiet = self.now - process.last_frame_at > STALE_US;
@@ -330,13 +349,13 @@ impl World {
         }
     }
 
-    fn view_worker(&self, router: usize, engine: usize) -> Option<WorkerId> {
+    pub(crate) fn view_worker(&self, router: usize, engine: usize) -> Option<WorkerId> {
         let registry = self.routers[router].view.registry();
         let name = source_name(engine);
         registry.sources.values().find(|s| s.name == name).map(|s| s.worker)
     }
 
-    fn engine_of(&self, router: usize, worker: WorkerId) -> Option<usize> {
+    pub(crate) fn engine_of(&self, router: usize, worker: WorkerId) -> Option<usize> {
         let url = &self.routers[router]
             .view
             .registry()
@@ -348,7 +367,7 @@ impl World {
     }
 
     /// Routes the requests that have their turn in a router's queue.
-    fn dispatch_queued(&mut self, router: usize) {
+    pub(crate) fn dispatch_queued(&mut self, router: usize) {
         let now = self.us();
         while let Some(id) = self.routers[router].routing.next_waiting(now) {
             let Some(request) = self.routers[router].queued.remove(&id) else {
@@ -405,7 +424,7 @@ impl World {
         process.chain.keys = keys;
         process.overlaps = overlaps;
         let Some((worker, predicted)) = chosen else {
-            if !matches!(self.requests[request].stage, Stage::Queued(..)) {
+            if self.requests[request].stage == Stage::Waiting {
                 self.wait_for_worker(request);
             }
             return;
@@ -427,7 +446,7 @@ impl World {
         entry.engine = engine;
         entry.worker = Some(worker);
         entry.predicted = predicted;
-        entry.stage = Stage::Sent;
+        (entry.stage, entry.sent_at, entry.has_output) = (Stage::Sent, self.now, false);
         let attempt = entry.attempt;
         self.record(
             "router sends request",
@@ -467,6 +486,9 @@ impl World {
             block_tokens: BLOCK.tokens(),
             keys,
             expected_output: entry.output_tokens,
+            max_output: entry.output_tokens,
+            streamed: entry.is_streamed,
+            fingerprint: entry.fingerprint,
             excluded: if stale { &all } else { excluded },
             ..RequestFacts::default()
         };
@@ -488,6 +510,10 @@ impl World {
             Some(Admission::Wait(id, _)) => {
                 process.queued.insert(id, request);
                 self.requests[request].stage = Stage::Queued(id, since);
+                return None;
+            }
+            Some(Admission::Refuse(Refusal::Quarantined(_))) => {
+                self.requests[request].stage = Stage::Failed;
                 return None;
             }
             Some(Admission::Refuse(_)) | None => {
@@ -517,60 +543,6 @@ impl World {
             return;
         }
         self.after(RETRY_INTERVAL_US, Event::Arrive { request });
-    }
-
-    pub(crate) fn router_response(&mut self, sent: &SentRequest, response: EngineResponse) {
-        let SentRequest {
-            request,
-            attempt,
-            router,
-            router_generation,
-        } = *sent;
-        let process = &self.routers[router];
-        let entry = &self.requests[request];
-        if !process.up || process.generation != router_generation || entry.attempt != attempt || entry.router != router
-        {
-            return;
-        }
-        let now = self.us();
-        match response {
-            EngineResponse::Token => {
-                self.requests[request].stage = Stage::Streaming;
-                let process = &mut self.routers[router];
-                if let Some(ticket) = process.tickets.get_mut(&request) {
-                    process.routing.first_token(now, ticket);
-                }
-            }
-            EngineResponse::Done { cached_tokens } => {
-                self.record("request completes", &[request as u64, u64::from(cached_tokens)]);
-                self.release_reservation(
-                    request,
-                    Ending::Done {
-                        cached_tokens: Some(cached_tokens),
-                    },
-                );
-                let entry = &mut self.requests[request];
-                entry.stage = Stage::Completed;
-                self.check_state.predicted_tokens += u64::from(entry.predicted);
-                self.check_state.cached_tokens += u64::from(cached_tokens);
-            }
-            EngineResponse::Failed => self.retry(request, now, Failure::Broken),
-            EngineResponse::Rejected => self.retry(request, now, Failure::Overloaded { after: None }),
-        }
-        self.dispatch_queued(router);
-    }
-
-    /// Retries a failed request on another worker, unless it has output already or the retry budget is exhausted.
-    fn retry(&mut self, request: usize, now: Micros, failure: Failure) {
-        self.release_reservation(request, failure.ending());
-        let entry = &mut self.requests[request];
-        let (budget, spare) = (&mut self.routers[entry.router].budget, cairn_routing::Spare::LastResort);
-        if entry.stage == Stage::Streaming || !entry.attempts.retry(now, failure, spare, budget).is_granted() {
-            entry.stage = Stage::Failed;
-            return self.record("request fails", &[request as u64]);
-        }
-        entry.attempts.excluded.extend(entry.worker);
-        self.route(request);
     }
 
     /// Releases the reservation of a request.

@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::engines::Engine;
 use crate::model::Event;
 use crate::plan::Plan;
-use crate::requests::Request;
+use crate::requests::{Kind, Request};
 use crate::rng::Rng;
 use crate::routers::Router;
 use crate::trace::Trace;
@@ -36,7 +36,7 @@ pub struct Report {
     pub violation: Option<Violation>,
     /// Number of processed events.
     pub events: u64,
-    /// Number of requests.
+    /// Number of requests, without those that no engine can serve.
     pub requests: u64,
     /// Number of completed requests.
     pub completed: u64,
@@ -213,6 +213,18 @@ impl World {
                 generation,
                 sent,
             } => self.engine_receive(engine, generation, sent),
+            Event::EngineDies {
+                engine,
+                generation,
+                request,
+            } => self.die_of(engine, generation, request),
+            Event::Examined {
+                router,
+                generation,
+                worker,
+                examination,
+            } => self.examined(router, generation, worker, examination),
+            Event::Retry { request } => self.retry(request),
             Event::EngineCancel { engine, generation, id } => self.engine_cancel(engine, generation, id),
             Event::LiveBatch {
                 agent,
@@ -293,7 +305,7 @@ impl World {
             seed: self.plan.seed,
             violation: self.violation.clone(),
             events: self.events,
-            requests: self.requests.len() as u64,
+            requests: count(|request| request.kind == Kind::Plain),
             completed: count(Request::completed),
             failed: count(Request::failed),
             aborted: count(Request::aborted),

@@ -20,6 +20,9 @@ fn expected(bug: Bug) -> &'static [&'static str] {
         Bug::AbortLeaks | Bug::DoubleRelease => &["INV-13"],
         Bug::SaltIgnored => &["INV-14", "INV-08"],
         Bug::AbortStaysQueued => &["INV-15"],
+        Bug::FailureIsProof => &["INV-16"],
+        Bug::ClosedPortIgnored => &["INV-17"],
+        Bug::RepetitionUnnoticed => &["INV-18"],
     }
 }
 
@@ -99,6 +102,21 @@ fn double_release_of_reservations_is_detected() {
 #[test]
 fn ignored_cache_salt_is_detected() {
     assert_detected(Bug::SaltIgnored);
+}
+
+#[test]
+fn blame_without_a_test_is_detected() {
+    assert_detected(Bug::FailureIsProof);
+}
+
+#[test]
+fn wait_for_a_closed_engine_is_detected() {
+    assert_detected(Bug::ClosedPortIgnored);
+}
+
+#[test]
+fn unnoticed_repetition_of_poison_is_detected() {
+    assert_detected(Bug::RepetitionUnnoticed);
 }
 
 #[test]
