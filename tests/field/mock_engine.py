@@ -6,7 +6,7 @@ import http.server
 import json
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from email.message import Message
 from typing import Any
@@ -28,7 +28,7 @@ class Request:
 
 @dataclass(frozen=True)
 class Reply:
-    """A response. A body that isn't text is sent as JSON."""
+    """A response. An iterator of texts is sent in chunks, and any other body that isn't text as JSON."""
 
     status: int = 200
     body: object = ""
@@ -36,6 +36,8 @@ class Reply:
 
 
 Route = Callable[[Request], Reply]
+# The connection is closed without a response.
+CUT = Reply(0)
 
 
 def events(*data: object) -> Reply:
@@ -106,6 +108,10 @@ class MockEngine:
             return events({"choices": [choice]})
         return Reply(200, {"model": body.get("model"), "choices": [choice], "usage": usage})
 
+    def intercept(self, request: Request) -> Reply | None:
+        """A response that takes the place of the route's."""
+        return None
+
     def completions(self) -> list[Request]:
         """The completion requests so far."""
         return [request for request in self.seen if request.path == "/v1/completions"]
@@ -150,11 +156,24 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         request = Request(urlsplit(self.path).path, self.headers, self._body())
         engine = self.server.engine
         route = engine.routes.get(request.path)
+        if own := engine.intercept(request):
+            return self._send(own)
         if request.body.endswith(b'"prompt":"1","max_tokens":1}'):
             route = answer_after(0)  # A router's probe: a slow route is busy, and hasn't stalled.
         else:
             engine.seen.append(request)
-        reply = route(request) if route else Reply(404, {"detail": "Not Found"})
+        return self._send(route(request) if route else Reply(404, {"detail": "Not Found"}))
+
+    def _send(self, reply: Reply) -> None:
+        if reply.status == CUT.status:
+            self.close_connection = True
+            return
+        if isinstance(reply.body, Iterator):
+            self._send_head(reply.status, {**reply.headers, "transfer-encoding": "chunked"})
+            for part in map(str.encode, reply.body):
+                self.wfile.write(b"%x\r\n%s\r\n" % (len(part), part))
+            self.wfile.write(b"0\r\n\r\n")
+            return
         text = reply.body if isinstance(reply.body, str) else json.dumps(reply.body)
         body = text.encode()
         head = {"content-type": "application/json", "content-length": str(len(body)), **reply.headers}
@@ -162,12 +181,15 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             del head["content-length"]
             head["transfer-encoding"] = "chunked"
             body = b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body)
-        self.send_response(reply.status)
-        for name, value in head.items():
-            self.send_header(name, value)
-        self.end_headers()
+        self._send_head(reply.status, head)
         if self.command != "HEAD":
             self.wfile.write(body)
+
+    def _send_head(self, status: int, headers: Headers) -> None:
+        self.send_response(status)
+        for name, value in headers.items():
+            self.send_header(name, value)
+        self.end_headers()
 
     do_HEAD = do_GET = do_POST = do_PUT = do_DELETE = _respond
 

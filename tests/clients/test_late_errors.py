@@ -1,0 +1,43 @@
+"""An error that comes after status 200 keeps its meaning for the SDKs of OpenAI and Anthropic."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import anthropic
+import openai
+import pytest
+from faulty_engine import CHAT, MESSAGES, RESPONSES, FaultyEngine, body
+from mock_engine import CUT, Reply
+from testbed import Testbed
+from testkit import cairn_binary, wait_until
+
+TEXT = "This model's maximum context length is 32768 tokens."
+
+
+def refuse(_, request):
+    if request.path == MESSAGES:
+        return Reply(400, {"type": "error", "error": {"type": "BadRequestError", "message": TEXT}})
+    return Reply(400, {"error": {"message": TEXT, "type": "BadRequestError", "param": "input_tokens", "code": 400}})
+
+
+def test_error_of_the_engine_after_a_long_wait(tmp_path):
+    engine = FaultyEngine(refuse)
+    with Testbed(cairn_binary(), cairn_binary(), tmp_path) as bed, ThreadPoolExecutor(4) as clients:
+        router = bed.router([engine], queue={"wait_for_engine_ms": 300_000})
+        engine.corpse = lambda _: CUT
+        wait_until("the engine is down", lambda: not router.reaches([engine]))
+        sdk = openai.OpenAI(base_url=f"{router.url}/v1", api_key="none", max_retries=0)
+        claude = anthropic.Anthropic(base_url=router.url, api_key="none", max_retries=0)
+        calls = [(sdk.chat.completions, CHAT), (sdk.responses, RESPONSES), (sdk.responses, RESPONSES), (claude.messages, MESSAGES)]
+        # Each call returns with status 200, after 20 s.
+        chat, responses, raw, messages = clients.map(lambda call: call[0].create(**body(call[1], "a"), stream=True), calls)
+        engine.corpse = None
+        for stream in (chat, responses):
+            with pytest.raises(openai.APIError) as raised:
+                list(stream)
+            assert (raised.value.message, raised.value.type, raised.value.param) == (TEXT, "BadRequestError", "input_tokens")
+        event = openai.types.responses.ResponseErrorEvent.model_validate_json(raw.response.read().split(b"data: ")[-1], strict=True)
+        assert (event.message, event.param, event.sequence_number) == (TEXT, "input_tokens", 0)
+        with pytest.raises(anthropic.APIStatusError) as refused:
+            list(messages)
+        found = anthropic.types.ErrorResponse.model_validate(refused.value.body).error
+        assert (found.type, found.message) == ("invalid_request_error", TEXT)
