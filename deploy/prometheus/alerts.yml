@@ -51,7 +51,7 @@ groups:
           description: "`cairn doctor` names the engines, the cause and what to change. Routers avoid sick engines while others can serve."
       - alert: CairnStreamsCut
         expr: |
-          sum by (instance) (rate(cairn_router_streams_ended_total{reason="upstream_cut"}[5m]))
+          sum by (instance) (rate(cairn_router_streams_ended_total{reason=~"upstream_cut|failed|empty"}[5m]))
             / sum by (instance) (rate(cairn_router_streams_ended_total[5m])) > 0.01
         for: 2m
         labels: {severity: warning}
