@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use cairn_fuzz::{choice, memory_for, within};
-use cairn_router::testing::{edited_body, request_fields};
+use cairn_router::testing::{edited_body, request_fields, strict_body};
 use libfuzzer_sys::fuzz_target;
 use serde_json::{Map, Value};
 
@@ -19,10 +19,8 @@ fuzz_target!(|data: &[u8]| {
         return;
     }
     if let Ok(edited) = edited_body(&body, "m", which >= 128) {
-        // Numbers beyond the range of 64 bits are valid JSON that serde_json can't hold.
-        match serde_json::from_slice::<Map<String, Value>>(&edited) {
-            Ok(edited) => assert_eq!(edited["model"], "m"),
-            Err(error) => assert!(error.to_string().starts_with("number out of range"), "{error}"),
-        }
+        let strict = strict_body(&edited).expect("an edited body is valid");
+        let edited: Map<String, Value> = serde_json::from_slice(&strict).expect("serde_json reads a strict text");
+        assert_eq!(edited["model"], "m");
     }
 });

@@ -129,7 +129,8 @@ def test_tenants_can_neither_administer_engines_nor_name_addresses(today):
     headers = {"authorization": f"Bearer {key.read_text()}"}
     for path in ("/v1/fault_tolerance/apply", "/v1/%66ault_tolerance%2Fapply"):
         assert post(router.url + path, {}, headers).status == 403
-    assert send("POST", f"{router.url}/inference/v1/generate", b'{"cache_salt":"x","a":NaN}', headers).status == 400
+    assert send("POST", f"{router.url}/inference/v1/generate", b'{"cache_salt":"x","a":NaN}', headers).status == 200
+    assert seen.pop().json()["cache_salt"] != "x"
     addresses = ["x-prefiller-host-port", "x-encoder-hosts-ports", "x-kv-cache-source-host-port", "x-data-parallel-host-port"]
     assert router.complete({"prompt": "hi"}, headers | dict.fromkeys(addresses, "127.0.0.1:1")).status == 200
     assert [request.path for request in seen] == ["/v1/completions"] and not any(name in seen[0].headers for name in addresses)

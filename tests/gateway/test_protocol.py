@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import client
 import pytest
 from gateway import DESTINATION, STYLES
+from lax_json import VALUES, is_forwarded, with_own_fields
 from mock_engine import MockEngine, Reply, events, sglang
 from pickers import PICKER, await_idle, await_metric, begin, metric
 from testkit import HANG_SECONDS, wait_until
@@ -61,6 +62,17 @@ def test_engine_gets_the_whole_body_and_no_header_that_only_the_picker_may_set(f
     assert request.headers.get_all(DESTINATION)[0] in map(at, fleet.engines) and len(request.headers.get_all(DESTINATION)) == 1
     assert request.headers["mine"] == "kept" and "a" * 32 in request.headers["traceparent"] and not other.seen
     assert style == "header" or request.headers["content-length"] == str(len(request.body))
+
+
+@pytest.mark.parametrize("style", STYLES)
+def test_lax_bodies_lose_only_the_fields_of_the_router(fleet, style):
+    for name, value in VALUES.items():
+        for engine in fleet.engines:
+            engine.seen.clear()
+            engine.routes["/v1/completions"] = lambda _: Reply(200, {})
+        body = with_own_fields(value).encode("utf-16", "surrogatepass")
+        assert complete(fleet, style, body).status == 200, name
+        assert is_forwarded(body, json.loads(received(fleet).body)), name
 
 
 @pytest.mark.parametrize("style", STYLES)

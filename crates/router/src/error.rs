@@ -129,8 +129,7 @@ pub(crate) fn anthropic_type(status: StatusCode, own: &str) -> &'static str {
 impl From<JsonError> for ApiError {
     fn from(error: JsonError) -> Self {
         let code = match &error {
-            JsonError::Utf8 { .. } => "invalid_utf8",
-            JsonError::LoneSurrogate { .. } => "lone_surrogate",
+            JsonError::Encoding { .. } => "invalid_utf8",
             JsonError::Malformed { .. }
             | JsonError::Truncated { .. }
             | JsonError::TooDeep { .. }

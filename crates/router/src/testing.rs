@@ -63,6 +63,15 @@ pub fn request_fields(endpoint: &str, body: &Bytes) -> Result<RequestFields, Str
     })
 }
 
+/// The text that the router reads in place of a body: strict JSON in UTF-8.
+///
+/// # Errors
+/// The message that the client gets.
+pub fn strict_body(body: &Bytes) -> Result<Bytes, String> {
+    let scanned = ScannedBody::new(body.clone()).map_err(|error| error.to_string())?;
+    Ok(scanned.strict().clone())
+}
+
 /// Replaces the model of a body, and either requests the usage event or makes it a prefill request.
 ///
 /// # Errors

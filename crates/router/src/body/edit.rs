@@ -83,7 +83,7 @@ pub(crate) fn edit(body: &Bytes, members: &[Member<'_>], plan: &EditPlan) -> Res
             "rid" | "request_id" if plan.removes_ids => out.drop_member(),
             key if REMOVED.contains(&key) => out.drop_member(),
             key if key == EXTRA_ARGUMENTS || key == SAMPLING.0 => match without_removed(value, key == SAMPLING.0)? {
-                Some(new) => out.replace(format!("\"{key}\":{new}")),
+                Some(new) => out.replace(key, &new),
                 None => out.keep(&body[member.whole.clone()]),
             },
             "max_tokens" | "max_completion_tokens" | "min_tokens" | "stream" | "n" | "stream_options"
@@ -93,11 +93,10 @@ pub(crate) fn edit(body: &Bytes, members: &[Member<'_>], plan: &EditPlan) -> Res
             }
             "stream_options" if plan.request_usage => {
                 has_stream_options = true;
-                match with_usage(value, plan.has_default_usage)? {
-                    Some(new) => {
-                        strip_usage = true;
-                        out.replace(format!("\"stream_options\":{new}"));
-                    }
+                let new = with_usage(value, plan.has_default_usage)?;
+                strip_usage = new.is_some();
+                match new {
+                    Some(new) => out.replace("stream_options", &new),
                     None => out.keep(&body[member.whole.clone()]),
                 }
             }
@@ -147,7 +146,7 @@ struct Splice<'a> {
 
 enum Piece<'a> {
     Kept(&'a [u8]),
-    New(String),
+    New(Vec<u8>),
 }
 
 impl<'a> Splice<'a> {
@@ -159,13 +158,16 @@ impl<'a> Splice<'a> {
         self.changed = true;
     }
 
-    fn replace(&mut self, text: String) {
+    /// The value has bytes of the client, which may be surrogates and thus no `str`.
+    fn replace(&mut self, key: &str, value: &[u8]) {
         self.changed = true;
-        self.pieces.push(Piece::New(text));
+        self.pieces
+            .push(Piece::New([format!("\"{key}\":").as_bytes(), value].concat()));
     }
 
     fn add(&mut self, text: String) {
-        self.replace(text);
+        self.changed = true;
+        self.pieces.push(Piece::New(text.into_bytes()));
     }
 
     fn finish(self, original: &Bytes) -> Bytes {
@@ -187,7 +189,7 @@ impl<'a> Splice<'a> {
             out.put_u8(if i == 0 { b'{' } else { b',' });
             match piece {
                 Piece::Kept(bytes) => out.put_slice(bytes),
-                Piece::New(text) => out.put_slice(text.as_bytes()),
+                Piece::New(text) => out.put_slice(text),
             }
         }
         if self.pieces.is_empty() {
@@ -199,8 +201,12 @@ impl<'a> Splice<'a> {
 }
 
 /// `stream_options` with `include_usage` set; `None` if the client or the engine's default has already set it.
-fn with_usage(value: &[u8], is_default: bool) -> Result<Option<String>, JsonError> {
-    let found = if value == b"null" { Vec::new() } else { members(value)? };
+fn with_usage(value: &[u8], is_default: bool) -> Result<Option<Bytes>, JsonError> {
+    let found = if value.starts_with(b"{") {
+        members(value)?
+    } else {
+        Vec::new()
+    };
     let set = found.iter().rfind(|m| m.key == "include_usage");
     if set
         .and_then(|m| lax::flag(&value[m.value.clone()]))
@@ -208,15 +214,20 @@ fn with_usage(value: &[u8], is_default: bool) -> Result<Option<String>, JsonErro
     {
         return Ok(None);
     }
-    let mut text = String::from("{\"include_usage\":true");
+    let mut out = Splice::default();
+    out.replace("include_usage", b"true");
     // Without `include_usage`, engines ignore the option for usage in every chunk.
-    push_others(&mut text, value, &found, &["include_usage", "continuous_usage_stats"]);
-    Ok(Some(text + "}"))
+    for member in found {
+        if !matches!(&*member.key, "include_usage" | "continuous_usage_stats") {
+            out.keep(&value[member.whole]);
+        }
+    }
+    Ok(Some(out.finish(&Bytes::new())))
 }
 
 /// An object without the members that clients can't set; `None` if it has none. `is_sampling`: they can also be in the
 /// object inside. Deeper ones aren't searched, since each level reads the rest again.
-fn without_removed(value: &[u8], is_sampling: bool) -> Result<Option<String>, JsonError> {
+fn without_removed(value: &[u8], is_sampling: bool) -> Result<Option<Bytes>, JsonError> {
     if !value.starts_with(b"{") {
         return Ok(None);
     }
@@ -229,22 +240,12 @@ fn without_removed(value: &[u8], is_sampling: bool) -> Result<Option<String>, Js
             && member.key == SAMPLING.1
             && let Some(new) = without_removed(inner, false)?
         {
-            out.replace(format!("\"{}\":{new}", SAMPLING.1));
+            out.replace(SAMPLING.1, &new);
         } else {
             out.keep(&value[member.whole]);
         }
     }
-    Ok(out
-        .changed
-        .then(|| String::from_utf8_lossy(&out.finish(&Bytes::new())).into_owned()))
-}
-
-/// Appends every member except those in `without`, each after a comma.
-fn push_others(text: &mut String, value: &[u8], members: &[Member<'_>], without: &[&str]) {
-    for member in members.iter().filter(|m| !without.contains(&&*m.key)) {
-        text.push(',');
-        text.push_str(&String::from_utf8_lossy(&value[member.whole.clone()]));
-    }
+    Ok(out.changed.then(|| out.finish(&Bytes::new())))
 }
 
 #[cfg(test)]
@@ -292,6 +293,16 @@ mod tests {
         );
         assert_eq!(text, r#"{"stream":true,"stream_options":{"include_usage":true,"x":1}}"#);
         assert!(strip);
+    }
+
+    #[test]
+    fn last_of_several_stream_options_decides_about_usage() {
+        let plan = EditPlan {
+            request_usage: true,
+            ..EditPlan::default()
+        };
+        let text = r#"{"stream":true,"stream_options":NaN,"stream_options":{"include_usage":true}}"#;
+        assert!(!run(text, &plan).1);
     }
 
     #[test]

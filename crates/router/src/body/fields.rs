@@ -77,7 +77,7 @@ impl<'a> Fields<'a> {
     /// Reads the fields of a body for `endpoint`. The last of several duplicates counts, as in engines.
     pub(crate) fn read(body: &'a ScannedBody, members: &[Member<'a>], endpoint: Endpoint) -> Result<Self, FieldsError> {
         let get = Getter {
-            body: body.bytes(),
+            body: body.strict(),
             members,
         };
         if endpoint == Endpoint::Other {

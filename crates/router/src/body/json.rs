@@ -1,12 +1,28 @@
 //! A validating JSON cursor: it skips over values without building them, and names the byte of an error.
+//!
+//! It accepts what Python's `json` accepts, which is the parser of vLLM. That is more than `serde_json` does, with which the router
+//! reads single members afterwards. So for such a text the cursor makes a strict copy, in which a stand-in of the same length replaces
+//! each of these values. All positions hold for both texts, and engines never get the copy as a client's request.
+//!
+//! | value | stand-in |
+//! |---|---|
+//! | `NaN`, `Infinity`, `-Infinity` | `0.5`, which is neither a whole number nor a flag either |
+//! | a number beyond the range of floats | `1e308` |
+//! | half of a surrogate pair | U+FFFD |
+//! | a list or an object below [`STRICT_DEPTH_MAX`] levels | `0` |
 
 use std::borrow::Cow;
 use std::ops::Range;
 
-/// Deepest accepted nesting. `serde_json`, which parses single members afterwards, has the same limit.
-const DEPTH_MAX: usize = 127;
-/// Maximum number of top-level members of a body; OpenAI's and vLLM's schemas together have fewer than 120.
-pub(super) const MEMBERS_MAX: usize = 1_024;
+/// Deepest accepted nesting. Python 3.11 reads 1,000 levels, 3.13 reads 10,000, and 3.14 about 52,000 with a stack of 8 MiB.
+const DEPTH_MAX: usize = 65_536;
+/// Deepest nesting of the strict copy. It is the limit of `serde_json`, and bounds all recursion over parsed values.
+const STRICT_DEPTH_MAX: usize = 127;
+/// Maximum number of top-level members of a body, so that their positions take at most 10 MiB. OpenAI's and vLLM's schemas together
+/// have fewer than 120.
+pub(super) const MEMBERS_MAX: usize = 131_072;
+/// A number without an exponent is in the range of floats if it is shorter than this.
+const LONG_NUMBER_BYTES: usize = 300;
 
 /// Why a text isn't a valid JSON object. Offsets are in bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -25,19 +41,13 @@ pub(crate) enum JsonError {
         /// Length of the text.
         at: usize,
     },
-    /// Half of a surrogate pair.
-    #[error(
-        "lone surrogate in a string at byte {at}: \\uD800..\\uDFFF must come in pairs; send the character itself or U+FFFD"
-    )]
-    LoneSurrogate {
-        /// Offset of the escape's backslash.
-        at: usize,
-    },
-    /// Bytes that aren't UTF-8.
-    #[error("invalid UTF-8 at byte {at}: send the body as UTF-8")]
-    Utf8 {
+    /// Bytes that are no text in the body's encoding.
+    #[error("invalid UTF-{bits} at byte {at}: send the body as UTF-8")]
+    Encoding {
         /// Offset of the first invalid byte.
         at: usize,
+        /// Size of the encoding's unit: 8, 16 or 32.
+        bits: usize,
     },
     /// Nested too deeply.
     #[error("JSON nested deeper than {DEPTH_MAX} levels at byte {at}")]
@@ -68,7 +78,7 @@ impl JsonString {
         text[self.inside.clone()] == *word
     }
 
-    /// The string's value. Borrowed if it has no escapes.
+    /// The string's value in a strict text. Borrowed if it has no escapes.
     pub fn decode<'t>(&self, text: &'t [u8]) -> Result<Cow<'t, str>, JsonError> {
         if self.escaped {
             // Can't fail, because the string was validated. An empty key would match no name.
@@ -77,7 +87,26 @@ impl JsonString {
         }
         std::str::from_utf8(&text[self.inside.clone()])
             .map(Cow::Borrowed)
-            .map_err(|e| JsonError::Utf8 { at: e.valid_up_to() })
+            .map_err(|e| JsonError::Encoding {
+                at: e.valid_up_to(),
+                bits: 8,
+            })
+    }
+}
+
+/// The open lists and objects of a value.
+#[derive(Default)]
+struct Stack {
+    /// Their closing brackets.
+    closers: Vec<u8>,
+    /// Start of the outermost one that is too deep for the strict copy.
+    too_deep: usize,
+}
+
+impl Stack {
+    /// The level of the innermost one. The body's own object is the first.
+    fn depth(&self) -> usize {
+        self.closers.len() + 1
     }
 }
 
@@ -85,9 +114,48 @@ impl JsonString {
 pub(super) struct Cursor<'a> {
     pub text: &'a [u8],
     pub at: usize,
+    /// The text with stand-ins; `None` as long as it needs none.
+    pub strict: Option<Vec<u8>>,
 }
 
-impl Cursor<'_> {
+impl<'a> Cursor<'a> {
+    /// The start of a text. Checks that it is UTF-8, in which Python also allows surrogates.
+    pub fn new(text: &'a [u8]) -> Result<Self, JsonError> {
+        let mut cursor = Self {
+            text,
+            at: 0,
+            strict: None,
+        };
+        // Most bodies are ASCII, which is cheaper to check.
+        let mut at = if text.is_ascii() { text.len() } else { 0 };
+        while let Err(error) = std::str::from_utf8(&text[at..]) {
+            at += error.valid_up_to();
+            if !matches!(text[at..], [0xed, 0xa0..=0xbf, 0x80..=0xbf, ..]) {
+                return Err(JsonError::Encoding { at, bits: 8 });
+            }
+            cursor.stand_in(at..at + 3, "\u{fffd}");
+            at += 3;
+        }
+        Ok(cursor)
+    }
+
+    /// The value of a string that was skipped.
+    pub fn decode(&self, string: &JsonString) -> Result<Cow<'a, str>, JsonError> {
+        match &self.strict {
+            Some(strict) => Ok(Cow::Owned(string.decode(strict)?.into_owned())),
+            None => string.decode(self.text),
+        }
+    }
+
+    /// Replaces some bytes in the strict copy, and fills their rest with spaces.
+    #[cold]
+    fn stand_in(&mut self, bytes: Range<usize>, with: &str) {
+        let strict = self.strict.get_or_insert_with(|| self.text.to_vec());
+        let (start, rest) = strict[bytes].split_at_mut(with.len());
+        start.copy_from_slice(with.as_bytes());
+        rest.fill(b' ');
+    }
+
     pub fn peek(&self) -> Option<u8> {
         self.text.get(self.at).copied()
     }
@@ -117,8 +185,7 @@ impl Cursor<'_> {
 
     /// Skips one value of any type. Uses no recursion, so that nesting can't exhaust the call stack.
     pub fn value(&mut self) -> Result<(), JsonError> {
-        // The closing brackets of all open arrays and objects.
-        let mut stack: Vec<u8> = Vec::new();
+        let mut stack = Stack::default();
         loop {
             self.skip_space();
             match self.peek().ok_or(JsonError::Truncated { at: self.text.len() })? {
@@ -128,14 +195,14 @@ impl Cursor<'_> {
                         self.key()?;
                         continue;
                     }
-                    stack.pop();
+                    self.close(&mut stack);
                 }
                 b'[' => {
                     self.open(&mut stack, b']')?;
                     if !self.take_close(b']') {
                         continue;
                     }
-                    stack.pop();
+                    self.close(&mut stack);
                 }
                 b'"' => {
                     self.string()?;
@@ -143,6 +210,9 @@ impl Cursor<'_> {
                 b't' => self.literal(b"true")?,
                 b'f' => self.literal(b"false")?,
                 b'n' => self.literal(b"null")?,
+                b'N' => self.not_finite(b"NaN")?,
+                b'I' => self.not_finite(b"Infinity")?,
+                b'-' if self.text.get(self.at + 1) == Some(&b'I') => self.not_finite(b"-Infinity")?,
                 b'-' | b'0'..=b'9' => self.number()?,
                 _ => {
                     return Err(JsonError::Malformed {
@@ -158,9 +228,11 @@ impl Cursor<'_> {
     }
 
     /// Skips closing brackets and a comma after a value. Returns `true` once the outermost value is complete.
-    fn after_value(&mut self, stack: &mut Vec<u8>) -> Result<bool, JsonError> {
+    fn after_value(&mut self, stack: &mut Stack) -> Result<bool, JsonError> {
         loop {
-            let Some(&close) = stack.last() else { return Ok(true) };
+            let Some(&close) = stack.closers.last() else {
+                return Ok(true);
+            };
             self.skip_space();
             let got = self.next_byte()?;
             if got == b',' {
@@ -176,18 +248,27 @@ impl Cursor<'_> {
                     expected,
                 });
             }
-            stack.pop();
+            self.close(stack);
         }
     }
 
-    fn open(&mut self, stack: &mut Vec<u8>, close: u8) -> Result<(), JsonError> {
-        // The body's own object is one more level.
-        if stack.len() + 1 >= DEPTH_MAX {
-            return Err(JsonError::TooDeep { at: self.at });
+    fn open(&mut self, stack: &mut Stack, close: u8) -> Result<(), JsonError> {
+        match stack.depth() {
+            DEPTH_MAX => return Err(JsonError::TooDeep { at: self.at }),
+            STRICT_DEPTH_MAX => stack.too_deep = self.at,
+            _ => {}
         }
         self.at += 1;
-        stack.push(close);
+        stack.closers.push(close);
         Ok(())
+    }
+
+    /// Leaves the list or object whose closing bracket was just skipped.
+    fn close(&mut self, stack: &mut Stack) {
+        stack.closers.pop();
+        if stack.depth() == STRICT_DEPTH_MAX {
+            self.stand_in(stack.too_deep..self.at, "0");
+        }
     }
 
     fn take_close(&mut self, close: u8) -> bool {
@@ -221,6 +302,12 @@ impl Cursor<'_> {
         })
     }
 
+    fn not_finite(&mut self, word: &'static [u8]) -> Result<(), JsonError> {
+        self.literal(word)?;
+        self.stand_in(self.at - word.len()..self.at, "0.5");
+        Ok(())
+    }
+
     fn digits(&mut self) -> Result<(), JsonError> {
         let start = self.at;
         while let Some(b'0'..=b'9') = self.peek() {
@@ -240,6 +327,7 @@ impl Cursor<'_> {
         if self.peek() == Some(b'-') {
             self.at += 1;
         }
+        let start = self.at;
         if self.peek() == Some(b'0') {
             self.at += 1;
         } else {
@@ -249,12 +337,20 @@ impl Cursor<'_> {
             self.at += 1;
             self.digits()?;
         }
-        if let Some(b'e' | b'E') = self.peek() {
+        let has_exponent = matches!(self.peek(), Some(b'e' | b'E'));
+        if has_exponent {
             self.at += 1;
             if let Some(b'+' | b'-') = self.peek() {
                 self.at += 1;
             }
             self.digits()?;
+        }
+        if has_exponent || self.at - start >= LONG_NUMBER_BYTES {
+            let number = String::from_utf8_lossy(&self.text[start..self.at]).parse::<f64>();
+            // No shorter text is that large.
+            if number.is_ok_and(|number| number > 1e308) {
+                self.stand_in(start..self.at, "1e308");
+            }
         }
         Ok(())
     }
@@ -289,25 +385,35 @@ impl Cursor<'_> {
         let at = self.at - 1;
         match self.next_byte()? {
             b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't' => Ok(()),
-            b'u' => match self.hex4()? {
-                0xD800..=0xDBFF => {
-                    if !self.text[self.at..].starts_with(b"\\u") {
-                        return Err(JsonError::LoneSurrogate { at });
-                    }
-                    self.at += 2;
-                    match self.hex4()? {
-                        0xDC00..=0xDFFF => Ok(()),
-                        _ => Err(JsonError::LoneSurrogate { at }),
-                    }
+            b'u' => {
+                let is_whole = match self.hex4()? {
+                    0xD800..=0xDBFF => self.take_low_surrogate(),
+                    0xDC00..=0xDFFF => false,
+                    _ => true,
+                };
+                if !is_whole {
+                    self.stand_in(at..self.at, "\\ufffd");
                 }
-                0xDC00..=0xDFFF => Err(JsonError::LoneSurrogate { at }),
-                _ => Ok(()),
-            },
+                Ok(())
+            }
             _ => Err(JsonError::Malformed {
                 at,
                 expected: "one of \\\" \\\\ \\/ \\b \\f \\n \\r \\t \\u",
             }),
         }
+    }
+
+    /// Skips the second half of a surrogate pair, if that follows.
+    fn take_low_surrogate(&mut self) -> bool {
+        let start = self.at;
+        if self.text[start..].starts_with(b"\\u") {
+            self.at += 2;
+            if matches!(self.hex4(), Ok(0xDC00..=0xDFFF)) {
+                return true;
+            }
+        }
+        self.at = start;
+        false
     }
 
     fn hex4(&mut self) -> Result<u32, JsonError> {

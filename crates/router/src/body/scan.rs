@@ -1,8 +1,7 @@
 //! Scans a request body in one pass: validates all of it and records the positions of its top-level members.
 //!
-//! Bodies are forwarded unchanged, so the router needs the positions of members and no tree. The scanner rejects what a
-//! strict engine would reject later (malformed JSON, lone surrogates, control characters in strings) and names the
-//! byte.
+//! Bodies are forwarded unchanged, so the router needs the positions of members and no tree. The scanner rejects what
+//! Python's parser would reject later (malformed JSON, control characters in strings) and names the byte.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -10,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::encoding::to_utf8;
 use super::json::{Cursor, JsonError, MEMBERS_MAX};
 use super::turns::{Turn, Turns};
 
@@ -26,20 +26,12 @@ pub(crate) struct Member<'a> {
 
 /// Validates `text` as one JSON object. Returns its top-level members in order, including duplicates.
 pub(crate) fn members(text: &[u8]) -> Result<Vec<Member<'_>>, JsonError> {
-    object(text).map(|(found, _)| found)
+    object(&mut Cursor::new(text)?).map(|(found, _)| found)
 }
 
 /// Like [`members`], and also returns the turns of the last `messages` if that is a plain conversation.
-fn object(text: &[u8]) -> Result<(Vec<Member<'_>>, Option<MessagesMember>), JsonError> {
-    // Most bodies are ASCII, which is cheaper to check.
-    if !text.is_ascii()
-        && let Err(error) = std::str::from_utf8(text)
-    {
-        return Err(JsonError::Utf8 {
-            at: error.valid_up_to(),
-        });
-    }
-    let mut scan = Cursor { text, at: 0 };
+fn object<'a>(scan: &mut Cursor<'a>) -> Result<(Vec<Member<'a>>, Option<MessagesMember>), JsonError> {
+    let text = scan.text;
     scan.skip_space();
     scan.expect_byte(b'{', "an object `{`")?;
     let mut found = Vec::with_capacity(16);
@@ -69,7 +61,7 @@ fn object(text: &[u8]) -> Result<(Vec<Member<'_>>, Option<MessagesMember>), Json
                 scan.value()?;
             }
             found.push(Member {
-                key: key.decode(text)?,
+                key: scan.decode(&key)?,
                 whole: start..scan.at,
                 value: value..scan.at,
             });
@@ -102,18 +94,17 @@ struct MessagesMember {
     turns: Arc<Vec<Turn>>,
 }
 
-/// Byte order mark of UTF-8, which engines skip.
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-
 /// A validated body and the positions of its members.
 pub(crate) struct ScannedBody {
     bytes: Bytes,
+    /// The same with stand-ins, if it needs any.
+    strict: Option<Bytes>,
     spans: Vec<Span>,
     messages: Option<MessagesMember>,
 }
 
 struct Span {
-    /// The decoded key, if it has escapes.
+    /// The decoded key, unless the body's bytes are known to be it.
     decoded: Option<String>,
     whole: Range<usize>,
     key: Range<usize>,
@@ -122,11 +113,11 @@ struct Span {
 
 impl ScannedBody {
     /// Validates `bytes` as one JSON object.
-    pub(crate) fn new(mut bytes: Bytes) -> Result<Self, JsonError> {
-        if bytes.starts_with(BYTE_ORDER_MARK) {
-            bytes = bytes.slice(BYTE_ORDER_MARK.len()..);
-        }
-        let (found, messages) = object(&bytes)?;
+    pub(crate) fn new(bytes: Bytes) -> Result<Self, JsonError> {
+        let bytes = to_utf8(bytes)?;
+        let mut scan = Cursor::new(&bytes)?;
+        let (found, messages) = object(&mut scan)?;
+        let strict = scan.strict.map(Bytes::from);
         let spans = found
             .into_iter()
             .map(|member| {
@@ -143,27 +134,48 @@ impl ScannedBody {
                 }
             })
             .collect();
-        Ok(Self { bytes, spans, messages })
+        Ok(Self {
+            bytes,
+            strict,
+            spans,
+            messages,
+        })
     }
 
     /// A body that isn't read, because it may have any format.
     pub(crate) fn opaque(bytes: Bytes) -> Self {
         Self {
             bytes,
+            strict: None,
             spans: Vec::new(),
             messages: None,
         }
     }
 
-    /// The bytes, without a byte order mark.
+    /// What engines get: the client's text in UTF-8, without a byte order mark.
     pub(crate) fn bytes(&self) -> &Bytes {
         &self.bytes
+    }
+
+    /// What the router reads: the same at the same positions, with stand-ins for the values that only Python's parser accepts.
+    pub(crate) fn strict(&self) -> &Bytes {
+        self.strict.as_ref().unwrap_or(&self.bytes)
+    }
+
+    /// Whether the router reads other values than engines do.
+    pub(crate) fn has_stand_ins(&self) -> bool {
+        self.strict.is_some()
+    }
+
+    /// The memory of its texts in bytes.
+    pub(crate) fn byte_len(&self) -> usize {
+        self.bytes.len() + self.strict.as_ref().map_or(0, Bytes::len)
     }
 
     /// The conversation in the member at position `member`, if its messages consist of roles and texts only.
     pub(crate) fn turns(&self, member: usize) -> Option<Turns> {
         let messages = self.messages.as_ref().filter(|messages| messages.member == member)?;
-        Some(Turns::new(self.bytes.clone(), Arc::clone(&messages.turns)))
+        Some(Turns::new(self.strict().clone(), Arc::clone(&messages.turns)))
     }
 
     /// The top-level members in order.
@@ -173,7 +185,7 @@ impl ScannedBody {
             .map(|span| Member {
                 key: match &span.decoded {
                     Some(text) => Cow::Borrowed(text.as_str()),
-                    // Never lossy: the whole body is valid UTF-8.
+                    // Never lossy: the key is valid UTF-8.
                     None => String::from_utf8_lossy(&self.bytes[span.key.clone()]),
                 },
                 whole: span.whole.clone(),
@@ -214,23 +226,47 @@ mod tests {
         let at = |text: &[u8]| match members(text).unwrap_err() {
             JsonError::Malformed { at, .. }
             | JsonError::Truncated { at }
-            | JsonError::LoneSurrogate { at }
-            | JsonError::Utf8 { at }
+            | JsonError::Encoding { at, .. }
             | JsonError::TooDeep { at }
             | JsonError::TooManyMembers { at } => at,
         };
         assert_eq!(at(b"[1]"), 0);
         assert_eq!(at(br#"{"a":1,}"#), 7);
         assert_eq!(at(br#"{"a":1"#), 6);
-        assert_eq!(at(br#"{"a":"\ud83e x"}"#), 6);
-        assert_eq!(at(br#"{"a":"\udd00"}"#), 6);
+        assert_eq!(at(br#"{"a":"\ud83e\udd0x"}"#), 17);
         assert_eq!(at(b"{\"a\":\"\xff\"}"), 6);
         assert_eq!(at(b"{\"a\":\"x\ny\"}"), 7);
         assert_eq!(at(br#"{"a":01}"#), 6);
-        assert_eq!(at(br#"{"a":NaN}"#), 5);
+        assert_eq!(at(br#"{"a":Nan}"#), 5);
         assert_eq!(at(br#"{"a":1} x"#), 8);
-        let deep = format!("{{\"a\":{}", "[".repeat(500));
+        let deep = format!("{{\"a\":{}", "[".repeat(100_000));
         assert!(matches!(members(deep.as_bytes()), Err(JsonError::TooDeep { .. })));
+    }
+
+    #[test]
+    fn stand_ins_are_only_in_the_strict_text() {
+        let nested = |levels: usize, inner: &str| format!("{}{inner}{}", "[".repeat(levels), "]".repeat(levels));
+        let (deepest, too_deep, cut) = (nested(126, ""), nested(128, "NaN"), nested(126, "0      "));
+        let cases: [(&[u8], &str); 7] = [
+            (b"[NaN,Infinity,-Infinity]", "[0.5,0.5     ,0.5      ]"),
+            (b"[1e308,2e308,-1E+999,1e-999]", "[1e308,1e308,-1e308 ,1e-999]"),
+            (
+                br#""\ud83d\ud83d\ude42\ude42\ud83d\n""#,
+                r#""\ufffd\ud83d\ude42\ufffd\ufffd\n""#,
+            ),
+            (b"{\"\xed\xa0\xbd\":\"\xed\xb9\x82\"}", "{\"\u{fffd}\":\"\u{fffd}\"}"),
+            (br#""NaN \\ud83d""#, r#""NaN \\ud83d""#),
+            (deepest.as_bytes(), &deepest),
+            (too_deep.as_bytes(), &cut),
+        ];
+        for (value, strict) in cases {
+            let text = Bytes::from([&b"{\"a\":"[..], value, b"}"].concat());
+            let body = ScannedBody::new(text.clone()).unwrap();
+            assert_eq!(body.bytes(), &text);
+            assert_eq!(body.strict(), &format!("{{\"a\":{strict}}}"));
+            assert_eq!(body.has_stand_ins(), value != strict.as_bytes());
+            serde_json::from_slice::<serde_json::Value>(body.strict()).unwrap();
+        }
     }
 
     #[test]
@@ -241,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn accepts_the_same_objects_as_serde_json() {
+    fn strict_objects_are_accepted_like_by_serde_json() {
         let cases = [
             r#"{"a":"\u00d7\ud83d\ude42 ok"}"#,
             r#"{"a":[[],{},[{}],"",null,true,false,0,-0,1e9]}"#,

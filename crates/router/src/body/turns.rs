@@ -166,8 +166,8 @@ mod tests {
     #[test]
     fn errors_inside_messages_name_the_byte() {
         let error = |text: &str| ScannedBody::new(Bytes::copy_from_slice(text.as_bytes())).err();
-        let text = r#"{"messages":[{"role":"user","content":"\ud83e x"}]}"#;
-        assert_eq!(error(text), Some(JsonError::LoneSurrogate { at: 39 }));
+        let text = r#"{"messages":[{"role":"user","content":"\x"}]}"#;
+        assert!(matches!(error(text), Some(JsonError::Malformed { at: 39, .. })));
         assert!(matches!(
             error(r#"{"messages":[{"role":"user","content":"a"}"#),
             Some(JsonError::Truncated { .. })

@@ -9,7 +9,7 @@ use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::{Body, Incoming};
 use tracing::Instrument;
 
-use crate::body::{Endpoint, form};
+use crate::body::{Endpoint, form, may_be_object};
 use crate::error::ApiError;
 use crate::front::Front;
 use crate::front::cors;
@@ -134,9 +134,13 @@ async fn forward(
 ) -> Result<Forwarded, ApiError> {
     exchange.admitted = Some(front.admission.admit()?);
     let expects_continue = head.headers.contains_key(header::EXPECT);
-    // The model has to be known to choose an engine. The rest of a large form is passed on while it arrives.
-    let has_model =
-        |start: &[u8]| head.endpoint == Some(Endpoint::Other) && form::field(&head.headers, start, "model").is_some();
+    // The model has to be known to choose an engine. The rest of a large form is passed on while it arrives, and
+    // thus without edits. So it must not also be JSON.
+    let has_model = |start: &[u8]| {
+        head.endpoint == Some(Endpoint::Other)
+            && !may_be_object(start)
+            && form::field(&head.headers, start, "model").is_some()
+    };
     let held = front.bodies.read_until(body, expects_continue, has_model).await?;
     let upload = (!held.is_whole).then(|| Upload::new(held.bytes.clone(), body, front.bodies.limits()));
     let (mut request, chosen) = match front.proxy.begin(head, held, exchange).await? {

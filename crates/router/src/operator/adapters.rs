@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::body::{ScannedBody, parse_object};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::engines::{Engine, Health};
@@ -62,13 +63,17 @@ async fn serve_operator(
     body: &mut Incoming,
 ) -> Result<Response<ResponseBody>, ApiError> {
     let held = operator.bodies.read(body, false).await?;
-    let request: AdapterRequest = serde_json::from_slice(&held.bytes).map_err(|_| {
+    let invalid = || {
         ApiError::invalid(
             "invalid_value",
             "the body must be a JSON object with the adapter's name",
         )
         .at("lora_name")
-    })?;
+    };
+    let body = ScannedBody::new(held.bytes.clone()).map_err(|_| invalid())?;
+    // Through a map, so that the last of several duplicates counts.
+    let members = parse_object(body.strict()).ok_or_else(invalid)?;
+    let request: AdapterRequest = serde_json::from_value(members.into()).map_err(|_| invalid())?;
     let fleet = operator.cluster.fleet();
     let unload = percent_encoding::percent_decode_str(uri.path())
         .decode_utf8_lossy()
@@ -96,10 +101,10 @@ async fn serve_operator(
     let engines = engines_of(pool);
     let sent = engines
         .values()
-        .map(|engine| send(&operator.upstream, engine, unload, held.bytes.clone()));
+        .map(|engine| send(&operator.upstream, engine, unload, body.bytes().clone()));
     let results = futures::future::join_all(sent).await;
     let failed = results.iter().filter(|result| result.is_err()).count();
-    let is_kept = !unload && failed < results.len() && keep(&held.bytes);
+    let is_kept = !unload && failed < results.len() && keep(body.bytes());
     let rows: Vec<_> = engines
         .keys()
         .zip(&results)

@@ -18,7 +18,7 @@ use http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
 
 use crate::access::tenants::Tenants;
 use crate::body::form;
-use crate::body::{Endpoint, Fields, ScannedBody};
+use crate::body::{Endpoint, Fields, ScannedBody, may_be_object};
 use crate::config::{Config, TenantConfig};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
@@ -90,8 +90,10 @@ pub(crate) struct Received {
 }
 
 impl Received {
-    pub(crate) fn new(head: RequestHead, held: HeldBody) -> Result<Self, ApiError> {
+    pub(crate) fn new(head: RequestHead, mut held: HeldBody) -> Result<Self, ApiError> {
         let body = scan(&head, &held.bytes)?;
+        // Frees the client's bytes if they had another encoding.
+        held.bytes = body.bytes().clone();
         Ok(Self { head, body, held })
     }
 }
@@ -231,13 +233,7 @@ impl Preparer {
             .gateway
             .as_ref()
             .map_or(&self.config.queue, |gateway| &gateway.queue);
-        let claim = claim_of(
-            queue,
-            &head.headers,
-            tenant.as_deref(),
-            fields.stream,
-            body.bytes().len(),
-        )?;
+        let claim = claim_of(queue, &head.headers, tenant.as_deref(), fields.stream, body.byte_len())?;
         let parsed = Parsed {
             claim,
             priority: (!queue.classes.is_empty()).then(|| queue.engine_priorities.then_some(claim.class)),
@@ -381,18 +377,12 @@ struct Reading<'a> {
     token_ids: bool,
 }
 
-/// Whether an engine might read a body as a JSON object. Python's parser also accepts UTF-16, UTF-32 and `NaN`.
-fn may_be_json(body: &[u8]) -> bool {
-    let is_skipped = |byte: &u8| byte.is_ascii_whitespace() || [0, 0xef, 0xbb, 0xbf, 0xfe, 0xff].contains(byte);
-    body.iter().find(|byte| !is_skipped(byte)) == Some(&b'{')
-}
-
 /// Validates a body. A compressed one gets an error that says so.
 fn scan(head: &RequestHead, bytes: &Bytes) -> Result<ScannedBody, ApiError> {
     let headers = &head.headers;
     // It may have any format, and the engine checks it. But the router must be able to remove members of an object.
-    if head.endpoint == Some(Endpoint::Other) && !may_be_json(bytes) {
-        return Ok(ScannedBody::new(bytes.clone()).unwrap_or_else(|_| ScannedBody::opaque(bytes.clone())));
+    if head.endpoint == Some(Endpoint::Other) && !may_be_object(bytes) {
+        return Ok(ScannedBody::opaque(bytes.clone()));
     }
     ScannedBody::new(bytes.clone()).map_err(|error| {
         let encoding = headers

@@ -20,11 +20,7 @@ async fn malformed_bodies_get_400_naming_the_error() {
         (b"{\"model\":\"m\",\"prompt\":\"x\"", "invalid_json", "byte 25"),
         (b"[]", "invalid_json", "byte 0"),
         (b"", "invalid_json", "byte 0"),
-        (
-            b"{\"model\":\"m\",\"prompt\":\"\\ud83e x\"}",
-            "lone_surrogate",
-            "byte 23",
-        ),
+        (b"{\0}\0\n", "invalid_utf8", "UTF-16 at byte 4"),
         (b"{\"model\":\"m\",\"prompt\":\"\xff\"}", "invalid_utf8", "byte 23"),
         (b"{\"model\":\"m\"}", "invalid_value", "prompt"),
         (b"{\"model\":7,\"prompt\":\"x\"}", "invalid_value", "model"),

@@ -5,7 +5,9 @@ use bytes::Bytes;
 use cairn_blocks::ClusterSeed;
 use cairn_index::codec::encode_command;
 use cairn_index::{Command, Tier};
-use cairn_router::testing::{Prompts, edited_body, form_field, relay_stream, request_fields, saved_engines};
+use cairn_router::testing::{
+    Prompts, edited_body, form_field, relay_stream, request_fields, saved_engines, strict_body,
+};
 use cairn_testkit::damage::{each_damaged, parts};
 use cairn_testkit::{heap, instructions, sources};
 use rand::rngs::SmallRng;
@@ -194,31 +196,114 @@ fn check_edits(bytes: &Bytes, body: &Map<String, Value>) {
     }
 }
 
+/// A value that only Python's parser accepts, or a valid one.
+fn lax_value(random: &mut SmallRng) -> Vec<u8> {
+    const PIECES: [&[u8]; 7] = [
+        br"\ud83d",
+        br"\ude42",
+        br"\uD83D\n",
+        br"\\",
+        b"\xed\xa0\xbd",
+        b"a",
+        b"\xf0\x9f\x99\x82",
+    ];
+    match random.random_range(0..5) {
+        0 => ["NaN", "Infinity", "-Infinity", "1e999", "-1.8E308"][random.random_range(0..5)].into(),
+        1 => "9".repeat(random.random_range(290..330)).into(),
+        2 => {
+            let pieces = (0..random.random_range(0..5)).flat_map(|_| PIECES[random.random_range(0..7)]);
+            [b'"'].iter().chain(pieces).chain(b"\"").copied().collect()
+        }
+        3 => {
+            let (open, close) = [("[", "]"), ("{\"a\":", "}"), ("[[],", ",{}]")][random.random_range(0..3)];
+            let levels = random.random_range(120..135);
+            [
+                open.repeat(levels).into(),
+                lax_value(random),
+                close.repeat(levels).into(),
+            ]
+            .concat()
+        }
+        _ => random_value(random, 2).to_string().into(),
+    }
+}
+
+/// A chat with lax values and with members of the router, and what must be left of it.
+fn lax_body(random: &mut SmallRng) -> (Vec<u8>, Vec<u8>) {
+    let [a, b, c, d, e] = [(); 5].map(|()| lax_value(random));
+    let parts: [(&[u8], bool); 13] = [
+        (br#"{"messages":[{"role":"user","content":"#, true),
+        (&a, true),
+        (br#"}],"\udc00":"#, true),
+        (&b, true),
+        (br#","kv\u005ftransfer_params":"#, false),
+        (&c, false),
+        (br#","vllm_xargs":{"x":"#, true),
+        (&d, true),
+        (br#","bootstrap_host":"#, false),
+        (&e, false),
+        (b"}", true),
+        (br#","kv_transfer_params":1"#, false),
+        (br#","model":"new"}"#, true),
+    ];
+    let joined = |all: bool| {
+        let chosen = parts.iter().filter(|(_, stays)| all || *stays);
+        chosen.flat_map(|(bytes, _)| *bytes).copied().collect::<Vec<u8>>()
+    };
+    (joined(true), joined(false))
+}
+
+/// A text in one of the ten encodings that Python detects.
+fn encoded(text: &str, random: &mut SmallRng) -> Vec<u8> {
+    let text = format!("{}{text}", ["", "\u{feff}"][random.random_range(0..2)]);
+    match random.random_range(0..5) {
+        0 => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        1 => text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        2 => text.chars().map(u32::from).flat_map(u32::to_le_bytes).collect(),
+        3 => text.chars().map(u32::from).flat_map(u32::to_be_bytes).collect(),
+        _ => text.into(),
+    }
+}
+
 #[test]
-fn damaged_bodies_are_accepted_exactly_if_they_are_json_objects() {
-    let bodies: Vec<String> = (0..40)
+fn lax_bodies_lose_only_the_members_of_the_router() {
+    for seed in 0..2_000 {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let (body, left) = lax_body(&mut random);
+        let body = Bytes::from(std::str::from_utf8(&body).map_or(body.clone(), |text| encoded(text, &mut random)));
+        let fields = request_fields("chat", &body).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        assert_eq!(fields.model.as_deref(), Some("new"), "seed {seed}");
+        assert_eq!(edited_body(&body, "new", false).unwrap(), left, "seed {seed}");
+        let strict = serde_json::from_slice::<Value>(&strict_body(&body).unwrap());
+        assert!(strict.is_ok(), "seed {seed}: {strict:?}");
+    }
+}
+
+#[test]
+fn damaged_bodies_are_read_as_json_objects_or_rejected() {
+    let bodies: Vec<Vec<u8>> = (0..40)
         .map(|seed| {
             let mut random = SmallRng::seed_from_u64(seed);
             let (body, mut text) = (Value::Object(random_body(&mut random)), String::new());
             write(&body, &mut random, &mut text);
-            text
+            match seed % 4 {
+                0 => lax_body(&mut random).0,
+                1 => encoded(&text, &mut random),
+                _ => text.into(),
+            }
         })
         .collect();
-    let samples: Vec<&[u8]> = bodies.iter().map(String::as_bytes).collect();
+    let samples: Vec<&[u8]> = bodies.iter().map(Vec::as_slice).collect();
     each_damaged(&samples, 400, |bytes| {
         let body = Bytes::copy_from_slice(bytes);
         for endpoint in ["chat", "completions", "responses", "messages", "generate"] {
             let _ = heap::within(memory_for(bytes), || request_fields(endpoint, &body));
         }
-        let parsed = serde_json::from_slice::<Map<String, Value>>(bytes);
-        let is_object = match &parsed {
-            Ok(_) => true,
-            // Valid JSON that serde_json can't hold.
-            Err(error) if error.to_string().starts_with("number out of range") => return,
-            Err(_) => false,
-        };
-        let accepted = request_fields("other", &body);
-        assert_eq!(accepted.is_ok(), is_object, "{accepted:?}, {parsed:?}: {body:?}");
+        let parse = |text: &[u8]| serde_json::from_slice::<Map<String, Value>>(text);
+        match strict_body(&body) {
+            Ok(strict) => assert!(parse(&strict).is_ok(), "{body:?}"),
+            Err(error) => assert!(parse(bytes).is_err(), "{error}: {body:?}"),
+        }
     });
 }
 

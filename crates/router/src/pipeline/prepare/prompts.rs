@@ -57,7 +57,7 @@ impl Reader<'_> {
         let chat = fields
             .chat
             .take()
-            .map(|chat| self.convert(chat, || parse_object(self.body.bytes())));
+            .map(|chat| self.convert(chat, || parse_object(self.body.strict())));
         let (mut text, mut count) = (None, 1);
         let input = match (chat, fields.prompt) {
             (Some(Chat::Plain(turns)), _) => Some(EncodeInput::PlainChat(turns)),
@@ -83,7 +83,7 @@ impl Reader<'_> {
             },
             (None, None) => return Ok(Prompts::default()),
         };
-        let (original, is_converted) = (Original::new(self.endpoint, self.body.bytes()), input.is_some());
+        let (original, is_converted) = (Original::new(self.endpoint, self.body.strict()), input.is_some());
         let mut tokens = Tokens::unknown(Degraded::Unsupported);
         if let Some(input) = input.map(Arc::new) {
             text = needs_text.then(|| input.text());
@@ -100,8 +100,10 @@ impl Reader<'_> {
                 *prompt = truncated(std::mem::take(prompt), fields.truncate);
             }
         }
-        // Engines count the prompts of these requests in several ways.
-        tokens.check.take_if(|_| fields.truncates || fields.several_sequences);
+        // Engines count the prompts of these requests in several ways, or have read other values.
+        tokens
+            .check
+            .take_if(|_| fields.truncates || fields.several_sequences || self.body.has_stand_ins());
         self.metrics.tokenize_seconds.observe(started.elapsed().as_secs_f64());
         span.record("tokens", tokens.total());
         if let Some(degraded) = tokens.degraded {
@@ -113,7 +115,7 @@ impl Reader<'_> {
     /// Adds what can be known of a prompt whose tokens are missing or incomplete. `unconverted` is a body that only an engine can
     /// make a chat of.
     async fn complete(&self, mut tokens: Tokens, unconverted: Option<Original>) -> Tokens {
-        let body = parse_object(self.body.bytes()).unwrap_or_default();
+        let body = parse_object(self.body.strict()).unwrap_or_default();
         let content = Content::of(&body);
         if let Some(original) = unconverted.filter(|_| content.first_item.is_none())
             && let Some(rendered) = self.tokenizers.render(self.pool, &original).await

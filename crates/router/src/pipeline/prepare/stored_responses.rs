@@ -28,7 +28,7 @@ pub(crate) fn named(endpoint: Endpoint, path: &str, body: &ScannedBody) -> Optio
         Endpoint::Responses => {
             let members = body.members();
             let member = members.iter().rfind(|member| member.key == "previous_response_id")?;
-            serde_json::from_slice(&body.bytes()[member.value.clone()]).ok()?
+            serde_json::from_slice(&body.strict()[member.value.clone()]).ok()?
         }
         Endpoint::Chat | Endpoint::Completions | Endpoint::Messages | Endpoint::Generate | Endpoint::Embeddings => {
             return None;
