@@ -83,8 +83,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} rejects a changed file with tokens, keys or certificates."
           description: >-
-            It works with the previous content until it is restarted; then it wouldn't start. Its log names the file and the problem. Correct the
-            file.
+            It works with the previous content, except for the keys of tenants, and wouldn't start again. Its log names the file and the problem.
+            Correct the file.
 
   - name: cairn-speed
     rules:

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use cairn_cli::{config_file, output, settings};
 use cairn_net::security::Security;
-use cairn_telemetry::{ConfigWarning, TelemetryConfig};
+use cairn_telemetry::{ConfigWarning, TelemetryConfig, config_text};
 use clap::Args;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -156,9 +156,7 @@ fn check<R: Role>(config: R::Config, path: &Path, json: bool) -> anyhow::Result<
 
 pub fn read_config<R: Role>(path: &Path) -> anyhow::Result<R::Config> {
     let text = config_file::text(path)?;
-    if let Ok(table) = toml::from_str(&text) {
-        lenient::home_paths("", &toml::Value::Table(table));
-    }
+    config_text::warnings(&text).into_iter().for_each(ConfigWarning::report);
     config_file::parse(&text, &settings::commented::<R::Config>()).with_context(|| {
         format!(
             "the configuration {} is invalid; `cairn {} --print-config` lists all keys",

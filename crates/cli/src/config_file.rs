@@ -3,11 +3,9 @@
 use std::io::Read;
 use std::path::Path;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow};
+use cairn_telemetry::config_text::{decode, explain};
 use serde::de::DeserializeOwned;
-
-/// Similarity from which a known key is suggested for an unknown one (Jaro-Winkler, 0 to 1).
-const SIMILAR: f64 = 0.85;
 
 /// The text of a configuration file; `-` is standard input. Windows PowerShell writes UTF-16.
 pub fn text(path: &Path) -> anyhow::Result<String> {
@@ -19,135 +17,18 @@ pub fn text(path: &Path) -> anyhow::Result<String> {
     } else {
         std::fs::read(path).with_context(failed)?
     };
-    decode(&bytes).with_context(failed)
-}
-
-fn decode(bytes: &[u8]) -> anyhow::Result<String> {
-    let units = |unit: fn([u8; 2]) -> u16| -> Vec<u16> {
-        let pairs = bytes.chunks_exact(2).skip(1);
-        pairs.map(|pair| unit([pair[0], pair[1]])).collect()
-    };
-    let utf16 = match bytes {
-        [0xff, 0xfe, ..] => Some(units(u16::from_le_bytes)),
-        [0xfe, 0xff, ..] => Some(units(u16::from_be_bytes)),
-        _ => None,
-    };
-    if let Some(units) = utf16 {
-        return String::from_utf16(&units).context("it isn't valid UTF-16 text; save it as UTF-8");
-    }
-    let text = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-    match std::str::from_utf8(text) {
-        Ok(text) => Ok(text.to_owned()),
-        Err(error) => {
-            let line = text[..error.valid_up_to()]
-                .iter()
-                .filter(|byte| **byte == b'\n')
-                .count()
-                + 1;
-            bail!("line {line} isn't UTF-8 text; save the file as UTF-8")
-        }
-    }
+    decode(&bytes).map_err(anyhow::Error::msg).with_context(failed)
 }
 
 /// Parses a configuration. `default` is the commented default configuration of the role, which has all of its keys.
 pub fn parse<T: DeserializeOwned>(text: &str, default: &str) -> anyhow::Result<T> {
     toml::from_str(text).map_err(|error| {
         let message = error.message();
-        match explained(&error, text, default) {
+        match explain(&error, text, default) {
             Some(better) => anyhow!("{}", error.to_string().replace(message, &better)),
             None => error.into(),
         }
     })
-}
-
-/// A message that says what to write instead; `None` if the parser's own does.
-fn explained(error: &toml::de::Error, text: &str, default: &str) -> Option<String> {
-    let message = error.message();
-    let span = error.span()?;
-    let start = text[..span.start].rfind('\n').map_or(0, |end| end + 1);
-    let line = text[start..].lines().next().unwrap_or_default();
-    if let Some(unknown) = message.strip_prefix("unknown field `") {
-        return unknown_key(unknown, default);
-    }
-    let odd = |letter: &char| matches!(letter, '“' | '”' | '„' | '‘' | '’' | '«' | '»' | '\u{a0}' | '\u{200b}');
-    if let Some(letter) = line.chars().find(odd) {
-        let code = u32::from(letter);
-        return Some(format!(
-            "{message}; the line has the character U+{code:04X}, as word processors and web pages insert it. Write plain \" and spaces"
-        ));
-    }
-    if message.contains("expected a sequence") {
-        let found = text.get(span).unwrap_or_default();
-        return Some(match line.trim().strip_prefix('[') {
-            Some(section) if !section.starts_with('[') => {
-                let section = section.trim_end_matches(']');
-                format!("there can be several of these sections; write [[{section}]]")
-            }
-            _ => format!("expected a list; write [{found}]"),
-        });
-    }
-    if message == "duplicate key" {
-        let section = line
-            .trim()
-            .strip_prefix('[')
-            .filter(|section| !section.starts_with('['));
-        return Some(match section.map(|section| section.trim_end_matches(']')) {
-            Some(section) if default.contains(&format!("[[{section}]]")) => {
-                format!("there can be several of these sections; write [[{section}]] for each")
-            }
-            Some(section) => format!("the section [{section}] is there twice; write its keys under one of them"),
-            None => "the key is there twice; remove one of them".to_owned(),
-        });
-    }
-    if message == "invalid socket address syntax" {
-        return Some(
-            "expected an IP address and a port, such as 127.0.0.1:7400. A name isn't possible here".to_owned(),
-        );
-    }
-    let kinds = [
-        ("expected usize", "expected a whole number without quotes"),
-        ("expected u64", "expected a whole number without quotes"),
-        ("expected u32", "expected a whole number without quotes"),
-        ("expected u16", "expected a whole number without quotes"),
-        ("expected f64", "expected a number without quotes"),
-        ("expected a boolean", "expected true or false without quotes"),
-        // An address or a path that begins with a digit.
-        ("expected nothing", "expected the end of the line; text needs quotes"),
-    ];
-    let (name, plain) = kinds.iter().find(|(name, _)| message.contains(name))?;
-    Some(message.replace(name, plain))
-}
-
-/// `unknown` is the rest of the parser's message: the key, and all keys that are possible at its place, also old names.
-fn unknown_key(unknown: &str, default: &str) -> Option<String> {
-    let mut names = unknown.split('`').step_by(2);
-    let key = names.next()?;
-    let sections = sections_with(key, default);
-    if !sections.is_empty() {
-        return Some(format!("the key `{key}` belongs {}", sections.join(" or ")));
-    }
-    let score = |name: &str| strsim::jaro_winkler(key, name);
-    let best = names.max_by(|a, b| score(a).total_cmp(&score(b)));
-    Some(match best.filter(|best| score(best) >= SIMILAR) {
-        Some(best) => format!("there is no key `{key}`; did you mean `{best}`?"),
-        None => format!("there is no key `{key}` here"),
-    })
-}
-
-/// Where the default configuration has this key, also in comments.
-fn sections_with(key: &str, default: &str) -> Vec<String> {
-    let mut found: Vec<String> = Vec::new();
-    let mut place = "above the first [section]".to_owned();
-    for line in default.lines() {
-        let line = line.strip_prefix("# ").unwrap_or(line);
-        let is_header = line.starts_with('[') && line.trim_end().ends_with(']') && !line.contains(['"', ' ']);
-        if is_header {
-            place = format!("under {}", line.trim_end());
-        } else if line.strip_prefix(key).is_some_and(|rest| rest.starts_with(" = ")) && !found.contains(&place) {
-            found.push(place.clone());
-        }
-    }
-    found
 }
 
 #[cfg(test)]
@@ -212,23 +93,5 @@ mod tests {
                 "{text:?}: {problem}"
             );
         }
-    }
-
-    #[test]
-    fn encodings_of_windows_are_read() {
-        let written = "listen = \"grün:1\"\r\n";
-        let utf16 = |unit: fn(u16) -> [u8; 2]| -> Vec<u8> {
-            format!("\u{feff}{written}").encode_utf16().flat_map(unit).collect()
-        };
-        for bytes in [
-            written.as_bytes().to_vec(),
-            format!("\u{feff}{written}").into_bytes(),
-            utf16(u16::to_le_bytes),
-            utf16(u16::to_be_bytes),
-        ] {
-            assert_eq!(decode(&bytes).unwrap(), written);
-        }
-        let error = decode(b"size = 1\n# gr\xfcn\n").unwrap_err().to_string();
-        assert!(error.contains("line 2") && error.contains("UTF-8"), "{error}");
     }
 }

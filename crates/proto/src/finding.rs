@@ -6,8 +6,9 @@ impl Finding {
     /// Equal if several routers report the same fault.
     #[must_use]
     pub fn subject(&self) -> [&str; 4] {
-        // Only the problem names the request.
-        let request = if self.check == "quarantined" { &self.problem } else { "" };
-        [&self.pool, &self.worker, &self.check, request]
+        // Only the problem names the request or the file.
+        let is_one_of_several = matches!(self.check.as_str(), "quarantined" | "credentials");
+        let detail = if is_one_of_several { &self.problem } else { "" };
+        [&self.pool, &self.worker, &self.check, detail]
     }
 }

@@ -256,6 +256,15 @@ pub struct TenantConfig {
     pub highest_class: i32,
 }
 
+impl TenantConfig {
+    /// The warning about the sections of one file, if they have a setting that doesn't do what it says.
+    pub(crate) fn warning(sections: &[Self]) -> Option<ConfigWarning> {
+        let remedy = "give the other tenants higher weights, or this one a lower highest_class";
+        let has_no_weight = sections.iter().any(|tenant| tenant.weight == 0);
+        has_no_weight.then(|| ConfigWarning::new("tenant.weight", "0 counts as 1", remedy))
+    }
+}
+
 impl Default for Config {
     fn default() -> Self {
         Self {

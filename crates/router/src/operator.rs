@@ -2,6 +2,7 @@
 
 pub(crate) mod adapters;
 pub(crate) mod console;
+mod credentials;
 pub(crate) mod demand;
 pub(crate) mod endpoints;
 pub(crate) mod findings;

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use crate::access::engine_keys::EngineKeys;
 use crate::access::tenants::Tenants;
 use crate::assemble::assemble;
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, TenantConfig};
 use crate::fleet::registry;
 use crate::fleet::view::{FeedSubscriber, LoadSink};
 use crate::front::Front;
@@ -362,10 +362,11 @@ fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError>
     }
     let engine_keys =
         EngineKeys::load(&config, credentials).map_err(|error| StartError::file(&error.field, error.problem))?;
-    let tenants =
-        Tenants::load(&config.tenant, credentials).map_err(|error| StartError::file("tenant", error.to_string()))?;
-    let tenants = tenants.with_file(&config.tenants_file, credentials);
-    let tenants = tenants.map_err(|error| StartError::file("tenants_file", error.to_string()))?;
+    if let Some(warning) = TenantConfig::warning(&config.tenant) {
+        warning.report();
+    }
+    let tenants = Tenants::load(&config.tenant, &config.tenants_file, credentials)
+        .map_err(|problem| StartError::file("tenants", problem))?;
     let routing = RoutingCore::new(routing, shadow_policy);
     Ok(assemble(config, name, routing, engine_keys, tenants, credentials))
 }

@@ -26,7 +26,7 @@ pub fn credential_metrics(registry: &SharedRegistry) -> impl Fn(bool, &Values<us
     registry.with(|registry| {
         registry.register(
             "cairn_credentials_refused",
-            "1 while a changed file with credentials is invalid and its previous content stays in force",
+            "1 while a changed file with credentials is invalid",
             refused.clone(),
         );
         registry.register(

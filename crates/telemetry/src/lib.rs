@@ -4,6 +4,7 @@
 
 mod collector;
 mod config;
+pub mod config_text;
 mod config_warning;
 mod credential_metrics;
 mod exporter;

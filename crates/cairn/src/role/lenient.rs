@@ -3,31 +3,6 @@
 use cairn_net::security::{Security, read_text_file};
 use cairn_net::tls;
 use cairn_telemetry::ConfigWarning;
-use toml::Value;
-
-/// Warns of paths in `value` that begin with `~`. They stay as they are, because data may be in a directory of that name.
-pub fn home_paths(setting: &str, value: &Value) {
-    let is_path = ["_dir", "_file", "tokenizer", "chat_template"]
-        .iter()
-        .any(|end| setting.ends_with(end));
-    match value {
-        Value::String(path) if is_path && (path == "~" || path.starts_with("~/")) => {
-            let problem = "~ is a directory of that name here, not the home directory";
-            ConfigWarning::new(setting, problem, "write the whole path").report();
-        }
-        Value::Array(items) => {
-            for (i, item) in items.iter().enumerate() {
-                home_paths(&format!("{setting}[{i}]"), item);
-            }
-        }
-        Value::Table(table) => {
-            for (key, item) in table {
-                home_paths(format!("{setting}.{key}").trim_start_matches('.'), item);
-            }
-        }
-        _ => {}
-    }
-}
 
 /// Removes the paths from addresses of index nodes.
 pub fn index_paths(addresses: &mut [String]) {

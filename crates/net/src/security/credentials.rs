@@ -153,6 +153,12 @@ impl Credentials {
         self.shared.others.lock().push(Arc::downgrade(&files));
     }
 
+    /// The changed files that aren't used, each with its problem.
+    #[must_use]
+    pub fn refused(&self) -> Vec<String> {
+        self.shared.watched().iter().flat_map(|files| files.refused()).collect()
+    }
+
     /// Whether ports for other Cairn processes require a client certificate.
     pub(super) fn requires_client_cert(&self) -> bool {
         self.shared.files.0.files.security.tls_require_client_cert

@@ -1,5 +1,6 @@
 //! Values that are made from files, and made again when the files change.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -30,7 +31,16 @@ pub trait CredentialFiles: Send + Sync + 'static {
 
     /// What `value` is, for logs.
     fn describe(&self, value: &Self::Value) -> String;
+
+    /// The problems of the files that `value` was made without, if one invalid file must not hold up the others.
+    fn refused_parts(&self, _value: &Self::Value) -> Vec<String> {
+        Vec::new()
+    }
 }
+
+/// Number of successive reads with different content after which the last one is used. A file that never rests must not hold up the
+/// others.
+const UNSETTLED_MAX: u32 = 10;
 
 /// The value of the last valid content of some files. Clones share it.
 ///
@@ -56,6 +66,8 @@ struct Seen<C> {
     used: C,
     /// What was read last, or why it couldn't be read.
     latest: Result<C, String>,
+    /// Number of successive reads that found the files changing.
+    unsettled: u32,
     /// Why changed files aren't used.
     problem: Option<String>,
 }
@@ -92,20 +104,22 @@ pub(super) trait Reload: Send + Sync {
     /// Reads the files again and uses their content if it is valid. Without `at_once`, a change must be found twice.
     fn reread(&self, at_once: bool) -> Reread;
 
-    /// Whether changed files are invalid, so that the previous content is still in force.
-    fn is_refused(&self) -> bool;
+    /// The problems of the changed files that aren't used.
+    fn refused(&self) -> Vec<String>;
 }
 
 impl<F: CredentialFiles> Reload for State<F> {
     fn reread(&self, at_once: bool) -> Reread {
         let found = self.files.read().map_err(|error| with_cause(&error));
         let mut seen = self.seen.lock();
-        let is_settled = at_once || found == seen.latest;
+        let unsettled = std::mem::take(&mut seen.unsettled);
+        let is_settled = at_once || found == seen.latest || unsettled == UNSETTLED_MAX;
         seen.latest.clone_from(&found);
         if seen.problem.is_none() && found.as_ref() == Ok(&seen.used) {
             return Reread::Unchanged;
         }
         if !is_settled {
+            seen.unsettled = unsettled + 1;
             return Reread::Unsettled;
         }
         let parsed = found.and_then(|content| match self.files.parse(&content) {
@@ -115,6 +129,18 @@ impl<F: CredentialFiles> Reload for State<F> {
         match parsed {
             Ok((content, value)) => {
                 let what = self.files.describe(&value);
+                let known: HashSet<String> = self.files.refused_parts(&self.current()).into_iter().collect();
+                for problem in self
+                    .files
+                    .refused_parts(&value)
+                    .iter()
+                    .filter(|new| !known.contains(*new))
+                {
+                    tracing::error!(
+                        problem,
+                        "a changed file with credentials is invalid; the other files are used"
+                    );
+                }
                 self.value.store(Arc::new(value));
                 (seen.used, seen.problem) = (content, None);
                 Reread::Loaded(what)
@@ -127,8 +153,10 @@ impl<F: CredentialFiles> Reload for State<F> {
         }
     }
 
-    fn is_refused(&self) -> bool {
-        self.seen.lock().problem.is_some()
+    fn refused(&self) -> Vec<String> {
+        let mut problems = self.files.refused_parts(&self.current());
+        problems.extend(self.seen.lock().problem.clone());
+        problems
     }
 }
 
@@ -153,6 +181,7 @@ impl<F: CredentialFiles> Reloaded<F> {
             seen: Mutex::new(Seen {
                 latest: Ok(content.clone()),
                 used: content,
+                unsettled: 0,
                 problem: None,
             }),
         })))
@@ -219,6 +248,19 @@ mod tests {
     }
 
     #[test]
+    fn file_that_never_rests_is_used_after_a_while() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "100").unwrap();
+        let number = Reloaded::load(Number(file.path().into())).unwrap();
+        for content in 0..=UNSETTLED_MAX {
+            assert_eq!(**number.current(), 100);
+            std::fs::write(file.path(), content.to_string()).unwrap();
+            number.0.reread(false);
+        }
+        assert_eq!(**number.current(), UNSETTLED_MAX);
+    }
+
+    #[test]
     fn invalid_file_is_reported_once_and_changes_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("number");
@@ -231,12 +273,12 @@ mod tests {
             break_file();
             assert!(matches!(number.0.reread(true), Reread::Refused(_)));
             assert_eq!(number.0.reread(true), Reread::Unchanged);
-            assert!(number.0.is_refused());
+            assert_eq!(number.0.refused().len(), 1);
             assert_eq!(**number.current(), 1);
         }
         // The content that is still in force is also a correction.
         std::fs::write(&path, "1").unwrap();
         assert!(matches!(number.0.reread(true), Reread::Loaded(_)));
-        assert!(!number.0.is_refused());
+        assert!(number.0.refused().is_empty());
     }
 }

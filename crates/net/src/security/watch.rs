@@ -35,7 +35,7 @@ impl Credentials {
 
 impl Shared {
     fn report(&self, report: &impl Fn(bool, &BySetting<usize>, &BySetting<u64>)) {
-        let is_refused = self.watched().iter().any(|files| files.is_refused());
+        let is_refused = self.watched().iter().any(|files| !files.refused().is_empty());
         let loaded = self.files.current();
         report(is_refused, &loaded.token_counts(), &loaded.tls.ends);
     }

@@ -1,251 +1,50 @@
 //! Tenants: identifies a request's tenant by its API key, and derives the salt that separates the tenants' caches.
 
-use std::path::Path;
+mod files;
+mod list;
+mod reader;
+mod roster;
+
 use std::sync::Arc;
 
-use cairn_net::security::{CredentialFiles, Credentials, Reloaded, equals_secret};
-use hmac::{Hmac, Mac};
-use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
+use cairn_net::security::{Credentials, Reloaded, equals_secret};
 
-use crate::access::key_file;
 use crate::config::TenantConfig;
 use crate::error::ApiError;
 use crate::pipeline::send::headers::{API_KEY, bearer_token};
-
-/// Maximum number of API keys of a tenant. A rotation needs two.
-const KEYS_MAX: usize = 8;
-
-/// SHA-256 of an API key.
-type KeyHash = [u8; 32];
+use files::TenantFiles;
+use roster::{KeyHash, hash, hmac};
 
 /// All tenants. If there are none, all clients share their caches.
 #[derive(Default)]
-pub(crate) struct Tenants {
-    all: Vec<Tenant>,
-    /// Those of `tenants_file`.
-    listed: Option<Reloaded<TenantList>>,
-    in_use: Arc<Mutex<Vec<Vec<KeyHash>>>>,
-}
-
-struct Tenant {
-    config: Arc<TenantConfig>,
-    keys: Reloaded<TenantFiles>,
-}
-
-/// What a tenant's files contain.
-struct Keys {
-    /// Compared in constant time with the key of a request.
-    hashes: Vec<KeyHash>,
-    /// The key that salts are derived with.
-    secret: Vec<u8>,
-}
-
-/// The files of one tenant.
-struct TenantFiles {
-    config: TenantConfig,
-    /// Position of the tenant.
-    at: usize,
-    /// The keys in force by tenant, so that no two tenants get the same one.
-    in_use: Arc<Mutex<Vec<Vec<KeyHash>>>>,
-}
-
-/// A file of `[[tenant]]` sections, with the files that these name.
-struct TenantList {
-    path: std::path::PathBuf,
-    /// The tenants of the router's own configuration.
-    names: Vec<String>,
-    in_use: Arc<Mutex<Vec<Vec<KeyHash>>>>,
-}
-
-#[derive(serde::Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Sections {
-    #[serde(default)]
-    tenant: Vec<TenantConfig>,
-}
-
-impl TenantList {
-    fn invalid(&self, problem: impl ToString) -> TenantError {
-        TenantError {
-            tenant: "list".into(),
-            path: self.path.clone(),
-            problem: problem.to_string(),
-        }
-    }
-}
-
-impl CredentialFiles for TenantList {
-    type Content = Vec<(TenantConfig, <TenantFiles as CredentialFiles>::Content)>;
-    type Value = Vec<(Arc<TenantConfig>, Keys)>;
-    type Error = TenantError;
-
-    fn read(&self) -> Result<Self::Content, TenantError> {
-        let mut text = String::new();
-        let file = std::fs::File::open(&self.path).map_err(|error| self.invalid(error))?;
-        let read = std::io::Read::read_to_string(&mut std::io::Read::take(file, 4 << 20), &mut text);
-        read.map_err(|error| self.invalid(error))?;
-        let text = text.trim_start_matches('\u{feff}');
-        // The library's own text quotes the line, which may hold a key by mistake.
-        let sections: Sections = toml::from_str(text).map_err(|error| {
-            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-            let line = 1 + before.filter(|byte| *byte == b'\n').count();
-            self.invalid(format!("line {line}: {}", error.message()))
-        })?;
-        let with_keys = |config: TenantConfig| {
-            let files = TenantFiles {
-                config,
-                at: 0,
-                in_use: Arc::default(),
-            };
-            files.read().map(|keys| (files.config, keys))
-        };
-        sections.tenant.into_iter().map(with_keys).collect()
-    }
-
-    fn parse(&self, content: &Self::Content) -> Result<Self::Value, TenantError> {
-        let mut keys = self.in_use.lock()[..self.names.len()].to_vec();
-        keys.resize(self.names.len() + content.len(), Vec::new());
-        let (in_use, mut names) = (Arc::new(Mutex::new(keys)), self.names.clone());
-        let mut all = Vec::new();
-        for (config, keys) in content {
-            if names.contains(&config.name) {
-                return Err(self.invalid(format!("two tenants have the name {}; use another one", config.name)));
-            }
-            let files = TenantFiles {
-                config: config.clone(),
-                at: names.len(),
-                in_use: in_use.clone(),
-            };
-            names.push(config.name.clone());
-            all.push((Arc::new(config.clone()), files.parse(keys)?));
-        }
-        self.in_use.lock().clone_from(&in_use.lock());
-        Ok(all)
-    }
-
-    fn describe(&self, all: &Self::Value) -> String {
-        format!("list of tenants; number of tenants: {}", all.len())
-    }
-}
-
-/// A tenant's file can't be used.
-#[derive(Debug, thiserror::Error)]
-#[error("tenant {tenant}: {}: {problem}", path.display())]
-pub(crate) struct TenantError {
-    tenant: String,
-    path: std::path::PathBuf,
-    problem: String,
-}
-
-impl TenantFiles {
-    fn invalid(&self, path: &Path, problem: impl Into<String>) -> TenantError {
-        TenantError {
-            tenant: self.config.name.clone(),
-            path: path.to_path_buf(),
-            problem: problem.into(),
-        }
-    }
-}
-
-impl CredentialFiles for TenantFiles {
-    /// The API keys, and the secret if it has a file.
-    type Content = (Vec<u8>, Option<Vec<u8>>);
-    type Value = Keys;
-    type Error = TenantError;
-
-    fn read(&self) -> Result<Self::Content, TenantError> {
-        let read = |path: &Path| key_file::read(path).map_err(|problem| self.invalid(path, problem));
-        let secret = self.config.secret_file.as_deref().map(read).transpose()?;
-        Ok((read(&self.config.api_key_file)?, secret))
-    }
-
-    fn parse(&self, (keys, secret): &Self::Content) -> Result<Keys, TenantError> {
-        let invalid = |problem: String| self.invalid(&self.config.api_key_file, problem);
-        let keys = keys.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-        let keys: Vec<&[u8]> = keys.filter(|key| !key.is_empty()).collect();
-        if keys.len() > KEYS_MAX {
-            let lines = keys.len();
-            return Err(invalid(format!(
-                "has {lines} keys, but at most {KEYS_MAX} are allowed; remove those that no client sends"
-            )));
-        }
-        let hashes: Vec<KeyHash> = keys.iter().map(|key| Sha256::digest(key).into()).collect();
-        let mut in_use = self.in_use.lock();
-        let others = in_use.iter().enumerate().filter(|(at, _)| *at != self.at);
-        if others
-            .flat_map(|(_, others)| others)
-            .any(|other| hashes.contains(other))
-        {
-            return Err(invalid(
-                "another tenant has the same key; give each tenant its own".into(),
-            ));
-        }
-        in_use[self.at].clone_from(&hashes);
-        let secret = match secret {
-            Some(secret) => secret.clone(),
-            None => hmac(keys.first().copied().unwrap_or_default(), b"cairn tenant secret"),
-        };
-        Ok(Keys { hashes, secret })
-    }
-
-    fn describe(&self, keys: &Keys) -> String {
-        format!(
-            "API keys of tenant {}; number of keys: {}",
-            self.config.name,
-            keys.hashes.len()
-        )
-    }
-}
+pub(crate) struct Tenants(Option<Reloaded<TenantFiles>>);
 
 impl Tenants {
-    /// Reads the files of all tenants, and again when they change, as long as `credentials` are watched.
-    pub(crate) fn load(config: &[TenantConfig], credentials: &Credentials) -> Result<Self, TenantError> {
-        let in_use = Arc::new(Mutex::new(vec![Vec::new(); config.len()]));
-        let mut all: Vec<Tenant> = Vec::new();
-        for (at, tenant) in config.iter().enumerate() {
-            let files = TenantFiles {
-                config: tenant.clone(),
-                at,
-                in_use: in_use.clone(),
-            };
-            if all.iter().any(|other| other.config.name == tenant.name) {
-                return Err(files.invalid(
-                    &tenant.api_key_file,
-                    "another tenant has the same name; use another one",
-                ));
-            }
-            let keys = Reloaded::load(files)?;
-            credentials.watch_files(&keys);
-            all.push(Tenant {
-                config: Arc::new(tenant.clone()),
-                keys,
-            });
+    /// Reads the files of the `configured` tenants and of those in `list_file`, and again when they change, as long as
+    /// `credentials` are watched. With a `list_file`, clients need a key even while it lists none.
+    ///
+    /// # Errors
+    /// The first file that can't be used, and what to do.
+    pub(crate) fn load(
+        configured: &[TenantConfig],
+        list_file: &str,
+        credentials: &Credentials,
+    ) -> Result<Self, String> {
+        let list_file = (!list_file.is_empty()).then(|| list_file.into());
+        if configured.is_empty() && list_file.is_none() {
+            return Ok(Self(None));
         }
-        Ok(Self {
-            all,
-            listed: None,
-            in_use,
-        })
-    }
-
-    /// Adds the tenants in a file, and follows its changes. Clients then need a key, even while it lists none.
-    pub(crate) fn with_file(mut self, path: &str, credentials: &Credentials) -> Result<Self, TenantError> {
-        if !path.is_empty() {
-            let listed = Reloaded::load(TenantList {
-                path: path.into(),
-                names: self.all.iter().map(|tenant| tenant.config.name.clone()).collect(),
-                in_use: self.in_use.clone(),
-            })?;
-            credentials.watch_files(&listed);
-            self.listed = Some(listed);
+        let Ok(files) = Reloaded::load(TenantFiles::new(configured, list_file));
+        if let Some(problem) = files.current().problems.first() {
+            return Err(problem.clone());
         }
-        Ok(self)
+        credentials.watch_files(&files);
+        Ok(Self(Some(files)))
     }
 
     /// Whether every client has to be a tenant.
     pub(crate) fn are_required(&self) -> bool {
-        !self.all.is_empty() || self.listed.is_some()
+        self.0.is_some()
     }
 
     /// The salt of a request's block keys: the client's own if there are no tenants, else one that only this tenant can
@@ -255,27 +54,21 @@ impl Tenants {
         headers: &http::HeaderMap,
         client_salt: Option<&str>,
     ) -> Result<(String, Option<Arc<TenantConfig>>), ApiError> {
-        if !self.are_required() {
+        let Some(roster) = self.0.as_ref().map(Reloaded::current) else {
             return Ok((client_salt.unwrap_or_default().to_string(), None));
-        }
+        };
         // Some clients of Anthropic's API send both, and only one is meant.
         let sent = [bearer_token(headers), headers.get(API_KEY).map(|key| key.as_bytes())];
-        let sent = sent.map(|key| -> KeyHash { Sha256::digest(key.unwrap_or_default()).into() });
+        let sent = sent.map(|key| hash(key.unwrap_or_default()));
         let mut found = None;
         // Compares all, so that the duration doesn't reveal which tenant has a similar key.
-        let mut compare = |config: &Arc<TenantConfig>, keys: &Keys| {
+        for tenant in &roster.tenants {
             let is_sent = |key: &KeyHash| sent.iter().fold(false, |found, sent| found | equals_secret(key, sent));
-            if keys.hashes.iter().fold(false, |found, key| found | is_sent(key)) {
-                found = Some((Arc::clone(config), keys.secret.clone()));
+            if tenant.keys.iter().fold(false, |found, key| found | is_sent(key)) {
+                found = Some(tenant);
             }
-        };
-        for tenant in &self.all {
-            compare(&tenant.config, &tenant.keys.current());
         }
-        if let Some(listed) = &self.listed {
-            listed.current().iter().for_each(|(config, keys)| compare(config, keys));
-        }
-        let Some((tenant, secret)) = found else {
+        let Some(tenant) = found else {
             return Err(ApiError::new(
                 http::StatusCode::UNAUTHORIZED,
                 "authentication_error",
@@ -284,16 +77,10 @@ impl Tenants {
             ));
         };
         Ok((
-            hex(&hmac(&secret, client_salt.unwrap_or_default().as_bytes())),
-            Some(tenant),
+            hex(&hmac(&tenant.secret, client_salt.unwrap_or_default().as_bytes())),
+            Some(Arc::clone(&tenant.config)),
         ))
     }
-}
-
-fn hmac(secret: &[u8], text: &[u8]) -> Vec<u8> {
-    let mut mac = <Hmac<Sha256> as Mac>::new_from_slice(secret).expect("HMAC accepts keys of any length");
-    mac.update(text);
-    mac.finalize().into_bytes().to_vec()
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -308,6 +95,9 @@ fn hex(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
+    use super::roster::KEYS_MAX;
     use super::*;
 
     /// A tenant with one API key.
@@ -331,37 +121,71 @@ mod tests {
         Ok((salt, tenant.unwrap().name.clone()))
     }
 
+    fn read_again(tenants: &Tenants) {
+        tenants.0.as_ref().unwrap().read_again();
+    }
+
     #[test]
-    fn file_of_tenants_is_followed_and_a_broken_one_changes_nothing() {
+    fn invalid_list_adds_no_tenant_but_removes_those_that_it_lacks() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tenants.toml");
-        let section = |name| {
+        let [a, b, c] = ["a", "b", "c"].map(|name| {
             let key_file = tenant(dir.path(), name).api_key_file;
             format!(
                 "[[tenant]]\r\nname = '{name}'\r\napi_key_file = '{}'\r\n",
                 key_file.display()
             )
-        };
+        });
         std::fs::write(&path, "").unwrap();
         let credentials = Credentials::default();
-        let tenants = Tenants::load(&[tenant(dir.path(), "a")], &credentials).unwrap();
-        let tenants = tenants.with_file(path.to_str().unwrap(), &credentials).unwrap();
-        let known_with = |text: String| {
+        let tenants = Tenants::load(&[tenant(dir.path(), "a")], path.to_str().unwrap(), &credentials).unwrap();
+        let known_with = |text: &str| {
             std::fs::write(&path, text).unwrap();
-            tenants.listed.as_ref().unwrap().read_again();
-            ["a", "b", "c"].map(|name| salt(&tenants, &format!("key-of-{name}"), None).is_ok())
+            read_again(&tenants);
+            let is_known = |name: &char| salt(&tenants, &format!("key-of-{name}"), None).is_ok();
+            (
+                "abc".chars().filter(is_known).collect::<String>(),
+                credentials.refused().len(),
+            )
         };
-        assert_eq!(known_with(format!("\u{feff}{}", section("b"))), [true, true, false]);
-        assert_eq!(known_with(section("c") + "wieght = 2"), [true, true, false]);
-        assert_eq!(known_with(section("c") + &section("a")), [true, true, false]);
-        assert_eq!(known_with(section("c") + "weight = 2"), [true, false, true]);
+        for (text, known, refused) in [
+            (format!("{b}{c}wieght = 2"), "ab", 1),
+            (format!("{c}{}", b.trim_end().trim_end_matches('\'')), "ab", 1),
+            ("[[tenant".to_owned(), "ab", 1),
+            (format!("{c}wieght = 2"), "a", 1),
+            (format!("{c}[[tenant\n{}", b.replace("api", "# api")), "a", 1),
+            (format!("{}[[", b.replace("file = ", "file = 'new' # was ")), "a", 1),
+            (format!("{c}{a}"), "ac", 1),
+            (format!("{c}weight = 2"), "ac", 0),
+            (String::new(), "a", 0),
+        ] {
+            assert_eq!(known_with(&format!("\u{feff}{b}")), ("ab".into(), 0));
+            assert_eq!(known_with(&text), (known.into(), refused), "{text}");
+        }
+    }
+
+    #[test]
+    fn keys_follow_their_file_while_the_secret_is_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        let secret = tenant(dir.path(), "secret").api_key_file;
+        let configured = [TenantConfig {
+            secret_file: Some(secret.clone()),
+            ..tenant(dir.path(), "a")
+        }];
+        let tenants = Tenants::load(&configured, "", &Credentials::default()).unwrap();
+        let before = salt(&tenants, "key-of-a", None).unwrap();
+        std::fs::remove_file(secret).unwrap();
+        std::fs::write(dir.path().join("a"), "new-key").unwrap();
+        read_again(&tenants);
+        assert!(salt(&tenants, "key-of-a", None).is_err());
+        assert_eq!(salt(&tenants, "new-key", None).unwrap(), before);
     }
 
     #[test]
     fn two_tenants_never_get_the_same_salt() {
         let dir = tempfile::tempdir().unwrap();
         let configured = ["a", "b"].map(|name| tenant(dir.path(), name));
-        let tenants = Tenants::load(&configured, &Credentials::default()).unwrap();
+        let tenants = Tenants::load(&configured, "", &Credentials::default()).unwrap();
         let salt = |key: &str, client_salt: Option<&str>| salt(&tenants, key, client_salt);
         let a = salt("key-of-a", Some("s")).unwrap();
         assert_eq!(a, salt("key-of-a", Some("s")).unwrap());
@@ -385,10 +209,10 @@ mod tests {
     fn both_keys_of_a_rotation_have_the_same_salt() {
         let dir = tempfile::tempdir().unwrap();
         let configured = [tenant(dir.path(), "a")];
-        let tenants = Tenants::load(&configured, &Credentials::default()).unwrap();
+        let tenants = Tenants::load(&configured, "", &Credentials::default()).unwrap();
         let write = |text: &str| {
             std::fs::write(dir.path().join("a"), text).unwrap();
-            tenants.all[0].keys.read_again();
+            read_again(&tenants);
         };
         let before = salt(&tenants, "key-of-a", None).unwrap();
         write("key-of-a\nnew-key");
@@ -397,24 +221,32 @@ mod tests {
         write("new-key");
         assert_eq!(salt(&tenants, "key-of-a", None).unwrap_err().code, "invalid_api_key");
         salt(&tenants, "new-key", None).unwrap();
-        write(&"key\n".repeat(KEYS_MAX + 1));
+        write(&format!("{}new-key", "key\n".repeat(KEYS_MAX)));
         salt(&tenants, "new-key", None).unwrap();
+        write(&"key\n".repeat(KEYS_MAX + 1));
+        assert!(salt(&tenants, "new-key", None).is_err() && salt(&tenants, "key", None).is_err());
     }
 
     #[test]
-    fn tenant_keeps_its_key_if_the_new_one_belongs_to_another() {
+    fn key_in_two_files_stays_with_the_tenant_that_had_it() {
         let dir = tempfile::tempdir().unwrap();
         let configured = ["a", "b"].map(|name| tenant(dir.path(), name));
-        let tenants = Tenants::load(&configured, &Credentials::default()).unwrap();
+        let tenants = Tenants::load(&configured, "", &Credentials::default()).unwrap();
         std::fs::write(dir.path().join("b"), "key-of-a").unwrap();
-        tenants.all[1].keys.read_again();
+        read_again(&tenants);
         assert_eq!(salt(&tenants, "key-of-a", None).unwrap().1, "a");
-        assert_eq!(salt(&tenants, "key-of-b", None).unwrap().1, "b");
+        assert!(salt(&tenants, "key-of-b", None).is_err());
         // The key is free once the first tenant has another one.
         std::fs::write(dir.path().join("a"), "new-key").unwrap();
-        tenants.all[0].keys.read_again();
-        tenants.all[1].keys.read_again();
+        read_again(&tenants);
         assert_eq!(salt(&tenants, "key-of-a", None).unwrap().1, "b");
-        assert!(Tenants::load(&[configured[0].clone(), configured[0].clone()], &Credentials::default()).is_err());
+        assert!(
+            Tenants::load(
+                &[configured[0].clone(), configured[0].clone()],
+                "",
+                &Credentials::default()
+            )
+            .is_err()
+        );
     }
 }

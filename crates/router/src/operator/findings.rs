@@ -14,7 +14,7 @@ use crate::fleet::Fleet;
 use crate::fleet::edits::Edit;
 use crate::fleet::pool::{Pool, Worker};
 use crate::metrics::{FindingLabels, PoolLabel};
-use crate::operator::Operator;
+use crate::operator::{Operator, credentials};
 
 /// Time between two notes to the index.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -113,6 +113,9 @@ fn find(operator: &Operator) -> Vec<Finding> {
     let (fleet, mut findings) = (operator.cluster.fleet(), Findings::default());
     of_responses(operator, &mut findings);
     of_quarantine(operator, &mut findings);
+    findings
+        .all
+        .extend(credentials::findings(&operator.name, operator.auth.credentials()));
     of_absent_pools(&fleet, &mut findings);
     for pool in &fleet.pools {
         findings.pool.clone_from(&pool.name);

@@ -45,10 +45,10 @@ async fn changed_keys_are_used_without_a_restart() {
     eventually("the new keys", async || status("new-key").await == 200).await;
     assert_eq!(status("old-key").await, 401);
 
-    // Files that are empty or missing change nothing.
+    // A tenant's empty file has no key. Without the engines' file, the router goes on sending their key.
     std::fs::write(&tenant_file, "").unwrap();
     refused(1.0).await;
-    assert_eq!(status("new-key").await, 200);
+    assert_eq!(status("new-key").await, 401);
     std::fs::write(&tenant_file, "new-key\n").unwrap();
     refused(0.0).await;
     std::fs::remove_file(&engine_file).unwrap();

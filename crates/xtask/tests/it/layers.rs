@@ -78,7 +78,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("cairn-tier", &["cairn-net", "cairn-proto", "cairn-telemetry"]),
-    ("cairn-cli", &["cairn-net", "cairn-replay", "cairn-tokens"]),
+    (
+        "cairn-cli",
+        &["cairn-net", "cairn-replay", "cairn-telemetry", "cairn-tokens"],
+    ),
     (
         "cairn-bench",
         &[

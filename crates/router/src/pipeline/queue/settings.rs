@@ -37,14 +37,6 @@ pub(crate) fn warnings(config: &Config) -> impl Iterator<Item = ConfigWarning> {
             "queue.engine_priorities",
             ("has no effect without classes", "set queue.classes"),
         ),
-        (
-            config.tenant.iter().any(|tenant| tenant.weight == 0),
-            "tenant.weight",
-            (
-                "0 counts as 1",
-                "give the other tenants higher weights, or this one a lower highest_class",
-            ),
-        ),
     ];
     let found = checks.into_iter().filter(|check| check.0);
     found.map(|(_, field, (problem, remedy))| ConfigWarning::new(field, problem, remedy))

@@ -1,0 +1,74 @@
+//! The text of `tenants_file`.
+
+use std::collections::HashSet;
+use std::path::PathBuf;
+
+use cairn_telemetry::{ConfigWarning, config_text};
+use serde::Deserialize;
+
+use crate::config::TenantConfig;
+
+/// The keys of the file, so that an error can say where one belongs.
+const KEYS: &str = "[[tenant]]\nname = \napi_key_file = \nsecret_file = \nweight = \nhighest_class = ";
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Sections {
+    #[serde(default)]
+    tenant: Vec<TenantConfig>,
+}
+
+/// The tenants of the file.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct List {
+    pub tenants: Vec<TenantConfig>,
+    pub warnings: Vec<ConfigWarning>,
+}
+
+impl List {
+    /// Reads the file's content by the rules of the router's own file.
+    ///
+    /// # Errors
+    /// The line, what is wrong with it and what to write instead.
+    pub(super) fn parse(content: &[u8]) -> Result<Self, String> {
+        let text = config_text::decode(content)?;
+        // The library's own text quotes the line, which may hold a key by mistake.
+        let Sections { tenant } = toml::from_str(&text).map_err(|error| {
+            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+            let line = 1 + before.filter(|byte| *byte == b'\n').count();
+            let explained = config_text::explain(&error, &text, KEYS);
+            format!("line {line}: {}", explained.as_deref().unwrap_or(error.message()))
+        })?;
+        let mut warnings = config_text::warnings(&text);
+        warnings.extend(TenantConfig::warning(&tenant));
+        for warning in &mut warnings {
+            warning.setting.insert_str(0, "tenants_file: ");
+        }
+        Ok(Self {
+            tenants: tenant,
+            warnings,
+        })
+    }
+
+    /// Removes the tenants whose key files an invalid `content` no longer names, so that a mistake in one section doesn't keep
+    /// the key of another one valid. A text without any key file is no list, and removes nobody.
+    pub(super) fn keep_named_in(&mut self, content: &[u8]) {
+        let text = config_text::decode(content).unwrap_or_else(|_| String::from_utf8_lossy(content).into_owned());
+        let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+        if lines.clone().any(|line| line.contains("api_key_file")) {
+            let named: HashSet<PathBuf> = lines.flat_map(words).map(PathBuf::from).collect();
+            self.tenants.retain(|tenant| named.contains(&tenant.api_key_file));
+        }
+    }
+}
+
+/// The text that a line sets. If it isn't that simple, everything between its quotes, up to a comment.
+fn words(line: &str) -> Vec<String> {
+    let table = toml::from_str::<toml::Table>(line).unwrap_or_default();
+    if let Some(text) = table.values().find_map(toml::Value::as_str) {
+        return vec![text.to_owned()];
+    }
+    let code = line.split('#').next().unwrap_or_default();
+    let words = code.split(['"', '\'', '“', '”', '=']);
+    words.map(|word| word.trim().to_owned()).collect()
+}

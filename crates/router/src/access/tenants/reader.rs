@@ -1,0 +1,85 @@
+//! Reads the tenants' files again and again.
+
+use std::collections::HashMap;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The content of a file, or what is wrong with it.
+pub(super) type Content = Result<Vec<u8>, String>;
+
+/// One look at the files. A file that can't be read has its earlier content only if it provably hasn't changed: a router without free
+/// file descriptors must not lock out its tenants, and a pipe can be read only once.
+#[derive(Default)]
+pub(super) struct Reader {
+    /// What the look before has found; `None` at the router's start.
+    earlier: Option<HashMap<PathBuf, (Version, Vec<u8>)>>,
+    found: HashMap<PathBuf, (Version, Vec<u8>)>,
+}
+
+/// Differs after every change of a file or of its permissions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Version {
+    inode: (u64, u64),
+    /// Size and time of the last change; `None` for pipes.
+    change: Option<(u64, i64, i64)>,
+}
+
+impl Version {
+    fn of(file: &Metadata) -> Self {
+        Self {
+            inode: (file.dev(), file.ino()),
+            change: file.is_file().then(|| (file.len(), file.ctime(), file.ctime_nsec())),
+        }
+    }
+}
+
+impl Reader {
+    /// Ends this look, and forgets the files that it didn't need.
+    pub(super) fn finish(&mut self) {
+        self.earlier = Some(std::mem::take(&mut self.found));
+    }
+
+    /// The content of a file, as `read` returns it.
+    pub(super) fn read(&mut self, path: &Path, read: impl FnOnce(&Path) -> Content) -> Content {
+        if let Some((_, content)) = self.found.get(path) {
+            return Ok(content.clone());
+        }
+        let file = std::fs::metadata(path).map_err(|error| format!("can't be read: {error}"))?;
+        let version = Version::of(&file);
+        let content = match &self.earlier {
+            None => read(path),
+            Some(earlier) => {
+                // Opening a pipe could block for ever, and with it all later changes.
+                let content = match file.is_file() {
+                    true => read(path),
+                    false => Err("isn't a regular file; replace it by one".into()),
+                };
+                let unchanged = earlier.get(path).filter(|(known, _)| *known == version);
+                content.or_else(|problem| unchanged.map(|(_, content)| content.clone()).ok_or(problem))
+            }
+        }?;
+        self.found.insert(path.to_owned(), (version, content.clone()));
+        Ok(content)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_file_counts_only_while_it_is_unchanged() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut reader = Reader::default();
+        let mut look = |content: Content| {
+            let content = reader.read(file.path(), |_| content);
+            reader.finish();
+            content.ok()
+        };
+        assert_eq!(look(Ok(vec![1])), Some(vec![1]));
+        assert_eq!(look(Err("too many open files".into())), Some(vec![1]));
+        std::fs::write(file.path(), "other").unwrap();
+        assert_eq!(look(Err("too many open files".into())), None);
+    }
+}

@@ -1,0 +1,188 @@
+//! Decides which keys are valid, from what the tenants' files contain. Has no I/O.
+//!
+//! A key is valid only while its tenant's file lists it. A fault can therefore withhold a key, but never keep one.
+
+use std::collections::{HashMap, HashSet};
+use std::path::Path;
+use std::sync::Arc;
+
+use hmac::{Hmac, Mac};
+use sha2::{Digest, Sha256};
+
+use super::reader::Content;
+use crate::config::TenantConfig;
+
+/// Maximum number of API keys of a tenant. A rotation needs two.
+pub(super) const KEYS_MAX: usize = 8;
+
+/// SHA-256 of an API key.
+pub(super) type KeyHash = [u8; 32];
+
+/// A tenant's section, and the content of the files that it names.
+#[derive(Clone, PartialEq)]
+pub(super) struct Section {
+    pub config: TenantConfig,
+    pub keys: Content,
+    pub secret: Option<Content>,
+}
+
+/// A tenant with at least one valid key.
+pub(super) struct Tenant {
+    pub config: Arc<TenantConfig>,
+    /// Compared in constant time with the key of a request.
+    pub keys: Vec<KeyHash>,
+    /// The key that salts are derived with.
+    pub secret: Vec<u8>,
+}
+
+/// The tenants in force.
+#[derive(Default)]
+pub(super) struct Roster {
+    pub tenants: Vec<Tenant>,
+    /// The files that are refused, each with the reason.
+    pub problems: Vec<String>,
+}
+
+impl Section {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        let lines = self.keys.as_deref().unwrap_or_default().split(|byte| *byte == b'\n');
+        lines.map(<[u8]>::trim_ascii).filter(|key| !key.is_empty())
+    }
+
+    fn problem(&self, path: &Path, problem: &str) -> String {
+        format!("tenant {}: {}: {problem}", self.config.name, path.display())
+    }
+}
+
+impl Roster {
+    /// The roster that follows this one.
+    pub(super) fn next(&self, sections: &[Section]) -> Self {
+        let (mut next, mut names) = (Self::default(), HashSet::new());
+        let (sections, repeated): (Vec<&Section>, Vec<&Section>) =
+            sections.iter().partition(|section| names.insert(&section.config.name));
+        for section in repeated {
+            let problem = "another tenant has the same name; use another one";
+            next.problems
+                .push(section.problem(&section.config.api_key_file, problem));
+        }
+        let mut listings = HashMap::<&[u8], usize>::new();
+        for key in sections
+            .iter()
+            .flat_map(|section| section.keys().collect::<HashSet<_>>())
+        {
+            *listings.entry(key).or_default() += 1;
+        }
+        let before: HashMap<&str, &Tenant> = self.tenants.iter().map(|old| (&*old.config.name, old)).collect();
+        for section in sections {
+            let before = before.get(&*section.config.name).copied();
+            let tenant = next.admit(section, before, |key| listings[key] > 1);
+            next.tenants.extend(tenant);
+        }
+        next
+    }
+
+    /// The tenant of a section, if it has a valid key. Records the problems of its files.
+    fn admit(
+        &mut self,
+        section: &Section,
+        before: Option<&Tenant>,
+        is_shared: impl Fn(&[u8]) -> bool,
+    ) -> Option<Tenant> {
+        let config = &section.config;
+        let mut keys: Vec<&[u8]> = section.keys().collect();
+        let listed = keys.len();
+        let had = |key: &[u8]| before.is_some_and(|before| before.keys.contains(&hash(key)));
+        keys.retain(|key| had(key) || (listed <= KEYS_MAX && !is_shared(key)));
+        let problem = match &section.keys {
+            Err(problem) => Some(problem.clone()),
+            Ok(_) if listed > KEYS_MAX => Some(format!(
+                "has {listed} keys, but at most {KEYS_MAX} are allowed; remove those that no client sends"
+            )),
+            Ok(_) => (keys.len() < listed).then(|| "another tenant has the same key; give each tenant its own".into()),
+        };
+        self.problems
+            .extend(problem.map(|problem| section.problem(&config.api_key_file, &problem)));
+        let secret = match config.secret_file.as_ref().zip(section.secret.as_ref()) {
+            None => hmac(keys.first()?, b"cairn tenant secret"),
+            Some((_, Ok(secret))) => secret.clone(),
+            Some((path, Err(problem))) => {
+                self.problems.push(section.problem(path, problem));
+                // It admits nobody, so the previous one does no harm.
+                before?.secret.clone()
+            }
+        };
+        (!keys.is_empty()).then(|| Tenant {
+            config: Arc::new(config.clone()),
+            keys: keys.into_iter().map(hash).collect(),
+            secret,
+        })
+    }
+}
+
+pub(super) fn hash(key: &[u8]) -> KeyHash {
+    Sha256::digest(key).into()
+}
+
+pub(super) fn hmac(secret: &[u8], text: &[u8]) -> Vec<u8> {
+    let mut mac = <Hmac<Sha256> as Mac>::new_from_slice(secret).expect("HMAC accepts keys of any length");
+    mac.update(text);
+    mac.finalize().into_bytes().to_vec()
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    fn random_section(random: &mut SmallRng) -> Section {
+        let keys =
+            (0..[1, 1, 2, KEYS_MAX + 1][random.random_range(0..4)]).map(|_| random.random_range(0..12).to_string());
+        let keys = keys.collect::<Vec<_>>().join("\n").into_bytes();
+        let secret = random.random_bool(0.1).then(|| Err("is empty".to_owned()));
+        Section {
+            config: TenantConfig {
+                name: random.random_range(0..5).to_string(),
+                api_key_file: "key".into(),
+                secret_file: secret.as_ref().map(|_| "secret".into()),
+                weight: 1,
+                highest_class: 0,
+            },
+            keys: if random.random_bool(0.9) {
+                Ok(keys)
+            } else {
+                Err("is empty".into())
+            },
+            secret,
+        }
+    }
+
+    #[test]
+    fn valid_key_is_listed_and_has_one_tenant_despite_any_fault() {
+        let (mut random, mut roster) = (SmallRng::seed_from_u64(1), Roster::default());
+        for _ in 0..5_000 {
+            let sections: Vec<Section> = (0..random.random_range(0..5))
+                .map(|_| random_section(&mut random))
+                .collect();
+            roster = roster.next(&sections);
+            let mut owners = HashMap::new();
+            for tenant in &roster.tenants {
+                let section = sections
+                    .iter()
+                    .find(|section| section.config.name == tenant.config.name);
+                for key in &tenant.keys {
+                    assert!(section.unwrap().keys().any(|listed| hash(listed) == *key));
+                    assert_eq!(*owners.entry(*key).or_insert(&tenant.config.name), &tenant.config.name);
+                }
+            }
+            for section in &sections {
+                let is_valid = |key| owners.get(&hash(key)) == Some(&&section.config.name);
+                let name = format!("tenant {}:", section.config.name);
+                assert!(
+                    section.keys().all(is_valid) || roster.problems.iter().any(|problem| problem.starts_with(&name))
+                );
+            }
+        }
+    }
+}

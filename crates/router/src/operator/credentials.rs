@@ -1,0 +1,23 @@
+//! Findings about files with keys, tokens and certificates.
+
+use cairn_net::security::Credentials;
+use cairn_proto::v1::Finding;
+
+/// Maximum number of files that are named. A lost directory would otherwise displace all other findings.
+const FILES_MAX: usize = 10;
+
+/// One finding for each file that the router refuses.
+pub(super) fn findings(router: &str, credentials: &Credentials) -> impl Iterator<Item = Finding> {
+    let refused = credentials.refused();
+    let change = match refused.len() {
+        ..=FILES_MAX => "correct the file; with it, the router wouldn't start again".to_owned(),
+        files => format!("correct the file; the router's log names all {files}, with which it wouldn't start again"),
+    };
+    refused.into_iter().take(FILES_MAX).map(move |problem| Finding {
+        check: "credentials".into(),
+        severity: "error".into(),
+        problem: format!("{router} refuses a file: {problem}"),
+        change: change.clone(),
+        ..Finding::default()
+    })
+}
