@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from client import connect, get
 from mock_engine import MockEngine
+from roles import Port, Role
 from predictions import tokens
 
 SLOW_PREFILL = {"speed": 0.1}
@@ -107,6 +108,20 @@ def test_pool_scales_from_zero_under_a_stream_that_is_kept_alive(today):
     assert needed(router) >= 1
     assert total(router, "cairn_router_queue_wait_seconds_bucket") > 0
     assert "(no_engine)" in today.run("explain", "--last", "--router", router.url)
+
+
+def test_router_without_its_index_reports_no_demand(today):
+    address = Port()
+    router = today.router_of(str(address), [], pool=[{"name": "m"}])
+    today.eventually("the pool is known", 0, lambda: b"cairn_router_queue_bytes{" in get(f"{router.url}/metrics").body)
+    assert needed(router) is None
+    settings = {"cluster": "field", "listen": str(address), "advertise": str(address), "data_dir": str(today.folder / "index")}
+    index = Role(today.program, "index", "index", settings, today.folder)
+    try:
+        today.eventually("the demand is known", 0, lambda: needed(router) == 0)
+    finally:
+        index.kill()
+    today.eventually("the demand is unknown", 0, lambda: needed(router) is None)
 
 
 def test_wait_for_the_first_engine_has_the_limits_of_the_queue(today):

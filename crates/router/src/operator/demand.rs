@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::v1::PoolEngine;
-use cairn_routing::{Demand, WaitReason};
+use cairn_routing::{Demand, ViewState, WaitReason};
 use serde_json::{Value, json};
 
 use crate::fleet::pool::Pool;
@@ -45,6 +45,9 @@ pub(crate) fn update_gauges(operator: &Operator) {
     metrics.bytes.clear();
     metrics.saturation.clear();
     metrics.engines_needed.clear();
+    // Without its index, a router sees neither the engines' load nor the other routers' requests. An autoscaler would take the rest
+    // for the whole demand.
+    let sees_demand = operator.config.index.is_empty() || operator.cluster.view().state() == ViewState::Current;
     for name in fleet.known.values().collect::<BTreeSet<_>>() {
         let (demand, pool) = (of(operator, name), PoolLabel::of(name));
         let with = |reason| PoolReason {
@@ -64,6 +67,9 @@ pub(crate) fn update_gauges(operator: &Operator) {
         }
         metrics.bytes.get_or_create(&pool).set(demand.bytes as i64);
         metrics.saturation.get_or_create(&pool).set(demand.saturation());
+        if !sees_demand {
+            continue;
+        }
         let [compute, working_set] = engines_needed(
             &demand,
             fleet.pools.iter().find(|pool| pool.name == *name).map(|pool| &**pool),
