@@ -4,6 +4,7 @@ mod advise;
 mod args;
 mod model;
 pub mod output_file;
+mod profiles;
 mod run;
 mod sizing;
 mod verify;
@@ -13,12 +14,16 @@ use std::time::Instant;
 use anyhow::Context;
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::output;
-use cairn_replay::{Difference, Report};
+use cairn_replay::{Difference, Model, Report};
 
 pub use self::args::ReplayArgs;
 
 /// Runs the command.
 pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
+    if args.list_profiles {
+        profiles::list(args.json);
+        return Ok(());
+    }
     if args.show_model {
         return model::show(&args);
     }
@@ -35,6 +40,9 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
     let has_queue = options.queue && policies.iter().any(|policy| policy.label.starts_with("kv"));
     if options.deadline.is_some() && !has_queue {
         output::note("warning: only the queue of the policy kv refuses requests, so --deadline is ignored");
+    }
+    if options.timing.is_some() && options.model == Model::Reference {
+        output::note("warning: the reference model has its own costs, so those of --timing are ignored");
     }
     let trace = args.open()?;
     let interrupt = Interrupt::watch()?;

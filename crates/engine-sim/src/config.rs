@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use cairn_net::security::{Security, SecurityError};
-use cairn_replay::engine_model::{CpuStorePolicy, CpuTierConfig, InvalidModel, ModelConfig, Timing};
+use cairn_replay::engine_model::{CpuStorePolicy, CpuTierConfig, InvalidModel, ModelConfig, Profile, Timing};
 use cairn_telemetry::TelemetryConfig;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,9 @@ pub const RANKS_MAX: u32 = 64;
 pub const FIRST_RANK_MAX: u32 = 1024;
 /// Maximum number of loaded LoRA adapters.
 pub const ADAPTERS_MAX: usize = 1024;
+
+/// GPU blocks of a profile without a cache size.
+const GPU_BLOCKS: u32 = 8_193;
 
 /// Value that stands for the built-in tokenizer where a model directory is expected.
 const EMBEDDED_ROOT: &str = "cairn:embedded";
@@ -88,8 +91,9 @@ pub struct Config {
 pub struct CacheConfig {
     /// Block size in tokens.
     pub block_size: u32,
-    /// GPU blocks, including the null block.
-    pub gpu_blocks: u32,
+    /// GPU blocks, including the null block. Unset: the cache size of `timing.profile`, or 8193 if it has none.
+    #[schemars(example = GPU_BLOCKS)]
+    pub gpu_blocks: Option<u32>,
     /// Blocks of the host-memory tier. 0: no such tier.
     pub cpu_blocks: u32,
     /// When blocks are copied to the host-memory tier: `on-store`, `on-second-use` or `on-eviction`.
@@ -117,24 +121,11 @@ pub struct SchedulerConfig {
     pub max_loras: u32,
 }
 
-/// Hardware that an engine simulates.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Profile {
-    /// Llama-3.1-8B on one H100.
-    #[default]
-    #[serde(rename = "llama-8b-h100")]
-    Llama8bH100,
-    /// A 70B model on eight GPUs.
-    #[serde(rename = "llama-70b-8gpu")]
-    Llama70b8gpu,
-}
-
 /// Speed of the simulated hardware.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct TimingConfig {
-    /// Hardware to simulate: `llama-8b-h100` or `llama-70b-8gpu`.
+    /// Model and GPUs to simulate, such as `llama-70b-fp8-4xh100`. `cairn replay --list-profiles` lists all.
     #[schemars(with = "String")]
     pub profile: Profile,
     /// Speed relative to that hardware. 0: responses take no time.
@@ -355,18 +346,31 @@ impl Config {
             .map_or_else(|| EMBEDDED_ROOT.into(), |path| path.display().to_string())
     }
 
+    /// GPU blocks of each rank, including the null block.
+    #[must_use]
+    pub fn gpu_blocks(&self) -> u32 {
+        let of_profile = || {
+            let usable = self
+                .timing
+                .profile
+                .capacity_tokens?
+                .checked_div(self.cache.block_size.into())?;
+            u32::try_from(usable + 1).ok()
+        };
+        self.cache.gpu_blocks.or_else(of_profile).unwrap_or(GPU_BLOCKS)
+    }
+
     /// Configuration of the engine model for one rank.
     #[must_use]
     pub fn model_config(&self, hash_seed: u64) -> ModelConfig {
-        let timing = match (self.timing.speed == 0.0, self.timing.custom, self.timing.profile) {
-            (true, _, _) => Timing::instant(),
-            (false, Some(custom), _) => custom,
-            (false, None, Profile::Llama8bH100) => Timing::llama_8b_h100(),
-            (false, None, Profile::Llama70b8gpu) => Timing::llama_70b_8gpu(),
+        let timing = if self.timing.speed == 0.0 {
+            Timing::instant()
+        } else {
+            self.timing.custom.unwrap_or(self.timing.profile.timing)
         };
         ModelConfig {
             block_size: self.cache.block_size,
-            gpu_blocks: self.cache.gpu_blocks,
+            gpu_blocks: self.gpu_blocks(),
             max_model_len: self.max_model_len,
             max_batched_tokens: self.scheduler.max_batched_tokens,
             max_num_seqs: self.scheduler.max_num_seqs,
@@ -417,6 +421,29 @@ mod tests {
         let events_only = "[events]\nendpoint = \"tcp://*:5557\"";
         let message = Config::from_toml(events_only).unwrap_err().to_string();
         assert!(message.contains("allow_remote"), "{message}");
+    }
+
+    #[test]
+    fn profile_sets_the_cache_size_unless_it_is_given() {
+        let model = |profile: &str, cache: &str| {
+            let text = format!("[timing]\nprofile = \"{profile}\"\n[cache]\n{cache}");
+            Config::from_toml(&text).map(|config| config.model_config(1))
+        };
+        for (profile, cache, blocks) in [
+            ("llama-8b-h100", "", 8_193),
+            ("llama-70b-8gpu", "block_size = 64", 8_193),
+            ("llama-8b-bf16-1xh100", "", 432_992 / 16 + 1),
+            ("llama-8b-bf16-1xh100", "block_size = 64", 432_992 / 64 + 1),
+            ("llama-8b-bf16-1xh100", "gpu_blocks = 8193", 8_193),
+        ] {
+            assert_eq!(model(profile, cache).unwrap().gpu_blocks, blocks, "{profile} {cache}");
+        }
+        for profile in Profile::all() {
+            assert_eq!(model(profile.name, "").unwrap().timing, profile.timing);
+        }
+        let error = |profile, cache| model(profile, cache).unwrap_err().to_string();
+        assert!(error("llama", "").contains("llama-70b-fp8-4xh100"));
+        assert!(error("llama-8b-bf16-1xh100", "block_size = 0").contains("block_size is 0"));
     }
 
     #[test]

@@ -19,7 +19,7 @@ mod text_generator;
 mod transfer;
 
 pub use config::{
-    ADAPTERS_MAX, AdapterConfig, CacheConfig, Config, ConfigError, EventsConfig, Profile, RANKS_MAX, ResponsesConfig,
+    ADAPTERS_MAX, AdapterConfig, CacheConfig, Config, ConfigError, EventsConfig, RANKS_MAX, ResponsesConfig,
     SchedulerConfig, TimingConfig, TransferConfig,
 };
 pub use running::{EventEndpoints, Running, StartError, check, start};

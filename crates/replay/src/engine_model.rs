@@ -27,6 +27,7 @@ mod cpu_tier;
 mod events;
 pub mod hash;
 mod pool;
+mod profile;
 mod request;
 mod schedule;
 mod stats;
@@ -41,6 +42,7 @@ pub use events::{
 };
 pub use hash::EngineHash;
 pub use pool::{BlockId, BlockPool};
+pub use profile::{Profile, UnknownProfile};
 pub use request::{Completion, HashedPrompt, Request, RequestId};
 pub use stats::{Counters, Gauges};
 pub use timing::{Micros, Timing};

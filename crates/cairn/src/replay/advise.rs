@@ -98,13 +98,14 @@ fn collect(
 
     // The JSON output always has this object. It describes the present tier unless a larger one is simulated below.
     let mut present = figures(&current);
+    let kv_bytes_per_token = args.kv_bytes_per_token();
     let host_tokens = options.cpu_tokens.saturating_mul(options.engines_per_host.into());
-    present["gib_per_host"] = json!(host_tokens.saturating_mul(args.kv_bytes_per_token) >> 30);
+    present["gib_per_host"] = json!(host_tokens.saturating_mul(kv_bytes_per_token) >> 30);
     present["tokens_per_engine"] = json!(options.cpu_tokens);
     advice.metrics.insert("cpu_tier".into(), present);
     // Without known prefixes, no cache can be judged.
     if summary.repeated.is_some() {
-        let tokens = |gib: u64| (gib << 30) / args.kv_bytes_per_token;
+        let tokens = |gib: u64| (gib << 30) / kv_bytes_per_token;
         let per_host = |gib: u64| tokens(gib) / u64::from(options.engines_per_host);
         let cpu_tokens_max = u64::from(ModelConfig::BLOCKS_MAX) * u64::from(options.for_trace(trace).block_size);
         let useful = |gib: &u64| (options.cpu_tokens + 1..=cpu_tokens_max).contains(&per_host(*gib));

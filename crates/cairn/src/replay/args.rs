@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use cairn_cli::progress::Progress;
 use cairn_cli::{TraceOptions, open_trace, time};
-use cairn_replay::engine_model::{Micros, Timing};
+use cairn_replay::engine_model::{Micros, Profile, Timing};
 use cairn_replay::trace::{TimeUnit, Trace};
 use cairn_replay::{Model, Options, Scenario, SplitRule};
 use cairn_routing::PolicyConfig;
@@ -27,7 +27,7 @@ pub struct ReplayArgs {
     /// Trace to replay. A file, or `-` for standard input: a public trace (Mooncake, Azure, BurstGPT, ShareGPT and others), a request log (OpenAI-style,
     /// LiteLLM, vLLM, Cairn), or a table with times and lengths, also compressed; docs/replay.md lists all formats. Or a
     /// synthetic workload: synthetic:longctx, chat, rag, agent, sagemaker-8k, system-prompts, unique, mixed, overload or flood.
-    #[arg(long, value_name = "FILE|synthetic:NAME", required_unless_present_any = ["show_model", "verify"])]
+    #[arg(long, value_name = "FILE|synthetic:NAME", required_unless_present_any = ["show_model", "list_profiles", "verify"])]
     pub trace: Option<String>,
     /// Policies to simulate; `cairn policy --help` describes them. The report compares the others with the first one. Set
     /// parameters as in prefix:prefix_length=4096:concurrency_threshold=16.
@@ -36,9 +36,9 @@ pub struct ReplayArgs {
     /// Number of engines at the start.
     #[arg(long, value_name = "N", default_value_t = 8)]
     engines: u32,
-    /// GPU cache size of each engine, in KV tokens.
-    #[arg(long, value_name = "TOKENS", default_value_t = 3_000_000)]
-    capacity_tokens: u64,
+    /// GPU cache size of each engine, in KV tokens. Default: that of the profile in --timing, or else 3000000.
+    #[arg(long, value_name = "TOKENS")]
+    capacity_tokens: Option<u64>,
     /// Request rate relative to the recorded one.
     #[arg(long, value_name = "X", default_value_t = 1.0)]
     speed: f64,
@@ -83,8 +83,12 @@ pub struct ReplayArgs {
     /// Print the constants of both engine models with their sources, and exit.
     #[arg(long)]
     pub show_model: bool,
-    /// Costs of the default engine model: a file written by `cairn calibrate --output`.
-    #[arg(long, value_name = "FILE")]
+    /// Print the profiles of --timing and of `cairn engine` with their cache size, source and error, and exit.
+    #[arg(long, conflicts_with = "show_model")]
+    pub list_profiles: bool,
+    /// Costs of the default engine model: a profile such as llama-70b-fp8-4xh100, which also sets the cache size, or a file
+    /// written by `cairn calibrate --output`.
+    #[arg(long, value_name = "PROFILE|FILE")]
     timing: Option<PathBuf>,
     /// Tokens per engine block; default: the trace's block size, limited to 16-128 for the default model.
     #[arg(long, value_name = "TOKENS")]
@@ -98,9 +102,9 @@ pub struct ReplayArgs {
     /// Number of engines that share one CPU cache, because they run on one host. It is as large as theirs would be together.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     engines_per_host: u32,
-    /// Bytes of KV cache per token, for sizes in GiB. The default is that of Llama-70B in 16 bits.
-    #[arg(long, value_name = "BYTES", default_value_t = KV_BYTES_PER_TOKEN, value_parser = clap::value_parser!(u64).range(1..=1 << 30))]
-    pub kv_bytes_per_token: u64,
+    /// Bytes of KV cache per token, for sizes in GiB. Default: that of the profile in --timing, or else 327680 (Llama-70B in 16 bits).
+    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..=1 << 30))]
+    kv_bytes_per_token: Option<u64>,
     /// Number of routers.
     #[arg(long, value_name = "N", default_value_t = 1)]
     routers: u32,
@@ -204,6 +208,28 @@ impl ReplayArgs {
             .unwrap_or(if trace.rows.len() > ONE_SEED_ABOVE { 1 } else { SEEDS })
     }
 
+    /// The profile that `--timing` names. A file of the same name has priority.
+    fn profile(&self) -> Option<Profile> {
+        let name = self.timing.as_deref().filter(|path| !path.is_file())?;
+        name.to_str()?.parse().ok()
+    }
+
+    /// The costs that `--timing` names.
+    pub fn timing(&self) -> anyhow::Result<Option<Timing>> {
+        match self.profile() {
+            Some(profile) => Ok(Some(profile.timing)),
+            None => self.timing.as_deref().map(read_timing).transpose(),
+        }
+    }
+
+    /// Bytes of KV cache per token.
+    pub fn kv_bytes_per_token(&self) -> u64 {
+        let of_profile = || Some(self.profile()?.kv_bytes_per_token);
+        self.kv_bytes_per_token
+            .or_else(of_profile)
+            .unwrap_or(KV_BYTES_PER_TOKEN)
+    }
+
     /// The options of the simulation, validated.
     pub fn options(&self) -> anyhow::Result<Options> {
         if let Some(seeds) = self.seeds.filter(|seeds| !(1..=SEEDS_MAX).contains(seeds)) {
@@ -221,6 +247,8 @@ impl ReplayArgs {
         if self.trace_block_size.is_some_and(|size| !(1..=4_096).contains(&size)) {
             bail!("--trace-block-size must be 1 to 4096 tokens");
         }
+        let defaults = Options::default();
+        let capacity_tokens = self.capacity_tokens.or_else(|| self.profile()?.capacity_tokens);
         let options = Options {
             engines: match (self.prefill, self.decode) {
                 (Some(prefill), Some(decode)) => prefill.saturating_add(decode),
@@ -228,13 +256,13 @@ impl ReplayArgs {
             },
             prefill: self.prefill.unwrap_or(0),
             split: self.split,
-            capacity_tokens: self.capacity_tokens,
+            capacity_tokens: capacity_tokens.unwrap_or(defaults.capacity_tokens),
             block_size: self.block_size.unwrap_or(0),
             model: match self.model {
                 ModelName::Default => Model::Default,
                 ModelName::Reference => Model::Reference,
             },
-            timing: self.timing.as_deref().map(read_timing).transpose()?,
+            timing: self.timing()?,
             cpu_tokens: self.cpu_tokens,
             engines_per_host: self.engines_per_host,
             routers: self.routers,
@@ -250,7 +278,7 @@ impl ReplayArgs {
             slo_ttft: self.slo_ttft,
             users: self.users,
             duration: self.duration,
-            ..Options::default()
+            ..defaults
         };
         options.validate()?;
         Ok(options)
@@ -297,7 +325,10 @@ fn split_rule(text: &str) -> Result<SplitRule, String> {
 }
 
 fn read_timing(file: &Path) -> anyhow::Result<Timing> {
-    let text = std::fs::read_to_string(file).with_context(|| format!("cannot read --timing {}", file.display()))?;
+    let text = std::fs::read_to_string(file).with_context(|| {
+        let (name, profiles) = (file.display(), Profile::names());
+        format!("cannot read --timing {name}; name a file, or one of the profiles {profiles}")
+    })?;
     serde_json::from_str(&text).with_context(|| {
         format!(
             "--timing {} is invalid; use a file written by `cairn calibrate --output`",

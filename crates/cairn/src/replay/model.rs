@@ -9,9 +9,9 @@ use super::args::ReplayArgs;
 
 /// Runs the command.
 pub fn show(args: &ReplayArgs) -> anyhow::Result<()> {
-    let timing = match args.trace {
-        Some(_) => args.open()?.timing,
-        None => None,
+    let timing = match args.timing()? {
+        None if args.trace.is_some() => args.open()?.timing,
+        given => given,
     };
     let (default, reference) = (timing.unwrap_or_else(Timing::llama_70b_8gpu), reference_timing());
     let constants = constants();

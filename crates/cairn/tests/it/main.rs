@@ -14,6 +14,7 @@ mod late_agent;
 mod monitoring;
 mod multi_host;
 mod operators;
+mod profiles;
 mod quick_start;
 mod release_4ebd320;
 mod releases;

@@ -46,17 +46,23 @@ const HELP: &str = include_str!("../release_4ebd320/help.txt");
 
 /// Parses a configuration as its role does; returns all its settings by their path.
 fn load(role: &str, config: Table) -> Result<BTreeMap<String, Json>, String> {
-    fn parse<C: DeserializeOwned + Serialize>(config: Table) -> Result<BTreeMap<String, Json>, String> {
-        let config: C = config.try_into().map_err(|error| error.to_string())?;
+    fn parse<C: DeserializeOwned + Serialize>(
+        config: Table,
+        complete: fn(&mut C),
+    ) -> Result<BTreeMap<String, Json>, String> {
+        let mut config: C = config.try_into().map_err(|error| error.to_string())?;
+        complete(&mut config);
         let mut settings = BTreeMap::new();
         flatten("", &serde_json::to_value(config).unwrap(), &mut settings);
         Ok(settings)
     }
     match role {
-        "index" => parse::<cairn_index_node::Config>(config),
-        "agent" => parse::<cairn_agent::Config>(config),
-        "router" => parse::<cairn_router::Config>(config),
-        "engine" => parse::<cairn_engine_sim::Config>(config),
+        "index" => parse::<cairn_index_node::Config>(config, |_| {}),
+        "agent" => parse::<cairn_agent::Config>(config, |_| {}),
+        "router" => parse::<cairn_router::Config>(config, |_| {}),
+        "engine" => {
+            parse::<cairn_engine_sim::Config>(config, |config| config.cache.gpu_blocks = Some(config.gpu_blocks()))
+        }
         other => panic!("there is no role {other}"),
     }
 }

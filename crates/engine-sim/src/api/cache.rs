@@ -57,7 +57,7 @@ pub(crate) async fn server_info(engine: &Engine) -> Reply {
             "context_length": config.max_model_len,
             "max_running_requests": config.scheduler.max_num_seqs,
             "chunked_prefill_size": config.scheduler.max_batched_tokens,
-            "max_total_num_tokens": u64::from(config.cache.gpu_blocks - 1) * u64::from(config.cache.block_size),
+            "max_total_num_tokens": u64::from(config.gpu_blocks() - 1) * u64::from(config.cache.block_size),
             "kv_events_config": events,
             "kv_events": first.and_then(|rank| rank.endpoint.as_ref()).map(|_| {
                 json!({"publisher": "zmq", "block_size": config.cache.block_size, "dp_size": config.ranks})

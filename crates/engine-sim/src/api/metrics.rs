@@ -40,7 +40,7 @@ pub(super) async fn page(engine: &Engine) -> Result<String, Failure> {
             vllm_load(&mut page, snapshot, engine.sleeping.load(Ordering::Relaxed));
             vllm_tokens(&mut page, snapshot);
             vllm_requests(&mut page, snapshot);
-            let (cache, blocks) = (&config.cache, u64::from(config.cache.gpu_blocks));
+            let (cache, blocks) = (&config.cache, u64::from(config.gpu_blocks()));
             let tokens = blocks * u64::from(cache.block_size);
             let caching = if cache.prefix_caching { "True" } else { "False" };
             page.labels = vec![

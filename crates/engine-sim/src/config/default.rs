@@ -1,11 +1,9 @@
 //! Default values.
 
-use cairn_replay::engine_model::{CpuStorePolicy, constants};
+use cairn_replay::engine_model::{CpuStorePolicy, Profile, constants};
 use cairn_telemetry::TelemetryConfig;
 
-use super::{
-    CacheConfig, Config, EventsConfig, Profile, ResponsesConfig, SchedulerConfig, TimingConfig, TransferConfig,
-};
+use super::{CacheConfig, Config, EventsConfig, ResponsesConfig, SchedulerConfig, TimingConfig, TransferConfig};
 use crate::events::{EventFormat, HashFormat};
 
 impl Default for Config {
@@ -39,7 +37,7 @@ impl Default for CacheConfig {
     fn default() -> Self {
         Self {
             block_size: 16,
-            gpu_blocks: 8_193,
+            gpu_blocks: None,
             cpu_blocks: 0,
             cpu_store: CpuStorePolicy::OnStore,
             cpu_chunk_blocks: 1,

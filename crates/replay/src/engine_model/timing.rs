@@ -69,18 +69,18 @@ pub struct Timing {
 }
 
 /// Default for saved costs without the shared-store fields: that of a 70B model.
-fn shared_load_base_s() -> f64 {
+const fn shared_load_base_s() -> f64 {
     c::SHARED_LOAD_BASE_S
 }
 
-fn shared_load_token_s() -> f64 {
+const fn shared_load_token_s() -> f64 {
     c::LLAMA_70B_KV_BYTES / c::SHARED_BYTES_PER_S
 }
 
 impl Timing {
     /// Llama-3.1-8B on one H100; the default.
     #[must_use]
-    pub fn llama_8b_h100() -> Self {
+    pub const fn llama_8b_h100() -> Self {
         let flops = c::H100_FLOPS * c::PREFILL_EFFICIENCY;
         let bytes = c::H100_BYTES_PER_S * c::DECODE_EFFICIENCY;
         Self {
@@ -100,7 +100,7 @@ impl Timing {
 
     /// A 70B model on eight GPUs, with the reference model's prefill costs.
     #[must_use]
-    pub fn llama_70b_8gpu() -> Self {
+    pub const fn llama_70b_8gpu() -> Self {
         let bytes = c::H100_BYTES_PER_S * c::DECODE_EFFICIENCY * c::REFERENCE_GPUS;
         Self {
             step_base_s: c::STEP_OVERHEAD_S + c::LLAMA_70B_WEIGHT_BYTES / bytes,

@@ -1,0 +1,278 @@
+//! Named profiles: the costs and cache size of a model on its GPUs, with their source and error.
+
+use std::str::FromStr;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::constants as c;
+use super::timing::Timing;
+
+/// A model on its GPUs. Configurations contain only its name.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Profile {
+    /// Model and GPUs.
+    pub name: &'static str,
+    /// Size of the GPU cache in KV tokens; `None` if the profile has only costs.
+    pub capacity_tokens: Option<u64>,
+    /// Bytes of KV cache per token, on all GPUs together.
+    pub kv_bytes_per_token: u64,
+    /// Origin of the costs of a step. Those of loads and transfers are always calculated from bandwidths.
+    pub source: &'static str,
+    /// Median relative error against measured kernel times; `None` if the costs weren't fitted to those.
+    pub kernel_error: Option<f64>,
+    /// Median relative deviation from the time per output token of measured servers; `None` if they weren't compared.
+    pub server_error: Option<f64>,
+    /// The costs.
+    pub timing: Timing,
+}
+
+/// A name that no profile has.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("there is no profile `{}`; use one of {}", .0, Profile::names())]
+pub struct UnknownProfile(String);
+
+impl Profile {
+    /// All profiles; the first one is the default.
+    #[must_use]
+    pub fn all() -> &'static [Self] {
+        &PROFILES
+    }
+
+    /// The names of all profiles, separated by commas.
+    #[must_use]
+    pub fn names() -> String {
+        PROFILES.map(|profile| profile.name).join(", ")
+    }
+}
+
+impl Default for Profile {
+    fn default() -> Self {
+        PROFILES[0]
+    }
+}
+
+impl FromStr for Profile {
+    type Err = UnknownProfile;
+
+    fn from_str(name: &str) -> Result<Self, UnknownProfile> {
+        let found = PROFILES.iter().find(|profile| profile.name == name);
+        found.copied().ok_or_else(|| UnknownProfile(name.to_owned()))
+    }
+}
+
+impl Serialize for Profile {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name)
+    }
+}
+
+impl<'de> Deserialize<'de> for Profile {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(serde::de::Error::custom)
+    }
+}
+
+const DATA_SHEETS: &str = "calculated from data sheets";
+/// NVIDIA's aiconfigurator (Apache-2.0) ships kernel times and results of whole servers that were measured on GPUs. The
+/// fits are by least squares.
+const KERNELS: &str = "fitted to the kernel times of NVIDIA's aiconfigurator 0.12.0";
+/// For these models, its kernel times contradict its servers.
+const SERVERS: &str = "fitted to the servers of NVIDIA's aiconfigurator 0.12.0, which ran only short contexts";
+
+static PROFILES: [Profile; 9] = [
+    Profile {
+        name: "llama-8b-h100",
+        capacity_tokens: None,
+        kv_bytes_per_token: c::LLAMA_8B_KV_BYTES as u64,
+        source: DATA_SHEETS,
+        kernel_error: None,
+        server_error: None,
+        timing: Timing::llama_8b_h100(),
+    },
+    Profile {
+        name: "llama-70b-8gpu",
+        capacity_tokens: None,
+        kv_bytes_per_token: c::LLAMA_70B_KV_BYTES as u64,
+        source: DATA_SHEETS,
+        kernel_error: None,
+        server_error: None,
+        timing: Timing::llama_70b_8gpu(),
+    },
+    Profile {
+        name: "llama-8b-bf16-1xh100",
+        capacity_tokens: Some(432_992),
+        kv_bytes_per_token: 131_072,
+        source: KERNELS,
+        kernel_error: Some(0.05),
+        server_error: Some(-0.07),
+        timing: Timing {
+            step_base_s: 0.00611,
+            prefill_token_s: 1.57e-5,
+            prefill_pair_s: 7.91e-10,
+            decode_sequence_s: 1.21e-5,
+            decode_context_s: 4.79e-8,
+            host_load_base_s: 0.001,
+            host_load_token_s: 6.55e-6,
+            transfer_base_s: 0.003,
+            transfer_token_s: 3.28e-6,
+            shared_load_base_s: 0.005,
+            shared_load_token_s: 2.62e-5,
+        },
+    },
+    Profile {
+        name: "qwen3-32b-bf16-2xh100",
+        capacity_tokens: Some(301_810),
+        kv_bytes_per_token: 262_144,
+        source: KERNELS,
+        kernel_error: Some(0.04),
+        server_error: Some(-0.1),
+        timing: Timing {
+            step_base_s: 0.0138,
+            prefill_token_s: 4.13e-5,
+            prefill_pair_s: 1.61e-9,
+            decode_sequence_s: 2.41e-5,
+            decode_context_s: 4.32e-8,
+            host_load_base_s: 0.001,
+            host_load_token_s: 6.55e-6,
+            transfer_base_s: 0.003,
+            transfer_token_s: 3.28e-6,
+            shared_load_base_s: 0.005,
+            shared_load_token_s: 5.24e-5,
+        },
+    },
+    Profile {
+        name: "llama-70b-fp8-4xh100",
+        capacity_tokens: Some(1_325_824),
+        kv_bytes_per_token: 163_840,
+        source: KERNELS,
+        kernel_error: Some(0.03),
+        server_error: Some(-0.09),
+        timing: Timing {
+            step_base_s: 0.0107,
+            prefill_token_s: 4.36e-5,
+            prefill_pair_s: 1.05e-9,
+            decode_sequence_s: 3.67e-5,
+            decode_context_s: 1.52e-8,
+            host_load_base_s: 0.001,
+            host_load_token_s: 2.05e-6,
+            transfer_base_s: 0.003,
+            transfer_token_s: 1.02e-6,
+            shared_load_base_s: 0.005,
+            shared_load_token_s: 3.28e-5,
+        },
+    },
+    Profile {
+        name: "llama-70b-bf16-8xh100",
+        capacity_tokens: Some(1_338_649),
+        kv_bytes_per_token: 327_680,
+        source: KERNELS,
+        kernel_error: Some(0.04),
+        server_error: Some(0.08),
+        timing: Timing {
+            step_base_s: 0.00982,
+            prefill_token_s: 3.49e-5,
+            prefill_pair_s: 4.93e-10,
+            decode_sequence_s: 2.37e-5,
+            decode_context_s: 1.41e-8,
+            host_load_base_s: 0.001,
+            host_load_token_s: 2.05e-6,
+            transfer_base_s: 0.003,
+            transfer_token_s: 1.02e-6,
+            shared_load_base_s: 0.005,
+            shared_load_token_s: 6.55e-5,
+        },
+    },
+    Profile {
+        name: "gpt-oss-120b-2xh100",
+        capacity_tokens: Some(2_283_598),
+        kv_bytes_per_token: 73_728,
+        source: KERNELS,
+        kernel_error: Some(0.2),
+        server_error: Some(-0.06),
+        timing: Timing {
+            step_base_s: 0.0049,
+            prefill_token_s: 1.92e-5,
+            prefill_pair_s: 3.35e-10,
+            decode_sequence_s: 0.000101,
+            decode_context_s: 6.03e-9,
+            host_load_base_s: 0.001,
+            host_load_token_s: 1.84e-6,
+            transfer_base_s: 0.003,
+            transfer_token_s: 9.22e-7,
+            shared_load_base_s: 0.005,
+            shared_load_token_s: 1.47e-5,
+        },
+    },
+    Profile {
+        name: "qwen3-235b-fp8-8xh100",
+        capacity_tokens: Some(1_756_557),
+        kv_bytes_per_token: 192_512,
+        source: SERVERS,
+        kernel_error: None,
+        server_error: Some(0.0),
+        timing: Timing {
+            step_base_s: 0.0112,
+            prefill_token_s: 4.03e-5,
+            prefill_pair_s: 6.74e-10,
+            decode_sequence_s: 0.000143,
+            decode_context_s: 1.62e-8,
+            host_load_base_s: 0.001,
+            host_load_token_s: 1.2e-6,
+            transfer_base_s: 0.003,
+            transfer_token_s: 6.02e-7,
+            shared_load_base_s: 0.005,
+            shared_load_token_s: 3.85e-5,
+        },
+    },
+    Profile {
+        name: "deepseek-r1-fp8-8xh200",
+        capacity_tokens: Some(979_441),
+        kv_bytes_per_token: 35_136,
+        source: SERVERS,
+        kernel_error: None,
+        server_error: Some(0.0),
+        timing: Timing {
+            step_base_s: 0.00919,
+            prefill_token_s: 1.86e-5,
+            prefill_pair_s: 3.54e-9,
+            decode_sequence_s: 0.000336,
+            decode_context_s: 9.76e-9,
+            host_load_base_s: 0.001,
+            host_load_token_s: 1.76e-6,
+            transfer_base_s: 0.003,
+            transfer_token_s: 8.78e-7,
+            shared_load_base_s: 0.005,
+            shared_load_token_s: 7.03e-6,
+        },
+    },
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_profile_is_found_by_its_name() {
+        for profile in Profile::all() {
+            assert_eq!(profile.name.parse(), Ok(*profile));
+        }
+        let error = "llama".parse::<Profile>().unwrap_err().to_string();
+        assert!(
+            error.contains("`llama`") && error.contains("gpt-oss-120b-2xh100"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn loads_take_the_time_of_the_kv_bytes() {
+        for profile in Profile::all() {
+            let bytes = profile.timing.shared_load_token_s * c::SHARED_BYTES_PER_S;
+            assert!(
+                (bytes / profile.kv_bytes_per_token as f64 - 1.0).abs() < 0.005,
+                "{profile:?}"
+            );
+        }
+    }
+}
