@@ -1,9 +1,16 @@
 //! Fits the engine model's step costs to measurements of a live engine, by least squares over times to first token and
 //! times between tokens.
 
+mod plan;
+mod token_interval;
+
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
-use crate::engine_model::Timing;
+pub use self::plan::{Plan, Probe};
+pub use self::token_interval::{INTERVAL_TOKENS_MIN, token_interval};
+use crate::engine_model::{ModelConfig, Timing};
 
 /// One measurement.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
@@ -27,8 +34,55 @@ pub enum Sample {
     },
 }
 
-/// Result of a calibration.
+/// The samples of one prompt length or batch, and what the fit makes of them.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Point {
+    /// The sample with the median time.
+    #[serde(flatten)]
+    pub median: Sample,
+    /// Number of samples.
+    pub samples: usize,
+    /// The time by the fitted costs, in seconds.
+    pub fitted_s: f64,
+}
+
+impl Point {
+    /// Relative deviation of the fitted time from the measured one.
+    #[must_use]
+    pub fn error(&self) -> f64 {
+        self.fitted_s / self.median.seconds() - 1.0
+    }
+}
+
+/// How far measurements back the costs. Times for more than this are extrapolated.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Coverage {
+    /// Longest prompt whose prefill was measured.
+    pub prompt_tokens: u32,
+    /// Most context tokens in a measured decoding step, summed over its sequences.
+    pub context_tokens: u64,
+    /// Most sequences in a measured decoding step.
+    pub sequences: u32,
+}
+
+impl Coverage {
+    fn of(samples: &[Sample]) -> Self {
+        let mut most = Self::default();
+        for sample in samples {
+            match *sample {
+                Sample::Prefill { tokens, .. } => most.prompt_tokens = most.prompt_tokens.max(tokens),
+                Sample::Decode { sequences, context, .. } => {
+                    most.context_tokens = most.context_tokens.max(context);
+                    most.sequences = most.sequences.max(sequences);
+                }
+            }
+        }
+        most
+    }
+}
+
+/// Result of a calibration.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Calibration {
     /// Calibration step costs. The costs of host-memory loads and transfers are not fitted; they are the ones that were
     /// passed in.
@@ -45,6 +99,12 @@ pub struct Calibration {
     pub explained: f64,
     /// Number of samples.
     pub samples: usize,
+    /// How far the samples reach.
+    #[serde(default)]
+    pub measured_up_to: Coverage,
+    /// Prompts by length, then decode batches by size and context.
+    #[serde(default)]
+    pub points: Vec<Point>,
 }
 
 /// Why samples can't be fitted.
@@ -69,7 +129,9 @@ pub enum CalibrateError {
 const COSTS: usize = 6;
 
 impl Sample {
-    fn seconds(&self) -> f64 {
+    /// The measured time.
+    #[must_use]
+    pub fn seconds(&self) -> f64 {
         match *self {
             Self::Prefill { seconds, .. } | Self::Decode { seconds, .. } => seconds,
         }
@@ -80,7 +142,9 @@ impl Sample {
         match *self {
             Self::Prefill { tokens, .. } => {
                 let n = f64::from(tokens);
-                [1.0, n, n * n / 2.0, 0.0, 0.0, 1.0]
+                // The engine model computes a long prompt in several steps.
+                let steps = tokens.div_ceil(ModelConfig::default().max_batched_tokens);
+                [f64::from(steps), n, n * n / 2.0, 0.0, 0.0, 1.0]
             }
             Self::Decode { sequences, context, .. } => [1.0, 0.0, 0.0, f64::from(sequences), context as f64, 0.0],
         }
@@ -92,20 +156,10 @@ pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateErr
     if let Some(odd) = samples.iter().find(|s| !s.seconds().is_finite() || s.seconds() <= 0.0) {
         return Err(CalibrateError::Time((odd.seconds() * 1e6) as i64));
     }
-    let distinct = |of: &dyn Fn(&Sample) -> Option<u64>| {
-        let mut all: Vec<u64> = samples.iter().filter_map(of).collect();
-        all.sort_unstable();
-        all.dedup();
-        all.len()
-    };
-    let lengths = distinct(&|s| match *s {
-        Sample::Prefill { tokens, .. } => Some(tokens.into()),
-        Sample::Decode { .. } => None,
-    });
-    let batches = distinct(&|s| match *s {
-        Sample::Decode { sequences, context, .. } => Some(u64::from(sequences) << 40 | context),
-        Sample::Prefill { .. } => None,
-    });
+    // A disturbed measurement doesn't move the median of its repetitions.
+    let (medians, counts): (Vec<Sample>, Vec<usize>) = medians(samples).into_iter().unzip();
+    let lengths = medians.iter().filter(|s| matches!(s, Sample::Prefill { .. })).count();
+    let batches = medians.len() - lengths;
     for (what, found) in [("prompt lengths", lengths), ("decode batches", batches)] {
         if found < 3 {
             return Err(CalibrateError::TooFew { what, found, needed: 3 });
@@ -114,7 +168,7 @@ pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateErr
     // A negative cost is set to 0, and the others are fitted again without it.
     let mut used = [true; COSTS];
     let costs = loop {
-        let costs = solve(samples, &used);
+        let costs = solve(&medians, &used);
         match (0..COSTS)
             .filter(|at| costs[*at] < 0.0)
             .min_by(|a, b| costs[*a].total_cmp(&costs[*b]))
@@ -143,6 +197,11 @@ pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateErr
         decode_context_s,
         request_overhead_s,
     ] = costs;
+    let points = medians.iter().zip(counts).map(|(median, samples)| Point {
+        median: *median,
+        samples,
+        fitted_s: dot(&median.amounts(), &costs),
+    });
     Ok(Calibration {
         timing: Timing {
             step_base_s,
@@ -156,7 +215,26 @@ pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateErr
         median_error: off[off.len() / 2],
         explained,
         samples: samples.len(),
+        measured_up_to: Coverage::of(samples),
+        points: points.collect(),
     })
+}
+
+/// Groups samples of equal work. Returns the median one of each group, with the size of the group.
+fn medians(samples: &[Sample]) -> Vec<(Sample, usize)> {
+    let mut groups: BTreeMap<(u32, u64), Vec<Sample>> = BTreeMap::new();
+    for sample in samples {
+        let work = match *sample {
+            Sample::Prefill { tokens, .. } => (0, tokens.into()),
+            Sample::Decode { sequences, context, .. } => (sequences, context),
+        };
+        groups.entry(work).or_default().push(*sample);
+    }
+    let median = |mut group: Vec<Sample>| {
+        group.sort_by(|a, b| a.seconds().total_cmp(&b.seconds()));
+        (group[group.len() / 2], group.len())
+    };
+    groups.into_values().map(median).collect()
 }
 
 fn dot(a: &[f64; COSTS], b: &[f64; COSTS]) -> f64 {
@@ -218,6 +296,7 @@ fn solve(samples: &[Sample], used: &[bool; COSTS]) -> [f64; COSTS] {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine_model::Profile;
 
     fn samples_of(timing: &Timing, overhead: f64, noise: f64) -> Vec<Sample> {
         let mut count = 0u32;
@@ -271,6 +350,57 @@ mod tests {
                 "{noisy:?}"
             );
             assert!(noisy.median_error < 0.03 && noisy.explained > 0.9);
+        }
+    }
+
+    /// Follows a plan on an engine with these costs. As on GPUs, small steps take longer than the straight line says. Times vary
+    /// by up to 5 %, and every seventh is disturbed.
+    fn measure(timing: &Timing, longest: u32) -> Vec<Sample> {
+        let (mut plan, mut samples) = (Plan::new(longest, 3), Vec::new());
+        while let Some(probe) = plan.next_within(f64::INFINITY) {
+            plan.took(probe, 1.0);
+            let (Probe { sequences, tokens }, at) = (probe, samples.len());
+            let noise = 0.95 + (at * 7 % 11) as f64 / 100.0;
+            let (late_s, burst) = if at % 7 == 0 { (0.3, 0.01) } else { (0.002, 1.0) };
+            let seconds = timing.step_base_s + f64::from(sequences) * timing.decode_s(tokens.into());
+            samples.push(Sample::Decode {
+                sequences,
+                context: (sequences * tokens).into(),
+                seconds: seconds * noise * burst,
+            });
+            if sequences == 1 {
+                let seconds = first_token_s(timing, tokens.max(256)) * noise + late_s;
+                samples.push(Sample::Prefill { tokens, seconds });
+            }
+        }
+        samples
+    }
+
+    fn first_token_s(timing: &Timing, tokens: u32) -> f64 {
+        timing.step_base_s * f64::from(tokens.div_ceil(8_192)) + timing.prefill_s(0, tokens.into())
+    }
+
+    #[test]
+    fn long_prompts_give_a_forecast_for_long_contexts() {
+        for Profile { name, timing, .. } in Profile::all() {
+            let fitted = fit(&measure(timing, 131_000), *timing).unwrap();
+            let token_s = |timing: &Timing| timing.step_base_s + timing.decode_s(120_000);
+            let ratios = [
+                first_token_s(&fitted.timing, 30_000) / first_token_s(timing, 30_000),
+                first_token_s(&fitted.timing, 120_000) / first_token_s(timing, 120_000),
+                token_s(&fitted.timing) / token_s(timing),
+            ];
+            assert!(
+                ratios.iter().all(|ratio| (ratio - 1.0).abs() < 0.1),
+                "{name}: {ratios:?}"
+            );
+            let reach = Coverage {
+                prompt_tokens: 131_000,
+                context_tokens: 131_000,
+                sequences: 8,
+            };
+            assert_eq!(fitted.measured_up_to, reach);
+            assert!(fitted.points.iter().all(|point| point.samples == 3));
         }
     }
 

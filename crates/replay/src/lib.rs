@@ -7,7 +7,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
 mod cache_size;
-mod calibrate;
+pub mod calibrate;
 pub mod engine_model;
 mod html;
 mod options;
@@ -17,7 +17,6 @@ pub mod trace;
 mod tune;
 
 pub use cache_size::smallest_useful;
-pub use calibrate::{CalibrateError, Calibration, Sample, fit};
 pub use options::{ENGINES_MAX, InvalidOptions, Model, Options, ROUTERS_MAX, Scenario, SplitRule, reference_timing};
 pub use report::{Difference, FirstToken, Goodput, Report, Run, Window};
 pub use run::{Conversations, ReplayError, run, run_until};

@@ -328,7 +328,7 @@ fn replay_accepts_the_costs_that_calibrate_fitted() {
          transfer_base_s = 0.003, transfer_token_s = 3.3e-6 }}\n[events]\nenabled = false\n"
     );
     let engine = RoleProcess::start(folder.path(), "engine", "engine", &config);
-    let calibrate = "calibrate --repeat 1 --json";
+    let calibrate = "calibrate --repeat 1 --max-prompt-tokens 4096 --json";
     let fitted = run_json(&words(calibrate, &["--engine", &engine.url(), "--output", &file]));
     for (name, known, within) in costs {
         let found = fitted["timing"][name].as_f64().unwrap();

@@ -113,7 +113,10 @@ fn calibrate_warns_of_costs_that_explain_too_little() {
     let config = "[timing]\nspeed = 0.0\n[events]\nenabled = false\n";
     let (_engine, url) = roles::engine(folder.path(), "engine", config);
     let file = folder.path().join("timing.json");
-    let mut command = crate::support::cairn(&["calibrate", "--engine", &url, "--repeat", "1", "--output"]);
+    let mut command = cairn(&words(
+        "calibrate --repeat 1 --max-prompt-tokens 4096 --engine",
+        &[&url, "--output"],
+    ));
     let output = command.arg(&file).output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
     // Tokens that arrive all at once give no costs at all.
