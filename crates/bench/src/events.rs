@@ -11,6 +11,14 @@ pub struct Events {
     has_token: bool,
 }
 
+/// The tokens that a response reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Usage {
+    pub prompt_tokens: u64,
+    pub cached_tokens: u64,
+    pub output_tokens: Option<u64>,
+}
+
 impl Events {
     /// Adds the next bytes. Returns whether they complete the first token's event. Routers may send keep-alive comments and the
     /// role long before it.
@@ -28,12 +36,15 @@ impl Events {
         false
     }
 
-    /// Prompt tokens and cached prompt tokens, from the last event that reports usage.
-    pub fn usage(&self) -> Option<(u64, u64)> {
+    /// The numbers of the last event that reports usage.
+    pub fn usage(&self) -> Option<Usage> {
         let mut events = self.text.rsplit(|byte| *byte == b'\n').filter_map(event);
         let usage = &events.find(|event| event["usage"].is_object())?["usage"];
-        let cached = usage["prompt_tokens_details"]["cached_tokens"].as_u64();
-        Some((usage["prompt_tokens"].as_u64()?, cached.unwrap_or(0)))
+        Some(Usage {
+            prompt_tokens: usage["prompt_tokens"].as_u64()?,
+            cached_tokens: usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap_or(0),
+            output_tokens: usage["completion_tokens"].as_u64(),
+        })
     }
 
     /// Whether the stream has its regular end.
@@ -62,7 +73,7 @@ mod tests {
     #[test]
     fn keep_alive_and_role_are_not_the_first_token() {
         let before = ": keep-alive\n\ndata: {\"choices\":[{\"delta\":{\"role\":\"assistant\",\"content\":\"\"}}]}\n\n";
-        let usage = r#"{"choices":[],"usage":{"prompt_tokens":40,"prompt_tokens_details":{"cached_tokens":32}}}"#;
+        let usage = r#"{"choices":[],"usage":{"prompt_tokens":40,"completion_tokens":2,"prompt_tokens_details":{"cached_tokens":32}}}"#;
         for choice in [
             r#""delta":{"content":"é"}"#,
             r#""text":" a""#,
@@ -77,7 +88,12 @@ mod tests {
                     .filter_map(|(at, data)| events.push(data).then_some(at))
                     .collect();
                 assert_eq!(first, [(before.len() + token.len() - 1) / size]);
-                assert_eq!((events.usage(), events.is_complete()), (Some((40, 32)), true));
+                let usage = events.usage().unwrap();
+                assert_eq!(
+                    (usage.prompt_tokens, usage.cached_tokens, usage.output_tokens),
+                    (40, 32, Some(2))
+                );
+                assert!(events.is_complete());
             }
         }
     }

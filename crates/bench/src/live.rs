@@ -24,7 +24,7 @@ use cairn_cli::progress::Progress;
 use cairn_cli::{TraceOptions, open_trace, output};
 use cairn_replay::engine_model::Micros;
 use cairn_replay::trace::{TimeUnit, Trace};
-use cairn_replay::{FirstToken, Options};
+use cairn_replay::{Latency, Options};
 use cairn_routing::PolicyConfig;
 use clap::Args;
 use serde::Serialize;
@@ -120,8 +120,13 @@ struct Row {
     /// Live minus replayed hit rate, in percentage points.
     difference_points: f64,
     live_hits: Vec<f64>,
-    replayed_ttft_ms: FirstToken,
-    live_ttft_ms: FirstToken,
+    replayed_ttft_ms: Latency,
+    live_ttft_ms: Latency,
+    /// Times per output token and of whole responses; `None` if no response has one.
+    replayed_tpot_ms: Option<Latency>,
+    live_tpot_ms: Option<Latency>,
+    replayed_e2e_ms: Option<Latency>,
+    live_e2e_ms: Option<Latency>,
     failed: u64,
     /// Longest delay between the time at which a request was due and its sending.
     behind_ms_max: f64,
@@ -247,8 +252,7 @@ async fn measure(
         // Lets an interruption end this between two simulations.
         tokio::task::yield_now().await;
     }
-    let mean = |of: &dyn Fn(&cairn_replay::Run) -> f64| replayed.iter().map(of).sum::<f64>() / replayed.len() as f64;
-    let replayed_hit = mean(&|run| run.hit);
+    let replayed_hit = replayed.iter().map(|run| run.hit).sum::<f64>() / replayed.len() as f64;
     let live_hit = live_hits.iter().sum::<f64>() / live_hits.len() as f64;
     Ok(Row {
         policy: policy.name().to_owned(),
@@ -256,13 +260,12 @@ async fn measure(
         live_hit,
         difference_points: (live_hit - replayed_hit) * 100.0,
         live_hits,
-        replayed_ttft_ms: FirstToken {
-            p50: mean(&|run| run.ttft_ms.p50),
-            p90: mean(&|run| run.ttft_ms.p90),
-            p99: mean(&|run| run.ttft_ms.p99),
-            mean: mean(&|run| run.ttft_ms.mean),
-        },
-        live_ttft_ms: FirstToken::of(live.first_token_ms),
+        replayed_ttft_ms: Latency::mean_of(replayed.iter().map(|run| run.ttft_ms)).unwrap_or_default(),
+        live_ttft_ms: Latency::of(live.first_token_ms),
+        replayed_tpot_ms: Latency::mean_of(replayed.iter().filter_map(|run| run.tpot_ms)),
+        live_tpot_ms: Latency::of_any(live.tpot_ms),
+        replayed_e2e_ms: Latency::mean_of(replayed.iter().map(|run| run.e2e_ms)),
+        live_e2e_ms: Latency::of_any(live.e2e_ms),
         failed: live.failed,
         behind_ms_max: live.behind_ms_max,
     })
@@ -300,6 +303,26 @@ fn print(report: &Report) {
             row.failed.to_string(),
             format!("{:.0}", row.behind_ms_max),
         ]);
+    }
+    output::table(&rows);
+    output::line("\nTimes per output token and of whole responses, as p50 / p90 in ms:");
+    let head = [
+        "policy",
+        "replayed per token",
+        "live per token",
+        "replayed response",
+        "live response",
+    ];
+    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    for row in &report.policies {
+        let times = [
+            row.replayed_tpot_ms,
+            row.live_tpot_ms,
+            row.replayed_e2e_ms,
+            row.live_e2e_ms,
+        ];
+        let cells = times.map(|ms| ms.map_or_else(|| "-".to_owned(), |ms| format!("{:.1} / {:.1}", ms.p50, ms.p90)));
+        rows.push(std::iter::once(row.policy.clone()).chain(cells).collect());
     }
     output::table(&rows);
 }

@@ -2,7 +2,8 @@
 
 use std::fmt::Write as _;
 
-use crate::report::{CURVE_QUANTILES, Report, Run};
+use crate::latency::CURVE_QUANTILES;
+use crate::report::{Report, Run};
 
 const WIDTH: f64 = 640.0;
 const HEIGHT: f64 = 260.0;
@@ -133,14 +134,14 @@ fn plot(axes: &Axes<'_>, lines: &[Line<'_>]) -> String {
     svg
 }
 
-fn curves(runs: &[(&str, &Run)]) -> String {
-    let all = || runs.iter().flat_map(|(_, run)| run.ttft_curve_ms.iter().copied());
+fn curves(runs: &[(&str, &Run)], x_title: &str, of: fn(&Run) -> &[f64]) -> String {
+    let all = || runs.iter().flat_map(|(_, run)| of(run).iter().copied());
     let low = all().fold(f64::INFINITY, f64::min).max(0.1);
     let high = all().fold(1.0, f64::max);
     let axes = Axes {
         x: (low, high.max(low * 2.0)),
         y: (0.0, 100.0),
-        x_title: "time to first token, ms",
+        x_title,
         y_title: "% of requests",
         log_x: true,
         marks: &[],
@@ -149,8 +150,7 @@ fn curves(runs: &[(&str, &Run)]) -> String {
         .iter()
         .map(|(colour, run)| Line {
             colour,
-            points: run
-                .ttft_curve_ms
+            points: of(run)
                 .iter()
                 .zip(CURVE_QUANTILES)
                 .map(|(ms, share)| (*ms, share * 100.0))
@@ -264,13 +264,21 @@ impl Report {
             );
         }
         page.push_str("</p><h2>Time to first token</h2>");
-        page.push_str(&curves(&runs));
+        page.push_str(&curves(&runs, "time to first token, ms", |run| &run.ttft_curve_ms));
         page.push_str(&over_time(
             &runs,
             "P90 per window, ms",
             |window| window.ttft_p90_ms,
             None,
         ));
+        if runs.iter().any(|(_, run)| run.tpot_ms.is_some()) {
+            page.push_str("<h2>Time per output token</h2>");
+            page.push_str(&curves(&runs, "time per output token, ms", |run| &run.tpot_curve_ms));
+        }
+        page.push_str("<h2>Time of the whole response</h2>");
+        page.push_str(&curves(&runs, "time of the whole response, ms", |run| {
+            &run.e2e_curve_ms
+        }));
         page.push_str("<h2>Cache hits over time</h2>");
         if self.summary.repeated.is_some() {
             let percent = self.oracle_hit * 100.0;

@@ -10,6 +10,7 @@ mod cache_size;
 pub mod calibrate;
 pub mod engine_model;
 mod html;
+mod latency;
 mod options;
 mod report;
 mod run;
@@ -17,7 +18,8 @@ pub mod trace;
 mod tune;
 
 pub use cache_size::smallest_useful;
+pub use latency::{Latency, time_per_output_token};
 pub use options::{ENGINES_MAX, InvalidOptions, Model, Options, ROUTERS_MAX, Scenario, SplitRule, reference_timing};
-pub use report::{Difference, FirstToken, Goodput, Report, Run, Window};
+pub use report::{Difference, Goodput, Report, Run, Window};
 pub use run::{Conversations, ReplayError, run, run_until};
 pub use tune::{best, grid};

@@ -5,26 +5,8 @@ use std::collections::BTreeMap;
 use cairn_routing::PolicyConfig;
 use serde::{Deserialize, Serialize};
 
+use crate::latency::Latency;
 use crate::trace::{Trace, TraceSummary};
-
-/// Time to first token (TTFT) in milliseconds.
-#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct FirstToken {
-    /// Median.
-    pub p50: f64,
-    /// 90th percentile.
-    pub p90: f64,
-    /// 99th percentile.
-    pub p99: f64,
-    /// Mean.
-    pub mean: f64,
-}
-
-/// Quantiles in [`Run::ttft_curve_ms`].
-pub(crate) const CURVE_QUANTILES: [f64; 23] = [
-    0.01, 0.05, 0.1, 0.15, 0.2, 0.25, 0.3, 0.35, 0.4, 0.45, 0.5, 0.55, 0.6, 0.65, 0.7, 0.75, 0.8, 0.85, 0.9, 0.95,
-    0.98, 0.99, 1.0,
-];
 
 /// Results of one time window. Requests belong to the window in which they arrived.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -77,10 +59,22 @@ pub struct Run {
     /// Share of prompt tokens that the routers predicted to be cached.
     pub predicted_hit: f64,
     /// Time to first token.
-    pub ttft_ms: FirstToken,
+    pub ttft_ms: Latency,
     /// The distribution of the time to first token in milliseconds: its 1, 5, 10, 15, ... 95, 98, 99 and 100 %
     /// quantiles.
     pub ttft_curve_ms: Vec<f64>,
+    /// Time per output token (TPOT): a response's mean time between two tokens. `None` if none has two.
+    #[serde(default)]
+    pub tpot_ms: Option<Latency>,
+    /// Its distribution, like `ttft_curve_ms`; all 0 without it.
+    #[serde(default)]
+    pub tpot_curve_ms: Vec<f64>,
+    /// Time from sending a request to the end of its response (end to end).
+    #[serde(default)]
+    pub e2e_ms: Latency,
+    /// Its distribution, like `ttft_curve_ms`.
+    #[serde(default)]
+    pub e2e_curve_ms: Vec<f64>,
     /// Share of the time in which engines were busy.
     pub utilisation: f64,
     /// Finished requests per second of trace time.
@@ -133,30 +127,6 @@ pub struct Report {
     pub runs: Vec<Run>,
     /// Summary in words: how the first policy compares with the others.
     pub verdict: String,
-}
-
-impl FirstToken {
-    /// Summarises the times of many requests, given in milliseconds and any order.
-    #[must_use]
-    pub fn of(mut ms: Vec<f64>) -> Self {
-        ms.sort_by(f64::total_cmp);
-        Self::of_sorted(&ms)
-    }
-
-    pub(crate) fn of_sorted(ms: &[f64]) -> Self {
-        Self {
-            p50: quantile(ms, 0.5),
-            p90: quantile(ms, 0.9),
-            p99: quantile(ms, 0.99),
-            mean: ms.iter().fold(0.0, |sum, ms| sum + ms) / ms.len().max(1) as f64,
-        }
-    }
-}
-
-/// Returns the value below which `share` of the sorted values lie; 0 for an empty slice.
-pub(crate) fn quantile(sorted: &[f64], share: f64) -> f64 {
-    let at = (sorted.len() as f64 * share).ceil() as usize;
-    sorted.get(at.saturating_sub(1)).copied().unwrap_or(0.0)
 }
 
 impl Report {
@@ -244,8 +214,26 @@ impl Report {
                 mean(&|r| r.work_max_over_mean),
             );
         }
-        text.push_str(&self.verdict);
-        text.push('\n');
+        text + "\n" + &self.response_table(width) + "\n" + &self.verdict + "\n"
+    }
+
+    /// Renders the times per output token and of whole responses. `width` is that of the policies' names.
+    fn response_table(&self, width: usize) -> String {
+        let line = |name: &str, [tpot, e2e]: [[String; 4]; 2]| {
+            let cells = |[p50, p90, p99, mean]: [String; 4]| format!("{p50:>16} {p90:>9} {p99:>9} {mean:>9}");
+            format!("{name:<width$} {} {}\n", cells(tpot), cells(e2e))
+        };
+        let head = |first| [first, "p90 ms", "p99 ms", "mean ms"].map(str::to_owned);
+        let figures = |ms: Option<Latency>| match ms {
+            Some(ms) => [ms.p50, ms.p90, ms.p99, ms.mean].map(|ms| format!("{ms:.1}")),
+            None => ["-"; 4].map(str::to_owned),
+        };
+        let mut text = line("policy", [head("per token p50 ms"), head("response p50 ms")]);
+        for (policy, runs) in self.by_policy() {
+            let tpot = Latency::mean_of(runs.iter().filter_map(|run| run.tpot_ms));
+            let e2e = Latency::mean_of(runs.iter().map(|run| run.e2e_ms));
+            text += &line(policy, [tpot, e2e].map(figures));
+        }
         text
     }
 
@@ -311,8 +299,8 @@ impl Report {
     }
 }
 
-/// Name of a metric, and how to read it from a run.
-type Figure = (&'static str, fn(&Run) -> f64);
+/// Name of a metric, and how to read it from a run that has it.
+type Figure = (&'static str, fn(&Run) -> Option<f64>);
 
 /// Difference between two policies in one metric, over all seeds.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -337,26 +325,35 @@ impl Report {
         let [(_, first), (_, second), ..] = policies.as_slice() else {
             return Vec::new();
         };
-        let figures: [Figure; 7] = [
-            ("hit", |run| run.hit),
-            ("ttft_ms.p50", |run| run.ttft_ms.p50),
-            ("ttft_ms.p90", |run| run.ttft_ms.p90),
-            ("ttft_ms.p99", |run| run.ttft_ms.p99),
-            ("ttft_ms.mean", |run| run.ttft_ms.mean),
-            ("throughput_rps", |run| run.throughput_rps),
-            ("work_max_over_mean", |run| run.work_max_over_mean),
+        let figures: [Figure; 15] = [
+            ("hit", |run| Some(run.hit)),
+            ("ttft_ms.p50", |run| Some(run.ttft_ms.p50)),
+            ("ttft_ms.p90", |run| Some(run.ttft_ms.p90)),
+            ("ttft_ms.p99", |run| Some(run.ttft_ms.p99)),
+            ("ttft_ms.mean", |run| Some(run.ttft_ms.mean)),
+            ("throughput_rps", |run| Some(run.throughput_rps)),
+            ("work_max_over_mean", |run| Some(run.work_max_over_mean)),
+            ("tpot_ms.p50", |run| Some(run.tpot_ms?.p50)),
+            ("tpot_ms.p90", |run| Some(run.tpot_ms?.p90)),
+            ("tpot_ms.p99", |run| Some(run.tpot_ms?.p99)),
+            ("tpot_ms.mean", |run| Some(run.tpot_ms?.mean)),
+            ("e2e_ms.p50", |run| Some(run.e2e_ms.p50)),
+            ("e2e_ms.p90", |run| Some(run.e2e_ms.p90)),
+            ("e2e_ms.p99", |run| Some(run.e2e_ms.p99)),
+            ("e2e_ms.mean", |run| Some(run.e2e_ms.mean)),
         ];
-        let differences = figures.iter().map(|(figure, of)| {
-            let mean = |runs: &[&Run]| runs.iter().map(|run| of(run)).sum::<f64>() / runs.len().max(1) as f64;
-            let changes: Vec<f64> = first.iter().zip(second).map(|(a, b)| change(of(a), of(b))).collect();
+        let differences = figures.iter().filter_map(|(figure, of)| {
+            let values = |runs: &[&Run]| runs.iter().map(|run| of(run)).collect::<Option<Vec<f64>>>();
+            let (first, second) = (values(first)?, values(second)?);
+            let changes: Vec<f64> = first.iter().zip(&second).map(|(a, b)| change(*a, *b)).collect();
             let (percent, plus_minus) = interval(&changes);
-            Difference {
+            Some(Difference {
                 figure: (*figure).to_owned(),
-                first: mean(first),
-                second: mean(second),
+                first: interval(&first).0,
+                second: interval(&second).0,
                 percent,
                 plus_minus,
-            }
+            })
         });
         differences.collect()
     }
@@ -408,15 +405,6 @@ fn compare(first: &str, other: &str, gains: &[f64]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn quantile_uses_nearest_rank() {
-        let values: Vec<f64> = (1..=100).map(f64::from).collect();
-        assert_eq!(
-            (quantile(&values, 0.5), quantile(&values, 0.99), quantile(&[], 0.5)),
-            (50.0, 99.0, 0.0)
-        );
-    }
 
     #[test]
     fn difference_within_interval_is_not_significant() {

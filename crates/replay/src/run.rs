@@ -454,7 +454,7 @@ impl Simulation<'_> {
         self.routers.finish(self.now, index, cached, finish.output_tokens);
         let result = &mut self.results[index];
         if !result.done {
-            result.set_finished(engine, &finish, result.sent.unwrap_or(self.now));
+            result.set_finished(engine, &finish, output.at);
             if let Some(request) = disaggregated {
                 result.set_prefill(request.prefill, cached);
             }

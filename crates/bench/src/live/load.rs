@@ -1,4 +1,4 @@
-//! Open-loop client: sends each request when it is due, and reads how many prompt tokens were cached.
+//! Open-loop client: sends each request when it is due, and reads its times and how many prompt tokens were cached.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use bytes::Bytes;
 use cairn_cli::output;
 use cairn_cli::progress::Progress;
 use cairn_net::http::{Client, Limits};
+use cairn_replay::time_per_output_token;
 use http::{Request, StatusCode, request};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -26,6 +27,9 @@ pub struct Outcome {
     prompt_tokens: u64,
     cached_tokens: u64,
     pub first_token_ms: Vec<f64>,
+    /// Times per output token, and from sending a request to the end of its response.
+    pub tpot_ms: Vec<f64>,
+    pub e2e_ms: Vec<f64>,
     pub failed: u64,
     pub behind_ms_max: f64,
 }
@@ -34,7 +38,10 @@ pub struct Outcome {
 pub struct Response {
     pub prompt_tokens: u64,
     pub cached_tokens: u64,
+    /// Time per output token; `None` if it reports less than two.
+    pub tpot_ms: Option<f64>,
     first_token: Duration,
+    end: Duration,
 }
 
 /// A response with another status than 200.
@@ -57,6 +64,8 @@ impl Outcome {
         self.prompt_tokens += other.prompt_tokens;
         self.cached_tokens += other.cached_tokens;
         self.first_token_ms.extend(other.first_token_ms);
+        self.tpot_ms.extend(other.tpot_ms);
+        self.e2e_ms.extend(other.e2e_ms);
         self.failed += other.failed;
         self.behind_ms_max = self.behind_ms_max.max(other.behind_ms_max);
     }
@@ -67,6 +76,8 @@ impl Outcome {
                 self.prompt_tokens += response.prompt_tokens;
                 self.cached_tokens += response.cached_tokens;
                 self.first_token_ms.push(response.first_token.as_secs_f64() * 1e3);
+                self.tpot_ms.extend(response.tpot_ms);
+                self.e2e_ms.push(response.end.as_secs_f64() * 1e3);
             }
             Err(error) => {
                 self.failed += 1;
@@ -140,10 +151,17 @@ pub async fn send(
             on_first_token();
         }
     }
-    let (prompt_tokens, cached_tokens) = events.usage().context("the response contains no usage")?;
+    let end = sent.elapsed();
+    let usage = events.usage().context("the response contains no usage")?;
+    let first_token = first.context("the response contains no token")?;
+    let decode_ms = end.saturating_sub(first_token).as_secs_f64() * 1e3;
     Ok(Response {
-        prompt_tokens,
-        cached_tokens,
-        first_token: first.context("the response contains no token")?,
+        prompt_tokens: usage.prompt_tokens,
+        cached_tokens: usage.cached_tokens,
+        tpot_ms: usage
+            .output_tokens
+            .and_then(|tokens| time_per_output_token(decode_ms, tokens)),
+        first_token,
+        end,
     })
 }

@@ -218,7 +218,7 @@ fn splits(options: &Options) -> Vec<u32> {
 }
 
 fn figures(run: &Run) -> Value {
-    json!({"hit": run.hit, "ttft_ms": run.ttft_ms, "utilisation": run.utilisation})
+    json!({"hit": run.hit, "ttft_ms": run.ttft_ms, "utilisation": run.utilisation, "tpot_ms": run.tpot_ms, "e2e_ms": run.e2e_ms})
 }
 
 impl Advice {

@@ -52,6 +52,12 @@ fn live_hit_rate_matches_the_replay() {
         assert_eq!(row["failed"], 0, "{row}");
         let live = row["live_hit"].as_f64().unwrap();
         assert!(live > 0.0 && live <= oracle + 1e-9, "{row}");
+        for kind in ["live", "replayed"] {
+            let mean = |time: &str| row[format!("{kind}_{time}_ms")]["mean"].as_f64().unwrap();
+            // Each response has three tokens after its first.
+            assert!(mean("tpot") > 0.0, "{row}");
+            assert!((mean("ttft") + 3.0 * mean("tpot") - mean("e2e")).abs() < 1e-3, "{row}");
+        }
     }
     // `prefix` sends each session to one engine, so both hit rates must be the same. `random` is only checked for bounds above.
     let prefix = &policies[0];
@@ -124,6 +130,11 @@ fn comparison_sends_the_same_load_through_every_router() {
     for router in routers {
         assert_eq!(router["errors"], 0, "{router}");
         assert!(router["ttft_ms"]["p50"]["median"].as_f64().unwrap() > 1.0, "{router}");
+        let median = |time: &str| router[time]["p50"]["median"].as_f64().unwrap();
+        assert!(
+            median("tpot_ms") > 0.0 && median("e2e_ms") > median("ttft_ms"),
+            "{router}"
+        );
         assert!(router["hit"]["median"].as_f64().unwrap() < repeated + 0.02, "{router}");
     }
     // One engine gets all requests, so it can cache whatever the trace repeats, except what is in progress.
@@ -218,6 +229,11 @@ fn tenants_are_served_and_reported_apart() {
         assert_eq!(one["goodput"]["rps"], 0.0, "{one}");
         let groups: Vec<&String> = one["ttft_ms"].as_object().unwrap().keys().collect();
         assert_eq!(groups, ["batch", "chat"]);
+        let longest = |times: &serde_json::Value| times["max"].as_f64().unwrap();
+        assert!(
+            longest(&one["tpot_ms"]) > 0.0 && longest(&one["e2e_ms"]) > longest(&one["ttft_ms"]["chat"]),
+            "{one}"
+        );
     }
 }
 

@@ -4,7 +4,8 @@ use cairn_routing::PolicyConfig;
 
 use super::Simulation;
 use crate::engine_model::{CachedTokens, Finish, Micros};
-use crate::report::{CURVE_QUANTILES, FirstToken, Goodput, Run, Window, quantile};
+use crate::latency::{Latency, curve, quantile, time_per_output_token};
+use crate::report::{Goodput, Run, Window};
 
 /// Result of one request.
 #[derive(Clone, Copy, Default)]
@@ -26,12 +27,13 @@ pub(super) struct RequestResult {
     fetched: u32,
     /// Time from arrival to the first token, in microseconds.
     wait_us: u64,
-    first_us: u64,
+    /// Time from the first token to the last, in microseconds.
+    decode_us: u64,
 }
 
 impl RequestResult {
-    /// Records the end of a request that arrived at `arrived`.
-    pub(super) fn set_finished(&mut self, engine: usize, finish: &Finish, arrived: Micros) {
+    /// Records that a request ended at `end`.
+    pub(super) fn set_finished(&mut self, engine: usize, finish: &Finish, end: Micros) {
         let first = finish.first_token.unwrap_or(finish.arrived);
         self.done = true;
         self.engine = engine as u16;
@@ -39,8 +41,8 @@ impl RequestResult {
         self.prompt = finish.prompt_tokens;
         self.cached = finish.cached.total();
         self.fetched = finish.cached.cpu + finish.cached.remote;
-        self.wait_us = first.since(arrived).0;
-        self.first_us = first.0;
+        self.wait_us = first.since(self.sent.unwrap_or(end)).0;
+        self.decode_us = end.since(first).0;
     }
 
     /// Records that another engine computed the prompt, with `cached` tokens from caches.
@@ -53,6 +55,15 @@ impl RequestResult {
 
     fn wait_ms(&self) -> f64 {
         self.wait_us as f64 / 1e3
+    }
+
+    fn decode_ms(&self) -> f64 {
+        self.decode_us as f64 / 1e3
+    }
+
+    /// The moment of the first token, in microseconds.
+    fn first_us(&self) -> u64 {
+        self.sent.unwrap_or_default().0 + self.wait_us
     }
 }
 
@@ -71,7 +82,6 @@ impl Simulation<'_> {
         let engines = self.fleet.len();
         let (mut requests, mut work) = (vec![0u64; engines], vec![0u64; engines]);
         let (mut cached, mut fetched, mut prompt) = (0u64, 0u64, 0u64);
-        let mut waits = Vec::with_capacity(self.results.len());
         let mut end = 1;
         for one in self.results.iter().filter(|one| one.done) {
             cached += u64::from(one.cached);
@@ -79,8 +89,7 @@ impl Simulation<'_> {
             prompt += u64::from(one.prompt);
             requests[usize::from(one.decode_engine)] += 1;
             work[usize::from(one.engine)] += u64::from(one.prompt - one.cached);
-            end = end.max(one.first_us);
-            waits.push(one.wait_ms());
+            end = end.max(one.first_us());
         }
         let count: u64 = requests.iter().sum();
         let share = |of: &[u64]| {
@@ -100,7 +109,7 @@ impl Simulation<'_> {
             end
         };
         let rate = |of: &mut dyn Iterator<Item = &RequestResult>| {
-            of.filter(|one| one.done && one.first_us <= rated_us).count() as f64 / (rated_us as f64 / 1e6)
+            of.filter(|one| one.done && one.first_us() <= rated_us).count() as f64 / (rated_us as f64 / 1e6)
         };
         let goodput = self.options.slo_ttft.map(|slo| {
             let good = || self.results.iter().filter(|one| one.done && one.wait_us <= slo.0);
@@ -113,7 +122,9 @@ impl Simulation<'_> {
         let hit = cached as f64 / prompt.max(1) as f64;
         let oracle = self.trace.oracle_tokens();
         let oracle = sent().map(|index| u64::from(oracle[index])).sum::<u64>() as f64 / all;
-        waits.sort_by(f64::total_cmp);
+        let (ttft_ms, ttft_curve_ms) = self.distribution(|one, _| Some(one.wait_ms()));
+        let (e2e_ms, e2e_curve_ms) = self.distribution(|one, _| Some(one.wait_ms() + one.decode_ms()));
+        let (tpot_ms, tpot_curve_ms) = self.distribution(|one, output| time_per_output_token(one.decode_ms(), output));
         Run {
             policy: policy.name().to_owned(),
             parameters: policy.clone(),
@@ -124,8 +135,12 @@ impl Simulation<'_> {
             fetched: fetched as f64 / prompt.max(1) as f64,
             split_share: self.results.iter().filter(|one| one.disaggregated).count() as f64 / count.max(1) as f64,
             predicted_hit: self.routers.predicted as f64 / all,
-            ttft_ms: FirstToken::of_sorted(&waits),
-            ttft_curve_ms: CURVE_QUANTILES.iter().map(|share| quantile(&waits, *share)).collect(),
+            ttft_ms: ttft_ms.unwrap_or_default(),
+            ttft_curve_ms,
+            tpot_ms,
+            tpot_curve_ms,
+            e2e_ms: e2e_ms.unwrap_or_default(),
+            e2e_curve_ms,
             // Engines also decode after the last first token, which matters in short traces.
             utilisation: (self.fleet.busy_s() / (engines.max(1) as f64 * end as f64 / 1e6)).min(1.0),
             throughput_rps: rate(&mut self.results.iter()),
@@ -147,6 +162,16 @@ impl Simulation<'_> {
             changes_s: self.changes.iter().map(|at| at.as_seconds()).collect(),
             windows: self.windows(),
         }
+    }
+
+    /// Summary and curve of a time of the finished requests. `ms` gets a request with its number of output tokens.
+    fn distribution(&self, ms: impl Fn(&RequestResult, u64) -> Option<f64>) -> (Option<Latency>, Vec<f64>) {
+        let finished = self.results.iter().zip(&self.trace.rows).filter(|(one, _)| one.done);
+        let mut times: Vec<f64> = finished
+            .filter_map(|(one, row)| ms(one, self.options.output_tokens(row).into()))
+            .collect();
+        times.sort_by(f64::total_cmp);
+        ((!times.is_empty()).then(|| Latency::of_sorted(&times)), curve(&times))
     }
 
     fn windows(&self) -> Vec<Window> {

@@ -5,6 +5,7 @@ mod engine_model;
 mod full_cache;
 mod overload;
 mod replay;
+mod response_times;
 mod reuse;
 mod sick_fleets;
 mod splits;

@@ -309,10 +309,10 @@ fn html_report_is_self_contained_and_escaped() {
         assert!(!page.contains(loaded), "{loaded}");
     }
     assert!(page.contains("&lt;script&gt;alert") && page.contains("prefix&lt;b&gt;"));
-    // Three plots (distribution, P90 over time, hits over time), each with a line per policy; the fleet change is
+    // Four plots (two distributions, P90 over time, hits over time), each with a line per policy; the fleet change is
     // marked.
-    assert_eq!(page.matches("<svg").count(), 3);
-    assert_eq!(page.matches("<polyline").count(), 6);
+    assert_eq!(page.matches("<svg").count(), 4);
+    assert_eq!(page.matches("<polyline").count(), 8);
     assert_eq!(page.matches("fleet changes").count(), 2);
     assert!(page.contains("title=\"engine 3: ") && page.contains("Reasons for routing decisions"));
     assert!(!page.contains("NaN") && !page.contains("inf"));

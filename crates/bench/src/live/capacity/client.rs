@@ -49,6 +49,9 @@ pub struct Record {
     pub first_token: Option<Duration>,
     /// Prompt tokens and cached ones, once the response is complete.
     pub usage: Option<(u64, u64)>,
+    /// When the response was complete, and its time per output token.
+    pub end: Option<Duration>,
+    pub tpot_ms: Option<f64>,
 }
 
 /// What became of all requests.
@@ -174,7 +177,9 @@ impl Run {
             .await
             {
                 Ok(response) => {
-                    self.log.lock().records[record].usage = Some((response.prompt_tokens, response.cached_tokens));
+                    let record = &mut self.log.lock().records[record];
+                    record.usage = Some((response.prompt_tokens, response.cached_tokens));
+                    (record.end, record.tpot_ms) = (Some(self.plan.start.elapsed()), response.tpot_ms);
                     return;
                 }
                 Err(error) => sleep(self.fail(record, &error)).await,

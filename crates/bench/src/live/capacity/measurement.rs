@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use cairn_replay::FirstToken;
+use cairn_replay::Latency;
 use serde::{Deserialize, Serialize};
 
 use super::client::{Log, Record};
@@ -81,6 +81,10 @@ pub struct Figures {
     pub waiting_mean: f64,
     /// Times to the first token, by group of requests. Unanswered ones count with their wait until the end.
     pub ttft_ms: BTreeMap<String, Waits>,
+    /// Times per output token of the served requests; `None` if none has two tokens.
+    pub tpot_ms: Option<Waits>,
+    /// Times until responses were complete. Incomplete ones count with their time until the end. Earlier versions' results lack it.
+    pub e2e_ms: Option<Waits>,
     pub refusals: u64,
     pub errors: u64,
     /// Whether the trace had too few conversations to keep all users busy.
@@ -124,6 +128,8 @@ impl Figures {
                 .or_default()
                 .push(wait(record).as_secs_f64() * 1e3);
         }
+        let e2e_ms = |record: &Record| record.end.unwrap_or(log.end).saturating_sub(record.due).as_secs_f64() * 1e3;
+        let if_any = |ms: Vec<f64>| (!ms.is_empty()).then(|| Waits::of(ms));
         Self {
             seconds,
             requests: records.len(),
@@ -137,6 +143,8 @@ impl Figures {
             hit: cached as f64 / prompt.max(1) as f64,
             waiting_mean: records.iter().map(wait).sum::<Duration>().as_secs_f64() / seconds,
             ttft_ms: groups.into_iter().map(|(group, ms)| (group, Waits::of(ms))).collect(),
+            tpot_ms: if_any(records.iter().filter_map(|record| record.tpot_ms).collect()),
+            e2e_ms: if_any(records.iter().map(e2e_ms).collect()),
             refusals: log.refusals,
             errors: log.errors,
             ran_out: log.ran_out,
@@ -147,7 +155,7 @@ impl Figures {
 impl Waits {
     fn of(ms: Vec<f64>) -> Self {
         let max = ms.iter().copied().fold(0.0, f64::max);
-        let FirstToken { p50, p90, .. } = FirstToken::of(ms);
+        let Latency { p50, p90, .. } = Latency::of(ms);
         Self { p50, p90, max }
     }
 }
@@ -158,11 +166,13 @@ mod tests {
 
     #[test]
     fn only_complete_responses_in_time_are_good_and_every_wait_counts() {
-        let record = |group: &str, due, first_token: Option<u64>, usage| Record {
+        let record = |group: &str, due, first_token: Option<u64>, usage: Option<(u64, u64)>| Record {
             group: group.to_owned(),
             due: Duration::from_secs(due),
             first_token: first_token.map(Duration::from_secs),
             usage,
+            end: usage.and(first_token).map(|first| Duration::from_secs(first + 2)),
+            tpot_ms: usage.map(|_| 20.0),
         };
         let log = Log {
             records: vec![
@@ -187,5 +197,18 @@ mod tests {
         assert_eq!((figures.hit, figures.waiting_mean), (0.25, 1.7));
         let (first, later) = (figures.ttft_ms["first"], figures.ttft_ms["later"]);
         assert_eq!((first.max, later.p50, later.max), (10_000.0, 2_000.0, 3_000.0));
+        let (tpot, e2e) = (figures.tpot_ms.unwrap(), figures.e2e_ms.unwrap());
+        assert_eq!((tpot.p90, e2e.p50, e2e.max), (20.0, 4_000.0, 10_000.0));
+    }
+
+    #[test]
+    fn results_without_response_times_are_read() {
+        let mut saved = serde_json::to_value(Measurement::default()).unwrap();
+        saved
+            .as_object_mut()
+            .unwrap()
+            .retain(|name, _| name != "tpot_ms" && name != "e2e_ms");
+        let read: Measurement = serde_json::from_value(saved).unwrap();
+        assert_eq!((read.figures.tpot_ms, read.figures.e2e_ms), (None, None));
     }
 }

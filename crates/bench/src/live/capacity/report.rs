@@ -66,7 +66,8 @@ impl Report {
         let mut text = format!(
             "{} simulated engines with caches of {} tokens behind each router. A request is good if it is served and has its first \
              token within {} ms. Times to the first token are in s, as p50 / p90 / longest. They include all waiting and repeating; \
-             an unanswered request counts with its wait until the end.\n",
+             an unanswered request counts with its wait until the end. Times per output token (TPOT) and of whole responses \
+             (E2E) are p50 / p90.\n",
             conditions.engines, conditions.capacity_tokens, conditions.slo_ttft_ms,
         );
         for entries in self.measurements.chunk_by(|a, b| a.run.conditions == b.run.conditions) {
@@ -101,7 +102,7 @@ fn table(entries: &[Entry]) -> String {
         .collect();
     let head = ["router", "good/s", "good %", "good tokens/s", "served", "cached %"].into_iter();
     let head = head.chain(groups.iter().map(|group| group.as_str()));
-    let head = head.chain(["waiting", "unanswered", "refusals", "errors"]);
+    let head = head.chain(["TPOT ms", "E2E s", "waiting", "unanswered", "refusals", "errors"]);
     let mut rows = vec![head.map(str::to_owned).collect()];
     for Entry { run, .. } in entries {
         let figures = &run.figures;
@@ -117,6 +118,12 @@ fn table(entries: &[Entry]) -> String {
             Some(ms) => format!("{:.2} / {:.2} / {:.1}", ms.p50 / 1e3, ms.p90 / 1e3, ms.max / 1e3),
             None => "-".to_owned(),
         }));
+        row.extend(
+            [(figures.tpot_ms, 1.0), (figures.e2e_ms, 1e3)].map(|(ms, unit_ms)| match ms {
+                Some(ms) => format!("{:.2} / {:.2}", ms.p50 / unit_ms, ms.p90 / unit_ms),
+                None => "-".to_owned(),
+            }),
+        );
         row.push(format!("{:.1}", figures.waiting_mean));
         row.extend([figures.unanswered as u64, figures.refusals, figures.errors].map(|count| count.to_string()));
         rows.push(row);

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use cairn_replay::{FirstToken, Options};
+use cairn_replay::{Latency, Options};
 use serde::Serialize;
 
 use super::workload::Facts;
@@ -46,7 +46,10 @@ struct Runs {
     row: String,
     version: String,
     hits: Vec<f64>,
-    first_token_ms: Vec<FirstToken>,
+    first_token_ms: Vec<Latency>,
+    /// Of the runs in which a response had such a time.
+    tpot_ms: Vec<Latency>,
+    e2e_ms: Vec<Latency>,
     errors: u64,
 }
 
@@ -86,7 +89,9 @@ impl LoadResults {
             let runs = &mut self.routers[number];
             runs.hits.push(outcome.hit());
             runs.errors += outcome.failed;
-            runs.first_token_ms.push(FirstToken::of(outcome.first_token_ms));
+            runs.first_token_ms.push(Latency::of(outcome.first_token_ms));
+            runs.tpot_ms.extend(Latency::of_any(outcome.tpot_ms));
+            runs.e2e_ms.extend(Latency::of_any(outcome.e2e_ms));
         }
     }
 }
@@ -124,6 +129,9 @@ struct RouterReport {
     best: bool,
     hit: Spread,
     ttft_ms: Percentiles,
+    /// Times per output token and of whole responses; `None` if no response has one.
+    tpot_ms: Option<Percentiles>,
+    e2e_ms: Option<Percentiles>,
     /// Sum over all runs.
     errors: u64,
 }
@@ -133,6 +141,17 @@ struct Percentiles {
     p50: Spread,
     p90: Spread,
     p99: Spread,
+}
+
+impl Percentiles {
+    fn of(runs: &[Latency]) -> Self {
+        let spread = |of: fn(&Latency) -> f64| Spread::of(&runs.iter().map(of).collect::<Vec<_>>());
+        Self {
+            p50: spread(|ms| ms.p50),
+            p90: spread(|ms| ms.p90),
+            p99: spread(|ms| ms.p99),
+        }
+    }
 }
 
 impl Report {
@@ -151,7 +170,7 @@ impl Report {
         let (engines, capacity, runs) = (self.engines, self.capacity_tokens, self.runs);
         let mut text = format!(
             "{engines} simulated engines with caches of {capacity} tokens behind each router; median{} of {runs} run{}. Times to first token \
-             (TTFT) are in ms. Requests arrive {} times as fast as recorded.\n",
+             (TTFT), per output token (TPOT) and of whole responses (E2E) are in ms. Requests arrive {} times as fast as recorded.\n",
             if runs > 1 { " (and range)" } else { "" },
             if runs > 1 { "s" } else { "" },
             self.speed,
@@ -224,7 +243,16 @@ impl LoadReport {
                 self.cpu_busy_p90 * 100.0
             );
         }
-        let head = ["router", "cached %", "TTFT p50", "p90", "p99", "errors"];
+        let head = [
+            "router",
+            "cached %",
+            "TTFT p50",
+            "p90",
+            "p99",
+            "TPOT p50 / p90",
+            "E2E p50 / p90",
+            "errors",
+        ];
         let mut rows = vec![head.map(str::to_owned).to_vec()];
         rows.extend(self.routers.iter().map(RouterReport::row));
         text + &markdown::table(&rows)
@@ -244,18 +272,16 @@ impl RouterReport {
     }
 
     fn new(runs: &Runs) -> Self {
-        let spread = |of: fn(&FirstToken) -> f64| Spread::of(&runs.first_token_ms.iter().map(of).collect::<Vec<_>>());
+        let if_any = |runs: &[Latency]| (!runs.is_empty()).then(|| Percentiles::of(runs));
         Self {
             router: runs.router.clone(),
             row: runs.row.clone(),
             version: runs.version.clone(),
             best: false,
             hit: Spread::of(&runs.hits),
-            ttft_ms: Percentiles {
-                p50: spread(|ttft| ttft.p50),
-                p90: spread(|ttft| ttft.p90),
-                p99: spread(|ttft| ttft.p99),
-            },
+            ttft_ms: Percentiles::of(&runs.first_token_ms),
+            tpot_ms: if_any(&runs.tpot_ms),
+            e2e_ms: if_any(&runs.e2e_ms),
             errors: runs.errors,
         }
     }
@@ -267,12 +293,18 @@ impl RouterReport {
             max: self.hit.max * 100.0,
         };
         let ttft = &self.ttft_ms;
+        let medians = |ms: &Option<Percentiles>, decimals: usize| match ms {
+            Some(ms) => format!("{:.decimals$} / {:.decimals$}", ms.p50.median, ms.p90.median),
+            None => "-".to_owned(),
+        };
         vec![
             self.router.clone(),
             percent.text(1),
             ttft.p50.text(0),
             ttft.p90.text(0),
             ttft.p99.text(0),
+            medians(&self.tpot_ms, 1),
+            medians(&self.e2e_ms, 0),
             self.errors.to_string(),
         ]
     }
@@ -299,7 +331,7 @@ mod tests {
         ];
         let runs = runs.map(|(row, ms, errors)| Runs {
             row: row.to_owned(),
-            first_token_ms: vec![FirstToken::of(vec![ms])],
+            first_token_ms: vec![Latency::of(vec![ms])],
             errors,
             ..Runs::default()
         });
