@@ -123,6 +123,12 @@ pub struct Options {
     pub capacity_tokens: u64,
     /// Tokens per engine block. 0: the trace's own block size, limited to 16 to 128 for the default model.
     pub block_size: u32,
+    /// Most requests that an engine of the default model runs at the same time.
+    pub max_num_seqs: u32,
+    /// Whether routers know that limit. SGLang reports it, and vLLM doesn't.
+    pub slots_known: bool,
+    /// Whether responses are streamed. If not, routers see only their end.
+    pub streamed: bool,
     /// Engine model.
     pub model: Model,
     /// Step costs of the default model. `None`: those that the trace describes, or else those of a 70B model on eight
@@ -176,6 +182,9 @@ impl Default for Options {
             engines: 8,
             capacity_tokens: 3_000_000,
             block_size: 0,
+            max_num_seqs: ModelConfig::default().max_num_seqs,
+            slots_known: true,
+            streamed: true,
             model: Model::Default,
             timing: None,
             cpu_tokens: 0,
@@ -226,6 +235,7 @@ impl Options {
         check("users", self.users.into(), 0, 1_000_000, "1 to 1000000, or 0")?;
         check("routers", self.routers.into(), 1, ROUTERS_MAX.into(), "1 to 64")?;
         check("block_size", self.block_size.into(), 0, 4_096, "1 to 4096 tokens, or 0")?;
+        check("max_num_seqs", self.max_num_seqs.into(), 1, 1 << 20, "1 to 1048576")?;
         if self.prefill > 0 {
             let most = u64::from(self.engines) - 1;
             check(
@@ -338,6 +348,7 @@ impl Options {
             block_size: self.block_size,
             gpu_blocks: blocks,
             max_model_len: longest.max(2),
+            max_num_seqs: self.max_num_seqs,
             cpu: (self.cpu_tokens > 0 && self.engines_per_host == 1).then(|| CpuTierConfig {
                 blocks: (self.cpu_tokens / u64::from(self.block_size))
                     .try_into()

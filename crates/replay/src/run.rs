@@ -120,6 +120,8 @@ enum Event {
     Wake(usize),
     /// A transfer has finished: (engine, its incarnation, request).
     TransferDone(usize, u32, usize),
+    /// The first token of this request, which isn't streamed, is due by its router's estimate.
+    FirstTokenDue(usize),
     /// Engines report their load to the routers.
     LoadReports,
     /// Routers exchange their reservations.
@@ -272,6 +274,7 @@ impl Simulation<'_> {
                     self.apply_outcome(engine, outcome);
                 }
             }
+            Event::FirstTokenDue(index) => self.routers.assume_first_token(self.now, index),
             Event::ViewUpdate => self.apply_published(),
             Event::LoadReports => {
                 for engine in 0..self.fleet.len() {
@@ -345,15 +348,22 @@ impl Simulation<'_> {
         let row = &trace.rows[index];
         let mut hashes = self.block_hashes(index);
         loop {
-            let Decision { engine, decode, fetch } =
-                match self
-                    .routers
-                    .decide(self.now, index, trace, &self.path, &hashes, place.take())
-                {
-                    Routed::Goes(decision) => decision,
-                    Routed::Waits => return self.results[index].was_queued = true,
-                    Routed::Refused => break,
-                };
+            let Decision {
+                engine,
+                decode,
+                fetch,
+                first_token_due,
+            } = match self
+                .routers
+                .decide(self.now, index, trace, &self.path, &hashes, place.take())
+            {
+                Routed::Goes(decision) => decision,
+                Routed::Waits => return self.results[index].was_queued = true,
+                Routed::Refused => break,
+            };
+            if let Some(due) = first_token_due {
+                self.schedule(due, Event::FirstTokenDue(index));
+            }
             let remote = self.start_fetch(index, engine, fetch, &hashes);
             let request = EngineRequest {
                 prompt: HashedPrompt {

@@ -39,6 +39,15 @@ pub struct ReplayArgs {
     /// GPU cache size of each engine, in KV tokens. Default: that of the profile in --timing, or else 3000000.
     #[arg(long, value_name = "TOKENS")]
     capacity_tokens: Option<u64>,
+    /// Sequence slots of each engine: the most requests that it runs at the same time. Default: 256.
+    #[arg(long, value_name = "N")]
+    max_num_seqs: Option<u32>,
+    /// Don't tell the routers the number of slots, like vLLM. SGLang reports it.
+    #[arg(long)]
+    slots_unknown: bool,
+    /// Send requests that aren't streamed. Routers then see only the end of each response.
+    #[arg(long)]
+    no_stream: bool,
     /// Request rate relative to the recorded one.
     #[arg(long, value_name = "X", default_value_t = 1.0)]
     speed: f64,
@@ -247,6 +256,9 @@ impl ReplayArgs {
         if self.trace_block_size.is_some_and(|size| !(1..=4_096).contains(&size)) {
             bail!("--trace-block-size must be 1 to 4096 tokens");
         }
+        if self.max_num_seqs.is_some() && matches!(self.model, ModelName::Reference) {
+            bail!("--max-num-seqs needs --model default; the reference model runs one request at a time");
+        }
         let defaults = Options::default();
         let capacity_tokens = self.capacity_tokens.or_else(|| self.profile()?.capacity_tokens);
         let options = Options {
@@ -258,6 +270,9 @@ impl ReplayArgs {
             split: self.split,
             capacity_tokens: capacity_tokens.unwrap_or(defaults.capacity_tokens),
             block_size: self.block_size.unwrap_or(0),
+            max_num_seqs: self.max_num_seqs.unwrap_or(defaults.max_num_seqs),
+            slots_known: !self.slots_unknown,
+            streamed: !self.no_stream,
             model: match self.model {
                 ModelName::Default => Model::Default,
                 ModelName::Reference => Model::Reference,

@@ -124,3 +124,21 @@ fn calibrate_warns_of_costs_that_explain_too_little() {
     let outcome = [output.status.success(), file.exists(), error.contains("explain only")];
     assert_eq!(outcome, [has_costs; 3], "{error}");
 }
+
+#[test]
+fn slots_and_streaming_change_a_replay() {
+    let line = "replay --trace synthetic:chat --requests 300 --speed 4 --engines 3 --policies kv --seeds 1 --json";
+    let with = |more: &[&str]| run(&words(line, more));
+    let (default, few) = (with(&[]), with(&["--max-num-seqs", "2"]));
+    assert_eq!(default, with(&["--max-num-seqs", "256"]));
+    assert_ne!(default, few);
+    assert_ne!(few, with(&["--max-num-seqs", "2", "--slots-unknown"]));
+    assert_ne!(default, with(&["--no-stream"]));
+    for (more, remedy) in [
+        ("--max-num-seqs 0", "1 to 1048576"),
+        ("--max-num-seqs 2 --model reference", "--model default"),
+    ] {
+        let error = run_error(&words(line, &words(more, &[])));
+        assert!(error.contains("--max-num-seqs") && error.contains(remedy), "{error}");
+    }
+}

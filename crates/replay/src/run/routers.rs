@@ -22,6 +22,8 @@ const POOL: &str = "replay";
 const BYTES_PER_TOKEN: u32 = 4;
 /// Expected output tokens of a request without a limit, as in live routers.
 const EXPECTED_OUTPUT: u32 = 256;
+/// Longest wait in the queue of a request that isn't streamed: the default `max_silent_wait_ms` of live routers.
+const SILENT_WAIT_MAX: Micros = Micros(45_000_000);
 
 /// What happens with a request now.
 pub(super) enum Routed {
@@ -37,6 +39,8 @@ pub(super) struct Decision {
     /// Engine that generates the output, if it is another one.
     pub(super) decode: Option<usize>,
     pub(super) fetch: FetchSources,
+    /// When to call [`Routers::assume_first_token`]; `None` if the router sees the end of the prefill.
+    pub(super) first_token_due: Option<Micros>,
 }
 
 /// Sources that blocks can be fetched from.
@@ -72,7 +76,10 @@ pub(super) struct Routers {
     /// Decode engines, if there are also prefill engines.
     decode_workers: Vec<WorkerId>,
     split: SplitRule,
-    sequential: bool,
+    slots_known: bool,
+    streamed: bool,
+    /// For requests that aren't streamed, when the first token of their latest attempt is due by the estimate.
+    first_tokens_due: LookupMap<u64, Micros>,
     /// Tokens per engine block.
     block: u32,
     pub(super) predicted: u64,
@@ -111,6 +118,11 @@ impl Routers {
             waiting: BTreeMap::new(),
             claim: Claim {
                 deadline: options.deadline.map(time),
+                max_wait: if options.streamed {
+                    Claim::default().max_wait
+                } else {
+                    time(SILENT_WAIT_MAX)
+                },
                 ..Claim::default()
             },
             view,
@@ -124,7 +136,10 @@ impl Routers {
             engines_per_host: options.engines_per_host as usize,
             decode_workers: Vec::new(),
             split: options.split,
-            sequential: options.model == Model::Reference,
+            // The reference model runs one request at a time. Routers don't know that limit.
+            slots_known: options.slots_known && options.model != Model::Reference,
+            streamed: options.streamed,
+            first_tokens_due: LookupMap::default(),
             block: options.block_size,
             predicted: 0,
             reasons: BTreeMap::new(),
@@ -136,8 +151,7 @@ impl Routers {
         self.view.add_engine(engine);
         let mut facts = WorkerFacts::new(worker(engine), POOL);
         facts.role = role;
-        // The reference model runs one request at a time. Routers don't know that limit.
-        facts.max_num_seqs = if self.sequential { 0 } else { config.max_num_seqs };
+        facts.max_num_seqs = if self.slots_known { config.max_num_seqs } else { 0 };
         facts.capacity_tokens = u64::from(config.gpu_blocks - 1) * u64::from(config.block_size);
         facts.max_model_len = 0;
         if role == Role::Decode {
@@ -263,7 +277,7 @@ impl Routers {
             affinity: session.as_bytes(),
             prefix: &self.prefix,
             expected_output: EXPECTED_OUTPUT,
-            streamed: true,
+            streamed: self.streamed,
             excluded: self.attempts.get(&(index as u64)).map_or(&[], |made| &made.excluded),
             may_split: !self.decode_workers.is_empty() && self.split == SplitRule::Auto,
             ..RequestFacts::default()
@@ -314,7 +328,18 @@ impl Routers {
         });
         *self.reasons.entry(choice.reason.as_str()).or_default() += 1;
         self.tickets.insert(index as u64, (at, ticket));
-        Routed::Goes(Decision { engine, decode, fetch })
+        // The prefill engine of a split request responds when it is done.
+        let first_token_due = (!self.streamed && decode.is_none()).then(|| now.plus(Micros(choice.terms.ttft().0)));
+        match first_token_due {
+            Some(due) => self.first_tokens_due.insert(index as u64, due),
+            None => self.first_tokens_due.remove(&(index as u64)),
+        };
+        Routed::Goes(Decision {
+            engine,
+            decode,
+            fetch,
+            first_token_due,
+        })
     }
 
     /// Number of requests that weren't sent to their preferred worker because of its load.
@@ -377,20 +402,34 @@ impl Routers {
         }
     }
 
-    /// Records the first token of a request.
+    /// Records the first token of a request, if its router can see it.
     pub(super) fn first_token(&mut self, now: Micros, index: usize) {
-        if let Some((router, ticket)) = self.tickets.get_mut(&(index as u64)) {
+        if self.streamed
+            && let Some((router, ticket)) = self.tickets.get_mut(&(index as u64))
+        {
             self.routers[*router].first_token(time(now), ticket);
+        }
+    }
+
+    /// Lets a router assume the first token that is due now, unless that estimate was for an earlier attempt.
+    pub(super) fn assume_first_token(&mut self, now: Micros, index: usize) {
+        if self.first_tokens_due.get(&(index as u64)) != Some(&now) {
+            return;
+        }
+        self.first_tokens_due.remove(&(index as u64));
+        if let Some((router, ticket)) = self.tickets.get_mut(&(index as u64)) {
+            self.routers[*router].assume_first_token(time(now), ticket);
         }
     }
 
     /// Records the end of a request.
     pub(super) fn finish(&mut self, now: Micros, index: usize, cached: CachedTokens, output: u32) {
+        // A response of one token has no earlier output.
+        self.first_token(now, index);
         let Some((router, mut ticket)) = self.tickets.remove(&(index as u64)) else {
             return;
         };
         let router = &mut self.routers[router];
-        router.first_token(time(now), &mut ticket);
         ticket.set_output(output);
         let ending = Ending::Done {
             cached_tokens: Some(cached.total()),

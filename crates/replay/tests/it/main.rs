@@ -8,6 +8,7 @@ mod replay;
 mod response_times;
 mod reuse;
 mod sick_fleets;
+mod slots_and_streams;
 mod splits;
 mod targets;
 mod trace_files;
