@@ -77,8 +77,9 @@ fn engine_with_too_short_a_context_is_an_error() {
     );
 }
 
-/// An engine that lists these models, serves one request at a time, and rejects prompts of more than 5,000 tokens.
-fn small_engine(models: Value) -> String {
+/// An engine that lists these models, serves one request at a time, and rejects prompts of more than 5,000 tokens. Each
+/// response begins after `delay`.
+fn small_engine(models: Value, delay: Duration) -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let serve = move |mut stream: std::net::TcpStream| -> std::io::Result<()> {
@@ -98,6 +99,7 @@ fn small_engine(models: Value) -> String {
             None => write!(stream, "{}{}", head("200 OK"), json!({"data": models})),
             Some(5_001..) => write!(stream, "{}the cache is too small", head("400 Bad Request")),
             Some(_) => {
+                std::thread::sleep(delay);
                 stream.write_all(head("200 OK").as_bytes())?;
                 (0..body["max_tokens"].as_u64().unwrap()).try_for_each(|_| {
                     // The time of a step.
@@ -113,7 +115,10 @@ fn small_engine(models: Value) -> String {
 
 #[test]
 fn rejected_prompt_ends_the_lengths_with_a_warning() {
-    let url = small_engine(json!([{"id": "base", "max_model_len": 32_064}, {"id": "sql", "parent": "base"}]));
+    let url = small_engine(
+        json!([{"id": "base", "max_model_len": 32_064}, {"id": "sql", "parent": "base"}]),
+        Duration::ZERO,
+    );
     let (text, errors) = calibrate(&url, "calibrate --repeat 1 --model sql");
     assert_contains!(
         errors,
@@ -126,7 +131,22 @@ fn rejected_prompt_ends_the_lengths_with_a_warning() {
 
 #[test]
 fn unlisted_limit_is_named_in_a_warning() {
-    let (text, errors) = calibrate(&small_engine(json!([{"id": "base"}])), "calibrate --repeat 1");
+    let url = small_engine(json!([{"id": "base"}]), Duration::ZERO);
+    let (text, errors) = calibrate(&url, "calibrate --repeat 1");
     assert_contains!(errors, "lists no max_model_len", "--max-prompt-tokens");
     assert_contains!(text, "prompts of 4096 tokens (max_model_len is unknown)");
+}
+
+#[test]
+fn costs_that_explain_too_little_are_written_with_a_warning() {
+    // As behind a slow network.
+    let url = small_engine(
+        json!([{"id": "base", "max_model_len": 1_088}]),
+        Duration::from_millis(200),
+    );
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("timing.json");
+    let (_, errors) = calibrate(&url, &format!("calibrate --repeat 1 --output {}", file.display()));
+    assert_contains!(errors, "explain only", "no two requests decoded at the same time");
+    assert!(file.exists());
 }

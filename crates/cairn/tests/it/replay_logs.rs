@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cairn_testkit::{Process, Signal, write_file};
 
-use crate::support::{cairn, roles, run, run_error, run_json, words};
+use crate::support::{cairn, run, run_error, run_json, words};
 
 /// Runs `cairn replay`; returns its standard output.
 fn replay(args: &[&str]) -> String {
@@ -104,25 +104,6 @@ fn interrupted_replay_prints_a_partial_result() {
         printed.push((text, errors));
     }
     panic!("no partial result: {printed:?}");
-}
-
-#[test]
-fn calibrate_warns_of_costs_that_explain_too_little() {
-    let folder = tempfile::tempdir().unwrap();
-    // All steps take no time, so only the network and the HTTP server are measured.
-    let config = "[timing]\nspeed = 0.0\n[events]\nenabled = false\n";
-    let (_engine, url) = roles::engine(folder.path(), "engine", config);
-    let file = folder.path().join("timing.json");
-    let mut command = cairn(&words(
-        "calibrate --repeat 1 --max-prompt-tokens 4096 --engine",
-        &[&url, "--output"],
-    ));
-    let output = command.arg(&file).output().unwrap();
-    let error = String::from_utf8_lossy(&output.stderr);
-    // Tokens that arrive all at once give no costs at all.
-    let has_costs = !error.contains("measure decoding");
-    let outcome = [output.status.success(), file.exists(), error.contains("explain only")];
-    assert_eq!(outcome, [has_costs; 3], "{error}");
 }
 
 #[test]
