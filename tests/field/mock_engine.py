@@ -158,7 +158,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         route = engine.routes.get(request.path)
         if own := engine.intercept(request):
             return self._send(own)
-        if request.body.endswith(b'"prompt":"1","max_tokens":1}'):
+        if request.body.endswith((b'"prompt":"1","max_tokens":1}', b'"content":"1"}],"max_tokens":1}')):
             route = answer_after(0)  # A router's probe: a slow route is busy, and hasn't stalled.
         else:
             engine.seen.append(request)

@@ -85,7 +85,7 @@ async fn decode_request_contains_transfer_params_of_prefill() {
     let tried = cluster.counts()[..2].iter().sum::<usize>() - before[..2].iter().sum::<usize>();
     assert!(tried <= 2, "{tried} prefills were tried");
     assert!(
-        response.status == 200 || response.error_code() == "engine_failed",
+        response.status == 500 && response.body.contains("scripted error"),
         "{response:?}"
     );
     nothing_is_reserved(&router).await;
@@ -203,6 +203,8 @@ async fn retry_excludes_overloaded_prefill_engine() {
         };
         ok(router.addr, post("/v1/completions", long_body(true))).await;
         let prefills = &cluster.engines[..2];
+        // SGLang's decode engine may answer first.
+        eventually("the prefill", async || prefills.iter().any(|engine| count(engine) == 1)).await;
         let busy = prefills.iter().position(|engine| count(engine) == 1).unwrap();
         // The next request with the same prompt goes to the same engine, which has the prompt cached.
         let sglang = protocol == EngineType::Sglang;

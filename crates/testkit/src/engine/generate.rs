@@ -25,9 +25,15 @@ pub(super) async fn generate(state: Arc<Mutex<State>>, request: Request<Incoming
         headers: head.headers,
         body: String::from_utf8_lossy(&bytes).into_owned(),
     };
-    if seen.body.ends_with(r#""prompt":"1","max_tokens":1}"#) {
-        // A router's probe. An engine that holds requests for a test is busy, and hasn't stalled.
-        return reply(200, json!({"choices": []}));
+    if [r#""prompt":"1","max_tokens":1}"#, r#""content":"1"}],"max_tokens":1}"#]
+        .iter()
+        .any(|end| seen.body.ends_with(end))
+    {
+        // A router's probe or test. An engine that holds requests for a test is busy, and hasn't stalled.
+        return match state.lock().mode {
+            Mode::Status(status) => reply(status, json!({"error": {"message": "scripted error"}})),
+            _ => reply(200, json!({"choices": []})),
+        };
     }
     let relay = state.lock().relay.clone();
     if let Some((upstream, edit)) = relay {
