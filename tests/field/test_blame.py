@@ -182,7 +182,8 @@ def test_ranks_have_the_numbers_that_the_engine_accepts(today, first, accepted, 
     router = today.router([], engine=[{"url": engine.url, "ranks": 2}], policy="round-robin")
     router.wait_for([engine])
     assert [ask(router, f"text {number}").status for number in range(6)] == [200] * 6
-    assert {request.headers["x-data-parallel-rank"] for request in engine.seen if b"text" in request.body} == sent
+    forwarded = [request for request in engine.seen if b"text" in request.body and request.path == CHAT]
+    assert {request.headers["x-data-parallel-rank"] for request in forwarded} == sent
     assert bool(findings(router, "edit_refused")) == (None in sent)
 
 

@@ -14,7 +14,7 @@ use crate::world::{POOL, World};
 /// Time for which an engine that has closed its port may be silent, in microseconds.
 pub(crate) const SILENCE_US: u64 = 1_000_000;
 /// INV-17: time from a router's knowledge that an engine is gone to the end of its requests there. Beyond the silence, it has
-/// three times the estimate of a response, and one interval of the watch.
+/// three times the estimate of its steps, and one interval of the watch. [`World::watch_request`] adds the estimate of its prefill.
 const ENDS_WITHIN_US: u64 = SILENCE_US + 2_000_000;
 /// INV-16: a router may still act on an engine's fault for this time after its end. Messages take less.
 const AFTERMATH_US: u64 = 1_000_000;
@@ -209,7 +209,7 @@ impl World {
         };
         if let Some(since) = closed_since.map(|since| since.max(entry.sent_at)) {
             self.count_check("INV-17");
-            if self.now - since > ENDS_WITHIN_US {
+            if self.now - since > ENDS_WITHIN_US + 3 * entry.expected_us {
                 self.violated(
                     "INV-17",
                     format!("request {request} has waited for a gone engine since {since} us"),

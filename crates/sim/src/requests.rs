@@ -72,6 +72,8 @@ pub(crate) struct Request {
     pub(crate) has_output: bool,
     /// Start of its current attempt.
     pub(crate) sent_at: u64,
+    /// The router's estimate of the time to its first token.
+    pub(crate) expected_us: u64,
     /// How often its client has sent it.
     tries: u32,
     /// Engines that have died of it, as far as routers can know.
@@ -173,6 +175,7 @@ impl World {
             is_streamed: self.rng.percent(75),
             has_output: false,
             sent_at: 0,
+            expected_us: 0,
             tries: 1,
             deaths: 0,
             prompt,

@@ -527,6 +527,7 @@ impl World {
         let record = (self.rng.percent(5)).then(|| process.routing.record(now, &choice, &facts));
         let ticket = process.routing.reserve(now, &choice, &facts)?;
         process.tickets.insert(request, ticket);
+        self.requests[request].expected_us = choice.terms.ttft().0;
         self.check_decision(router, &choice, record.as_ref());
         Some((worker, choice.predicted.tokens()))
     }

@@ -66,17 +66,19 @@ fn open(release: &Release) {
     let nodes = [(&*release.program, "index-1"), (this, "index-2"), (this, "index-3")];
     let _nodes = nodes.map(|(program, name)| start(program, name, "lease_ms = 120000"));
     let workers = |status: &Value| -> Vec<Value> {
-        let kept = |worker: &Value| json!(["source", "seq", "blocks", "draining"].map(|field| &worker[field]));
+        let kept = |worker: &Value| json!(["source", "blocks", "draining"].map(|field| &worker[field]));
         status["workers"].as_array().unwrap().iter().map(kept).collect()
     };
     let status = || run_json(&["status", "--json", "--index", &listen("index-2")]);
     eventually_blocking("all nodes have the recorded workers", || {
         let status = status();
         let agree = (1..3).all(|at| status["members"][at]["digest"] == status["members"][0]["digest"]);
-        (
-            agree && workers(&status) == workers(&recorded("cli/status.json")),
-            status,
-        )
+        // An agent may have sent more between the recording and the stop.
+        let (recorded, seq) = (recorded("cli/status.json"), |of: &Value, at: usize| {
+            of["workers"][at]["seq"].as_u64()
+        });
+        let has_all = (0..2).all(|at| seq(&status, at) >= seq(&recorded, at));
+        (agree && has_all && workers(&status) == workers(&recorded), status)
     });
 
     let (prompts, expected) = (recorded("probe_prompts.json"), recorded("probe_expected.json"));

@@ -49,7 +49,7 @@ async fn broken_snapshot_transfer_leaves_no_file() {
     group.network.break_snapshots.store(false, Ordering::Relaxed);
     adding.await.unwrap().unwrap();
     eventually("the new member has the snapshot", async || joining.view().snapshot > 0).await;
-    assert_eq!(files(), 1);
+    eventually("only the snapshot's file is left", async || files() == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -16,8 +16,7 @@ use crate::pipeline::choose::routing_core::Reservation;
 use crate::pipeline::send::engine_request::EngineRequest;
 use crate::pipeline::send::headers::{forwarded, strip_response};
 use crate::pipeline::track::reader::{Expected, ResponseReader};
-use crate::pipeline::track::response::TOKEN_FOLLOWS_WITHIN;
-use crate::pipeline::track::sse::{Pieces, Stage};
+use crate::pipeline::track::sse::{Pieces, Stage, TOKEN_FOLLOWS_WITHIN};
 use crate::proxy::upload::Upload;
 use crate::proxy::upstream::{EngineBody, RequestBody, Upstream, UpstreamError, error_chain};
 

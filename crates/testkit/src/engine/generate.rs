@@ -145,6 +145,9 @@ fn stream(state: &Arc<Mutex<State>>, request: &Value) -> Response<Body> {
                 () = sender.closed() => return Ok(()),
             }
         }
+        if announces {
+            event(json!({"choices": [{"delta": {"content": "t"}}]})).await?;
+        }
         if with_usage {
             event(json!({"choices": [], "usage": usage})).await?;
         }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use cairn_index::WorkerId;
@@ -12,7 +12,7 @@ use http::HeaderMap;
 use super::cache_feedback::CacheFeedback;
 use super::journal::{Ended, Journal};
 use super::reader::ResponseReader;
-use super::sse::Stage;
+use super::sse::{Stage, TOKEN_FOLLOWS_WITHIN};
 use super::watch::Watch;
 use super::{Exchange, Tracker, add_debug_headers};
 use crate::metrics::savings::{Account, CacheUse};
@@ -26,8 +26,6 @@ use crate::tokenize::Check;
 
 /// Weight of one request in the running mean of the prediction error.
 const PREDICTION_ERROR_WEIGHT: f64 = 0.05;
-/// Time within which the first token follows the event that opens the output, unless a parser of the engine holds it back.
-pub(crate) const TOKEN_FOLLOWS_WITHIN: Duration = Duration::from_millis(100);
 
 /// The start of an engine's response.
 pub(crate) struct ResponseHead<'a> {

@@ -4,6 +4,7 @@
 //! partial event, and an error event can follow at any time.
 
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use memchr::memmem;
@@ -57,6 +58,9 @@ pub(crate) enum Stage {
     /// There was output.
     Output,
 }
+
+/// Time within which the first token follows the event that opens the output, unless a parser of the engine holds it back.
+pub(crate) const TOKEN_FOLLOWS_WITHIN: Duration = Duration::from_millis(100);
 
 /// The reader of one stream.
 #[derive(Debug, Default)]
@@ -178,7 +182,10 @@ impl SseReader {
 
     /// Reads one event. Returns whether the client gets it.
     fn read(&mut self, bytes: &[u8]) -> bool {
-        let Some(event) = Event::parse(bytes) else { return true };
+        let Some(event) = Event::parse(bytes) else {
+            self.read_usage(bytes);
+            return true;
+        };
         self.has_names |= event.name.is_some();
         if self.format == StreamFormat::Responses {
             self.next_number = event.number().unwrap_or(self.next_number).saturating_add(1);
@@ -284,6 +291,62 @@ mod tests {
                 assert!(reader.is_done());
                 assert_eq!(reader.usage.unwrap().prompt_tokens, 7);
             }
+        }
+    }
+
+    #[test]
+    fn any_events_mean_the_same_in_any_chunks() {
+        use rand::{Rng, SeedableRng};
+        const PARTS: [&str; 16] = [
+            "data: {\"choices\":[{\"delta\":{\"role\":\"assistant\"}}]}\n\n",
+            "data: {\"choices\":[{\"delta\":{\"content\":\"a\"}}]}\n\n",
+            "data: {\"choices\":[{\"text\":\"\",\"finish_reason\":\"abort\"}]}\r\n\r\n",
+            "data: {\"error\":{\"message\":\"m\",\"code\":400}}\n\n",
+            "data: {\"choices\":[],\"usage\":{\"prompt_tokens\":3,\"completion_tokens\":2}}\n\n",
+            "data: [DONE]\n\n",
+            "event: response.created\ndata: {\"sequence_number\":18446744073709551615}\n\n",
+            "event: response.failed\ndata: {\"response\":{\"error\":{\"code\":\"server_error\"}}}\n\n",
+            "event: message_start\ndata: {}\n\n",
+            "event: content_block_delta\ndata: {}\n\n",
+            "event: error\n",
+            ": comment\n\n",
+            "data: ",
+            "\"usage\":{",
+            "\r",
+            "\n",
+        ];
+        let formats = [
+            StreamFormat::Chunks,
+            StreamFormat::Responses,
+            StreamFormat::Messages,
+            StreamFormat::Unknown,
+        ];
+        for seed in 0..2_000 {
+            let mut random = rand::rngs::SmallRng::seed_from_u64(seed);
+            let text: String = (0..random.random_range(0..10))
+                .map(|_| PARTS[random.random_range(0..PARTS.len())])
+                .collect();
+            let read = |size: usize| {
+                let (mut reader, mut out) = (SseReader::new(formats[seed as usize % 4], false), Vec::new());
+                for chunk in text.as_bytes().chunks(size) {
+                    out.extend(reader.push(Bytes::copy_from_slice(chunk)));
+                }
+                out.extend(reader.finish());
+                assert_eq!(out, text.as_bytes());
+                let (status, output) = (
+                    reader.fault.as_ref().map(|fault| fault.status),
+                    reader.usage.map(|usage| usage.completion_tokens),
+                );
+                (
+                    reader.stage,
+                    reader.events,
+                    reader.next_number,
+                    reader.is_done(),
+                    status,
+                    output,
+                )
+            };
+            assert_eq!(read(random.random_range(1..40)), read(usize::MAX), "{text:?}");
         }
     }
 
