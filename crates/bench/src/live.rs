@@ -5,9 +5,11 @@ mod capacity;
 mod cluster;
 mod compare;
 mod cpu_use;
+mod engines;
 mod envoy;
 mod load;
 mod markdown;
+mod paced;
 mod prompts;
 mod setting;
 mod side_by_side;
@@ -15,6 +17,7 @@ mod targets;
 mod text;
 
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -27,10 +30,12 @@ use cairn_replay::trace::{TimeUnit, Trace};
 use cairn_replay::{Latency, Options};
 use cairn_routing::PolicyConfig;
 use clap::Args;
+use clap::builder::ArgPredicate;
 use serde::Serialize;
 use tokio::time::Instant;
 
 use self::cluster::{Cluster, Front, Shape};
+use self::engines::{EngineArgs, Engines};
 use self::setting::Setting;
 
 /// Interval at which agents read the load of their engines; the replay simulates the same one.
@@ -60,6 +65,8 @@ pub struct LiveBenchArgs {
     compare: compare::CompareArgs,
     #[command(flatten)]
     capacity: capacity::CapacityArgs,
+    #[command(flatten)]
+    engine: EngineArgs,
     /// Routing policies to measure [default: kv,prefix,random; with --compare kv,round-robin; for capacity kv]. For capacity, each
     /// may have options, as in kv:routers=2 or kv:no-queue:gate=28. With a gate, the client keeps only so many conversations going.
     /// With kv:envoy, requests go through the program envoy and the routers' endpoint pickers; with kv:envoy=metadata, in Istio's style.
@@ -71,14 +78,20 @@ pub struct LiveBenchArgs {
     /// Number of Cairn's router processes; requests are sent to them in turn [default: 2; with --compare or for capacity 1].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
     routers: Option<u32>,
-    /// Cache size of each engine, in KV tokens [default: 3000000; with --compare or for capacity 64000].
+    /// Cache size of each engine, in KV tokens [default: that of the profile, or else 3000000; with --compare or for capacity 64000].
     #[arg(long, value_name = "TOKENS")]
     capacity_tokens: Option<u64>,
     /// Tokens per engine block; default: the trace's block size, limited to 16-128, and with --compare or for capacity 16.
     #[arg(long, value_name = "TOKENS")]
     block_size: Option<u32>,
     /// Speed of the trace and of the engines relative to real time. With --compare or for capacity, engines compute in real time, and outputs are as many times shorter.
-    #[arg(long, value_name = "X", default_value_t = 10.0)]
+    /// With --paced, the default is 1.
+    #[arg(
+        long,
+        value_name = "X",
+        default_value_t = 10.0,
+        default_value_if("paced", ArgPredicate::IsPresent, "1")
+    )]
     speed: f64,
     /// Unit of the times of traces, as for `cairn replay`: s, ms, us or ns.
     #[arg(long, value_name = "UNIT")]
@@ -138,6 +151,8 @@ struct Report {
     requests: usize,
     speed: f64,
     engines: u32,
+    #[serde(flatten)]
+    engine: EngineArgs,
     routers: u32,
     oracle_hit: f64,
     policies: Vec<Row>,
@@ -148,22 +163,25 @@ pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
     if !args.speed.is_finite() || args.speed <= 0.0 {
         bail!("--speed is {}; use a number above 0", args.speed);
     }
+    let engines = Engines::new(&args.engine)?;
     if args.capacity.is_wanted() {
-        return capacity::run(args);
+        return capacity::run(args, &Arc::new(engines));
     }
     let Some(trace) = &args.trace else {
-        return compare::run(args);
+        return compare::run(args, &Arc::new(engines));
     };
     let trace = args.open(trace, args.requests, args.speed)?;
     let policies = policies(args.policies.as_deref().unwrap_or("kv,prefix,random"))?;
-    let options = options(args, &trace);
+    let options = options(args, &engines, &trace);
     options.validate()?;
+    let shape = Shape::new(&trace, &options, &Arc::new(engines.faster(args.speed)));
     let runtime = runtime()?;
     let mut report = Report {
         trace: trace.name.clone(),
         requests: trace.rows.len(),
         speed: args.speed,
         engines: args.engines,
+        engine: args.engine.clone(),
         routers: options.routers,
         oracle_hit: trace.oracle_hit(),
         policies: Vec::new(),
@@ -172,7 +190,7 @@ pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
     let requests = trace.rows.len() * policies.len() * args.runs as usize;
     let progress = Progress::new("sending requests", requests as u64);
     for policy in &policies {
-        match runtime.block_on(interrupt.or(measure(args, &trace, &options, policy, &progress))) {
+        match runtime.block_on(interrupt.or(measure(args, &trace, &options, &shape, policy, &progress))) {
             Some(row) => report.policies.push(row?),
             None => break,
         }
@@ -207,16 +225,16 @@ fn policies(names: &str) -> anyhow::Result<Vec<PolicyConfig>> {
 
 /// Options of the replay. The trace is sped up already, so engines that are `speed` times as fast have costs that are lower by
 /// the same factor.
-fn options(args: &LiveBenchArgs, trace: &Trace) -> Options {
+fn options(args: &LiveBenchArgs, engines: &Engines, trace: &Trace) -> Options {
     let options = Options {
         engines: args.engines,
         routers: args.routers.unwrap_or(ROUTERS),
-        capacity_tokens: args.capacity_tokens.unwrap_or(CAPACITY_TOKENS),
+        capacity_tokens: CAPACITY_TOKENS,
         block_size: args.block_size.unwrap_or(0),
         load_period: Micros(LOAD_INTERVAL_MS * 1_000),
         ..Options::default()
     };
-    let options = options.for_trace(trace);
+    let options = engines.options(args.capacity_tokens, options).for_trace(trace);
     Options {
         timing: Some(options.default_timing().faster(args.speed)),
         ..options
@@ -227,6 +245,7 @@ async fn measure(
     args: &LiveBenchArgs,
     trace: &Trace,
     options: &Options,
+    shape: &Shape,
     policy: &PolicyConfig,
     progress: &Progress,
 ) -> anyhow::Result<Row> {
@@ -234,8 +253,7 @@ async fn measure(
     let mut live_hits = Vec::new();
     for number in 1..=args.runs {
         output::note(format!("{}: run {number} of {}", policy.name(), args.runs));
-        let shape = Shape::new(trace, options);
-        let cluster = Cluster::start(&shape, &Front::Cairn(Setting::of(policy))).await?;
+        let cluster = Cluster::start(shape, &Front::Cairn(Setting::of(policy))).await?;
         let requests = trace.rows.iter().enumerate().map(|(index, row)| {
             let body = Bytes::from(prompts::body(trace, index, policy));
             (Duration::from_micros(row.at.0), body)
@@ -273,11 +291,12 @@ async fn measure(
 
 fn print(report: &Report) {
     output::line(format!(
-        "{}: {} requests at {} times the recorded rate, {} engines, {} routers; at most {:.1} % of the prompt tokens can be cached",
+        "{}: {} requests at {} times the recorded rate, {} {}, {} routers; at most {:.1} % of the prompt tokens can be cached",
         report.trace,
         report.requests,
         report.speed,
         report.engines,
+        report.engine.label(),
         report.routers,
         report.oracle_hit * 100.0
     ));

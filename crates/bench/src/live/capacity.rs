@@ -25,6 +25,7 @@ use self::results::Results;
 use self::traffic::Traffic;
 use super::LiveBenchArgs;
 use super::cluster::{Front, Shape};
+use super::engines::Engines;
 use super::side_by_side::{self, FIRST_REQUEST_TOKENS};
 use super::targets::{self, Target};
 
@@ -69,9 +70,9 @@ impl CapacityArgs {
 }
 
 /// Runs the measurements and prints their results.
-pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
+pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
     let (capacity, compare) = (&args.capacity, &args.compare);
-    let fleet = side_by_side::fleet(args)?;
+    let fleet = side_by_side::fleet(args, engines)?;
     let own = args.policies.as_deref().unwrap_or("kv").split(',');
     let own = own.map(str::parse).collect::<Result<_, _>>()?;
     let targets = targets::all(
@@ -99,7 +100,7 @@ pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
                     args.runs,
                     names.join(", ")
                 ));
-                match runtime.block_on(interrupt.or(measure(&fleet, traffic, conditions, &group))) {
+                match runtime.block_on(interrupt.or(measure(&fleet, engines, traffic, conditions, &group))) {
                     Some(measured) => results.add(measured?)?,
                     None => break 'runs,
                 }
@@ -151,6 +152,7 @@ fn points(args: &LiveBenchArgs, fleet: &Options) -> anyhow::Result<Vec<(Arc<Traf
                 tenants: traffic.tenants().len(),
                 users,
                 engines: fleet.engines,
+                engine: args.engine.clone(),
                 routers: fleet.routers,
                 capacity_tokens: fleet.capacity_tokens,
                 block_size: fleet.block_size,
@@ -165,11 +167,12 @@ fn points(args: &LiveBenchArgs, fleet: &Options) -> anyhow::Result<Vec<(Arc<Traf
 
 async fn measure(
     fleet: &Options,
+    engines: &Arc<Engines>,
     traffic: &Arc<Traffic>,
     conditions: &Conditions,
     targets: &[&Target<'_>],
 ) -> anyhow::Result<Vec<Measurement>> {
-    let mut shape = Shape::for_longest(traffic.longest().max(FIRST_REQUEST_TOKENS), fleet);
+    let mut shape = Shape::for_longest(traffic.longest().max(FIRST_REQUEST_TOKENS), fleet, engines);
     shape.tenants = conditions.tenants;
     let (logs, cpu) = side_by_side::measure(&shape, targets, |target, routers, start| {
         let (gate, names_sessions) = match &target.front {

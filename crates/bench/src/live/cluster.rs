@@ -3,6 +3,7 @@
 
 use std::fmt::Write as _;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -16,7 +17,9 @@ use futures::future::join_all;
 use serde_json::Value;
 
 use super::LOAD_INTERVAL_MS;
+use super::engines::Engines;
 use super::envoy::Envoy;
+use super::paced::PacedEngine;
 use super::setting::Setting;
 use crate::free_port;
 use crate::other_routers::{Installed, RouterProcess};
@@ -48,6 +51,7 @@ pub enum Front<'a> {
 /// Number and configuration of the processes.
 pub struct Shape {
     engines: u32,
+    kind: Arc<Engines>,
     routers: u32,
     model: ModelConfig,
     timing: Timing,
@@ -62,15 +66,16 @@ pub fn api_key(tenant: usize) -> String {
 
 impl Shape {
     /// The same engines and routers as in a replay.
-    pub fn new(trace: &Trace, options: &Options) -> Self {
+    pub fn new(trace: &Trace, options: &Options, kind: &Arc<Engines>) -> Self {
         let longest = trace.rows.iter().map(|row| row.input + row.output).max().unwrap_or(2);
-        Self::for_longest(longest, options)
+        Self::for_longest(longest, options, kind)
     }
 
     /// Engines that accept requests of up to `longest` prompt and output tokens.
-    pub fn for_longest(longest: u32, options: &Options) -> Self {
+    pub fn for_longest(longest: u32, options: &Options, kind: &Arc<Engines>) -> Self {
         Self {
             engines: options.engines,
+            kind: Arc::clone(kind),
             routers: options.routers,
             model: options.model_config(longest),
             timing: options.default_timing(),
@@ -99,6 +104,7 @@ pub struct Cluster {
     other: Option<RouterProcess>,
     envoys: Vec<Envoy>,
     processes: Vec<RoleProcess>,
+    paced: Vec<PacedEngine>,
     dir: tempfile::TempDir,
 }
 
@@ -114,6 +120,7 @@ impl Cluster {
             other: None,
             envoys: Vec::new(),
             processes: Vec::new(),
+            paced: Vec::new(),
             dir,
         };
         match cluster.start_all(shape, front).await {
@@ -140,6 +147,13 @@ impl Cluster {
 
     /// Starts all engines at the same time; returns their URLs.
     async fn start_engines(&mut self, shape: &Shape) -> anyhow::Result<Vec<String>> {
+        if let Some(paced) = &shape.kind.paced {
+            let timing = shape.kind.timing_file(&shape.timing)?;
+            self.paced = paced
+                .start(shape.engines, &shape.model, &timing, self.dir.path())
+                .await?;
+            return Ok(self.paced.iter().map(|engine| engine.url.clone()).collect());
+        }
         let text = shape.engine_config()?;
         let starts =
             (1..=shape.engines).map(|number| start(self.dir.path(), "engine", format!("engine-{number}"), &text));

@@ -1,5 +1,5 @@
 //! `cairn bench live --compare`: sends the same requests at the same times through Cairn and through other routers, each in front
-//! of its own simulated engines with empty caches.
+//! of its own engines with empty caches.
 
 mod report;
 mod workload;
@@ -18,6 +18,7 @@ use self::report::{LoadResults, Report};
 use self::workload::Workload;
 use super::cluster::Shape;
 use super::cpu_use::CpuUse;
+use super::engines::Engines;
 use super::setting::Setting;
 use super::side_by_side::{self, FIRST_REQUEST_TOKENS};
 use super::targets::{self, Compared, Target};
@@ -67,13 +68,13 @@ pub struct CompareArgs {
 }
 
 /// Runs the comparison and prints its results.
-pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
+pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
     let compare = &args.compare;
     if !(0.01..=2.0).contains(&compare.utilization) {
         bail!("--utilization is {}; use 0.01 to 2", compare.utilization);
     }
     let policies = super::policies(args.policies.as_deref().unwrap_or("kv,round-robin"))?;
-    let options = side_by_side::fleet(args)?;
+    let options = side_by_side::fleet(args, engines)?;
     let own = policies.iter().map(Setting::of).collect();
     let targets = targets::all(own, &compare.compare, |router| router.settings, &compare.compare_venv)?;
     let mut rounds = targets::rounds(&targets);
@@ -102,7 +103,7 @@ pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
         rounds.iter_mut().for_each(|round| round.rotate_left(run.min(1)));
         for (load, results) in loads.iter().zip(&mut results) {
             output::note(format!("{}: run {} of {}", load.facts.name, run + 1, args.runs));
-            let shape = Shape::for_longest(load.longest.max(FIRST_REQUEST_TOKENS), &options);
+            let shape = Shape::for_longest(load.longest.max(FIRST_REQUEST_TOKENS), &options, engines);
             for group in rounds.iter().flat_map(|round| round.chunks(together)) {
                 let members: Vec<&Target<'_>> = group.iter().map(|at| &targets[*at]).collect();
                 match runtime.block_on(interrupt.or(measure(&shape, load, &members, &progress))) {
@@ -122,7 +123,7 @@ pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
             bail!("interrupted before the first comparison was complete");
         }
     }
-    let report = Report::new(&options, args.speed, args.runs, results);
+    let report = Report::new(&options, args.engine.clone(), args.speed, args.runs, results);
     if args.json {
         crate::version::print_json(&report)?;
     } else {

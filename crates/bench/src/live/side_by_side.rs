@@ -1,4 +1,4 @@
-//! Measures several routers at the same time, each in front of its own simulated engines with empty caches.
+//! Measures several routers at the same time, each in front of its own engines with empty caches.
 
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::LiveBenchArgs;
 use super::cluster::{Cluster, Shape};
 use super::cpu_use::{self, CpuUse};
+use super::engines::Engines;
 use super::targets::Target;
 
 /// Engines accept at least this length, for the request that shows whether a router serves.
@@ -25,12 +26,13 @@ const SETTLE: Duration = Duration::from_secs(2);
 /// Delay of each router's requests after those of the router before it, so that equal requests don't wait for the same CPU.
 const STAGGER: Duration = Duration::from_millis(5);
 
-/// The fleet behind each router. Its engines compute 5,000 prompt tokens per second, such as those of a large model on few GPUs.
-pub fn fleet(args: &LiveBenchArgs) -> anyhow::Result<Options> {
+/// The fleet behind each router. By default, its engines compute 5,000 prompt tokens per second, such as those of a large model on
+/// few GPUs.
+pub fn fleet(args: &LiveBenchArgs, engines: &Engines) -> anyhow::Result<Options> {
     let options = Options {
         engines: args.engines,
         routers: args.routers.unwrap_or(1),
-        capacity_tokens: args.capacity_tokens.unwrap_or(CAPACITY_TOKENS),
+        capacity_tokens: CAPACITY_TOKENS,
         block_size: args.block_size.unwrap_or(BLOCK_SIZE),
         timing: Some(Timing {
             step_base_s: 0.012,
@@ -40,6 +42,7 @@ pub fn fleet(args: &LiveBenchArgs) -> anyhow::Result<Options> {
         }),
         ..Options::default()
     };
+    let options = engines.options(args.capacity_tokens, options);
     options.validate()?;
     Ok(options)
 }

@@ -53,7 +53,8 @@ pub fn svg(report: &Report) -> String {
             entry.run.conditions.engines,
             entry.run.conditions.slo_ttft_ms as f64 / 1e3,
         );
-        format!("Requests per second with a first token within {target} s, on {engines} simulated engines")
+        let label = entry.run.conditions.engine.label();
+        format!("Requests per second with a first token within {target} s, on {engines} {label}")
     });
     let width = width.max(x).max(1.5 * PANEL);
     format!(

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::client::{Log, Record};
 use crate::live::cpu_use::CpuUse;
+use crate::live::engines::EngineArgs;
 use crate::live::targets::Target;
 
 /// What is the same for all routers. Measurements are comparable if these are equal.
@@ -22,6 +23,8 @@ pub struct Conditions {
     /// 0: requests arrive at their recorded times.
     pub users: u32,
     pub engines: u32,
+    #[serde(flatten)]
+    pub engine: EngineArgs,
     pub routers: u32,
     pub capacity_tokens: u64,
     pub block_size: u32,

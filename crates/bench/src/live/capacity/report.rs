@@ -64,11 +64,14 @@ impl Report {
         };
         let conditions = &first.run.conditions;
         let mut text = format!(
-            "{} simulated engines with caches of {} tokens behind each router. A request is good if it is served and has its first \
+            "{} {} with caches of {} tokens behind each router. A request is good if it is served and has its first \
              token within {} ms. Times to the first token are in s, as p50 / p90 / longest. They include all waiting and repeating; \
              an unanswered request counts with its wait until the end. Times per output token (TPOT) and of whole responses \
              (E2E) are p50 / p90.\n",
-            conditions.engines, conditions.capacity_tokens, conditions.slo_ttft_ms,
+            conditions.engines,
+            conditions.engine.label(),
+            conditions.capacity_tokens,
+            conditions.slo_ttft_ms,
         );
         for entries in self.measurements.chunk_by(|a, b| a.run.conditions == b.run.conditions) {
             // Writing to a string does not fail.

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::workload::Facts;
 use crate::live::cpu_use::CpuUse;
+use crate::live::engines::EngineArgs;
 use crate::live::load::Outcome;
 use crate::live::markdown;
 use crate::live::targets::Target;
@@ -100,6 +101,8 @@ impl LoadResults {
 #[derive(Serialize)]
 pub struct Report {
     engines: u32,
+    #[serde(flatten)]
+    engine: EngineArgs,
     capacity_tokens: u64,
     speed: f64,
     runs: u32,
@@ -155,9 +158,10 @@ impl Percentiles {
 }
 
 impl Report {
-    pub fn new(options: &Options, speed: f64, runs: u32, results: Vec<LoadResults>) -> Self {
+    pub fn new(options: &Options, engine: EngineArgs, speed: f64, runs: u32, results: Vec<LoadResults>) -> Self {
         Self {
             engines: options.engines,
+            engine,
             capacity_tokens: options.capacity_tokens,
             speed,
             runs,
@@ -168,8 +172,9 @@ impl Report {
     /// One table per load with all settings, and a summary with the best ones.
     pub fn to_markdown(&self) -> String {
         let (engines, capacity, runs) = (self.engines, self.capacity_tokens, self.runs);
+        let label = self.engine.label();
         let mut text = format!(
-            "{engines} simulated engines with caches of {capacity} tokens behind each router; median{} of {runs} run{}. Times to first token \
+            "{engines} {label} with caches of {capacity} tokens behind each router; median{} of {runs} run{}. Times to first token \
              (TTFT), per output token (TPOT) and of whole responses (E2E) are in ms. Requests arrive {} times as fast as recorded.\n",
             if runs > 1 { " (and range)" } else { "" },
             if runs > 1 { "s" } else { "" },
@@ -179,7 +184,10 @@ impl Report {
             // Writing to a string does not fail.
             let _ = write!(text, "\n{}", load.to_markdown());
         }
-        text.push_str("\n### Summary\n\nTTFT p50 / p90 in ms with simulated engines, and each other router's best setting for each load:\n\n");
+        let _ = write!(
+            text,
+            "\n### Summary\n\nTTFT p50 / p90 in ms with {label}, and each other router's best setting for each load:\n\n"
+        );
         text.push_str(&self.summary());
         text.truncate(text.trim_end().len());
         text

@@ -1,4 +1,4 @@
-//! One load of the comparison: the requests of a trace, fitted to what the simulated engines can compute in real time.
+//! One load of the comparison: the requests of a trace, fitted to what the engines can compute in real time.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,0 +1,135 @@
+"""vLLM with an executor that sleeps instead of running a model. It needs no weights and no memory for the KV cache."""
+
+import json
+import os
+import random
+import runpy
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+
+# vLLM reads these while it is imported. Its development mode has /reset_prefix_cache.
+os.environ.update(VLLM_NO_USAGE_STATS="1", VLLM_HOST_IP="127.0.0.1", VLLM_CPU_OMP_THREADS_BIND="nobind", VLLM_SERVER_DEV_MODE="1")
+
+import torch
+import vllm.entrypoints.openai.api_server
+import vllm.envs
+import vllm.v1.engine.core
+from pacing import Ports, Settings, TimingFile, Work, words
+from vllm.platforms.cpu import CpuPlatform
+from vllm.v1.executor.abstract import Executor
+from vllm.v1.kv_cache_interface import FullAttentionSpec
+from vllm.v1.outputs import ModelRunnerOutput
+from vllm.v1.worker.worker_base import CompilationTimes
+
+
+class Step(Future[Any]):
+    """A step whose result is available at the time at which a GPU would have finished it."""
+
+    def __init__(self, output: Any, end: float) -> None:
+        super().__init__()
+        self._output, self._end = output, end
+
+    def result(self, timeout: float | None = None) -> Any:
+        time.sleep(max(0, self._end - time.monotonic()))
+        return self._output
+
+
+class PacedExecutor(Executor):  # type: ignore[misc]
+    # Set before vLLM forks its engine core.
+    timing: TimingFile
+    word_ids: list[int]
+
+    def _init_executor(self) -> None:
+        self._prompt_tokens: dict[str, int] = {}
+        self._busy_until = 0.0
+
+    @classmethod
+    def supports_async_scheduling(cls) -> bool:
+        return True
+
+    def check_health(self) -> None:
+        """There is no worker that could fail."""
+
+    def collective_rpc(self, method: str, *_: Any, **__: Any) -> list[Any]:
+        """Replies as one worker. All other calls prepare or release a device, and have no result."""
+        replies: dict[str, Callable[[], Any]] = {
+            "get_kv_cache_spec": lambda: {
+                "layer": FullAttentionSpec(block_size=self.cache_config.block_size, num_kv_heads=1, head_size=8, dtype=torch.bfloat16)
+            },
+            "determine_available_memory": lambda: 1 << 40,
+            "get_supported_tasks": lambda: ("generate",),
+            "get_supported_kv_cache_layouts": lambda: ["LBNHC"],
+            "compile_or_warm_up_model": lambda: CompilationTimes(0, 0),
+        }
+        return [replies[method]() if method in replies else None]
+
+    def execute_model(self, plan: Any, non_block: bool = False) -> Any:
+        for request in plan.finished_req_ids:
+            self._prompt_tokens.pop(request, None)
+        known = plan.scheduled_cached_reqs
+        progress = dict(zip(known.req_ids, zip(known.num_computed_tokens, known.num_output_tokens, strict=True), strict=True))
+        for new in plan.scheduled_new_reqs:
+            self._prompt_tokens[new.req_id] = new.prompt_len
+            # A preempted request returns with its output so far.
+            progress[new.req_id] = (new.num_computed_tokens, len(new.prefill_token_ids or new.prompt_token_ids) - new.prompt_len)
+        step, sampled = [], []
+        for request, tokens in plan.num_scheduled_tokens.items():
+            context, outputs = progress[request]
+            step.append(Work(context, tokens, is_decode=tokens == 1 and outputs > 0))
+            is_computed = context + tokens >= self._prompt_tokens[request] + outputs
+            sampled.append([random.choice(self.word_ids)] if is_computed else [])
+        seconds = self.timing.current().step_seconds(step) if step else 0
+        self._busy_until = max(time.monotonic(), self._busy_until) + seconds
+        requests = list(plan.num_scheduled_tokens)
+        self._step = Step(ModelRunnerOutput(requests, {request: at for at, request in enumerate(requests)}, sampled), self._busy_until)
+        return self.sample_tokens(None, non_block)
+
+    def sample_tokens(self, grammar_output: Any, non_block: bool = False) -> Any:
+        return self._step if non_block else self._step.result()
+
+
+def restore_gpu_defaults() -> None:
+    """On CPUs, vLLM turns off asynchronous scheduling, and spawns its engine core, which would import everything again."""
+    update = CpuPlatform.check_and_update_config
+
+    def update_as_on_a_gpu(_: type, config: Any) -> None:
+        is_asynchronous = "--no-async-scheduling" not in sys.argv
+        update(config)
+        config.scheduler_config.async_scheduling = is_asynchronous
+
+    CpuPlatform.check_and_update_config = classmethod(update_as_on_a_gpu)
+    vars(vllm.envs)["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"
+
+
+def serve(model: Path, settings: Settings, ports: Ports) -> None:
+    PacedExecutor.timing, PacedExecutor.word_ids = TimingFile(settings.timing_file), list(words(model).values())
+    restore_gpu_defaults()
+    events = {
+        "enable_kv_cache_events": True, "publisher": "zmq",
+        "endpoint": f"tcp://*:{ports.events}", "replay_endpoint": f"tcp://*:{ports.replay}",
+    }  # fmt: skip
+    sys.argv[1:] = [
+        f"--model={model}",
+        f"--served-model-name={settings.served_name}",
+        "--host=127.0.0.1",
+        f"--port={ports.http}",
+        f"--block-size={settings.block_size}",
+        # vLLM keeps one block for itself.
+        f"--num-gpu-blocks-override={settings.capacity_tokens // settings.block_size + 1}",
+        f"--max-model-len={settings.max_model_len}",
+        f"--hf-overrides={json.dumps({'max_position_embeddings': settings.max_model_len})}",
+        f"--max-num-seqs={settings.max_num_seqs}",
+        f"--max-num-batched-tokens={settings.max_batched_tokens}",
+        f"--kv-events-config={json.dumps(events)}",
+        f"--distributed-executor-backend={__name__}.{PacedExecutor.__name__}",
+        "--enforce-eager",
+        "--enable-prefix-caching",
+        "--enable-prompt-tokens-details",
+        "--disable-uvicorn-access-log",
+        *settings.arguments,
+    ]
+    runpy.run_module("vllm.entrypoints.openai.api_server", run_name="__main__")

@@ -1,0 +1,120 @@
+"""What both paced engines share: their settings, their model, and the duration of a step."""
+
+import bisect
+import json
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+COSTS = ("step_base_s", "prefill_token_s", "prefill_pair_s", "decode_sequence_s", "decode_context_s")
+# The smallest Llama that both engines accept, with the values of Cairn's embedded tokenizer. It has no weights.
+MODEL_CONFIG = {
+    "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1,
+    "num_attention_heads": 1, "num_key_value_heads": 1, "head_dim": 32, "hidden_act": "silu", "torch_dtype": "bfloat16",
+    "vocab_size": 4096, "bos_token_id": 1, "eos_token_id": 3,
+}  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Settings:
+    """One engine."""
+
+    served_name: str
+    timing_file: str
+    log_file: str
+    capacity_tokens: int
+    block_size: int
+    max_model_len: int
+    max_num_seqs: int
+    max_batched_tokens: int
+    # Further flags of the engine itself.
+    arguments: Sequence[str] = ()
+
+
+class Ports(NamedTuple):
+    http: int
+    events: int
+    replay: int
+
+
+class Work(NamedTuple):
+    """The share of one sequence in a step."""
+
+    context_tokens: int
+    new_tokens: int
+    is_decode: bool
+
+
+class Timing:
+    """The costs of a file for `cairn replay --timing`, with the formula of its default model.
+
+    The file may also have a curve, `by_tokens`: pairs of a step's tokens and its seconds without attention. The curve replaces the
+    base and the costs per token and per sequence. Its first and last segments continue beyond its ends.
+    """
+
+    def __init__(self, costs: Any) -> None:
+        for name in COSTS:
+            if not isinstance(costs, dict) or not is_amount(costs.get(name)):
+                raise ValueError(f"the timing needs {name}, in seconds from 0 on")
+        self.costs: dict[str, float] = {name: costs[name] for name in COSTS}
+        self.curve: list[list[float]] | None = costs.get("by_tokens")
+        if self.curve is not None and not is_curve(self.curve):
+            raise ValueError("by_tokens needs two or more pairs of tokens and seconds, with ascending tokens")
+
+    def step_seconds(self, step: Sequence[Work]) -> float:
+        costs = self.costs
+        attention, linear = 0.0, costs["step_base_s"]
+        for context, new, is_decode in step:
+            if is_decode:
+                attention += costs["decode_context_s"] * context
+                linear += costs["decode_sequence_s"]
+            else:
+                attention += costs["prefill_pair_s"] * new * (context + new / 2)
+                linear += costs["prefill_token_s"] * new
+        if self.curve is None:
+            return attention + linear
+        tokens = sum(work.new_tokens for work in step)
+        at = bisect.bisect(self.curve, float(tokens), 1, len(self.curve) - 1, key=lambda point: point[0])
+        (x0, y0), (x1, y1) = self.curve[at - 1], self.curve[at]
+        return attention + max(0, y0 + (y1 - y0) * (tokens - x0) / (x1 - x0))
+
+
+class TimingFile:
+    """Follows the file when it is replaced, so that a running engine can become faster or slower."""
+
+    def __init__(self, path: str) -> None:
+        self._path = Path(path)
+        self._read()
+
+    def current(self) -> Timing:
+        if self._stat() != self._version:
+            self._read()
+        return self._timing
+
+    def _stat(self) -> tuple[int, int]:
+        status = self._path.stat()
+        return status.st_ino, status.st_mtime_ns
+
+    def _read(self) -> None:
+        self._version = self._stat()
+        self._timing = Timing(json.loads(self._path.read_text()))
+
+
+def words(model: Path) -> dict[str, int]:
+    """Words with a leading space that are one token each, with their ids. Engines answer with these, so no output ends early."""
+    vocabulary = json.loads((model / "tokenizer.json").read_text())["model"]["vocab"]
+    return {f" {token[1:]}": number for token, number in vocabulary.items() if re.fullmatch("Ġ[a-z]{4,}", token)}
+
+
+def is_amount(value: object) -> bool:
+    return isinstance(value, int | float) and 0 <= value < math.inf
+
+
+def is_curve(points: object) -> bool:
+    if not isinstance(points, list) or len(points) < 2:
+        return False
+    are_pairs = all(isinstance(point, list) and len(point) == 2 and all(map(is_amount, point)) for point in points)
+    return are_pairs and all(left[0] < right[0] for left, right in zip(points, points[1:], strict=False))
