@@ -19,7 +19,12 @@ const LONGER: [(&str, &str, &str, &str); 7] = [
 /// Runs all long tests.
 pub fn run(root: &Path) -> anyhow::Result<()> {
     let steps = Steps::default();
-    for script in ["tests/setup.sh", "tests/real/setup.sh", "tests/lmcache/setup.sh"] {
+    for script in [
+        "tests/setup.sh",
+        "tests/real/setup.sh",
+        "tests/lmcache/setup.sh",
+        "tests/paced/setup.sh",
+    ] {
         steps.run(script, |step| step.install(command(root, "bash").arg(script)));
     }
     for (package, module, variable, value) in LONGER {

@@ -53,6 +53,7 @@ const STAGES: &[&[&[Check]]] = &[
             ("deploy", &["install"], Pytest("tests/deploy tests/kube/test_chart.py")),
             ("install-vllm", &["install"], Install("tests/real/setup.sh")),
             ("install-lmcache", &["install", "install-vllm"], Install("tests/lmcache/setup.sh")),
+            ("install-sglang", &["install", "install-vllm"], Install("tests/paced/setup.sh")),
         ],
     ],
     &[
@@ -74,6 +75,7 @@ const STAGES: &[&[&[Check]]] = &[
             ("field", &["install", "build"], Pytest("tests/field -n 8 --dist worksteal")),
             ("real", &["install", "install-vllm", "build"], Pytest("tests/real")),
         ],
+        &[("paced", &["install", "install-vllm", "install-sglang", "build"], Pytest("tests/paced"))],
     ],
     &[&[("tests", &["install-nextest", "build", "build-tests"], Nextest)]],
 ];

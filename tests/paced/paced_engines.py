@@ -1,0 +1,158 @@
+"""Paced engines: real vLLM or SGLang, whose forward pass is a sleep. `cairn bench live --paced` runs the same launcher."""
+
+import atexit
+import contextlib
+import dataclasses
+import functools
+import json
+import os
+import select
+import shutil
+import signal
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from client import get
+from pacing import Settings, Timing
+from testkit import CACHE, ROOT, cairn_binary, wait_until
+
+KINDS = ("vllm", "sglang")
+MODEL = "paced"
+TOKENIZER = ROOT / "crates/tokens/assets"
+LAUNCHER = ROOT / "crates/bench/src/live/paced/launcher.py"
+# A bound against hangs. The first start also compiles the engine's Python files.
+START_SECONDS = 900
+# The engines' own defaults on GPUs.
+BLOCK_SIZES = {"vllm": 16, "sglang": 1}
+MODEL_TOKENS_MAX = 131_072
+
+
+@dataclasses.dataclass(frozen=True)
+class Deployment:
+    """A model on its GPUs. `dataclasses.replace` changes single values."""
+
+    # As in a file for `cairn replay --timing`, optionally with a curve.
+    timing: dict[str, Any]
+    capacity_tokens: int
+    slots: int = 256
+    max_batched_tokens: int = 8192
+    # None: the engine's default.
+    block_size: int | None = None
+    # Further flags of the engine itself.
+    arguments: Sequence[str] = ()
+
+
+def deployment(source: str | Path, *, curve: bool = False, **settings: Any) -> Deployment:
+    """The deployment of a profile's name, or of a timing file's `Path`. `settings` are other fields of `Deployment`.
+
+    With `curve`, a profile gets its measured curve, NAME.curve.json in CAIRN_TIMINGS. A test is skipped if that variable isn't set.
+    """
+    if isinstance(source, Path):
+        if curve:
+            raise ValueError("`curve` is for a profile; a file's own curve is always used")
+        timing, capacity = json.loads(source.read_text()), None
+    elif source in profiles():
+        timing, capacity = profiles()[source]["timing"], profiles()[source]["capacity_tokens"]
+    else:
+        raise ValueError(f"there is no profile `{source}`; use a Path, or one of {', '.join(profiles())}")
+    if curve:
+        if not (directory := os.environ.get("CAIRN_TIMINGS")):
+            pytest.skip("no measured curves: set CAIRN_TIMINGS")
+        timing = json.loads(Path(directory, f"{source}.curve.json").read_text())
+    Timing(timing)
+    if settings.setdefault("capacity_tokens", capacity) is None:
+        raise ValueError(f"{source} has no cache size; give capacity_tokens")
+    return Deployment(timing, **settings)
+
+
+@functools.cache
+def profiles() -> dict[str, Any]:
+    listed = subprocess.check_output([cairn_binary(), "replay", "--list-profiles", "--json"])
+    return {profile["name"]: profile for profile in json.loads(listed)["profiles"]}
+
+
+def installation(kind: str) -> Path:
+    """The directory into which setup.sh has installed an engine. Skips the test if it hasn't."""
+    if kind not in KINDS:
+        raise ValueError(f"there is no paced engine `{kind}`; use one of {', '.join(KINDS)}")
+    variable = f"CAIRN_{kind.upper()}_DIR"
+    directory = Path(os.environ.get(variable) or CACHE / kind)
+    if not (directory / "ready").exists():
+        pytest.skip(f"no {kind} in {directory}: run tests/paced/setup.sh, or set {variable}")
+    return directory
+
+
+class Launcher:
+    """The process that forks all engines of a kind. It exits with this process."""
+
+    def __init__(self, kind: str) -> None:
+        directory = installation(kind)
+        self.model = Path(tempfile.mkdtemp(prefix="cairn-paced-"))
+        atexit.register(shutil.rmtree, self.model)
+        shutil.copytree(TOKENIZER, self.model, dirs_exist_ok=True)
+        environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
+        environment["LD_LIBRARY_PATH"] = str(directory / "stubs")
+        command, pipe = [str(directory / "venv/bin/python"), str(LAUNCHER), kind, str(self.model)], subprocess.PIPE
+        self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment, process_group=0)
+        atexit.register(self._process.communicate)
+
+    def fork(self, settings: Settings) -> tuple[int, str]:
+        """Returns the engine's process id and URL, before it is ready."""
+        assert self._process.stdin and self._process.stdout
+        print(json.dumps(dataclasses.asdict(settings)), file=self._process.stdin, flush=True)
+        if not (line := self._process.stdout.readline()):
+            raise RuntimeError("the launcher of paced engines exited; it wrote the cause to standard error")
+        reply = json.loads(line)
+        return reply["pid"], reply["url"]
+
+
+@functools.cache
+def launcher(kind: str) -> Launcher:
+    return Launcher(kind)
+
+
+class Engine:
+    """A paced engine with an empty cache. It serves once `wait` has returned. Its log is NAME.log in `folder`."""
+
+    def __init__(self, kind: str, deployment: Deployment, name: str, folder: Path) -> None:
+        self.name, self.log, self._timing_file = name, folder / f"{name}.log", folder / f"{name}.timing.json"
+        server = launcher(kind)
+        self.set_timing(deployment.timing)
+        block_size = deployment.block_size or BLOCK_SIZES[kind]
+        settings = Settings(
+            served_name=MODEL,
+            timing_file=str(self._timing_file),
+            log_file=str(self.log),
+            capacity_tokens=deployment.capacity_tokens,
+            block_size=block_size,
+            max_model_len=min(MODEL_TOKENS_MAX, deployment.capacity_tokens // block_size * block_size),
+            max_num_seqs=deployment.slots,
+            max_batched_tokens=deployment.max_batched_tokens,
+            arguments=deployment.arguments,
+        )
+        self.pid, self.url = server.fork(settings)
+
+    def wait(self) -> None:
+        with open(os.pidfd_open(self.pid)) as exit_event:
+
+            def is_healthy() -> bool:
+                if select.select([exit_event], [], [], 0)[0]:
+                    raise RuntimeError(f"{self.name} exited:\n{self.log.read_text(errors='replace')[-4000:]}")
+                return get(f"{self.url}/health").status == 200
+
+            wait_until(f"{self.name} is healthy", is_healthy, START_SECONDS, pause=0.25, ignore=(OSError,))
+
+    def set_timing(self, timing: dict[str, Any]) -> None:
+        """Changes the costs from the next step on."""
+        Timing(timing)
+        draft = self._timing_file.with_suffix(".part")
+        draft.write_text(json.dumps(timing))
+        draft.replace(self._timing_file)
+
+    def stop(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
