@@ -249,6 +249,7 @@ impl EngineTask {
             prefix_hits: metrics.prefix_hits,
             age_ms: 0,
             processed_tokens: metrics.processed_tokens,
+            generated_tokens: metrics.generated_tokens,
             max_model_len: self
                 .found
                 .as_ref()

@@ -79,6 +79,8 @@ pub struct RankMetrics {
     pub prompts: u64,
     /// Tokens computed and generated since the engine started, if it counts them.
     pub processed_tokens: Option<u64>,
+    /// Tokens generated since the engine started, if it counts them after each step.
+    pub generated_tokens: Option<u64>,
     /// The slots for LoRA adapters.
     pub adapters: AdapterSlots,
     /// The engine sleeps: its KV cache is empty or unavailable.
@@ -95,6 +97,12 @@ pub struct RankMetrics {
 }
 
 impl RankMetrics {
+    fn add_generated(&mut self, sample: &Sample) {
+        self.add_processed(sample);
+        let before = self.generated_tokens.unwrap_or(0);
+        self.generated_tokens = Some(before.saturating_add(to_u64(sample.value)));
+    }
+
     fn add_processed(&mut self, sample: &Sample) {
         let before = self.processed_tokens.unwrap_or(0);
         self.processed_tokens = Some(before.saturating_add(to_u64(sample.value)));

@@ -183,7 +183,7 @@ impl Default for Options {
             capacity_tokens: 3_000_000,
             block_size: 0,
             max_num_seqs: ModelConfig::default().max_num_seqs,
-            slots_known: true,
+            slots_known: false,
             streamed: true,
             model: Model::Default,
             timing: None,

@@ -16,7 +16,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::ControlFlow;
 
-use cairn_routing::{DISPATCH_INTERVAL, End, Observed, PolicyConfig, PolicyError, QueueId};
+use cairn_routing::{DISPATCH_INTERVAL, End, Observed, PolicyConfig, PolicyError, Waiting};
 
 use crate::engine_model::hash::LookupMap;
 use crate::engine_model::{CacheEvent, EngineHash, HashedPrompt, InvalidModel, Micros, Output, StepOutcome};
@@ -120,8 +120,6 @@ enum Event {
     Wake(usize),
     /// A transfer has finished: (engine, its incarnation, request).
     TransferDone(usize, u32, usize),
-    /// The first token of this request, which isn't streamed, is due by its router's estimate.
-    FirstTokenDue(usize),
     /// Engines report their load to the routers.
     LoadReports,
     /// Routers exchange their reservations.
@@ -274,12 +272,11 @@ impl Simulation<'_> {
                     self.apply_outcome(engine, outcome);
                 }
             }
-            Event::FirstTokenDue(index) => self.routers.assume_first_token(self.now, index),
             Event::ViewUpdate => self.apply_published(),
             Event::LoadReports => {
                 for engine in 0..self.fleet.len() {
                     self.routers
-                        .report_load(self.now, engine, self.fleet.gauges(engine), self.fleet.steps(engine));
+                        .report_load(self.now, engine, self.fleet.gauges(engine), self.fleet.counters(engine));
                 }
                 self.schedule(self.now.plus(self.options.load_period), Event::LoadReports);
             }
@@ -343,27 +340,20 @@ impl Simulation<'_> {
         self.attempt_from(index, None);
     }
 
-    fn attempt_from(&mut self, index: usize, mut place: Option<QueueId>) {
+    fn attempt_from(&mut self, index: usize, mut place: Option<Waiting>) {
         let trace = self.trace;
         let row = &trace.rows[index];
         let mut hashes = self.block_hashes(index);
         loop {
-            let Decision {
-                engine,
-                decode,
-                fetch,
-                first_token_due,
-            } = match self
-                .routers
-                .decide(self.now, index, trace, &self.path, &hashes, place.take())
-            {
-                Routed::Goes(decision) => decision,
-                Routed::Waits => return self.results[index].was_queued = true,
-                Routed::Refused => break,
-            };
-            if let Some(due) = first_token_due {
-                self.schedule(due, Event::FirstTokenDue(index));
-            }
+            let Decision { engine, decode, fetch } =
+                match self
+                    .routers
+                    .decide(self.now, index, trace, &self.path, &hashes, place.take())
+                {
+                    Routed::Goes(decision) => decision,
+                    Routed::Waits => return self.results[index].was_queued = true,
+                    Routed::Refused => break,
+                };
             let remote = self.start_fetch(index, engine, fetch, &hashes);
             let request = EngineRequest {
                 prompt: HashedPrompt {

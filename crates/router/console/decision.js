@@ -9,6 +9,8 @@ const PARTS = [
   ["prefill_ms", "Prefill", "c"],
   ["transfer_ms", "Transfer", "d"],
   ["others_ms", "Delay for others", "e"],
+  ["batch_ms", "Slower steps", "e"],
+  ["memory_ms", "KV memory", "e"],
   ["slowdown_ms", "Slow worker", "e"],
 ];
 const words = (name) => String(name).replaceAll("_", " ");
@@ -47,7 +49,7 @@ const columns = (decision, longest) => [
   {
     key: "cost_ms",
     label: "Cost",
-    hint: "Estimated time to first token, with the delay for other requests. The lowest cost wins; the policy decides among nearly equal ones.",
+    hint: "Estimated time to first token, with slower steps, memory and the delay for other requests. The lowest cost wins; the policy decides among nearly equal ones.",
     width: "178px",
     number: true,
     value: (row) => row.cost_ms,
@@ -76,6 +78,9 @@ const columns = (decision, longest) => [
 
 const tiers = (row) =>
   `GPU ${row.gpu_tokens}, CPU ${row.cpu_tokens}, shared ${row.shared_tokens}, other workers ${row.peer_tokens}`;
+
+const times = ({ ttft_ms, tpot_ms, e2e_ms }) =>
+  [ttft_ms && `TTFT ${duration(ttft_ms)}`, tpot_ms && `TPOT ${duration(tpot_ms)}`, `${duration(e2e_ms)} in all`].filter(Boolean).join(", ");
 
 function outcome(decision, row) {
   if (row.worker === decision.chosen) return "Chosen";
@@ -107,6 +112,8 @@ export function Decision({ decision }) {
     ["Prompt", `${count(decision.tokens)} tokens, ${percent(chosen && 1 - chosen.new_tokens / Math.max(decision.tokens, 1))} reused`],
     ["Policy", `${decision.policy}: ${words(decision.reason)}`],
     decision.wait_reason && ["Waited", `${count(decision.wait_ms)} ms: ${words(decision.wait_reason)}`],
+    decision.predicted && ["Predicted", times(decision.predicted)],
+    decision.real && ["Real", times(decision.real)],
     ["Decided in", `${decision.took_us} µs`],
     ["Tokens known", decision.degraded ? `not exactly: ${words(decision.degraded)}` : "exactly"],
     decision.shadow && ["Shadow policy", decision.shadow],

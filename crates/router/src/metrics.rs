@@ -15,7 +15,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry};
 
 pub(crate) use crate::metrics::queue::PoolLabel;
@@ -129,6 +129,8 @@ pub(crate) struct Metrics {
     pub router_seconds: Histogram,
     pub tokenize_seconds: Histogram,
     pub ttft_seconds: Histogram,
+    pub tpot_seconds: Histogram,
+    pub response_seconds: Histogram,
     pub overlap_tokens: Counter,
     pub overlap_tier_tokens: Family<TierLabel, Counter>,
     pub prompt_tokens: Counter,
@@ -223,6 +225,18 @@ impl Metrics {
                     r,
                     "ttft_seconds",
                     "Time from a request's arrival to the first output of a streamed response",
+                ),
+                tpot_seconds: add_histogram(
+                    r,
+                    "tpot_seconds",
+                    "Mean time for each output token after the first, of a complete streamed response",
+                    exponential_buckets(0.001, std::f64::consts::SQRT_2, 22),
+                ),
+                response_seconds: add_histogram(
+                    r,
+                    "response_seconds",
+                    "Time from a request's arrival to the end of its complete response",
+                    exponential_buckets(0.01, 2.0, 18),
                 ),
                 overlap_tokens: add(
                     r,
@@ -323,7 +337,11 @@ fn add<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &
 
 /// Registers a histogram of latencies and returns it.
 fn add_seconds(registry: &mut Registry, name: &str, help: &str) -> Histogram {
-    let histogram = Histogram::new(LATENCY_SECONDS);
+    add_histogram(registry, name, help, LATENCY_SECONDS)
+}
+
+fn add_histogram(registry: &mut Registry, name: &str, help: &str, buckets: impl IntoIterator<Item = f64>) -> Histogram {
+    let histogram = Histogram::new(buckets);
     registry.register(name, help, histogram.clone());
     histogram
 }

@@ -67,8 +67,7 @@ impl Proxy {
     ) -> Result<Response<Box<Relay>>, ApiError> {
         let mut attempts = Attempts::default();
         loop {
-            let is_hidden = !request.parsed.streamed && matches!(chosen.choice.plan, Plan::Whole { .. });
-            let mut watch = Watch::new(&self.tracker.timers, &chosen, is_hidden);
+            let mut watch = Watch::new(&self.tracker.timers, &chosen);
             let outcome = {
                 let movable = upload.is_none().then_some(&attempts);
                 let sending = pin!(self.send(request, upload.as_mut(), exchange, &chosen, &attempts));

@@ -1,54 +1,53 @@
 //! The workers that a router knows, with their facts and what it has learned about them.
 
-mod speeds;
+mod learning;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use cairn_index::{ByWorker, Role, WorkerId};
 
-use crate::adapter_slots::AdapterSlots;
+use crate::cache::prediction_error::PredictionError;
 use crate::health::circuit_breaker::{BreakerState, CircuitBreaker};
 use crate::health::progress::Progress;
 use crate::health::suspicion::Suspicion;
 use crate::ids::Slot;
-use crate::learned_speeds::{DEFAULT_SPEEDS, LearnedSpeeds};
-use crate::ledger::{FRAME_TTL, Ledger};
-use crate::pace::Pace;
-use crate::prediction_error::PredictionError;
-use crate::utilization::{RecentWork, Utilization};
-use crate::working_set::{Supply, WorkingSet};
-use crate::{Micros, RequestFacts, WorkerFacts};
-pub(crate) use speeds::PoolSpeeds;
+use crate::load::adapter_slots::AdapterSlots;
+use crate::load::ledger::{FRAME_TTL, Ledger};
+use crate::load::utilization::{RecentWork, Utilization};
+use crate::model::batch::Batch;
+use crate::model::counters::EngineCounters;
+use crate::model::pace::Pace;
+use crate::model::transfer::Transfers;
+use crate::queue::working_set::{Supply, WorkingSet};
+use crate::{DEFAULT_SPEEDS, Load, Micros, RequestFacts, Speeds, WorkerFacts};
+pub(crate) use learning::{OVERDUE_FACTOR, PoolModel};
 
 /// State of one worker.
 #[derive(Debug)]
 pub(crate) struct WorkerState {
     pub(crate) facts: WorkerFacts,
-    pub(crate) learned_speeds: LearnedSpeeds,
+    /// The speeds of its pool, with its own factor and transfers.
+    pub(crate) speeds: Speeds,
+    pub(crate) transfers: Transfers,
+    pub(crate) counters: EngineCounters,
+    /// Sequence slots, as named, learned or shown by its peers; 0 if they are unknown.
+    pub(crate) slots: u32,
     pub(crate) circuit_breaker: CircuitBreaker,
     pub(crate) suspicion: Suspicion,
     pub(crate) prediction_error: PredictionError,
     pub(crate) recent_work: RecentWork,
-    /// Number of prefills, each counted as [`crate::utilization::RECENT_PREFILL`].
+    /// Number of prefills, each counted as [`crate::load::utilization::RECENT_PREFILL`].
     pub(crate) recent_prefills: RecentWork,
     /// Ordinal of the last decision that chose the worker.
     pub(crate) last_chosen: Option<u64>,
     pub(crate) progress: Progress,
     pub(crate) pace: Pace,
     pub(crate) adapter_slots: AdapterSlots,
-    /// Prefill work that this router has ever sent to the worker.
-    pub(crate) sent_work: u64,
-    /// Time of the prefills that other routers have ever sent there, if it isn't slow.
-    pub(crate) others_us: u64,
-    /// Prefills since the last one that measured its speed.
-    pub(crate) unmeasured: u32,
     /// Tokens of the conversations that all routers have recently sent there.
     pub(crate) recent_tokens: RecentWork,
-    /// Work and time of the prefills that have just ended together, while more may follow.
-    pub(crate) open_step: Option<(u64, Micros)>,
     /// Whose request this router has sent there last.
-    pub(crate) last_flow: Option<crate::queue::FlowKey>,
+    pub(crate) last_flow: Option<crate::queue::line::FlowKey>,
     /// Prompts that were sent before this time are no longer cached.
     pub(crate) cached_since: Micros,
     /// Like `prediction_error`, for tokens that were only expected because the conversation was here before.
@@ -67,22 +66,27 @@ impl WorkerState {
         !self.facts.healthy || self.facts.fails_checks
     }
 
+    /// Its steps at this load. `work_rate` is its recent prefill work for each microsecond.
+    pub(crate) fn batch(&self, speeds: &Speeds, load: &Load, work_rate: f64) -> Batch {
+        Batch::of(speeds, load, work_rate, self.slots, self.facts.capacity_tokens)
+    }
+
     pub(crate) fn is_stalled(&self, now: Micros) -> bool {
-        self.progress.is_stalled(now, self.learned_speeds.current().service_us)
+        self.progress.is_stalled(now, self.speeds.service_us)
     }
 }
 
 /// Limits the capacity that an engine reports to far more than any has, so that no sum can overflow.
 const MAX_CAPACITY_TOKENS: u64 = 1 << 40;
 
-/// The workers that serve one model, and their common speeds. Pools outlive their workers, since later workers are
+/// The workers that serve one model, and what is known about their engines. Pools outlive their workers, since later workers are
 /// alike.
 #[derive(Debug, Default)]
 struct Pool {
     /// Slots of the pool's workers, sorted by worker id.
     slots: Vec<Slot>,
     utilization: Utilization,
-    speeds: PoolSpeeds,
+    model: PoolModel,
     working_set: WorkingSet,
 }
 
@@ -131,7 +135,7 @@ impl Fleet {
     /// A request no longer waits for a worker. `was_answered`: the engine ended it, even if with an error.
     pub(crate) fn stop_awaiting(&mut self, now: Micros, worker: WorkerId, was_answered: bool) {
         if let Some(state) = self.by_id_mut(worker) {
-            let service_us = state.learned_speeds.current().service_us;
+            let service_us = state.speeds.service_us;
             state.progress.on_ended(now, was_answered, service_us);
         } else if let Some(progress) = self.departed.get_mut(&worker) {
             progress.on_ended(now, was_answered, 0);
@@ -167,10 +171,9 @@ impl Fleet {
         let usable = all.filter(|facts| facts.healthy && !facts.draining && !facts.asleep);
         let computing = usable.filter(|facts| facts.role != Role::Decode || facts.decode_serves_whole);
         let none = Supply {
-            prefill_ns_per_token: self
-                .speeds(pool)
-                .map_or(0, |speeds| speeds.learned.current().prefill_ns_per_token),
-            ..Supply::default()
+            workers: 0,
+            capacity_tokens: 0,
+            speeds: self.model(pool).map_or(DEFAULT_SPEEDS, |model| model.speeds),
         };
         computing.fold(none, |sum, facts| Supply {
             workers: sum.workers + 1,
@@ -260,17 +263,15 @@ impl Fleet {
                 self.remove_from_pool(&old, slot);
                 self.add_to_pool(&pool, worker, slot);
             }
-            return;
+            return self.update_slots(worker, ledger);
         }
         let pool = facts.pool.clone();
-        let prior = self
-            .pools
-            .get(&pool)
-            .map_or(DEFAULT_SPEEDS, |p| p.speeds.learned.current());
-        let learned_speeds = LearnedSpeeds::from_prior(prior);
         let state = WorkerState {
             facts,
-            learned_speeds,
+            speeds: self.model(&pool).map_or(DEFAULT_SPEEDS, |model| model.speeds),
+            transfers: Transfers::default(),
+            counters: EngineCounters::default(),
+            slots: 0,
             circuit_breaker: CircuitBreaker::default(),
             suspicion: Suspicion::default(),
             prediction_error: PredictionError::default(),
@@ -280,11 +281,7 @@ impl Fleet {
             progress: self.departed.remove(&worker).unwrap_or_default(),
             pace: Pace::default(),
             adapter_slots: AdapterSlots::default(),
-            sent_work: 0,
-            others_us: 0,
-            unmeasured: 0,
             recent_tokens: RecentWork::default(),
-            open_step: None,
             last_flow: None,
             cached_since: now,
             conversation_error: PredictionError::default(),
@@ -293,6 +290,7 @@ impl Fleet {
         self.slots[slot.at()] = Some(state);
         self.by_id.insert(worker, slot);
         self.add_to_pool(&pool, worker, slot);
+        self.update_slots(worker, ledger);
     }
 
     /// Returns an unused slot. A slot is reused once frames of other routers can't refer to its former worker any more.

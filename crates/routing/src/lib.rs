@@ -1,40 +1,42 @@
-//! Routing core: load ledger, cost model and policies that choose a worker for each request.
+//! Routing core: chooses a worker for each request.
 //!
 //! The crate does no I/O: callers pass the time as [`Micros`], and random numbers come from a seed. Each router owns
 //! one [`Routing`] and keeps it informed about workers, their load and other routers. For each request it calls
 //! [`Routing::decide`], [`Routing::reserve`], [`Routing::first_token`] and [`Routing::finish`].
+//!
+//! | Folder | Job |
+//! |---|---|
+//! | `model` | how long an engine takes, learned from responses and counters |
+//! | `load` | what each worker has to do now |
+//! | `cache` | what is known about caches in addition to the index |
+//! | `choice` | costs, policies and decision records |
+//! | `queue` | requests that wait in the router |
+//! | `health` | failures, and whose fault they are |
+//! | `fleet`, `routing` | the state of workers and pools, and the calls that connect these parts |
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
-mod adapter_slots;
-mod conversations;
-pub mod cost;
-mod decision_record;
+mod cache;
+mod choice;
 mod facts;
 mod fleet;
 mod health;
-mod hot_prefixes;
 mod ids;
-mod learned_speeds;
-mod ledger;
-mod no_hit;
-mod overlay;
-mod pace;
-pub mod policy;
-mod prediction_error;
+mod load;
+mod model;
 mod queue;
-mod queue_limits;
-mod ranking;
 mod routing;
-mod seeded_random;
-mod selection;
 mod time;
-mod utilization;
-mod working_set;
 
-pub use conversations::{MAX_FRAME_TURNS, Turn};
-pub use cost::{Inputs, Speeds, Terms};
-pub use decision_record::{AvoidedPair, CandidateTerms, Choice, DecisionRecord, RECORD_VERSION, VerifyError};
+pub use cache::conversations::{MAX_FRAME_TURNS, Turn};
+pub use cache::hot_prefixes::ReusedPrefix;
+pub use cache::no_hit::{NoHitFacts, NoHitReason, no_hit_reasons};
+pub use cache::overlay::STRIDE;
+pub use cache::prediction_error::PredictionError;
+pub use choice::cost::{Inputs, NEVER_CHOSEN, TRUST_FULL, Terms};
+pub use choice::decision_record::{AvoidedPair, CandidateTerms, Choice, DecisionRecord, RECORD_VERSION, VerifyError};
+pub use choice::policy::{self, Candidate, Policy, PolicyConfig, PolicyError, Reason};
+pub use choice::selection::{ChoiceError, Plan};
 pub use facts::{IneligibleReason, KeySource, RequestFacts, Reuse, ReuseByWorker, WorkerFacts};
 pub use health::attempts::{Attempts, Retry, Spare};
 pub use health::circuit_breaker::{BreakerState, CircuitBreaker};
@@ -44,24 +46,20 @@ pub use health::quarantine::{Death, Fingerprint, MAX_FRAME_DEATHS};
 pub use health::retry_budget::{RETRY_FLOOR, RETRY_PERCENT, RetryBudget};
 pub use health::suspicion::{Examination, Liveness};
 pub use health::transfer_health::TransferHealth;
-pub use hot_prefixes::ReusedPrefix;
 pub use ids::RouterName;
-pub use learned_speeds::{DEFAULT_SPEEDS, LearnedSpeeds};
-pub use ledger::{
+pub use load::ledger::{
     FRAME_TTL, FrameOutcome, LedgerCounters, Load, LoadReport, MAX_REMOTE_ROUTERS, MAX_RESERVATIONS,
     MAX_WORKERS_PER_FRAME, REPORT_TTL, RemoteReservation, Reserved, RouterFrame, SpeculativePrefix,
 };
-pub use no_hit::{NoHitFacts, NoHitReason, no_hit_reasons};
-pub use overlay::STRIDE;
-pub use policy::{Candidate, Policy, PolicyConfig, PolicyError, Reason};
-pub use prediction_error::PredictionError;
-pub use queue::{Claim, QueueId, WaitReason};
-pub use queue_limits::{Occupancy, QueueLimits};
+pub use model::accuracy::{Accuracy, Errors, Times};
+pub use model::speeds::{DEFAULT_SPEEDS, Speeds};
+pub use queue::limits::{Occupancy, QueueLimits};
+pub use queue::line::{Claim, QueueId, WaitReason};
 pub use routing::{
-    Admission, CONFIRMATION_TTL, Condition, DISPATCH_INTERVAL, Demand, IN_USE_FOR, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES,
-    Reach, Refusal, Routing, RoutingConfig, Ticket, TimeLimits, Verdict, ViewState, WATCH_INTERVAL,
+    Admission, CONFIRMATION_TTL, Condition, DISPATCH_INTERVAL, Decision, Demand, IN_USE_FOR, MAX_FRAME_KEYS,
+    MAX_FRAME_PREFIXES, Reach, Refusal, Routing, RoutingConfig, Ticket, TimeLimits, Verdict, ViewState, WATCH_INTERVAL,
+    Waiting,
 };
-pub use selection::{ChoiceError, Plan};
 pub use time::Micros;
 
 use ids::Slot;

@@ -328,6 +328,7 @@ impl World {
                 waiting: gauges.waiting as u32,
                 kv_usage: gauges.kv_usage as f32,
                 age: Micros(0),
+                generated_tokens: Some(process.model.counters().generation_tokens),
             };
             self.broadcast_load(engine, report);
         }

@@ -13,8 +13,8 @@ use crate::world::{POOL, World};
 
 /// Time for which an engine that has closed its port may be silent, in microseconds.
 pub(crate) const SILENCE_US: u64 = 1_000_000;
-/// INV-17: time from a router's knowledge that an engine is gone to the end of its requests there. Beyond the silence, it has
-/// three times the estimate of its steps, and one interval of the watch. [`World::watch_request`] adds the estimate of its prefill.
+/// INV-17: time from a router's knowledge that an engine is gone to the end of its requests there, in addition to three times
+/// the estimate of the response. Beyond the silence, it allows for long steps and for the interval of the watch.
 const ENDS_WITHIN_US: u64 = SILENCE_US + 2_000_000;
 /// INV-16: a router may still act on an engine's fault for this time after its end. Messages take less.
 const AFTERMATH_US: u64 = 1_000_000;
@@ -207,9 +207,10 @@ impl World {
                     && spare.is_some_and(|spare| entry.attempts.may_move(spare))
             }
         };
+        let limit_us = ENDS_WITHIN_US + 3 * entry.expected_us;
         if let Some(since) = closed_since.map(|since| since.max(entry.sent_at)) {
             self.count_check("INV-17");
-            if self.now - since > ENDS_WITHIN_US + 3 * entry.expected_us {
+            if self.now - since > limit_us {
                 self.violated(
                     "INV-17",
                     format!("request {request} has waited for a gone engine since {since} us"),

@@ -8,7 +8,7 @@ use cairn_index::{
     BatchOutcome, Command, DegradedReason, Incarnation, LeaseState, Query, Reply, Seq, SourceId, SyncState, WorkerId,
     WorkerOverlap,
 };
-use cairn_routing::{Choice, DecisionRecord, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, RouterFrame};
+use cairn_routing::{Decision, DecisionRecord, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, RouterFrame};
 
 use crate::agents::{engine_url, registered};
 use crate::engines::block_size;
@@ -268,11 +268,11 @@ impl World {
 
     /// INV-10: the chosen worker is eligible, and the decision can be reproduced from its record. INV-11: more overlap
     /// never increases the cost.
-    pub(crate) fn check_decision(&mut self, router: usize, choice: &Choice, record: Option<&DecisionRecord>) {
+    pub(crate) fn check_decision(&mut self, router: usize, choice: &Decision, record: Option<&DecisionRecord>) {
         self.count_check("INV-10");
         self.count_check("INV-11");
         let routing = &self.routers[router].routing;
-        let worse = routing.candidates().iter().find_map(|c| {
+        let worse = choice.candidates().iter().find_map(|c| {
             let mut more = c.inputs;
             more.gpu_tokens += 64;
             let rounding = u64::from(c.inputs.speeds.prefill_ns_per_token) * 2 / 1_000 + 4;

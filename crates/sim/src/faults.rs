@@ -73,11 +73,13 @@ impl World {
         }
         let ends = [Observed::with_status(500), Observed::without_response(End::Cut)];
         let end = ends[self.rng.index(2)];
+        // A router that has crashed since it sent the request can't learn of this death.
+        let is_seen = self.requests[request].reserved() && self.requests[request].engine == engine;
         self.engine_crash(engine, Some(end));
         let generation = self.engines[engine].generation;
         self.after(2_500_000, Event::EngineRevive { engine, generation });
         self.count_check("INV-18");
-        self.requests[request].deaths += 1;
+        self.requests[request].deaths += u32::from(is_seen);
         if self.requests[request].deaths > 3 {
             self.violated("INV-18", format!("request {request} has killed a fourth engine"));
         }

@@ -98,7 +98,7 @@ pub struct Plan {
     pub load_loss_percent: u64,
     /// Maximum network delay, in microseconds.
     pub delay_us_max: u64,
-    /// Sequence slots that agents report for each engine. With few, requests wait in the routers' queues.
+    /// Sequence slots that agents report for each engine; 0 if routers have to learn them. With few, requests wait in the routers' queues.
     pub slots: u32,
     /// Whether a proxy stands before each engine, and answers with status 503 when the engine doesn't.
     pub has_sidecars: bool,
@@ -142,7 +142,7 @@ impl Plan {
             event_loss_percent: if rng.percent(50) { rng.range(1, 15) } else { 0 },
             load_loss_percent: if rng.percent(50) { rng.range(1, 40) } else { 0 },
             delay_us_max: [500, 3_000, 20_000][rng.index(3)],
-            slots: [1, 16, 16][rng.index(3)],
+            slots: [1, 16, 0][rng.index(3)],
             has_sidecars: rng.percent(40),
             pickers: if rng.percent(50) { rng.next() } else { 0 },
             failing_percent: [0, 3, 20][rng.index(3)],

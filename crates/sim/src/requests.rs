@@ -72,7 +72,7 @@ pub(crate) struct Request {
     pub(crate) has_output: bool,
     /// Start of its current attempt.
     pub(crate) sent_at: u64,
-    /// The router's estimate of the time to its first token.
+    /// The router's estimate of the time of its response.
     pub(crate) expected_us: u64,
     /// How often its client has sent it.
     tries: u32,

@@ -45,6 +45,8 @@ pub(crate) struct Router {
     pub(crate) tickets: BTreeMap<usize, Ticket>,
     /// Requests that wait in the queue of `routing`.
     pub(crate) queued: BTreeMap<QueueId, usize>,
+    /// The queued request that is being routed.
+    turn: Option<cairn_routing::Waiting>,
     /// Whether a gateway carries its requests, so that it can't repeat them.
     pub(crate) is_picker: bool,
     /// For each engine, since when its health checks fail.
@@ -87,6 +89,7 @@ impl Router {
             quorum_age_us: 0,
             tickets: BTreeMap::new(),
             queued: BTreeMap::new(),
+            turn: None,
             is_picker: plan.pickers >> router & 1 == 1,
             closed_since: vec![None; plan.engines],
             avoids: vec![false; plan.engines],
@@ -369,7 +372,8 @@ impl World {
     /// Routes the requests that have their turn in a router's queue.
     pub(crate) fn dispatch_queued(&mut self, router: usize) {
         let now = self.us();
-        while let Some(id) = self.routers[router].routing.next_waiting(now) {
+        while let Some(next) = self.routers[router].routing.next_waiting(now) {
+            let id = self.routers[router].turn.insert(next).id;
             let Some(request) = self.routers[router].queued.remove(&id) else {
                 return self.violated(
                     "INV-15",
@@ -496,8 +500,10 @@ impl World {
             tenant: entry.salt.as_ref().map_or(0, |salt| salt.bytes().map(u64::from).sum()),
             ..Claim::default()
         };
-        let (admission, since) = match entry.stage {
-            Stage::Queued(id, since) => (Some(process.routing.examine(now, id, &facts, overlaps)), since),
+        let (admission, since) = match (entry.stage, process.turn.take()) {
+            (Stage::Queued(_, since), Some(turn)) => {
+                (Some(process.routing.examine(now, &turn, &facts, overlaps)), since)
+            }
             _ if excluded.is_empty() => (Some(process.routing.offer(now, &facts, overlaps, claim)), self.now),
             _ => (
                 process.routing.decide(now, &facts, overlaps).ok().map(Admission::Send),
@@ -527,7 +533,8 @@ impl World {
         let record = (self.rng.percent(5)).then(|| process.routing.record(now, &choice, &facts));
         let ticket = process.routing.reserve(now, &choice, &facts)?;
         process.tickets.insert(request, ticket);
-        self.requests[request].expected_us = choice.terms.ttft().0;
+        self.requests[request].expected_us =
+            choice.terms.ttft().0 + u64::from(facts.max_output) * u64::from(choice.terms.token_us);
         self.check_decision(router, &choice, record.as_ref());
         Some((worker, choice.predicted.tokens()))
     }

@@ -72,6 +72,11 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = "10.0.0.5:8998")]
     pub bootstrap: Option<String>,
+    /// Most requests that each rank runs at once: vLLM's `--max-num-seqs`. Without it, SGLang reports its number, and routers
+    /// learn that of vLLM when it is first reached.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = 256)]
+    pub max_num_seqs: Option<u32>,
     /// Allow a link-local address (169.254.0.0/16, fe80::/10) for the engine.
     #[serde(default)]
     pub allow_link_local: bool,
@@ -233,6 +238,7 @@ impl EngineConfig {
             api_key_file: None,
             ca_file: None,
             bootstrap: None,
+            max_num_seqs: None,
             allow_link_local: false,
         }
     }

@@ -170,7 +170,7 @@ impl Ranks {
                 engine_kind: facts.engine_type.as_str().to_owned(),
                 engine_block_size: facts.block_size,
                 capacity_blocks: facts.capacity_blocks,
-                max_num_seqs: facts.max_num_seqs,
+                max_num_seqs: self.config.max_num_seqs.unwrap_or(facts.max_num_seqs),
                 max_batched_tokens: facts.max_batched_tokens,
                 adapters,
                 bootstrap: self.config.bootstrap.clone().or_else(bootstrap),

@@ -187,4 +187,5 @@ fn progress_and_the_latest_adapters_are_read() {
     assert_eq!(rank.adapters.running, ["b", "c"]);
     let decoding = read("sglang:realtime_tokens_total{mode=\"decode\"} 9.0\n");
     assert_eq!(decoding.ranks[&0].processed_tokens, Some(9));
+    assert!(rank.generated_tokens.is_some_and(|generated| generated < 107));
 }

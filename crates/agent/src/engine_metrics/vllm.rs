@@ -66,7 +66,7 @@ const UPDATES: &[(&str, Update)] = &[
     ("vllm:prefix_cache_hits_total", OfProcess(read_hits)),
     ("vllm:gpu_prefix_cache_hits_total", OfProcess(read_hits)),
     ("vllm:prompt_tokens_total", OfProcess(RankMetrics::add_processed)),
-    ("vllm:generation_tokens_total", OfProcess(RankMetrics::add_processed)),
+    ("vllm:generation_tokens_total", OfProcess(RankMetrics::add_generated)),
     ("vllm:lora_requests_info", OfEngine(read_adapters)),
     ("vllm:engine_sleep_state", OfProcess(read_sleep_state)),
     ("vllm:cache_config_info", OfProcess(read_cache_config)),

@@ -10,7 +10,7 @@ use anyhow::bail;
 use cairn_blocks::{BlockSize, Chain, Token};
 use cairn_index::{IndexState, Query, WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Admission, Choice, Claim, DISPATCH_INTERVAL, Ending, Micros, QueueId, RequestFacts, Routing, Ticket,
+    Admission, Claim, DISPATCH_INTERVAL, Decision, Ending, Micros, QueueId, RequestFacts, Routing, Ticket,
 };
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
@@ -128,7 +128,7 @@ impl Fleet {
         Ok(true)
     }
 
-    fn send(&mut self, choice: &Choice, chain: &Chain) {
+    fn send(&mut self, choice: &Decision, chain: &Chain) {
         let busy_until = self.busy_until.entry(choice.prefill_worker()).or_default();
         *busy_until = self.now.max(*busy_until).plus(Micros(choice.terms.prefill_us));
         self.ends.push(Reverse((*busy_until, choice.ordinal)));
@@ -159,12 +159,12 @@ impl Fleet {
             }
             self.advance();
             let start = cpu_time();
-            while let Some(id) = self.routing.next_waiting(self.now) {
-                let Some(chain) = self.waiting.remove(&id) else {
+            while let Some(next) = self.routing.next_waiting(self.now) {
+                let Some(chain) = self.waiting.remove(&next.id) else {
                     bail!("the queue named a request that doesn't wait");
                 };
                 self.look_up(&chain);
-                let admission = self.routing.examine(self.now, id, &facts(&chain), &self.overlaps);
+                let admission = self.routing.examine(self.now, &next, &facts(&chain), &self.overlaps);
                 sent += usize::from(self.follow(admission, chain)?);
                 choices += 1;
             }

@@ -110,6 +110,21 @@ fn print(decision: &Value) {
             text("wait_reason")
         ));
     }
+    for (label, times) in ["predicted", "real"].map(|key| (key, &decision[key])) {
+        let parts = [
+            ("ttft_ms", "ms to the first token"),
+            ("tpot_ms", "ms for each further one"),
+            ("e2e_ms", "ms in all"),
+            ("output_tokens", "tokens"),
+        ];
+        let known = parts.iter().filter(|(key, _)| !times[key].is_null());
+        let known: Vec<String> = known
+            .map(|(key, unit)| format!("{} {unit}", plain(&times[key])))
+            .collect();
+        if !known.is_empty() {
+            output::line(format!("{label}: {}", known.join(", ")));
+        }
+    }
     if let Some(prompts) = decision.get("token_ids").and_then(Value::as_array) {
         for ids in prompts {
             output::line(format!("token ids: {ids}"));
@@ -129,7 +144,7 @@ fn print(decision: &Value) {
 const WIDTH: usize = 120;
 
 /// The JSON key and the two lines of the head of each column, and whether it is shown even if it is 0 for all candidates.
-const COLUMNS: [(&str, &str, &str, bool); 15] = [
+const COLUMNS: [(&str, &str, &str, bool); 17] = [
     ("worker", "WORKER", "", true),
     ("gpu_tokens", "GPU", "TOKENS", true),
     ("cpu_tokens", "CPU", "TOKENS", false),
@@ -140,6 +155,8 @@ const COLUMNS: [(&str, &str, &str, bool); 15] = [
     ("fetch_ms", "FETCH", "ms", false),
     ("transfer_ms", "TRANSFER", "ms", false),
     ("others_ms", "PENALTY", "ms", true),
+    ("batch_ms", "BATCH", "ms", false),
+    ("memory_ms", "MEMORY", "ms", false),
     ("slowdown_ms", "SLOW", "ms", false),
     ("paid_ms", "CREDIT", "ms", false),
     ("cost_ms", "COST", "ms", true),

@@ -42,9 +42,9 @@ pub struct ReplayArgs {
     /// Sequence slots of each engine: the most requests that it runs at the same time. Default: 256.
     #[arg(long, value_name = "N")]
     max_num_seqs: Option<u32>,
-    /// Don't tell the routers the number of slots, like vLLM. SGLang reports it.
+    /// Tell the routers the number of slots, as SGLang does. Otherwise they learn it, as with vLLM.
     #[arg(long)]
-    slots_unknown: bool,
+    slots_known: bool,
     /// Send requests that aren't streamed. Routers then see only the end of each response.
     #[arg(long)]
     no_stream: bool,
@@ -271,7 +271,7 @@ impl ReplayArgs {
             capacity_tokens: capacity_tokens.unwrap_or(defaults.capacity_tokens),
             block_size: self.block_size.unwrap_or(0),
             max_num_seqs: self.max_num_seqs.unwrap_or(defaults.max_num_seqs),
-            slots_known: !self.slots_unknown,
+            slots_known: self.slots_known,
             streamed: !self.no_stream,
             model: match self.model {
                 ModelName::Default => Model::Default,

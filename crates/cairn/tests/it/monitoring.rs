@@ -52,7 +52,13 @@ const REGISTERED: [(&str, &str); 7] = [
 
 /// The names that a source registers: the first texts in calls of these functions.
 fn registered_in(source: &str) -> impl Iterator<Item = &str> {
-    let calls = ["register(", "register_with_unit(", "add(", "add_seconds("];
+    let calls = [
+        "register(",
+        "register_with_unit(",
+        "add(",
+        "add_seconds(",
+        "add_histogram(",
+    ];
     let arguments = calls.into_iter().flat_map(move |call| source.split(call).skip(1));
     arguments.filter_map(|arguments| {
         let (before, rest) = arguments.split_once('"')?;

@@ -113,7 +113,7 @@ fn slots_and_streaming_change_a_replay() {
     let (default, few) = (with(&[]), with(&["--max-num-seqs", "2"]));
     assert_eq!(default, with(&["--max-num-seqs", "256"]));
     assert_ne!(default, few);
-    assert_ne!(few, with(&["--max-num-seqs", "2", "--slots-unknown"]));
+    assert_ne!(few, with(&["--max-num-seqs", "2", "--slots-known"]));
     assert_ne!(default, with(&["--no-stream"]));
     for (more, remedy) in [
         ("--max-num-seqs 0", "1 to 1048576"),

@@ -38,7 +38,8 @@ struct DecodePosition {
 
 impl EventStream {
     pub(crate) fn new(generation: Generation) -> Self {
-        let abort = Faults::consume(&generation.engine.faults.cut_streams);
+        // A router's own tests have one token, and must not use up the fault.
+        let abort = generation.params.max_tokens != Some(1) && Faults::consume(&generation.engine.faults.cut_streams);
         let mut decoded: Vec<DecodePosition> = Vec::new();
         decoded.resize_with(generation.choices.len(), DecodePosition::default);
         let abort_after = abort.then(|| generation.engine.faults.cut_after.load(Ordering::Relaxed));

@@ -13,6 +13,7 @@ fn router(n: u64) -> v1::SoftFrames {
         requests: 2,
         prefill_tokens: 3,
         decode_tokens: 4,
+        ..Default::default()
     }];
     let frame = v1::RouterFrame {
         notes: None,

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use crate::engine_model::{
-    Completion, EngineHash, EngineModel, Gauges, HashedPrompt, InvalidModel, Micros, ModelConfig, Request, RequestId,
-    StepOutcome,
+    Completion, Counters, EngineHash, EngineModel, Gauges, HashedPrompt, InvalidModel, Micros, ModelConfig, Request,
+    RequestId, StepOutcome,
 };
 
 /// The part of a request that one engine runs: all of it, or the prefill or decode part.
@@ -73,8 +73,8 @@ impl Fleet {
         self.engines[engine].model.gauges()
     }
 
-    pub(super) fn steps(&self, engine: usize) -> u64 {
-        self.engines[engine].model.counters().steps
+    pub(super) fn counters(&self, engine: usize) -> Counters {
+        self.engines[engine].model.counters()
     }
 
     pub(super) fn preemptions(&self) -> u64 {

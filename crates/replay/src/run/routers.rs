@@ -7,13 +7,13 @@ use cairn_index::{Role, WorkerId};
 use cairn_routing::{
     Admission, Attempts, Choice, Claim, Counters, Ending, Examination, Liveness, LoadReport, Observed, Plan,
     PolicyConfig, PolicyError, QueueId, QueueLimits, Reason, RequestFacts, Retry, RetryBudget, Reuse, RouterFrame,
-    RouterName, Routing, RoutingConfig, Ticket, WorkerFacts,
+    RouterName, Routing, RoutingConfig, Ticket, Waiting, WorkerFacts,
 };
 
 use super::cache_view::CacheView;
 use super::shared_store::StoreChange;
 use crate::engine_model::hash::LookupMap;
-use crate::engine_model::{CacheEvent, CachedTokens, EngineHash, Gauges, Medium, Micros, ModelConfig};
+use crate::engine_model::{self, CacheEvent, CachedTokens, EngineHash, Gauges, Medium, Micros, ModelConfig};
 use crate::options::{Model, Options, SplitRule};
 use crate::trace::Trace;
 
@@ -39,8 +39,6 @@ pub(super) struct Decision {
     /// Engine that generates the output, if it is another one.
     pub(super) decode: Option<usize>,
     pub(super) fetch: FetchSources,
-    /// When to call [`Routers::assume_first_token`]; `None` if the router sees the end of the prefill.
-    pub(super) first_token_due: Option<Micros>,
 }
 
 /// Sources that blocks can be fetched from.
@@ -78,8 +76,6 @@ pub(super) struct Routers {
     split: SplitRule,
     slots_known: bool,
     streamed: bool,
-    /// For requests that aren't streamed, when the first token of their latest attempt is due by the estimate.
-    first_tokens_due: LookupMap<u64, Micros>,
     /// Tokens per engine block.
     block: u32,
     pub(super) predicted: u64,
@@ -139,7 +135,6 @@ impl Routers {
             // The reference model runs one request at a time. Routers don't know that limit.
             slots_known: options.slots_known && options.model != Model::Reference,
             streamed: options.streamed,
-            first_tokens_due: LookupMap::default(),
             block: options.block_size,
             predicted: 0,
             reasons: BTreeMap::new(),
@@ -204,19 +199,19 @@ impl Routers {
     }
 
     /// Reports an engine's load to every router.
-    pub(super) fn report_load(&mut self, now: Micros, engine: usize, gauges: Gauges, steps: u64) {
+    pub(super) fn report_load(&mut self, now: Micros, engine: usize, gauges: Gauges, counted: engine_model::Counters) {
         let report = LoadReport {
             running: gauges.running as u32,
             waiting: (gauges.waiting + gauges.loading) as u32,
             kv_usage: gauges.kv_usage as f32,
             age: cairn_routing::Micros(0),
+            generated_tokens: Some(counted.generation_tokens),
         };
         for router in &mut self.routers {
             router.on_load_report(time(now), worker(engine), &report);
-            // Each step changes a real engine's tokens or the usage of its cache.
             let counters = Counters {
-                tokens: steps,
-                kv_usage: 0.0,
+                tokens: counted.prompt_tokens + counted.generation_tokens,
+                kv_usage: report.kv_usage,
             };
             router.on_counters(time(now), worker(engine), counters, report.age);
         }
@@ -246,10 +241,10 @@ impl Routers {
     }
 
     /// Takes the waiting request that has its turn, with its place.
-    pub(super) fn next_waiting(&mut self, now: Micros) -> Option<(usize, QueueId)> {
+    pub(super) fn next_waiting(&mut self, now: Micros) -> Option<(usize, Waiting)> {
         let mut routers = self.routers.iter_mut().enumerate();
-        let (at, id) = routers.find_map(|(at, router)| Some((at, router.next_waiting(time(now))?)))?;
-        Some((self.waiting.remove(&(at, id))?, id))
+        let (at, next) = routers.find_map(|(at, router)| Some((at, router.next_waiting(time(now))?)))?;
+        Some((self.waiting.remove(&(at, next.id))?, next))
     }
 
     /// Chooses a worker for a request and reserves it, or lets the request wait. `place` is its place in the queue.
@@ -260,7 +255,7 @@ impl Routers {
         trace: &Trace,
         path: &[u32],
         hashes: &[EngineHash],
-        place: Option<QueueId>,
+        place: Option<Waiting>,
     ) -> Routed {
         let row = &trace.rows[index];
         let block = self.block;
@@ -285,7 +280,7 @@ impl Routers {
         let at = index % self.routers.len();
         let router = &mut self.routers[at];
         let admission = match place {
-            Some(id) => router.examine(time(now), id, &facts, &self.reuse),
+            Some(waiting) => router.examine(time(now), &waiting, &facts, &self.reuse),
             None if facts.excluded.is_empty() => router.offer(time(now), &facts, &self.reuse, self.claim),
             None => match router.decide(time(now), &facts, &self.reuse) {
                 Ok(choice) => Admission::Send(choice),
@@ -328,18 +323,7 @@ impl Routers {
         });
         *self.reasons.entry(choice.reason.as_str()).or_default() += 1;
         self.tickets.insert(index as u64, (at, ticket));
-        // The prefill engine of a split request responds when it is done.
-        let first_token_due = (!self.streamed && decode.is_none()).then(|| now.plus(Micros(choice.terms.ttft().0)));
-        match first_token_due {
-            Some(due) => self.first_tokens_due.insert(index as u64, due),
-            None => self.first_tokens_due.remove(&(index as u64)),
-        };
-        Routed::Goes(Decision {
-            engine,
-            decode,
-            fetch,
-            first_token_due,
-        })
+        Routed::Goes(Decision { engine, decode, fetch })
     }
 
     /// Number of requests that weren't sent to their preferred worker because of its load.
@@ -408,17 +392,6 @@ impl Routers {
             && let Some((router, ticket)) = self.tickets.get_mut(&(index as u64))
         {
             self.routers[*router].first_token(time(now), ticket);
-        }
-    }
-
-    /// Lets a router assume the first token that is due now, unless that estimate was for an earlier attempt.
-    pub(super) fn assume_first_token(&mut self, now: Micros, index: usize) {
-        if self.first_tokens_due.get(&(index as u64)) != Some(&now) {
-            return;
-        }
-        self.first_tokens_due.remove(&(index as u64));
-        if let Some((router, ticket)) = self.tickets.get_mut(&(index as u64)) {
-            self.routers[*router].assume_first_token(time(now), ticket);
         }
     }
 

@@ -119,6 +119,7 @@ impl World {
                 waiting: gauges.waiting as u32,
                 kv_usage: gauges.kv_usage as f32,
                 age: cairn_routing::Micros(0),
+                generated_tokens: None,
             };
             self.routing
                 .on_load_report(time(self.now), WorkerId(worker as u32), &report);
@@ -166,6 +167,7 @@ impl World {
             .map(WorkerId)
             .collect();
         let facts = RequestFacts {
+            streamed: true,
             pool: POOL,
             prompt_tokens: prompt,
             block_tokens: 16,
@@ -175,7 +177,7 @@ impl World {
         };
         let none = |_: WorkerId| Reuse::default();
         let choice = self.routing.decide(time(self.now), &facts, &none).unwrap();
-        let estimate_us = self.routing.candidates()[0].terms.queue_us;
+        let estimate_us = choice.candidates()[0].terms.queue_us;
         let ticket = self.routing.reserve(time(self.now), &choice, &facts).unwrap();
         let worker = choice.prefill_worker().0;
         let id = self.submit(worker as usize, prompt, output);

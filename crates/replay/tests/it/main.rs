@@ -12,3 +12,4 @@ mod slots_and_streams;
 mod splits;
 mod targets;
 mod trace_files;
+mod whole_responses;

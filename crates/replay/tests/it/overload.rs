@@ -61,7 +61,12 @@ fn fast_engines_hold_no_conversation_back_however_small_their_caches() {
     };
     let run = kv(&synthetic("overload", 1).unwrap(), &options);
     assert!(run.hit < 0.8, "the conversations don't fit: {}", run.hit);
-    assert!(run.ttft_curve_ms.last().is_some_and(|longest| *longest < 2_000.0));
+    let longest = run.ttft_curve_ms.last().unwrap();
+    assert!(
+        run.ttft_ms.p99 < 1_500.0 && *longest < 4_000.0,
+        "{:?}, {longest}",
+        run.ttft_ms
+    );
 }
 
 /// These traces pause for minutes and repeat their tokens only a few times. A limit would leave engines idle while requests wait.

@@ -117,3 +117,32 @@ fn every_request_ends_without_streams() {
         assert_eq!(result, run(&trace, "kv", &options));
     }
 }
+
+#[test]
+fn requests_that_wait_for_a_slot_make_an_idle_engine_compute_their_prefix() {
+    // 24 users, who would all fit at once. A copy of their prefix takes 1.2 s, and a response 3.6 s.
+    let row = |user: u32, turn: u32| {
+        let ids: Vec<u32> = (0..23).chain([100 + user * 100 + turn]).collect();
+        let at = user * 150 + turn * 3_600;
+        serde_json::json!({"timestamp": at, "input_length": 12_040, "output_length": 90, "hash_ids": ids}).to_string()
+            + "\n"
+    };
+    let rows: String = (0..6)
+        .flat_map(|turn| (0..24).map(move |user| row(user, turn)))
+        .collect();
+    let trace = read("rows", rows.as_bytes(), &ReadOptions::default()).unwrap();
+    for streamed in [true, false] {
+        let options = Options {
+            max_num_seqs: 8,
+            streamed,
+            timing: Some(Timing {
+                step_base_s: 0.04,
+                prefill_token_s: 1e-4,
+                ..Timing::instant()
+            }),
+            ..options(4)
+        };
+        let [kv, least] = ["kv", "least-requests"].map(|policy| run(&trace, policy, &options).e2e_ms.mean);
+        assert!(kv < 1.15 * least, "{kv} {least}");
+    }
+}

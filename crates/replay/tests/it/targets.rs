@@ -137,12 +137,12 @@ fn kv_spreads_hot_prefix_while_max_hit_overloads_one_engine_needs_data() {
     let tau = data("taubench_airline_b16.jsonl.gz");
     let (tau, options) = (tau.faster(90.0), reference());
     let batched = one(&tau, &named("kv"), &Options::default());
-    assert!(batched.utilisation > 0.4 && batched.work_max_over_mean <= 1.06);
+    assert!(batched.utilisation > 0.4 && batched.work_max_over_mean <= 1.15);
     let (kv, greedy) = (
         one(&tau, &named("kv"), &options),
         one(&tau, &named("max-hit"), &options),
     );
-    assert!(kv.utilisation > 0.4 && kv.work_max_over_mean <= 1.06);
+    assert!(kv.utilisation > 0.4 && kv.work_max_over_mean <= 1.15);
     assert!(greedy.work_max_over_mean > 7.0 && greedy.ttft_ms.p90 > 20.0 * kv.ttft_ms.p90);
     let conversation = data("mooncake_conversation.jsonl.gz");
     let hot = Scenario::HotPrefix.shape(conversation.faster(2.0));

@@ -179,6 +179,7 @@ impl LoadSink for LoadSync {
                         waiting: load.waiting,
                         kv_usage: load.kv_usage,
                         age: Micros::from_ms(u64::from(load.age_ms)),
+                        generated_tokens: load.generated_tokens,
                     };
                     routing.on_load_report(now, worker, &report);
                     routing.on_adapter_slots(worker, load.adapter_slots, &load.running_adapters);
@@ -242,7 +243,12 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
             .map(|w| RemoteReservation {
                 worker: WorkerId(w.worker),
                 requests: w.requests,
-                prefill_tokens: w.prefill_tokens,
+                prefill_work: w.prefill_tokens,
+                waiting: w.waiting,
+                prefill_tokens: w.waiting_tokens,
+                sent_work: w.sent_work,
+                context_tokens: w.context_tokens,
+                coming_tokens: w.coming_tokens,
                 decode_tokens: w.decode_tokens,
             })
             .collect(),
@@ -293,7 +299,12 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
             .map(|w| v1::WorkerReservation {
                 worker: w.worker.0,
                 requests: w.requests,
-                prefill_tokens: w.prefill_tokens,
+                prefill_tokens: w.prefill_work,
+                waiting: w.waiting,
+                waiting_tokens: w.prefill_tokens,
+                sent_work: w.sent_work,
+                context_tokens: w.context_tokens,
+                coming_tokens: w.coming_tokens,
                 decode_tokens: w.decode_tokens,
             })
             .collect(),

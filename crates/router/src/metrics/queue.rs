@@ -1,4 +1,4 @@
-//! Metrics of the queue and of the demand, by which pools are scaled.
+//! Metrics by pool: of the queue, of the demand by which pools are scaled, and of the model behind both.
 
 use std::sync::atomic::AtomicU64;
 
@@ -31,6 +31,22 @@ pub(crate) struct PoolReason {
     pub pool: PoolLabel,
 }
 
+/// Labels of metrics by pool and role.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct PoolRole {
+    pub role: &'static str,
+    #[prometheus(flatten)]
+    pub pool: PoolLabel,
+}
+
+/// Labels of metrics by pool and predicted time.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct PoolTime {
+    pub time: &'static str,
+    #[prometheus(flatten)]
+    pub pool: PoolLabel,
+}
+
 /// Clones share their values.
 #[derive(Clone)]
 pub(crate) struct QueueMetrics {
@@ -39,6 +55,8 @@ pub(crate) struct QueueMetrics {
     pub wait_seconds: Histogram,
     pub saturation: Family<PoolLabel, Gauge<f64, AtomicU64>>,
     pub engines_needed: Family<PoolReason, Gauge<f64, AtomicU64>>,
+    pub engines_needed_by_role: Family<PoolRole, Gauge<f64, AtomicU64>>,
+    pub model_error_ratio: Family<PoolTime, Gauge<f64, AtomicU64>>,
 }
 
 impl QueueMetrics {
@@ -77,6 +95,18 @@ impl QueueMetrics {
                 r,
                 "engines_needed",
                 "Engines that a pool's demand needs: compute, working_set",
+                Family::default(),
+            ),
+            engines_needed_by_role: add(
+                r,
+                "engines_needed_by_role",
+                "Engines of each role that a pool with prefill engines needs: prefill, decode",
+                Family::default(),
+            ),
+            model_error_ratio: add(
+                r,
+                "model_error_ratio",
+                "Median error of the predicted times of a pool's last 128 responses: first_token, output_token",
                 Family::default(),
             ),
         }

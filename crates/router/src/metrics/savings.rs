@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use arc_swap::ArcSwap;
 use cairn_index::WorkerId;
 use cairn_proto::v1;
-use cairn_routing::{Speeds, cost};
+use cairn_routing::Speeds;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -89,8 +89,8 @@ impl Account {
         }
         if let Some(speeds) = used.speeds {
             let seconds = |work: u64| work as f64 * f64::from(speeds.prefill_ns_per_token) / 1e9;
-            let computed = cost::work(prompt - cached, cached);
-            let whole = cost::work(prompt, 0);
+            let computed = speeds.work(prompt - cached, cached);
+            let whole = speeds.work(prompt, 0);
             self.prefill_seconds.inc_by(seconds(computed));
             self.saved_seconds.inc_by(seconds(whole.saturating_sub(computed)));
         }

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_index::Role;
 use cairn_proto::v1::PoolEngine;
 use cairn_routing::{Demand, ViewState, WaitReason};
 use serde_json::{Value, json};
 
 use crate::fleet::pool::Pool;
 use crate::metrics::PoolLabel;
-use crate::metrics::queue::PoolReason;
+use crate::metrics::queue::{PoolReason, PoolRole, PoolTime};
 use crate::operator::Operator;
 
 pub(crate) fn of(operator: &Operator, pool: &str) -> Demand {
@@ -23,6 +24,19 @@ fn engines_needed(demand: &Demand, pool: Option<&Pool>) -> [f64; 2] {
     [demand.workers_for_compute, demand.workers_for_working_set].map(|workers| workers / f64::from(ranks))
 }
 
+/// The prefill and the decode engines that a pool with prefill engines needs.
+fn engines_by_role(demand: &Demand, pool: &Pool) -> Option<[f64; 2]> {
+    let ranks = |is_prefill: bool| {
+        let worker = pool
+            .workers
+            .iter()
+            .find(|worker| (worker.spec.role == Role::Prefill) == is_prefill);
+        f64::from(worker.map_or(1, |worker| worker.spec.ranks.max(1)))
+    };
+    let [prefill, decode] = demand.workers_by_role?;
+    Some([prefill / ranks(true), decode / ranks(false)].map(|engines| engines.max(demand.is_in_use.into())))
+}
+
 /// The queue of a pool for the status.
 pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
     let demand = of(operator, &pool.name);
@@ -33,6 +47,7 @@ pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
         "longest_wait_ms": demand.longest_wait.0 / 1_000,
         "saturation": demand.saturation(),
         "engines_needed": {"compute": compute, "working_set": working_set},
+        "engines_needed_by_role": engines_by_role(&demand, pool).map(|[prefill, decode]| json!({"prefill": prefill, "decode": decode})),
         "working_set_tokens": demand.working_set_tokens,
         "working_set_limit": demand.working_set_limit,
     })
@@ -45,6 +60,8 @@ pub(crate) fn update_gauges(operator: &Operator) {
     metrics.bytes.clear();
     metrics.saturation.clear();
     metrics.engines_needed.clear();
+    metrics.engines_needed_by_role.clear();
+    metrics.model_error_ratio.clear();
     // Without its index, a router sees neither the engines' load nor the other routers' requests. An autoscaler would take the rest
     // for the whole demand.
     let sees_demand = operator.config.index.is_empty() || operator.cluster.view().state() == ViewState::Current;
@@ -67,13 +84,32 @@ pub(crate) fn update_gauges(operator: &Operator) {
         }
         metrics.bytes.get_or_create(&pool).set(demand.bytes as i64);
         metrics.saturation.get_or_create(&pool).set(demand.saturation());
+        let accuracy = operator.routing.lock().accuracy(name);
+        for (time, errors) in [
+            ("first_token", accuracy.first_token),
+            ("output_token", accuracy.output_token),
+        ] {
+            if let Some(errors) = errors {
+                let labels = PoolTime {
+                    time,
+                    pool: pool.clone(),
+                };
+                metrics.model_error_ratio.get_or_create(&labels).set(errors.median);
+            }
+        }
         if !sees_demand {
             continue;
         }
-        let [compute, working_set] = engines_needed(
-            &demand,
-            fleet.pools.iter().find(|pool| pool.name == *name).map(|pool| &**pool),
-        );
+        let found = fleet.pools.iter().find(|pool| pool.name == *name).map(|pool| &**pool);
+        let [compute, working_set] = engines_needed(&demand, found);
+        let by_role = found.and_then(|pool| engines_by_role(&demand, pool));
+        for (role, engines) in ["prefill", "decode"].into_iter().zip(by_role.into_iter().flatten()) {
+            let labels = PoolRole {
+                role,
+                pool: pool.clone(),
+            };
+            metrics.engines_needed_by_role.get_or_create(&labels).set(engines);
+        }
         metrics
             .engines_needed
             .get_or_create(&with("compute"))

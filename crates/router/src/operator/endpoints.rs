@@ -276,6 +276,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
                 "health": health,
                 "health_check_failure": worker.engine.check_failure(),
                 "slowdown": condition.slowdown,
+                "max_num_seqs": routing.slots(worker.id),
                 "max_model_len": worker.engine.max_model_len(),
                 "draining": worker.draining,
                 "claim": worker.sync_state.as_str(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cairn_index::SyncState;
 use cairn_proto::v1::{Finding, RouterNotes};
-use cairn_routing::cost::TRUST_FULL;
+use cairn_routing::TRUST_FULL;
 use cairn_routing::{Condition, PredictionError};
 use serde_json::{Value, json};
 
@@ -137,6 +137,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
             );
         }
         let (routing, now) = (operator.routing.lock(), operator.routing.now());
+        of_model(routing.accuracy(&pool.name), &mut findings);
         let of = |worker: &Worker| (routing.condition(now, worker.id), routing.prediction_error(worker.id));
         let states: Vec<_> = pool.workers.iter().map(of).collect();
         drop(routing);
@@ -284,6 +285,23 @@ fn of_pool(pool: &Pool, findings: &mut Findings) {
     }
 }
 
+fn of_model(accuracy: cairn_routing::Accuracy, findings: &mut Findings) {
+    for (what, errors) in [
+        ("to the first token", accuracy.first_token),
+        ("of whole responses", accuracy.output_token),
+    ] {
+        if let Some(errors) = errors.filter(|errors| errors.is_far_off) {
+            let percent = 100.0 * errors.median;
+            let problem = format!(
+                "the predicted times {what} are wrong by {percent:.0} %, so choices and deadlines are imprecise"
+            );
+            let change =
+                "look for clients that bypass the routers, engines without an agent, and hosts that lack CPU time";
+            findings.add(NOTE, "model_unfit", problem, change);
+        }
+    }
+}
+
 fn of_worker(worker: &Worker, condition: Condition, findings: &mut Findings) {
     const LOG: &str = "read the engine's log, and restart it if it doesn't recover";
     match worker.engine.check_failure() {
@@ -326,8 +344,9 @@ fn of_worker(worker: &Worker, condition: Condition, findings: &mut Findings) {
         );
     }
     if let Some(slowdown) = condition.slowdown {
-        let problem =
-            format!("its responses take {slowdown:.0} times as long as those of other engines, so it is avoided");
+        let problem = format!(
+            "its responses take {slowdown:.0} times as long as other engines take for the same batch, so it is avoided"
+        );
         findings.add(
             WARNING,
             "slow",

@@ -49,7 +49,11 @@ pub(super) async fn follow(
         expected,
     } = sent;
     let timers = &front.proxy.tracker.timers;
-    let mut watch = Watch::new(timers, &chosen, !request.routing.streamed);
+    let mut watch = Watch::new(timers, &chosen);
+    if !request.routing.streamed && matches!(chosen.choice.plan, Plan::Split { .. }) {
+        // The sidecar hides the end of the prefill.
+        watch.expect_first_token(std::time::Duration::from_micros(chosen.choice.terms.ttft().0));
+    }
     let Some(head) = await_head(stream, &chosen, &mut watch).await? else {
         record(front, &request, &chosen, exchange, span, Err(Failure::Stalled));
         return Ok(Err(no_response(Failure::Stalled, true)));
@@ -59,7 +63,7 @@ pub(super) async fn follow(
     let picked = chosen.choice.answering_worker();
     let worker = responder(front, &request, &mut chosen, head.served(), status, exchange);
     if worker != Some(picked) {
-        watch = Watch::new(timers, &chosen, false);
+        watch = Watch::new(timers, &chosen);
     }
     let before = headers.clone();
     let response = ResponseHead {

@@ -91,7 +91,7 @@ impl Chooser {
         routing: &RoutingRequest,
         endpoint: Endpoint,
         excluded: &[WorkerId],
-        step: Step,
+        step: Step<'_>,
     ) -> Result<Decided, ApiError> {
         let started = Instant::now();
         // The queue's own task belongs to no trace.
@@ -300,6 +300,7 @@ impl Chooser {
             applied: view.applied(),
             took_us: u64::try_from(decision.took.as_micros()).unwrap_or(u64::MAX),
             shadow: decision.shadow.map(|shadow| shadow.worker),
+            times: decision.reservation.times.clone().unwrap_or_default(),
             misses: Misses::new(view, fleet, request, &record),
             record,
         });

@@ -113,7 +113,8 @@ impl Queue {
     /// `None` if no request has its turn. One that is just joining has it after that.
     fn examine_next(&self) -> Option<()> {
         let routing = &self.chooser.routing;
-        let id = routing.lock().next_waiting(routing.now())?;
+        let waiting = routing.lock().next_waiting(routing.now())?;
+        let id = waiting.id;
         let (request, endpoint) = self
             .waiters
             .lock()
@@ -121,7 +122,7 @@ impl Queue {
             .map(|waiter| (waiter.request.clone(), waiter.endpoint))?;
         let decided = self
             .chooser
-            .decide(&request, endpoint, &request.unsuitable, Step::Examine(id));
+            .decide(&request, endpoint, &request.unsuitable, Step::Examine(&waiting));
         let mut waiters = self.waiters.lock();
         let result = match decided {
             Ok(Decided::Waits(_, WaitReason::Busy)) => return Some(()),

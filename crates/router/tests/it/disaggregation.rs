@@ -248,9 +248,10 @@ async fn occupy(cluster: &TestCluster, router: &cairn_router::Running) -> Vec<ht
     eventually("a split", async || {
         let is_split = !explain(router, long_body(false)).await["decode"].is_null();
         if !is_split {
-            // Two choices are never split, however slow the decode engine seems on a busy machine.
-            let stream = r#"{"model":"m","prompt":"hi","stream":true,"n":2}"#;
-            streams.push(open(router.addr, post("/v1/completions", stream)).await);
+            // Two choices are never split, and a prompt with an image doesn't teach the router how fast the mock is.
+            let image = serde_json::json!({"type": "image_url", "image_url": {"url": "http://images.invalid/a.png"}});
+            let stream = serde_json::json!({"model": "m", "messages": [{"role": "user", "content": [image]}], "stream": true, "n": 2});
+            streams.push(open(router.addr, post("/v1/chat/completions", stream.to_string())).await);
             assert!(cluster.engines[0].seen().is_empty());
         }
         is_split

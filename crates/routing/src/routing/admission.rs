@@ -6,12 +6,12 @@
 
 use cairn_index::WorkerId;
 
-use super::Routing;
-use crate::conversations::Prompt;
+use super::{Decision, Routing};
+use crate::cache::conversations::Prompt;
 use crate::ids::Slot;
-use crate::queue::{Claim, Entry, Line, QueueId, WaitReason};
-use crate::working_set::{OVERDUE_DIVISOR, PATIENCE};
-use crate::{Choice, ChoiceError, Micros, PolicyConfig, QueueLimits, RequestFacts, ReuseByWorker};
+use crate::queue::line::{Claim, Entry, Line, QueueId, WaitReason};
+use crate::queue::working_set::{OVERDUE_DIVISOR, PATIENCE};
+use crate::{ChoiceError, Micros, PolicyConfig, QueueLimits, RequestFacts, ReuseByWorker};
 
 /// Longest time between two looks at the queue: room also comes with time, as engines get on with their prefills.
 pub const DISPATCH_INTERVAL: Micros = Micros::from_ms(20);
@@ -31,10 +31,14 @@ const PASSED_MAX: usize = 256;
 const REUSE_MIN: f32 = 0.1;
 
 /// What happens with a request now.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly all requests go at once, and a box would cost each an allocation"
+)]
 pub enum Admission {
     /// It goes to these workers. The caller calls [`Routing::reserve`] next.
-    Send(Choice),
+    Send(Decision),
     /// It waits.
     Wait(QueueId, WaitReason),
     /// It is refused.
@@ -54,11 +58,13 @@ pub enum Refusal {
     Quarantined(Micros),
 }
 
-/// The request that was last let through, until it is reserved.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Admitted {
-    pub(super) entry: Entry,
-    pub(super) ordinal: u64,
+/// A waiting request that has its turn.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Waiting {
+    /// Its place in the queue.
+    pub id: QueueId,
+    /// Work that waits for certain workers and has its turn before it, sorted by worker.
+    ahead: Vec<(WorkerId, u64)>,
 }
 
 impl Routing {
@@ -103,7 +109,7 @@ impl Routing {
             let choice = self.decide(now, request, reuse);
             return choice.map_or_else(|error| Admission::Refuse(Refusal::NoWorker(error)), Admission::Send);
         };
-        let choice = match self.consider(now, request, reuse) {
+        let choice = match self.consider(now, request, reuse, &[]) {
             Ok(choice) => choice,
             Err(error) => return Admission::Refuse(Refusal::NoWorker(error)),
         };
@@ -152,21 +158,18 @@ impl Routing {
     }
 
     /// The waiting request to examine next; `None` if all have to wait further.
-    pub fn next_waiting(&mut self, now: Micros) -> Option<QueueId> {
-        let mut ahead = std::mem::take(&mut self.passed);
-        let mut found = None;
+    pub fn next_waiting(&mut self, now: Micros) -> Option<Waiting> {
+        self.catch_up(now);
         for (pool, line) in self.lines.iter().filter(|(_, line)| !line.entries.is_empty()) {
             self.fleet.update_working_set(now, pool, line.held > 0);
         }
-        for (pool, line) in self.lines.iter().filter(|(_, line)| !line.entries.is_empty()) {
-            ahead.clear();
-            found = line.due(now).or_else(|| self.next_in(now, pool, line, &mut ahead));
-            if found.is_some() {
-                break;
-            }
-        }
-        self.passed = ahead;
-        found
+        let mut lines = self.lines.iter().filter(|(_, line)| !line.entries.is_empty());
+        lines.find_map(|(pool, line)| {
+            let mut ahead = Vec::new();
+            let id = line.due(now).or_else(|| self.next_in(now, pool, line, &mut ahead))?;
+            ahead.sort_unstable();
+            Some(Waiting { id, ahead })
+        })
     }
 
     /// The first request of a line that may have a worker now. Collects the work that waits before it, by worker.
@@ -206,10 +209,11 @@ impl Routing {
     pub fn examine(
         &mut self,
         now: Micros,
-        id: QueueId,
+        waiting: &Waiting,
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
     ) -> Admission {
+        let id = waiting.id;
         let oldest = self
             .lines
             .get(request.pool)
@@ -221,9 +225,7 @@ impl Routing {
             let is_due = line.due(now) == Some(id);
             line.remove(id).map(|entry| (entry, is_due))
         });
-        std::mem::swap(&mut self.ahead, &mut self.passed);
-        let considered = self.consider(now, request, reuse);
-        self.ahead.clear();
+        let considered = self.consider(now, request, reuse, &waiting.ahead);
         let (choice, (mut entry, is_due)) = match (considered, found) {
             (Ok(choice), Some(found)) => (choice, found),
             (Ok(_), None) => return Admission::Refuse(Refusal::NoWorker(ChoiceError::EmptyPool)),
@@ -272,14 +274,14 @@ impl Routing {
     }
 
     /// Notes in `entry` what the request needs, and what it has to wait for. `has_held`: others wait for the working set already.
-    fn assess(&self, now: Micros, request: &RequestFacts<'_>, choice: &Choice, entry: &mut Entry, has_held: bool) {
+    fn assess(&self, now: Micros, request: &RequestFacts<'_>, choice: &Decision, entry: &mut Entry, has_held: bool) {
         let terms = &choice.terms;
         (entry.new_tokens, entry.work, entry.prefill_us) = (
             terms.new_tokens,
             terms.new_work,
             terms.prefill_us.saturating_add(terms.fetch_us).min(1 << 40),
         );
-        let previous = self.conversation.filter(|previous| !previous.is_continued);
+        let previous = choice.rated.conversation.filter(|previous| !previous.is_continued);
         // A conversation that has lost its cache within moments keeps its rank. Behind a backlog of first turns, nothing would
         // show that conversations evict each other.
         let is_recent = |previous: &Prompt| {
@@ -311,7 +313,7 @@ impl Routing {
         };
         let flow = line.flows.get(&entry.flow);
         let has_reuse = !request.keys.is_empty() && flow.is_some_and(|flow| flow.reuse >= REUSE_MIN);
-        let (tokens, reused) = (u64::from(terms.new_tokens), self.most_reused(request, choice));
+        let (tokens, reused) = (u64::from(terms.new_tokens), choice.most_reused(request));
         let is_warm =
             previous.is_some_and(|previous| previous.tokens.saturating_sub(reused) <= previous.own_tokens / 4);
         // A conversation that has only lost its cache is still counted.
@@ -339,22 +341,19 @@ impl Routing {
         )
     }
 
-    fn send(&mut self, request: &RequestFacts<'_>, choice: Choice, entry: Entry) -> Admission {
+    fn send(&mut self, request: &RequestFacts<'_>, mut choice: Decision, entry: Entry) -> Admission {
         self.commit(&choice, request);
         if let Some(line) = self.lines.get_mut(request.pool) {
             line.on_turn(
                 entry.flow,
-                self.conversation.is_some_and(|previous| !previous.is_continued),
+                choice.rated.conversation.is_some_and(|previous| !previous.is_continued),
             );
             line.charge(entry.flow, entry.claim.weight, 0, entry.prefill_us);
         }
         if let Some(state) = self.fleet.by_id_mut(choice.prefill_worker()) {
             state.last_flow = Some(entry.flow);
         }
-        self.admitted = Some(Admitted {
-            entry,
-            ordinal: choice.ordinal,
-        });
+        choice.entry = Some(entry);
         Admission::Send(choice)
     }
 
@@ -373,7 +372,7 @@ impl Routing {
         };
         let is_in_the_way = || {
             let (load, capacity) = (self.ledger.load(now, slot), state.facts.capacity_tokens);
-            let backlog_us = state.learned_speeds.current().prefill_us(load.own.prefill_work);
+            let backlog_us = state.speeds.prefill_us(load.own.prefill_work);
             // The engine would compute it in one step with a request that waits there, and answer neither before its end.
             let shares_step = load.own.waiting > 1 && backlog_us > LOOKAHEAD_US;
             // It would wait there for memory, and no request could pass it.
@@ -397,13 +396,13 @@ impl Routing {
         if load.own.waiting + load.own.transferring == 0 {
             return true;
         }
-        let (facts, speeds) = (&state.facts, state.learned_speeds.current().slower(state.pace.slowdown));
+        let (facts, speeds) = (&state.facts, &state.speeds);
         let work = load.own.prefill_work + load.others.prefill_work;
         let backlog_us = speeds
             .prefill_us(work)
-            .saturating_sub(super::candidates::head_done_us(state, &load));
+            .saturating_sub(super::candidates::head_done_us(speeds, &load));
         let lookahead_us = LOOKAHEAD_US.max(LOOKAHEAD_STEPS * u64::from(speeds.prefill_start_us));
-        let has_slot = facts.max_num_seqs == 0 || load.in_flight() <= facts.max_num_seqs + facts.max_num_seqs / 16;
+        let has_slot = state.slots == 0 || load.in_flight() <= state.slots.saturating_add(state.slots / 16);
         let reported = facts.capacity_tokens * u64::from(load.kv_usage) / 1024;
         let used = reported.max(load.own.decode_tokens + load.others.decode_tokens) + load.own.prefill_tokens;
         let has_memory = facts.capacity_tokens == 0 || used < facts.capacity_tokens;

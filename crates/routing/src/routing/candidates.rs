@@ -1,36 +1,68 @@
 //! The candidates of a request: what each worker of its pool would have to do, and whether it can serve the request.
 
-use cairn_index::Role;
+use cairn_index::{Role, WorkerId};
 
 use super::{Routing, ViewState};
-use crate::adapter_slots::Adapter;
-use crate::cost::{self, Inputs, NEVER_CHOSEN};
+use crate::cache::conversations::Prompt;
+use crate::cache::hot_prefixes::KnownPrefix;
+use crate::cache::overlay::SpeculativeBlocks;
+use crate::choice::batch::{Costs, Response};
+use crate::choice::cost::{self, Inputs, NEVER_CHOSEN};
+use crate::choice::policy::Candidate;
+use crate::choice::selection::is_last_resort;
 use crate::fleet::{Fleet, WorkerState};
 use crate::ids::Slot;
-use crate::policy::Candidate;
-use crate::selection::is_last_resort;
-use crate::{BreakerState, IneligibleReason, KeySource, Load, Micros, RequestFacts, Reuse, ReuseByWorker, WorkerFacts};
+use crate::load::adapter_slots::Adapter;
+use crate::{
+    BreakerState, IneligibleReason, KeySource, Load, Micros, RequestFacts, Reuse, ReuseByWorker, Speeds, WorkerFacts,
+};
+
+/// What was found for one request.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Rated {
+    /// Sorted by worker.
+    pub(super) candidates: Vec<Candidate>,
+    /// The earlier prompt that the request continues.
+    pub(super) conversation: Option<Prompt>,
+    /// Its hot prefixes.
+    pub(super) known_prefixes: Vec<KnownPrefix>,
+    /// Blocks that some worker can reuse; 0 if its prefix is still being computed for the first time.
+    pub(super) reusable_blocks: u32,
+    /// Expected length of its response.
+    pub(super) output_tokens: u32,
+}
+
+/// Memory for lookups, kept to save allocations. Its content means nothing between two calls.
+#[derive(Debug, Default)]
+pub(super) struct Buffers {
+    speculative: SpeculativeBlocks,
+    approximate: SpeculativeBlocks,
+}
 
 impl Routing {
     /// Rates each worker of the request's pool.
-    pub(super) fn fill_candidates(
+    pub(super) fn rate(
         &mut self,
         now: Micros,
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
-        ordinal: u64,
-    ) {
+        ahead: &[(WorkerId, u64)],
+    ) -> Rated {
         let block = request.block_tokens.max(1);
         let text = request.key_source == KeySource::Text;
-        self.conversation = self.conversations.find(request.keys);
-        self.ahead.sort_unstable();
+        let (conversation, ordinal) = (self.conversations.find(request.keys), self.ordinal);
         let fleet = &self.fleet;
         let slots = &*fleet.slots_for(request);
         let needs = Needs::of(fleet, slots, request);
         let adapter = Adapter::named(request.adapter);
-        let decode_us = fleet.speeds(request.pool).map_or(0.0, |speeds| {
-            speeds.decode_us(request.expected_output.min(speeds.output_tokens as u32))
-        });
+        let model = fleet.model(request.pool);
+        let lengths = model.map(|model| model.lengths).unwrap_or_default();
+        let output_tokens = lengths.expected(request.max_output, request.expected_output);
+        let response = Response {
+            steps: output_tokens.saturating_sub(1).into(),
+            context: request.prompt_tokens.saturating_add(output_tokens / 2),
+            least_step_us: model.map_or(0.0, |model| f64::from(model.speeds.step_us) * model.least_factor),
+        };
         let reuse_of = |slot: Slot| {
             let worker = fleet.get(slot).map(|w| w.facts.worker);
             if text {
@@ -42,34 +74,32 @@ impl Routing {
         self.speculative.look_up(
             request.keys,
             |slot| reuse_of(slot).gpu / block,
-            &mut self.speculative_blocks,
+            &mut self.buffers.speculative,
         );
         self.approximate
-            .look_up(request.keys, |_| 0, &mut self.approximate_blocks);
+            .look_up(request.keys, |_| 0, &mut self.buffers.approximate);
         let any_fresh = slots.iter().any(|s| self.ledger.load(now, *s).report_age.is_some());
-        let in_flight_tokens = self.speculative_blocks.max() * block;
+        let in_flight_tokens = self.buffers.speculative.max() * block;
         // Requests in flight compute at least half of the prompt, and no worker had that half before: a burst of requests
         // with one uncached prefix.
         let half = request.prompt_tokens / 2;
         let lacked_half = |slot: &Slot| {
             let cached = reuse_of(*slot).gpu;
-            let before = || self.speculative_blocks.cached_before(*slot, cached / block) * block;
+            let before = || self.buffers.speculative.cached_before(*slot, cached / block) * block;
             in_flight_tokens >= cached + half || in_flight_tokens >= before() + half
         };
         let cold = in_flight_tokens > half && slots.iter().all(lacked_half);
         let load_penalty_percent = cost::load_penalty_percent(fleet.utilization(request.pool), cold);
-        let working_set = fleet.working_set(request.pool).filter(|_| self.queue_limits.is_some());
-        self.candidates.clear();
+        let working_set = fleet.working_set(request.pool);
+        let mut candidates = Vec::with_capacity(slots.len());
         for &slot in slots {
             let Some(state) = fleet.get(slot) else { continue };
             let load = self.ledger.load(now, slot);
             let mut cached = reuse_of(slot);
             if text || self.view != ViewState::Current || state.facts.is_approximate() {
-                cached.gpu = cached.gpu.max(self.approximate_blocks.blocks(slot) * block);
+                cached.gpu = cached.gpu.max(self.buffers.approximate.blocks(slot) * block);
             }
-            if let Some(previous) = self
-                .conversation
-                .filter(|previous| previous.worker == state.facts.worker)
+            if let Some(previous) = conversation.filter(|previous| previous.worker == state.facts.worker)
                 && request.key_source != KeySource::Exact
                 && previous.started >= state.cached_since
             {
@@ -79,44 +109,65 @@ impl Routing {
                     u64::from(tokens) * u64::from(state.conversation_error.trust()) / u64::from(cost::TRUST_FULL);
                 cached.gpu = cached.gpu.max(trusted as u32);
             }
-            let first = self.ahead.partition_point(|(worker, _)| *worker < state.facts.worker);
-            let ahead = self.ahead[first..]
+            let first = ahead.partition_point(|(worker, _)| *worker < state.facts.worker);
+            let ahead = ahead[first..]
                 .iter()
                 .take_while(|(worker, _)| *worker == state.facts.worker);
-            let ahead: u64 = ahead.map(|(_, work)| work).sum();
-            let is_trial = state.pace.slowdown > 1.0 && load.in_flight() == 0 && state.pace.is_trial_due(now);
-            let slowdown = if is_trial { 1.0 } else { state.pace.slowdown };
-            let speeds = state.learned_speeds.current().slower(slowdown);
-            let arrivals_penalty_percent = if request.may_split {
+            let (passed, ahead) = ahead.fold((0, 0), |(count, sum), (_, work)| (count + 1, sum + work));
+            let is_trial = state.pace.factor > 1.0 && load.in_flight() == 0 && state.pace.is_trial_due(now);
+            let (mut speeds, slowdown) = match is_trial {
+                true => (state.speeds.times(1.0 / state.pace.factor), 1.0),
+                false => (state.speeds, state.pace.slowdown),
+            };
+            let batch = state.batch(&speeds, &load, self.ledger.work_rate(now, slot));
+            let capacity_tokens = state.facts.capacity_tokens;
+            let costs = match state.facts.role {
+                Role::Both | Role::Decode => response.costs(
+                    &speeds,
+                    &batch,
+                    capacity_tokens,
+                    usage(capacity_tokens, &load),
+                    slowdown,
+                ),
+                Role::Prefill | Role::Store => Costs::default(),
+            };
+            if let Some(usual) = lengths.running() {
+                speeds.service_us = ((usual - 1.0) * costs.token_us) as u64;
+            }
+            let arrivals_percent = if request.may_split {
                 let new = request.prompt_tokens.saturating_sub(cached.gpu);
-                let prefill_us = speeds.prefill_us(cost::work(new, cached.gpu));
+                let prefill_us = speeds.prefill_us(speeds.work(new, cached.gpu));
                 cost::arrivals_penalty_percent(state.recent_prefills.work(now), prefill_us)
             } else {
                 0
             };
             let freed_tokens = freed_tokens(&state.facts, &load);
+            let duplicates = u64::from(self.speculative.duplicate_blocks(slot)) * u64::from(block);
+            let queued = |own: u64, others: u64| {
+                (own + others).saturating_sub(duplicates)
+                    + u64::from(load.unexplained_waiting) * self.typical_work
+                    + ahead
+            };
             let inputs = Inputs {
                 prompt_tokens: request.prompt_tokens,
-                expected_output: request.expected_output,
+                expected_output: output_tokens,
                 gpu_tokens: cached.gpu,
                 cpu_tokens: cached.cpu,
                 shared_tokens: cached.shared,
                 peer_tokens: cached.peer,
-                speculative_tokens: self.speculative_blocks.blocks(slot) * block,
+                speculative_tokens: self.buffers.speculative.blocks(slot) * block,
                 trust: state.prediction_error.trust(),
-                in_flight: load.in_flight(),
-                waiting: load.waiting(),
-                queued_work: (load.own.prefill_work + load.others.prefill_work)
-                    .saturating_sub(u64::from(self.speculative.duplicate_blocks(slot)) * u64::from(block))
-                    + u64::from(load.unexplained_waiting) * self.typical_work
-                    + ahead,
-                head_done_us: head_done_us(state, &load),
+                in_flight: load.in_flight() + passed,
+                waiting: load.waiting() + passed,
+                queued_work: queued(load.own.prefill_work, load.others.prefill_work),
+                queued_tokens: queued(load.own.prefill_tokens, load.others.prefill_tokens),
+                head_done_us: head_done_us(&state.speeds, &load),
                 context_tokens: load.own.decode_tokens + load.others.decode_tokens,
-                max_num_seqs: state.facts.max_num_seqs,
-                capacity_tokens: state.facts.capacity_tokens,
+                max_num_seqs: state.slots,
+                capacity_tokens,
                 kv_usage: load.kv_usage,
                 freed_tokens,
-                // Beyond the work that `queued_work` contains for them.
+                // Beyond the work that `queued_tokens` contains for them.
                 unexplained_tokens: u64::from(load.unexplained_waiting)
                     * freed_tokens.saturating_sub(self.typical_work),
                 stale: any_fresh && load.report_age.is_none(),
@@ -126,7 +177,7 @@ impl Routing {
                 // Other clients' requests were prefills not long ago.
                 recent_work: state.recent_work.work(now) + u64::from(load.unexplained_running) * self.typical_work,
                 load_penalty_percent: load_penalty_percent
-                    + arrivals_penalty_percent
+                    + arrivals_percent
                     + working_set.map_or(0, |set| {
                         set.eviction_percent(state.facts.worker, state.facts.capacity_tokens)
                     }),
@@ -135,20 +186,41 @@ impl Routing {
                     let loaded = state.facts.adapters.len();
                     state.adapter_slots.cost_us(adapter, loaded, speeds.service_us)
                 }),
-                slowdown_us: match state.facts.role {
-                    Role::Both | Role::Decode => (decode_us * (slowdown - 1.0)) as u64,
-                    Role::Prefill | Role::Store => 0,
-                },
+                slowdown_us: costs.slowdown_us,
+                step_us: (batch.step_us as u32).max(1),
+                token_us: costs.token_us as u32,
+                // A burst waits for the one copy of its prefix.
+                batch_us: if cold { 0 } else { costs.batch_us },
+                pause_percent: costs.pause_percent,
+                memory_ns_per_token: costs.memory_ns_per_token,
                 speeds,
             };
             let reason = ineligible_reason(now, state, request, &needs, &load);
-            self.candidates.push(candidate(&state.facts, reason, inputs));
+            candidates.push(candidate(&state.facts, reason, inputs));
         }
-        self.credit_replication(request, cold);
+        let mut rated = Rated {
+            candidates,
+            conversation,
+            output_tokens,
+            ..Rated::default()
+        };
+        // While a prefix is being computed for the first time, requests wait for that, not for another copy.
         if !cold {
-            self.credit_comparison(now, request);
+            self.credit_replication(request, &mut rated);
+            self.credit_comparison(now, request, &mut rated.candidates);
         }
+        rated
     }
+}
+
+/// The share of a worker's KV memory that its requests take once all of them run; 0 if that is unknown.
+fn usage(capacity_tokens: u64, load: &Load) -> f64 {
+    if capacity_tokens == 0 {
+        return 0.0;
+    }
+    let reserved =
+        (load.own.decode_tokens + load.others.decode_tokens).max(capacity_tokens * u64::from(load.kv_usage) / 1024);
+    ((reserved + load.own.prefill_tokens + load.others.prefill_tokens) as f64 / capacity_tokens as f64).min(1.0)
 }
 
 /// What a worker needs to serve a request, as far as that depends on the other workers.
@@ -184,13 +256,17 @@ fn freed_tokens(facts: &WorkerFacts, load: &Load) -> u64 {
 }
 
 /// Estimated time that a worker has already spent on the prefill at the head of its queue, at most the whole prefill.
-pub(super) fn head_done_us(state: &WorkerState, load: &Load) -> u64 {
-    if load.own.waiting == 0 {
-        return 0;
+pub(super) fn head_done_us(speeds: &Speeds, load: &Load) -> u64 {
+    match load.own.waiting {
+        0 => 0,
+        _ => load.head_age.0.min(speeds.prefill_us(load.head_work)),
     }
-    let speeds = state.learned_speeds.current().slower(state.pace.slowdown);
-    let expected = speeds.prefill_us(load.head_work);
-    load.head_age.0.min(expected)
+}
+
+/// The same as work.
+pub(super) fn head_done_work(speeds: &Speeds, load: &Load) -> u64 {
+    (head_done_us(speeds, load).saturating_mul(1_000) / u64::from(speeds.prefill_ns_per_token.max(1)))
+        .min(load.head_work)
 }
 
 fn candidate(facts: &WorkerFacts, reason: Option<IneligibleReason>, inputs: Inputs) -> Candidate {

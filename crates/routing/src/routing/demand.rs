@@ -1,8 +1,13 @@
 //! What a pool is asked to do, for operators and autoscalers: a queue hides that from the engines' own metrics.
 
+use cairn_index::Role;
+
 use super::Routing;
-use crate::Micros;
+use crate::fleet::WorkerState;
 use crate::ids::Slot;
+use crate::model::batch::Batch;
+use crate::model::speeds::time_us;
+use crate::{Load, Micros};
 
 /// Share of an engine's time, slots and cache that the demand should take.
 const TARGET_USE: f64 = 0.8;
@@ -29,6 +34,8 @@ pub struct Demand {
     pub workers: u32,
     /// Workers that the prefills and the running responses need.
     pub workers_for_compute: f64,
+    /// The same for the workers that only prefill and for those that decode; `None` if the pool doesn't split requests.
+    pub workers_by_role: Option<[f64; 2]>,
     /// Workers whose caches the conversations need.
     pub workers_for_working_set: f64,
     /// Tokens of the conversations that are about to be continued, with those that wait.
@@ -45,6 +52,41 @@ impl Demand {
     }
 }
 
+/// How many workers of one role are in use, by each of their limits.
+#[derive(Default)]
+struct Use {
+    workers: u32,
+    requests: f64,
+    slots: f64,
+    memory: f64,
+    /// Time for prefills, and time that the batch adds to steps. The fixed time of a step is the same with more engines.
+    prefills: f64,
+    steps: f64,
+    backlog_us: f64,
+}
+
+impl Use {
+    fn add(&mut self, state: &WorkerState, load: &Load, batch: &Batch) {
+        let (requests, speeds) = (f64::from(load.in_flight()), &state.speeds);
+        self.workers += 1;
+        self.requests += requests;
+        if state.slots > 0 {
+            self.slots += requests / f64::from(state.slots);
+        }
+        self.memory += f64::from(load.kv_usage) / 1024.0;
+        self.prefills += batch.prefill_share;
+        self.steps += (1.0 - batch.prefill_share) * (1.0 - f64::from(speeds.step_us) / batch.step_us);
+        self.backlog_us += time_us(
+            load.own.prefill_work + load.others.prefill_work,
+            speeds.prefill_ns_per_token,
+        ) as f64;
+    }
+
+    fn for_responses(&self) -> f64 {
+        self.slots.max(self.memory)
+    }
+}
+
 impl Routing {
     /// How much its conversations would lose without a worker: their own tokens, with a half-life of 40 seconds.
     #[must_use]
@@ -56,6 +98,7 @@ impl Routing {
 
     /// The demand on a pool. It contains the running requests of all routers, and the waiting ones of this router.
     pub fn demand(&mut self, now: Micros, pool: &str) -> Demand {
+        self.catch_up(now);
         let line = self.lines.get(pool);
         let (all, held) = line.map_or((0, 0), |line| (line.entries.len(), line.held));
         self.fleet.update_working_set(now, pool, held > 0);
@@ -63,28 +106,33 @@ impl Routing {
             return Demand::default();
         };
         let workers = f64::from(supply.workers.max(1));
-        let (mut by_slots, mut by_memory, mut running) = (0.0, 0.0, 0.0);
+        let (mut prefill, mut decode) = (Use::default(), Use::default());
         for slot in self.fleet.pool(pool) {
-            let (load, slots) = (
-                self.ledger.load(now, *slot),
-                self.fleet.get(*slot).map_or(0, |w| w.facts.max_num_seqs),
-            );
-            by_slots += if slots > 0 {
-                f64::from(load.in_flight()) / f64::from(slots)
+            let Some(state) = self.fleet.get(*slot) else { continue };
+            let load = self.ledger.load(now, *slot);
+            let batch = state.batch(&state.speeds, &load, self.ledger.work_rate(now, *slot));
+            let of_role = if state.facts.role == Role::Prefill {
+                &mut prefill
             } else {
-                0.0
+                &mut decode
             };
-            by_memory += f64::from(load.kv_usage) / 1024.0;
-            running += f64::from(load.in_flight());
+            of_role.add(state, &load, &batch);
         }
+        let running = prefill.requests + decode.requests;
         let sent = |slot: &Slot| self.fleet.get(*slot)?.pace.sent;
         let last_sent = self.fleet.pool(pool).iter().filter_map(sent).max();
         // Waiting requests are assumed to be like those that run.
-        let by_responses = f64::max(by_slots, by_memory) * (1.0 + (all - held) as f64 / running.max(1.0));
+        let with_waiting = 1.0 + (all - held) as f64 / running.max(1.0);
+        let by_responses = prefill.for_responses().max(decode.for_responses()) * with_waiting;
         let ready_us: u64 = line.map_or(0, |line| line.flows.values().map(|flow| flow.ready_us).sum());
         let (tokens, limit) = set.demand(held);
         let admitted_share = set.demand(0).0.max(1) as f64 / tokens.max(1) as f64;
         let by_prefills = set.useful_share() * workers / admitted_share + ready_us as f64 / CATCH_UP_US;
+        let by_role = (prefill.workers > 0).then(|| {
+            // Decode workers compute prompts only because the prefill workers are busy, or because they are short.
+            let for_prompts = prefill.prefills + decode.prefills + (prefill.backlog_us + ready_us as f64) / CATCH_UP_US;
+            [for_prompts, decode.for_responses().max(decode.steps)].map(|workers| workers / TARGET_USE)
+        });
         let kept = limit.map_or(TARGET_USE * supply.capacity_tokens as f64, |limit| limit as f64);
         Demand {
             waiting_for_engines: all - held,
@@ -93,7 +141,8 @@ impl Routing {
             is_in_use: running > 0.0 || last_sent.is_some_and(|sent| now.since(sent) < IN_USE_FOR),
             longest_wait: line.map_or(Micros(0), |line| self.longest_wait(now, line)),
             workers: supply.workers,
-            workers_for_compute: by_prefills.max(by_responses) / TARGET_USE,
+            workers_for_compute: (by_prefills + decode.steps).max(by_responses) / TARGET_USE,
+            workers_by_role: by_role,
             workers_for_working_set: if kept > 0.0 {
                 tokens as f64 / kept * workers
             } else {

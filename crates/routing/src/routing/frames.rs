@@ -1,7 +1,7 @@
 //! Frames between routers: builds this router's, and applies those of others.
 
 use super::Routing;
-use crate::overlay::STRIDE;
+use crate::cache::overlay::STRIDE;
 use crate::{FrameOutcome, Micros, RemoteReservation, RouterFrame, SpeculativePrefix};
 
 /// Maximum number of prefixes in a frame, the newest first: more than a router sends during their lifetime of one or
@@ -26,10 +26,6 @@ pub(super) fn apply(routing: &mut Routing, now: Micros, frame: &RouterFrame) -> 
         }
         for turn in frame.turns.iter().take(crate::MAX_FRAME_TURNS) {
             routing.apply_turn(now, turn);
-            if let Some(state) = routing.fleet.by_id_mut(turn.worker).filter(|_| !turn.has_ended) {
-                let time_us = (turn.prefill_us as f64 / state.pace.slowdown) as u64;
-                state.others_us = state.others_us.saturating_add(time_us);
-            }
         }
     }
     outcome
@@ -38,17 +34,25 @@ pub(super) fn apply(routing: &mut Routing, now: Micros, frame: &RouterFrame) -> 
 pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
     routing.speculative.expire(now);
     routing.frame_n += 1;
+    let own = routing.ledger.take_own();
     let id_of = |slot| routing.fleet.get(slot).map(|w| w.facts.worker);
-    let workers = routing.ledger.own().filter_map(|(slot, own)| {
-        let state = routing.fleet.get(slot)?;
-        let done_us = super::candidates::head_done_us(state, &routing.ledger.load(now, slot));
-        let done = done_us * 1_000 / u64::from(state.learned_speeds.current().prefill_ns_per_token.max(1));
+    let workers = own.into_iter().filter_map(|(slot, sent_work)| {
+        let load = routing.ledger.load(now, slot);
+        let (own, done) = (
+            load.own,
+            super::candidates::head_done_work(&routing.fleet.get(slot)?.speeds, &load),
+        );
         Some(RemoteReservation {
             worker: id_of(slot)?,
             requests: own.requests,
             // At least 1 while a prefill is waiting: receivers take 0 for "nothing to prefill".
-            prefill_tokens: own.prefill_work.saturating_sub(done).max(u64::from(own.waiting)),
+            prefill_work: own.prefill_work.saturating_sub(done).max(u64::from(own.waiting)),
             decode_tokens: own.decode_tokens,
+            waiting: own.waiting + own.transferring,
+            prefill_tokens: own.prefill_tokens.min(own.prefill_work.saturating_sub(done)),
+            sent_work,
+            context_tokens: own.context_tokens,
+            coming_tokens: own.coming_tokens,
         })
     });
     let mut room = MAX_FRAME_KEYS;

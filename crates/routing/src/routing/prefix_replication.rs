@@ -3,11 +3,12 @@
 //! Requests that queue at a prefix's workers while others are idle add their waiting time to that prefix. When the sum
 //! reaches the price of computing the prefix once more, idle workers get that price as a credit on their cost.
 
-use super::Routing;
-use crate::cost::{self, Inputs};
-use crate::hot_prefixes::REPLICATION_PRICE_PERCENT;
-use crate::policy::Candidate;
-use crate::{Choice, Micros, RequestFacts};
+use super::candidates::Rated;
+use super::{Decision, Routing};
+use crate::cache::hot_prefixes::REPLICATION_PRICE_PERCENT;
+use crate::choice::cost::Inputs;
+use crate::choice::policy::Candidate;
+use crate::{Micros, RequestFacts};
 
 /// A pool needs so many workers with recent responses to tell which of them is slow.
 const MEASURED_MIN: usize = 3;
@@ -25,7 +26,7 @@ fn reused_tokens(c: &Candidate) -> u32 {
 
 /// Price of a copy of the first `prefix` tokens on a worker that has `cached` of them, including what the copy evicts.
 fn price_us(inputs: &Inputs, prefix: u32, cached: u32) -> u64 {
-    let work = cost::work(prefix - cached, cached);
+    let work = inputs.speeds.work(prefix - cached, cached);
     work * u64::from(inputs.speeds.prefill_ns_per_token) / 1_000 * REPLICATION_PRICE_PERCENT / 100
 }
 
@@ -37,28 +38,22 @@ fn serves_whole(c: &Candidate) -> bool {
 
 impl Routing {
     /// Gives idle candidates a credit for the longest prefix whose waiting time has reached the price of a copy.
-    pub(super) fn credit_replication(&mut self, request: &RequestFacts<'_>, cold: bool) {
-        self.known_prefixes.clear();
-        self.reusable_blocks = 0;
-        if cold {
-            // The prefix is being computed for the first time: requests wait for that, not for another copy.
-            return;
-        }
+    pub(super) fn credit_replication(&self, request: &RequestFacts<'_>, rated: &mut Rated) {
         let block = request.block_tokens.max(1);
         let eligible = |c: &&Candidate| c.ineligible_reason.is_none() || c.prefill_leg;
-        let reusable = self.candidates.iter().filter(eligible).map(reused_tokens).max();
-        self.reusable_blocks = reusable.unwrap_or(0) / block;
+        let reusable = rated.candidates.iter().filter(eligible).map(reused_tokens).max();
+        rated.reusable_blocks = reusable.unwrap_or(0) / block;
         self.hot_prefixes
-            .look_up(request.keys, self.reusable_blocks, &mut self.known_prefixes);
-        if self.known_prefixes.iter().all(|k| k.waited_us == 0) {
+            .look_up(request.keys, rated.reusable_blocks, &mut rated.known_prefixes);
+        if rated.known_prefixes.iter().all(|k| k.waited_us == 0) {
             return;
         }
-        for c in &mut self.candidates {
+        for c in &mut rated.candidates {
             if c.ineligible_reason.is_some() || !serves_whole(c) || c.inputs.waiting > 0 {
                 continue;
             }
             let cached = reused_tokens(c);
-            let affordable = self.known_prefixes.iter().rev().find(|k| {
+            let affordable = rated.known_prefixes.iter().rev().find(|k| {
                 let prefix = k.blocks * block;
                 prefix > cached && k.waited_us >= price_us(&c.inputs, prefix, cached)
             });
@@ -71,24 +66,21 @@ impl Routing {
 
     /// Sends a request to an idle worker if a few others serve the whole pool, and responses take much longer than a copy of
     /// the prefix. Nothing else would show that the holder of a hot prefix is slow.
-    pub(super) fn credit_comparison(&mut self, now: Micros, request: &RequestFacts<'_>) {
-        let is_compared = |speeds: &crate::fleet::PoolSpeeds| speeds.measured >= MEASURED_MIN;
-        if self.fleet.speeds(request.pool).is_none_or(is_compared) {
+    pub(super) fn credit_comparison(&self, now: Micros, request: &RequestFacts<'_>, candidates: &mut [Candidate]) {
+        let is_compared = |model: &crate::fleet::PoolModel| model.measured >= MEASURED_MIN;
+        if self.fleet.model(request.pool).is_none_or(is_compared) {
             return;
         }
         let usable = |c: &Candidate| c.ineligible_reason.is_none() && serves_whole(c);
-        let best = self
-            .candidates
-            .iter()
-            .filter(|c| usable(c))
-            .min_by_key(|c| c.terms.cost());
+        let best = candidates.iter().filter(|c| usable(c)).min_by_key(|c| c.terms.cost());
         let Some(best) = best.filter(|best| best.inputs.in_flight > 0).copied() else {
             return;
         };
-        let pace = |c: &Candidate| self.fleet.by_id(c.worker).map(|state| state.pace).unwrap_or_default();
-        let response_time = pace(&best).response_time;
-        let is_untried = |c: &Candidate| usable(c) && c.inputs.in_flight == 0 && pace(c).is_trial_due(now);
-        let untried = self.candidates.iter_mut().filter(|c| is_untried(c));
+        let pace = |c: &Candidate| self.fleet.by_id(c.worker).map(|state| &state.pace);
+        let response_time = pace(&best).map_or(Micros(0), |pace| pace.response_time);
+        let is_untried =
+            |c: &Candidate| usable(c) && c.inputs.in_flight == 0 && pace(c).is_some_and(|pace| pace.is_trial_due(now));
+        let untried = candidates.iter_mut().filter(|c| is_untried(c));
         if let Some(idle) = untried.min_by_key(|c| c.terms.cost())
             && response_time >= COMPARED_FROM
             && idle.terms.cost().since(best.terms.cost()) < Micros(response_time.0 / 2)
@@ -100,38 +92,38 @@ impl Routing {
 
     /// After a decision: counts which prefixes the request reuses, adds its waiting time to them, or subtracts the price of
     /// the copy that it makes.
-    pub(super) fn account_replication(&mut self, choice: &Choice, request: &RequestFacts<'_>) {
+    pub(super) fn account_replication(&mut self, decision: &Decision, request: &RequestFacts<'_>) {
         let block = request.block_tokens.max(1);
-        let worker = choice.prefill_worker();
-        if let Ok(at) = self.candidates.binary_search_by_key(&worker, |c| c.worker) {
-            let cached = reused_tokens(&self.candidates[at]);
-            for known in self.known_prefixes.iter().filter(|k| k.blocks * block <= cached) {
+        let (worker, rated) = (decision.prefill_worker(), &decision.rated);
+        if let Ok(at) = rated.candidates.binary_search_by_key(&worker, |c| c.worker) {
+            let cached = reused_tokens(&rated.candidates[at]);
+            for known in rated.known_prefixes.iter().filter(|k| k.blocks * block <= cached) {
                 self.hot_prefixes.count_reuse(*known, known.blocks * block, worker);
             }
-            if serves_whole(&self.candidates[at]) {
-                self.account_waits(at, block);
+            if serves_whole(&rated.candidates[at]) {
+                self.account_waits(rated, at, block);
             }
         }
-        if self.reusable_blocks > 0 {
+        if rated.reusable_blocks > 0 {
             self.hot_prefixes
-                .record(request.keys, self.reusable_blocks, &self.known_prefixes);
+                .record(request.keys, rated.reusable_blocks, &rated.known_prefixes);
         }
     }
 
     /// Adds the waiting time of a request on the candidate `at` to its prefixes, and subtracts the price of its copy.
-    fn account_waits(&mut self, at: usize, block: u32) {
-        let chosen = &self.candidates[at];
+    fn account_waits(&mut self, rated: &Rated, at: usize, block: u32) {
+        let chosen = &rated.candidates[at];
         let cached = reused_tokens(chosen);
         // Of the workers with the shortest queue, the one with the least of the prompt cached: the wait is due to the
         // part that it lacks.
-        let eligible = self
+        let eligible = rated
             .candidates
             .iter()
             .filter(|c| c.ineligible_reason.is_none() && serves_whole(c));
         let idlest = eligible.min_by_key(|c| (c.terms.queue_us, reused_tokens(c)));
         if let Some(idlest) = idlest.filter(|c| c.terms.queue_us < chosen.terms.queue_us) {
             let cached_at_idlest = reused_tokens(idlest);
-            for known in &self.known_prefixes {
+            for known in &rated.known_prefixes {
                 let prefix = known.blocks * block;
                 if prefix > cached_at_idlest && prefix <= cached {
                     let wait = chosen.terms.queue_us - idlest.terms.queue_us;
@@ -141,7 +133,7 @@ impl Routing {
             }
         }
         if chosen.inputs.replication_credit_us > 0 {
-            for known in self.known_prefixes.iter().filter(|k| k.blocks * block > cached) {
+            for known in rated.known_prefixes.iter().filter(|k| k.blocks * block > cached) {
                 let price = price_us(&chosen.inputs, known.blocks * block, cached);
                 if known.waited_us >= price {
                     self.hot_prefixes.charge(*known, price);

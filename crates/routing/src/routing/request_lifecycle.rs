@@ -2,12 +2,15 @@
 
 use cairn_index::{WorkerId, WorkerOverlap};
 
-use super::{Routing, ViewState};
-use crate::adapter_slots::Adapter;
-use crate::ledger::{Demand, ReservationId};
-use crate::overlay::OverlayId;
-use crate::utilization::RECENT_PREFILL;
-use crate::{Choice, Ending, Failure, Fingerprint, KeySource, Micros, Plan, Reason, RequestFacts, Slot, Spare, Turn};
+use super::candidates::head_done_work;
+use super::{Decision, Routing, ViewState};
+use crate::cache::overlay::OverlayId;
+use crate::choice::cost::sum;
+use crate::load::adapter_slots::Adapter;
+use crate::load::ledger::{Demand, Progressed, ReservationId};
+use crate::load::utilization::RECENT_PREFILL;
+use crate::model::speeds::pairs;
+use crate::{Ending, Failure, Fingerprint, KeySource, Micros, Plan, Reason, RequestFacts, Slot, Spare, Times, Turn};
 
 /// Lifetime of a speculative prefix after its request's first token. The blocks exist by then, and the view shows them
 /// within a few hundred milliseconds.
@@ -21,9 +24,6 @@ const SPECULATIVE_TTL_MAX: Micros = Micros::from_ms(60_000);
 
 /// Lifetime of a prefix in the approximate cache of a worker without KV events.
 const APPROXIMATE_TTL: Micros = Micros::from_ms(600_000);
-
-/// After so many prefills in a row that shared their worker, its speed is learned from such prefills too.
-const UNMEASURED_MAX: u32 = 3;
 
 /// A reserved request. It isn't `Clone`, so that it is given back to [`Routing::finish`] exactly once (INV-13).
 #[derive(Debug)]
@@ -43,9 +43,8 @@ pub struct Ticket {
     /// Whether requests take most of the worker's KV memory. Blocks may then be evicted before the engine gets to this one, and
     /// a miss says nothing about the index.
     may_be_evicted: bool,
-    /// Whether the first token has arrived or is assumed to exist.
-    has_first_token: bool,
-    pub(super) saw_first_token: bool,
+    /// When its first token was seen.
+    pub(super) first_token: Option<Micros>,
     pub(super) is_streamed: bool,
     pub(super) max_output: u32,
     /// Whether the request has counted as late for its worker's pace.
@@ -66,14 +65,16 @@ pub struct Ticket {
     pub(super) found_sound: bool,
     /// Whether its worker has stalled with it, and it has had no output since.
     pub(super) has_stalled: bool,
-    /// Time of an output token in its pool.
-    pub(super) step_us: f64,
+    /// The estimates of its decision.
+    ttft: Micros,
+    fetch_us: u64,
+    pub(super) token_us: u32,
 }
 
 /// The engine time that a request has added to its tenant's account.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Charged {
-    pub(super) flow: crate::queue::FlowKey,
+    pub(super) flow: crate::queue::line::FlowKey,
     pub(super) weight: u32,
     pub(super) time_us: u64,
 }
@@ -83,20 +84,28 @@ pub(super) struct Charged {
 pub(super) struct Awaited {
     pub(super) worker: WorkerId,
     pub(super) since: Micros,
-    /// Prefill work of the request there.
-    pub(super) work: u64,
-    /// Estimated time from `since` to the first token, if the worker isn't slow.
-    pub(super) first_token_us: f64,
-    /// The work that the worker had been sent by then, with this request.
-    pub(super) sent_work: u64,
-    /// The same for other routers, as time.
-    pub(super) others_us: u64,
+    /// Estimated time from `since` to the first token.
+    pub(super) first_token_us: u64,
 }
 
 impl Ticket {
     /// Records the length of the response, from the engine's usage report.
     pub fn set_output(&mut self, tokens: u32) {
         self.output_tokens = Some(tokens);
+    }
+
+    /// The real times of a response that ends `now`.
+    #[must_use]
+    pub fn times(&self, now: Micros) -> Times {
+        let later = self.output_tokens.map_or(0, |tokens| tokens.saturating_sub(1));
+        Times {
+            first_token: self.first_token.map(|first| first.since(self.sent)),
+            output_token: self
+                .first_token
+                .and_then(|first| now.since(first).0.checked_div(later.into()).map(Micros)),
+            whole: now.since(self.sent),
+            output_tokens: self.output_tokens,
+        }
     }
 
     /// The workers that serve the request.
@@ -119,12 +128,13 @@ impl Ticket {
 }
 
 impl Routing {
-    /// Reserves load for the last decision. Returns `None` if there are too many reservations or the worker was
+    /// Reserves load for a decision. Returns `None` if there are too many reservations or the worker was
     /// removed.
-    pub fn reserve(&mut self, now: Micros, choice: &Choice, request: &RequestFacts<'_>) -> Option<Ticket> {
+    pub fn reserve(&mut self, now: Micros, choice: &Decision, request: &RequestFacts<'_>) -> Option<Ticket> {
         let slot = self.fleet.slot(choice.prefill_worker())?;
-        let terms = &choice.terms;
-        let output = request.expected_output / 2;
+        let (terms, inputs) = (&choice.terms, &choice.candidate(choice.prefill_worker())?.inputs);
+        let output = choice.rated.output_tokens / 2;
+        let context_tokens = request.prompt_tokens.saturating_add(output);
         let split = match choice.plan {
             Plan::Whole { .. } => None,
             Plan::Split { decode, .. } => Some(self.fleet.slot(decode)?),
@@ -132,17 +142,16 @@ impl Routing {
         let demand = Demand {
             new_tokens: terms.new_tokens,
             new_work: terms.new_work,
-            // Requests with one prefix share its blocks, so that only new ones take memory.
-            context_tokens: match split {
-                Some(_) => 0,
-                None => terms.new_tokens.saturating_add(output),
-            },
+            new_pairs: pairs(terms.new_tokens, request.prompt_tokens.saturating_sub(terms.new_tokens)),
+            memory_tokens: split.map_or(terms.new_tokens.saturating_add(output), |_| 0),
+            context_tokens: split.map_or(context_tokens, |_| 0),
+            done_work: head_done_work(&inputs.speeds, &self.ledger.load(now, slot)),
+            is_opaque: request.fetches || self.fleet.get(slot)?.adapter_slots.may_delay(request.adapter),
         };
         let prefill = self.ledger.reserve(now, slot, demand)?;
         let decode = match split {
             None => None,
             Some(to) => {
-                let context_tokens = request.prompt_tokens.saturating_add(output);
                 let Some(id) = self.ledger.reserve_transfer(now, to, context_tokens) else {
                     self.ledger.release(now, prefill);
                     return None;
@@ -150,6 +159,9 @@ impl Routing {
                 Some(id)
             }
         };
+        if let Some(model) = self.fleet.model_of(choice.prefill_worker()) {
+            model.lengths.on_sent(choice.rated.output_tokens);
+        }
         // Decaying mean over about 16 requests.
         self.typical_work = (self.typical_work * 15 + terms.new_work) / 16;
         let adapter = Adapter::named(request.adapter);
@@ -167,25 +179,16 @@ impl Routing {
         if let Some(state) = self.fleet.get_mut(slot) {
             state.recent_work.add(now, terms.new_work);
             state.recent_prefills.add(now, RECENT_PREFILL);
-            state.sent_work = state.sent_work.saturating_add(terms.new_work);
             state
                 .progress
                 .on_sent(now, terms.fetch_us.saturating_add(terms.prefill_us));
         }
         let state = self.fleet.get(slot)?;
         let worker_is_approximate = state.facts.is_approximate();
-        let at = self
-            .candidates
-            .binary_search_by_key(&choice.prefill_worker(), |c| c.worker);
-        let estimated = at.map_or(0, |at| self.candidates[at].inputs.speeds.prefill_ns_per_token);
-        let slowdown = f64::from(estimated) / f64::from(state.learned_speeds.current().prefill_ns_per_token);
         let awaited = Awaited {
             worker: choice.prefill_worker(),
             since: now,
-            work: terms.new_work,
-            first_token_us: terms.ttft().0.saturating_sub(terms.transfer_us) as f64 / slowdown.max(1.0),
-            sent_work: state.sent_work,
-            others_us: state.others_us,
+            first_token_us: terms.ttft().0.saturating_sub(terms.transfer_us),
         };
         let text = request.key_source == KeySource::Text;
         let block = request.block_tokens.max(1);
@@ -204,13 +207,14 @@ impl Routing {
             })
             .flatten();
         let predicted = choice.predicted.tokens();
-        let admitted = self
-            .admitted
-            .take()
-            .filter(|admitted| admitted.ordinal == choice.ordinal);
-        let entry = admitted.map(|admitted| admitted.entry);
+        if !request.streamed && split.is_none() {
+            let computed_us = sum([inputs.prefills_ahead_us(), terms.fetch_us, terms.prefill_us]);
+            self.ledger.hide(prefill, now.plus(Micros(computed_us)), speculative);
+        }
+        let entry = choice.entry;
         let is_exact = request.key_source == KeySource::Exact;
-        let previous = self
+        let previous = choice
+            .rated
             .conversation
             .filter(|previous| !is_exact && previous.worker == choice.prefill_worker());
         Some(Ticket {
@@ -233,16 +237,14 @@ impl Routing {
             speculative,
             approximate,
             predicted,
-            transfer_tokens: self.transfer_tokens(choice, request),
+            transfer_tokens: transfer_tokens(choice, request),
             prefill_done: None,
             comparable: is_exact && choice.speculative_tokens <= predicted,
-            may_be_evicted: at.is_ok_and(|at| {
-                let inputs = &self.candidates[at].inputs;
+            may_be_evicted: {
                 let used = inputs.capacity_tokens * u64::from(inputs.kv_usage) / 1024;
-                inputs.capacity_tokens > 0 && used + inputs.queued_work > inputs.capacity_tokens / 2
-            }),
-            has_first_token: false,
-            saw_first_token: false,
+                inputs.capacity_tokens > 0 && used + inputs.queued_tokens > inputs.capacity_tokens / 2
+            },
+            first_token: None,
             is_streamed: request.streamed,
             max_output: request.max_output,
             is_overdue: false,
@@ -254,17 +256,16 @@ impl Routing {
             sent: now,
             found_sound,
             has_stalled: false,
-            step_us: self
-                .fleet
-                .speeds(request.pool)
-                .map_or(0.0, |speeds| speeds.decode_us(1)),
+            ttft: terms.ttft(),
+            fetch_us: terms.fetch_us,
+            token_us: terms.token_us,
         })
     }
 
     /// The best worker that can take a request; `None` if there is none.
     pub fn spare(&mut self, now: Micros, request: &RequestFacts<'_>) -> Option<Spare> {
         let no_overlaps: &[WorkerOverlap] = &[];
-        let choice = self.decide_as(now, request, no_overlaps, self.ordinal).ok()?;
+        let choice = self.consider(now, request, no_overlaps, &[]).ok()?;
         Some(match choice.reason {
             Reason::LastResort => Spare::LastResort,
             _ => Spare::Eligible,
@@ -276,6 +277,7 @@ impl Routing {
         if ticket.decode.is_none() || ticket.prefill_done.is_some() {
             return;
         }
+        self.catch_up(now);
         ticket.prefill_done = Some(now);
         self.on_prefill(now, ticket);
         self.ledger.release(now, ticket.prefill);
@@ -289,44 +291,46 @@ impl Routing {
         let Plan::Split { prefill, decode } = ticket.plan else {
             return;
         };
-        ticket.saw_first_token = true;
-        self.observe_response(now, ticket, 1);
-        ticket.saw_first_token = false;
         self.fleet.stop_awaiting(now, prefill, true);
         if let Some(state) = self.fleet.by_id_mut(prefill) {
             state.circuit_breaker.on_complete();
         }
         ticket.awaited.worker = decode;
         if let Some(state) = self.fleet.by_id_mut(decode) {
-            let transfer_us = state.learned_speeds.current().transfer_us(ticket.transfer_tokens);
-            state.progress.on_sent(now, transfer_us);
+            let first_token_us = state.speeds.transfer_us(ticket.transfer_tokens);
+            state.progress.on_sent(now, first_token_us);
             ticket.awaited = Awaited {
                 worker: decode,
                 since: now,
-                work: 0,
-                first_token_us: transfer_us as f64,
-                sent_work: state.sent_work,
-                others_us: state.others_us,
+                first_token_us,
             };
+        }
+        let has_room = self
+            .fleet
+            .slot(decode)
+            .is_some_and(|slot| self.ledger.has_room(now, slot));
+        if let Some(id) = ticket.decode.filter(|_| !ticket.is_streamed && has_room) {
+            self.ledger.transfer_done(now, id);
         }
     }
 
-    /// Call at the first token, or at the complete response if it arrives in one piece.
+    /// Call at the first token of a stream.
     pub fn first_token(&mut self, now: Micros, ticket: &mut Ticket) {
-        if ticket.has_first_token {
-            // It was assumed, so its time teaches nothing.
-            ticket.saw_first_token |= ticket.is_streamed;
+        if ticket.first_token.is_some() {
             return;
         }
-        ticket.has_first_token = true;
+        self.catch_up(now);
+        ticket.first_token = Some(now);
         match (ticket.decode, ticket.plan) {
             (Some(decode), Plan::Split { prefill, decode: to }) => {
+                // A sidecar hides the end of the prefill, and with it the start of the transfer.
+                let transferred = ticket.prefill_done.map(|done| now.since(done));
                 self.prefill_done(now, ticket);
                 self.ledger.transfer_done(now, decode);
-                if let (Some(done), Some(state)) = (ticket.prefill_done, self.fleet.by_id_mut(to)) {
+                if let Some((time, state)) = transferred.zip(self.fleet.by_id_mut(to)) {
                     state
-                        .learned_speeds
-                        .observe_transfer(now, ticket.transfer_tokens, now.since(done));
+                        .transfers
+                        .observe(now, ticket.transfer_tokens, time, &mut state.speeds);
                 }
                 self.transfer_health.observe(now, prefill, to, true);
                 self.on_worker_success(now, to);
@@ -337,33 +341,24 @@ impl Routing {
                 self.await_confirmation(now, ticket);
             }
         }
-        ticket.saw_first_token = true;
+        if let Some(model) = self.fleet.model_of(ticket.awaited.worker).filter(|_| !ticket.fetches) {
+            model
+                .first_token_errors
+                .observe(ticket.ttft.0 as f64, now.since(ticket.sent).0 as f64);
+        }
     }
 
-    /// Call when the first token is due by the estimate, for responses that aren't streamed. The request then no longer
-    /// counts as a waiting prefill. The worker's speed is learned from the time of the whole response.
+    /// Call when the first token must exist although it wasn't seen. The request then no longer counts as a waiting prefill. A
+    /// request that one worker serves without a stream needs no such call.
     pub fn assume_first_token(&mut self, now: Micros, ticket: &mut Ticket) {
-        if ticket.has_first_token {
-            return;
-        }
-        ticket.has_first_token = true;
-        if ticket.prefill_done.is_none() {
+        self.catch_up(now);
+        if self.ledger.is_waiting(ticket.prefill) {
             self.ledger.assume_first_token(now, ticket.prefill);
             self.await_confirmation(now, ticket);
         }
         if let Some(decode) = ticket.decode {
             self.ledger.transfer_done(now, decode);
         }
-    }
-
-    /// Tokens that the decode worker of a split request hasn't cached; 0 if the request isn't split.
-    fn transfer_tokens(&self, choice: &Choice, request: &RequestFacts<'_>) -> u32 {
-        let Plan::Split { decode, .. } = choice.plan else {
-            return 0;
-        };
-        let at = self.candidates.binary_search_by_key(&decode, |c| c.worker);
-        let cached = at.map_or(0, |at| self.candidates[at].inputs.gpu_tokens);
-        request.prompt_tokens.saturating_sub(cached)
     }
 
     fn on_worker_success(&mut self, now: Micros, worker: WorkerId) {
@@ -374,37 +369,49 @@ impl Routing {
     }
 
     fn on_prefill(&mut self, now: Micros, ticket: &Ticket) {
-        let Some(seen) = self.ledger.first_token(now, ticket.prefill) else {
-            return;
+        let slot = self.fleet.slot(ticket.prefill_worker());
+        if let Some((prefills, slot)) = self.ledger.first_token(now, ticket.prefill).zip(slot) {
+            self.fleet
+                .observe_prefills(now, slot, &prefills, ticket.fetch_us, &self.ledger);
+        }
+    }
+
+    /// What explains the time of a request on the worker that it waits for; `None` if that says nothing about the worker.
+    pub(super) fn progressed(&self, now: Micros, ticket: &Ticket) -> Option<Progressed> {
+        let id = match ticket.decode {
+            Some(_) if ticket.prefill_done.is_none() && !self.ledger.is_waiting(ticket.prefill) => return None,
+            Some(decode) if ticket.prefill_done.is_some() => decode,
+            Some(_) | None => ticket.prefill,
         };
-        if ticket.fetches {
-            return;
+        // Without a stream, the wait for a transfer can't be told from the steps after it.
+        let has_transfer = ticket.decode.is_some() && !ticket.is_streamed;
+        let progressed = self.ledger.progressed(now, id).filter(|_| !has_transfer)?;
+        (progressed.ahead_work.is_none() || !progressed.demand.is_opaque).then_some(progressed)
+    }
+
+    /// Learns from a complete response of `output` tokens.
+    fn observe_response(&mut self, now: Micros, ticket: &Ticket, output: u32) {
+        let worker = ticket.awaited.worker;
+        let Some(slot) = self.fleet.slot(worker) else { return };
+        if let Some(state) = self.fleet.get_mut(slot) {
+            state.pace.response_time = now.since(ticket.awaited.since);
         }
-        let work = seen.demand.new_work;
-        if let Some(state) = self.fleet.get_mut(seen.slot) {
-            state.unmeasured = if seen.alone {
-                0
-            } else {
-                state.unmeasured.saturating_add(1)
+        if let Some(model) = self.fleet.model_of(worker) {
+            model.lengths.on_ended(output, ticket.max_output);
+            let decode_us = f64::from(output.saturating_sub(1)) * f64::from(ticket.token_us);
+            let (predicted_us, since) = match ticket.first_token {
+                Some(first) => (decode_us, first),
+                None => (ticket.ttft.0 as f64 + decode_us, ticket.sent),
             };
-        }
-        if seen.alone && work > 0 {
-            let is_last = self.ledger.load(now, seen.slot).own.waiting == 0;
-            self.fleet.observe_step(now, seen.slot, work, seen.service, is_last);
-        } else if let Some(state) = self.fleet.get(seen.slot)
-            && work > 0
-            && self.ledger.load(now, seen.slot).others.waiting > 0
-        {
-            // Under overload, other routers always have requests there. Their work is only roughly known, so only a first token
-            // that is very late counts. All prefills are then assumed to be late by the same factor.
-            let own_us = state.learned_speeds.current().prefill_us(work) as f64;
-            let estimate_us = ticket.awaited.first_token_us.max(own_us);
-            let late = seen.ttft.0 as f64 / estimate_us / state.pace.slowdown;
-            if late > 2.0 && state.unmeasured >= UNMEASURED_MAX {
-                let time = Micros((own_us * late.min(4.0) * state.pace.slowdown) as u64);
-                self.fleet
-                    .observe_prefill(now, seen.slot, work, time, 0.25 * own_us / estimate_us);
+            if predicted_us > 0.0 && !ticket.fetches {
+                model
+                    .output_token_errors
+                    .observe(predicted_us, now.since(since).0 as f64);
             }
+        }
+        if let Some(progressed) = self.progressed(now, ticket) {
+            self.fleet
+                .observe_response(now, slot, &progressed, output, &self.ledger);
         }
     }
 
@@ -428,16 +435,20 @@ impl Routing {
             Plan::Whole { worker } => (worker, worker),
             Plan::Split { prefill, decode } => (prefill, decode),
         };
-        let slot = self.ledger.slot_of(ticket.prefill);
+        self.catch_up(now);
+        let (slot, was_waiting) = (
+            self.ledger.slot_of(ticket.prefill),
+            self.ledger.is_waiting(ticket.prefill),
+        );
         match (ending, ticket.output_tokens) {
             (Ending::Done { .. }, Some(output)) => self.observe_response(now, &ticket, output),
             (Ending::Cancelled, _) => {
                 // The client may have given up because the worker is slow.
-                let pool = self
+                let usual = self
                     .fleet
-                    .by_id(response_worker)
-                    .and_then(|w| self.fleet.speeds(&w.facts.pool));
-                let usual = pool.map_or(0, |speeds| speeds.output_tokens as u32);
+                    .model_of(response_worker)
+                    .and_then(|model| model.lengths.usual());
+                let usual = usual.map_or(0, |tokens| tokens as u32);
                 let output = if ticket.max_output > 0 {
                     ticket.max_output
                 } else {
@@ -465,17 +476,19 @@ impl Routing {
                 state.adapter_slots.on_ended(adapter);
             }
         }
-        let teaches = matches!(ending, Ending::Done { .. } | Ending::Cancelled);
+        if was_waiting && matches!(ending, Ending::Done { .. }) {
+            self.assume_first_token(now, &mut ticket);
+        }
         if ticket.prefill_done.is_none() {
-            self.release(now, ticket.prefill, teaches);
+            self.ledger.release(now, ticket.prefill);
         }
         if let Some(decode) = ticket.decode {
-            self.release(now, decode, teaches);
+            self.ledger.release(now, decode);
         }
         let is_computed = match ending {
             Ending::Done { .. } => true,
-            Ending::Cancelled => ticket.has_first_token,
-            Ending::Refused | Ending::Failed(_) => ticket.saw_first_token,
+            Ending::Cancelled => !was_waiting,
+            Ending::Refused | Ending::Failed(_) => ticket.first_token.is_some(),
         };
         if !is_computed && ticket.prefill_done.is_none() {
             for (overlay, id) in [
@@ -491,16 +504,6 @@ impl Routing {
         if let Ending::Done { cached_tokens } = ending {
             self.on_progress(now, response_worker);
             self.compare_prediction(slot, prefill_worker, &ticket, cached_tokens);
-        }
-    }
-
-    /// `teaches`: the time for which the request held its slot is typical.
-    fn release(&mut self, now: Micros, id: ReservationId, teaches: bool) {
-        let Some(ended) = self.ledger.release(now, id) else {
-            return;
-        };
-        if let (Some(time), Some(state)) = (ended.decode.filter(|_| teaches), self.fleet.get_mut(ended.slot)) {
-            state.learned_speeds.observe_service(now, time);
         }
     }
 
@@ -520,6 +523,15 @@ impl Routing {
             None => {}
         }
     }
+}
+
+/// Tokens that the decode worker of a split request hasn't cached; 0 if the request isn't split.
+fn transfer_tokens(decision: &Decision, request: &RequestFacts<'_>) -> u32 {
+    let Plan::Split { decode, .. } = decision.plan else {
+        return 0;
+    };
+    let cached = decision.candidate(decode).map_or(0, |c| c.inputs.gpu_tokens);
+    request.prompt_tokens.saturating_sub(cached)
 }
 
 impl Ticket {

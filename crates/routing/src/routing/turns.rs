@@ -1,26 +1,22 @@
 //! Follows the turns of conversations, and the engine time that they use.
 
-use super::{Routing, Ticket};
-use crate::conversations::{Turn, mark_of};
-use crate::cost::Terms;
-use crate::{Choice, Micros, RequestFacts, cost};
+use super::{Decision, Routing, Ticket};
+use crate::cache::conversations::{Turn, mark_of};
+use crate::{Micros, RequestFacts};
 
 impl Routing {
     /// Records that a request is sent after it has `waited`. Returns its turn, if its prompt is long enough to be recognised.
     pub(super) fn start_turn(
         &mut self,
         now: Micros,
-        choice: &Choice,
+        choice: &Decision,
         request: &RequestFacts<'_>,
         waited: Micros,
     ) -> Option<Turn> {
         let (tokens, terms) = (request.prompt_tokens, &choice.terms);
-        let previous = self.conversation.filter(|previous| !previous.is_continued);
+        let previous = choice.rated.conversation.filter(|previous| !previous.is_continued);
         let lost = previous.map_or(0, |previous| {
-            previous
-                .tokens
-                .min(tokens)
-                .saturating_sub(self.most_reused(request, choice))
+            previous.tokens.min(tokens).saturating_sub(choice.most_reused(request))
         });
         // Up to the end of the previous prompt, a few blocks are always computed again.
         let lost = if lost > tokens / 16 { lost } else { 0 };
@@ -46,19 +42,6 @@ impl Routing {
         Some(turn)
     }
 
-    /// The most tokens of the last decision's prompt that a worker has cached. A conversation hasn't lost its cache if it moves,
-    /// or if the predictions for its worker are in doubt.
-    pub(super) fn most_reused(&self, request: &RequestFacts<'_>, choice: &Choice) -> u32 {
-        let eligible = self
-            .candidates
-            .iter()
-            .filter(|candidate| candidate.ineligible_reason.is_none());
-        let reused = |terms: &Terms| request.prompt_tokens.saturating_sub(terms.new_tokens);
-        eligible
-            .map(|candidate| reused(&candidate.terms).max(candidate.inputs.cached_tokens()))
-            .fold(reused(&choice.terms), u32::max)
-    }
-
     /// Records the end of a request. `cached` and `output` are the engine's numbers of tokens.
     pub(super) fn end_turn(&mut self, now: Micros, ticket: &Ticket, cached: Option<u32>, output: Option<u32>) {
         if let Some(turn) = ticket.turn.map(|turn| Turn {
@@ -74,14 +57,13 @@ impl Routing {
             return;
         };
         let pool = &state.facts.pool;
-        // The requests that run together share the time of each step.
-        let decode_us = self
-            .fleet
-            .speeds(pool)
-            .map_or(0.0, |speeds| speeds.decode_us(output.unwrap_or(0)))
-            / running;
-        let computed = cached.map(|cached| cost::work(ticket.prompt_tokens.saturating_sub(cached), cached));
-        let prefill_us = computed.map_or(charged.time_us, |work| state.learned_speeds.current().prefill_us(work));
+        let (speeds, output) = (&state.speeds, output.unwrap_or(0));
+        // The requests that run together share the fixed time of each step.
+        let context = ticket.prompt_tokens.saturating_add(output / 2);
+        let decode_us =
+            f64::from(output) * (f64::from(speeds.step_us) / running + speeds.batch_us(1.0, context.into()));
+        let computed = cached.map(|cached| speeds.work(ticket.prompt_tokens.saturating_sub(cached), cached));
+        let prefill_us = computed.map_or(charged.time_us, |work| speeds.prefill_us(work));
         if let Some(line) = self.lines.get_mut(pool) {
             line.charge(
                 charged.flow,

@@ -3,18 +3,12 @@
 use cairn_index::WorkerId;
 
 use super::{Routing, Ticket};
+use crate::fleet::OVERDUE_FACTOR;
 use crate::health::quarantine::Kind;
-use crate::pace::Timed;
 use crate::{BreakerState, Counters, Inquiry, Micros, Plan, Probed};
 
 /// How often the caller asks [`Routing::watch`] about each open request, and [`Routing::inquiries`] about the workers.
 pub const WATCH_INTERVAL: Micros = Micros::from_ms(500);
-
-/// Prompt tokens in one scheduler step, by the defaults of vLLM and SGLang on large GPUs.
-const STEP_TOKENS: u64 = 8_192;
-
-/// A request that has taken this multiple of its estimate says that its worker is slow, even before it ends.
-const OVERDUE_FACTOR: f64 = 3.0;
 
 /// A response that isn't streamed takes at most this time on an engine that has closed its port.
 const UNSEEN_RESPONSE_MAX: Micros = Micros::from_ms(900_000);
@@ -138,6 +132,7 @@ impl Routing {
             self.on_progress(now, worker);
             return Verdict::Wait;
         }
+        self.catch_up(now);
         self.observe_overdue(now, ticket, ticket.max_output);
         // SGLang's prefill engine waits for the decode engine.
         let (Plan::Whole { worker: last } | Plan::Split { decode: last, .. }) = ticket.plan();
@@ -155,10 +150,10 @@ impl Routing {
             return Verdict::Wait;
         };
         let has_stopped = limit.is_some_and(|limit| progress.is_silent_for(now, limit));
-        progress.is_gone |= has_stopped && ticket.saw_first_token;
+        progress.is_gone |= has_stopped && ticket.first_token.is_some();
         let is_lost = match has_stopped {
             true => progress.is_gone || now >= ticket.output_is_due(),
-            false => !is_asleep && progress.is_hopeless(now, ticket.saw_first_token),
+            false => !is_asleep && progress.is_hopeless(now, ticket.first_token.is_some()),
         };
         if !is_lost && !has_stopped && (is_asleep || !is_stalled) {
             ticket.has_stalled = false;
@@ -208,54 +203,24 @@ impl Routing {
         }
     }
 
-    /// The real and the estimated time of a request up to now, if it has generated `output` tokens. `None` if they say
-    /// nothing about its worker.
-    fn timed(&self, now: Micros, ticket: &Ticket, output: u32) -> Option<Timed> {
-        let awaited = &ticket.awaited;
-        let slot = self.fleet.slot(awaited.worker).filter(|_| !ticket.fetches)?;
-        let state = self.fleet.get(slot)?;
-        let steps = u64::from(output.saturating_sub(1));
-        let own = state.sent_work.saturating_sub(awaited.sent_work);
-        let interruptions = own.min(steps * STEP_TOKENS) as f64;
-        let ns_per_token = f64::from(state.learned_speeds.current().prefill_ns_per_token);
-        Some(Timed {
-            took_us: now.since(awaited.since).0 as f64,
-            prefills_us: awaited.first_token_us + interruptions * ns_per_token / 1_000.0,
-            others_us: state.others_us.saturating_sub(awaited.others_us) as f64,
-            steps: steps as f64,
-        })
-    }
-
-    /// Learns from a complete response of `output` tokens.
-    pub(super) fn observe_response(&mut self, now: Micros, ticket: &Ticket, output: u32) {
-        if let Some(timed) = self.timed(now, ticket, output) {
-            // A first token that was observed has measured the prefill already.
-            let work = (!ticket.saw_first_token).then_some(ticket.awaited.work);
-            self.fleet.observe_response(now, ticket.awaited.worker, timed, work);
-        }
-    }
-
     /// Learns from a request that hasn't ended, and can have at most `output` tokens; 0 if there is no limit.
     pub(super) fn observe_overdue(&mut self, now: Micros, ticket: &mut Ticket, output: u32) {
-        let worker = ticket.awaited.worker;
-        if let Some(state) = self.fleet.by_id_mut(worker) {
+        let Some(slot) = self.fleet.slot(ticket.awaited.worker) else {
+            return;
+        };
+        if let Some(state) = self.fleet.get_mut(slot) {
             state.pace.response_time = state.pace.response_time.max(now.since(ticket.awaited.since));
         }
-        let output = if ticket.is_streamed && !ticket.saw_first_token {
+        let output = if ticket.is_streamed && ticket.first_token.is_none() {
             1
         } else {
             output
         };
-        let Some(timed) = self
-            .timed(now, ticket, output)
-            .filter(|_| output > 0 && !ticket.is_overdue)
-        else {
-            return;
-        };
-        let usual_us = self.fleet.usual_us(worker, &timed);
-        if usual_us.is_some_and(|usual_us| timed.took_us > OVERDUE_FACTOR * usual_us) {
-            ticket.is_overdue = true;
-            self.fleet.observe_pace(now, worker, timed);
+        if output > 0
+            && !ticket.is_overdue
+            && let Some(progressed) = self.progressed(now, ticket)
+        {
+            ticket.is_overdue = self.fleet.observe_overdue(now, slot, &progressed, output);
         }
     }
 }
@@ -268,7 +233,7 @@ impl Ticket {
             (false, 0) => return self.awaited.since.plus(UNSEEN_RESPONSE_MAX),
             (false, tokens) => f64::from(tokens),
         };
-        let time_us = OVERDUE_FACTOR * (self.awaited.first_token_us + steps * self.step_us);
+        let time_us = OVERDUE_FACTOR * (self.awaited.first_token_us as f64 + steps * f64::from(self.token_us));
         self.awaited.since.plus(Micros(time_us as u64).min(UNSEEN_RESPONSE_MAX))
     }
 }

@@ -19,6 +19,12 @@ fn inputs() -> impl Strategy<Value = Inputs> {
     (1..40_000u32, reuse, load, limits, speeds).prop_map(|(prompt, r, l, m, s)| Inputs {
         adapter_slot_us: 0,
         slowdown_us: 0,
+        queued_tokens: l.2 / 2,
+        step_us: 16_000 + 100 * l.0,
+        token_us: 30_000,
+        batch_us: l.3,
+        pause_percent: 6 * l.0,
+        memory_ns_per_token: s.2,
         prompt_tokens: prompt,
         expected_output: 128,
         gpu_tokens: r.0,
@@ -50,13 +56,14 @@ fn inputs() -> impl Strategy<Value = Inputs> {
             transfer_start_us: 5_000,
             transfer_ns_per_token: s.4,
             service_us: 1_000_000,
+            ..DEFAULT_SPEEDS
         },
     })
 }
 
 /// Greatest rounding error: work is rounded to whole tokens, and each term to whole microseconds.
 fn rounding(i: &Inputs) -> u64 {
-    u64::from(i.speeds.prefill_ns_per_token) * 2 / 1_000 + 4
+    u64::from(i.speeds.prefill_ns_per_token) * (2 + u64::from(i.pause_percent.div_ceil(100))) / 1_000 + 4
 }
 
 proptest! {
@@ -100,7 +107,7 @@ proptest! {
         let mut busier = i;
         match kind {
             0 => busier.in_flight += more,
-            1 => busier.queued_work += u64::from(more),
+            1 => { busier.queued_work += u64::from(more); busier.queued_tokens += u64::from(more); }
             2 => { busier.waiting += more; busier.in_flight += more; }
             3 => busier.kv_usage = (busier.kv_usage + more).min(1_024),
             4 => busier.unexplained_tokens += u64::from(more),
@@ -165,6 +172,12 @@ fn fetch_slower_than_computing_is_not_planned() {
     let base = Inputs {
         adapter_slot_us: 0,
         slowdown_us: 0,
+        queued_tokens: 0,
+        step_us: 16_000,
+        token_us: 16_000,
+        batch_us: 0,
+        pause_percent: 0,
+        memory_ns_per_token: 0,
         prompt_tokens: 200,
         expected_output: 10,
         gpu_tokens: 0,

@@ -92,6 +92,7 @@ fn expired_reports_never_make_load_negative() {
             waiting: 0,
             kv_usage: 0.1,
             age: ms(0),
+            generated_tokens: None,
         },
     );
     for (worker, ticket) in held {
@@ -120,6 +121,7 @@ fn absurd_report_makes_an_engine_look_busy() {
         waiting: u32::MAX,
         kv_usage: 1.0,
         age: ms(0),
+        generated_tokens: None,
     };
     routing.on_load_report(ms(1), WorkerId(0), &report);
     assert!(routing.load(ms(1), WorkerId(0)).in_flight() > 1_000_000);
@@ -135,6 +137,7 @@ fn only_a_single_stale_report_is_penalized() {
         waiting: 0,
         kv_usage: 0.0,
         age: ms(0),
+        generated_tokens: None,
     };
     for w in 0..4 {
         routing.on_load_report(ms(0), WorkerId(w), &report);
@@ -172,6 +175,7 @@ fn worker_with_full_kv_cache_is_avoided() {
                 waiting: 0,
                 kv_usage,
                 age: ms(0),
+                generated_tokens: None,
             },
         );
     }
@@ -236,7 +240,7 @@ fn faults_open_the_breaker_and_backpressure_pauses() {
         );
     }
     assert_eq!(
-        routing.candidates()[0].ineligible_reason,
+        routing.decide(ms(20), &request(100), &NONE).unwrap().candidates()[0].ineligible_reason,
         Some(IneligibleReason::BreakerOpen)
     );
     let only_second = RequestFacts {
@@ -375,7 +379,7 @@ fn request_is_split_only_if_that_costs_less() {
     for _ in 0..40 {
         let choice = routing.decide(ms(0), &request(200), &NONE).unwrap();
         let mut ticket = routing.reserve(ms(0), &choice, &request(200)).unwrap();
-        routing.first_token(ms(1), &mut ticket);
+        routing.assume_first_token(ms(1), &mut ticket);
         fixtures::keep(ticket);
     }
     let long = routing.decide(ms(2), &splittable(16_000), &NONE).unwrap();
@@ -446,7 +450,7 @@ fn pair_with_failing_transfers_is_avoided_for_a_while() {
     for _ in 0..40 {
         let choice = routing.decide(ms(0), &request(200), &NONE).unwrap();
         let mut ticket = routing.reserve(ms(0), &choice, &request(200)).unwrap();
-        routing.first_token(ms(1), &mut ticket);
+        routing.assume_first_token(ms(1), &mut ticket);
         fixtures::keep(ticket);
     }
     let facts = splittable(16_000);
@@ -485,7 +489,7 @@ fn slow_transfers_are_avoided_once_they_were_measured() {
     for _ in 0..40 {
         let choice = routing.decide(ms(0), &request(200), &NONE).unwrap();
         let mut ticket = routing.reserve(ms(0), &choice, &request(200)).unwrap();
-        routing.first_token(ms(1), &mut ticket);
+        routing.assume_first_token(ms(1), &mut ticket);
         fixtures::keep(ticket);
     }
     let facts = splittable(16_000);
@@ -562,8 +566,9 @@ fn adapter_length_and_role_make_workers_ineligible() {
         adapter: "a",
         ..request(2_000)
     };
-    assert_eq!(whole(&routing.decide(ms(0), &adapter, &NONE).unwrap()), WorkerId(0));
-    let why: Vec<_> = routing.candidates().iter().map(|c| c.ineligible_reason).collect();
+    let decision = routing.decide(ms(0), &adapter, &NONE).unwrap();
+    assert_eq!(whole(&decision), WorkerId(0));
+    let why: Vec<_> = decision.candidates().iter().map(|c| c.ineligible_reason).collect();
     assert_eq!(
         why,
         [
@@ -572,12 +577,10 @@ fn adapter_length_and_role_make_workers_ineligible() {
             Some(IneligibleReason::Role)
         ]
     );
+    let decision = routing.decide(ms(0), &request(2_000), &NONE).unwrap();
+    assert_eq!(whole(&decision), WorkerId(0));
     assert_eq!(
-        whole(&routing.decide(ms(0), &request(2_000), &NONE).unwrap()),
-        WorkerId(0)
-    );
-    assert_eq!(
-        routing.candidates()[1].ineligible_reason,
+        decision.candidates()[1].ineligible_reason,
         Some(IneligibleReason::TooLong)
     );
 }

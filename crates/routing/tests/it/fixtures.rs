@@ -34,6 +34,7 @@ pub fn request<'a>(prompt_tokens: u32) -> RequestFacts<'a> {
         prompt_tokens,
         block_tokens: 16,
         expected_output: 100,
+        streamed: true,
         ..RequestFacts::default()
     }
 }

@@ -21,12 +21,18 @@ fn largest_numbers_of_all_reports_allow_decisions() {
             waiting: u32::MAX,
             kv_usage: 1.0,
             age: Micros(0),
+            generated_tokens: Some(u64::MAX),
         };
         let reservation = |worker: u32| RemoteReservation {
             worker: WorkerId(worker % 3),
             requests: u32::MAX,
             prefill_tokens: u64::MAX,
             decode_tokens: u64::MAX,
+            prefill_work: u64::MAX,
+            waiting: u32::MAX / (1 + worker),
+            sent_work: u64::MAX,
+            context_tokens: u64::MAX,
+            coming_tokens: u64::MAX,
         };
         for router in 0..5 {
             let frame = RouterFrame {

@@ -83,10 +83,10 @@ impl Bench {
                     .finish(self.now, ticket, Ending::Done { cached_tokens: None }, None);
             }
         }
-        while let Some(id) = self.routing.next_waiting(self.now) {
-            let number = self.waiting.remove(&id).unwrap();
+        while let Some(next) = self.routing.next_waiting(self.now) {
+            let number = self.waiting.remove(&next.id).unwrap();
             let facts = request(self.requests[number].0);
-            let admission = self.routing.examine(self.now, id, &facts, NOTHING_CACHED);
+            let admission = self.routing.examine(self.now, &next, &facts, NOTHING_CACHED);
             self.follow(number, admission);
         }
         assert_eq!(self.routing.waiting(), self.waiting.len());
@@ -293,6 +293,7 @@ fn long_prompt_waits_for_memory_where_short_ones_can_pass_it() {
             waiting: 0,
             kv_usage,
             age: Micros(0),
+            generated_tokens: None,
         };
         bench.routing.on_load_report(bench.now, worker, &report);
     };

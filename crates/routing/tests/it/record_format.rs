@@ -74,6 +74,7 @@ fn ineligible_workers() -> Routing {
         waiting: 2,
         kv_usage: 0.25,
         age: ms(10),
+        generated_tokens: None,
     };
     routing.on_load_report(ms(3), WorkerId(8), &report);
     routing
@@ -95,7 +96,7 @@ fn prefill_and_decode_workers() -> Routing {
             .decide(ms(0), &request(200), &|_: WorkerId| Reuse::default())
             .unwrap();
         let mut ticket = routing.reserve(ms(0), &choice, &request(200)).unwrap();
-        routing.first_token(ms(1), &mut ticket);
+        routing.assume_first_token(ms(1), &mut ticket);
         fixtures::keep(ticket);
     }
     routing
@@ -159,10 +160,10 @@ fn records() -> Vec<Value> {
 fn records_keep_their_json_form() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let written: String = records().iter().map(|record| format!("{record}\n")).collect();
-    golden(folder.join("decision_records_v6.jsonl"), &written);
+    golden(folder.join("decision_records_v7.jsonl"), &written);
     // Written by earlier releases.
     let read = |version| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
-    let older = read(4) + &read(5);
+    let older = read(4) + &read(5) + &read(6);
     for line in written.lines().chain(older.lines()) {
         let entry: Value = serde_json::from_str(line).unwrap();
         let record: DecisionRecord = serde_json::from_value(entry["record"].clone()).unwrap();

@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
-use cairn_routing::{Choice, Ending, FrameOutcome, Micros, RequestFacts, Reuse, Routing, Ticket, WorkerFacts, cost};
+use cairn_routing::{
+    Choice, DEFAULT_SPEEDS, Ending, FrameOutcome, Micros, RequestFacts, Reuse, Routing, Ticket, WorkerFacts,
+};
 
 use crate::fixtures::{named, request, whole};
 
@@ -122,7 +124,7 @@ impl World {
         let routing = &mut self.routers[router];
         let choice = routing.decide(now, request, &overlaps).unwrap();
         let ticket = routing.reserve(now, &choice, request).unwrap();
-        self.last_choice = Some(choice);
+        self.last_choice = Some(choice.choice);
         let worker = whole(&choice);
         let keys = request.keys.to_vec();
         let job = Job {
@@ -150,7 +152,7 @@ impl World {
         if new * 2 >= job.prompt_tokens {
             *self.cold.entry(worker).or_default() += 1;
         }
-        let span = Micros(20_000 + cost::work(new, cached) * 70);
+        let span = Micros(20_000 + DEFAULT_SPEEDS.work(new, cached) * 70);
         *self.busy_us.entry(worker).or_default() += span.0;
         let (now, blocks) = (self.now, job.keys.len());
         let whole_chunks = job.keys[..blocks - blocks % CHUNK_BLOCKS].to_vec();

@@ -89,8 +89,6 @@ struct Call {
     hashes: Vec<EngineHash>,
     attempts: Attempts,
     attempt: Option<(usize, Ticket)>,
-    /// When the first token is assumed.
-    due: Micros,
     first_byte: Option<Micros>,
     has_output: bool,
 }
@@ -219,7 +217,6 @@ impl<'a> World<'a> {
                 .collect(),
             attempts: Attempts::default(),
             attempt: None,
-            due: self.now,
             first_byte: None,
             has_output: false,
         };
@@ -254,7 +251,6 @@ impl<'a> World<'a> {
         };
         let at = choice.prefill_worker().0 as usize;
         call.attempt = Some((at, routing.reserve(self.now, &choice, &facts).unwrap()));
-        call.due = self.now.plus(choice.terms.ttft());
         self.engines[at].received += 1;
         if let Some(status) = self.error_status(at) {
             return self.retry(id, call, Observed::with_status(status));
@@ -361,10 +357,7 @@ impl<'a> World<'a> {
         if ms.is_multiple_of(250) {
             self.report(ms.is_multiple_of(500));
         }
-        let is_due = |call: &Call| {
-            let since_due = (self.now >= call.due).then(|| self.now.since(call.due).0);
-            self.now.since(call.sent).0.is_multiple_of(100_000) || since_due.is_some_and(|us| us < TICK_MS * 1_000)
-        };
+        let is_due = |call: &Call| self.now.since(call.sent).0.is_multiple_of(100_000);
         let due: Vec<u64> = self
             .calls
             .iter()
@@ -463,6 +456,7 @@ impl<'a> World<'a> {
                     waiting: gauges.waiting as u32,
                     kv_usage: gauges.kv_usage as f32,
                     age: Micros(0),
+                    generated_tokens: Some(engine.model.counters().generation_tokens),
                 };
                 if answers && self.plan.has_agents {
                     routing.on_load_report(self.now, worker, &report);
@@ -489,9 +483,6 @@ impl<'a> World<'a> {
             let engine = &mut self.engines[at];
             engine.model.cancel(engine.clock, RequestId(id));
             return self.end(call, Some(Ending::Cancelled));
-        }
-        if !self.plan.streamed && self.now >= call.due {
-            routing.assume_first_token(self.now, ticket);
         }
         let verdict = match age.0 % cairn_routing::WATCH_INTERVAL.0 {
             0 => routing.watch(self.now, ticket, std::mem::take(&mut call.has_output), |_| {

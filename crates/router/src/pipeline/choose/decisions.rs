@@ -1,20 +1,21 @@
 //! The last routing decisions, kept in memory for operators.
 
 use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
 
 use cairn_index::WorkerId;
-use cairn_routing::{CandidateTerms, DecisionRecord};
+use cairn_routing::{CandidateTerms, DecisionRecord, Times};
 use cairn_telemetry::TraceContext;
 use http::HeaderValue;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
-use crate::pipeline::choose::explain::{Misses, explain, worker_name};
+use crate::pipeline::choose::explain::{Misses, explain, times_to_json, worker_name};
 
 /// Maximum number of decisions kept: a few seconds of a busy router, minutes of a quiet one.
 const DECISIONS_MAX: usize = 1_024;
-/// Maximum number of candidates of all decisions together, about 200 bytes each. Bounds the memory for large pools.
+/// Maximum number of candidates of all decisions together, about 300 bytes each. Bounds the memory for large pools.
 const CANDIDATES_MAX: usize = 65_536;
 
 /// A past decision.
@@ -37,6 +38,8 @@ pub(crate) struct PastDecision {
     pub took_us: u64,
     /// The worker that the shadow policy would have chosen.
     pub shadow: Option<WorkerId>,
+    /// The real times, once the response is complete.
+    pub times: Arc<OnceLock<Times>>,
     /// Why candidates had no cache hit.
     pub misses: Misses,
     /// All inputs of the decision.
@@ -146,6 +149,7 @@ impl RecentDecisions {
                 if let Some(shadow) = decision.shadow {
                     value["shadow"] = json!(worker_name(fleet, shadow));
                 }
+                value["real"] = json!(decision.times.get().map(times_to_json));
                 value["record"] = json!(decision.record);
                 value
             })

@@ -1,7 +1,7 @@
 //! Explains a routing decision as JSON: all candidates with their costs, and why a candidate had no cache hit.
 
 use cairn_index::WorkerId;
-use cairn_routing::{CandidateTerms, DecisionRecord, NoHitFacts, no_hit_reasons};
+use cairn_routing::{CandidateTerms, DecisionRecord, NoHitFacts, Times, no_hit_reasons};
 use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
@@ -84,8 +84,18 @@ pub(crate) fn explain(fleet: &Fleet, misses: &Misses, record: &DecisionRecord) -
         "decode": record.decode.map(|id| name(id.0)),
         "runner_up": record.runner_up.map(|id| name(id.0)),
         "reason": record.reason.as_str(),
+        "predicted": record.predicted().as_ref().map(times_to_json),
         "candidates": candidates,
         "why_zero_applied_index": misses.applied,
+    })
+}
+
+pub(crate) fn times_to_json(times: &Times) -> Value {
+    json!({
+        "ttft_ms": times.first_token.map(|time| time.ms()),
+        "tpot_ms": times.output_token.map(|time| time.ms()),
+        "e2e_ms": times.whole.ms(),
+        "output_tokens": times.output_tokens,
     })
 }
 

@@ -1,15 +1,15 @@
 //! The routing core of `cairn-routing` behind a lock, with the clock that it needs and the reservations that it gives.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use cairn_index::WorkerId;
 use cairn_routing::{
     Admission, Attempts, Choice, ChoiceError, Claim, DecisionRecord, Ending, Failure, Fingerprint, Micros, Plan,
     PolicyConfig, QueueId, Reach, Refusal, RequestFacts, Retry, RetryBudget, ReuseByWorker, Routing, Speeds, Ticket,
-    Verdict, WaitReason,
+    Times, Verdict, WaitReason, Waiting,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -127,13 +127,13 @@ impl RoutingCore {
         started: Instant,
         request: &RequestFacts<'_>,
         overlaps: &(impl ReuseByWorker + ?Sized),
-        step: Step,
+        step: Step<'_>,
     ) -> Result<Decided, ApiError> {
         let now = self.at(started);
         let mut routing = self.routing.lock();
         let admission = match step {
             Step::Offer(claim) => routing.offer(now, request, overlaps, claim),
-            Step::Examine(id) => routing.examine(now, id, request, overlaps),
+            Step::Examine(waiting) => routing.examine(now, waiting, request, overlaps),
             Step::Retry => Admission::Send(routing.decide(now, request, overlaps)?),
         };
         let choice = match admission {
@@ -150,18 +150,19 @@ impl RoutingCore {
         let shadow = self
             .shadow_policy
             .as_ref()
-            .and_then(|policy| evaluate_shadow(&mut routing, now, &choice, request, policy));
-        let keeps_record = routing.candidates().len() <= RECORD_WORKERS_MAX || self.large_record_is_due(now);
+            .and_then(|policy| evaluate_shadow(&routing, now, &choice, request, policy));
+        let keeps_record = choice.candidates().len() <= RECORD_WORKERS_MAX || self.large_record_is_due(now);
         let record = keeps_record.then(|| routing.record(now, &choice, request));
         drop(routing);
         self.reservations_changed.notify_one();
         Ok(Decided::Goes(Decision {
-            choice,
+            choice: choice.choice,
             reservation: Reservation {
                 core: Arc::clone(self),
                 ticket: Mutex::new(Some(ticket)),
                 prefill_cached: Mutex::new(None),
                 origin: None,
+                times: record.as_ref().map(|_| Arc::default()),
             },
             record,
             shadow,
@@ -244,11 +245,11 @@ pub(crate) fn refused(refusal: Refusal) -> ApiError {
 
 /// Why a request is decided.
 #[derive(Clone, Copy)]
-pub(crate) enum Step {
+pub(crate) enum Step<'a> {
     /// It is new.
     Offer(Claim),
     /// It has its turn in the queue.
-    Examine(QueueId),
+    Examine(&'a Waiting),
     /// An attempt has failed. It has waited already.
     Retry,
 }
@@ -289,18 +290,15 @@ pub(crate) struct ShadowChoice {
 }
 
 fn evaluate_shadow(
-    routing: &mut Routing,
+    routing: &Routing,
     now: Micros,
-    choice: &Choice,
+    choice: &cairn_routing::Decision,
     request: &RequestFacts<'_>,
     policy: &PolicyConfig,
 ) -> Option<ShadowChoice> {
     let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) =
         routing.shadow(now, choice, request, policy)?;
-    let candidate = routing
-        .candidates()
-        .iter()
-        .find(|candidate| candidate.worker == worker)?;
+    let candidate = choice.candidate(worker)?;
     Some(ShadowChoice {
         worker,
         new_tokens: candidate.terms.new_tokens,
@@ -316,6 +314,8 @@ pub(crate) struct Reservation {
     prefill_cached: Mutex<Option<u64>>,
     /// `None` until the request has adopted the decision.
     pub origin: Option<Origin>,
+    /// Gets the real times of a complete response, if the decision is kept.
+    pub times: Option<Arc<OnceLock<Times>>>,
 }
 
 impl Reservation {
@@ -395,7 +395,11 @@ impl Reservation {
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = ticket.plan();
         let core = &self.core;
         let (mut routing, request) = (core.routing.lock(), ticket.fingerprint());
-        routing.finish(core.now(), ticket, ending, responsible);
+        let now = core.now();
+        if let (Some(times), Ending::Done { .. }) = (&self.times, ending) {
+            times.get_or_init(|| ticket.times(now));
+        }
+        routing.finish(now, ticket, ending, responsible);
         if let Some(origin) = self.origin.as_ref().filter(|_| !matches!(ending, Ending::Done { .. })) {
             if ending.failure().is_some() {
                 origin

@@ -46,6 +46,8 @@ pub(crate) struct TrackedResponse {
     admitted: Option<Admitted>,
     journal: Journal,
     received: Instant,
+    /// When the first output of a stream arrived.
+    first_token: Option<Instant>,
     worker: Option<WorkerId>,
     is_of_sidecar: bool,
     reader: ResponseReader,
@@ -95,6 +97,7 @@ impl TrackedResponse {
             admitted: exchange.admitted.take(),
             journal: std::mem::take(&mut exchange.journal),
             received: request.head.received,
+            first_token: None,
             worker: head.worker,
             is_of_sidecar: head.is_of_sidecar,
             reader: head.reader,
@@ -147,7 +150,7 @@ impl TrackedResponse {
         if self.stage == Stage::Opened {
             return self.watch.expect_first_token(TOKEN_FOLLOWS_WITHIN);
         }
-        let ttft = self.received.elapsed();
+        let ttft = self.first_token.insert(Instant::now()).duration_since(self.received);
         self.tracker.metrics.ttft_seconds.observe(ttft.as_secs_f64());
         self.tracker.history.add_ttft(ttft);
         self.journal.first_token();
@@ -191,6 +194,15 @@ impl TrackedResponse {
         metrics.failed.inc_by(u64::from(has_failed));
         if let Some(tokens) = observed.output_tokens {
             reservation.set_output(tokens);
+        }
+        if let Ending::Done { .. } = ending {
+            let now = Instant::now();
+            metrics.response_seconds.observe((now - self.received).as_secs_f64());
+            if let (Some(first), Some(tokens @ 2..)) = (self.first_token, observed.output_tokens) {
+                metrics
+                    .tpot_seconds
+                    .observe((now - first).as_secs_f64() / f64::from(tokens - 1));
+            }
         }
         self.journal.end(Ended {
             status: observed

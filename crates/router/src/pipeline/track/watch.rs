@@ -30,17 +30,14 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// `is_hidden`: the end of the prefill can't be observed. After the expected time, the request stops counting as a waiting
-    /// prefill.
-    pub(crate) fn new(timers: &Arc<CoarseTimers>, chosen: &Chosen, is_hidden: bool) -> Self {
+    pub(crate) fn new(timers: &Arc<CoarseTimers>, chosen: &Chosen) -> Self {
         let (choice, since) = (&chosen.choice, Instant::now());
         let engine_of = |id| Some((id, Arc::clone(&chosen.fleet.worker(id)?.1.engine)));
-        let expected = Duration::from_micros(choice.terms.ttft().0);
         Self {
             timers: Arc::clone(timers),
             timer: None,
             since,
-            first_token: since.checked_add(expected).filter(|_| is_hidden),
+            first_token: None,
             engines: [choice.prefill_worker(), choice.answering_worker()].map(engine_of),
             progress: 0,
         }
@@ -48,7 +45,7 @@ impl Watch {
 
     /// Assumes the first token after this time, unless it is seen before.
     pub(crate) fn expect_first_token(&mut self, within: Duration) {
-        (self.first_token, self.timer) = (Some(Instant::now() + within), None);
+        (self.first_token, self.timer) = (Instant::now().checked_add(within), None);
     }
 
     /// Ready whenever the request shouldn't wait any longer; it may be polled again. `progress` rises with each output.

@@ -1,0 +1,128 @@
+//! Compares the cached tokens that the index predicts with those that the engine reports.
+//!
+//! If an engine keeps reporting less than predicted, predictions for it are scaled down within about ten requests. They
+//! recover as fast.
+
+use crate::choice::cost::TRUST_FULL;
+
+/// Weight of the newest request in 1/16. After 20 requests, 93 % of an old error is gone (0.875^20 = 0.07).
+const NEWEST_WEIGHT_16THS: u64 = 2;
+
+/// Errors of up to 1/32 of the prediction are ignored: the last block is often counted differently.
+const TOLERATED_FRACTION: u64 = 32;
+
+/// Minimum trust. It isn't 0, so that an engine that never reported cached tokens can recover.
+const TRUST_MIN: u32 = TRUST_FULL / 64;
+
+/// Maximum number of tokens that one request contributes, so that a single huge prompt doesn't outweigh all later ones.
+const MAX_TOKENS: u32 = 1 << 20;
+
+/// Predicted and actual cached tokens of one worker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PredictionError {
+    /// Decaying sums of predicted and confirmed tokens, in 1/16 token.
+    predicted: u64,
+    confirmed: u64,
+    /// Decaying sums of cached tokens, and of those among them that weren't predicted, in 1/16 token.
+    reused: u64,
+    unforeseen: u64,
+    /// Number of requests compared.
+    pub compared: u64,
+    /// Total of predicted tokens.
+    pub predicted_tokens: u64,
+    /// Total of cached tokens that the engine reported.
+    pub cached_tokens: u64,
+    /// Total of tokens predicted but not cached.
+    pub over_tokens: u64,
+    /// Total of tokens cached but not predicted.
+    pub under_tokens: u64,
+}
+
+impl PredictionError {
+    /// Adds one request to the totals, but learns nothing from it. `cached` is the engine's `cached_tokens`.
+    pub(crate) fn count(&mut self, predicted: u32, cached: u32) {
+        let (predicted, cached) = (predicted.min(MAX_TOKENS), cached.min(MAX_TOKENS));
+        self.compared += 1;
+        self.predicted_tokens += u64::from(predicted);
+        self.cached_tokens += u64::from(cached);
+        self.over_tokens += u64::from(predicted.saturating_sub(cached));
+        self.under_tokens += u64::from(cached.saturating_sub(predicted));
+    }
+
+    /// Counts one request, and learns from it.
+    pub fn observe(&mut self, predicted: u32, cached: u32) {
+        self.count(predicted, cached);
+        let (predicted, cached) = (predicted.min(MAX_TOKENS), cached.min(MAX_TOKENS));
+        let decayed =
+            |sum: u64, tokens: u32| sum * (16 - NEWEST_WEIGHT_16THS) / 16 + u64::from(tokens) * NEWEST_WEIGHT_16THS;
+        if cached > 0 {
+            self.reused = decayed(self.reused, cached);
+            self.unforeseen = decayed(self.unforeseen, cached.saturating_sub(predicted));
+        }
+        if predicted == 0 {
+            return;
+        }
+        // Trust never exceeds 100 %.
+        let cached = cached.min(predicted);
+        self.predicted = decayed(self.predicted, predicted);
+        self.confirmed = decayed(self.confirmed, cached);
+    }
+
+    /// The share of recently cached tokens that were predicted, in 1/1024.
+    #[must_use]
+    pub fn foresight(&self) -> u32 {
+        let unforeseen = (self.unforeseen * u64::from(TRUST_FULL)).checked_div(self.reused);
+        TRUST_FULL.saturating_sub(unforeseen.unwrap_or(0) as u32)
+    }
+
+    /// The share of predicted tokens to count on, in 1/1024.
+    #[must_use]
+    pub fn trust(&self) -> u32 {
+        if self.predicted == 0 || self.confirmed + self.predicted / TOLERATED_FRACTION >= self.predicted {
+            return TRUST_FULL;
+        }
+        ((self.confirmed * u64::from(TRUST_FULL) / self.predicted) as u32).max(TRUST_MIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn constant_shortfall_is_corrected_in_twenty_requests() {
+        let mut error = PredictionError::default();
+        for _ in 0..50 {
+            error.observe(1_000, 1_000);
+        }
+        assert_eq!(error.trust(), TRUST_FULL);
+        for _ in 0..20 {
+            error.observe(1_000, 400);
+        }
+        let trusted = 1_000 * error.trust() / TRUST_FULL;
+        assert!((390..=450).contains(&trusted), "{trusted}");
+        assert_eq!(error.over_tokens, 20 * 600);
+    }
+
+    #[test]
+    fn trust_recovers_and_small_errors_are_ignored() {
+        let mut error = PredictionError::default();
+        for _ in 0..20 {
+            error.observe(1_000, 0);
+        }
+        assert!(error.trust() >= TRUST_MIN);
+        for _ in 0..40 {
+            error.observe(1_000, 984);
+        }
+        assert_eq!(error.trust(), TRUST_FULL);
+    }
+
+    #[test]
+    fn underpredictions_and_huge_values_keep_full_trust() {
+        let mut error = PredictionError::default();
+        error.observe(0, u32::MAX);
+        error.observe(u32::MAX, u32::MAX);
+        error.observe(10, u32::MAX);
+        assert_eq!(error.trust(), TRUST_FULL);
+    }
+}

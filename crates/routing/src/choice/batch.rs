@@ -1,0 +1,63 @@
+//! What a request costs after its first token: slower steps, pauses of other responses, and memory.
+
+use crate::Speeds;
+use crate::model::batch::Batch;
+
+/// So many seconds by which responses end later count as much as one second of waiting for a first token. Clients have text to
+/// read meanwhile, and a batch has dozens of them. From 8 to 32, throughput hardly differs; with less, first tokens come later.
+const DELAYS_PER_WAIT: f64 = 16.0;
+
+/// A request that holds a share of a full cache for some time keeps others waiting for this multiple of that share of the time.
+/// It is about the load penalty of a busy pool, for the same reason. The price falls with the square of the usage.
+const FULL_MEMORY_PRICE: f64 = 4.0;
+
+/// A response as it is expected.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Response {
+    /// Steps after its first token.
+    pub(crate) steps: f64,
+    /// Its mean context.
+    pub(crate) context: u32,
+    /// Time of a step on the pool's fastest worker when that is idle. No choice can save it.
+    pub(crate) least_step_us: f64,
+}
+
+/// The costs of a response on one worker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Costs {
+    pub(crate) token_us: f64,
+    pub(crate) batch_us: u64,
+    /// The pause of the other responses, in percent of the request's prefill time.
+    pub(crate) pause_percent: u32,
+    pub(crate) memory_ns_per_token: u32,
+    /// The extra time on a slow worker. It counts in full, so that such a worker gets only what the others can't take.
+    pub(crate) slowdown_us: u64,
+}
+
+impl Response {
+    /// `usage` is the share of the worker's `capacity_tokens` that its requests take, and `slowdown` is 1 unless it is slow.
+    pub(crate) fn costs(
+        &self,
+        speeds: &Speeds,
+        batch: &Batch,
+        capacity_tokens: u64,
+        usage: f64,
+        slowdown: f64,
+    ) -> Costs {
+        let token_us = batch.token_us(speeds, self.context);
+        // In each step, the batch delays the request, and the request delays each member of the batch.
+        let own_us = batch.later_step_us - self.least_step_us;
+        let others_us = batch.sequences * speeds.batch_us(1.0, self.context.into());
+        let held_ns = self.steps * token_us * 1e3 / capacity_tokens.max(1) as f64;
+        Costs {
+            token_us,
+            batch_us: (self.steps * (own_us + others_us) / DELAYS_PER_WAIT) as u64,
+            pause_percent: (100.0 / DELAYS_PER_WAIT * batch.sequences * self.steps.min(1.0)) as u32,
+            memory_ns_per_token: (FULL_MEMORY_PRICE * usage * usage * held_ns) as u32,
+            slowdown_us: match slowdown > 1.0 {
+                true => (self.steps * f64::from(speeds.step_us) * (1.0 - 1.0 / slowdown)) as u64,
+                false => 0,
+            },
+        }
+    }
+}

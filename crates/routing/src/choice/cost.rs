@@ -1,0 +1,406 @@
+//! The cost of a request on one worker, until its response ends: for itself, and for the other requests there.
+//!
+//! It uses integer arithmetic on recorded inputs only, so that a recorded decision can be repeated exactly on any
+//! machine. Prefill work is measured in tokens at zero context; [`Speeds::work`] adds what attention to earlier tokens costs.
+//! Results saturate, because an engine may report any number.
+
+use serde::{Deserialize, Serialize};
+
+use crate::load::utilization::{FULL_UTILIZATION, RECENT_PREFILL};
+use crate::model::speeds::{STEP_TOKENS, time_us};
+use crate::{Micros, Speeds};
+
+/// Time that each running sequence adds to a step in records before version 7, which have no [`Inputs::step_us`].
+const RECORDED_SEQUENCE_US: u64 = 200;
+
+/// Load penalty on an idle fleet, in percent of the prefill time. It is small, but an unneeded copy of a prefix still
+/// takes cache memory from other requests.
+pub const LOAD_PENALTY_BASE_PERCENT: u64 = 10;
+
+/// Load penalty that is added if all workers always have prefills to do, in percent of the prefill time.
+///
+/// A request has to wait with the probability that its worker is busy, and then delays those behind it by as much. So
+/// the penalty is proportional to utilization. The factor was chosen from values between 250 and 400, whose latency
+/// percentiles on public traces of conversations and agents and on synthetic mixes hardly differ.
+pub const LOAD_PENALTY_BUSY_PERCENT: u64 = 350;
+
+/// Minimum load penalty while a request in flight computes the same prefix. Otherwise, all idle workers would compute
+/// the prefix in a burst of requests. At 100, a second worker does so only if waiting for the first takes longer than
+/// the prefill.
+pub const LOAD_PENALTY_IN_FLIGHT_PERCENT: u64 = 100;
+
+/// Added to the queue time of a worker whose load report is stale while those of other workers are fresh.
+pub const STALE_REPORT_US: u64 = 20_000;
+
+/// Fixed cost of starting any fetch from another tier.
+pub const FETCH_START_US: u64 = 1_000;
+
+/// Inputs of the cost model for one worker and one request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Inputs {
+    /// Length of the prompt.
+    pub prompt_tokens: u32,
+    /// Expected length of the response in tokens.
+    pub expected_output: u32,
+    /// Leading tokens cached in GPU memory, by the committed view.
+    pub gpu_tokens: u32,
+    /// Tokens after those, cached in CPU memory.
+    pub cpu_tokens: u32,
+    /// Tokens after those, cached by another worker that this one can fetch from.
+    pub peer_tokens: u32,
+    /// Tokens after those, cached in shared storage.
+    pub shared_tokens: u32,
+    /// Leading tokens that a request in flight on this worker is computing.
+    pub speculative_tokens: u32,
+    /// Share of predicted cached tokens that the engine has recently confirmed, in 1/1024.
+    pub trust: u32,
+    /// Requests on the worker: all reservations, and those that only the engine reports.
+    pub in_flight: u32,
+    /// Requests among them that wait for their first token.
+    pub waiting: u32,
+    /// Outstanding prefill work, in tokens at zero context.
+    pub queued_work: u64,
+    /// The prompt tokens of that work.
+    #[serde(default)]
+    pub queued_tokens: u64,
+    /// Time already spent on the prefill at the head of the queue.
+    pub head_done_us: u64,
+    /// KV memory of running requests, by their reservations.
+    pub context_tokens: u64,
+    /// Maximum number of sequences that the engine runs at once; 0 if unknown.
+    pub max_num_seqs: u32,
+    /// KV cache capacity in tokens; 0 if unknown.
+    pub capacity_tokens: u64,
+    /// KV cache usage reported by the engine, in 1/1024 of capacity; 0 if unknown.
+    pub kv_usage: u32,
+    /// KV tokens that a running request frees when it ends; 0 if unknown.
+    #[serde(default)]
+    pub freed_tokens: u64,
+    /// KV tokens that waiting requests of clients that bypass the routers need, in addition to `queued_tokens`.
+    #[serde(default)]
+    pub unexplained_tokens: u64,
+    /// Whether the worker's load report is stale while another candidate's is fresh.
+    pub stale: bool,
+    /// Decisions of this router since it last chose the worker, at most [`NEVER_CHOSEN`].
+    pub since_chosen: u32,
+    /// Prefill work that this router recently sent to the worker, with a half-life of 40 seconds.
+    pub recent_work: u64,
+    /// Penalty for delaying later requests, in percent of the prefill time.
+    #[serde(rename = "price_percent")]
+    pub load_penalty_percent: u32,
+    /// Discount for copying a hot prefix to this worker (see `prefix_replication.rs`).
+    #[serde(rename = "paid_us")]
+    pub replication_credit_us: u64,
+    /// Cost of the slot that the request's adapter needs (see `adapter_slots.rs`).
+    #[serde(default)]
+    pub adapter_slot_us: u64,
+    /// Time by which the response takes longer because the worker is slow (see `batch.rs`).
+    #[serde(default)]
+    pub slowdown_us: u64,
+    /// Time of a scheduler step with the running requests.
+    #[serde(default)]
+    pub step_us: u32,
+    /// Time for each output token of this request.
+    #[serde(default)]
+    pub token_us: u32,
+    /// Cost of slower steps, for this response and the others in its batch (see `batch.rs`).
+    #[serde(default)]
+    pub batch_us: u64,
+    /// Penalty for the pause of those responses, in percent of the prefill time. It is a part of the load penalty.
+    #[serde(default)]
+    pub pause_percent: u32,
+    /// Cost of each token that the request adds to the KV cache, until its response ends (see `batch.rs`).
+    #[serde(default)]
+    pub memory_ns_per_token: u32,
+    /// The worker's speeds.
+    pub speeds: Speeds,
+}
+
+/// Load penalty of a pool with this `utilization` (a fraction of [`FULL_UTILIZATION`]). `prefix_in_flight` is
+/// whether requests in flight are computing the prompt's prefix for the first time.
+pub(crate) fn load_penalty_percent(utilization: u64, prefix_in_flight: bool) -> u32 {
+    let min = if prefix_in_flight {
+        LOAD_PENALTY_IN_FLIGHT_PERCENT
+    } else {
+        0
+    };
+    let busy = LOAD_PENALTY_BUSY_PERCENT * utilization.min(FULL_UTILIZATION) / FULL_UTILIZATION;
+    (LOAD_PENALTY_BASE_PERCENT + busy).max(min) as u32
+}
+
+/// Penalty for each request that is expected on a worker during a prefill, in percent of the prefill time. It would wait for
+/// half of the prefill on average, but most find a free worker. Chosen from values between 0 and 50 by the mean time to first
+/// token on a synthetic mix and on public traces.
+const ARRIVALS_PENALTY_PERCENT: u32 = 10;
+
+/// Further load penalty of a worker in a pool with prefill and decode workers, in percent of a prefill of `prefill_us`.
+/// `recent_prefills` is the worker's sum of [`RECENT_PREFILL`]s.
+///
+/// There, short and long prompts go to different workers, so the number of requests that a prefill delays doesn't follow from
+/// the pool's mean utilization.
+pub(crate) fn arrivals_penalty_percent(recent_prefills: u64, prefill_us: u64) -> u32 {
+    // A steady rate gives the sum of one minute.
+    let arriving = u128::from(recent_prefills) * u128::from(prefill_us) / 60_000_000;
+    let percent = arriving * u128::from(ARRIVALS_PENALTY_PERCENT) / u128::from(RECENT_PREFILL);
+    percent.min(10_000) as u32
+}
+
+/// Value of [`Inputs::since_chosen`] for a worker that this router hasn't chosen yet.
+pub const NEVER_CHOSEN: u32 = u32::MAX;
+
+/// Value of [`Inputs::trust`] for full trust.
+pub const TRUST_FULL: u32 = 1024;
+
+/// Output of the cost model for one worker and one request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Terms {
+    /// Prompt tokens that the worker would compute.
+    pub new_tokens: u32,
+    /// Their prefill work, in tokens at zero context.
+    pub new_work: u64,
+    /// Time until the prefill starts.
+    pub queue_us: u64,
+    /// Time to fetch cached tokens from other tiers.
+    pub fetch_us: u64,
+    /// Time to compute the new tokens.
+    pub prefill_us: u64,
+    /// Time to transfer the KV to the decode worker; 0 if the request isn't split.
+    pub transfer_us: u64,
+    /// Delay that this prefill adds for later requests.
+    #[serde(rename = "others_us")]
+    pub load_penalty_us: u64,
+    /// Discount that sends a request with a hot prefix to an idle worker, so that it gets a copy.
+    #[serde(rename = "paid_us")]
+    pub replication_credit_us: u64,
+    /// Time by which the response takes longer because the worker is slow.
+    #[serde(default)]
+    pub slowdown_us: u64,
+    /// Cost of slower steps, for this response and the others in its batch.
+    #[serde(default)]
+    pub batch_us: u64,
+    /// Cost of the KV memory that the request takes until its response ends.
+    #[serde(default)]
+    pub memory_us: u64,
+    /// Estimated time for each output token. It isn't a part of the cost.
+    #[serde(default)]
+    pub token_us: u32,
+}
+
+impl Terms {
+    /// Estimated time to first token.
+    #[must_use]
+    pub fn ttft(&self) -> Micros {
+        Micros(sum([self.queue_us, self.fetch_us, self.prefill_us, self.transfer_us]))
+    }
+
+    /// The cost that the `kv` policy minimises: the time to first token and all other costs, less the replication credit.
+    #[must_use]
+    pub fn cost(&self) -> Micros {
+        let later_us = sum([self.load_penalty_us, self.slowdown_us, self.batch_us, self.memory_us]);
+        Micros(sum([self.ttft().0, later_us]).saturating_sub(self.replication_credit_us))
+    }
+}
+
+/// The sum, or the largest number if it doesn't fit.
+pub(crate) fn sum<const N: usize>(parts: [u64; N]) -> u64 {
+    parts.into_iter().fold(0, u64::saturating_add)
+}
+
+impl Inputs {
+    /// Evaluates the cost model.
+    #[must_use]
+    pub fn terms(&self) -> Terms {
+        let speeds = &self.speeds;
+        let max = self.prompt_tokens.saturating_sub(1);
+        let trusted = |tokens: u32| (u64::from(tokens) * u64::from(self.trust.min(TRUST_FULL)) / 1024) as u32;
+        let gpu = trusted(self.gpu_tokens).max(self.speculative_tokens).min(max);
+        let local = gpu
+            .max(trusted(self.gpu_tokens.saturating_add(self.cpu_tokens)))
+            .min(max);
+        let peer = local
+            .max(trusted(self.cached_tokens().saturating_sub(self.shared_tokens)))
+            .min(max);
+        let shared = peer.max(trusted(self.cached_tokens())).min(max);
+
+        // Fetching isn't slower than computing, and a nearer tier isn't slower than a farther one. Measurements that
+        // say otherwise are wrong, so the other speed is used.
+        let cpu_ns = speeds.cpu_ns_per_token.min(speeds.prefill_ns_per_token);
+        let peer_ns = speeds
+            .transfer_ns_per_token
+            .min(speeds.prefill_ns_per_token)
+            .max(cpu_ns);
+        let shared_ns = speeds.shared_ns_per_token.min(speeds.prefill_ns_per_token).max(peer_ns);
+        let fetch = time_us(u64::from(local - gpu), cpu_ns)
+            + time_us(u64::from(peer - local), peer_ns)
+            + time_us(u64::from(shared - peer), shared_ns);
+        let start = if shared > gpu { FETCH_START_US } else { 0 };
+        let prefill_of = |reused: u32| {
+            let work = speeds.work(self.prompt_tokens - reused, reused);
+            (
+                work,
+                speeds
+                    .prefill_us(work)
+                    .saturating_add(self.steps_us((self.prompt_tokens - reused).into())),
+            )
+        };
+        let (with_work, with_us) = prefill_of(shared);
+        let (without_work, without_us) = prefill_of(gpu);
+        let penalty = |work: u64| {
+            time_us(work, speeds.prefill_ns_per_token)
+                .saturating_mul(u64::from(self.load_penalty_percent) + u64::from(self.pause_percent))
+                / 100
+        };
+        let fetches = with_us + fetch + start + penalty(with_work) <= without_us + penalty(without_work);
+        let (reused, new_work, prefill_us) = if fetches {
+            (shared, with_work, with_us)
+        } else {
+            (gpu, without_work, without_us)
+        };
+        // Fetched blocks take GPU memory like computed ones.
+        let queue_us = self.queue_us(self.prompt_tokens - gpu);
+        let fetch_us = if fetches { fetch + start } else { 0 };
+        let load_penalty_us = penalty(new_work);
+        Terms {
+            new_tokens: self.prompt_tokens - reused,
+            new_work,
+            queue_us,
+            fetch_us,
+            prefill_us,
+            transfer_us: 0,
+            load_penalty_us,
+            replication_credit_us: self.replication_credit_us,
+            slowdown_us: self.slowdown_us,
+            batch_us: self.batch_us,
+            memory_us: time_us(u64::from(self.prompt_tokens - gpu), self.memory_ns_per_token),
+            token_us: self.token_us,
+        }
+    }
+
+    /// The part of the load penalty of `work` that is for the pause of other responses.
+    pub(crate) fn pause_us(&self, work: u64) -> u64 {
+        time_us(work, self.speeds.prefill_ns_per_token).saturating_mul(self.pause_percent.into()) / 100
+    }
+
+    /// Outstanding prefill tokens. Records before version 7 have only their work.
+    pub(crate) fn backlog_tokens(&self) -> u64 {
+        if self.step_us == 0 {
+            self.queued_work
+        } else {
+            self.queued_tokens
+        }
+    }
+
+    /// Leading tokens cached in any tier.
+    pub(crate) fn cached_tokens(&self) -> u32 {
+        self.gpu_tokens
+            .saturating_add(self.cpu_tokens)
+            .saturating_add(self.shared_tokens)
+            .saturating_add(self.peer_tokens)
+    }
+
+    /// Time until a new prefill starts: earlier prefills, a free sequence slot, free KV memory, and shared scheduler
+    /// steps.
+    fn queue_us(&self, new_tokens: u32) -> u64 {
+        let speeds = &self.speeds;
+        let ahead = self.prefills_ahead_us();
+        let (running, step_us) = (self.in_flight.saturating_sub(self.waiting), u64::from(self.step_us));
+        let steps = match step_us {
+            0 => u64::from(running) * RECORDED_SEQUENCE_US,
+            // The prompt waits for the end of a step, and the running requests make its first step longer.
+            _ => sum([
+                u64::from(running > 0) * step_us / 2,
+                step_us.saturating_sub(speeds.step_us.into()),
+                self.steps_us(self.queued_tokens),
+            ]),
+        };
+        let slots = match self.max_num_seqs {
+            0 => 0,
+            max if self.in_flight < max => 0,
+            max => u64::from(self.in_flight - max + 1).saturating_mul(speeds.service_us) / u64::from(max),
+        };
+        let stale = if self.stale { STALE_REPORT_US } else { 0 };
+        sum([
+            ahead,
+            steps,
+            slots,
+            self.memory_us(new_tokens),
+            stale,
+            self.adapter_slot_us,
+        ])
+    }
+
+    /// Time of the further steps that so many prompt tokens need.
+    fn steps_us(&self, tokens: u64) -> u64 {
+        tokens.saturating_mul(self.step_us.into()) / STEP_TOKENS
+    }
+
+    /// Time until the worker has finished the prefills that it has now.
+    pub(crate) fn prefills_ahead_us(&self) -> u64 {
+        let speeds = &self.speeds;
+        // Prompts that wait for the same prefix share their steps.
+        let further_us = match self.step_us > 0 && self.speculative_tokens > 0 {
+            true => speeds.prefill_start_us.min(speeds.step_us / 2),
+            false => speeds.prefill_start_us,
+        };
+        let starts_us = match self.waiting {
+            0 => 0,
+            waiting => u64::from(speeds.prefill_start_us) + u64::from(waiting - 1) * u64::from(further_us),
+        };
+        time_us(self.queued_work, speeds.prefill_ns_per_token)
+            .saturating_add(starts_us)
+            .saturating_sub(self.head_done_us)
+    }
+
+    /// Time until enough KV memory is free. An engine admits a request when its whole prompt fits, and requests before
+    /// it in the queue first. Memory is freed by whole requests, which end at a constant rate.
+    fn memory_us(&self, new_tokens: u32) -> u64 {
+        if self.capacity_tokens == 0 {
+            return 0;
+        }
+        let used = u128::from(self.capacity_tokens) * u128::from(self.kv_usage.min(1024)) / 1024;
+        let used = (used as u64).max(self.context_tokens);
+        let queued = sum([self.backlog_tokens(), self.unexplained_tokens]);
+        let need = sum([used, queued, new_tokens.into(), self.expected_output.into()]);
+        let missing = need.saturating_sub(self.capacity_tokens).min(self.capacity_tokens);
+        let freed = missing.checked_next_multiple_of(self.freed_tokens.max(1));
+        let freed = freed.map_or(self.capacity_tokens, |freed| freed.min(self.capacity_tokens));
+        (u128::from(freed) * u128::from(self.speeds.service_us) / u128::from(self.capacity_tokens)) as u64
+    }
+
+    /// Time that a decode worker adds: a free sequence slot, KV memory for the whole context, and shared scheduler
+    /// steps.
+    #[must_use]
+    pub fn decode_us(&self) -> u64 {
+        let steps = match self.step_us {
+            0 => u64::from(self.in_flight) * RECORDED_SEQUENCE_US,
+            step_us => step_us.saturating_sub(self.speeds.step_us).into(),
+        };
+        let slots = match self.max_num_seqs {
+            0 => 0,
+            max if self.in_flight < max => 0,
+            max => u64::from(self.in_flight - max + 1).saturating_mul(self.speeds.service_us) / u64::from(max),
+        };
+        let new_tokens = self.prompt_tokens.saturating_sub(self.gpu_tokens);
+        sum([
+            steps,
+            slots,
+            self.memory_us(new_tokens),
+            self.adapter_slot_us,
+            self.slowdown_us,
+        ])
+    }
+
+    /// Time to transfer the part of the prompt's KV that this decode worker doesn't have.
+    #[must_use]
+    pub fn transfer_us(&self) -> u64 {
+        self.speeds
+            .transfer_us(self.prompt_tokens.saturating_sub(self.gpu_tokens))
+    }
+
+    /// Delay of all responses that are running on this worker if it also computes the prompt: each pauses meanwhile.
+    #[must_use]
+    pub fn decode_delay_us(&self, prefill_us: u64) -> u64 {
+        let running = u64::from(self.in_flight.saturating_sub(self.waiting));
+        prefill_us.saturating_mul(running)
+    }
+}

@@ -1,0 +1,298 @@
+//! Decision records: a decision with all its inputs, from which it can be repeated.
+
+use cairn_index::WorkerId;
+use serde::{Deserialize, Serialize};
+
+use crate::choice::policy::{Candidate, PolicyConfig, PolicyError, Reason};
+use crate::choice::selection::{ChoiceError, PairRule, Plan, choose};
+use crate::ids::{maybe_worker_id, worker_id};
+use crate::{IneligibleReason, KeySource, Micros, Reuse, Terms, Times};
+
+/// The outcome of a decision, without its candidates.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Choice {
+    /// The workers that serve the request.
+    pub plan: Plan,
+    /// The second best worker for the whole request, or for its prefill if the request is split.
+    pub runner_up: Option<WorkerId>,
+    /// Why the worker was chosen.
+    pub reason: Reason,
+    /// Cached tokens that the worker that computes the prompt will reuse, by the committed view.
+    pub predicted: Reuse,
+    /// Leading tokens that a request in flight on the same worker is computing.
+    pub speculative_tokens: u32,
+    /// Cost on the worker that computes the prompt, including the transfer if the request is split.
+    pub terms: Terms,
+    /// Number of this decision, counted per router.
+    pub ordinal: u64,
+    /// Random number of this decision.
+    pub draw: u64,
+}
+
+impl Choice {
+    /// The worker that computes the prompt.
+    #[must_use]
+    pub fn prefill_worker(&self) -> WorkerId {
+        match self.plan {
+            Plan::Whole { worker } => worker,
+            Plan::Split { prefill, .. } => prefill,
+        }
+    }
+
+    /// The worker that generates the response.
+    #[must_use]
+    pub fn answering_worker(&self) -> WorkerId {
+        match self.plan {
+            Plan::Whole { worker } => worker,
+            Plan::Split { decode, .. } => decode,
+        }
+    }
+}
+
+/// A pair of workers that a split can't use because its KV transfers fail too often.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AvoidedPair {
+    /// The prefill worker.
+    #[serde(with = "worker_id")]
+    pub prefill: WorkerId,
+    /// The decode worker.
+    #[serde(with = "worker_id")]
+    pub decode: WorkerId,
+}
+
+/// A decision with all its inputs. It contains no text, token ids, keys or salts.
+///
+/// JSON names that differ from the field names are those of released records.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DecisionRecord {
+    /// Version of the record's format, see [`RECORD_VERSION`].
+    pub version: u32,
+    /// Time of the decision on the router's monotonic clock.
+    pub at_us: Micros,
+    /// Name of the request's pool.
+    pub pool: String,
+    /// The policy with its options.
+    pub policy: PolicyConfig,
+    /// Number of this decision, counted per router.
+    pub ordinal: u64,
+    /// Random number of this decision.
+    pub draw: u64,
+    /// Seeded hash of the request's affinity key; 0 if it has none.
+    pub identity: u64,
+    /// Length of the prompt.
+    pub prompt_tokens: u32,
+    /// What the request's block keys were made from.
+    pub key_source: KeySource,
+    /// The request's priority.
+    pub priority: i32,
+    /// Whether the request could be split into prefill and decode.
+    pub may_split: bool,
+    /// Pairs of workers that a split couldn't use.
+    pub avoided: Vec<AvoidedPair>,
+    /// All workers of the pool, sorted by id.
+    pub candidates: Vec<Candidate>,
+    /// The chosen worker; the prefill worker if the request is split.
+    #[serde(with = "worker_id")]
+    pub chosen: WorkerId,
+    /// The decode worker if the request is split.
+    #[serde(with = "maybe_worker_id")]
+    pub decode: Option<WorkerId>,
+    /// The second best worker.
+    #[serde(with = "maybe_worker_id")]
+    pub runner_up: Option<WorkerId>,
+    /// Why the worker was chosen.
+    pub reason: Reason,
+}
+
+/// Version of the records that this release writes.
+pub const RECORD_VERSION: u32 = 7;
+/// Oldest version that this release reads.
+const RECORD_VERSION_MIN: u32 = 4;
+
+/// Why a record doesn't reproduce its decision.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VerifyError {
+    /// Another release wrote the record.
+    #[error(
+        "record has version {0}, but this release reads versions {RECORD_VERSION_MIN} to {RECORD_VERSION}; use the release that wrote it"
+    )]
+    Version(u32),
+    /// The policy's options aren't valid.
+    #[error("the recorded policy isn't valid")]
+    Policy(#[source] PolicyError),
+    /// The cost model gives a different result.
+    #[error("worker {worker}: the cost differs from the record; the record was edited, or the cost model has changed")]
+    Terms {
+        /// The worker's id.
+        worker: u32,
+    },
+    /// Candidates aren't sorted by worker.
+    #[error("candidates aren't sorted by worker; the record was edited")]
+    Unsorted,
+    /// No candidate is eligible.
+    #[error("no recorded candidate can serve the request")]
+    NoWorker(#[source] ChoiceError),
+    /// The repeated decision differs.
+    #[error("recorded decision: {recorded}; repeated decision: {repeated}")]
+    Choice {
+        /// The recorded decision.
+        recorded: String,
+        /// The decision that this release makes from the recorded inputs.
+        repeated: String,
+    },
+}
+
+impl DecisionRecord {
+    /// The times that were predicted on the chosen workers; `None` if the record lacks those.
+    #[must_use]
+    pub fn predicted(&self) -> Option<Times> {
+        let find = |worker| self.candidates.iter().find(|c| c.worker == worker);
+        let (first, last) = (find(self.chosen)?, find(self.decode.unwrap_or(self.chosen))?);
+        let transfer_us = self
+            .decode
+            .map_or(0, |_| last.inputs.transfer_us().saturating_add(last.inputs.decode_us()));
+        let (first_token, token_us) = (
+            first.terms.ttft().plus(Micros(transfer_us)),
+            u64::from(last.terms.token_us),
+        );
+        Some(Times {
+            first_token: Some(first_token),
+            output_token: Some(Micros(token_us)),
+            whole: first_token.plus(Micros(
+                token_us * u64::from(last.inputs.expected_output.saturating_sub(1)),
+            )),
+            output_tokens: Some(last.inputs.expected_output),
+        })
+    }
+
+    /// Repeats the decision from the recorded inputs, and compares costs, workers, runner-up and reason.
+    pub fn verify(&self) -> Result<(), VerifyError> {
+        let pair_rule = match self.version {
+            RECORD_VERSION_MIN => PairRule::Cheapest,
+            5..=RECORD_VERSION => PairRule::BothQueues,
+            other => return Err(VerifyError::Version(other)),
+        };
+        if !self.candidates.is_sorted_by(|a, b| a.worker < b.worker) {
+            return Err(VerifyError::Unsorted);
+        }
+        if let Some(candidate) = self.candidates.iter().find(|c| c.inputs.terms() != c.terms) {
+            return Err(VerifyError::Terms {
+                worker: candidate.worker.0,
+            });
+        }
+        let policy = self.policy.build().map_err(VerifyError::Policy)?;
+        let selection = choose(
+            policy,
+            &self.candidates,
+            self.ordinal,
+            self.draw,
+            self.identity,
+            self.may_split.then_some(pair_rule),
+            |p, d| self.avoided.contains(&AvoidedPair { prefill: p, decode: d }),
+        )
+        .map_err(VerifyError::NoWorker)?;
+        let (chosen, decode) = match selection.plan {
+            Plan::Whole { worker } => (worker, None),
+            Plan::Split { prefill, decode } => (prefill, Some(decode)),
+        };
+        let repeated = (chosen, decode, selection.runner_up, selection.reason);
+        let recorded = (self.chosen, self.decode, self.runner_up, self.reason);
+        if repeated != recorded {
+            let describe =
+                |(chosen, decode, runner_up, reason): (WorkerId, Option<WorkerId>, Option<WorkerId>, Reason)| {
+                    format!(
+                        "worker {} (decode worker {:?}, runner-up {:?}, reason {})",
+                        chosen.0,
+                        decode.map(|w| w.0),
+                        runner_up.map(|w| w.0),
+                        reason.as_str()
+                    )
+                };
+            return Err(VerifyError::Choice {
+                recorded: describe(recorded),
+                repeated: describe(repeated),
+            });
+        }
+        Ok(())
+    }
+}
+
+/// One candidate in a readable form, with times in milliseconds.
+#[derive(Clone, PartialEq, Debug, Serialize)]
+pub struct CandidateTerms {
+    /// The worker's id.
+    pub worker: u32,
+    /// Whether the worker could have been chosen.
+    pub eligible: bool,
+    /// Why the worker couldn't be chosen, or only as a last resort.
+    #[serde(rename = "why_not")]
+    pub ineligible_reason: Option<IneligibleReason>,
+    /// Leading tokens cached in GPU memory.
+    pub gpu_tokens: u32,
+    /// Tokens after those, cached in CPU memory.
+    pub cpu_tokens: u32,
+    /// Tokens after all others, cached in shared storage.
+    pub shared_tokens: u32,
+    /// Tokens after the GPU and CPU ones, cached by another worker that this one can fetch from.
+    pub peer_tokens: u32,
+    /// Leading tokens that a request in flight on this worker is computing.
+    pub speculative_tokens: u32,
+    /// Prompt tokens that the worker would compute.
+    pub new_tokens: u32,
+    /// Requests in flight on the worker.
+    pub in_flight: u32,
+    /// Time until the prefill starts.
+    pub queue_ms: f64,
+    /// Time to fetch cached tokens from other tiers.
+    pub fetch_ms: f64,
+    /// Time to compute the new tokens.
+    pub prefill_ms: f64,
+    /// Time to transfer the KV to the decode worker.
+    pub transfer_ms: f64,
+    /// Delay that this prefill adds for later requests.
+    #[serde(rename = "others_ms")]
+    pub load_penalty_ms: f64,
+    /// Discount that sends a request with a hot prefix to an idle worker.
+    #[serde(rename = "paid_ms")]
+    pub replication_credit_ms: f64,
+    /// Time by which the response takes longer because the worker is slow.
+    pub slowdown_ms: f64,
+    /// Cost of slower steps, for this response and the others in its batch.
+    pub batch_ms: f64,
+    /// Cost of the KV memory that the request takes until its response ends.
+    pub memory_ms: f64,
+    /// The sum of these times, less the replication credit.
+    pub cost_ms: f64,
+    /// Estimated time for each output token.
+    pub tpot_ms: f64,
+}
+
+impl From<&Candidate> for CandidateTerms {
+    fn from(c: &Candidate) -> Self {
+        let ms = |us: u64| Micros(us).ms();
+        Self {
+            worker: c.worker.0,
+            eligible: c.ineligible_reason.is_none() || c.prefill_leg || c.decode_leg,
+            ineligible_reason: c.ineligible_reason,
+            gpu_tokens: c.inputs.gpu_tokens,
+            cpu_tokens: c.inputs.cpu_tokens,
+            shared_tokens: c.inputs.shared_tokens,
+            peer_tokens: c.inputs.peer_tokens,
+            speculative_tokens: c.inputs.speculative_tokens,
+            new_tokens: c.terms.new_tokens,
+            in_flight: c.inputs.in_flight,
+            queue_ms: ms(c.terms.queue_us),
+            fetch_ms: ms(c.terms.fetch_us),
+            prefill_ms: ms(c.terms.prefill_us),
+            transfer_ms: ms(c.terms.transfer_us),
+            load_penalty_ms: ms(c.terms.load_penalty_us),
+            replication_credit_ms: ms(c.terms.replication_credit_us),
+            slowdown_ms: ms(c.terms.slowdown_us),
+            batch_ms: ms(c.terms.batch_us),
+            memory_ms: ms(c.terms.memory_us),
+            cost_ms: c.terms.cost().ms(),
+            tpot_ms: ms(c.terms.token_us.into()),
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! `lmetric`: outstanding prefill tokens times batch size, both including the new request.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Policy, PolicyInput, Reason, Score};
+use crate::choice::cost::sum;
+
+/// The `lmetric` policy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Lmetric {}
+
+impl Policy for Lmetric {
+    fn score(&self, input: &PolicyInput<'_>, scores: &mut [Score]) {
+        for (score, candidate) in scores.iter_mut().zip(input.candidates) {
+            let tokens = sum([candidate.inputs.backlog_tokens(), candidate.terms.new_tokens.into()]);
+            *score = tokens.saturating_mul(u64::from(candidate.inputs.in_flight) + 1);
+        }
+    }
+
+    fn reason(&self, input: &PolicyInput<'_>, chosen: usize) -> Reason {
+        let c = &input.candidates[chosen];
+        if c.terms.new_tokens < c.inputs.prompt_tokens {
+            Reason::LeastCostWithReuse
+        } else {
+            Reason::LeastCost
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Finds the best and the second best candidate by a policy's scores, and breaks ties.
+
+use crate::choice::policy::{Policy, PolicyInput, Score};
+use crate::choice::seeded_random;
+
+/// Positions of the best and the second best candidate.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Pick {
+    /// The best candidate.
+    pub(crate) chosen: usize,
+    /// The second best; `None` if there is only one candidate.
+    pub(crate) runner_up: Option<usize>,
+}
+
+/// Rounds `work` to a step of a logarithmic scale with `1 << bits` steps per doubling.
+fn log_step(work: u64, bits: u32) -> u32 {
+    let top = (work | 1).ilog2();
+    let next = if top >= bits {
+        work >> (top - bits) & ((1 << bits) - 1)
+    } else {
+        0
+    };
+    top << bits | next as u32
+}
+
+/// Steps per doubling (as a power of two) for new tokens: differences below about a fifth are ignored.
+const NEW_TOKENS_BITS: u32 = 2;
+
+/// The same for the recent work of a worker: differences below about a tenth are ignored, since the next requests are
+/// no more predictable than that.
+const RECENT_WORK_BITS: u32 = 3;
+
+/// Returns the best candidate by `policy`.
+///
+/// Ties go to the fewest new tokens, then the least recent work (both in steps), then the fewest requests in flight,
+/// then the worker that this router chose longest ago, then a seeded random number. The order of candidates never
+/// matters.
+pub(crate) fn pick(policy: &dyn Policy, input: &PolicyInput<'_>, scores: &mut Vec<Score>) -> Pick {
+    let candidates = input.candidates;
+    scores.clear();
+    scores.resize(candidates.len(), Score::MAX);
+    policy.score(input, scores);
+    let best = scores.iter().copied().min().unwrap_or(Score::MAX);
+    let tie_limit = best.saturating_add(policy.tolerance(best));
+    let rank = |at: usize| {
+        let c = &candidates[at];
+        let tied = scores[at] <= tie_limit;
+        let score = if tied { 0 } else { scores[at] };
+        let (new_tokens, recent_work, in_flight, recency) = if tied {
+            (
+                log_step(c.terms.new_tokens.into(), NEW_TOKENS_BITS),
+                log_step(c.inputs.recent_work, RECENT_WORK_BITS),
+                c.inputs.in_flight,
+                u32::MAX - c.inputs.since_chosen,
+            )
+        } else {
+            (0, 0, 0, 0)
+        };
+        (
+            score,
+            new_tokens,
+            recent_work,
+            in_flight,
+            recency,
+            seeded_random::hash_pair(input.draw, u64::from(c.worker.0)),
+        )
+    };
+    let mut first: Option<(usize, _)> = None;
+    let mut second: Option<(usize, _)> = None;
+    for at in 0..candidates.len() {
+        let r = rank(at);
+        match &first {
+            Some((_, best)) if r >= *best => {
+                if second.as_ref().is_none_or(|(_, s)| r < *s) {
+                    second = Some((at, r));
+                }
+            }
+            Some(_) | None => {
+                second = first.take();
+                first = Some((at, r));
+            }
+        }
+    }
+    Pick {
+        chosen: first.map_or(0, |(at, _)| at),
+        runner_up: second.map(|(at, _)| at),
+    }
+}

@@ -1,0 +1,298 @@
+//! Selects the worker for a request, or a prefill and a decode worker if splitting the request costs less.
+
+use cairn_index::WorkerId;
+
+use crate::choice::cost::sum;
+use crate::choice::policy::{Candidate, Policy, PolicyInput, Reason, Score};
+use crate::choice::ranking::{Pick, pick};
+use crate::{IneligibleReason, Terms};
+
+/// The workers that serve a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Plan {
+    /// One worker serves the whole request.
+    Whole {
+        /// The worker.
+        worker: WorkerId,
+    },
+    /// Disaggregated serving: one worker computes the prompt, another generates the response.
+    Split {
+        /// The worker that computes the prompt.
+        prefill: WorkerId,
+        /// The worker that generates the response.
+        decode: WorkerId,
+    },
+}
+
+/// Why no worker was selected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ChoiceError {
+    /// The pool has no workers.
+    #[error("the pool has no workers; start engines and their agents, or wait until they have registered")]
+    EmptyPool,
+    /// No worker is eligible.
+    #[error("none of the {workers} workers can serve this request; most frequent reason: {most}", most = most.as_str())]
+    NoneEligible {
+        /// Number of workers in the pool.
+        workers: usize,
+        /// The most frequent reason.
+        most: IneligibleReason,
+    },
+}
+
+/// The selected workers, with the reason and the cost.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Selection {
+    pub(crate) plan: Plan,
+    pub(crate) runner_up: Option<WorkerId>,
+    pub(crate) reason: Reason,
+    pub(crate) terms: Terms,
+}
+
+/// Whether a worker with this reason may still be used if no other worker is eligible.
+pub(crate) fn is_last_resort(reason: IneligibleReason) -> bool {
+    match reason {
+        IneligibleReason::BreakerOpen
+        | IneligibleReason::Backpressure
+        | IneligibleReason::AtLimit
+        | IneligibleReason::TransfersFail
+        | IneligibleReason::Stalled
+        | IneligibleReason::FailsChecks => true,
+        IneligibleReason::Unhealthy
+        | IneligibleReason::Asleep
+        | IneligibleReason::Draining
+        | IneligibleReason::AdapterMissing
+        | IneligibleReason::TooLong
+        | IneligibleReason::Excluded
+        | IneligibleReason::Role => false,
+    }
+}
+
+/// Number of best prefill workers to combine with decode workers. The cost of a pair is a sum, so others hardly ever
+/// win.
+const PAIR_WIDTH: usize = 8;
+
+/// Number of delayed responses that count as much as one wait for a first token, because their clients have text to read
+/// meanwhile. Workers run dozens of responses, so a lower number would make long prompts queue at the prefill workers for many
+/// seconds.
+const DELAYS_PER_WAIT: u64 = 128;
+
+/// How a pair of a prefill and a decode worker is chosen.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum PairRule {
+    /// The cheapest pair, as recorded in version 4.
+    Cheapest,
+    /// The decode worker's own prefills count too, and pairs whose costs differ by less than the policy's tolerance are
+    /// equal.
+    BothQueues,
+}
+
+/// The arguments are the fields of a record, so `DecisionRecord::verify` repeats the decision from nothing else.
+pub(crate) fn choose(
+    policy: &dyn Policy,
+    candidates: &[Candidate],
+    ordinal: u64,
+    draw: u64,
+    identity: u64,
+    split: Option<PairRule>,
+    avoided: impl Fn(WorkerId, WorkerId) -> bool,
+) -> Result<Selection, ChoiceError> {
+    if candidates.is_empty() {
+        return Err(ChoiceError::EmptyPool);
+    }
+    let (scores, whole) = (&mut Vec::new(), &mut Vec::new());
+    let mut pick_among = |set: &[Candidate]| {
+        let input = PolicyInput {
+            candidates: set,
+            ordinal,
+            draw,
+            identity,
+        };
+        let picked = pick(policy, &input, scores);
+        let reason = if set.len() == 1 {
+            Reason::Only
+        } else {
+            policy.reason(&input, picked.chosen)
+        };
+        (picked, reason)
+    };
+    let all_eligible = candidates.iter().all(|c| c.ineligible_reason.is_none());
+    let set: &[Candidate] = if all_eligible {
+        candidates
+    } else {
+        whole.extend(candidates.iter().filter(|c| c.ineligible_reason.is_none()));
+        whole
+    };
+    let aggregated = (!set.is_empty()).then(|| {
+        let (picked, reason) = pick_among(set);
+        let c = &set[picked.chosen];
+        let runner_up = picked.runner_up.map(|at| set[at].worker);
+        (
+            Selection {
+                plan: Plan::Whole { worker: c.worker },
+                runner_up,
+                reason,
+                terms: c.terms,
+            },
+            c,
+        )
+    });
+    if let Some(rule) = split {
+        let tolerance = |cost| match rule {
+            PairRule::Cheapest => 0,
+            PairRule::BothQueues => policy.tolerance(cost),
+        };
+        let split = best_pair(candidates, rule, &avoided, &tolerance, &mut pick_among);
+        match (split, &aggregated) {
+            (Some(split), None) => return Ok(split),
+            (Some(split), Some((_, c))) => {
+                // Against a split, the pause of other responses has a weight of its own.
+                let own_cost = c.terms.cost().0.saturating_sub(c.inputs.pause_us(c.terms.new_work));
+                let whole_cost = sum([own_cost, decode_delay_us(c, rule)]);
+                if split.terms.cost().0 < whole_cost {
+                    return Ok(split);
+                }
+            }
+            (None, _) => {}
+        }
+    }
+    if let Some((selection, _)) = aggregated {
+        return Ok(selection);
+    }
+    choose_last_resort(candidates, split, &mut pick_among)
+}
+
+/// What the delay of a worker's running responses by this prefill counts.
+fn decode_delay_us(c: &Candidate, rule: PairRule) -> u64 {
+    let delay_us = c.inputs.decode_delay_us(c.terms.prefill_us);
+    match rule {
+        // Decode workers usually stream responses: assumes that this prefill will delay some, even if none is running.
+        PairRule::Cheapest => {
+            let decode_only = c.decode_leg && !c.prefill_leg;
+            let expected_us = if decode_only { c.terms.load_penalty_us / 4 } else { 0 };
+            (delay_us / 4).max(expected_us)
+        }
+        PairRule::BothQueues => delay_us / DELAYS_PER_WAIT,
+    }
+}
+
+/// The cheapest pair of one of the best prefill workers and any decode worker, without avoided pairs. If the costs of two
+/// pairs differ by less than `tolerance`, the policy's order of their prefill workers decides.
+fn best_pair(
+    candidates: &[Candidate],
+    rule: PairRule,
+    avoided: &impl Fn(WorkerId, WorkerId) -> bool,
+    tolerance: &impl Fn(Score) -> Score,
+    pick_among: &mut impl FnMut(&[Candidate]) -> (Pick, Reason),
+) -> Option<Selection> {
+    let mut prefill: Vec<Candidate> = candidates.iter().filter(|c| c.prefill_leg).copied().collect();
+    let decode: Vec<&Candidate> = candidates.iter().filter(|c| c.decode_leg).collect();
+    if prefill.is_empty() || decode.is_empty() {
+        return None;
+    }
+    let mut best: Option<(u64, Selection)> = None;
+    for _ in 0..PAIR_WIDTH {
+        if prefill.is_empty() {
+            break;
+        }
+        // The policy ranks prefill workers. Decode workers are compared by the time that they add.
+        let (picked, _) = pick_among(&prefill);
+        let p = prefill[picked.chosen];
+        let runner_up = picked.runner_up.map(|at| prefill[at].worker);
+        let usable = decode.iter().copied();
+        let usable = usable.filter(|d| d.worker != p.worker && !avoided(p.worker, d.worker));
+        let prefilled_us = p.terms.ttft().0;
+        let added_us = |d: &Candidate| {
+            let busy_us = match rule {
+                PairRule::Cheapest => 0,
+                PairRule::BothQueues => d.inputs.prefills_ahead_us().saturating_sub(prefilled_us),
+            };
+            sum([d.inputs.transfer_us(), d.inputs.decode_us(), busy_us])
+        };
+        if let Some(d) = usable.min_by_key(|d| sum([added_us(d), d.terms.batch_us, d.terms.memory_us])) {
+            let terms = Terms {
+                transfer_us: added_us(d),
+                batch_us: d.terms.batch_us,
+                memory_us: d.terms.memory_us,
+                token_us: d.terms.token_us,
+                ..p.terms
+            };
+            let cost = terms.cost().0;
+            if best
+                .as_ref()
+                .is_none_or(|(least, _)| cost.saturating_add(tolerance(cost)) < *least)
+            {
+                let plan = Plan::Split {
+                    prefill: p.worker,
+                    decode: d.worker,
+                };
+                best = Some((
+                    cost,
+                    Selection {
+                        plan,
+                        runner_up,
+                        reason: Reason::Split,
+                        terms,
+                    },
+                ));
+            }
+        }
+        prefill.remove(picked.chosen);
+    }
+    best.map(|(_, selection)| selection)
+}
+
+/// Selects among workers that are only paused, failing or at their limit, because no worker is eligible (INV-10).
+fn choose_last_resort(
+    candidates: &[Candidate],
+    split: Option<PairRule>,
+    pick_among: &mut impl FnMut(&[Candidate]) -> (Pick, Reason),
+) -> Result<Selection, ChoiceError> {
+    let is_usable = |c: &&Candidate| c.ineligible_reason.is_some_and(is_last_resort);
+    let set = &mut candidates.iter().filter(is_usable).copied().collect::<Vec<_>>();
+    // Any other worker at least answers.
+    let is_stalled = |c: &Candidate| c.ineligible_reason == Some(IneligibleReason::Stalled);
+    if !set.iter().all(is_stalled) {
+        set.retain(|c| !is_stalled(c));
+    }
+    if !set.is_empty() {
+        let (picked, _) = pick_among(set);
+        let c = &set[picked.chosen];
+        let runner_up = picked.runner_up.map(|at| set[at].worker);
+        let plan = Plan::Whole { worker: c.worker };
+        return Ok(Selection {
+            plan,
+            runner_up,
+            reason: Reason::LastResort,
+            terms: c.terms,
+        });
+    }
+    if let Some(rule) = split {
+        // Only avoided pairs are left: an unreliable transfer is better than an error.
+        let none = |_, _| false;
+        if let Some(mut selection) = best_pair(candidates, rule, &none, &|_| 0, pick_among) {
+            selection.reason = Reason::LastResort;
+            return Ok(selection);
+        }
+    }
+    let most = most_frequent(candidates.iter().filter_map(|c| c.ineligible_reason));
+    Err(ChoiceError::NoneEligible {
+        workers: candidates.len(),
+        most,
+    })
+}
+
+fn most_frequent(reasons: impl Iterator<Item = IneligibleReason>) -> IneligibleReason {
+    let mut counts: Vec<(IneligibleReason, usize)> = Vec::new();
+    for reason in reasons {
+        match counts.iter_mut().find(|(r, _)| *r == reason) {
+            Some((_, n)) => *n += 1,
+            None => counts.push((reason, 1)),
+        }
+    }
+    counts
+        .into_iter()
+        // A prompt is too long only if it is so for every worker.
+        .max_by_key(|(reason, n)| (*reason != IneligibleReason::TooLong, *n))
+        .map_or(IneligibleReason::Unhealthy, |(reason, _)| reason)
+}

@@ -1,0 +1,324 @@
+//! Turns what the ledger has measured into observations of the model, and gives each worker its speeds.
+
+use cairn_index::WorkerId;
+
+use super::{Fleet, Pool, WorkerState};
+use crate::ids::Slot;
+use crate::load::ledger::{Ledger, Prefills, Progressed};
+use crate::load::meter::Span;
+use crate::model::accuracy::ErrorLog;
+use crate::model::lengths::Lengths;
+use crate::model::pace::SLOW_FROM;
+use crate::model::speeds::STEP_TOKENS;
+use crate::model::step::{Amounts, Sample, StepModel};
+use crate::{DEFAULT_SPEEDS, LoadReport, Micros, Speeds};
+
+/// Minimum time between two updates of all workers of a pool.
+const UPDATE_INTERVAL: Micros = Micros::from_ms(100);
+/// The first observations of a pool update all its workers immediately.
+const IMMEDIATE_UPDATES: u32 = 16;
+/// Times with work that the router didn't see are used only until the model has so many observations.
+const BETTER_THAN_NOTHING: u32 = 64;
+/// Error of any time that a router measures.
+const CLOCK_NOISE_US: f64 = 2_000.0;
+/// A request that has taken this multiple of its estimate says that its worker is slow, even before it ends.
+pub(crate) const OVERDUE_FACTOR: f64 = 3.0;
+
+/// What the workers of a pool have in common.
+#[derive(Debug)]
+pub(crate) struct PoolModel {
+    steps: StepModel,
+    /// The speeds of a worker without a factor of its own.
+    pub(crate) speeds: Speeds,
+    /// The smallest factor of a worker.
+    pub(crate) least_factor: f64,
+    pub(crate) lengths: Lengths,
+    /// The sequence slots that a worker has shown last; 0 if none has.
+    slots: u32,
+    /// Workers with a recent observation that aren't slow.
+    pub(crate) measured: usize,
+    pub(crate) first_token_errors: ErrorLog,
+    pub(crate) output_token_errors: ErrorLog,
+    observations: u32,
+    /// When the workers last got their speeds, and whether there were observations since.
+    updated: Micros,
+    has_news: bool,
+}
+
+impl Default for PoolModel {
+    fn default() -> Self {
+        Self {
+            steps: StepModel::default(),
+            speeds: DEFAULT_SPEEDS,
+            least_factor: 1.0,
+            lengths: Lengths::default(),
+            slots: 0,
+            measured: 0,
+            first_token_errors: ErrorLog::default(),
+            output_token_errors: ErrorLog::default(),
+            observations: 0,
+            updated: Micros(0),
+            has_news: false,
+        }
+    }
+}
+
+/// The work of a span's prefills, in tokens at zero context.
+fn work_of(span: &Span, speeds: &Speeds) -> f64 {
+    span.prefill_tokens + span.prefill_pairs / f64::from(speeds.attention_tokens)
+}
+
+/// The work of a step that is full of a prompt like those of the span.
+fn step_work(span: &Span, speeds: &Speeds) -> f64 {
+    speeds.work(STEP_TOKENS as u32, (span.context / span.sequences.max(1.0)) as u32) as f64
+}
+
+/// `doubtful_work` is prefill work that may belong to the time before or after the span.
+fn sample_of(span: &Span, trips: f64, steps: f64, doubtful_work: f64, speeds: &Speeds) -> Sample {
+    let took_us = span.took.0 as f64;
+    let unseen_us = if span.had_unseen_work { took_us / 2.0 } else { 0.0 };
+    let doubtful_work = doubtful_work.clamp(0.0, 2.0 * step_work(span, speeds));
+    Sample {
+        amounts: Amounts {
+            trips,
+            steps,
+            prefill_tokens: span.prefill_tokens,
+            prefill_pairs: span.prefill_pairs,
+            sequences: steps * span.sequences,
+            context: steps * span.context,
+        },
+        took_us,
+        doubt_us: CLOCK_NOISE_US + unseen_us + doubtful_work * f64::from(speeds.prefill_ns_per_token) / 4e3,
+    }
+}
+
+/// The observation of a response that has generated `output` tokens; `None` if it has had no step.
+fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Option<Sample> {
+    let Progressed {
+        span,
+        demand,
+        ahead_work,
+        head,
+    } = *progressed;
+    let later_steps = f64::from(output.saturating_sub(1));
+    let (trips, own_work, first_work) = match ahead_work {
+        Some(ahead) => (
+            1.0,
+            demand.new_work as f64,
+            demand.new_work.saturating_add(ahead) as f64,
+        ),
+        None => (0.0, 0.0, 0.0),
+    };
+    // Later prompts delay it by at most one step for each token. Some engines have larger steps.
+    let work = work_of(&span, speeds);
+    let share = ((first_work + 2.0 * later_steps * step_work(&span, speeds)) / work.max(1.0)).min(1.0);
+    let span = Span {
+        prefill_tokens: span.prefill_tokens * share,
+        prefill_pairs: span.prefill_pairs * share,
+        sequences: span.sequences.max(later_steps.min(1.0)),
+        context: span
+            .context
+            .max(later_steps.min(1.0) * f64::from(demand.context_tokens)),
+        ..span
+    };
+    let first_tokens = first_work * f64::from(demand.new_tokens) / demand.new_work.max(1) as f64;
+    let steps = later_steps + trips * (1.0 + first_tokens / STEP_TOKENS as f64);
+    let mut sample = sample_of(&span, trips, steps, work * share - own_work, speeds);
+    // The span lacks the prompt that is being computed.
+    let (head_age, head_work) = head;
+    sample.doubt_us += head_age.0.min(speeds.prefill_us(head_work)).min(span.took.0) as f64;
+    (steps > 0.0).then_some(sample)
+}
+
+impl Fleet {
+    fn with_pool(&mut self, slot: Slot) -> Option<(&mut WorkerState, &mut Pool)> {
+        let state = self.slots.get_mut(slot.at())?.as_mut()?;
+        let pool = self.pools.get_mut(&state.facts.pool)?;
+        Some((state, pool))
+    }
+
+    pub(crate) fn model(&self, pool: &str) -> Option<&PoolModel> {
+        self.pools.get(pool).map(|pool| &pool.model)
+    }
+
+    /// The model of a worker's pool.
+    pub(crate) fn model_of(&mut self, worker: WorkerId) -> Option<&mut PoolModel> {
+        let (_, pool) = self.with_pool(self.slot(worker)?)?;
+        Some(&mut pool.model)
+    }
+
+    /// Learns from prefills that were seen to end. `fetch_us` is the estimated time of the last one's fetch from another tier.
+    pub(crate) fn observe_prefills(
+        &mut self,
+        now: Micros,
+        slot: Slot,
+        prefills: &Prefills,
+        fetch_us: u64,
+        ledger: &Ledger,
+    ) {
+        let Some(state) = self.get(slot) else { return };
+        let (span, speeds) = (&prefills.span, &state.speeds);
+        let further = f64::from(prefills.prompts.saturating_sub(1));
+        // A prompt waits for half of a running step.
+        let steps = 1.0 + span.sequences.min(1.0) / 2.0 + (span.prefill_tokens / STEP_TOKENS as f64).max(further / 2.0);
+        let doubtful_work = if prefills.has_open_ends {
+            2.0 * work_of(span, speeds)
+        } else {
+            0.0
+        };
+        let mut sample = sample_of(span, 1.0, steps, doubtful_work, speeds);
+        sample.took_us -= (fetch_us as f64).min(sample.took_us / 2.0);
+        sample.doubt_us += fetch_us as f64 + further * f64::from(speeds.step_us) / 2.0;
+        self.observe(now, slot, sample, span, ledger);
+    }
+
+    /// Learns from a complete response of `output` tokens.
+    pub(crate) fn observe_response(
+        &mut self,
+        now: Micros,
+        slot: Slot,
+        progressed: &Progressed,
+        output: u32,
+        ledger: &Ledger,
+    ) {
+        if let Some(sample) = self
+            .get(slot)
+            .and_then(|state| response_sample(progressed, output, &state.speeds))
+        {
+            self.observe(now, slot, sample, &progressed.span, ledger);
+        }
+    }
+
+    /// Counts a request against its worker if it hasn't ended although `output` tokens are long overdue. Returns whether it did.
+    pub(crate) fn observe_overdue(&mut self, now: Micros, slot: Slot, progressed: &Progressed, output: u32) -> bool {
+        let Some((state, pool)) = self.with_pool(slot).filter(|_| !progressed.span.had_unseen_work) else {
+            return false;
+        };
+        let model = &mut pool.model;
+        let is_overdue = |sample: &Sample| {
+            sample.took_us
+                > OVERDUE_FACTOR * state.pace.factor * (model.steps.time_us(&sample.amounts) + sample.doubt_us)
+        };
+        let overdue = response_sample(progressed, output, &state.speeds).filter(is_overdue);
+        let Some(sample) = overdue.filter(|_| model.observations > 0) else {
+            return false;
+        };
+        state.pace.observe(now, sample);
+        model.has_news = true;
+        true
+    }
+
+    /// Learns from an engine's report. The ledger has applied it.
+    pub(crate) fn observe_report(&mut self, now: Micros, slot: Slot, report: &LoadReport, ledger: &mut Ledger) {
+        let Some((state, pool)) = self.with_pool(slot) else {
+            return;
+        };
+        let (worker, before) = (state.facts.worker, state.counters.slots);
+        let (reading, capacity) = (ledger.reading(now, slot), state.facts.capacity_tokens);
+        let window = state
+            .counters
+            .on_report(now.since(report.age), report, reading, capacity);
+        if state.counters.slots != before {
+            pool.model.slots = state.counters.slots;
+        }
+        // A window is too short to tell whether a prefill was within it. So only pure decoding counts.
+        let is_pure =
+            |span: &Span| span.prefill_tokens < 1.0 && (span.was_held_up || ledger.load(now, slot).waiting() == 0);
+        if let Some((span, steps)) = window.filter(|(span, _)| is_pure(span)) {
+            let sample = sample_of(&span, 0.0, steps, 0.0, &state.speeds);
+            self.observe(now, slot, sample, &span, ledger);
+        }
+        self.update_slots(worker, ledger);
+    }
+
+    /// Takes a worker's slots from its facts, else from its counters, else from its peers unless it has run more.
+    pub(crate) fn update_slots(&mut self, worker: WorkerId, ledger: &mut Ledger) {
+        let Some(slot) = self.slot(worker) else { return };
+        let Some((state, pool)) = self.with_pool(slot) else {
+            return;
+        };
+        // Requests without steps after their prefill wait for prefills, however few of them run at once.
+        let learns = u32::from(pool.model.lengths.running().is_none_or(|tokens| tokens >= 2.0));
+        let shared = pool.model.slots * u32::from(state.counters.peak <= pool.model.slots);
+        let known = [state.facts.max_num_seqs, learns * state.counters.slots, learns * shared];
+        state.slots = known.into_iter().find(|slots| *slots > 0).unwrap_or(0);
+        ledger.set_slots(slot, state.slots);
+    }
+
+    fn observe(&mut self, now: Micros, slot: Slot, sample: Sample, span: &Span, ledger: &Ledger) {
+        let Some((state, pool)) = self.with_pool(slot) else {
+            return;
+        };
+        let (model, factor) = (&mut pool.model, state.pace.factor);
+        if span.had_unseen_work && model.observations >= BETTER_THAN_NOTHING {
+            return;
+        }
+        let of_pool = Sample {
+            took_us: sample.took_us / factor,
+            doubt_us: sample.doubt_us / factor,
+            ..sample
+        };
+        model.steps.observe(now, &of_pool);
+        if !span.had_unseen_work {
+            state.pace.observe(now, sample);
+        }
+        (model.observations, model.has_news) = (model.observations.saturating_add(1), true);
+        if model.is_due(now) {
+            let name = state.facts.pool.clone();
+            self.update_speeds(now, &name, ledger);
+        }
+    }
+
+    /// Gives all workers of a pool their speeds, if there is something new and the last time isn't too recent.
+    pub(crate) fn update_speeds(&mut self, now: Micros, name: &str, ledger: &Ledger) {
+        let Some(Pool { model, slots, .. }) = self.pools.get_mut(name).filter(|pool| pool.model.is_due(now)) else {
+            return;
+        };
+        (model.updated, model.has_news) = (now, false);
+        let mut factors = compare(now, &model.steps, slots, &mut self.slots);
+        let median = factors.get(factors.len().saturating_sub(1) / 2).copied();
+        if let Some(median) = median.filter(|median| *median != 1.0) {
+            // If most workers differ from the model, the model is wrong.
+            model.steps.rescale(median);
+            factors = compare(now, &model.steps, slots, &mut self.slots);
+        }
+        let usual = factors.get(factors.len().saturating_sub(1) / 4).copied().unwrap_or(1.0);
+        (model.speeds, model.measured) = (model.steps.speeds(1.0, model.speeds), 0);
+        model.least_factor = factors.first().map_or(1.0, |least| least.min(1.0));
+        for slot in slots {
+            let Some(state) = self.slots[slot.at()].as_mut() else {
+                continue;
+            };
+            let pace = &mut state.pace;
+            pace.slowdown = Some(pace.factor / usual)
+                .filter(|times| *times >= SLOW_FROM)
+                .unwrap_or(1.0);
+            model.measured += usize::from(pace.slowdown == 1.0 && pace.is_fresh(now));
+            state.speeds = model.steps.speeds(pace.factor, state.speeds);
+            if let Some(output) = model.lengths.usual() {
+                let batch = state.batch(&state.speeds, &ledger.load(now, *slot), ledger.work_rate(now, *slot));
+                state.speeds.service_us = ((output - 1.0) * batch.token_us(&state.speeds, 0)) as u64;
+            }
+        }
+    }
+}
+
+impl PoolModel {
+    fn is_due(&self, now: Micros) -> bool {
+        self.has_news && (now.since(self.updated) >= UPDATE_INTERVAL || self.observations <= IMMEDIATE_UPDATES)
+    }
+}
+
+/// Compares workers with the model. Returns the sorted factors of those that were observed lately.
+fn compare(now: Micros, model: &StepModel, slots: &[Slot], workers: &mut [Option<WorkerState>]) -> Vec<f64> {
+    let mut factors = Vec::with_capacity(slots.len());
+    for slot in slots {
+        let Some(state) = workers[slot.at()].as_mut() else {
+            continue;
+        };
+        state.pace.compare(model);
+        factors.extend(state.pace.is_fresh(now).then_some(state.pace.factor));
+    }
+    factors.sort_unstable_by(f64::total_cmp);
+    factors
+}

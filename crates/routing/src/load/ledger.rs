@@ -1,0 +1,543 @@
+//! The load ledger: load of each worker from this router's reservations, other routers' reports and engines' reports.
+//!
+//! The three sources are stored separately. This router's reservations are objects that are released exactly once
+//! (INV-13). Other routers send absolute numbers, which replace their former ones. An engine's report adds only those
+//! requests that no reservation explains.
+
+mod hidden;
+mod remote;
+mod report;
+mod timing;
+
+use cairn_index::WorkerId;
+
+pub use remote::{
+    FRAME_TTL, FrameOutcome, MAX_REMOTE_ROUTERS, MAX_WORKERS_PER_FRAME, RemoteReservation, RouterFrame,
+    SpeculativePrefix,
+};
+pub use report::{LoadReport, REPORT_TTL};
+pub(crate) use timing::{Prefills, Progressed};
+
+use super::meter::{Meter, Reading};
+use crate::Micros;
+use crate::ids::Slot;
+use hidden::{Hidden, HiddenPrefills};
+use remote::RemoteRouters;
+use report::Reported;
+use timing::Period;
+
+/// Maximum number of reservations at once: far more than a process can proxy, so that a leak shows as rejected
+/// reservations.
+pub const MAX_RESERVATIONS: usize = 1 << 20;
+
+/// Identifies a reservation. The generation detects ids of released reservations.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct ReservationId {
+    index: u32,
+    generation: u32,
+}
+
+/// The load that a request puts on a worker.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Demand {
+    /// Prompt tokens that the worker computes.
+    pub new_tokens: u32,
+    /// Their prefill work (see [`crate::Speeds::work`]).
+    pub new_work: u64,
+    /// Their pairs with earlier tokens.
+    pub new_pairs: u64,
+    /// Tokens that it adds to the KV cache while the response is generated. Requests with one prefix share its blocks.
+    pub memory_tokens: u32,
+    /// Tokens that each of its steps reads.
+    pub context_tokens: u32,
+    /// Work that the worker has already done of the prefills before it.
+    pub done_work: u64,
+    /// Whether its prefill waits for something that the model doesn't know, such as an image or an adapter.
+    pub is_opaque: bool,
+}
+
+/// Maximum number of requests on one worker that an engine or another router can report: far more than any engine has, so
+/// that no report can overflow a sum.
+const REQUESTS_MAX: u32 = 1 << 20;
+
+/// Sums over reservations.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Reserved {
+    /// Number of requests.
+    pub requests: u32,
+    /// Requests among them that wait for their first token.
+    pub waiting: u32,
+    /// Requests that wait for KV blocks from a prefill worker. They aren't among `waiting`.
+    pub transferring: u32,
+    /// Prompt tokens of waiting requests that the worker computes.
+    pub prefill_tokens: u64,
+    /// Prefill work of waiting requests.
+    pub prefill_work: u64,
+    /// KV memory of running requests, and of those that wait for KV blocks.
+    pub decode_tokens: u64,
+    /// Tokens that each step reads for the running requests.
+    pub context_tokens: u64,
+    /// The same for the others, once they run.
+    pub coming_tokens: u64,
+}
+
+impl Reserved {
+    fn running(&self) -> u32 {
+        self.requests.saturating_sub(self.waiting + self.transferring)
+    }
+}
+
+/// The load of one worker, separated by source.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Load {
+    /// Reservations of this router.
+    pub own: Reserved,
+    /// Reservations of all other routers.
+    pub others: Reserved,
+    /// Running requests in the engine's report that belong to no reservation.
+    pub unexplained_running: u32,
+    /// Waiting requests in the engine's report that belong to no reservation.
+    pub unexplained_waiting: u32,
+    /// KV cache usage reported by the engine, in 1/1024 of capacity.
+    pub kv_usage: u32,
+    /// Age of the engine's report; `None` if there is no current one.
+    pub report_age: Option<Micros>,
+    /// Time since this router's oldest waiting prefill reached the head of the worker's queue.
+    pub head_age: Micros,
+    /// Work of that prefill.
+    pub head_work: u64,
+    /// The most requests that the engine runs at the moment, by its slots and its report; `None` if it may run more.
+    pub limit: Option<u32>,
+}
+
+impl Load {
+    /// Requests on the worker, from all sources.
+    #[must_use]
+    pub fn in_flight(&self) -> u32 {
+        self.own.requests + self.others.requests + self.unexplained_running + self.unexplained_waiting
+    }
+
+    /// Requests on the worker that wait for their first token.
+    #[must_use]
+    pub fn waiting(&self) -> u32 {
+        self.own.waiting + self.others.waiting + self.unexplained_waiting
+    }
+
+    /// Requests that generate their response.
+    #[must_use]
+    pub fn running(&self) -> u32 {
+        (self.own.running() + self.others.running() + self.unexplained_running).min(self.limit.unwrap_or(u32::MAX))
+    }
+}
+
+/// How often the ledger rejected, ignored or removed something.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct LedgerCounters {
+    /// Reservations rejected because of [`MAX_RESERVATIONS`].
+    pub rejected: u64,
+    /// Releases of reservations that were released before.
+    pub released_twice: u64,
+    /// Frames ignored because a newer one had been applied.
+    pub frames_ignored: u64,
+    /// Frames rejected because of [`MAX_REMOTE_ROUTERS`], or shortened to [`MAX_WORKERS_PER_FRAME`].
+    pub frames_over_limit: u64,
+    /// Routers removed because they stopped sending frames.
+    pub routers_expired: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    Prefill,
+    Transfer,
+    Decode,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Reservation {
+    slot: Slot,
+    demand: Demand,
+    stage: Stage,
+    since: Micros,
+    /// The worker's meter at the last moment of the request that is known, and whether its prefill came after that.
+    from: Reading,
+    includes_prefill: bool,
+    /// Work of the prefills that were before it.
+    ahead_work: u64,
+    /// `None` if its first token will be seen.
+    hidden: Option<Hidden>,
+    /// Neighbours in the worker's linked list of waiting prefills.
+    older: Option<u32>,
+    newer: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    generation: u32,
+    /// `None` if the entry is free.
+    live: Option<Reservation>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct WorkerLoad {
+    own: Reserved,
+    /// Ends of the linked list of reservations that wait for their first token.
+    oldest: Option<u32>,
+    newest: Option<u32>,
+    /// Last time at which the worker finished one of this router's prefills.
+    last_first_token: Option<Micros>,
+    reported: Reported,
+    /// Sequence slots; 0 if they are unknown.
+    slots: u32,
+    meter: Meter,
+    /// The time since which the worker has had prefills of this router, unless it can't be explained.
+    period: Option<Period>,
+    /// Prefill work that no frame has told the other routers of.
+    untold_work: u64,
+    hidden: hidden::OfWorker,
+}
+
+impl WorkerLoad {
+    fn limit(&self, now: Micros) -> Option<u32> {
+        let reported = self.reported.fresh(now).and_then(|report| report.limit);
+        reported.into_iter().chain((self.slots > 0).then_some(self.slots)).min()
+    }
+}
+
+/// The load of all workers.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    workers: Vec<WorkerLoad>,
+    entries: Vec<Entry>,
+    free: Vec<u32>,
+    live: usize,
+    remote_routers: RemoteRouters,
+    counters: LedgerCounters,
+    hidden: HiddenPrefills,
+}
+
+impl Ledger {
+    /// How often the ledger rejected, ignored or removed something.
+    #[must_use]
+    pub fn counters(&self) -> LedgerCounters {
+        self.counters
+    }
+
+    /// Number of reservations that haven't been released.
+    #[must_use]
+    pub fn live(&self) -> usize {
+        self.live
+    }
+
+    fn worker_mut(&mut self, slot: Slot) -> &mut WorkerLoad {
+        if self.workers.len() <= slot.at() {
+            self.workers.resize_with(slot.at() + 1, WorkerLoad::default);
+        }
+        &mut self.workers[slot.at()]
+    }
+
+    /// Clears a slot for a new worker. It must not have any reservations.
+    pub(crate) fn reset(&mut self, slot: Slot) {
+        let worker = self.worker_mut(slot);
+        debug_assert_eq!(
+            worker.own.requests, 0,
+            "a slot is reused only after all its reservations were released"
+        );
+        *worker = WorkerLoad::default();
+    }
+
+    /// This router's requests in flight on a worker.
+    pub(crate) fn own_requests(&self, slot: Slot) -> u32 {
+        self.workers.get(slot.at()).map_or(0, |w| w.own.requests)
+    }
+
+    /// Adds a reservation that begins with a prefill. Returns `None` if there are [`MAX_RESERVATIONS`] already.
+    pub(crate) fn reserve(&mut self, now: Micros, slot: Slot, demand: Demand) -> Option<ReservationId> {
+        let id = self.add(now, slot, demand, Stage::Prefill)?;
+        self.extend_period(now, slot, &demand);
+        let worker = self.worker_mut(slot);
+        worker.untold_work = worker.untold_work.saturating_add(demand.new_work);
+        worker.own.waiting += 1;
+        worker.own.prefill_tokens += u64::from(demand.new_tokens);
+        worker.own.prefill_work += demand.new_work;
+        let older = worker.newest.replace(id.index);
+        worker.oldest.get_or_insert(id.index);
+        if let Some(older) = older {
+            self.live_mut(older).newer = Some(id.index);
+        }
+        self.live_mut(id.index).older = older;
+        Some(id)
+    }
+
+    /// Adds a reservation on a decode worker that gets its KV blocks from a prefill worker. They will take memory there, but
+    /// the request delays no prefill.
+    pub(crate) fn reserve_transfer(&mut self, now: Micros, slot: Slot, context_tokens: u32) -> Option<ReservationId> {
+        let demand = Demand {
+            memory_tokens: context_tokens,
+            context_tokens,
+            ..Demand::default()
+        };
+        let id = self.add(now, slot, demand, Stage::Transfer)?;
+        let own = &mut self.worker_mut(slot).own;
+        own.transferring += 1;
+        own.decode_tokens += u64::from(context_tokens);
+        Some(id)
+    }
+
+    fn add(&mut self, now: Micros, slot: Slot, demand: Demand, stage: Stage) -> Option<ReservationId> {
+        let index = match self.free.pop() {
+            Some(index) => index,
+            None if self.entries.len() < MAX_RESERVATIONS => {
+                self.entries.push(Entry {
+                    generation: 0,
+                    live: None,
+                });
+                (self.entries.len() - 1) as u32
+            }
+            None => {
+                self.counters.rejected += 1;
+                return None;
+            }
+        };
+        let others_work = self.others(slot).prefill_work;
+        let worker = self.worker_mut(slot);
+        let from = worker.meter.read(now).after(demand.done_work);
+        let ahead_work = (worker.own.prefill_work + others_work).saturating_sub(demand.done_work);
+        worker.own.requests += 1;
+        worker.own.coming_tokens += u64::from(demand.context_tokens);
+        let now_in_flight = worker.own.requests;
+        worker.reported.on_in_flight(now, now_in_flight);
+        let entry = &mut self.entries[index as usize];
+        entry.live = Some(Reservation {
+            slot,
+            demand,
+            stage,
+            since: now,
+            from,
+            includes_prefill: true,
+            ahead_work,
+            hidden: None,
+            older: None,
+            newer: None,
+        });
+        self.live += 1;
+        Some(ReservationId {
+            index,
+            generation: entry.generation,
+        })
+    }
+
+    fn live_mut(&mut self, index: u32) -> &mut Reservation {
+        self.entries[index as usize]
+            .live
+            .as_mut()
+            .expect("a listed reservation is live")
+    }
+
+    fn find(&self, id: ReservationId) -> Option<Reservation> {
+        self.entries
+            .get(id.index as usize)
+            .filter(|e| e.generation == id.generation)
+            .and_then(|e| e.live)
+    }
+
+    /// The worker of a reservation that hasn't been released.
+    pub(crate) fn slot_of(&self, id: ReservationId) -> Option<Slot> {
+        self.find(id).map(|r| r.slot)
+    }
+
+    /// Whether a reservation still waits for its prefill.
+    pub(crate) fn is_waiting(&self, id: ReservationId) -> bool {
+        self.find(id).is_some_and(|r| r.stage == Stage::Prefill)
+    }
+
+    /// Ends the prefill: the request's tokens count as context instead of queued work. Returns the prefills that end with it,
+    /// if their time is known.
+    pub(crate) fn first_token(&mut self, now: Micros, id: ReservationId) -> Option<Prefills> {
+        let found = self.find(id).filter(|r| r.stage == Stage::Prefill)?;
+        self.start_decode(now, id.index);
+        self.restart_timing(now, id.index);
+        self.end_period(now, found.slot)
+    }
+
+    /// Ends the wait for KV blocks: the decode worker generates the response.
+    pub(crate) fn transfer_done(&mut self, now: Micros, id: ReservationId) {
+        let Some(found) = self.find(id).filter(|r| r.stage == Stage::Transfer) else {
+            return;
+        };
+        self.leave_stage(id.index, &found);
+        self.enter_decode(now, id.index);
+        self.restart_timing(now, id.index);
+    }
+
+    /// Like [`Ledger::first_token`], but without measurements, because the first token was not observed.
+    pub(crate) fn assume_first_token(&mut self, now: Micros, id: ReservationId) {
+        if let Some(found) = self.find(id).filter(|r| r.stage == Stage::Prefill) {
+            self.start_decode(now, id.index);
+            self.workers[found.slot.at()].period = None;
+        }
+    }
+
+    fn start_decode(&mut self, now: Micros, index: u32) {
+        let found = *self.live_mut(index);
+        self.leave_stage(index, &found);
+        self.enter_decode(now, index);
+        let (worker, demand) = (&mut self.workers[found.slot.at()], found.demand);
+        worker.last_first_token = worker.last_first_token.max(Some(now));
+        worker
+            .meter
+            .add_prefills(demand.new_tokens.into(), demand.new_pairs, demand.new_work);
+    }
+
+    fn enter_decode(&mut self, now: Micros, index: u32) {
+        let reservation = self.live_mut(index);
+        (reservation.stage, reservation.since) = (Stage::Decode, now);
+        let (slot, demand) = (reservation.slot, reservation.demand);
+        let own = &mut self.workers[slot.at()].own;
+        own.decode_tokens += u64::from(demand.memory_tokens);
+        own.context_tokens += u64::from(demand.context_tokens);
+        self.update_meter(now, slot);
+    }
+
+    /// Takes a reservation out of the sums of its stage.
+    fn leave_stage(&mut self, index: u32, found: &Reservation) {
+        let (worker, demand) = (&mut self.workers[found.slot.at()], found.demand);
+        let own = &mut worker.own;
+        match found.stage {
+            Stage::Prefill => {
+                own.waiting -= 1;
+                own.prefill_tokens -= u64::from(demand.new_tokens);
+                own.prefill_work -= demand.new_work;
+                own.coming_tokens -= u64::from(demand.context_tokens);
+                worker.hidden.waiting -= u32::from(found.hidden.is_some());
+                self.unlink(index, found);
+            }
+            Stage::Transfer => {
+                own.transferring -= 1;
+                own.decode_tokens -= u64::from(demand.memory_tokens);
+                own.coming_tokens -= u64::from(demand.context_tokens);
+            }
+            Stage::Decode => {
+                own.decode_tokens -= u64::from(demand.memory_tokens);
+                own.context_tokens -= u64::from(demand.context_tokens);
+            }
+        }
+    }
+
+    /// Releases a reservation. Returns `false` and counts it if it was released before.
+    pub(crate) fn release(&mut self, now: Micros, id: ReservationId) -> bool {
+        let Some(found) = self.find(id) else {
+            self.counters.released_twice += 1;
+            return false;
+        };
+        self.leave_stage(id.index, &found);
+        let worker = &mut self.workers[found.slot.at()];
+        worker.own.requests -= 1;
+        worker.reported.on_in_flight(now, worker.own.requests);
+        worker.period.take_if(|_| found.stage == Stage::Prefill);
+        let entry = &mut self.entries[id.index as usize];
+        entry.live = None;
+        entry.generation = entry.generation.wrapping_add(1);
+        self.free.push(id.index);
+        self.live -= 1;
+        self.update_meter(now, found.slot);
+        self.advance_worker(now, found.slot);
+        true
+    }
+
+    /// Removes a reservation from its worker's list of waiting prefills.
+    fn unlink(&mut self, index: u32, found: &Reservation) {
+        match found.older {
+            Some(older) => self.live_mut(older).newer = found.newer,
+            None => self.workers[found.slot.at()].oldest = found.newer,
+        }
+        match found.newer {
+            Some(newer) => self.live_mut(newer).older = found.older,
+            None => self.workers[found.slot.at()].newest = found.older,
+        }
+        let entry = self.live_mut(index);
+        entry.older = None;
+        entry.newer = None;
+    }
+
+    /// Sets a worker's sequence slots; 0 if they are unknown.
+    pub(crate) fn set_slots(&mut self, slot: Slot, slots: u32) {
+        self.worker_mut(slot).slots = slots;
+    }
+
+    /// Applies an engine's load report.
+    pub(crate) fn on_report(&mut self, now: Micros, slot: Slot, report: &LoadReport) {
+        let others = self.others(slot).requests;
+        self.worker_mut(slot).reported.update(now, report, others);
+        self.note_report(now, slot, report);
+        self.advance_worker(now, slot);
+    }
+
+    /// Applies another router's frame.
+    pub(crate) fn on_frame(
+        &mut self,
+        now: Micros,
+        frame: &RouterFrame,
+        slot_of: impl Fn(WorkerId) -> Option<Slot>,
+    ) -> FrameOutcome {
+        let outcome = self.remote_routers.apply(now, frame, &slot_of, &mut self.counters);
+        let entries = frame.workers.iter().take(MAX_WORKERS_PER_FRAME);
+        for entry in entries.filter(|_| outcome == FrameOutcome::Applied) {
+            let Some(slot) = slot_of(entry.worker) else { continue };
+            let work = entry.sent_work.min(remote::TOKENS_MAX);
+            self.worker_mut(slot).meter.add_prefills(work, 0, work);
+            self.update_meter(now, slot);
+            self.advance_worker(now, slot);
+        }
+        outcome
+    }
+
+    /// Removes routers that stopped sending frames.
+    pub(crate) fn expire(&mut self, now: Micros) {
+        self.remote_routers.expire(now, &mut self.counters);
+    }
+
+    fn others(&self, slot: Slot) -> Reserved {
+        self.remote_routers.sum(slot)
+    }
+
+    /// The load of one worker.
+    pub(crate) fn load(&self, now: Micros, slot: Slot) -> Load {
+        let others = self.others(slot);
+        let Some(worker) = self.workers.get(slot.at()) else {
+            return Load {
+                others,
+                ..Load::default()
+            };
+        };
+        let head = worker
+            .oldest
+            .and_then(|index| self.entries[index as usize].live.as_ref());
+        let (head_age, head_work) = head.map_or((Micros(0), 0), |r| {
+            let since = worker.last_first_token.map_or(r.since, |last| last.max(r.since));
+            (now.since(since), r.demand.new_work)
+        });
+        let fresh = worker.reported.fresh(now);
+        Load {
+            own: worker.own,
+            others,
+            unexplained_running: fresh.map_or(0, |r| r.running),
+            unexplained_waiting: fresh.map_or(0, |r| r.waiting),
+            kv_usage: fresh.map_or(0, |r| r.kv_usage),
+            report_age: fresh.map(|r| now.since(r.read_at)),
+            head_age,
+            head_work,
+            limit: worker.limit(now),
+        }
+    }
+
+    /// The workers with reservations of this router, and the prefill work that each has been sent since the last call.
+    pub(crate) fn take_own(&mut self) -> Vec<(Slot, u64)> {
+        let workers = (0..).map(Slot).zip(&mut self.workers);
+        let busy = workers.filter(|(_, w)| w.own.requests > 0 || w.untold_work > 0);
+        busy.map(|(slot, w)| (slot, std::mem::take(&mut w.untold_work)))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,115 @@
+//! Requests whose first token the router can't see, because they aren't streamed.
+//!
+//! Such a request counts as a waiting prefill until its first token is due and the engine has room to run it. An engine has no
+//! room while its slots are taken, or while it reports that requests wait although no fewer run than the ledger knows of.
+
+use super::{Ledger, ReservationId};
+use crate::Micros;
+use crate::cache::overlay::OverlayId;
+use crate::ids::Slot;
+
+/// Time after which a worker without room is looked at again, because its report may have expired.
+const RECHECK: Micros = Micros::from_ms(250);
+/// Number of a worker's oldest prefills among which a hidden one is looked for.
+const SEARCHED: usize = 16;
+
+/// What is assumed about one request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Hidden {
+    due: Micros,
+    /// Its prefix, which exists from its first token.
+    prefix: Option<OverlayId>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct OfWorker {
+    pub(super) waiting: u32,
+    is_listed: bool,
+    lacks_room: bool,
+    /// When it last got room.
+    room_since: Micros,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct HiddenPrefills {
+    /// Workers that may have some.
+    workers: Vec<Slot>,
+    /// None of them changes with time before this.
+    next_due: Micros,
+    computed: Vec<OverlayId>,
+}
+
+impl Ledger {
+    /// Marks a new reservation as hidden. Its first token is `due` if the engine has room.
+    pub(crate) fn hide(&mut self, id: ReservationId, due: Micros, prefix: Option<OverlayId>) {
+        let reservation = self.live_mut(id.index);
+        reservation.hidden = Some(Hidden { due, prefix });
+        let slot = reservation.slot;
+        let worker = &mut self.workers[slot.at()];
+        worker.hidden.waiting += 1;
+        if !std::mem::replace(&mut worker.hidden.is_listed, true) {
+            self.hidden.workers.push(slot);
+        }
+        self.hidden.next_due = self.hidden.next_due.min(due);
+    }
+
+    /// Ends the hidden prefills that are due. Call it before the load is read or changed. Returns the prefixes that exist now.
+    pub(crate) fn advance(&mut self, now: Micros) -> impl Iterator<Item = OverlayId> {
+        if now >= self.hidden.next_due {
+            self.hidden.next_due = Micros(u64::MAX);
+            let mut workers = std::mem::take(&mut self.hidden.workers);
+            workers.retain(|slot| {
+                self.advance_worker(now, *slot);
+                let hidden = &mut self.workers[slot.at()].hidden;
+                hidden.is_listed = hidden.waiting > 0;
+                hidden.is_listed
+            });
+            self.hidden.workers = workers;
+        }
+        self.hidden.computed.drain(..)
+    }
+
+    /// Whether a worker can run one more request.
+    pub(crate) fn has_room(&self, now: Micros, slot: Slot) -> bool {
+        let load = self.load(now, slot);
+        load.limit.is_none_or(|limit| load.running() < limit)
+    }
+
+    pub(super) fn advance_worker(&mut self, now: Micros, slot: Slot) {
+        while let Some((index, hidden)) = self.oldest_hidden(slot) {
+            if hidden.due > now {
+                self.hidden.next_due = self.hidden.next_due.min(hidden.due);
+                break;
+            }
+            let has_room = self.has_room(now, slot);
+            let worker = &mut self.workers[slot.at()];
+            if std::mem::replace(&mut worker.hidden.lacks_room, !has_room) {
+                worker.hidden.room_since = now;
+            }
+            if !has_room {
+                self.hidden.next_due = self.hidden.next_due.min(now.plus(RECHECK));
+                return;
+            }
+            worker.period = None;
+            let at = hidden.due.max(worker.hidden.room_since);
+            if at > hidden.due {
+                // The wait isn't the engine's speed.
+                let from = worker.meter.read(at);
+                let reservation = self.live_mut(index);
+                (reservation.from, reservation.ahead_work) = (from, 0);
+            }
+            self.start_decode(at, index);
+            self.hidden.computed.extend(hidden.prefix);
+        }
+        self.workers[slot.at()].hidden.lacks_room = false;
+    }
+
+    fn oldest_hidden(&self, slot: Slot) -> Option<(u32, Hidden)> {
+        let worker = self.workers.get(slot.at()).filter(|worker| worker.hidden.waiting > 0)?;
+        let live = |index: u32| self.entries[index as usize].live.as_ref();
+        let waiting = std::iter::successors(worker.oldest, |index| live(*index)?.newer);
+        waiting
+            .take(SEARCHED)
+            .find_map(|index| Some((index, live(index)?.hidden?)))
+    }
+}

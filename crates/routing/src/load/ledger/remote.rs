@@ -1,0 +1,241 @@
+//! Reservations of other routers. Each frame replaces the former one, and expires after a second.
+
+use std::collections::BTreeMap;
+
+use cairn_blocks::BlockKey;
+use cairn_index::WorkerId;
+
+use super::{LedgerCounters, REQUESTS_MAX, Reserved};
+use crate::Micros;
+use crate::ids::{RouterName, Slot};
+
+/// Lifetime of a frame. Routers send one every 50 ms.
+pub const FRAME_TTL: Micros = Micros::from_ms(1_000);
+
+/// Maximum number of other routers. A deployment has one router per few thousand requests per second.
+pub const MAX_REMOTE_ROUTERS: usize = 256;
+
+/// Maximum number of workers in a frame.
+pub const MAX_WORKERS_PER_FRAME: usize = 8_192;
+
+/// Limits numbers of tokens to far more than an engine can have, so that no frame can overflow the sums.
+pub(super) const TOKENS_MAX: u64 = 1 << 36;
+
+/// Another router's reservations on one worker.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RemoteReservation {
+    /// The worker.
+    pub worker: WorkerId,
+    /// Number of requests.
+    pub requests: u32,
+    /// Outstanding prefill work, in tokens at zero context.
+    pub prefill_work: u64,
+    /// KV memory of running requests.
+    pub decode_tokens: u64,
+    /// Requests that don't run yet. Routers up to 0.3.0 send 0 for this and the following fields.
+    pub waiting: u32,
+    /// The prompt tokens of `prefill_work`.
+    pub prefill_tokens: u64,
+    /// Prefill work that was sent since the router's previous frame.
+    pub sent_work: u64,
+    /// Tokens that each step reads for the running requests.
+    pub context_tokens: u64,
+    /// The same for the others, once they run.
+    pub coming_tokens: u64,
+}
+
+impl RemoteReservation {
+    /// No reservations on `worker`.
+    #[must_use]
+    pub fn none(worker: WorkerId) -> Self {
+        Self {
+            worker,
+            requests: 0,
+            prefill_work: 0,
+            prefill_tokens: 0,
+            decode_tokens: 0,
+            waiting: 0,
+            sent_work: 0,
+            context_tokens: 0,
+            coming_tokens: 0,
+        }
+    }
+}
+
+/// A prefix of a request in flight.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SpeculativePrefix {
+    /// The worker that computes it.
+    pub worker: WorkerId,
+    /// Every `stride`-th block key of the prompt. The first one is at depth `stride * (first + 1)`.
+    pub keys: Vec<BlockKey>,
+    /// Distance between two keys, in blocks.
+    pub stride: u32,
+    /// Number of keys left out before `keys[0]` because the worker has their blocks cached.
+    pub first: u32,
+    /// Remaining lifetime.
+    pub ttl: Micros,
+    /// Whether the request had its first token: the blocks exist, and no reservation of the sender waits for them.
+    pub ready: bool,
+}
+
+/// Load and prefixes of one router. Each frame replaces the router's former one.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RouterFrame {
+    /// The sender.
+    pub router: RouterName,
+    /// Start time of the sender's process; greater after each restart.
+    pub boot: u64,
+    /// Sequence number of the frame since that start.
+    pub n: u64,
+    /// Reservations of the sender. Workers without any are left out.
+    pub workers: Vec<RemoteReservation>,
+    /// Prefixes of the sender's requests in flight.
+    pub prefixes: Vec<SpeculativePrefix>,
+    /// Turns that the sender has begun and ended since its last frame.
+    pub turns: Vec<crate::Turn>,
+    /// The requests that the sender has just found on engines that died.
+    pub deaths: Vec<crate::Death>,
+}
+
+/// What was done with a frame.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FrameOutcome {
+    /// It replaced the former frame of its sender.
+    Applied,
+    /// It is older than the last one of its sender, or from this router itself.
+    Ignored,
+    /// It was rejected because there are too many routers.
+    TooManyRouters,
+}
+
+#[derive(Debug)]
+struct RemoteRouter {
+    boot: u64,
+    n: u64,
+    received_at: Micros,
+    loads: Vec<(Slot, Reserved)>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct RemoteRouters {
+    routers: BTreeMap<RouterName, RemoteRouter>,
+    sums: Vec<Reserved>,
+}
+
+impl RemoteRouters {
+    pub(super) fn sum(&self, slot: Slot) -> Reserved {
+        self.sums.get(slot.at()).copied().unwrap_or_default()
+    }
+
+    pub(super) fn apply(
+        &mut self,
+        now: Micros,
+        frame: &RouterFrame,
+        slot_of: impl Fn(WorkerId) -> Option<Slot>,
+        counters: &mut LedgerCounters,
+    ) -> FrameOutcome {
+        match self.routers.get(&frame.router) {
+            Some(known) if (frame.boot, frame.n) <= (known.boot, known.n) => {
+                counters.frames_ignored += 1;
+                return FrameOutcome::Ignored;
+            }
+            None if self.routers.len() >= MAX_REMOTE_ROUTERS => {
+                counters.frames_over_limit += 1;
+                return FrameOutcome::TooManyRouters;
+            }
+            Some(_) | None => {}
+        }
+        self.drop_router(&frame.router);
+        if frame.workers.len() > MAX_WORKERS_PER_FRAME {
+            counters.frames_over_limit += 1;
+        }
+        let mut loads: Vec<(Slot, Reserved)> = Vec::with_capacity(frame.workers.len().min(MAX_WORKERS_PER_FRAME));
+        for entry in frame.workers.iter().take(MAX_WORKERS_PER_FRAME) {
+            let Some(slot) = slot_of(entry.worker) else { continue };
+            let has_prefills = entry.prefill_work > 0;
+            let idle = entry
+                .waiting
+                .max(has_prefills.into())
+                .min(entry.requests)
+                .min(REQUESTS_MAX);
+            let load = Reserved {
+                requests: entry.requests.min(REQUESTS_MAX),
+                waiting: if has_prefills { idle } else { 0 },
+                transferring: if has_prefills { 0 } else { idle },
+                prefill_tokens: match entry.waiting {
+                    0 => entry.prefill_work.min(TOKENS_MAX),
+                    _ => entry.prefill_tokens.min(TOKENS_MAX),
+                },
+                prefill_work: entry.prefill_work.min(TOKENS_MAX),
+                decode_tokens: entry.decode_tokens.min(TOKENS_MAX),
+                context_tokens: match entry.waiting > 0 || entry.context_tokens > 0 {
+                    true => entry.context_tokens.min(TOKENS_MAX),
+                    false => entry.decode_tokens.min(TOKENS_MAX),
+                },
+                coming_tokens: entry.coming_tokens.min(TOKENS_MAX),
+            };
+            loads.push((slot, load));
+        }
+        // A frame has one entry for each worker. More could overflow the sums.
+        loads.sort_by_key(|(slot, _)| slot.at());
+        loads.dedup_by_key(|(slot, _)| slot.at());
+        for &(slot, load) in &loads {
+            if self.sums.len() <= slot.at() {
+                self.sums.resize(slot.at() + 1, Reserved::default());
+            }
+            add(&mut self.sums[slot.at()], load);
+        }
+        let remote = RemoteRouter {
+            boot: frame.boot,
+            n: frame.n,
+            received_at: now,
+            loads,
+        };
+        self.routers.insert(frame.router.clone(), remote);
+        FrameOutcome::Applied
+    }
+
+    pub(super) fn expire(&mut self, now: Micros, counters: &mut LedgerCounters) {
+        while let Some(name) = self
+            .routers
+            .iter()
+            .find(|(_, r)| now.since(r.received_at) > FRAME_TTL)
+            .map(|(name, _)| name.clone())
+        {
+            self.drop_router(&name);
+            counters.routers_expired += 1;
+        }
+    }
+
+    fn drop_router(&mut self, name: &RouterName) {
+        let Some(removed) = self.routers.remove(name) else {
+            return;
+        };
+        for (slot, load) in removed.loads {
+            subtract(&mut self.sums[slot.at()], load);
+        }
+    }
+}
+
+fn add(sum: &mut Reserved, load: Reserved) {
+    sum.requests += load.requests;
+    sum.waiting += load.waiting;
+    sum.prefill_tokens += load.prefill_tokens;
+    sum.prefill_work += load.prefill_work;
+    sum.decode_tokens += load.decode_tokens;
+    sum.transferring += load.transferring;
+    sum.context_tokens += load.context_tokens;
+    sum.coming_tokens += load.coming_tokens;
+}
+
+fn subtract(sum: &mut Reserved, load: Reserved) {
+    sum.requests -= load.requests;
+    sum.waiting -= load.waiting;
+    sum.prefill_tokens -= load.prefill_tokens;
+    sum.prefill_work -= load.prefill_work;
+    sum.decode_tokens -= load.decode_tokens;
+    sum.transferring -= load.transferring;
+    sum.context_tokens -= load.context_tokens;
+    sum.coming_tokens -= load.coming_tokens;
+}

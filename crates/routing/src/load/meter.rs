@@ -1,0 +1,120 @@
+//! Adds up what a worker has done for all routers. The difference of two readings explains the time between them.
+
+use crate::Micros;
+
+/// Averaging time of the rate of prefills: dozens of them, and less than the time in which traffic shifts.
+const AVERAGING_US: f64 = 8e6;
+
+/// The sums of one worker at one time.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub(crate) struct Reading {
+    pub(crate) at: Micros,
+    /// Prefills that have ended. Those of other routers count as tokens at zero context.
+    prefill_tokens: f64,
+    prefill_pairs: f64,
+    /// Integrals over time of the decoding sequences and of their context tokens.
+    sequence_us: f64,
+    context_us: f64,
+    /// How often the engine had work that the sums lack.
+    unseen: u32,
+    /// How often requests waited there for something other than prefills.
+    held_up: u32,
+    /// How often it ran fewer requests than the ledger assumed.
+    fewer: u32,
+}
+
+/// What a worker has done between two readings.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub(crate) struct Span {
+    pub(crate) took: Micros,
+    pub(crate) prefill_tokens: f64,
+    pub(crate) prefill_pairs: f64,
+    /// Mean number of decoding sequences, and of all their context tokens.
+    pub(crate) sequences: f64,
+    pub(crate) context: f64,
+    /// Whether it also had other work: requests that bypass the routers, or that lost their blocks.
+    pub(crate) had_unseen_work: bool,
+    /// Whether requests waited for a slot or for memory.
+    pub(crate) was_held_up: bool,
+    /// Whether requests still waited that were assumed to run.
+    pub(crate) ran_fewer: bool,
+}
+
+impl Reading {
+    /// The reading if `work` of the waiting prefills is done already.
+    pub(crate) fn after(self, work: u64) -> Self {
+        Self {
+            prefill_tokens: self.prefill_tokens + work as f64,
+            ..self
+        }
+    }
+
+    pub(crate) fn since(&self, earlier: &Self) -> Span {
+        let took = self.at.since(earlier.at);
+        let mean = |sum: f64| (sum / took.0.max(1) as f64).max(0.0);
+        Span {
+            took,
+            prefill_tokens: (self.prefill_tokens - earlier.prefill_tokens).max(0.0),
+            prefill_pairs: (self.prefill_pairs - earlier.prefill_pairs).max(0.0),
+            sequences: mean(self.sequence_us - earlier.sequence_us),
+            context: mean(self.context_us - earlier.context_us),
+            had_unseen_work: self.unseen != earlier.unseen,
+            was_held_up: self.held_up != earlier.held_up,
+            ran_fewer: self.fewer != earlier.fewer,
+        }
+    }
+}
+
+/// The meter of one worker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Meter {
+    sums: Reading,
+    /// Decoding sequences and their context tokens since the last change.
+    batch: (f64, f64),
+    /// Prefill work of other routers that is in the sums, but hasn't been done.
+    others_backlog: f64,
+    /// Prefill work for each microsecond, as of the last change.
+    work_rate: f64,
+}
+
+impl Meter {
+    pub(crate) fn read(&self, now: Micros) -> Reading {
+        let passed = now.since(self.sums.at).0 as f64;
+        Reading {
+            at: self.sums.at.max(now),
+            prefill_tokens: self.sums.prefill_tokens - self.others_backlog,
+            sequence_us: self.sums.sequence_us + self.batch.0 * passed,
+            context_us: self.sums.context_us + self.batch.1 * passed,
+            ..self.sums
+        }
+    }
+
+    /// Call after each change of the worker's load. `others_backlog` is the outstanding prefill work of other routers.
+    pub(crate) fn set_load(&mut self, now: Micros, sequences: f64, context: f64, others_backlog: u64) {
+        self.work_rate = self.work_rate(now);
+        self.sums = Reading {
+            prefill_tokens: self.sums.prefill_tokens,
+            ..self.read(now)
+        };
+        (self.batch, self.others_backlog) = ((sequences, context), others_backlog as f64);
+    }
+
+    /// A prefill of this router has ended, or another router has sent prefills.
+    pub(crate) fn add_prefills(&mut self, tokens: u64, pairs: u64, work: u64) {
+        self.sums.prefill_tokens += tokens as f64;
+        self.sums.prefill_pairs += pairs as f64;
+        self.work_rate += work as f64 / AVERAGING_US;
+    }
+
+    pub(crate) fn note(&mut self, has_unseen_work: bool, is_held_up: bool, runs_fewer: bool) {
+        self.sums.fewer = self.sums.fewer.wrapping_add(runs_fewer.into());
+        self.sums.unseen = self.sums.unseen.wrapping_add(has_unseen_work.into());
+        self.sums.held_up = self.sums.held_up.wrapping_add(is_held_up.into());
+    }
+
+    /// Recent prefill work for each microsecond, in tokens at zero context.
+    pub(crate) fn work_rate(&self, now: Micros) -> f64 {
+        let passed = now.since(self.sums.at).0 as f64 / AVERAGING_US;
+        self.work_rate / (1.0 + passed * (1.0 + passed / 2.0))
+    }
+}

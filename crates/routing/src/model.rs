@@ -1,0 +1,14 @@
+//! The learned model of an engine. `docs/model.md` describes it.
+//!
+//! [`step`] learns the costs of a scheduler step from all workers of a pool, and [`pace`] the factor by which one worker differs.
+//! [`speeds`] is the result, and [`batch`] applies it to a worker's load.
+//! [`counters`] reads the engine's own numbers, for its slots and its speed.
+
+pub(crate) mod accuracy;
+pub(crate) mod batch;
+pub(crate) mod counters;
+pub(crate) mod lengths;
+pub(crate) mod pace;
+pub(crate) mod speeds;
+pub(crate) mod step;
+pub(crate) mod transfer;

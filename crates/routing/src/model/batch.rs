@@ -1,0 +1,56 @@
+//! The times of a worker's steps at its present load.
+
+use super::speeds::Speeds;
+use crate::Load;
+
+/// The requests of one worker, as far as they decide the time of a step.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Batch {
+    /// Time of a step without prefills, with the requests that run now.
+    pub(crate) step_us: f64,
+    /// Requests that will run together once the waiting ones do, and the time of a step then.
+    pub(crate) sequences: f64,
+    pub(crate) later_step_us: f64,
+    /// Share of its time that prefills have lately taken.
+    pub(crate) prefill_share: f64,
+}
+
+impl Batch {
+    /// `work_rate` is the worker's recent prefill work for each microsecond. `slots` and `capacity_tokens` are 0 if unknown.
+    pub(crate) fn of(speeds: &Speeds, load: &Load, work_rate: f64, slots: u32, capacity_tokens: u64) -> Self {
+        let (running, all) = (f64::from(load.running()), f64::from(load.in_flight()));
+        let unexplained = f64::from(load.unexplained_running + load.unexplained_waiting);
+        // Requests of other clients are assumed to be like the others, by the memory in use.
+        let typical = match unexplained > 0.0 {
+            true => capacity_tokens as f64 * f64::from(load.kv_usage) / 1024.0 / running.max(1.0),
+            false => 0.0,
+        };
+        let context = (load.own.context_tokens + load.others.context_tokens) as f64;
+        let coming = (load.own.coming_tokens + load.others.coming_tokens) as f64;
+        let assumed = f64::from(load.in_flight().saturating_sub(load.waiting()));
+        let context_now = (context + f64::from(load.unexplained_running) * typical) * part(running, assumed);
+        let fitting = running.max(1.0) * 1024.0 / f64::from(load.kv_usage.max(1));
+        let sequences = all.min(fitting).min(if slots > 0 { slots.into() } else { all });
+        let context_later = (context + coming + unexplained * typical) * part(sequences, all);
+        Self {
+            step_us: f64::from(speeds.step_us) + speeds.batch_us(running, context_now),
+            sequences,
+            later_step_us: f64::from(speeds.step_us) + speeds.batch_us(sequences, context_later),
+            prefill_share: (work_rate * f64::from(speeds.prefill_ns_per_token) * 1e-3).min(1.0),
+        }
+    }
+
+    /// Time between two output tokens of a further request with so many tokens of context.
+    pub(crate) fn token_us(&self, speeds: &Speeds, context: u32) -> f64 {
+        speeds.token_us(
+            self.later_step_us + speeds.batch_us(1.0, context.into()),
+            self.prefill_share,
+            context,
+        )
+    }
+}
+
+/// `some` as a share of `all`, at most 1.
+fn part(some: f64, all: f64) -> f64 {
+    if some < all { some / all } else { 1.0 }
+}

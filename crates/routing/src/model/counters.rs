@@ -1,0 +1,93 @@
+//! What an engine's own counters say about its steps and its sequence slots.
+//!
+//! vLLM doesn't tell its `max_num_seqs`. But if requests wait while as many run as ever have, there is free memory, and the steps
+//! aren't full of prefills, then they wait for a slot. An engine that runs more later corrects that.
+
+use crate::load::meter::{Reading, Span};
+use crate::{LoadReport, Micros};
+
+/// Shortest time over which counters are compared, and the fewest steps in it.
+const WINDOW: Micros = Micros::from_ms(450);
+const STEPS_MIN: f64 = 6.0;
+/// A step with fewer prefill tokens had room for another prompt. Engines allow at least twice as many by default.
+const ROOMY_STEP_TOKENS: f64 = 1_024.0;
+
+/// Consecutive reports of an engine that had running requests.
+#[derive(Clone, Copy, Debug)]
+struct Window {
+    began: Micros,
+    reading: Reading,
+    generated: u64,
+    kv_usage: f32,
+    reports: u32,
+    /// Running requests: their sum over the reports, and their extremes.
+    running: u64,
+    fewest: u32,
+    most: u32,
+    /// Whether requests waited at each report, although there was memory.
+    always_waited: bool,
+}
+
+/// The counters of one worker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct EngineCounters {
+    window: Option<Window>,
+    /// The most requests that it has ever run at once.
+    pub(crate) peak: u32,
+    /// Its sequence slots; 0 if they haven't shown.
+    pub(crate) slots: u32,
+}
+
+impl EngineCounters {
+    /// Applies a report that was read at `at`. `reading` is the worker's meter. At the end of a window, returns its span and steps.
+    pub(crate) fn on_report(
+        &mut self,
+        at: Micros,
+        report: &LoadReport,
+        reading: Reading,
+        capacity_tokens: u64,
+    ) -> Option<(Span, f64)> {
+        self.peak = self.peak.max(report.running);
+        if report.running > self.slots {
+            self.slots = 0;
+        }
+        let before = self.window.take();
+        let generated = report.generated_tokens.filter(|_| report.running > 0)?;
+        let waits = report.waiting > 0 && !report.lacks_memory();
+        self.window = Some(Window {
+            began: at,
+            reading,
+            generated,
+            kv_usage: report.kv_usage,
+            reports: 1,
+            running: report.running.into(),
+            fewest: report.running,
+            most: report.running,
+            always_waited: waits,
+        });
+        let mut window = before.filter(|window| window.generated <= generated)?;
+        (window.reports, window.running) = (
+            window.reports.saturating_add(1),
+            window.running.saturating_add(report.running.into()),
+        );
+        (window.fewest, window.most) = (window.fewest.min(report.running), window.most.max(report.running));
+        window.always_waited &= waits;
+        let (took, mut span) = (at.since(window.began), reading.since(&window.reading));
+        // The reports miss idle moments, and the meter may count requests that wait.
+        let sequences = span.sequences.min(window.running as f64 / f64::from(window.reports));
+        let steps = (generated - window.generated) as f64 / sequences.max(1e-3);
+        if took < WINDOW || steps < STEPS_MIN {
+            // An engine that generates nothing is stalled or computes a long prompt. Neither is a step of decoding.
+            self.window = Some(window).filter(|_| took.0 < 16 * WINDOW.0);
+            return None;
+        }
+        let grown = f64::from(report.kv_usage - window.kv_usage) * capacity_tokens as f64;
+        let is_steady = window.most == self.peak && window.most - window.fewest <= (window.most / 8).max(1);
+        if window.always_waited && is_steady && span.prefill_tokens.max(grown) < steps * ROOMY_STEP_TOKENS {
+            self.slots = self.peak;
+        }
+        span.context *= sequences / span.sequences.max(1e-3);
+        (span.sequences, span.took) = (sequences, took);
+        (sequences >= 0.9).then_some((span, steps))
+    }
+}

@@ -1,0 +1,166 @@
+//! The factor by which one worker differs from the model of its pool.
+//!
+//! Slow clients and unseen load make some observations late, but only a slower engine makes all of them late. So a worker has a
+//! factor only while its latest observations agree, and a single one that fits the model ends it. Equal engines then have
+//! exactly the same speeds, and noise gathers no requests on one of them.
+
+use super::step::{Sample, StepModel};
+use crate::Micros;
+
+/// Number of observations that are kept for each worker.
+const KEPT: usize = 12;
+/// A worker is called slow from this multiple of the usual factor.
+pub(crate) const SLOW_FROM: f64 = 2.0;
+/// Largest factor that is believed.
+const FACTOR_MAX: f64 = 64.0;
+/// Age at which a factor is no longer a measure for other workers.
+const FRESH: Micros = Micros::from_ms(60_000);
+/// Time without a request after which a slower worker gets one as a trial.
+const TRIAL_INTERVAL: Micros = Micros::from_ms(15_000);
+
+/// So many observations in a row show a difference, if each is off by this factor and by this time.
+struct Evidence {
+    count: usize,
+    factor: f64,
+    noise_us: f64,
+}
+
+/// A large difference shows quickly, and one like that between two generations of GPUs takes longer.
+const EVIDENCE: [Evidence; 2] = [
+    Evidence {
+        count: 3,
+        factor: SLOW_FROM,
+        noise_us: 100_000.0,
+    },
+    Evidence {
+        count: 10,
+        factor: 1.2,
+        noise_us: 20_000.0,
+    },
+];
+
+/// The pace of one worker.
+#[derive(Clone, Debug)]
+pub(crate) struct Pace {
+    last: [Sample; KEPT],
+    count: usize,
+    observed: Micros,
+    pub(crate) sent: Option<Micros>,
+    /// How long the latest response took, or has taken so far.
+    pub(crate) response_time: Micros,
+    /// The worker takes so many times as long as the model says.
+    pub(crate) factor: f64,
+    /// By which factor it is slower than usual in its pool; 1 unless it is slow.
+    pub(crate) slowdown: f64,
+}
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self {
+            last: Default::default(),
+            count: 0,
+            observed: Micros(0),
+            sent: None,
+            response_time: Micros(0),
+            factor: 1.0,
+            slowdown: 1.0,
+        }
+    }
+}
+
+impl Pace {
+    pub(crate) fn on_sent(&mut self, now: Micros) {
+        self.sent = Some(now);
+    }
+
+    pub(crate) fn observe(&mut self, now: Micros, sample: Sample) {
+        self.last[self.count % KEPT] = sample;
+        self.count += 1;
+        self.observed = now;
+    }
+
+    /// Whether the worker has been observed lately.
+    pub(crate) fn is_fresh(&self, now: Micros) -> bool {
+        self.count > 0 && now.since(self.observed) < FRESH
+    }
+
+    /// Sets the factor. All observations are compared anew, because the model may have learned what explains them.
+    pub(crate) fn compare(&mut self, model: &StepModel) {
+        let mut rules = EVIDENCE
+            .iter()
+            .flat_map(|evidence| [(evidence, true), (evidence, false)]);
+        let found = rules.find_map(|(evidence, is_late)| self.streak(model, evidence, is_late));
+        self.factor = found.map_or(1.0, |factor| factor.clamp(1.0 / FACTOR_MAX, FACTOR_MAX));
+    }
+
+    /// The median ratio of real to expected time, if enough of the latest observations are all late or all early.
+    fn streak(&self, model: &StepModel, evidence: &Evidence, is_late: bool) -> Option<f64> {
+        let (mut ratios, mut found) = ([0.0; KEPT], 0);
+        for sample in (self.count.saturating_sub(KEPT)..self.count)
+            .rev()
+            .map(|at| &self.last[at % KEPT])
+        {
+            let expected = model.time_us(&sample.amounts);
+            let (longer, shorter) = match is_late {
+                true => (sample.took_us, expected),
+                false => (expected, sample.took_us),
+            };
+            if longer < evidence.factor * shorter {
+                break;
+            }
+            if longer - evidence.noise_us >= evidence.factor * (shorter + sample.doubt_us) {
+                ratios[found] = sample.took_us / expected;
+                found += 1;
+            }
+        }
+        // The first response of an engine is often slow, so one observation is never enough.
+        let is_new = evidence.factor >= SLOW_FROM && found == self.count && found > 1;
+        (found >= evidence.count || is_new).then(|| {
+            *ratios[..found]
+                .select_nth_unstable_by((found - 1) / 2, f64::total_cmp)
+                .1
+        })
+    }
+
+    /// Whether the worker has had no request for so long that its pace may be another one.
+    pub(crate) fn is_trial_due(&self, now: Micros) -> bool {
+        self.sent
+            .is_none_or(|sent| now.since(sent.max(self.observed)) >= TRIAL_INTERVAL)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::step::Amounts;
+
+    fn factor_after(ratios: &[f64]) -> f64 {
+        let (model, mut pace) = (StepModel::default(), Pace::default());
+        let amounts = Amounts {
+            steps: 100.0,
+            ..Amounts::default()
+        };
+        for ratio in ratios {
+            let sample = Sample {
+                amounts,
+                took_us: model.time_us(&amounts) * ratio,
+                doubt_us: 0.0,
+            };
+            pace.observe(Micros(0), sample);
+        }
+        pace.compare(&model);
+        (pace.factor * 100.0).round() / 100.0
+    }
+
+    #[test]
+    fn only_observations_that_agree_set_a_worker_apart() {
+        assert_eq!(factor_after(&[40.0]), 1.0);
+        assert_eq!(factor_after(&[1.0, 5.0, 5.0]), 1.0);
+        assert_eq!(factor_after(&[1.0, 4.0, 9.0, 3.0]), 4.0);
+        assert_eq!(factor_after(&[4.0, 4.0, 4.0, 1.0]), 1.0);
+        assert_eq!(factor_after(&[1.1; 12]), 1.0);
+        assert_eq!(factor_after(&[1.5; 9]), 1.0);
+        assert_eq!(factor_after(&[1.5; 10]), 1.5);
+        assert_eq!(factor_after(&[0.6; 10]), 0.6);
+    }
+}

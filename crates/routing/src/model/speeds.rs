@@ -1,0 +1,117 @@
+//! The speeds of one worker, and the times that follow from them. They are integers, because decision records contain them.
+
+use serde::{Deserialize, Serialize};
+
+/// Prompt tokens in one scheduler step, by the defaults of vLLM and SGLang on large GPUs.
+pub(crate) const STEP_TOKENS: u64 = 8_192;
+
+/// Speeds before anything was learned, for a 70B model on a node with eight GPUs. 1.4e11 FLOPs per token at 2e15 FLOPs
+/// per second give 70 us, and attention adds 2.62e6 FLOPs for each token of context. 320 KB of KV per token are read at 20 GB/s
+/// from CPU memory, 5 GB/s from shared storage and 25 GB/s from another node. A response takes about 10 s.
+pub const DEFAULT_SPEEDS: Speeds = Speeds {
+    prefill_start_us: 20_000,
+    prefill_ns_per_token: 70_000,
+    attention_tokens: 53_435,
+    step_us: 16_000,
+    sequence_ns: 80_000,
+    context_ps: 30_000,
+    cpu_ns_per_token: 16_000,
+    shared_ns_per_token: 64_000,
+    transfer_start_us: 5_000,
+    transfer_ns_per_token: 12_800,
+    service_us: 10_000_000,
+};
+
+fn transfer_start_us() -> u32 {
+    DEFAULT_SPEEDS.transfer_start_us
+}
+
+/// Records before version 7 were all made with this value.
+fn attention_tokens() -> u32 {
+    53_435
+}
+
+/// Speeds of one worker.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Speeds {
+    /// Fixed time of each prefill: the way to the engine and back, and one step.
+    pub prefill_start_us: u32,
+    /// Prefill time per token at zero context.
+    pub prefill_ns_per_token: u32,
+    /// Context length at which attention costs a prefill token as much as everything else.
+    #[serde(default = "attention_tokens")]
+    pub attention_tokens: u32,
+    /// Fixed time of a scheduler step.
+    #[serde(default)]
+    pub step_us: u32,
+    /// Time that each decoding sequence adds to a step.
+    #[serde(default)]
+    pub sequence_ns: u32,
+    /// Time that each token of their contexts adds to a step.
+    #[serde(default)]
+    pub context_ps: u32,
+    /// Time per token fetched from CPU memory.
+    pub cpu_ns_per_token: u32,
+    /// Time per token fetched from shared storage.
+    pub shared_ns_per_token: u32,
+    /// Fixed time of a KV transfer from the prefill to the decode worker: one more HTTP request and the connector's handshake.
+    #[serde(default = "transfer_start_us")]
+    pub transfer_start_us: u32,
+    /// Time per token of a KV transfer between two workers.
+    pub transfer_ns_per_token: u32,
+    /// Time from the first to the last token of a typical response, at the worker's load.
+    pub service_us: u64,
+}
+
+pub(crate) fn time_us(tokens: u64, ns_per_token: u32) -> u64 {
+    tokens.saturating_mul(u64::from(ns_per_token)) / 1_000
+}
+
+/// Pairs of one of `new` tokens and an earlier token, after `cached` ones.
+pub(crate) fn pairs(new: u32, cached: u32) -> u64 {
+    u64::from(new).saturating_mul(u64::from(cached) + u64::from(new / 2))
+}
+
+impl Speeds {
+    /// Prefill work of `new` tokens after `cached` ones, in tokens at zero context. Attention makes it grow with the context.
+    #[must_use]
+    pub fn work(&self, new: u32, cached: u32) -> u64 {
+        u64::from(new).saturating_add(pairs(new, cached) / u64::from(self.attention_tokens.max(1)))
+    }
+
+    /// Time of a prefill of `work` on an idle worker.
+    pub(crate) fn prefill_us(&self, work: u64) -> u64 {
+        u64::from(self.prefill_start_us).saturating_add(time_us(work, self.prefill_ns_per_token))
+    }
+
+    /// Time that so many decoding sequences with so many context tokens add to a step.
+    pub(crate) fn batch_us(&self, sequences: f64, context: f64) -> f64 {
+        sequences * f64::from(self.sequence_ns) * 1e-3 + context * f64::from(self.context_ps) * 1e-6
+    }
+
+    /// Time between two output tokens, if a step takes `step_us` without prefills, and prefills take `share` of the time. Their
+    /// prompts are assumed to have the length `context`.
+    pub(crate) fn token_us(&self, step_us: f64, share: f64, context: u32) -> f64 {
+        let with_full_steps =
+            step_us + time_us(self.work(STEP_TOKENS as u32, context / 2), self.prefill_ns_per_token) as f64;
+        (step_us / (1.0 - share).max(1e-3)).min(with_full_steps)
+    }
+
+    /// Time of a KV transfer of `tokens`.
+    pub(crate) fn transfer_us(&self, tokens: u32) -> u64 {
+        u64::from(self.transfer_start_us) + time_us(u64::from(tokens), self.transfer_ns_per_token)
+    }
+
+    /// The speeds of a worker that takes `factor` times as long.
+    pub(crate) fn times(self, factor: f64) -> Self {
+        let times = |value: u32| ((f64::from(value) * factor) as u32).max(1);
+        Self {
+            prefill_start_us: times(self.prefill_start_us),
+            prefill_ns_per_token: times(self.prefill_ns_per_token),
+            step_us: times(self.step_us),
+            sequence_ns: times(self.sequence_ns),
+            context_ps: times(self.context_ps),
+            ..self
+        }
+    }
+}
