@@ -303,16 +303,7 @@ impl Inputs {
     fn queue_us(&self, new_tokens: u32) -> u64 {
         let speeds = &self.speeds;
         let ahead = self.prefills_ahead_us();
-        let (running, step_us) = (self.in_flight.saturating_sub(self.waiting), u64::from(self.step_us));
-        let steps = match step_us {
-            0 => u64::from(running) * RECORDED_SEQUENCE_US,
-            // The prompt waits for the end of a step, and the running requests make its first step longer.
-            _ => sum([
-                u64::from(running > 0) * step_us / 2,
-                step_us.saturating_sub(speeds.step_us.into()),
-                self.steps_us(self.queued_tokens),
-            ]),
-        };
+        let steps = self.step_wait_us().saturating_add(self.steps_us(self.queued_tokens));
         let slots = match self.max_num_seqs {
             0 => 0,
             max if self.in_flight < max => 0,
@@ -327,6 +318,16 @@ impl Inputs {
             stale,
             self.adapter_slot_us,
         ])
+    }
+
+    /// The part of the queue time that is for the running requests. A prompt waits for the end of their step, and they make its
+    /// first step longer.
+    pub(crate) fn step_wait_us(&self) -> u64 {
+        let running = self.in_flight.saturating_sub(self.waiting);
+        match u64::from(self.step_us) {
+            0 => u64::from(running) * RECORDED_SEQUENCE_US,
+            step_us => u64::from(running > 0) * step_us / 2 + step_us.saturating_sub(self.speeds.step_us.into()),
+        }
     }
 
     /// Time of the further steps that so many prompt tokens need.

@@ -24,6 +24,11 @@ fn reused_tokens(c: &Candidate) -> u32 {
     c.inputs.prompt_tokens - c.terms.new_tokens
 }
 
+/// What a request waits for on a candidate. Slower steps are left out: the cost of the batch counts them already.
+fn wait_us(c: &Candidate) -> u64 {
+    c.terms.queue_us.saturating_sub(c.inputs.step_wait_us())
+}
+
 /// Price of a copy of the first `prefix` tokens on a worker that has `cached` of them, including what the copy evicts.
 fn price_us(inputs: &Inputs, prefix: u32, cached: u32) -> u64 {
     let work = inputs.speeds.work(prefix - cached, cached);
@@ -120,13 +125,14 @@ impl Routing {
             .candidates
             .iter()
             .filter(|c| c.ineligible_reason.is_none() && serves_whole(c));
-        let idlest = eligible.min_by_key(|c| (c.terms.queue_us, reused_tokens(c)));
-        if let Some(idlest) = idlest.filter(|c| c.terms.queue_us < chosen.terms.queue_us) {
+        let idlest = eligible.min_by_key(|c| (wait_us(c), reused_tokens(c)));
+        if let Some(idlest) = idlest.filter(|c| wait_us(c) < wait_us(chosen)) {
             let cached_at_idlest = reused_tokens(idlest);
             for known in &rated.known_prefixes {
                 let prefix = known.blocks * block;
-                if prefix > cached_at_idlest && prefix <= cached {
-                    let wait = chosen.terms.queue_us - idlest.terms.queue_us;
+                // To wait for a copy that is being computed is no reason for one more.
+                if prefix > cached_at_idlest && prefix <= cached.min(chosen.inputs.cached_tokens()) {
+                    let wait = wait_us(chosen) - wait_us(idlest);
                     let max = MAX_CREDITED_COPIES * price_us(&idlest.inputs, prefix, cached_at_idlest);
                     self.hot_prefixes.add_wait(*known, wait, max);
                 }
