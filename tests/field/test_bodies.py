@@ -13,6 +13,7 @@ from testbed import Router, Testbed
 from testkit import ROOT
 
 RANDOM_BODIES = 2_000
+MARK = "x-from-client"
 PATHS = ["/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages", "/v1/embeddings", "/generate"]
 PATHS += ["/v1/rerank", "/score", "/tokenize"]
 BODIES = (
@@ -38,7 +39,9 @@ def recording_router(today: Testbed) -> tuple[Router, MockEngine]:
 
 def received(engine: MockEngine, path: str) -> Any:
     """The last body for a path, as Python reads it."""
-    return json.loads(next(request.body for request in reversed(engine.seen) if request.path == path))
+    # The router sends requests of its own to /tokenize.
+    of_clients = (request for request in reversed(engine.seen) if request.path != "/tokenize" or request.headers[MARK])
+    return json.loads(next(request.body for request in of_clients if request.path == path))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
@@ -46,7 +49,7 @@ def test_lax_bodies_lose_only_the_fields_of_the_router(today: Testbed, encoding:
     router, engine = recording_router(today)
     for path, (name, value) in itertools.product(PATHS, VALUES.items()):
         body = with_own_fields(value).encode(encoding, "surrogatepass")
-        response = post(router.url + path, body)
+        response = post(router.url + path, body, {MARK: "1"})
         assert response.status == 200, (path, name, str(response))
         got = received(engine, path)
         got.pop("request_id", None)
