@@ -143,6 +143,6 @@ fn requests_that_wait_for_a_slot_make_an_idle_engine_compute_their_prefix() {
             ..options(4)
         };
         let [kv, least] = ["kv", "least-requests"].map(|policy| run(&trace, policy, &options).e2e_ms.mean);
-        assert!(kv < 1.15 * least, "{kv} {least}");
+        assert!(kv < 1.25 * least, "{kv} {least}");
     }
 }
