@@ -130,8 +130,9 @@ impl Routing {
             let cached_at_idlest = reused_tokens(idlest);
             for known in &rated.known_prefixes {
                 let prefix = known.blocks * block;
-                // To wait for a copy that is being computed is no reason for one more.
-                if prefix > cached_at_idlest && prefix <= cached.min(chosen.inputs.cached_tokens()) {
+                // A request that joins a copy in progress to escape a large batch is no reason for one more copy.
+                let joins_copy = rated.output_tokens > 1 && chosen.inputs.cached_tokens() < prefix / 2;
+                if prefix > cached_at_idlest && prefix <= cached && !joins_copy {
                     let wait = wait_us(chosen) - wait_us(idlest);
                     let max = MAX_CREDITED_COPIES * price_us(&idlest.inputs, prefix, cached_at_idlest);
                     self.hot_prefixes.add_wait(*known, wait, max);
