@@ -1,4 +1,4 @@
-//! What became of attempts, whose fault that was, and what follows for workers and requests. `docs/failures.md` has the rules.
+//! The outcomes of attempts, whose fault they were, and what follows for workers and requests. `docs/failures.md` has the rules.
 //!
 //! [`outcome`] says what an attempt was. A failure only makes its worker a suspect, because the request may be the cause:
 //! [`suspicion`] decides that by requests of the router's own. [`quarantine`] finds the requests that kill engines.

@@ -105,7 +105,7 @@ impl Attempt<'_> {
         async move { edit_tests::test(&engine, &upstream, like, &made).await }
     }
 
-    /// What the engine is asked for by a body with these edits.
+    /// What a body with these edits requests from the engine.
     pub(crate) fn expected(&self, edited: &Edited) -> Expected {
         let endpoint = self.request.parsed.endpoint;
         let generates = !matches!(endpoint, Endpoint::Embeddings | Endpoint::Other);
