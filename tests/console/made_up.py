@@ -79,3 +79,23 @@ def history() -> Json:
             }
         )
     return {"step_ms": 5_000, "samples": samples}
+
+
+def queue() -> dict[str, Any]:
+    """Ten minutes in which the conversations of two tenants have outgrown the caches."""
+    now = int(time.time() * 1_000)
+
+    def waiting(step: int) -> list[dict[str, Any]]:
+        groups = [("agents", 0, "working_set", max(0, step - 40)), ("<b>support</b>", 10, "engines_busy", step % 7)]
+        return [
+            {"pool": "qwen", "tenant": tenant, "class": class_, "reason": reason, "requests": count, "longest_ms": 700 * count}
+            for tenant, class_, reason, count in groups
+            if count
+        ]
+
+    def sample(step: int) -> dict[str, Any]:
+        working_set = {"pool": "qwen", "tokens": 5_000 * step, "limit": 220_000 if step > 40 else None}
+        return {"at_ms": now - 5_000 * (120 - step), "waiting": waiting(step), "working_sets": [working_set]}
+
+    pools = [{"pool": "qwen", "engines": 4, "engines_missing": 7}]
+    return {"at_ms": now, "step_ms": 5_000, "pools": pools, "waiting": waiting(120), "samples": [sample(step) for step in range(1, 121)]}

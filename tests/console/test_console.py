@@ -21,7 +21,7 @@ import pyte
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from cluster import LOG, chat, engine
-from made_up import fleet, history
+from made_up import fleet, history, queue
 from playwright.sync_api import Browser, Locator, Page, Route, expect, sync_playwright
 from testkit import HANG_SECONDS, ROOT, Role, cairn_binary, tool, wait_until
 
@@ -217,6 +217,20 @@ def test_thousand_workers(browser: Browser, up: Role, pytestconfig) -> None:
     assert page.evaluate("document.documentElement.scrollWidth") <= 400, "the page scrolls sideways in a narrow window"
 
 
+def test_queue(browser: Browser, up: Role) -> None:
+    watched = Watched(browser, up.ready["routers"][0])
+    page = watched.open("#queue")
+    expect(page.get_by_text("No request waits.")).to_be_visible()
+    page.route(re.compile(r"/cairn/queue\?"), lambda route: route.fulfill(body=json.dumps(queue()), content_type="application/json"))
+    page.reload()
+    expect(row(page, "Working set full")).to_contain_text("80")
+    expect(page.get_by_text("has 4 engines and needs 7 more")).to_be_visible()
+    expect(page.get_by_role("img", name=re.compile("Working set over time.*limit 220K"))).to_be_visible()
+    page.get_by_role("group", name="Lines").get_by_role("button", name="Tenant").click()
+    expect(page.get_by_role("img", name=re.compile("Waiting requests over time.*<b>support</b> 1, agents 80"))).to_be_visible()
+    watched.check()
+
+
 def test_top(up: Role) -> None:
     router, engine_url = up.ready["routers"][0], up.ready["engines"][1]
     printed = subprocess.run([cairn_binary(), "top", "--once", "--router", router], check=True, capture_output=True, text=True).stdout
@@ -235,7 +249,9 @@ def test_top(up: Role) -> None:
     with Terminal(78, "top", "--router", router) as terminal:
         terminal.wait(f"{re.escape(engine_url)}#0 +(ready|slow)")
         terminal.wait(r"TTFT\s+p95\s+[0-9]+\s+ms")
-        terminal.press(b"/nothing-has-this-name")
+        terminal.press(b"w")
+        terminal.wait("POOL +ENGINES +MISSING")
+        terminal.press(b"w/nothing-has-this-name")
         terminal.wait("filter: nothing-has-this-name")
         terminal.press(b"\r")
         terminal.wait("0 shown")

@@ -4,8 +4,8 @@ import json
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
-from client import connect, get
-from mock_engine import MockEngine
+from client import connect, get, post
+from mock_engine import MockEngine, Reply
 from roles import Port, Role
 from predictions import tokens
 
@@ -35,19 +35,63 @@ def flood(bed, router, count):
 
 
 def test_higher_class_overtakes_and_clients_that_leave_free_their_places(today):
-    queue = {"classes": {"urgent": 5}, "trust_headers": True}
+    queue = {"classes": {"urgent": 5, "low": -5}, "trust_headers": True}
     router = today.router([today.engine(timing=SLOW_PREFILL)], queue=queue)
     connections = flood(today, router, 60)
     assert router.complete(request(100), {"x-cairn-class": "urgent"}).status == 200
     assert waiting(router) >= 10
     assert router.complete(request(101), {"x-cairn-class": "none"}).json()["error"]["code"] == "unknown_class"
-    late = router.complete(request(102), {"x-llm-d-slo-ttft-ms": "50"})
+    late = router.complete(request(102), {"x-llm-d-slo-ttft-ms": "50", "x-cairn-class": "low"})
     assert (late.status, late.json()["error"]["code"]) == (429, "deadline")
     assert int(late.headers["retry-after"]) >= 1
     for connection in connections:
         connection.close()
     today.eventually("the queue is empty", 0, lambda: waiting(router) == 0)
     assert 0 < total(router, "cairn_router_decisions_total") < 55
+
+
+def test_operators_see_who_waits_and_calls_without_a_gpu_do_not(today):
+    router = today.router([today.engine(timing={"speed": 0.001})])
+    connections = flood(today, router, 40)
+    assert post(f"{router.url}/tokenize", {"model": "m", "prompt": "count these words"}).status == 200
+    [row] = today.eventually("a sample", 0, lambda: [row for one in page(router)["samples"] for row in one["waiting"]][:1])
+    assert (row["pool"], row["class"], row["reason"]) == ("m", 0, "engines_busy")
+    assert "engines_busy" in today.run("top", "--queue", "--once", "--router", router.url)
+    [found] = today.eventually("a finding", 0, lambda: [one for one in router.status()["findings"] if one["check"] == "queue"])
+    assert "engines" in found["change"]
+    for connection in connections:
+        connection.close()
+    today.eventually("the queue is empty", 0, lambda: page(router)["waiting"] == [])
+
+
+def page(router):
+    return get(f"{router.url}/cairn/queue").json()
+
+
+def test_waiting_requests_outlive_the_restart_of_their_only_engine(today):
+    address = Port()
+    engine = today.engine(listen=str(address), timing={"speed": 0.001})
+    router = today.router([engine], queue={"wait_for_engine_ms": 600_000})
+    connections = flood(today, router, 20)
+    today.eventually("all have arrived", 0, lambda: waiting(router) + total(router, "cairn_router_decisions_total") == 20)
+    waited = waiting(router)
+    engine.role.kill()
+    today.eventually("they wait for an engine", 0, lambda: {row["reason"] for row in page(router)["waiting"]} == {"no_engine"})
+    today.engine(listen=str(address))
+    # The dying engine may accept a request or two.
+    assert sum(b'"error"' not in connection.getresponse().read() for connection in connections) >= waited - 2
+
+
+def test_wait_ends_with_the_timeout_that_the_sdk_names(today):
+    router, _ = at_zero(today)
+    today.eventually("the pool is known", 0, lambda: needed(router) == 0)
+    response = router.complete(request(1, 100), {"x-stainless-read-timeout": "0.5"})
+    assert (response.status, response.json()["error"]["code"]) == (504, "client_timeout")
+    # After comments, it is an event.
+    router, _ = at_zero(today, max_silent_wait_ms=1_000)
+    today.eventually("the pool is known", 0, lambda: needed(router) == 0)
+    response = router.complete(request(1, 100), {"x-stainless-timeout": "21"})
+    assert (response.status, response.body[:1], b"client_timeout" in response.body) == (200, b":", True)
 
 
 def test_stopping_router_loses_no_waiting_request(today):
@@ -125,13 +169,13 @@ def test_router_without_its_index_reports_no_demand(today):
 
 
 def test_wait_for_the_first_engine_has_the_limits_of_the_queue(today):
-    router, _ = at_zero(today, max_requests=1, refuse_when_full=True, max_silent_wait_ms=100, trust_headers=True)
+    router, _ = at_zero(today, max_requests=1, refuse_when_full=True, max_silent_wait_ms=100, trust_headers=True, classes={"low": -1})
     today.eventually("the pool is known", 0, lambda: needed(router) == 0)
 
     def code(response):
         return response.status, response.json()["error"]["code"]
 
-    assert code(router.complete(request(1, 100), {"x-llm-d-slo-ttft-ms": "500"})) == (429, "deadline")
+    assert code(router.complete(request(1, 100), {"x-llm-d-slo-ttft-ms": "500", "x-cairn-class": "low"})) == (429, "deadline")
     assert needed(router) == 1
     assert code(router.complete({**request(1, 100), "stream": False})) == (503, "no_engine")
     first = send(router, request(1, 100))
@@ -148,6 +192,14 @@ def test_router_owns_the_priority_of_engines_where_there_are_classes(today):
         assert today.router([engine], queue=queue).complete({"model": "m", "prompt": "a", "priority": -99}, headers).status == 200
         sent = engine.completions()[-1]
         assert (sent.json().get("priority"), "x-vllm-priority" in sent.headers) == (expected, not queue)
+
+
+def test_class_reaches_vllm_as_a_header_in_the_messages_api(today):
+    engine = MockEngine(routes={"/v1/messages": lambda _: Reply(200, {"content": [{"type": "text", "text": "a"}]})})
+    router = today.router([engine], queue={"classes": {"low": -5}, "engine_priorities": True})
+    body = {"model": "m", "max_tokens": 1, "messages": [{"role": "user", "content": "hi"}]}
+    assert post(f"{router.url}/v1/messages", body, {"x-cairn-class": "low", "x-vllm-priority": "-99"}).status == 200
+    assert [sent.headers["x-vllm-priority"] for sent in engine.seen if sent.path == "/v1/messages"] == ["5"]
 
 
 def test_settings_without_effect_are_named(today):

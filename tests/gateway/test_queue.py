@@ -27,9 +27,9 @@ def status(connection):
 class Busy:
     """A picker before an engine that needs minutes for a prompt."""
 
-    def __init__(self, site, **queue):
+    def __init__(self, site, picker=PICKER, **queue):
         engine = site.engine(timing={"speed": 0.001})
-        self.router = site.router([engine], picker=PICKER, queue=queue)
+        self.router = site.router([engine], picker=picker, queue=queue)
         self.urls = site.envoy([self.router], [engine]).urls
         self.numbers, self.running = itertools.count(), []
 
@@ -65,10 +65,37 @@ def test_requests_are_shed(site):
     with busy.send_until("refused_total", "metadata") as shed:
         head = shed.recv(1000).decode()
     assert all(part in head for part in ("HTTP/1.1 429", "retry-after: ", "x-llm-d-request-dropped-reason: rejected-saturated")), head
-    late = client.post(f"{busy.urls['buffered']}/v1/completions", request("late"), {"x-llm-d-slo-ttft-ms": "1"})
-    assert (late.status, late.headers["x-llm-d-request-dropped-reason"]) == (429, "rejected-ttl-expired")
     busy.leave()
     await_idle(busy.router)
+
+
+def test_target_refuses_only_low_classes_and_only_instead_of_a_wait(site):
+    def send(url, objective):
+        headers = {"x-llm-d-slo-ttft-ms": "1", "x-llm-d-inference-objective": objective}
+        return client.post(f"{url}/v1/completions", request(objective), headers)
+
+    engine, classes = site.engine(), {"critical": 10, "batch": -10}
+    idle = site.envoy([site.router([engine], picker=PICKER, queue={"classes": classes})], [engine])
+    assert [send(idle.urls["header"], name).status for name in classes] == [200, 200]
+    busy = Busy(site, classes=classes)
+    with busy.send_until("queue_requests", "header"):
+        late = send(busy.urls["buffered"], "batch")
+    assert (late.status, late.headers["x-llm-d-request-dropped-reason"]) == (429, "rejected-ttl-expired")
+    busy.leave()
+
+
+def test_lower_classes_leave_streams_for_the_highest(site):
+    busy = Busy(site, PICKER | {"max_streams": 8}, classes={"interactive": 10})
+    while not metric(busy.router, "refused_total"):
+        seen = metric(busy.router, "in_flight")
+        busy.running.append(begin(busy.urls["header"], request(next(busy.numbers))))
+        wait_until("it arrives", lambda old=seen: metric(busy.router, "reservations") + metric(busy.router, "queue_requests") > old
+                   or metric(busy.router, "refused_total"))
+    await_metric(busy.router, "in_flight", 6)
+    urgent = begin(busy.urls["header"], request("urgent"), "x-llm-d-inference-objective: interactive\r\n")
+    await_metric(busy.router, "in_flight", 7)
+    busy.leave()
+    assert status(urgent) == 200
 
 
 def test_objectives_are_priorities(site):

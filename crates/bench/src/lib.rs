@@ -7,6 +7,7 @@ mod cluster;
 mod decide;
 mod events;
 mod live;
+mod loads;
 mod other_routers;
 mod router;
 mod stats;
@@ -27,6 +28,8 @@ pub enum BenchCommand {
     Decide(decide::DecideBenchArgs),
     /// Cache hit rates of real router and engine processes on a trace, compared with `cairn replay` on the same trace.
     Live(Box<live::LiveBenchArgs>),
+    /// Cairn's defaults against simple policies, on loads that are drawn from seeds and replayed in virtual time.
+    Loads(loads::LoadsBenchArgs),
     /// The TCP relay that `cairn bench router --compare` measures next to the routers.
     #[command(hide = true)]
     TcpRelay(router::relay::RelayArgs),
@@ -47,6 +50,7 @@ pub fn run(command: BenchCommand) -> anyhow::Result<()> {
         BenchCommand::Router(args) => router::run(args),
         BenchCommand::Decide(args) => decide::run(&args),
         BenchCommand::Live(args) => live::run(&args),
+        BenchCommand::Loads(args) => loads::run(&args),
         BenchCommand::TcpRelay(args) => router::relay::run(&args),
         BenchCommand::Cluster(args) => cluster::run(&args),
         BenchCommand::Tier(args) => tier::run(&args),

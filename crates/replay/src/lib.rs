@@ -9,6 +9,7 @@
 mod cache_size;
 pub mod calibrate;
 pub mod engine_model;
+mod generated;
 mod html;
 mod latency;
 mod options;
@@ -18,6 +19,7 @@ pub mod trace;
 mod tune;
 
 pub use cache_size::smallest_useful;
+pub use generated::{Comparison, GeneratedLoad, Served};
 pub use latency::{Latency, time_per_output_token};
 pub use options::{ENGINES_MAX, InvalidOptions, Model, Options, ROUTERS_MAX, Scenario, SplitRule, reference_timing};
 pub use report::{Difference, Goodput, Report, Run, Window};

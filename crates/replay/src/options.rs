@@ -166,6 +166,8 @@ pub struct Options {
     pub session_ids: bool,
     /// Whether the policy `kv` lets requests wait in the routers.
     pub queue: bool,
+    /// Time to the first token by which the queue orders requests.
+    pub target: Option<Micros>,
     /// Time within which a request needs its first token, or is refused by the queue.
     pub deadline: Option<Micros>,
     /// Time to the first token within which a request counts as served well.
@@ -201,6 +203,7 @@ impl Default for Options {
             split: SplitRule::Auto,
             session_ids: false,
             queue: true,
+            target: None,
             deadline: None,
             slo_ttft: None,
             users: 0,

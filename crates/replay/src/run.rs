@@ -241,7 +241,8 @@ impl Simulation<'_> {
                 return;
             }
             self.handle(event);
-            if event != Event::ViewUpdate {
+            // Most steps of engines are invisible to routers.
+            if self.routers.take_news() || !matches!(event, Event::ViewUpdate | Event::Wake(_)) {
                 self.dispatch();
             }
         }

@@ -4,6 +4,7 @@ import { Denied, dropToken, get, hasToken, setToken } from "./api.js";
 import { Chart } from "./chart.js";
 import { Badge, decisionColumns, eventColumns, memberColumns, prefixColumns, savingsColumns, workerColumns } from "./columns.js";
 import { Decision } from "./decision.js";
+import { Queue } from "./queue.js";
 import { Table } from "./table.js";
 import { NONE, STATES, SYNC, count, duration, look, percent, roundDuration, short } from "./format.js";
 
@@ -17,6 +18,7 @@ const VIEWS = [
   ["index", "Index"],
   ["events", "Events"],
   ["savings", "Savings"],
+  ["queue", "Queue"],
 ];
 const RANGES = [
   [5, "5 min"],
@@ -122,7 +124,7 @@ class App extends Component {
   }
 
   async read() {
-    const { view, opened, decision, paused, samples } = this.state;
+    const { view, opened, decision, paused, samples, queue } = this.state;
     const reads = [get("fleet").then((fleet) => ({ fleet }))];
     if (Date.now() - (this.historyAt ?? 0) >= HISTORY_MS) {
       const after = samples.at(-1)?.at_ms ?? 0;
@@ -150,6 +152,10 @@ class App extends Component {
       reads.push(get("members").then(({ members, error }) => ({ members, membersError: error })));
     } else if (view === "events") {
       reads.push(get("events"));
+    } else if (view === "queue") {
+      const known = queue?.samples ?? [];
+      const merge = (page) => [...known, ...page.samples].filter((sample) => sample.at_ms > page.at_ms - HOUR_MS);
+      reads.push(get(`queue?after=${known.at(-1)?.at_ms ?? 0}`).then((page) => ({ queue: { ...page, samples: merge(page) } })));
     } else if (view === "savings") {
       reads.push(get("savings").then((savings) => ({ savings })));
     }
@@ -251,6 +257,7 @@ class App extends Component {
         <${Table} label="Savings" columns=${savingsColumns} rows=${savings?.accounts ?? []} id=${(row) => `${row.pool}-${row.tenant}`} sort="-saved_seconds" empty=${savings ? "No requests yet." : "Loading…"} />
       </section>`;
     }
+    if (view === "queue") return html`<${Queue} queue=${state.queue} range=${state.range} colours=${state.colours} />`;
     return this.workers(state);
   }
 

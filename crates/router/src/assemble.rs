@@ -19,8 +19,8 @@ use crate::pipeline::admit::Admission;
 use crate::pipeline::choose::Chooser;
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::pipeline::prepare::Preparer;
-use crate::pipeline::queue::Queue;
 use crate::pipeline::track::Tracker;
+use crate::pipeline::waiting_room::WaitingRoom;
 use crate::proxy::Proxy;
 use crate::proxy::upstream::Upstream;
 use crate::runtime::io_threads;
@@ -56,7 +56,7 @@ pub(crate) fn assemble(
         admission: admission.clone(),
         preparer: proxy.preparer.clone(),
         chooser: proxy.chooser.clone(),
-        queue: proxy.queue.clone(),
+        waiting_room: proxy.waiting_room.clone(),
         bodies: bodies.clone(),
         upstream: proxy.upstream.clone(),
         metrics: proxy.metrics.clone(),
@@ -68,6 +68,7 @@ pub(crate) fn assemble(
         cluster,
         admission,
         bodies,
+        waiting_room: proxy.waiting_room.clone(),
         proxy: Arc::new(proxy),
         operator,
     }
@@ -98,15 +99,16 @@ fn proxy(
         decisions: Default::default(),
         metrics: metrics.clone(),
     });
+    let preparer = Arc::new(Preparer {
+        config: config.clone(),
+        cluster: cluster.clone(),
+        tenants,
+        tokenizers: Arc::new(Tokenizers::new(budget, from_engine)),
+        metrics: metrics.clone(),
+    });
     Proxy {
-        preparer: Arc::new(Preparer {
-            config: config.clone(),
-            cluster: cluster.clone(),
-            tenants,
-            tokenizers: Arc::new(Tokenizers::new(budget, from_engine)),
-            metrics: metrics.clone(),
-        }),
-        queue: Arc::new(Queue::new(chooser.clone())),
+        waiting_room: Arc::new(WaitingRoom::new(preparer.clone(), chooser.clone())),
+        preparer,
         chooser,
         tracker: Arc::new(Tracker {
             config: config.clone(),

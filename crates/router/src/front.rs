@@ -17,6 +17,7 @@ use crate::config::Config;
 use crate::fleet::cluster::Cluster;
 use crate::operator::Operator;
 use crate::pipeline::admit::Admission;
+use crate::pipeline::waiting_room::WaitingRoom;
 use crate::proxy::Proxy;
 use read_body::BodyReader;
 
@@ -26,6 +27,8 @@ pub(crate) struct Front {
     pub cluster: Arc<Cluster>,
     pub admission: Arc<Admission>,
     pub bodies: BodyReader,
+    /// Leads requests to their first workers.
+    pub waiting_room: Arc<WaitingRoom>,
     pub proxy: Arc<Proxy>,
     pub operator: Arc<Operator>,
 }

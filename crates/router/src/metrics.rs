@@ -3,6 +3,7 @@
 pub(crate) mod history;
 mod latency;
 pub(crate) mod queue;
+pub(crate) mod queue_history;
 pub(crate) mod savings;
 
 use std::hash::Hash;

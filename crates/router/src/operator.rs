@@ -6,6 +6,7 @@ mod credentials;
 pub(crate) mod demand;
 pub(crate) mod endpoints;
 pub(crate) mod findings;
+pub(crate) mod queue_page;
 pub(crate) mod readiness;
 mod recent;
 
@@ -22,7 +23,7 @@ use crate::pipeline::admit::Admission;
 use crate::pipeline::choose::Chooser;
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::pipeline::prepare::Preparer;
-use crate::pipeline::queue::Queue;
+use crate::pipeline::waiting_room::WaitingRoom;
 use crate::proxy::upstream::Upstream;
 
 /// The parts that the operator endpoints show or use.
@@ -37,7 +38,7 @@ pub(crate) struct Operator {
     pub admission: Arc<Admission>,
     pub preparer: Arc<Preparer>,
     pub chooser: Arc<Chooser>,
-    pub queue: Arc<Queue>,
+    pub waiting_room: Arc<WaitingRoom>,
     pub bodies: BodyReader,
     pub upstream: Upstream,
     pub metrics: Metrics,

@@ -1,4 +1,5 @@
 //! The stages of a request: [`admit`], [`prepare`], then for each attempt [`choose`] and [`send`], and [`track`] throughout.
+//! The [`waiting_room`] leads it to its first choice, and holds it while the [`queue`] or the lack of an engine lets it wait.
 //!
 //! They take and return values, and know nothing of hyper. A front end moves the bytes.
 
@@ -8,3 +9,4 @@ pub(crate) mod prepare;
 pub(crate) mod queue;
 pub(crate) mod send;
 pub(crate) mod track;
+pub(crate) mod waiting_room;

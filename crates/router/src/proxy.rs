@@ -1,6 +1,5 @@
 //! The proxy: carries requests to engines, and their responses back.
 
-pub(crate) mod begin;
 pub(crate) mod forward;
 pub(crate) mod relay;
 pub(crate) mod split;
@@ -24,11 +23,11 @@ use crate::metrics::{Metrics, Reason};
 use crate::pipeline::choose::routing_core::refused;
 use crate::pipeline::choose::{Chooser, Chosen};
 use crate::pipeline::prepare::{Prepared, Preparer};
-use crate::pipeline::queue::Queue;
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::response::{ResponseHead, TrackedResponse};
 use crate::pipeline::track::watch::Watch;
 use crate::pipeline::track::{Exchange, Tracker};
+use crate::pipeline::waiting_room::WaitingRoom;
 use forward::{Outcome, Recipient, ending_of, outcome, status_of};
 use relay::Relay;
 use upload::Upload;
@@ -38,7 +37,7 @@ use upstream::{Upstream, UpstreamError};
 pub(crate) struct Proxy {
     pub preparer: Arc<Preparer>,
     pub chooser: Arc<Chooser>,
-    pub queue: Arc<Queue>,
+    pub waiting_room: Arc<WaitingRoom>,
     pub tracker: Arc<Tracker>,
     pub upstream: Upstream,
     pub metrics: Metrics,
@@ -142,6 +141,10 @@ impl Proxy {
         let administers = route(&request.head.method, request.head.uri.path()) == Route::Administration;
         if !unserved.can_repeat || (administers && failure == Some(Failure::Errored)) {
             return Ok(None);
+        }
+        // No engine has seen it, so it waits for one like a new request.
+        if failure == Some(Failure::Unreachable) && self.waiting_room.await_engine(request).await {
+            attempts.excluded.clear();
         }
         let Ok(fleet) = self.preparer.refresh(request, &mut exchange.journal).await else {
             return Ok(None);

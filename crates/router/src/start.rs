@@ -255,7 +255,7 @@ fn spawn_background(
     tasks.spawn(async move { timers.run().await });
     tasks.spawn(proxy.upstream.clone().close_idle());
     tasks.spawn(samples::compare(tokenizers.clone(), proxy.metrics.clone()));
-    tasks.spawn(proxy.queue.clone().run());
+    tasks.spawn(proxy.waiting_room.queue.clone().run());
     tasks.spawn(console::watch(front.operator.clone()));
     tasks.spawn(crate::fleet::watch::run(
         cluster.clone(),
@@ -428,7 +428,7 @@ impl Running {
     /// Like [`Running::stop`] with another grace period. `/readyz` fails immediately; `/livez` succeeds until the end.
     pub async fn stop_within(mut self, grace: Duration) {
         self.front.admission.start_draining();
-        self.front.proxy.queue.flush();
+        self.front.waiting_room.stop();
         self.shutdown.drain.cancel();
         let admission = &self.front.admission;
         if self.picker.is_some() {

@@ -170,6 +170,8 @@ pub struct WorkerFacts {
     pub max_num_seqs: u32,
     /// KV cache capacity in tokens; 0 if unknown.
     pub capacity_tokens: u64,
+    /// Whether it can load blocks from outside of its GPUs: CPU memory or a store.
+    pub has_tier: bool,
     /// Maximum length of prompt and response together, in tokens; 0 if unknown.
     pub max_model_len: u32,
     /// Requests in flight from all routers at which the worker becomes a last resort; 0 for no limit.
@@ -198,6 +200,7 @@ impl WorkerFacts {
             adapters: Vec::new(),
             max_num_seqs: 0,
             capacity_tokens: 0,
+            has_tier: false,
             max_model_len: 0,
             max_in_flight: 0,
             engine_block_tokens: 0,

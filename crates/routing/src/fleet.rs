@@ -19,7 +19,9 @@ use crate::model::batch::Batch;
 use crate::model::counters::EngineCounters;
 use crate::model::pace::Pace;
 use crate::model::transfer::Transfers;
-use crate::queue::working_set::{Supply, WorkingSet};
+use crate::queue::controller::Supply;
+use crate::queue::gate::{Gate, capacity_of};
+use crate::queue::peers::Backlog;
 use crate::{DEFAULT_SPEEDS, Load, Micros, RequestFacts, Speeds, WorkerFacts};
 pub(crate) use learning::{OVERDUE_FACTOR, PoolModel};
 
@@ -46,8 +48,6 @@ pub(crate) struct WorkerState {
     pub(crate) adapter_slots: AdapterSlots,
     /// Tokens of the conversations that all routers have recently sent there.
     pub(crate) recent_tokens: RecentWork,
-    /// Whose request this router has sent there last.
-    pub(crate) last_flow: Option<crate::queue::line::FlowKey>,
     /// Prompts that were sent before this time are no longer cached.
     pub(crate) cached_since: Micros,
     /// Like `prediction_error`, for tokens that were only expected because the conversation was here before.
@@ -60,6 +60,11 @@ impl WorkerState {
         if self.fails_checks() && std::mem::take(&mut self.suspicion.is_dead) {
             self.circuit_breaker.on_success();
         }
+    }
+
+    /// Whether it is healthy, awake and not draining.
+    pub(crate) fn is_usable(&self) -> bool {
+        self.facts.healthy && !self.facts.draining && !self.facts.asleep
     }
 
     pub(crate) fn fails_checks(&self) -> bool {
@@ -87,7 +92,7 @@ struct Pool {
     slots: Vec<Slot>,
     utilization: Utilization,
     model: PoolModel,
-    working_set: WorkingSet,
+    gate: Gate,
 }
 
 /// The workers of all pools.
@@ -163,45 +168,50 @@ impl Fleet {
 
     /// The workers of a pool that take requests. Those that can't compute prompts don't count.
     pub(crate) fn supply(&self, pool: &str) -> Supply {
-        let all = self
-            .pool(pool)
-            .iter()
-            .filter_map(|slot| self.get(*slot))
-            .map(|state| &state.facts);
-        let usable = all.filter(|facts| facts.healthy && !facts.draining && !facts.asleep);
-        let computing = usable.filter(|facts| facts.role != Role::Decode || facts.decode_serves_whole);
-        let none = Supply {
+        let (states, model) = (
+            self.pool(pool).iter().filter_map(|slot| self.get(*slot)),
+            self.model(pool),
+        );
+        let computes = |facts: &WorkerFacts| facts.role != Role::Decode || facts.decode_serves_whole;
+        let mut supply = Supply {
             workers: 0,
             capacity_tokens: 0,
-            speeds: self.model(pool).map_or(DEFAULT_SPEEDS, |model| model.speeds),
+            slots: 0.0,
+            is_capacity_known: true,
+            has_tier: false,
+            speeds: model.map_or(DEFAULT_SPEEDS, |model| model.speeds),
+            output_tokens: model.and_then(|model| model.lengths.running()).unwrap_or(1.0),
         };
-        computing.fold(none, |sum, facts| Supply {
-            workers: sum.workers + 1,
-            capacity_tokens: sum.capacity_tokens + facts.capacity_tokens,
-            ..sum
-        })
+        for state in states.filter(|state| state.is_usable() && computes(&state.facts)) {
+            supply.workers += 1;
+            supply.capacity_tokens += capacity_of(&state.facts);
+            supply.slots += if state.slots > 0 {
+                state.slots.into()
+            } else {
+                f64::INFINITY
+            };
+            supply.is_capacity_known &= state.facts.capacity_tokens > 0;
+            supply.has_tier |= state.facts.has_tier;
+        }
+        supply
     }
 
-    pub(crate) fn working_set(&self, pool: &str) -> Option<&WorkingSet> {
-        self.pools.get(pool).map(|pool| &pool.working_set)
+    pub(crate) fn gate(&self, pool: &str) -> Option<&Gate> {
+        self.pools.get(pool).map(|pool| &pool.gate)
     }
 
-    /// The working set of a worker's pool.
-    pub(crate) fn working_set_of(&mut self, worker: WorkerId) -> Option<&mut WorkingSet> {
+    /// The gate of a worker's pool.
+    pub(crate) fn gate_of(&mut self, worker: WorkerId) -> Option<&mut Gate> {
         let state = self.slots[self.by_id.get(&worker)?.at()].as_ref()?;
-        self.pools.get_mut(&state.facts.pool).map(|pool| &mut pool.working_set)
+        self.pools.get_mut(&state.facts.pool).map(|pool| &mut pool.gate)
     }
 
-    /// Brings a pool's working set up to date. `has_held`: requests wait for room in it.
-    pub(crate) fn update_working_set(&mut self, now: Micros, name: &str, has_held: bool) {
-        let supply = self
-            .working_set(name)
-            .is_some_and(|set| set.is_due(now))
-            .then(|| self.supply(name));
-        if let Some(pool) = self.pools.get_mut(name) {
-            pool.working_set.expire(now);
-            if let Some(supply) = supply {
-                pool.working_set.update(now, supply, has_held);
+    /// Brings a pool's gate up to date, with the requests that wait in all routers.
+    pub(crate) fn update_gate(&mut self, now: Micros, name: &str, backlog: impl FnOnce() -> Backlog) {
+        if self.gate(name).is_some_and(|gate| gate.is_due(now)) {
+            let supply = self.supply(name);
+            if let Some(pool) = self.pools.get_mut(name) {
+                pool.gate.update(now, &supply, backlog().beginning);
             }
         }
     }
@@ -282,7 +292,6 @@ impl Fleet {
             pace: Pace::default(),
             adapter_slots: AdapterSlots::default(),
             recent_tokens: RecentWork::default(),
-            last_flow: None,
             cached_since: now,
             conversation_error: PredictionError::default(),
         };

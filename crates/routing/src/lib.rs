@@ -28,7 +28,7 @@ mod queue;
 mod routing;
 mod time;
 
-pub use cache::conversations::{MAX_FRAME_TURNS, Turn};
+pub use cache::conversations::{MAX_FRAME_TURNS, Phase, Turn};
 pub use cache::hot_prefixes::ReusedPrefix;
 pub use cache::no_hit::{NoHitFacts, NoHitReason, no_hit_reasons};
 pub use cache::overlay::STRIDE;
@@ -53,8 +53,9 @@ pub use load::ledger::{
 };
 pub use model::accuracy::{Accuracy, Errors, Times};
 pub use model::speeds::{DEFAULT_SPEEDS, Speeds};
+pub use queue::claim::{Claim, QueueId, WaitReason};
 pub use queue::limits::{Occupancy, QueueLimits};
-pub use queue::line::{Claim, QueueId, WaitReason};
+pub use queue::peers::{MAX_FRAME_QUEUES, PoolQueue};
 pub use routing::{
     Admission, CONFIRMATION_TTL, Condition, DISPATCH_INTERVAL, Decision, Demand, IN_USE_FOR, MAX_FRAME_KEYS,
     MAX_FRAME_PREFIXES, Reach, Refusal, Routing, RoutingConfig, Ticket, TimeLimits, Verdict, ViewState, WATCH_INTERVAL,

@@ -15,6 +15,7 @@ use crate::health::transfer_health::TransferHealth;
 use crate::load::ledger::Ledger;
 use crate::queue::limits::QueueLimits;
 use crate::queue::line::Line;
+use crate::queue::peers::Peers;
 use crate::{
     Accuracy, FrameOutcome, LedgerCounters, Load, LoadReport, Micros, PredictionError, RouterFrame, RouterName, Speeds,
     WorkerFacts,
@@ -25,16 +26,20 @@ mod blame;
 mod candidates;
 mod decision;
 mod demand;
+mod dispatch;
 mod frames;
 mod prefix_replication;
 mod request_lifecycle;
+mod room;
+mod suitability;
 mod turns;
 mod watch;
 
-pub use admission::{Admission, DISPATCH_INTERVAL, Refusal, Waiting};
+pub use admission::{Admission, Refusal};
 pub use blame::TimeLimits;
 pub use decision::Decision;
 pub use demand::{Demand, IN_USE_FOR};
+pub use dispatch::{DISPATCH_INTERVAL, Waiting};
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
 pub use request_lifecycle::{CONFIRMATION_TTL, Ticket};
 pub use watch::{Condition, Reach, Verdict, WATCH_INTERVAL};
@@ -109,6 +114,7 @@ pub struct Routing {
     queue_limits: Option<QueueLimits>,
     /// The waiting requests by pool.
     lines: BTreeMap<String, Line>,
+    peers: Peers,
     /// Number of requests that have ever waited.
     queued: u64,
 }
@@ -141,6 +147,7 @@ impl Routing {
             conversations: Conversations::default(),
             queue_limits: Some(QueueLimits::default()),
             lines: BTreeMap::new(),
+            peers: Peers::default(),
             queued: 0,
         })
     }

@@ -239,10 +239,11 @@ impl World {
 
     pub(crate) fn abort(&mut self, request: usize) {
         if let Stage::Queued(id, _) = self.requests[request].stage {
+            let now = self.us();
             let process = &mut self.routers[self.requests[request].router];
             process.queued.remove(&id);
             if self.plan.bug != Some(Bug::AbortStaysQueued) {
-                process.routing.withdraw(id);
+                process.routing.withdraw(now, id);
             }
             self.requests[request].stage = Stage::Aborted;
         }

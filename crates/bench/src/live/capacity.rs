@@ -48,6 +48,9 @@ pub struct CapacityArgs {
     /// Time after which a measurement of capacity ends.
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "150s", requires = "capacity")]
     duration: Micros,
+    /// Leave out the requests that have their first token within this time from the start, while queues still grow.
+    #[arg(long, value_name = "TIME", value_parser = time, requires = "capacity")]
+    warmup: Option<Micros>,
     /// Lengthen or shorten all prompts of a trace by one factor, so that their mean has so many tokens [default: as recorded].
     #[arg(long, value_name = "N", requires = "capacity", value_parser = value_parser!(u32).range(1..))]
     prompt_tokens: Option<u32>,
@@ -125,6 +128,9 @@ pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
 fn points(args: &LiveBenchArgs, fleet: &Options) -> anyhow::Result<Vec<(Arc<Traffic>, Conditions)>> {
     let capacity = &args.capacity;
     let sources = args.trace.as_ref().map_or(&args.compare.load[..], std::slice::from_ref);
+    if capacity.warmup.is_some_and(|warmup| warmup >= capacity.duration) {
+        bail!("--warmup leaves nothing to measure; give a longer --duration");
+    }
     let mut users = capacity.users.clone();
     users.sort_unstable();
     users.dedup();
@@ -157,6 +163,7 @@ fn points(args: &LiveBenchArgs, fleet: &Options) -> anyhow::Result<Vec<(Arc<Traf
                 capacity_tokens: fleet.capacity_tokens,
                 block_size: fleet.block_size,
                 duration_ms: capacity.duration.0 / 1_000,
+                warmup_ms: capacity.warmup.map_or(0, |warmup| warmup.0 / 1_000),
                 slo_ttft_ms: capacity.slo_ttft.unwrap_or(SLO_TTFT).0 / 1_000,
             };
             points.push((Arc::clone(&traffic), conditions));

@@ -187,6 +187,7 @@ impl Cluster {
         }
         self.spawn("agent", "agent", &agent).await?;
         let (policy, has_queue, tenants) = (setting.policy, setting.has_queue, self.tenants(shape)?);
+        let target_ms = setting.target_ms;
         for number in 1..=setting.routers.unwrap_or(shape.routers) {
             let picker_port = setting.envoy.map(|_| free_port()).transpose()?;
             let picker =
@@ -194,7 +195,7 @@ impl Cluster {
             let picker = picker.unwrap_or_default();
             let router = format!(
                 "listen = \"127.0.0.1:0\"\nname = \"router-{number}\"\nindex = [\"http://127.0.0.1:{port}\"]\npolicy = \"{policy}\"\n\n\
-                 [queue]\nenabled = {has_queue}\n\n[telemetry]\nlog = \"warn\"\n{picker}{tenants}",
+                 [queue]\nenabled = {has_queue}\ntarget_ttft_ms = {target_ms}\n\n[telemetry]\nlog = \"warn\"\n{picker}{tenants}",
             );
             let url = self.spawn("router", &format!("router-{number}"), &router).await?;
             self.wait_until_serving(&url, engines).await?;

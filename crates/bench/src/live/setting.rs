@@ -11,8 +11,10 @@ use super::envoy::Style;
 const ROUTERS_MAX: u32 = 16;
 /// Widest gate.
 const GATE_MAX: u32 = 1_000_000;
+/// Longest target: an hour.
+const TARGET_MS_MAX: u32 = 3_600_000;
 
-/// A policy and options, given as `POLICY[:no-queue][:envoy[=metadata]][:routers=N][:gate=N]`.
+/// A policy and options, given as `POLICY[:no-queue][:envoy[=metadata]][:routers=N][:gate=N][:target=MS]`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Setting {
     /// As it was given.
@@ -25,6 +27,8 @@ pub struct Setting {
     pub routers: Option<u32>,
     /// The client keeps only so many conversations going. That shows what a router can reach by holding back the others.
     pub gate: Option<u32>,
+    /// The queue's target for the time to first token; 0 for none.
+    pub target_ms: u32,
 }
 
 impl Setting {
@@ -37,6 +41,7 @@ impl Setting {
             envoy: None,
             routers: None,
             gate: None,
+            target_ms: 0,
         }
     }
 }
@@ -59,9 +64,10 @@ impl FromStr for Setting {
                 Some(("envoy", "metadata")) => setting.envoy = Some(Style::Metadata),
                 Some(("routers", value)) => setting.routers = Some(number(value, ROUTERS_MAX)?),
                 Some(("gate", value)) => setting.gate = Some(number(value, GATE_MAX)?),
+                Some(("target", value)) => setting.target_ms = number(value, TARGET_MS_MAX)?,
                 Some(_) | None => {
                     bail!(
-                        "unknown option {option:?} in --policies; use no-queue, envoy, envoy=metadata, routers=N or gate=N"
+                        "unknown option {option:?} in --policies; use no-queue, envoy, envoy=metadata, routers=N, gate=N or target=MS"
                     )
                 }
             }
@@ -81,7 +87,7 @@ mod tests {
     #[test]
     fn any_options_are_read_or_the_wrong_one_is_named() {
         let (good, bad) = (
-            ["no-queue", "routers=2", "gate=28", "envoy"],
+            ["no-queue", "routers=2", "gate=28", "envoy", "target=900"],
             ["", "gate", "gate=0", "routers=17", "routers=x", "no-queue=1", "envoy=x"],
         );
         let all = [&good[..], &good, &bad].concat();
@@ -101,6 +107,7 @@ mod tests {
                 envoy: options.contains(&good[3]).then_some(Style::Header),
                 routers: options.contains(&good[1]).then_some(2),
                 gate: options.contains(&good[2]).then_some(28),
+                target_ms: 900 * u32::from(options.contains(&good[4])),
             };
             assert_eq!(read.unwrap(), expected);
         }

@@ -1,7 +1,8 @@
-//! `cairn top`: the workers with their state, load and caches, live in the terminal.
+//! `cairn top`: the workers with their state, load and caches, and the queue, live in the terminal.
 
 mod columns;
 mod fleet;
+mod queue;
 mod screen;
 
 use std::io::IsTerminal;
@@ -18,6 +19,7 @@ use serde_json::{Value, json};
 use super::access::RouterAccess;
 use columns::Column;
 use fleet::{Fleet, LastMinute};
+use queue::{Queue, TREND_MS};
 
 /// Arguments of `cairn top`.
 #[derive(Args, Clone, Debug)]
@@ -30,6 +32,9 @@ pub struct TopArgs {
     /// Column to sort by.
     #[arg(long, value_enum, value_name = "COLUMN", default_value_t = Column::InFlight)]
     sort: Column,
+    /// Show the queue instead of the workers.
+    #[arg(long)]
+    queue: bool,
     /// Print the table once, for scripts.
     #[arg(long)]
     once: bool,
@@ -52,11 +57,17 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 struct Update {
     fleet: Fleet,
     last_minute: LastMinute,
+    /// Routers up to 0.3.0 have no such page.
+    queue: anyhow::Result<Queue>,
 }
 
 /// Runs the command.
 pub fn run(args: TopArgs) -> anyhow::Result<()> {
-    let (fleet, last_minute) = read(&args)?;
+    let (fleet, last_minute, queue) = read(&args)?;
+    if args.json && args.queue {
+        output::line(queue?.to_string());
+        return Ok(());
+    }
     if args.json {
         let mut page = fleet;
         if let Some(page) = page.as_object_mut() {
@@ -65,19 +76,31 @@ pub fn run(args: TopArgs) -> anyhow::Result<()> {
         output::line(page.to_string());
         return Ok(());
     }
-    let mut fleet = Fleet::parse(fleet)?;
+    let (mut fleet, queue) = (Fleet::parse(fleet)?, queue.and_then(Queue::parse));
     if args.once {
         fleet.workers.sort_by(|a, b| args.sort.compare(a, b));
         let summary = format!("{}  {}", fleet.summary(&last_minute), fleet.view_problem());
         output::line(summary.trim_end());
-        output::table(&columns::table(&fleet.workers));
+        if args.queue {
+            let [pools, waiting] = queue?.tables();
+            output::table(&pools);
+            output::line("");
+            output::table(&waiting);
+        } else {
+            output::table(&columns::table(&fleet.workers));
+        }
         return Ok(());
     }
     if !std::io::stdout().is_terminal() {
         bail!("the standard output is not a terminal; use --once for a table or --json for the data");
     }
     let updates = read_repeatedly(args.clone());
-    screen::run(Update { fleet, last_minute }, &updates, args.sort).context("cannot draw on the terminal")
+    let first = Update {
+        fleet,
+        last_minute,
+        queue,
+    };
+    screen::run(first, &updates, args.sort, args.queue).context("cannot draw on the terminal")
 }
 
 /// Reads in a thread of its own, so that keys work while the router is slow. The thread ends with the process.
@@ -86,9 +109,13 @@ fn read_repeatedly(args: TopArgs) -> mpsc::Receiver<Result<Update, String>> {
     std::thread::spawn(move || {
         loop {
             std::thread::sleep(args.interval);
-            let update = read(&args).and_then(|(fleet, last_minute)| {
-                let fleet = Fleet::parse(fleet)?;
-                Ok(Update { fleet, last_minute })
+            let update = read(&args).and_then(|(fleet, last_minute, queue)| {
+                let (fleet, queue) = (Fleet::parse(fleet)?, queue.and_then(Queue::parse));
+                Ok(Update {
+                    fleet,
+                    last_minute,
+                    queue,
+                })
             });
             if updates.send(update.map_err(|error| error.to_string())).is_err() {
                 return;
@@ -98,7 +125,7 @@ fn read_repeatedly(args: TopArgs) -> mpsc::Receiver<Result<Update, String>> {
     receiver
 }
 
-fn read(args: &TopArgs) -> anyhow::Result<(Value, LastMinute)> {
+fn read(args: &TopArgs) -> anyhow::Result<(Value, LastMinute, anyhow::Result<Value>)> {
     let router = args.router.url()?;
     let access = &args.router.access;
     super::block_on(async {
@@ -107,8 +134,9 @@ fn read(args: &TopArgs) -> anyhow::Result<(Value, LastMinute)> {
             access.request(Method::GET, &url, Bytes::new()).await
         };
         let fleet = get("fleet").await?;
-        let since = fleet["at_ms"].as_u64().unwrap_or_default().saturating_sub(60_000);
-        let history = get(&format!("history?after={since}")).await?;
-        Ok((fleet, LastMinute::parse(&history)))
+        let since = |ms| fleet["at_ms"].as_u64().unwrap_or_default().saturating_sub(ms);
+        let history = get(&format!("history?after={}", since(60_000))).await?;
+        let queue = get(&format!("queue?after={}", since(TREND_MS))).await;
+        Ok((fleet, LastMinute::parse(&history), queue))
     })
 }

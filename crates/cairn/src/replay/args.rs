@@ -132,6 +132,9 @@ pub struct ReplayArgs {
     /// Let `kv` send every request at once, like a router with `queue.enabled = false`.
     #[arg(long)]
     no_queue: bool,
+    /// Let `kv` send those requests first that can still have their first token within this time, such as 3s.
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    target_ttft: Option<Micros>,
     /// Let `kv` refuse requests whose first token would come later than this, such as 5s or 800ms.
     #[arg(long, value_name = "TIME", value_parser = time)]
     deadline: Option<Micros>,
@@ -289,6 +292,7 @@ impl ReplayArgs {
             engine_start: self.engine_start_s.map(Micros::from_seconds),
             session_ids: self.session_ids,
             queue: !self.no_queue,
+            target: self.target_ttft,
             deadline: self.deadline,
             slo_ttft: self.slo_ttft,
             users: self.users,

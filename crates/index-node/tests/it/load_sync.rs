@@ -16,6 +16,7 @@ fn router(n: u64) -> v1::SoftFrames {
         ..Default::default()
     }];
     let frame = v1::RouterFrame {
+        queues: Vec::new(),
         notes: None,
         turns: Vec::new(),
         deaths: Vec::new(),

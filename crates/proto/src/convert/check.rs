@@ -75,6 +75,11 @@ fn check_router(router: &v1::RouterFrame) -> Result<(), WireError> {
     count("router.workers", router.workers.len(), limits::RESERVATIONS_MAX)?;
     count("router.prefixes", router.prefixes.len(), limits::PREFIXES_MAX)?;
     count("router.turns", router.turns.len(), limits::TURNS_MAX)?;
+    count("router.queues", router.queues.len(), limits::QUEUES_MAX)?;
+    // The name is empty while the model of a pool is unknown.
+    for queue in router.queues.iter().filter(|queue| !queue.pool.is_empty()) {
+        check_name("router.queues.pool", &queue.pool)?;
+    }
     count("router.deaths", router.deaths.len(), limits::DEATHS_MAX)?;
     let notes = router.notes.as_ref().map_or(0, prost::Message::encoded_len);
     count("router.notes", notes, limits::NOTES_BYTES_MAX)?;

@@ -58,6 +58,8 @@ pub(super) struct Routers {
     attempts: LookupMap<u64, Attempts>,
     /// The requests in the routers' queues.
     waiting: BTreeMap<(usize, QueueId), usize>,
+    /// The router that has last taken one out.
+    last_dispatched: usize,
     claim: Claim,
     view: CacheView,
     tickets: LookupMap<u64, (usize, Ticket)>,
@@ -75,6 +77,9 @@ pub(super) struct Routers {
     decode_workers: Vec<WorkerId>,
     split: SplitRule,
     slots_known: bool,
+    has_tier: bool,
+    /// Whether a request has had its first token or ended since the last look at the queues.
+    has_news: bool,
     streamed: bool,
     /// Tokens per engine block.
     block: u32,
@@ -112,7 +117,9 @@ impl Routers {
             budgets: vec![RetryBudget::default(); options.routers as usize],
             attempts: LookupMap::default(),
             waiting: BTreeMap::new(),
+            last_dispatched: 0,
             claim: Claim {
+                target: options.target.map(time),
                 deadline: options.deadline.map(time),
                 max_wait: if options.streamed {
                     Claim::default().max_wait
@@ -134,6 +141,8 @@ impl Routers {
             split: options.split,
             // The reference model runs one request at a time. Routers don't know that limit.
             slots_known: options.slots_known && options.model != Model::Reference,
+            has_news: false,
+            has_tier: options.cpu_tokens > 0 || options.shared_tokens > 0,
             streamed: options.streamed,
             block: options.block_size,
             predicted: 0,
@@ -148,6 +157,7 @@ impl Routers {
         facts.role = role;
         facts.max_num_seqs = if self.slots_known { config.max_num_seqs } else { 0 };
         facts.capacity_tokens = u64::from(config.gpu_blocks - 1) * u64::from(config.block_size);
+        facts.has_tier = self.has_tier;
         facts.max_model_len = 0;
         if role == Role::Decode {
             self.decode_workers.push(facts.worker);
@@ -240,10 +250,18 @@ impl Routers {
         !self.waiting.is_empty()
     }
 
+    /// Whether a worker may have got room since the last call.
+    pub(super) fn take_news(&mut self) -> bool {
+        std::mem::take(&mut self.has_news)
+    }
+
     /// Takes the waiting request that has its turn, with its place.
     pub(super) fn next_waiting(&mut self, now: Micros) -> Option<(usize, Waiting)> {
-        let mut routers = self.routers.iter_mut().enumerate();
-        let (at, next) = routers.find_map(|(at, router)| Some((at, router.next_waiting(time(now))?)))?;
+        // Real routers look at the same time, so none may always be the first.
+        let count = self.routers.len();
+        let mut in_turn = (1..=count).map(|step| (self.last_dispatched + step) % count);
+        let (at, next) = in_turn.find_map(|at| Some((at, self.routers[at].next_waiting(time(now))?)))?;
+        self.last_dispatched = at;
         Some((self.waiting.remove(&(at, next.id))?, next))
     }
 
@@ -382,6 +400,7 @@ impl Routers {
     /// Records that the prefill engine has finished.
     pub(super) fn prefill_done(&mut self, now: Micros, index: usize) {
         if let Some((router, ticket)) = self.tickets.get_mut(&(index as u64)) {
+            self.has_news = true;
             self.routers[*router].prefill_done(time(now), ticket);
         }
     }
@@ -391,6 +410,7 @@ impl Routers {
         if self.streamed
             && let Some((router, ticket)) = self.tickets.get_mut(&(index as u64))
         {
+            self.has_news = true;
             self.routers[*router].first_token(time(now), ticket);
         }
     }
@@ -404,6 +424,7 @@ impl Routers {
         };
         let router = &mut self.routers[router];
         ticket.set_output(output);
+        self.has_news = true;
         let ending = Ending::Done {
             cached_tokens: Some(cached.total()),
         };

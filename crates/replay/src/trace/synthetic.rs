@@ -26,10 +26,10 @@ pub const SYNTHETIC_NAMES: [&str; 10] = [
 const BLOCK: u32 = 16;
 
 /// SplitMix64 random numbers, with the distributions that the workloads need.
-pub(super) struct SeededRandom(u64);
+pub(crate) struct SeededRandom(u64);
 
 impl SeededRandom {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
 
@@ -39,7 +39,7 @@ impl SeededRandom {
         z
     }
 
-    fn unit(&mut self) -> f64 {
+    pub(crate) fn unit(&mut self) -> f64 {
         (self.next() >> 11) as f64 * (1.0 / (1u64 << 53) as f64)
     }
 
@@ -47,7 +47,7 @@ impl SeededRandom {
         -mean * libm::log(1.0 - self.unit())
     }
 
-    fn normal(&mut self) -> f64 {
+    pub(super) fn normal(&mut self) -> f64 {
         let radius = (-2.0 * libm::log(1.0 - self.unit())).sqrt();
         radius * libm::cos(2.0 * std::f64::consts::PI * self.unit())
     }
@@ -56,8 +56,13 @@ impl SeededRandom {
         libm::exp(mu + sigma * self.normal()).max(low).min(high) as u32
     }
 
-    fn integer(&mut self, low: u32, high: u32) -> u32 {
+    pub(super) fn integer(&mut self, low: u32, high: u32) -> u32 {
         low + (self.unit() * f64::from(high - low + 1)) as u32
+    }
+
+    /// One of `all`, which isn't empty.
+    pub(crate) fn choose<T: Copy>(&mut self, all: &[T]) -> T {
+        all[(self.unit() * all.len() as f64) as usize]
     }
 
     /// Draws an index from a table of cumulative weights.

@@ -2,19 +2,20 @@
 
 use cairn_replay::engine_model::{Micros, Timing};
 use cairn_replay::trace::{Trace, synthetic};
-use cairn_replay::{Model, Options, Run};
+use cairn_replay::{GeneratedLoad, Model, Options, Run};
 use cairn_routing::PolicyConfig;
 
 use crate::targets::data;
+
+const GENERATED_SEEDS: [u64; 4] = [1, 2, 3, 4];
 
 fn kv(trace: &Trace, options: &Options) -> Run {
     cairn_replay::run(trace, &PolicyConfig::by_name("kv").unwrap(), 1, options, &mut |_| {}).unwrap()
 }
 
-#[test]
-fn fleet_keeps_its_throughput_with_three_times_the_users() {
-    let trace = synthetic("overload", 1).unwrap();
-    let options = |users, routers, queue| Options {
+/// Four engines whose caches hold the conversations of about 40 users.
+fn agents(users: u32, routers: u32, queue: bool) -> Options {
+    Options {
         users,
         routers,
         queue,
@@ -28,11 +29,16 @@ fn fleet_keeps_its_throughput_with_three_times_the_users() {
             ..Timing::llama_8b_h100()
         }),
         ..Options::default()
-    };
-    let fitting = kv(&trace, &options(28, 1, false)).throughput_rps;
-    assert!(kv(&trace, &options(96, 1, false)).throughput_rps < 0.5 * fitting);
+    }
+}
+
+#[test]
+fn fleet_keeps_its_throughput_with_three_times_the_users() {
+    let trace = synthetic("overload", 1).unwrap();
+    let fitting = kv(&trace, &agents(28, 1, false)).throughput_rps;
+    assert!(kv(&trace, &agents(96, 1, false)).throughput_rps < 0.5 * fitting);
     for routers in [1, 2, 3] {
-        let run = kv(&trace, &options(96, routers, true));
+        let run = kv(&trace, &agents(96, routers, true));
         assert!(
             run.throughput_rps > fitting,
             "{routers}: {} {fitting}",
@@ -132,4 +138,30 @@ fn policy_that_refuses_requests_does_not_win_by_it() {
         table.contains("can't be compared") && !table.contains("beats"),
         "{table}"
     );
+}
+
+#[test]
+fn responses_without_streams_serve_as_much() {
+    let trace = synthetic("overload", 1).unwrap();
+    let fitting = kv(&trace, &agents(28, 1, false)).throughput_rps;
+    for (users, routers, queue) in [(28, 1, false), (96, 1, true), (96, 2, true)] {
+        let options = Options {
+            streamed: false,
+            ..agents(users, routers, queue)
+        };
+        let run = kv(&trace, &options);
+        assert!(
+            run.throughput_rps > 0.95 * fitting,
+            "{users}, {routers}: {} {fitting}",
+            run.throughput_rps
+        );
+    }
+}
+
+#[test]
+fn generated_loads_are_not_lost() {
+    for seed in GENERATED_SEEDS {
+        let compared = GeneratedLoad::draw(seed).compare(Micros(600_000_000)).unwrap();
+        assert!(!compared.is_lost, "{compared:#?}");
+    }
 }

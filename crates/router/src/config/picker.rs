@@ -26,6 +26,9 @@ pub struct PickerConfig {
     pub tls: PickerTls,
     /// Longest wait in ms in the queue. The client gets no byte meanwhile, so keep it below the gateway's timeouts.
     pub max_wait_ms: u64,
+    /// Requests that gateways send to this router at a time, such as Envoy's `max_requests`. In the last quarter of them, a request
+    /// gets status 429 instead of waiting if there are higher classes. 0: gateways have no limit.
+    pub max_streams: usize,
     /// Time in ms for which a stopping router fails its health checks and still takes new requests. Keep it above the interval of
     /// the gateway's checks.
     pub shutdown_delay_ms: u64,
@@ -60,6 +63,8 @@ impl Default for PickerConfig {
             tls: PickerTls::SelfSigned,
             // Envoy ends a silent request after 300 s.
             max_wait_ms: 240_000,
+            // Envoy's default.
+            max_streams: 1_024,
             shutdown_delay_ms: 5_000,
             inference_pools: Vec::new(),
             api_server: String::new(),

@@ -16,13 +16,16 @@ pub struct QueueConfig {
     pub max_requests: usize,
     /// Whether a request that doesn't fit into the queue gets status 429. If not, it goes to an engine at once.
     pub refuse_when_full: bool,
+    /// Time in ms within which a request should have its first token. Those that can still meet it go first, and the late ones keep a
+    /// tenth of the engines' time. It refuses nothing. 0: no target.
+    pub target_ttft_ms: u64,
     /// Time in ms within which a request needs its first token. One that can't have it gets status 429. 0: no deadline.
     pub deadline_ms: u64,
     /// Longest wait in ms of a streamed request; then it goes to an engine in any case. Comments keep its connection open.
     pub max_wait_ms: u64,
     /// The same for a request that isn't streamed. Keep it below the idle time of a load balancer before the router.
     pub max_silent_wait_ms: u64,
-    /// Time in ms for which a request waits for the first engine of its pool, before it gets status 503. The two limits above apply.
+    /// Time in ms for which a request waits while its pool has no engine, before it gets status 503. The two limits above apply.
     pub wait_for_engine_ms: u64,
     /// Priority classes by name, such as `{ interactive = 10, batch = -10 }`. Higher numbers go first; requests without a class
     /// have 0. If there are classes, the router removes the engines' priority field and headers from requests.
@@ -30,7 +33,7 @@ pub struct QueueConfig {
     pub classes: BTreeMap<String, i32>,
     /// Whether engines get each request's class as its priority. Start them with priority scheduling first.
     pub engine_priorities: bool,
-    /// Whether to follow llm-d's headers for objective, fairness id and deadline, and to let clients that aren't tenants name
+    /// Whether to follow llm-d's headers for objective, fairness id and target, and to let clients that aren't tenants name
     /// classes above 0. Set it if a gateway before the router controls these headers.
     pub trust_headers: bool,
 }
@@ -41,6 +44,7 @@ impl Default for QueueConfig {
             enabled: true,
             max_requests: 10_000,
             refuse_when_full: false,
+            target_ttft_ms: 0,
             deadline_ms: 0,
             max_wait_ms: 3_600_000,
             max_silent_wait_ms: 45_000,

@@ -13,8 +13,8 @@ use cairn_proto::limits::MESSAGE_BYTES_MAX;
 use cairn_proto::v1;
 use cairn_proto::v1::soft_client::SoftClient;
 use cairn_routing::{
-    Counters, Death, Fingerprint, LoadReport, Micros, RemoteReservation, RouterFrame, RouterName, SpeculativePrefix,
-    ViewState,
+    Counters, Death, Fingerprint, LoadReport, Micros, Phase, PoolQueue, RemoteReservation, RouterFrame, RouterName,
+    SpeculativePrefix, ViewState,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -137,7 +137,7 @@ impl LoadSync {
                 repeat = routing.reservations() > 0;
                 routing.frame(self.routing.now())
             };
-            repeat |= !frame.prefixes.is_empty() || !frame.deaths.is_empty();
+            repeat |= !frame.prefixes.is_empty() || !frame.deaths.is_empty() || !frame.queues.is_empty();
             let reuse_reports = std::mem::take(&mut *self.reuse_reports.lock());
             let message = v1::SoftFrames {
                 frames: std::iter::once(v1::soft_frame::Frame::Router(to_proto(frame, self.notes.lock().take())))
@@ -223,8 +223,20 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
         prefill_us: turn.prefill_us.into(),
         lost_us: turn.lost_us.into(),
         waited: Micros::from_ms(turn.waited_ms.into()),
+        lost_tokens: turn.lost_tokens,
+        is_admitted: !turn.is_unadmitted,
         uses_tier: turn.uses_tier,
-        has_ended: turn.has_ended,
+        phase: match (turn.has_ended, turn.has_returned) {
+            (false, _) => Phase::Started,
+            (true, false) => Phase::Ended,
+            (true, true) => Phase::Returned,
+        },
+    };
+    let queue = |queue: v1::PoolQueue| PoolQueue {
+        pool: queue.pool,
+        beginning: queue.beginning,
+        continuing: queue.continuing,
+        longest_wait: Micros::from_ms(queue.longest_wait_ms.into()),
     };
     let death = |death: v1::Death| Death {
         request: Fingerprint(death.request),
@@ -234,6 +246,7 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
     RouterFrame {
         deaths: frame.deaths.into_iter().map(death).collect(),
         turns: frame.turns.into_iter().map(turn).collect(),
+        queues: frame.queues.into_iter().map(queue).collect(),
         router: RouterName(frame.router),
         boot: frame.boot,
         n: frame.n,
@@ -279,7 +292,16 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
         lost_us: small(turn.lost_us),
         waited_ms: small(turn.waited.0 / 1_000),
         uses_tier: turn.uses_tier,
-        has_ended: turn.has_ended,
+        has_ended: turn.phase != Phase::Started,
+        has_returned: turn.phase == Phase::Returned,
+        lost_tokens: turn.lost_tokens,
+        is_unadmitted: !turn.is_admitted,
+    };
+    let queue = |queue: PoolQueue| v1::PoolQueue {
+        pool: queue.pool,
+        beginning: queue.beginning,
+        continuing: queue.continuing,
+        longest_wait_ms: small(queue.longest_wait.0 / 1_000),
     };
     let death = |death: Death| v1::Death {
         request: death.request.0,
@@ -290,6 +312,7 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
         notes,
         deaths: frame.deaths.into_iter().map(death).collect(),
         turns: frame.turns.into_iter().map(turn).collect(),
+        queues: frame.queues.into_iter().map(queue).collect(),
         router: frame.router.0,
         boot: frame.boot,
         n: frame.n,

@@ -1,12 +1,12 @@
 //! Keeps the fleet, the routing core and the tokenizers in sync with the registry, and saves the registry to disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cairn_index::{Command, IndexState, LogIndex, Registry, SourceSpec, WorkerId, codec};
+use cairn_index::{Command, IndexState, LogIndex, Registry, SourceSpec, Tier, WorkerId, codec};
 use cairn_routing::{Routing, WorkerFacts};
 use tokio::task::JoinSet;
 
@@ -84,9 +84,10 @@ fn rebuild(parts: &Followers, registry: &Registry, incarnations: &mut Incarnatio
     let (config, cluster) = (&parts.config, &parts.cluster);
     let (fleet, added) = cluster.build_fleet(registry, config);
     parts.tokenizers.follow(fleet.pools.iter().flat_map(variants_of));
+    let with_tiers = pools_with_tiers(&cluster.view().index());
     // Both change under one lock, so that the fleet has every worker that the routing core has just chosen.
     let mut routing = parts.routing.lock();
-    update_routing(parts, &mut routing, &fleet, incarnations);
+    update_routing(parts, &mut routing, &fleet, &with_tiers, incarnations);
     cluster.set_fleet(fleet);
     drop(routing);
     for engine in added {
@@ -94,7 +95,23 @@ fn rebuild(parts: &Followers, registry: &Registry, incarnations: &mut Incarnatio
     }
 }
 
-fn update_routing(parts: &Followers, routing: &mut Routing, fleet: &Fleet, incarnations: &mut Incarnations) {
+/// The pools that have blocks outside of their GPUs.
+fn pools_with_tiers(index: &IndexState) -> BTreeSet<String> {
+    let registry = index.registry();
+    let holders = registry.holders.iter();
+    let used =
+        holders.filter(|(id, holder)| holder.spec.tier != Tier::Gpu && index.residency().holder_blocks(**id) > 0);
+    let workers = used.filter_map(|(_, holder)| registry.workers.get(&registry.sources.get(&holder.source)?.worker));
+    workers.map(|worker| worker.pool.clone()).collect()
+}
+
+fn update_routing(
+    parts: &Followers,
+    routing: &mut Routing,
+    fleet: &Fleet,
+    with_tiers: &BTreeSet<String>,
+    incarnations: &mut Incarnations,
+) {
     let now = parts.routing.now();
     // A restored or rebuilt index may give a worker's id to another engine.
     let is_same = |worker: &Worker| {
@@ -124,7 +141,7 @@ fn update_routing(parts: &Followers, routing: &mut Routing, fleet: &Fleet, incar
         {
             worker.engine.check_now();
         }
-        routing.set_worker(now, facts(pool, worker));
+        routing.set_worker(now, facts(pool, worker, with_tiers.contains(&pool.name)));
         let Some(before) = incarnations.insert(worker.id, worker.clone()) else {
             continue;
         };
@@ -151,7 +168,7 @@ fn update_routing(parts: &Followers, routing: &mut Routing, fleet: &Fleet, incar
     }
 }
 
-fn facts(pool: &Arc<Pool>, worker: &Worker) -> WorkerFacts {
+fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool) -> WorkerFacts {
     let spec = &worker.spec;
     WorkerFacts {
         engine: worker.engine.tag,
@@ -170,6 +187,7 @@ fn facts(pool: &Arc<Pool>, worker: &Worker) -> WorkerFacts {
         max_num_seqs: spec.max_num_seqs,
         capacity_tokens: spec.capacity_blocks.saturating_mul(u64::from(spec.engine_block_size)),
         max_model_len: worker.engine.max_model_len().unwrap_or(0),
+        has_tier,
         max_in_flight: 0,
         engine_block_tokens: spec.engine_block_size,
         ..WorkerFacts::new(worker.id, &pool.name)
@@ -334,7 +352,7 @@ pub(crate) fn replay(mut bytes: &[u8], state: &mut IndexState) -> Result<(), Str
 #[cfg(test)]
 mod tests {
     use cairn_blocks::{BlockSize, ClusterSeed};
-    use cairn_index::{HolderSpec, PoolSpec, Reach, Role, Tier, WorkerSpec};
+    use cairn_index::{HolderSpec, PoolSpec, Reach, Role, WorkerSpec};
 
     use super::*;
 

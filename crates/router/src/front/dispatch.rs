@@ -24,7 +24,7 @@ use crate::operator::{adapters, endpoints};
 use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::send::headers::{REQUEST_ID, add_forwarded_for, request_id};
 use crate::pipeline::track::Exchange;
-use crate::proxy::begin::{Begun, Waiting};
+use crate::pipeline::waiting_room::{Entered, Waiting};
 use crate::proxy::upload::Upload;
 
 /// Answers one request.
@@ -143,15 +143,16 @@ async fn forward(
     };
     let held = front.bodies.read_until(body, expects_continue, has_model).await?;
     let upload = (!held.is_whole).then(|| Upload::new(held.bytes.clone(), body, front.bodies.limits()));
-    let (mut request, chosen) = match front.proxy.begin(head, held, exchange).await? {
-        Begun::Chosen(request, chosen) => (request, chosen),
-        Begun::Waiting(waiting) if !waiting.is_streamed => Box::pin(front.proxy.wait(waiting, exchange)).await?,
-        Begun::Waiting(waiting) => {
-            match Box::pin(front.proxy.wait_for(long_wait::SILENCE_MAX, waiting, exchange)).await? {
-                Begun::Chosen(request, chosen) => (request, chosen),
-                Begun::Waiting(waiting) => return Ok(Forwarded::Waiting(waiting)),
-            }
+    let room = &front.waiting_room;
+    let (mut request, chosen) = match room.enter(head, held, exchange).await? {
+        Entered::Chosen(request, chosen) => (request, chosen),
+        Entered::Waiting(waiting) if !long_wait::needs_comments(&waiting, &front.config) => {
+            Box::pin(room.wait(waiting, exchange)).await?
         }
+        Entered::Waiting(waiting) => match Box::pin(room.wait_for(long_wait::SILENCE_MAX, waiting, exchange)).await? {
+            Entered::Chosen(request, chosen) => (request, chosen),
+            Entered::Waiting(waiting) => return Ok(Forwarded::Waiting(waiting)),
+        },
     };
     let response = front.proxy.serve(&mut request, chosen, upload, exchange).await?;
     Ok(Forwarded::Response(response.map(ResponseBody::Relay)))

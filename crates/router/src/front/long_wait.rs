@@ -10,11 +10,12 @@ use futures::{Stream, StreamExt, stream};
 use http_body_util::BodyDataStream;
 use tracing::Instrument;
 
+use crate::config::Config;
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::error_event::error_event;
 use crate::pipeline::track::sse::StreamFormat;
+use crate::pipeline::waiting_room::Waiting;
 use crate::proxy::Proxy;
-use crate::proxy::begin::Waiting;
 use crate::proxy::relay::{Relay, RelayError};
 
 /// Time after which the response begins, and between two comments. Until then, errors have their own status.
@@ -25,6 +26,12 @@ const ERROR_BYTES_MAX: usize = 1 << 20;
 
 /// The body of such a response.
 pub(crate) type Events = Pin<Box<dyn Stream<Item = Result<Bytes, RelayError>> + Send>>;
+
+/// Whether a request could wait for so long that its connection is ended. Other requests keep the status of their errors.
+pub(crate) fn needs_comments(waiting: &Waiting, config: &Config) -> bool {
+    let silence = Duration::from_millis(config.queue.max_silent_wait_ms);
+    waiting.is_streamed && waiting.timeout.is_none_or(|timeout| timeout > silence)
+}
 
 /// Serves a request that still waits.
 pub(crate) fn events(proxy: Arc<Proxy>, waiting: Box<Waiting>, exchange: Exchange, span: tracing::Span) -> Events {
@@ -41,7 +48,7 @@ pub(crate) fn events(proxy: Arc<Proxy>, waiting: Box<Waiting>, exchange: Exchang
 
 async fn serve(proxy: Arc<Proxy>, waiting: Box<Waiting>, mut exchange: Exchange) -> Events {
     let endpoint = waiting.endpoint;
-    let served = match proxy.wait(waiting, &mut exchange).await {
+    let served = match proxy.waiting_room.wait(waiting, &mut exchange).await {
         Ok((mut request, chosen)) => proxy.serve(&mut request, chosen, None, &mut exchange).await,
         Err(error) => Err(error),
     };

@@ -15,7 +15,7 @@ use crate::metrics::Metrics;
 /// Time between two samples.
 pub(crate) const STEP: Duration = Duration::from_secs(5);
 /// Number of samples kept: an hour, in 70 kB.
-const SAMPLES_MAX: usize = 720;
+pub(crate) const SAMPLES_MAX: usize = 720;
 
 /// The samples, and what happened since the last one.
 #[derive(Default)]

@@ -17,8 +17,8 @@ pub(crate) use assets::serve as serve_asset;
 
 use crate::error::ApiError;
 use crate::metrics::history::STEP;
-use crate::operator::Operator;
 use crate::operator::recent::now_ms;
+use crate::operator::{Operator, queue_page};
 use crate::pipeline::choose::explain::worker_name;
 
 /// Largest age of the page of workers.
@@ -31,8 +31,9 @@ const PREFIXES_DEFAULT: usize = 50;
 const PREFIXES_MAX: usize = 1_000;
 
 /// The paths of the routes that this module serves with `GET`.
-const PATHS: [&str; 5] = [
+const PATHS: [&str; 6] = [
     "/cairn/fleet",
+    "/cairn/queue",
     "/cairn/history",
     "/cairn/events",
     "/cairn/prefixes",
@@ -54,6 +55,7 @@ pub(crate) async fn watch(operator: Arc<Operator>) {
             sampled = Instant::now();
             let in_flight = operator.admission.in_flight();
             operator.history.sample(now_ms(), &operator.metrics, in_flight);
+            queue_page::sample(&operator, now_ms());
         }
     }
 }
@@ -72,6 +74,7 @@ pub(crate) async fn serve(operator: &Operator, path: &str, query: &str) -> Resul
             return Ok(fleet(operator));
         }
         "/cairn/history" => operator.history.to_json(number(query, "after")?.unwrap_or(0)),
+        "/cairn/queue" => queue_page::to_json(operator, now_ms(), number(query, "after")?.unwrap_or(0)),
         "/cairn/events" => {
             no_parameters(query)?;
             recent.events.to_json()

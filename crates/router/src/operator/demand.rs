@@ -37,11 +37,26 @@ fn engines_by_role(demand: &Demand, pool: &Pool) -> Option<[f64; 2]> {
     Some([prefill / ranks(true), decode / ranks(false)].map(|engines| engines.max(demand.is_in_use.into())))
 }
 
+/// The engines of a pool that take requests, and how many more its demand needs.
+pub(crate) fn engines(demand: &Demand, pool: &Pool) -> (usize, usize) {
+    let serving = pool
+        .workers
+        .iter()
+        .filter(|worker| !worker.draining && !worker.engine.is_down() && !worker.engine.is_asleep());
+    let engines = serving.map(|worker| &worker.engine.url).collect::<BTreeSet<_>>().len();
+    let by_role = engines_by_role(demand, pool).map_or(0.0, |[prefill, decode]| prefill.ceil() + decode.ceil());
+    let needed = engines_needed(demand, Some(pool)).into_iter().fold(by_role, f64::max);
+    (engines, (needed.ceil() as usize).saturating_sub(engines))
+}
+
 /// The queue of a pool for the status.
 pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
     let demand = of(operator, &pool.name);
     let [compute, working_set] = engines_needed(&demand, Some(pool));
+    let (engines, missing) = engines(&demand, pool);
     json!({
+        "engines": engines,
+        "engines_missing": missing,
         "waiting": {"engines_busy": demand.waiting_for_engines, "working_set": demand.waiting_for_working_set},
         "bytes": demand.bytes,
         "longest_wait_ms": demand.longest_wait.0 / 1_000,
@@ -71,7 +86,7 @@ pub(crate) fn update_gauges(operator: &Operator) {
             reason,
             pool: pool.clone(),
         };
-        let (awaiting, is_asked_for) = operator.queue.first_engines.demand(name);
+        let (awaiting, is_asked_for) = operator.waiting_room.register.without_engine(name);
         for (reason, requests) in [
             (WaitReason::Busy, demand.waiting_for_engines),
             (WaitReason::WorkingSet, demand.waiting_for_working_set),

@@ -129,12 +129,15 @@ fn find(operator: &Operator) -> Vec<Finding> {
                 demand.waiting_for_working_set,
                 demand.longest_wait.0 / 1_000_000
             );
-            findings.add(
-                WARNING,
-                "queue",
-                problem,
-                "add engines; cairn_router_engines_needed says how many the pool needs",
-            );
+            let change = match crate::operator::demand::engines(&demand, pool) {
+                (engines, 0) => {
+                    format!("nothing if this is a burst: the pool's {engines} engines are enough for its demand")
+                }
+                (engines, missing) => {
+                    format!("add engines: the pool has {engines}, and its demand needs {missing} more")
+                }
+            };
+            findings.add(WARNING, "queue", problem, &change);
         }
         let (routing, now) = (operator.routing.lock(), operator.routing.now());
         of_model(routing.accuracy(&pool.name), &mut findings);

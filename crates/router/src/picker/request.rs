@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use cairn_routing::Plan;
+use cairn_routing::{Micros, Plan, Refusal};
 use futures::future::BoxFuture;
 use http::{HeaderName, HeaderValue, Response, header};
 use http_body_util::{BodyExt, StreamBody};
@@ -15,6 +15,7 @@ use tracing::Instrument;
 
 use super::messages::{DESTINATION, Edits, Head, Mode, Part, Reply, Side};
 use super::objectives::Classes;
+use super::reserve::Streams;
 use super::response::{self, Sent};
 use super::stream::{Handler, Stream, out_of_order};
 use crate::error::ApiError;
@@ -28,16 +29,19 @@ use crate::metrics::Reason;
 use crate::operator::endpoints::wants_debug_headers;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::choose::Chosen;
+use crate::pipeline::choose::routing_core::refused;
 use crate::pipeline::prepare::gateway::Gateway;
 use crate::pipeline::prepare::{Prepared, RequestHead};
 use crate::pipeline::send::Attempt;
 use crate::pipeline::send::headers::{DATA_PARALLEL_RANK, PREFILLER, REQUEST_ID, request_id, withheld};
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::journal::Ended;
-use crate::proxy::begin::Begun;
+use crate::pipeline::waiting_room::Entered;
 
 /// Says why a request was shed, as llm-d does.
 const DROPPED_REASON: &str = "x-llm-d-request-dropped-reason";
+/// Pause for a client whose request can't wait, because the gateway runs out of streams.
+const RETRY_AFTER: Micros = Micros::from_ms(5_000);
 /// Stands for the client, which isn't on this host only because its gateway is.
 const CLIENT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
@@ -45,6 +49,7 @@ const CLIENT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPEC
 pub(super) struct Picker {
     pub front: Arc<Front>,
     pub classes: Arc<Classes>,
+    pub streams: Streams,
 }
 
 /// Why a request gets no engine's response.
@@ -102,7 +107,7 @@ impl Handler for Picker {
 
 impl Picker {
     async fn serve_stream(&self, stream: &mut Stream) -> Result<(), Status> {
-        let front = &*self.front;
+        let (front, _open) = (&*self.front, self.streams.open());
         let first = tokio::time::timeout(front.bodies.limits().timeout, stream.next()).await;
         let (Side::Request, Part::Head(sent)) = first.map_err(|_| Status::deadline_exceeded("no headers came"))??
         else {
@@ -167,11 +172,14 @@ impl Picker {
             buffers_response: stream.modes.1 == Mode::Buffered,
         }));
         let (held, framing) = self.read_body(stream, sent, &head).await?;
-        let proxy = &self.front.proxy;
+        let (room, most) = (&self.front.waiting_room, self.front.config.picker.max_streams);
         let choosing = async {
-            match proxy.begin(head, held, exchange).await? {
-                Begun::Chosen(request, chosen) => Ok((request, chosen)),
-                Begun::Waiting(waiting) => Box::pin(proxy.wait(waiting, exchange)).await,
+            match room.enter(head, held, exchange).await? {
+                Entered::Chosen(request, chosen) => Ok((request, chosen)),
+                Entered::Waiting(waiting) if self.streams.may_wait(most, waiting.class, &self.classes.queue()) => {
+                    Box::pin(room.wait(waiting, exchange)).await
+                }
+                Entered::Waiting(_) => Err(refused(Refusal::Full(RETRY_AFTER))),
             }
         };
         let (request, chosen) = tokio::select! {

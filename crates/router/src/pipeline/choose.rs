@@ -96,7 +96,7 @@ impl Chooser {
         let started = Instant::now();
         // The queue's own task belongs to no trace.
         let span = match step {
-            Step::Offer(_) | Step::Retry => tracing::info_span!("overlap", blocks = routing.keys.len()),
+            Step::Offer(_) | Step::AtOnce => tracing::info_span!("overlap", blocks = routing.keys.len()),
             Step::Examine(_) => tracing::Span::none(),
         };
         let overlaps = span.in_scope(|| routing.overlap(self.cluster.view()));
@@ -123,7 +123,7 @@ impl Chooser {
     ) -> Option<Chosen> {
         let span = decision_span();
         let excluded = excluded(request, attempts);
-        match span.in_scope(|| self.decide(&request.routing, request.parsed.endpoint, &excluded, Step::Retry)) {
+        match span.in_scope(|| self.decide(&request.routing, request.parsed.endpoint, &excluded, Step::AtOnce)) {
             Ok(Decided::Goes(decision)) => Some(self.adopt(fleet, request, decision, None, exchange, &span)),
             Ok(Decided::Waits(..)) | Err(_) => None,
         }

@@ -1,27 +1,22 @@
 //! Keeps the requests that the routing core lets wait, and has it decide about them when it is their turn.
 
 pub(crate) mod claim;
-pub(crate) mod first_engine;
 pub(crate) mod settings;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cairn_routing::{DISPATCH_INTERVAL, QueueId, WaitReason};
 use parking_lot::Mutex;
-use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::{Notify, oneshot};
 
 use crate::body::Endpoint;
 use crate::error::ApiError;
-use crate::metrics::Metrics;
+use crate::pipeline::choose::Chooser;
 use crate::pipeline::choose::routing_core::{Decided, Decision, Step};
-use crate::pipeline::choose::{Chooser, Waited};
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
-use crate::pipeline::track::journal::Journal;
-use first_engine::FirstEngines;
 
 /// Number of decisions after which other tasks get the thread.
 const DECISIONS_PER_TURN: usize = 64;
@@ -31,7 +26,6 @@ pub(crate) struct Queue {
     chooser: Arc<Chooser>,
     waiters: Mutex<HashMap<QueueId, Waiter>>,
     added: Notify,
-    pub first_engines: Arc<FirstEngines>,
 }
 
 struct Waiter {
@@ -45,23 +39,13 @@ struct Waiter {
 pub(crate) struct Place {
     queue: Arc<Queue>,
     id: QueueId,
+    reason: WaitReason,
     reply: oneshot::Receiver<(Result<Decision, ApiError>, WaitReason)>,
-}
-
-/// Shows a request's wait in the access log, a span and a metric. The wait ends when this is dropped.
-pub(crate) struct Wait {
-    since: Instant,
-    reason: Option<WaitReason>,
-    span: tracing::Span,
-    seconds: Histogram,
 }
 
 impl Queue {
     pub(crate) fn new(chooser: Arc<Chooser>) -> Self {
-        let config = &chooser.config;
-        let wait = Duration::from_millis(config.queue.wait_for_engine_ms);
         Self {
-            first_engines: Arc::new(FirstEngines::new(wait, settings::limits(config))),
             chooser,
             waiters: Mutex::default(),
             added: Notify::new(),
@@ -82,14 +66,9 @@ impl Queue {
         Place {
             queue: Arc::clone(self),
             id,
+            reason,
             reply,
         }
-    }
-
-    /// Ends all waits, because the router stops.
-    pub(crate) fn flush(&self) {
-        self.chooser.routing.lock().flush_queue();
-        self.first_engines.stop();
     }
 
     /// Lets requests go when it is their turn, for as long as the router runs.
@@ -102,6 +81,8 @@ impl Queue {
                 tokio::task::yield_now().await;
                 continue;
             }
+            // The other routers take turns with this one, and count its waiting requests.
+            self.chooser.routing.want_frame();
             tokio::select! {
                 () = self.added.notified() => {}
                 () = self.chooser.routing.room_changed() => {}
@@ -139,47 +120,27 @@ impl Queue {
 }
 
 impl Place {
+    pub(crate) fn id(&self) -> QueueId {
+        self.id
+    }
+
+    pub(crate) fn reason(&self) -> WaitReason {
+        self.reason
+    }
+
     /// Waits until the request leaves the queue. Can be cancelled and called again.
-    pub(crate) async fn leave(&mut self) -> (Result<Decision, ApiError>, WaitReason) {
-        let stopped = || ApiError::unavailable("draining", "this router has stopped; retry the request");
-        (&mut self.reply)
-            .await
-            .unwrap_or_else(|_| (Err(stopped()), WaitReason::Busy))
-    }
-}
-
-impl Wait {
-    pub(crate) fn begin(metrics: &Metrics) -> Self {
-        Self {
-            since: Instant::now(),
-            reason: None,
-            span: tracing::info_span!("queue", reason = tracing::field::Empty),
-            seconds: metrics.queue.wait_seconds.clone(),
-        }
-    }
-
-    /// Records the wait so far. The first reason stays.
-    pub(crate) fn note(&mut self, reason: WaitReason, journal: &mut Journal) -> Waited {
-        let (time, reason) = (self.since.elapsed(), *self.reason.get_or_insert(reason));
-        journal.waited(time, reason.as_str());
-        Waited { time, reason }
-    }
-}
-
-impl Drop for Wait {
-    fn drop(&mut self) {
-        if let Some(reason) = self.reason {
-            self.span.record("reason", reason.as_str());
-        }
-        // A span ends when it was last entered.
-        self.span.in_scope(|| ());
-        self.seconds.observe(self.since.elapsed().as_secs_f64());
+    pub(crate) async fn leave(&mut self) -> Result<Decision, ApiError> {
+        let stopped = |_| ApiError::unavailable("draining", "this router has stopped; retry the request");
+        let (result, reason) = (&mut self.reply).await.map_err(stopped)?;
+        self.reason = reason;
+        result
     }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.queue.chooser.routing.lock().withdraw(self.id);
+        let routing = &self.queue.chooser.routing;
+        routing.lock().withdraw(routing.now(), self.id);
         self.queue.waiters.lock().remove(&self.id);
     }
 }

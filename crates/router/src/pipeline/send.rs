@@ -61,13 +61,10 @@ impl Attempt<'_> {
         }
         let is_sglang = worker.engine.engine_type() == EngineType::Sglang;
         let allows = |edit| worker.engine.edits.allows(edit);
-        if let Some(class) = self.class().filter(|_| allows(Edit::Priority)) {
-            // vLLM takes lower numbers first.
-            extra.push((
-                "priority",
-                if is_sglang { class } else { class.saturating_neg() }.to_string(),
-            ));
-        }
+        extra.extend(
+            self.priority_at(worker)
+                .map(|priority| ("priority", priority.to_string())),
+        );
         EditPlan {
             removes_priority: parsed.priority.is_some(),
             has_default_usage: worker.engine.has_default_usage(),
@@ -84,6 +81,16 @@ impl Attempt<'_> {
     fn class(&self) -> Option<i32> {
         let parsed = &self.request.parsed;
         parsed.priority.flatten().filter(|_| parsed.endpoint != Endpoint::Other)
+    }
+
+    /// The class as a worker's engine reads it.
+    fn priority_at(&self, worker: &Worker) -> Option<i32> {
+        let class = self.class().filter(|_| worker.engine.edits.allows(Edit::Priority))?;
+        Some(match worker.engine.engine_type() {
+            // It takes lower numbers first.
+            EngineType::Vllm => class.saturating_neg(),
+            EngineType::Sglang => class,
+        })
     }
 
     fn needs_usage(&self) -> bool {
@@ -181,7 +188,16 @@ impl Attempt<'_> {
             set.extend(worker.engine.key.header().map(|key| (header::AUTHORIZATION, key)));
         }
         if self.request.parsed.priority.is_some() {
-            remove.extend(["x-vllm-priority", "x-override-priority"].map(http::HeaderName::from_static));
+            let [of_vllm, of_sglang] = ["x-vllm-priority", "x-override-priority"].map(http::HeaderName::from_static);
+            remove.extend([of_vllm.clone(), of_sglang.clone()]);
+            // Anthropic's format has no such member.
+            if let Some(priority) = self
+                .priority_at(worker)
+                .filter(|_| self.request.parsed.endpoint == Endpoint::Messages)
+            {
+                let is_vllm = worker.engine.engine_type() == EngineType::Vllm;
+                set.insert(if is_vllm { of_vllm } else { of_sglang }, priority.into());
+            }
         }
         if let Some(rank) = worker.rank_header() {
             set.insert(DATA_PARALLEL_RANK, rank.into());

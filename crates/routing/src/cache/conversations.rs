@@ -22,7 +22,18 @@ const DEPTH_BITS: u32 = 6;
 /// The last blocks of a prompt have no mark, because chat templates write them in another way in the next turn.
 const UNSTABLE_BLOCKS: usize = 2;
 
-/// The start or the end of one request of a conversation.
+/// What has happened in a conversation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Phase {
+    /// The request was sent to its worker.
+    Started,
+    /// Its response has ended, or the next turn has left the queue without one.
+    Ended,
+    /// The next turn has arrived, and waits in a queue.
+    Returned,
+}
+
+/// An event of one request of a conversation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Turn {
     /// The mark of its prompt.
@@ -39,12 +50,36 @@ pub struct Turn {
     pub prefill_us: u64,
     /// The part of that time which computes the previous prompt again.
     pub lost_us: u64,
+    /// Tokens of the previous prompt that no worker has cached; `None` if that is unknown.
+    pub lost_tokens: Option<u32>,
     /// Time for which it waited in the queue.
     pub waited: Micros,
-    /// Whether it loads blocks from outside of the GPU.
+    /// Whether the working set had room for its conversation. If not, it has been sent because it couldn't wait any longer.
+    pub is_admitted: bool,
+    /// Whether it loads blocks from outside of the GPU. Only routers up to 0.3.0 read this.
     pub uses_tier: bool,
-    /// Whether this is its end.
-    pub has_ended: bool,
+    /// What has happened. Only a start needs more than the mark and the worker.
+    pub phase: Phase,
+}
+
+impl Turn {
+    /// An event after the start.
+    pub(crate) fn later(mark: BlockKey, worker: WorkerId, phase: Phase) -> Self {
+        Self {
+            mark,
+            previous: None,
+            worker,
+            tokens: 0,
+            own_tokens: 0,
+            prefill_us: 0,
+            lost_us: 0,
+            lost_tokens: None,
+            waited: Micros(0),
+            is_admitted: true,
+            uses_tier: false,
+            phase,
+        }
+    }
 }
 
 /// A remembered prompt.
@@ -57,8 +92,31 @@ pub(crate) struct Prompt {
     pub(crate) started: Micros,
     /// When its response ended; `None` while that runs.
     pub(crate) ended: Option<Micros>,
+    /// Since when the next turn waits in a queue.
+    pub(crate) returned: Option<Micros>,
     /// Whether a later turn has taken its place.
     pub(crate) is_continued: bool,
+    /// Own tokens that it has added to the previous turn; `None` for a first turn.
+    pub(crate) added_tokens: Option<u32>,
+    pub(crate) earlier_turns: u16,
+}
+
+impl Prompt {
+    /// The running first turn of a conversation that shares nothing.
+    pub(crate) fn first(mark: BlockKey, worker: WorkerId, tokens: u32, started: Micros) -> Self {
+        Self {
+            mark,
+            worker,
+            tokens,
+            own_tokens: tokens,
+            started,
+            ended: None,
+            returned: None,
+            is_continued: false,
+            added_tokens: None,
+            earlier_turns: 0,
+        }
+    }
 }
 
 /// The prompts of all pools.
@@ -96,8 +154,8 @@ impl Conversations {
         None
     }
 
-    /// Records the start of a turn. Returns the prompts whose place it takes.
-    pub(crate) fn start(&mut self, now: Micros, turn: &Turn) -> [Option<Prompt>; 2] {
+    /// Records the start of a turn. Returns its prompt, and those whose place it takes.
+    pub(crate) fn start(&mut self, now: Micros, turn: &Turn) -> (Prompt, [Option<Prompt>; 2]) {
         while let Some(&(started, mark)) = self.order.front()
             && (self.order.len() >= PROMPTS_MAX || now.since(started) > REMEMBERED)
         {
@@ -117,29 +175,29 @@ impl Conversations {
             )
         });
         let prompt = Prompt {
-            mark: turn.mark,
-            worker: turn.worker,
-            tokens: turn.tokens,
             own_tokens: turn.own_tokens,
-            started: now,
-            ended: None,
-            is_continued: false,
+            added_tokens: previous.map(|previous| turn.own_tokens.saturating_sub(previous.own_tokens)),
+            earlier_turns: previous.map_or(0, |previous| previous.earlier_turns.saturating_add(1)),
+            ..Prompt::first(turn.mark, turn.worker, turn.tokens, now)
         };
         self.order.push_back((now, turn.mark));
-        [previous, self.prompts.insert(turn.mark, prompt)].map(|prompt| prompt.filter(|prompt| !prompt.is_continued))
+        let replaced = [previous, self.prompts.insert(turn.mark, prompt)];
+        (
+            prompt,
+            replaced.map(|prompt| prompt.filter(|prompt| !prompt.is_continued)),
+        )
     }
 
-    /// Records the end of a turn. Returns its prompt as it was, unless another turn has taken its place.
-    pub(crate) fn end(&mut self, now: Micros, mark: BlockKey) -> Option<Prompt> {
-        let prompt = self.prompts.get_mut(&mark)?;
-        let before = std::mem::replace(
-            prompt,
-            Prompt {
-                ended: Some(now),
-                ..*prompt
-            },
-        );
-        (!before.is_continued && before.ended.is_none()).then_some(before)
+    /// Records an event after the start of a turn. Returns its prompt before and after that, unless the event changes nothing.
+    pub(crate) fn change(&mut self, now: Micros, mark: BlockKey, phase: Phase) -> Option<[Prompt; 2]> {
+        let prompt = self.prompts.get_mut(&mark).filter(|prompt| !prompt.is_continued)?;
+        let before = *prompt;
+        (prompt.ended, prompt.returned) = match (phase, before.ended, before.returned) {
+            (Phase::Ended, None, _) | (Phase::Ended, _, Some(_)) => (Some(now), None),
+            (Phase::Returned, Some(ended), None) => (Some(ended), Some(now)),
+            (Phase::Started | Phase::Ended | Phase::Returned, ..) => return None,
+        };
+        Some([before, *prompt])
     }
 
     /// The start of the latest turn.

@@ -106,6 +106,8 @@ pub struct Load {
     pub head_age: Micros,
     /// Work of that prefill.
     pub head_work: u64,
+    /// Time since the worker last finished a prefill of this router.
+    pub own_idle: Micros,
     /// The most requests that the engine runs at the moment, by its slots and its report; `None` if it may run more.
     pub limit: Option<u32>,
 }
@@ -496,6 +498,11 @@ impl Ledger {
         self.remote_routers.expire(now, &mut self.counters);
     }
 
+    /// Number of the other routers that have requests.
+    pub(crate) fn other_routers(&self) -> u64 {
+        self.remote_routers.count() as u64
+    }
+
     fn others(&self, slot: Slot) -> Reserved {
         self.remote_routers.sum(slot)
     }
@@ -506,6 +513,7 @@ impl Ledger {
         let Some(worker) = self.workers.get(slot.at()) else {
             return Load {
                 others,
+                own_idle: now,
                 ..Load::default()
             };
         };
@@ -526,6 +534,7 @@ impl Ledger {
             report_age: fresh.map(|r| now.since(r.read_at)),
             head_age,
             head_work,
+            own_idle: now.since(worker.last_first_token.unwrap_or_default()),
             limit: worker.limit(now),
         }
     }

@@ -79,6 +79,14 @@ impl Pace {
         self.observed = now;
     }
 
+    /// A response couldn't be measured, because it may have waited in the engine. A worker that seems fast attracts requests until
+    /// all of them wait there, and then nothing would correct its factor.
+    pub(crate) fn on_unmeasured(&mut self) {
+        if self.factor < 1.0 {
+            self.count = 0;
+        }
+    }
+
     /// Whether the worker has been observed lately.
     pub(crate) fn is_fresh(&self, now: Micros) -> bool {
         self.count > 0 && now.since(self.observed) < FRESH

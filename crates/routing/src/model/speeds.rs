@@ -89,6 +89,13 @@ impl Speeds {
         sequences * f64::from(self.sequence_ns) * 1e-3 + context * f64::from(self.context_ps) * 1e-6
     }
 
+    /// Engine time for the `output` of a request. The `running` requests share the fixed time of each step.
+    pub(crate) fn response_us(&self, prompt: u32, output: u32, running: u32) -> u64 {
+        let context = prompt.saturating_add(output / 2);
+        let step_us = f64::from(self.step_us) / f64::from(running.max(1)) + self.batch_us(1.0, context.into());
+        (f64::from(output) * step_us) as u64
+    }
+
     /// Time between two output tokens, if a step takes `step_us` without prefills, and prefills take `share` of the time. Their
     /// prompts are assumed to have the length `context`.
     pub(crate) fn token_us(&self, step_us: f64, share: f64, context: u32) -> f64 {

@@ -2,6 +2,7 @@
 
 use cairn_index::{Role, WorkerId};
 
+use super::suitability::{Requirements, ineligible_reason};
 use super::{Routing, ViewState};
 use crate::cache::conversations::Prompt;
 use crate::cache::hot_prefixes::KnownPrefix;
@@ -10,12 +11,9 @@ use crate::choice::batch::{Costs, Response};
 use crate::choice::cost::{self, Inputs, NEVER_CHOSEN};
 use crate::choice::policy::Candidate;
 use crate::choice::selection::is_last_resort;
-use crate::fleet::{Fleet, WorkerState};
 use crate::ids::Slot;
 use crate::load::adapter_slots::Adapter;
-use crate::{
-    BreakerState, IneligibleReason, KeySource, Load, Micros, RequestFacts, Reuse, ReuseByWorker, Speeds, WorkerFacts,
-};
+use crate::{IneligibleReason, KeySource, Load, Micros, RequestFacts, Reuse, ReuseByWorker, Speeds, WorkerFacts};
 
 /// What was found for one request.
 #[derive(Clone, Debug, Default)]
@@ -53,7 +51,7 @@ impl Routing {
         let (conversation, ordinal) = (self.conversations.find(request.keys), self.ordinal);
         let fleet = &self.fleet;
         let slots = &*fleet.slots_for(request);
-        let needs = Needs::of(fleet, slots, request);
+        let needs = Requirements::of(fleet, slots, request);
         let adapter = Adapter::named(request.adapter);
         let model = fleet.model(request.pool);
         let lengths = model.map(|model| model.lengths).unwrap_or_default();
@@ -90,7 +88,7 @@ impl Routing {
         };
         let cold = in_flight_tokens > half && slots.iter().all(lacked_half);
         let load_penalty_percent = cost::load_penalty_percent(fleet.utilization(request.pool), cold);
-        let working_set = fleet.working_set(request.pool);
+        let gate = fleet.gate(request.pool);
         let mut candidates = Vec::with_capacity(slots.len());
         for &slot in slots {
             let Some(state) = fleet.get(slot) else { continue };
@@ -178,9 +176,7 @@ impl Routing {
                 recent_work: state.recent_work.work(now) + u64::from(load.unexplained_running) * self.typical_work,
                 load_penalty_percent: load_penalty_percent
                     + arrivals_percent
-                    + working_set.map_or(0, |set| {
-                        set.eviction_percent(state.facts.worker, state.facts.capacity_tokens)
-                    }),
+                    + gate.map_or(0, |gate| gate.eviction_percent(&state.facts)),
                 replication_credit_us: 0,
                 adapter_slot_us: adapter.map_or(0, |adapter| {
                     let loaded = state.facts.adapters.len();
@@ -223,31 +219,6 @@ fn usage(capacity_tokens: u64, load: &Load) -> f64 {
     ((reserved + load.own.prefill_tokens + load.others.prefill_tokens) as f64 / capacity_tokens as f64).min(1.0)
 }
 
-/// What a worker needs to serve a request, as far as that depends on the other workers.
-struct Needs {
-    /// Its `max_model_len` must be at least this.
-    length: u32,
-    /// Whether progress counts in place of health checks.
-    doubts_checks: bool,
-}
-
-impl Needs {
-    fn of(fleet: &Fleet, slots: &[Slot], request: &RequestFacts<'_>) -> Self {
-        let prompt = match request.longest_prompt {
-            0 => request.prompt_tokens,
-            longest => longest,
-        };
-        let whole = prompt.saturating_add(request.max_output.max(1));
-        let mut states = slots.iter().filter_map(|slot| fleet.get(*slot));
-        // If no engine has room for the whole output, any that has room for the prompt may shorten it or name the error.
-        let fits = states.any(|state| !(1..whole).contains(&state.facts.max_model_len));
-        Self {
-            length: if fits { whole } else { prompt.saturating_add(1) },
-            doubts_checks: fleet.doubts_checks(slots),
-        }
-    }
-}
-
 /// KV tokens of one running request, on average. Requests of other clients are assumed to be like those that run.
 fn freed_tokens(facts: &WorkerFacts, load: &Load) -> u64 {
     let running = load.in_flight().saturating_sub(load.waiting());
@@ -288,50 +259,4 @@ fn candidate(facts: &WorkerFacts, reason: Option<IneligibleReason>, inputs: Inpu
         terms: inputs.terms(),
         inputs,
     }
-}
-
-/// Why a worker can't serve the request in any role.
-fn ineligible_reason(
-    now: Micros,
-    state: &WorkerState,
-    request: &RequestFacts<'_>,
-    needs: &Needs,
-    load: &Load,
-) -> Option<IneligibleReason> {
-    let facts = &state.facts;
-    if !facts.healthy {
-        return Some(IneligibleReason::Unhealthy);
-    }
-    if facts.asleep {
-        return Some(IneligibleReason::Asleep);
-    }
-    if facts.draining {
-        return Some(IneligibleReason::Draining);
-    }
-    if request.excluded.contains(&facts.worker) {
-        return Some(IneligibleReason::Excluded);
-    }
-    if !request.adapter.is_empty()
-        && facts
-            .adapters
-            .binary_search_by(|a| a.as_str().cmp(request.adapter))
-            .is_err()
-    {
-        return Some(IneligibleReason::AdapterMissing);
-    }
-    if (1..needs.length).contains(&facts.max_model_len) {
-        return Some(IneligibleReason::TooLong);
-    }
-    if state.is_stalled(now) && !state.progress.is_trial_due(now) {
-        return Some(IneligibleReason::Stalled);
-    }
-    if facts.fails_checks && !(needs.doubts_checks && state.progress.is_recent(now)) {
-        return Some(IneligibleReason::FailsChecks);
-    }
-    match state.circuit_breaker.state(now) {
-        BreakerState::Open => return Some(IneligibleReason::BreakerOpen),
-        BreakerState::Paused => return Some(IneligibleReason::Backpressure),
-        BreakerState::Closed | BreakerState::Trial => {}
-    }
-    (facts.max_in_flight > 0 && load.in_flight() >= facts.max_in_flight).then_some(IneligibleReason::AtLimit)
 }

@@ -23,6 +23,8 @@ pub struct Decision {
     pub(super) rated: Rated,
     /// The request as the queue saw it; `None` if it didn't pass the queue.
     pub(super) entry: Option<Entry>,
+    /// See [`crate::Turn::is_admitted`].
+    pub(super) is_admitted: bool,
 }
 
 impl Deref for Decision {
@@ -45,6 +47,12 @@ impl Decision {
     pub fn candidate(&self, worker: WorkerId) -> Option<&Candidate> {
         let at = self.candidates().binary_search_by_key(&worker, |c| c.worker);
         self.candidates().get(at.ok()?)
+    }
+
+    /// Whether a worker without any request could serve it.
+    pub(super) fn has_idle_worker(&self) -> bool {
+        let mut eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
+        eligible.any(|candidate| candidate.inputs.in_flight == 0)
     }
 
     /// The most tokens of the prompt that a worker has cached. A conversation hasn't lost its cache if it moves, or if the
@@ -97,8 +105,7 @@ impl Routing {
         self.approximate.expire(now);
         self.fleet.observe_utilization(now, request.pool, &self.ledger);
         self.fleet.update_speeds(now, request.pool, &self.ledger);
-        let has_held = self.lines.get(request.pool).is_some_and(|line| line.held > 0);
-        self.fleet.update_working_set(now, request.pool, has_held);
+        self.update_gate(now, request.pool);
         let rated = self.rate(now, request, reuse, ahead);
         let (ordinal, draw) = (self.ordinal, seeded_random::hash_pair(self.config.seed, self.ordinal));
         let selection = self.select(now, request, self.policy_for(request), &rated.candidates, ordinal, draw)?;
@@ -128,6 +135,7 @@ impl Routing {
             choice,
             rated,
             entry: None,
+            is_admitted: true,
         })
     }
 

@@ -7,6 +7,7 @@ use crate::fleet::WorkerState;
 use crate::ids::Slot;
 use crate::model::batch::Batch;
 use crate::model::speeds::time_us;
+use crate::queue::peers::Backlog;
 use crate::{Load, Micros};
 
 /// Share of an engine's time, slots and cache that the demand should take.
@@ -96,16 +97,19 @@ impl Routing {
             .map_or(0, |state| state.recent_tokens.work(now))
     }
 
-    /// The demand on a pool. It contains the running requests of all routers, and the waiting ones of this router.
+    /// The demand on a pool. It contains the requests of all routers.
     pub fn demand(&mut self, now: Micros, pool: &str) -> Demand {
         self.catch_up(now);
-        let line = self.lines.get(pool);
-        let (all, held) = line.map_or((0, 0), |line| (line.entries.len(), line.held));
-        self.fleet.update_working_set(now, pool, held > 0);
-        let (supply, Some(set)) = (self.fleet.supply(pool), self.fleet.working_set(pool)) else {
+        self.update_gate(now, pool);
+        let (supply, Some(gate)) = (self.fleet.supply(pool), self.fleet.gate(pool)) else {
             return Demand::default();
         };
-        let workers = f64::from(supply.workers.max(1));
+        let line = self.lines.get(pool);
+        let (own, all) = (
+            line.map(|line| line.backlog).unwrap_or_default(),
+            self.backlog(now, pool),
+        );
+        let held = |backlog: Backlog| if gate.is_limited() { backlog.beginning } else { 0 };
         let (mut prefill, mut decode) = (Use::default(), Use::default());
         for slot in self.fleet.pool(pool) {
             let Some(state) = self.fleet.get(*slot) else { continue };
@@ -122,34 +126,42 @@ impl Routing {
         let sent = |slot: &Slot| self.fleet.get(*slot)?.pace.sent;
         let last_sent = self.fleet.pool(pool).iter().filter_map(sent).max();
         // Waiting requests are assumed to be like those that run.
-        let with_waiting = 1.0 + (all - held) as f64 / running.max(1.0);
-        let by_responses = prefill.for_responses().max(decode.for_responses()) * with_waiting;
-        let ready_us: u64 = line.map_or(0, |line| line.flows.values().map(|flow| flow.ready_us).sum());
-        let (tokens, limit) = set.demand(held);
-        let admitted_share = set.demand(0).0.max(1) as f64 / tokens.max(1) as f64;
-        let by_prefills = set.useful_share() * workers / admitted_share + ready_us as f64 / CATCH_UP_US;
+        let ready = (all.all() - held(all)) as f64;
+        let by_responses = prefill.for_responses().max(decode.for_responses()) * (1.0 + ready / running.max(1.0));
+        let ready_us = ready * line.map_or(0.0, |line| line.prefill_us() as f64 / own.all().max(1) as f64);
+        // Held conversations are assumed to be like the admitted ones.
+        let with_held = gate.plan().map_or(1.0, |plan| {
+            plan.conversations.max(1.0)
+                / (plan.conversations - held(all) as f64)
+                    .max(plan.per_worker)
+                    .min(plan.conversations.max(1.0))
+        });
+        let by_prefills =
+            (prefill.prefills + decode.prefills) * gate.useful_share() * with_held + ready_us / CATCH_UP_US;
         let by_role = (prefill.workers > 0).then(|| {
             // Decode workers compute prompts only because the prefill workers are busy, or because they are short.
-            let for_prompts = prefill.prefills + decode.prefills + (prefill.backlog_us + ready_us as f64) / CATCH_UP_US;
+            let for_prompts = prefill.prefills + decode.prefills + (prefill.backlog_us + ready_us) / CATCH_UP_US;
             [for_prompts, decode.for_responses().max(decode.steps)].map(|workers| workers / TARGET_USE)
         });
-        let kept = limit.map_or(TARGET_USE * supply.capacity_tokens as f64, |limit| limit as f64);
         Demand {
-            waiting_for_engines: all - held,
-            waiting_for_working_set: held,
+            waiting_for_engines: (own.all() - held(own)) as usize,
+            waiting_for_working_set: held(own) as usize,
             bytes: line.map_or(0, |line| line.occupancy.bytes()),
             is_in_use: running > 0.0 || last_sent.is_some_and(|sent| now.since(sent) < IN_USE_FOR),
-            longest_wait: line.map_or(Micros(0), |line| self.longest_wait(now, line)),
+            longest_wait: line.map_or(Micros(0), |line| line.longest_wait(now, false)),
             workers: supply.workers,
             workers_for_compute: (by_prefills + decode.steps).max(by_responses) / TARGET_USE,
             workers_by_role: by_role,
-            workers_for_working_set: if kept > 0.0 {
-                tokens as f64 / kept * workers
-            } else {
-                0.0
-            },
-            working_set_tokens: tokens,
-            working_set_limit: limit,
+            workers_for_working_set: gate
+                .plan()
+                .map_or(0.0, |plan| plan.conversations / plan.per_worker / TARGET_USE),
+            working_set_tokens: gate
+                .plan()
+                .map_or(0, |plan| gate.tokens() + (held(all) as f64 * plan.mean_tokens) as u64),
+            working_set_limit: gate
+                .plan()
+                .filter(|plan| plan.is_limited)
+                .map(|plan| plan.tokens_max as u64),
         }
     }
 }

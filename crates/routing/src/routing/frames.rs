@@ -2,7 +2,7 @@
 
 use super::Routing;
 use crate::cache::overlay::STRIDE;
-use crate::{FrameOutcome, Micros, RemoteReservation, RouterFrame, SpeculativePrefix};
+use crate::{FrameOutcome, MAX_FRAME_QUEUES, Micros, PoolQueue, RemoteReservation, RouterFrame, SpeculativePrefix};
 
 /// Maximum number of prefixes in a frame, the newest first: more than a router sends during their lifetime of one or
 /// two seconds, in bursts.
@@ -21,6 +21,7 @@ pub(super) fn apply(routing: &mut Routing, now: Micros, frame: &RouterFrame) -> 
         let prefixes = frame.prefixes.iter().take(MAX_FRAME_PREFIXES);
         let with_slots = prefixes.filter_map(|p| fleet.slot(p.worker).map(|slot| (slot, p)));
         routing.speculative.replace_router(now, &frame.router, with_slots);
+        routing.peers.replace(now, &frame.router, &frame.queues);
         for death in frame.deaths.iter().take(crate::MAX_FRAME_DEATHS) {
             routing.quarantine.charge(now, *death);
         }
@@ -77,7 +78,16 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
                 ready: own.ready,
             })
         });
+    let count = |requests: u64| u32::try_from(requests).unwrap_or(u32::MAX);
+    let lines = routing.lines.iter().filter(|(_, line)| !line.entries.is_empty());
+    let queues = lines.take(MAX_FRAME_QUEUES).map(|(pool, line)| PoolQueue {
+        pool: pool.clone(),
+        beginning: count(line.backlog.beginning),
+        continuing: count(line.backlog.continuing),
+        longest_wait: line.longest_wait(now, true),
+    });
     RouterFrame {
+        queues: queues.collect(),
         router: routing.config.router.clone(),
         boot: routing.config.boot,
         n: routing.frame_n,

@@ -76,7 +76,7 @@ pub struct Ticket {
 pub(super) struct Charged {
     pub(super) flow: crate::queue::line::FlowKey,
     pub(super) weight: u32,
-    pub(super) time_us: u64,
+    pub(super) size: crate::queue::line::Size,
 }
 
 /// The worker that a request waits for: the prefill worker of a split request, and then its decode worker.
@@ -229,7 +229,7 @@ impl Routing {
             charged: entry.map(|entry| Charged {
                 flow: entry.flow,
                 weight: entry.claim.weight,
-                time_us: entry.prefill_us,
+                size: entry.size,
             }),
             plan: choice.plan,
             prefill,
@@ -412,6 +412,8 @@ impl Routing {
         if let Some(progressed) = self.progressed(now, ticket) {
             self.fleet
                 .observe_response(now, slot, &progressed, output, &self.ledger);
+        } else if let Some(state) = self.fleet.get_mut(slot).filter(|_| !ticket.fetches) {
+            state.pace.on_unmeasured();
         }
     }
 

@@ -1,9 +1,11 @@
 //! Engines, agents and other routers may report any number. Decisions must still be made.
 
 use crate::fixtures::{POOL, core, keys, request, workers};
+use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 use cairn_routing::{
-    FrameOutcome, LoadReport, Micros, PolicyConfig, RemoteReservation, RequestFacts, Reuse, RouterFrame, RouterName,
+    Claim, FrameOutcome, LoadReport, Micros, Phase, PolicyConfig, PoolQueue, RemoteReservation, RequestFacts, Reuse,
+    RouterFrame, RouterName, Turn,
 };
 
 #[test]
@@ -34,9 +36,31 @@ fn largest_numbers_of_all_reports_allow_decisions() {
             context_tokens: u64::MAX,
             coming_tokens: u64::MAX,
         };
+        let turn = |number: u64, phase| Turn {
+            mark: BlockKey(number),
+            previous: number.checked_sub(1).map(BlockKey),
+            worker: WorkerId(0),
+            tokens: u32::MAX,
+            own_tokens: u32::MAX / (number as u32 + 1),
+            prefill_us: u64::MAX,
+            lost_us: u64::MAX,
+            lost_tokens: Some(u32::MAX),
+            waited: Micros(u64::MAX),
+            is_admitted: false,
+            uses_tier: true,
+            phase,
+        };
         for router in 0..5 {
             let frame = RouterFrame {
-                turns: Vec::new(),
+                queues: vec![PoolQueue {
+                    pool: POOL.to_owned(),
+                    beginning: u32::MAX,
+                    continuing: u32::MAX,
+                    longest_wait: Micros(u64::MAX),
+                }],
+                turns: [Phase::Started, Phase::Ended, Phase::Returned]
+                    .map(|phase| turn(router, phase))
+                    .into(),
                 deaths: Vec::new(),
                 router: RouterName(format!("router-{router}")),
                 boot: 1,
@@ -61,5 +85,7 @@ fn largest_numbers_of_all_reports_allow_decisions() {
         };
         let choice = routing.decide(Micros(3), &facts, &reuse).unwrap();
         assert_eq!(routing.record(Micros(3), &choice, &facts).verify(), Ok(()), "{policy}");
+        routing.offer(Micros(300_000), &facts, &reuse, Claim::default());
+        assert!(routing.demand(Micros(300_000), POOL).saturation().is_finite());
     }
 }

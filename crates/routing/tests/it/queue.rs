@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use cairn_index::{WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Admission, Claim, DISPATCH_INTERVAL, Ending, LoadReport, Micros, QueueId, QueueLimits, Refusal, Routing, Ticket,
+    Admission, Claim, DISPATCH_INTERVAL, Ending, LoadReport, Micros, QueueId, QueueLimits, Refusal, RequestFacts,
+    Routing, Ticket,
 };
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::fixtures::{core, request, whole, workers};
+use crate::fixtures::{core, keep, request, whole, workers};
 
 const NOTHING_CACHED: &[WorkerOverlap] = &[];
 const US_PER_TOKEN: u64 = 100;
@@ -130,6 +131,10 @@ fn every_request_leaves_exactly_once() {
                 deadline: random
                     .random_bool(0.2)
                     .then(|| Micros::from_ms(random.random_range(1..9_000))),
+                target: random
+                    .random_bool(0.3)
+                    .then(|| Micros::from_ms(random.random_range(1..9_000))),
+                is_sheddable: random.random_bool(0.1),
                 max_wait: Micros::from_ms([0, 3_000, u64::from(u32::MAX)][random.random_range(0..3)]),
                 bytes: random.random_range(0..20_000),
                 ..of_tenant(random.random_range(0..4), random.random_range(1..4))
@@ -137,7 +142,7 @@ fn every_request_leaves_exactly_once() {
             bench.offer(random.random_range(1..10_000), claim);
             assert!(bench.waiting.len() <= limits.requests);
             if let Some((id, number)) = random.random_bool(0.05).then(|| bench.waiting.pop_last()).flatten() {
-                assert!(bench.routing.withdraw(id) && !bench.routing.withdraw(id));
+                assert!(bench.routing.withdraw(bench.now, id) && !bench.routing.withdraw(bench.now, id));
                 bench.left.insert(number, (Left::Withdrawn, bench.now));
             }
             (0..random.random_range(0..3)).for_each(|_| bench.tick());
@@ -328,4 +333,99 @@ fn request_that_cannot_meet_its_deadline_is_refused_at_once() {
     assert_eq!(bench.left[&late], (Left::Deadline, bench.now));
     bench.run_until_empty();
     assert_eq!(bench.left[&urgent].0, Left::Sent);
+}
+
+/// Offers a prompt of `tokens` in each tick until `waits` has left. Returns the numbers of those prompts.
+fn flood_until_left(bench: &mut Bench, waits: usize, tokens: u32, claim: Claim) -> Vec<usize> {
+    let mut others = Vec::new();
+    while !bench.left.contains_key(&waits) {
+        // Like users who wait for their answer.
+        if bench.waiting.len() < 32 {
+            others.push(bench.offer(tokens, claim));
+        }
+        bench.tick();
+        assert!(bench.now < Micros::from_ms(600_000));
+    }
+    others
+}
+
+#[test]
+fn long_prompts_among_endless_short_ones_wait_for_half_a_minute() {
+    let mut bench = Bench::new(2, QueueLimits::default());
+    let short = (0..60).map(|_| bench.offer(2_000, Claim::default())).last().unwrap();
+    flood_until_left(&mut bench, short, 2_000, Claim::default());
+    let long: Vec<usize> = (0..6).map(|_| bench.offer(35_000, Claim::default())).collect();
+    for long in long {
+        flood_until_left(&mut bench, long, 2_000, Claim::default());
+        assert!(
+            (3_000..40_000).contains(&bench.wait_ms(long)),
+            "{}",
+            bench.wait_ms(long)
+        );
+    }
+}
+
+#[test]
+fn requests_that_can_meet_their_target_go_first_and_late_ones_keep_a_tenth() {
+    let mut bench = Bench::new(2, QueueLimits::default());
+    let claim = Claim {
+        target: Some(Micros::from_ms(6_000)),
+        ..Claim::default()
+    };
+    let backlog: Vec<usize> = (0..400).map(|_| bench.offer(2_000, claim)).collect();
+    (0..400).for_each(|_| bench.tick());
+    let (before, mut fresh) = (bench.left.len(), Vec::new());
+    // A little more than the engines can take.
+    for _ in 0..200 {
+        fresh.push(bench.offer(2_000, claim));
+        (0..5).for_each(|_| bench.tick());
+    }
+    let of_backlog = backlog.iter().filter(|number| bench.left.contains_key(number)).count() - before;
+    assert!((16..26).contains(&of_backlog), "{of_backlog}");
+    bench.run_until_empty();
+    assert!(fresh.iter().all(|number| bench.wait_ms(*number) < 6_000));
+    assert!(bench.left.values().all(|(how, _)| *how == Left::Sent));
+}
+
+#[test]
+fn sheddable_request_is_refused_only_instead_of_waiting() {
+    let mut bench = Bench::new(1, QueueLimits::default());
+    let claim = Claim {
+        target: Some(Micros::from_ms(20)),
+        is_sheddable: true,
+        ..Claim::default()
+    };
+    let (first, second) = (bench.offer(12_000, claim), bench.offer(12_000, claim));
+    bench.tick();
+    assert_eq!(
+        (bench.left[&first].0, bench.left[&second].0),
+        (Left::Sent, Left::Deadline)
+    );
+}
+
+#[test]
+fn requests_for_a_busy_adapter_cause_no_decisions_and_delay_no_others() {
+    let mut routing = core(1, &workers(500));
+    routing.update_worker(WorkerId(0), |facts| facts.adapters = vec!["sql".to_owned()]);
+    let pinned = RequestFacts {
+        adapter: "sql",
+        ..request(8_000)
+    };
+    for tenant in 0..1_000 {
+        if let Admission::Send(choice) = routing.offer(Micros(1), &pinned, NOTHING_CACHED, of_tenant(tenant, 1)) {
+            keep(routing.reserve(Micros(1), &choice, &pinned).unwrap());
+        }
+    }
+    assert!(routing.waiting() > 990);
+    for ms in 1..200 {
+        assert_eq!(routing.next_waiting(Micros::from_ms(ms)), None);
+    }
+    let now = Micros::from_ms(200);
+    if let Admission::Wait(id, _) = routing.offer(now, &request(600), NOTHING_CACHED, of_tenant(999, 1)) {
+        let turn = routing.next_waiting(now).filter(|turn| turn.id == id).unwrap();
+        assert!(matches!(
+            routing.examine(now, &turn, &request(600), NOTHING_CACHED),
+            Admission::Send(_)
+        ));
+    }
 }

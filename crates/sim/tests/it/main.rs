@@ -4,4 +4,5 @@
 mod determinism;
 mod injected_bugs;
 mod instructions;
+mod queue;
 mod seeds;

@@ -29,6 +29,9 @@ pub struct Conditions {
     pub capacity_tokens: u64,
     pub block_size: u32,
     pub duration_ms: u64,
+    /// The first part of the duration, which doesn't count.
+    #[serde(default)]
+    pub warmup_ms: u64,
     pub slo_ttft_ms: u64,
 }
 
@@ -62,7 +65,11 @@ impl Measurement {
             conditions: conditions.clone(),
             router: target.name.clone(),
             version: target.version.clone(),
-            figures: Figures::new(log, Duration::from_millis(conditions.slo_ttft_ms)),
+            figures: Figures::new(
+                log,
+                Duration::from_millis(conditions.slo_ttft_ms),
+                Duration::from_millis(conditions.warmup_ms),
+            ),
             cpu_busy_mean: cpu.mean(),
             cpu_too_busy: cpu.is_too_high(),
         }
@@ -82,6 +89,9 @@ pub struct Figures {
     pub hit: f64,
     /// Mean number of requests that wait for their first token. Unlike a percentile, it shows a few very long waits in full.
     pub waiting_mean: f64,
+    /// The same for the two halves of the time. They are about equal if the waits are steady.
+    #[serde(default)]
+    pub waiting_by_half: [f64; 2],
     /// Times to the first token, by group of requests. Unanswered ones count with their wait until the end.
     pub ttft_ms: BTreeMap<String, Waits>,
     /// Times per output token of the served requests; `None` if none has two tokens.
@@ -113,19 +123,35 @@ pub struct Waits {
 }
 
 impl Figures {
-    fn new(log: &Log, target: Duration) -> Self {
-        let (records, seconds) = (&log.records, log.end.as_secs_f64().max(1e-3));
+    /// Whether the number of waiting requests has stopped changing.
+    pub fn is_steady(&self) -> bool {
+        let [first, second] = self.waiting_by_half;
+        (first - second).abs() <= 2.0 + 0.15 * first.max(second)
+    }
+
+    fn new(log: &Log, target: Duration, warmup: Duration) -> Self {
+        let counts = |record: &&Record| record.first_token.is_none_or(|first| first >= warmup);
+        let records: Vec<&Record> = log.records.iter().filter(counts).collect();
+        let (records, measured) = (records.iter().copied(), log.end.saturating_sub(warmup));
+        let seconds = measured.as_secs_f64().max(1e-3);
+        let waiting_by_half = [warmup, warmup + measured / 2].map(|from| {
+            let within = |record: &Record| {
+                let until = record.first_token.unwrap_or(log.end).min(from + measured / 2);
+                until.saturating_sub(record.due.max(from))
+            };
+            2.0 * records.clone().map(within).sum::<Duration>().as_secs_f64() / seconds
+        });
         let wait = |record: &Record| record.first_token.unwrap_or(log.end).saturating_sub(record.due);
-        let served = || records.iter().filter_map(|record| record.usage);
+        let served = || records.clone().filter_map(|record| record.usage);
         let good = || {
             records
-                .iter()
+                .clone()
                 .filter(|record| wait(record) <= target)
                 .filter_map(|record| record.usage)
         };
         let (prompt, cached) = served().fold((0, 0), |sum, usage| (sum.0 + usage.0, sum.1 + usage.1));
         let mut groups: BTreeMap<String, Vec<f64>> = BTreeMap::new();
-        for record in records {
+        for record in records.clone() {
             groups
                 .entry(record.group.clone())
                 .or_default()
@@ -137,17 +163,18 @@ impl Figures {
             seconds,
             requests: records.len(),
             served: served().count(),
-            unanswered: records.iter().filter(|record| record.first_token.is_none()).count(),
+            unanswered: records.clone().filter(|record| record.first_token.is_none()).count(),
             goodput: Goodput {
                 rps: good().count() as f64 / seconds,
                 request_share: good().count() as f64 / records.len().max(1) as f64,
                 prompt_tokens_per_s: good().map(|(prompt, _)| prompt).sum::<u64>() as f64 / seconds,
             },
             hit: cached as f64 / prompt.max(1) as f64,
-            waiting_mean: records.iter().map(wait).sum::<Duration>().as_secs_f64() / seconds,
+            waiting_mean: waiting_by_half.iter().sum::<f64>() / 2.0,
+            waiting_by_half,
             ttft_ms: groups.into_iter().map(|(group, ms)| (group, Waits::of(ms))).collect(),
-            tpot_ms: if_any(records.iter().filter_map(|record| record.tpot_ms).collect()),
-            e2e_ms: if_any(records.iter().map(e2e_ms).collect()),
+            tpot_ms: if_any(records.clone().filter_map(|record| record.tpot_ms).collect()),
+            e2e_ms: if_any(records.clone().map(e2e_ms).collect()),
             refusals: log.refusals,
             errors: log.errors,
             ran_out: log.ran_out,
@@ -189,7 +216,12 @@ mod tests {
             end: Duration::from_secs(10),
             ..Log::default()
         };
-        let figures = Figures::new(&log, Duration::from_secs(2));
+        let figures = Figures::new(&log, Duration::from_secs(2), Duration::ZERO);
+        let later = Figures::new(&log, Duration::from_secs(2), Duration::from_secs(6));
+        assert_eq!(
+            (later.requests, later.served, later.waiting_by_half),
+            (3, 0, [1.0, 2.0])
+        );
         assert_eq!((figures.requests, figures.served, figures.unanswered), (5, 2, 2));
         let goodput = Goodput {
             rps: 0.1,

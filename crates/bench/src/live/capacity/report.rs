@@ -95,6 +95,15 @@ fn warnings(entries: &[Entry]) -> String {
     if entries.iter().any(|entry| entry.run.figures.ran_out) {
         text += "**Not reliable:** users found no conversation left. Use a longer trace or a shorter --duration.\n\n";
     }
+    for Entry { run, .. } in entries.iter().filter(|entry| !entry.run.figures.is_steady()) {
+        let ([first, second], router) = (run.figures.waiting_by_half, &run.router);
+        // Writing to a string does not fail.
+        let _ = write!(
+            text,
+            "**Not steady:** behind {router}, {first:.0} requests waited in the first half and {second:.0} in the second. \
+             Use a longer --warmup and --duration.\n\n"
+        );
+    }
     text
 }
 
@@ -103,9 +112,18 @@ fn table(entries: &[Entry]) -> String {
         .iter()
         .flat_map(|entry| entry.run.figures.ttft_ms.keys())
         .collect();
-    let head = ["router", "good/s", "good %", "good tokens/s", "served", "cached %"].into_iter();
+    let head = [
+        "router",
+        "good/s",
+        "good %",
+        "good tokens/s",
+        "served",
+        "unanswered",
+        "cached %",
+    ]
+    .into_iter();
     let head = head.chain(groups.iter().map(|group| group.as_str()));
-    let head = head.chain(["TPOT ms", "E2E s", "waiting", "unanswered", "refusals", "errors"]);
+    let head = head.chain(["TPOT ms", "E2E s", "waiting", "refusals", "errors"]);
     let mut rows = vec![head.map(str::to_owned).collect()];
     for Entry { run, .. } in entries {
         let figures = &run.figures;
@@ -115,6 +133,7 @@ fn table(entries: &[Entry]) -> String {
             format!("{:.0}", figures.goodput.request_share * 100.0),
             format!("{:.0}", figures.goodput.prompt_tokens_per_s),
             figures.served.to_string(),
+            figures.unanswered.to_string(),
             format!("{:.0}", figures.hit * 100.0),
         ];
         row.extend(groups.iter().map(|group| match figures.ttft_ms.get(*group) {
@@ -128,7 +147,7 @@ fn table(entries: &[Entry]) -> String {
             }),
         );
         row.push(format!("{:.1}", figures.waiting_mean));
-        row.extend([figures.unanswered as u64, figures.refusals, figures.errors].map(|count| count.to_string()));
+        row.extend([figures.refusals, figures.errors].map(|count| count.to_string()));
         rows.push(row);
     }
     markdown::table(&rows)

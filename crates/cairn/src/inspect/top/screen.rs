@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::Duration;
 
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
-use ratatui::layout::{Alignment, Constraint, Layout};
+use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style, Stylize};
 use ratatui::text::{Line, Text};
 use ratatui::widgets::{Cell, Paragraph, Row, Table, TableState, Wrap};
@@ -30,11 +30,17 @@ struct Screen {
     typing: bool,
     /// Only workers that aren't ready, or whose caches aren't known exactly.
     only_unusual: bool,
+    shows_queue: bool,
     rows: TableState,
 }
 
 /// Shows updates until the user leaves. The terminal is restored at the end, and after a panic too.
-pub fn run(first: Update, updates: &Receiver<Result<Update, String>>, sort: Column) -> std::io::Result<()> {
+pub fn run(
+    first: Update,
+    updates: &Receiver<Result<Update, String>>,
+    sort: Column,
+    shows_queue: bool,
+) -> std::io::Result<()> {
     let mut screen = Screen {
         update: first,
         problem: None,
@@ -43,6 +49,7 @@ pub fn run(first: Update, updates: &Receiver<Result<Update, String>>, sort: Colu
         filter: String::new(),
         typing: false,
         only_unusual: false,
+        shows_queue,
         rows: TableState::default().with_selected(0),
     };
     let mut terminal = ratatui::try_init()?;
@@ -101,6 +108,7 @@ impl Screen {
             KeyCode::Char('q') | KeyCode::Esc => return true,
             KeyCode::Char('/') => self.typing = true,
             KeyCode::Char('u') => self.only_unusual = !self.only_unusual,
+            KeyCode::Tab | KeyCode::Char('w') => self.shows_queue = !self.shows_queue,
             KeyCode::Char('r') => self.reversed = !self.reversed,
             KeyCode::Left => self.sort_by_neighbour(Column::ALL.len() - 1),
             KeyCode::Right => self.sort_by_neighbour(1),
@@ -155,6 +163,10 @@ impl Screen {
             None => self.update.fleet.view_problem().to_owned(),
         };
         frame.render_widget(Line::from(problem).red(), alert);
+        if self.shows_queue {
+            frame.render_widget(Paragraph::new("q quit   w workers   ↑↓ scroll").dim(), foot);
+            return self.draw_queue(frame, body);
+        }
 
         let shown = self.shown();
         let count = shown.len();
@@ -183,10 +195,23 @@ impl Screen {
             };
             let unusual = if self.only_unusual { " [on]" } else { "" };
             format!(
-                "{count} shown   q quit   / filter{filter}   u only unusual{unusual}   ←→ sort   r reverse   ↑↓ scroll"
+                "{count} shown   q quit   w queue   / filter{filter}   u only unusual{unusual}   ←→ sort   r reverse   ↑↓ scroll"
             )
         };
         frame.render_widget(Paragraph::new(help).dim(), foot);
+    }
+
+    fn draw_queue(&mut self, frame: &mut Frame<'_>, area: Rect) {
+        let [pools, waiting] = match &self.update.queue {
+            Ok(queue) => queue.tables(),
+            Err(error) => {
+                return frame.render_widget(Paragraph::new(error.to_string()).wrap(Wrap { trim: true }), area);
+            }
+        };
+        let height = u16::try_from(pools.len() + 1).unwrap_or(u16::MAX).min(area.height / 2);
+        let [above, below] = Layout::vertical([Constraint::Length(height), Constraint::Min(2)]).areas(area);
+        frame.render_widget(text_table(pools), above);
+        frame.render_stateful_widget(text_table(waiting), below, &mut self.rows);
     }
 
     /// The columns that fit, among them the one that sorts the table.
@@ -215,6 +240,17 @@ impl Screen {
         };
         Row::new(columns.iter().map(title)).style(Style::new().add_modifier(Modifier::BOLD))
     }
+}
+
+/// A table whose first row has the titles.
+fn text_table(mut rows: Vec<Vec<String>>) -> Table<'static> {
+    let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
+    let widths = (0..rows[0].len()).map(|at| Constraint::Max(u16::try_from(width(at)).unwrap_or(u16::MAX)));
+    let widths: Vec<Constraint> = widths.collect();
+    let titles = Row::new(rows.remove(0)).bold();
+    Table::new(rows.into_iter().map(Row::new), widths)
+        .header(titles)
+        .column_spacing(GAP)
 }
 
 fn cell(column: Column, text: String) -> Cell<'static> {

@@ -134,7 +134,7 @@ impl RoutingCore {
         let admission = match step {
             Step::Offer(claim) => routing.offer(now, request, overlaps, claim),
             Step::Examine(waiting) => routing.examine(now, waiting, request, overlaps),
-            Step::Retry => Admission::Send(routing.decide(now, request, overlaps)?),
+            Step::AtOnce => Admission::Send(routing.decide(now, request, overlaps)?),
         };
         let choice = match admission {
             Admission::Send(choice) => choice,
@@ -250,8 +250,8 @@ pub(crate) enum Step<'a> {
     Offer(Claim),
     /// It has its turn in the queue.
     Examine(&'a Waiting),
-    /// An attempt has failed. It has waited already.
-    Retry,
+    /// It doesn't wait: it needs no GPU, or an attempt has failed.
+    AtOnce,
 }
 
 /// What happens with a request now.

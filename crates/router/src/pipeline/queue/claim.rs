@@ -1,9 +1,10 @@
-//! What a request may wait for: its tenant's share, its class and its deadline.
+//! What a request may wait for: its tenant's share, its class, its target and its deadline.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
 
 use cairn_routing::{Claim, Micros};
-use http::HeaderMap;
+use http::{HeaderMap, Method};
 
 use crate::config::{QueueConfig, TenantConfig};
 use crate::error::ApiError;
@@ -12,7 +13,34 @@ const CLASS: &str = "x-cairn-class";
 /// llm-d's headers, each with its earlier name.
 const OBJECTIVE: [&str; 2] = ["x-llm-d-inference-objective", "x-gateway-inference-objective"];
 const FAIRNESS_ID: [&str; 2] = ["x-llm-d-inference-fairness-id", "x-gateway-inference-fairness-id"];
-const DEADLINE: [&str; 2] = ["x-llm-d-slo-ttft-ms", "x-slo-ttft-ms"];
+const TARGET: [&str; 2] = ["x-llm-d-slo-ttft-ms", "x-slo-ttft-ms"];
+/// Headers in which the SDKs of OpenAI and Anthropic name their timeout, in seconds.
+const TIMEOUT: [&str; 2] = ["x-stainless-read-timeout", "x-stainless-timeout"];
+/// Last parts of the paths that an engine answers without its scheduler.
+const WITHOUT_GPU: [&str; 9] = [
+    "tokenize",
+    "detokenize",
+    "count_tokens",
+    "input_tokens",
+    "render",
+    "derender",
+    "cancel",
+    "parse_function_call",
+    "separate_reasoning",
+];
+
+/// Whether a request to a path that the router doesn't read may take a sequence slot or time on a GPU.
+pub(crate) fn needs_gpu(method: &Method, path: &str) -> bool {
+    let last = path.trim_end_matches('/').rsplit('/').next();
+    method == Method::POST && !last.is_some_and(|last| WITHOUT_GPU.contains(&last))
+}
+
+/// The time after which the client gives up. SDKs write words such as `None` if they never do.
+pub(crate) fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
+    let seconds = |name: &&str| headers.get(*name)?.to_str().ok()?.trim().parse::<f64>().ok();
+    let seconds = TIMEOUT.iter().find_map(seconds).filter(|seconds| *seconds > 0.0)?;
+    Duration::try_from_secs_f64(seconds).ok()
+}
 
 /// The claim of a request whose body has `bytes`.
 pub(crate) fn claim_of(
@@ -42,13 +70,13 @@ pub(crate) fn claim_of(
     let highest = tenant.map_or(if config.trust_headers { i32::MAX } else { 0 }, |tenant| {
         tenant.highest_class
     });
-    let deadline_ms = match trusted(DEADLINE).map(str::parse::<f64>) {
-        None => config.deadline_ms,
+    let target_ms = match trusted(TARGET).map(str::parse::<f64>) {
+        None => config.target_ttft_ms,
         Some(Ok(ms)) if ms >= 0.0 => ms.ceil() as u64,
         Some(_) => {
             return Err(ApiError::invalid(
                 "invalid_value",
-                format!("{} must be a number of milliseconds", DEADLINE[0]),
+                format!("{} must be a number of milliseconds", TARGET[0]),
             ));
         }
     };
@@ -62,7 +90,11 @@ pub(crate) fn claim_of(
         owner: number(trusted(FAIRNESS_ID).filter(|_| tenant.is_none())),
         weight: tenant.map_or(1, |tenant| tenant.weight),
         class: class.min(highest),
-        deadline: (deadline_ms > 0).then(|| Micros::from_ms(deadline_ms)),
+        target: (target_ms > 0).then(|| Micros::from_ms(target_ms)),
+        // As in llm-d, only these classes are refused for a target.
+        is_sheddable: class.min(highest) < 0 && trusted(TARGET).is_some(),
+        deadline: (config.deadline_ms > 0).then(|| Micros::from_ms(config.deadline_ms)),
+        waited: Micros(0),
         max_wait: Micros::from_ms(if is_streamed {
             config.max_wait_ms
         } else {
@@ -75,6 +107,21 @@ pub(crate) fn claim_of(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_positive_number_is_a_timeout() {
+        let timeout = |value: &str| {
+            timeout_of(
+                &[(TIMEOUT[0].parse().unwrap(), value.parse().unwrap())]
+                    .into_iter()
+                    .collect(),
+            )
+        };
+        assert_eq!(timeout(" 2.5"), Some(Duration::from_millis(2_500)));
+        for value in ["None", "NOT_GIVEN", "", "0", "-1", "NaN", "inf", "1e300"] {
+            assert_eq!(timeout(value), None, "{value}");
+        }
+    }
 
     #[test]
     fn headers_count_only_as_far_as_they_are_trusted() {
@@ -90,7 +137,7 @@ mod tests {
                 .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
             claim_of(config, &headers.collect(), tenant, true, 0)
         };
-        let of_gateway = [(OBJECTIVE[1], "high"), (FAIRNESS_ID[0], "a"), (DEADLINE[0], "1500")];
+        let of_gateway = [(OBJECTIVE[1], "high"), (FAIRNESS_ID[0], "a"), (TARGET[0], "1500")];
         let plain = claim(&config, None, &[]).unwrap();
         assert_eq!(claim(&config, None, &of_gateway).unwrap(), plain);
         let class = |tenant, name| claim(&config, tenant, &[(CLASS, name)]).map(|claim| claim.class).ok();
@@ -105,10 +152,16 @@ mod tests {
         );
         config.trust_headers = true;
         let trusted = claim(&config, None, &of_gateway).unwrap();
-        assert_eq!((trusted.class, trusted.deadline), (10, Some(Micros::from_ms(1_500))));
+        assert_eq!((trusted.class, trusted.target), (10, Some(Micros::from_ms(1_500))));
+        assert_eq!((trusted.deadline, trusted.is_sheddable), (None, false));
+        assert!(
+            claim(&config, None, &[(CLASS, "low"), (TARGET[0], "5")])
+                .unwrap()
+                .is_sheddable
+        );
         assert!(trusted.tenant != plain.tenant && trusted.owner != plain.owner);
         let owner = |sent| claim(&config, Some(&tenant), sent).unwrap().owner;
         assert_eq!(owner(&of_gateway), owner(&[]));
-        assert!(claim(&config, None, &[(DEADLINE[1], "NaN")]).is_err());
+        assert!(claim(&config, None, &[(TARGET[1], "NaN")]).is_err());
     }
 }

@@ -28,6 +28,11 @@ pub(crate) fn warnings(config: &Config) -> impl Iterator<Item = ConfigWarning> {
     let checks = [
         (without_queue(queue.deadline_ms > 0), "queue.deadline_ms", no_queue),
         (
+            without_queue(queue.target_ttft_ms > 0),
+            "queue.target_ttft_ms",
+            no_queue,
+        ),
+        (
             without_queue(queue.refuse_when_full),
             "queue.refuse_when_full",
             no_queue,

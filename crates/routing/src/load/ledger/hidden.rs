@@ -94,9 +94,11 @@ impl Ledger {
             let at = hidden.due.max(worker.hidden.room_since);
             if at > hidden.due {
                 // The wait isn't the engine's speed.
-                let from = worker.meter.read(at);
+                let (from, has_slots) = (worker.meter.read(at), worker.slots > 0);
                 let reservation = self.live_mut(index);
                 (reservation.from, reservation.ahead_work) = (from, 0);
+                // An engine's report is too old to say when the wait has ended.
+                reservation.demand.is_opaque |= !has_slots;
             }
             self.start_decode(at, index);
             self.hidden.computed.extend(hidden.prefix);

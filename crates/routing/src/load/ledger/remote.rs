@@ -96,6 +96,8 @@ pub struct RouterFrame {
     pub turns: Vec<crate::Turn>,
     /// The requests that the sender has just found on engines that died.
     pub deaths: Vec<crate::Death>,
+    /// The pools for which requests wait in the sender.
+    pub queues: Vec<crate::PoolQueue>,
 }
 
 /// What was done with a frame.
@@ -124,6 +126,10 @@ pub(super) struct RemoteRouters {
 }
 
 impl RemoteRouters {
+    pub(super) fn count(&self) -> usize {
+        self.routers.len()
+    }
+
     pub(super) fn sum(&self, slot: Slot) -> Reserved {
         self.sums.get(slot.at()).copied().unwrap_or_default()
     }

@@ -29,6 +29,7 @@ fn frame(name: &str, boot: u64, n: u64, loads: &[(u32, u32, u64)]) -> RouterFram
             ..RemoteReservation::none(WorkerId(worker))
         });
     RouterFrame {
+        queues: Vec::new(),
         turns: Vec::new(),
         deaths: Vec::new(),
         router: RouterName(name.to_owned()),

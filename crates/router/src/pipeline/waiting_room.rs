@@ -1,0 +1,311 @@
+//! Leads a request from its body to its first workers. On the way it may wait: for an engine of its model, and for its turn in the
+//! queue. It changes between the two as engines come and go.
+
+pub(crate) mod register;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use cairn_routing::{Claim, Micros, Refusal, WaitReason};
+use http::StatusCode;
+
+use crate::body::Endpoint;
+use crate::error::ApiError;
+use crate::metrics::Metrics;
+use crate::pipeline::admit::body_memory::HeldBody;
+use crate::pipeline::choose::routing_core::{Decided, Step, refused};
+use crate::pipeline::choose::{Chooser, Chosen, Waited, decision_span};
+use crate::pipeline::prepare::{ExplainOptions, Parsed, Prepared, Preparer, Received, RequestHead};
+use crate::pipeline::queue::{Place, Queue, claim, settings};
+use crate::pipeline::track::Exchange;
+use register::{Register, Seat};
+
+/// Time between two looks for an engine.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The stage in which requests wait.
+pub(crate) struct WaitingRoom {
+    preparer: Arc<Preparer>,
+    chooser: Arc<Chooser>,
+    metrics: Metrics,
+    pub queue: Arc<Queue>,
+    pub register: Arc<Register>,
+    is_stopping: AtomicBool,
+}
+
+/// How far a request has come.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly all requests go at once, and a box would cost each an allocation"
+)]
+pub(crate) enum Entered {
+    Chosen(Prepared, Chosen),
+    Waiting(Box<Waiting>),
+}
+
+/// A request that waits. Dropping it frees its place.
+pub(crate) struct Waiting {
+    pub endpoint: Endpoint,
+    pub is_streamed: bool,
+    pub class: i32,
+    /// The time after which its client gives up, if it names that.
+    pub timeout: Option<Duration>,
+    seat: Seat,
+    stage: Stage,
+}
+
+#[expect(clippy::large_enum_variant, reason = "it is part of a box")]
+enum Stage {
+    /// Only engines have the tokenizer, so the routing core can't queue such a request. It waits until this time.
+    NoEngine(Received, Instant),
+    Queued(Prepared, Place),
+}
+
+/// What an offer or a turn in the queue leads to.
+#[expect(clippy::large_enum_variant, reason = "as for `Entered`")]
+enum Offered {
+    Chosen(Prepared, Chosen),
+    Queued(Prepared, Place),
+    Failed(Received, ApiError),
+}
+
+impl WaitingRoom {
+    pub(crate) fn new(preparer: Arc<Preparer>, chooser: Arc<Chooser>) -> Self {
+        Self {
+            metrics: chooser.metrics.clone(),
+            register: Arc::new(Register::new(settings::limits(&chooser.config), &chooser.metrics)),
+            queue: Arc::new(Queue::new(chooser.clone())),
+            preparer,
+            chooser,
+            is_stopping: AtomicBool::new(false),
+        }
+    }
+
+    /// Ends all waits, because the router stops. Requests go to engines if there are any, else their clients ask another router.
+    pub(crate) fn stop(&self) {
+        self.chooser.routing.lock().flush_queue();
+        self.is_stopping.store(true, Ordering::Release);
+    }
+
+    /// Prepares a new request, and chooses its workers unless it has to wait.
+    pub(crate) async fn enter(
+        &self,
+        head: RequestHead,
+        held: HeldBody,
+        exchange: &mut Exchange,
+    ) -> Result<Entered, ApiError> {
+        let waiting = |head: &RequestHead, parsed: &Parsed, pool: &str| {
+            let about = (parsed.endpoint, parsed.streamed, parsed.claim.class);
+            (
+                about,
+                claim::timeout_of(&head.headers),
+                self.register.seat(pool, parsed),
+            )
+        };
+        let (((endpoint, is_streamed, class), timeout, seat), stage) =
+            match self.offer(Received::new(head, held)?, None, exchange).await {
+                Offered::Chosen(request, chosen) => return Ok(Entered::Chosen(request, chosen)),
+                Offered::Queued(request, place) => {
+                    let about = waiting(&request.head, &request.parsed, &request.routing.pool.name);
+                    about.2.queued(place.id());
+                    (about, Stage::Queued(request, place))
+                }
+                Offered::Failed(request, error) => {
+                    let Some(pool) = &error.pool else { return Err(error) };
+                    let (parsed, _) = self.preparer.parse(&request.head, &request.body)?;
+                    self.register.note_demand(pool);
+                    let until = self.engine_due(parsed.claim, Duration::ZERO, error.clone())?;
+                    let about = waiting(&request.head, &parsed, pool);
+                    about.2.without_engine(error)?;
+                    (about, Stage::NoEngine(request, until))
+                }
+            };
+        Ok(Entered::Waiting(Box::new(Waiting {
+            endpoint,
+            is_streamed,
+            class,
+            timeout,
+            seat,
+            stage,
+        })))
+    }
+
+    /// Waits until a request has its workers.
+    pub(crate) async fn wait(
+        &self,
+        mut waiting: Box<Waiting>,
+        exchange: &mut Exchange,
+    ) -> Result<(Prepared, Chosen), ApiError> {
+        loop {
+            match self.wait_for(Duration::from_secs(3_600), waiting, exchange).await? {
+                Entered::Chosen(request, chosen) => return Ok((request, chosen)),
+                Entered::Waiting(still) => waiting = still,
+            }
+        }
+    }
+
+    /// Like [`WaitingRoom::wait`], but gives the request back after `time`.
+    pub(crate) async fn wait_for(
+        &self,
+        time: Duration,
+        mut waiting: Box<Waiting>,
+        exchange: &mut Exchange,
+    ) -> Result<Entered, ApiError> {
+        let rest = |timeout: Duration| timeout.saturating_sub(waiting.seat.waited());
+        let gives_up = waiting.timeout.map(rest).filter(|rest| *rest <= time);
+        let until = Instant::now() + gives_up.unwrap_or(time);
+        while Instant::now() < until {
+            let seat = &mut waiting.seat;
+            let (offered, engine_due) = match waiting.stage {
+                Stage::NoEngine(request, due) => {
+                    let has_engine = self.look_for_engine(seat.pool(), due).await;
+                    let waited = seat.note(WaitReason::NoEngine, &mut exchange.journal);
+                    if !has_engine? {
+                        waiting.stage = Stage::NoEngine(request, due);
+                        continue;
+                    }
+                    (self.offer(request, Some(waited), exchange).await, Some(due))
+                }
+                Stage::Queued(request, mut place) => {
+                    let left = tokio::time::timeout_at(until.into(), place.leave()).await;
+                    let waited = seat.note(place.reason(), &mut exchange.journal);
+                    let offered = match left {
+                        Err(_) => Offered::Queued(request, place),
+                        Ok(Err(error)) => Offered::Failed(request.into(), error),
+                        Ok(Ok(decision)) => {
+                            let (fleet, span) = (self.chooser.cluster.fleet(), decision_span());
+                            let chosen = self
+                                .chooser
+                                .adopt(fleet, &request, decision, Some(waited), exchange, &span);
+                            Offered::Chosen(request, chosen)
+                        }
+                    };
+                    (offered, None)
+                }
+            };
+            waiting.stage = match (offered, engine_due) {
+                (Offered::Chosen(request, chosen), _) => return Ok(Entered::Chosen(request, chosen)),
+                (Offered::Queued(request, place), _) => {
+                    seat.queued(place.id());
+                    Stage::Queued(request, place)
+                }
+                (Offered::Failed(_, error), _) if error.pool.is_none() => return Err(error),
+                (Offered::Failed(request, _), Some(due)) => Stage::NoEngine(request, due),
+                (Offered::Failed(request, error), None) => {
+                    let due = self.engine_due(seat.claim(), seat.waited(), error.clone())?;
+                    seat.without_engine(error)?;
+                    Stage::NoEngine(request, due)
+                }
+            };
+        }
+        match gives_up {
+            Some(_) => Err(timed_out()),
+            None => Ok(Entered::Waiting(waiting)),
+        }
+    }
+
+    /// Lets a request wait whose attempt has found the last engine of its pool gone. Returns whether there is one again.
+    pub(crate) async fn await_engine(&self, request: &Prepared) -> bool {
+        let (pool, silent) = (&request.routing.pool.name, self.chooser.config.queue.max_silent_wait_ms);
+        // Its client gets no comments meanwhile.
+        let claim = Claim {
+            max_wait: request.parsed.claim.max_wait.min(Micros::from_ms(silent)),
+            ..request.parsed.claim
+        };
+        let due = self.engine_due(claim, request.head.received.elapsed(), no_engine(pool));
+        let Some(due) = due
+            .ok()
+            .filter(|_| !self.chooser.routing.lock().has_usable_worker(pool))
+        else {
+            return false;
+        };
+        let seat = self.register.seat(pool, &request.parsed);
+        let mut found = seat.without_engine(no_engine(pool)).map(|()| false);
+        while found == Ok(false) {
+            found = self.look_for_engine(pool, due).await;
+        }
+        found.is_ok()
+    }
+
+    /// Until when a request that has `waited` waits for an engine. Fails with `error` if it doesn't.
+    fn engine_due(&self, claim: Claim, waited: Duration, error: ApiError) -> Result<Instant, ApiError> {
+        let start = Micros::from_ms(self.chooser.config.queue.wait_for_engine_ms);
+        let rest = Duration::from_micros(claim.max_wait.0).saturating_sub(waited);
+        let wait = Duration::from_micros(start.0).min(rest);
+        let due = Instant::now().checked_add(wait).filter(|_| !wait.is_zero());
+        let limits = [claim.deadline, claim.target.filter(|_| claim.is_sheddable)];
+        match due {
+            None => Err(error),
+            Some(_) if limits.into_iter().flatten().any(|limit| limit < start) => {
+                Err(refused(Refusal::Deadline(start)))
+            }
+            Some(due) => Ok(due),
+        }
+    }
+
+    /// Waits a moment, and returns whether the pool has an engine. Fails if the wait is over.
+    async fn look_for_engine(&self, pool: &str, due: Instant) -> Result<bool, ApiError> {
+        if self.is_stopping.load(Ordering::Acquire) {
+            let message = "this router is shutting down; send the request to another one";
+            return Err(ApiError::unavailable("draining", message));
+        }
+        let rest = due
+            .checked_duration_since(Instant::now())
+            .ok_or_else(|| no_engine(pool))?;
+        tokio::time::sleep(rest.min(POLL_INTERVAL)).await;
+        Ok(self.chooser.routing.lock().has_usable_worker(pool))
+    }
+
+    /// Offers a request to the routing core. It has `waited` for an engine.
+    async fn offer(&self, request: Received, waited: Option<Waited>, exchange: &mut Exchange) -> Offered {
+        let (options, journal) = (ExplainOptions::default(), Some(&mut exchange.journal));
+        let mut request = match self.preparer.prepare(request, &options, journal).await {
+            Ok(request) => request,
+            Err(failed) => return Offered::Failed(failed.0, failed.1),
+        };
+        if waited.is_none() {
+            self.chooser.routing.count_request();
+        }
+        exchange.journal.prompt_tokens(request.routing.prompt_tokens);
+        let fleet = match self.preparer.refresh(&mut request, &mut exchange.journal).await {
+            Ok(fleet) => fleet,
+            Err(error) => return Offered::Failed(request.into(), error),
+        };
+        let (head, routing, parsed, span) = (&request.head, &request.routing, &request.parsed, decision_span());
+        let step = match parsed.endpoint == Endpoint::Other && !claim::needs_gpu(&head.method, head.uri.path()) {
+            true => Step::AtOnce,
+            false => Step::Offer(Claim {
+                waited: waited.map_or(Micros(0), Waited::micros),
+                ..parsed.claim
+            }),
+        };
+        let received = head.received;
+        let offered = match span.in_scope(|| self.chooser.decide(routing, parsed.endpoint, &routing.unsuitable, step)) {
+            Ok(Decided::Goes(decision)) => {
+                let chosen = self.chooser.adopt(fleet, &request, decision, waited, exchange, &span);
+                Offered::Chosen(request, chosen)
+            }
+            Ok(Decided::Waits(id, reason)) => {
+                let place = self.queue.join(id, reason, &request);
+                Offered::Queued(request, place)
+            }
+            Err(error) => return Offered::Failed(request.into(), error),
+        };
+        let time = received
+            .elapsed()
+            .saturating_sub(waited.map_or(Duration::ZERO, |waited| waited.time));
+        self.metrics.router_seconds.observe(time.as_secs_f64());
+        offered
+    }
+}
+
+fn no_engine(pool: &str) -> ApiError {
+    let message = "no engine has become ready for this model in time; retry the request";
+    ApiError::unavailable("no_engine", message).of_pool(pool)
+}
+
+fn timed_out() -> ApiError {
+    let message = "the request has waited in the router's queue for as long as the client's timeout; retry it, or raise the timeout";
+    ApiError::new(StatusCode::GATEWAY_TIMEOUT, "timeout_error", "client_timeout", message)
+}

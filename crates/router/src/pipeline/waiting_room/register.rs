@@ -1,0 +1,221 @@
+//! Who waits in this router, for what, and since when.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cairn_routing::{Claim, IN_USE_FOR, Micros, Occupancy, QueueId, QueueLimits, Refusal, WaitReason};
+use parking_lot::Mutex;
+use prometheus_client::metrics::histogram::Histogram;
+
+use crate::error::ApiError;
+use crate::metrics::Metrics;
+use crate::pipeline::choose::Waited;
+use crate::pipeline::choose::routing_core::refused;
+use crate::pipeline::prepare::Parsed;
+use crate::pipeline::track::journal::Journal;
+
+/// The waiting requests.
+pub(crate) struct Register {
+    limits: QueueLimits,
+    wait_seconds: Histogram,
+    state: Mutex<State>,
+}
+
+/// Whose requests they are. All parts come from the configuration or the fleet, so their number is bounded.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Group {
+    pub pool: String,
+    pub class: i32,
+    /// Empty without tenants.
+    pub tenant: String,
+}
+
+/// The requests of one group that wait for one reason.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Tally {
+    pub requests: usize,
+    pub longest: Duration,
+}
+
+pub(crate) type Tallies = BTreeMap<(Group, WaitReason), Tally>;
+
+#[derive(Default)]
+struct State {
+    seats: BTreeMap<u64, Entry>,
+    /// Of the requests without an engine. The routing core counts the others.
+    occupancy: Occupancy,
+    /// When a request last found no engine in a known pool.
+    asked: HashMap<String, Instant>,
+    /// The longest waits that have ended since the last sample.
+    ended: Tallies,
+}
+
+struct Entry {
+    group: Group,
+    since: Instant,
+    place: Where,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Where {
+    Entering,
+    Queued(QueueId),
+    NoEngine,
+}
+
+/// One request's wait, for operators, the access log, a span and a metric. The wait ends when this is dropped.
+pub(crate) struct Seat {
+    register: Arc<Register>,
+    number: u64,
+    pool: String,
+    claim: Claim,
+    since: Instant,
+    reason: Option<WaitReason>,
+    span: tracing::Span,
+}
+
+impl Register {
+    pub(super) fn new(limits: QueueLimits, metrics: &Metrics) -> Self {
+        Self {
+            limits,
+            wait_seconds: metrics.queue.wait_seconds.clone(),
+            state: Mutex::default(),
+        }
+    }
+
+    pub(super) fn seat(self: &Arc<Self>, pool: &str, request: &Parsed) -> Seat {
+        let group = Group {
+            pool: pool.to_owned(),
+            class: request.claim.class,
+            tenant: request
+                .tenant
+                .as_ref()
+                .map(|tenant| tenant.name.clone())
+                .unwrap_or_default(),
+        };
+        let (since, place, mut state) = (Instant::now(), Where::Entering, self.state.lock());
+        let number = state.seats.last_key_value().map_or(0, |(last, _)| last + 1);
+        state.seats.insert(number, Entry { group, since, place });
+        Seat {
+            register: Arc::clone(self),
+            number,
+            pool: pool.to_owned(),
+            claim: request.claim,
+            since,
+            reason: None,
+            span: tracing::info_span!("queue", reason = tracing::field::Empty),
+        }
+    }
+
+    /// A request has found no engine in a pool.
+    pub(super) fn note_demand(&self, pool: &str) {
+        self.state.lock().asked.insert(pool.to_owned(), Instant::now());
+    }
+
+    /// The number of requests that wait for an engine of a pool, and whether one does or has lately found none there.
+    pub(crate) fn without_engine(&self, pool: &str) -> (usize, bool) {
+        let state = self.state.lock();
+        let entries = state.seats.values();
+        let waiting = entries.filter(|entry| entry.place == Where::NoEngine && entry.group.pool == pool);
+        let is_recent = |asked: &Instant| asked.elapsed() < Duration::from_micros(IN_USE_FOR.0);
+        let waiting = waiting.count();
+        (waiting, waiting > 0 || state.asked.get(pool).is_some_and(is_recent))
+    }
+
+    /// The requests that wait now. `reason_of` knows those in the queue, by pool and place.
+    pub(crate) fn tallies(&self, reason_of: impl Fn(&str, QueueId) -> Option<WaitReason>) -> Tallies {
+        let state = self.state.lock();
+        let mut by_group: BTreeMap<(&Group, WaitReason), Tally> = BTreeMap::new();
+        for entry in state.seats.values() {
+            let reason = match entry.place {
+                Where::Entering => None,
+                Where::Queued(id) => reason_of(&entry.group.pool, id),
+                Where::NoEngine => Some(WaitReason::NoEngine),
+            };
+            if let Some(reason) = reason {
+                let tally = by_group.entry((&entry.group, reason)).or_default();
+                tally.requests += 1;
+                tally.longest = tally.longest.max(entry.since.elapsed());
+            }
+        }
+        let owned = |((group, reason), tally): ((&Group, WaitReason), Tally)| ((group.clone(), reason), tally);
+        by_group.into_iter().map(owned).collect()
+    }
+
+    /// The longest waits that have ended since the last call.
+    pub(crate) fn take_ended(&self) -> Tallies {
+        std::mem::take(&mut self.state.lock().ended)
+    }
+}
+
+impl State {
+    fn set(&mut self, number: u64, claim: &Claim, place: Where) {
+        let Some(entry) = self.seats.get_mut(&number) else {
+            return;
+        };
+        if std::mem::replace(&mut entry.place, place) == Where::NoEngine {
+            self.occupancy.remove(claim);
+            self.asked.insert(entry.group.pool.clone(), Instant::now());
+        }
+        if place == Where::NoEngine {
+            self.occupancy.add(claim);
+        }
+    }
+}
+
+impl Seat {
+    pub(super) fn pool(&self) -> &str {
+        &self.pool
+    }
+
+    pub(super) fn claim(&self) -> Claim {
+        self.claim
+    }
+
+    pub(super) fn waited(&self) -> Duration {
+        self.since.elapsed()
+    }
+
+    /// The request has a place in the queue.
+    pub(super) fn queued(&self, id: QueueId) {
+        self.register
+            .state
+            .lock()
+            .set(self.number, &self.claim, Where::Queued(id));
+    }
+
+    /// The request waits for an engine, within the limits of the queue. Otherwise it fails, by default with `error`.
+    pub(super) fn without_engine(&self, error: ApiError) -> Result<(), ApiError> {
+        let (limits, mut state) = (self.register.limits, self.register.state.lock());
+        match limits.has_place([&state.occupancy], &self.claim) {
+            true => state.set(self.number, &self.claim, Where::NoEngine),
+            false if limits.refuses => return Err(refused(Refusal::Full(Micros(u64::MAX)))),
+            false => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Records the wait so far. The first reason stays.
+    pub(super) fn note(&mut self, reason: WaitReason, journal: &mut Journal) -> Waited {
+        let (time, reason) = (self.since.elapsed(), *self.reason.get_or_insert(reason));
+        journal.waited(time, reason.as_str());
+        Waited { time, reason }
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        let (waited, mut state) = (self.waited(), self.register.state.lock());
+        state.set(self.number, &self.claim, Where::Entering);
+        if let Some((entry, reason)) = state.seats.remove(&self.number).zip(self.reason) {
+            let tally = state.ended.entry((entry.group, reason)).or_default();
+            tally.longest = tally.longest.max(waited);
+            self.span.record("reason", reason.as_str());
+        }
+        drop(state);
+        // A span ends when it was last entered.
+        self.span.in_scope(|| ());
+        self.register.wait_seconds.observe(waited.as_secs_f64());
+    }
+}

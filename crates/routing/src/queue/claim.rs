@@ -1,0 +1,75 @@
+//! Who sends a request, and what it may wait for.
+
+use crate::Micros;
+
+/// Names a waiting request.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct QueueId(pub(crate) u64);
+
+/// Who sends a request, and what it may wait for. Times count from its arrival.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Claim {
+    /// The tenant, as any number.
+    pub tenant: u64,
+    /// Whose part of the queue's limits it takes. Several tenants can have one owner.
+    pub owner: u64,
+    /// The tenant's weight, from 1.
+    pub weight: u32,
+    /// Higher classes go first.
+    pub class: i32,
+    /// Time within which it should have its first token. Requests that can still meet it go first.
+    pub target: Option<Micros>,
+    /// Whether it is refused instead of waiting beyond its target.
+    pub is_sheddable: bool,
+    /// Time within which it needs its first token, or is refused.
+    pub deadline: Option<Micros>,
+    /// Time after which it is sent in any case.
+    pub max_wait: Micros,
+    /// Time for which it has waited before this offer.
+    pub waited: Micros,
+    /// Memory that it holds while it waits.
+    pub bytes: u64,
+}
+
+impl Default for Claim {
+    fn default() -> Self {
+        Self {
+            tenant: 0,
+            owner: 0,
+            weight: 1,
+            class: 0,
+            target: None,
+            is_sheddable: false,
+            deadline: None,
+            max_wait: Micros(u64::MAX),
+            waited: Micros(0),
+            bytes: 0,
+        }
+    }
+}
+
+/// Why a request waits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum WaitReason {
+    /// The engines have enough to do.
+    Busy,
+    /// Its prompt would evict those of conversations that are about to be continued.
+    WorkingSet,
+    /// Its pool has no engine. It then waits outside of the routing core.
+    NoEngine,
+}
+
+impl WaitReason {
+    /// All reasons.
+    pub const ALL: [Self; 3] = [Self::Busy, Self::WorkingSet, Self::NoEngine];
+
+    /// The name in logs, metrics and JSON.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Busy => "engines_busy",
+            Self::WorkingSet => "working_set",
+            Self::NoEngine => "no_engine",
+        }
+    }
+}

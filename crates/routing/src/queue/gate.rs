@@ -1,0 +1,180 @@
+//! Lets a pool's new conversations begin while its working set fits into the caches, if such a limit serves more (ADR 19).
+
+use super::controller::{Plan, Supply, plan};
+use super::pauses::BUCKET;
+use super::retention::Retention;
+use super::traffic::Traffic;
+use super::working_set::WorkingSet;
+use crate::cache::conversations::{Prompt, Turn};
+use crate::{Micros, WorkerFacts};
+
+/// Engines that only compute first turns end no response, so nothing shows that those are conversations. When they fill half of the
+/// caches, the gate therefore closes once for this long, and for as long again if turns return meanwhile.
+const FIRST_LOOK: Micros = Micros::from_ms(3_000);
+/// A prompt below this share of a mean conversation needs no room.
+const SMALL_SHARE: f64 = 1.0 / 16.0;
+/// Cost of new tokens on a worker whose cache is full of conversations, in percent of their prefill time.
+const EVICTION_PERCENT: f64 = 3_000.0;
+/// Stands for the size of a cache that is unknown. Any number would do, because the retention is a multiple of it.
+const UNKNOWN_CAPACITY: u64 = 1 << 20;
+
+/// The size of a worker's GPU cache.
+pub(crate) fn capacity_of(facts: &WorkerFacts) -> u64 {
+    match facts.capacity_tokens {
+        0 => UNKNOWN_CAPACITY,
+        tokens => tokens,
+    }
+}
+
+/// The estimators and the limit of one pool.
+#[derive(Debug, Default)]
+pub(crate) struct Gate {
+    set: WorkingSet,
+    traffic: Traffic,
+    retention: Retention,
+    /// Of the workers at the last update.
+    capacity_tokens: u64,
+    /// `None` if the caches hardly matter for throughput, or nothing is known.
+    plan: Option<Plan>,
+    next_update: Micros,
+    /// No conversation begins before this time.
+    next_begin: Micros,
+    /// The start of the first look, and whether it still lasts.
+    first_look: Option<Micros>,
+    is_looking: bool,
+    /// When a conversation has last begun without room, until the set fits again.
+    overrun: Option<Micros>,
+}
+
+impl Gate {
+    /// A turn starts with `prompt`, which takes the place of `replaced`. `was_kept`: only an eviction can have removed those.
+    pub(crate) fn on_start(&mut self, turn: &Turn, prompt: &Prompt, replaced: [Option<Prompt>; 2], was_kept: bool) {
+        let now = prompt.started;
+        match replaced.iter().flatten().next() {
+            Some(previous) => {
+                if let Some((ended, lost)) = previous.ended.zip(turn.lost_tokens).filter(|_| was_kept) {
+                    let used = self.set.running_tokens() + self.traffic.paused_since(ended);
+                    let used = used as f64 / self.capacity_tokens.max(1) as f64;
+                    self.retention.observe(used, lost > previous.own_tokens / 2);
+                }
+            }
+            None => {
+                if let Some(plan) = self.limit() {
+                    let next = self
+                        .next_begin
+                        .max(now.since(BUCKET))
+                        .plus(plan.spacing(self.set.tokens()));
+                    self.next_begin = next.min(now.plus(plan.pause));
+                }
+            }
+        }
+        if !turn.is_admitted {
+            self.overrun = Some(now);
+        }
+        for previous in replaced.iter().flatten() {
+            self.traffic.on_return(now, turn.waited, previous);
+            self.set.remove(previous);
+        }
+        self.traffic.on_start(turn, prompt);
+        self.set.add(prompt);
+    }
+
+    /// A turn has ended, or the next one has begun to wait.
+    pub(crate) fn on_change(&mut self, [before, after]: &[Prompt; 2]) {
+        match (after.returned, after.ended) {
+            (Some(now), _) => self.traffic.on_return(now, Micros(0), before),
+            (None, Some(now)) => self.traffic.on_end(now, after),
+            (None, None) => {}
+        }
+        self.set.remove(before);
+        self.set.add(after);
+    }
+
+    /// Whether [`Gate::update`] is due.
+    pub(crate) fn is_due(&self, now: Micros) -> bool {
+        now >= self.next_update
+    }
+
+    /// Computes the limit again. So many new conversations are `waiting` in all routers.
+    pub(crate) fn update(&mut self, now: Micros, supply: &Supply, waiting: u64) {
+        self.next_update = now.plus(BUCKET);
+        let is_bounded = supply.is_capacity_known && !supply.has_tier;
+        if supply.workers > 0 {
+            self.capacity_tokens = supply.capacity_tokens;
+            self.retention.set_bounded(is_bounded);
+        }
+        let (shape, running) = (self.traffic.shape(now), self.set.running_tokens());
+        let was_limited = self.limit().is_some();
+        self.plan = shape.zip(self.retention.factor()).and_then(|(shape, retention)| {
+            let conversations = (running as f64 + shape.returning_tokens) / shape.own_tokens + waiting as f64;
+            plan(&shape, retention, supply, conversations, was_limited)
+        });
+        self.set.set_pause(now, self.plan.map_or(Micros(0), |plan| plan.pause));
+        if shape.is_none() && is_bounded && waiting > 0 && running > supply.capacity_tokens / 2 {
+            self.first_look.get_or_insert(now);
+        }
+        let look = Micros(FIRST_LOOK.0 * (1 + u64::from(self.plan.is_some())));
+        self.is_looking = self.first_look.is_some_and(|since| now.since(since) < look);
+        let (limit, tokens) = (self.limit(), self.set.tokens() as f64);
+        self.overrun
+            .take_if(|at| limit.is_none_or(|plan| now.since(*at) > plan.pause && tokens <= plan.tokens_max));
+    }
+
+    pub(crate) fn plan(&self) -> Option<Plan> {
+        self.plan
+    }
+
+    fn limit(&self) -> Option<Plan> {
+        self.plan.filter(|plan| plan.is_limited)
+    }
+
+    /// Whether new conversations may have to wait.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.is_looking || self.limit().is_some()
+    }
+
+    /// Whether conversations that couldn't wait any longer have begun without room, and evict others.
+    pub(crate) fn is_overrun(&self) -> bool {
+        self.overrun.is_some()
+    }
+
+    /// Whether a new conversation of this size has to pass the gate.
+    pub(crate) fn concerns(&self, tokens: u32) -> bool {
+        self.plan
+            .is_none_or(|plan| f64::from(tokens) >= SMALL_SHARE * plan.mean_tokens)
+    }
+
+    /// Tokens of new conversations that `workers` have room for.
+    pub(crate) fn room<'a>(&self, now: Micros, workers: impl Iterator<Item = &'a WorkerFacts>) -> u64 {
+        let add = |(used, all), facts: &WorkerFacts| (used + self.set.on(facts.worker), all + capacity_of(facts));
+        match (workers.fold((0, 0), add), self.limit()) {
+            ((0, _), _) => u64::MAX,
+            _ if self.is_looking => 0,
+            (_, None) => u64::MAX,
+            _ if now < self.next_begin => 0,
+            ((used, capacity), Some(plan)) => {
+                let share = capacity as f64 / self.capacity_tokens.max(1) as f64;
+                ((share * plan.tokens_max) as u64).saturating_sub(used)
+            }
+        }
+    }
+
+    /// What new tokens on a worker cost by evicting other conversations, in percent of their prefill time. Conversations then
+    /// stay where they are, and new ones go where there is room. It only matters in caches that are nearly full.
+    pub(crate) fn eviction_percent(&self, facts: &WorkerFacts) -> u32 {
+        self.plan.map_or(0, |plan| {
+            let full = self.set.on(facts.worker) as f64 / (plan.retention * capacity_of(facts) as f64);
+            (EVICTION_PERCENT * full.min(1.25).powi(4)) as u32
+        })
+    }
+
+    /// The tokens of the conversations that are about to be continued.
+    pub(crate) fn tokens(&self) -> u64 {
+        self.set.tokens()
+    }
+
+    /// The share of prefill time that isn't for lost prefixes.
+    pub(crate) fn useful_share(&self) -> f64 {
+        self.traffic.useful_share()
+    }
+}

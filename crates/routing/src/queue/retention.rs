@@ -1,0 +1,98 @@
+//! Estimates how many tokens of conversations a pool's caches keep, as a multiple of its GPU caches.
+//!
+//! Shared prefixes, outputs, other clients and uneven workers make that less than 1, and tiers make it more. Each later turn is a
+//! measurement: so many tokens were used during its pause, and it has or hasn't lost its cache.
+
+/// The part of the way that the estimate moves towards a measurement which contradicts it.
+const RATE: f64 = 1.0 / 16.0;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Retention {
+    /// Whether the size of the GPU caches is known, and they are all that the pool has.
+    is_bounded: bool,
+    /// Whether `factor` is an estimate. Otherwise it is the most that the caches have kept.
+    is_known: bool,
+    factor: f64,
+}
+
+impl Retention {
+    /// Begins anew if a tier has come or gone.
+    pub(crate) fn set_bounded(&mut self, is_bounded: bool) {
+        if self.is_bounded != is_bounded {
+            *self = Self {
+                is_bounded,
+                is_known: is_bounded,
+                factor: is_bounded.into(),
+            };
+        }
+    }
+
+    /// A conversation has kept or lost its cache while `used` times the GPU caches were in use.
+    pub(crate) fn observe(&mut self, used: f64, is_lost: bool) {
+        if !self.is_known {
+            self.factor = self.factor.max(used);
+            // A loss says nothing if the caches have kept far more.
+            self.is_known = is_lost && used >= self.factor / 2.0;
+        } else if is_lost == (used < self.factor) {
+            // Turns that wait count as used, so a measurement can say more than is possible.
+            let most = if self.is_bounded {
+                1.0
+            } else {
+                (2.0 * self.factor).max(1.0)
+            };
+            self.factor += RATE * (used.min(most) - self.factor);
+        }
+    }
+
+    /// `None` until caches of unknown size have lost a conversation.
+    pub(crate) fn factor(&self) -> Option<f64> {
+        self.is_known.then_some(self.factor)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Turns after which 0.1 to 4 times the GPU caches were used, in caches that keep `kept` times as much.
+    fn feed(retention: &mut Retention, kept: f64, turns: u32) {
+        for turn in 0..turns {
+            let used = f64::from(turn * 17 % 40 + 1) / 10.0;
+            retention.observe(used, used > kept);
+        }
+    }
+
+    #[test]
+    fn estimate_follows_steps_without_overshoot() {
+        let mut retention = Retention::default();
+        retention.observe(1.0, true);
+        for kept in [0.6, 3.0, 1.0] {
+            let before = retention.factor().unwrap();
+            for _ in 0..25 {
+                feed(&mut retention, kept, 40);
+                let factor = retention.factor().unwrap();
+                assert!(
+                    factor >= before.min(kept) && factor <= before.max(kept + 0.1),
+                    "{factor}"
+                );
+            }
+            assert!(
+                (retention.factor().unwrap() / kept - 1.0).abs() < 0.25,
+                "{kept}: {retention:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn tier_has_no_limit_until_it_loses_a_conversation() {
+        let mut retention = Retention::default();
+        feed(&mut retention, 10.0, 80);
+        retention.observe(0.3, true);
+        assert_eq!(retention.factor(), None);
+        retention.observe(4.5, true);
+        assert_eq!(retention.factor(), Some(4.5));
+        retention.set_bounded(true);
+        feed(&mut retention, 10.0, 80);
+        assert_eq!(retention.factor(), Some(1.0));
+    }
+}
