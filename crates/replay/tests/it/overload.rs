@@ -46,7 +46,8 @@ fn fleet_keeps_its_throughput_with_three_times_the_users() {
         );
         assert_eq!(run.refused, 0);
         assert!(run.hit > 0.85, "{routers}: {}", run.hit);
-        assert!(run.ttft_curve_ms.last().is_some_and(|longest| *longest < 120_000.0));
+        let longest = run.ttft_curve_ms.last().unwrap();
+        assert!(*longest < 120_000.0, "{routers}: {longest}");
     }
 }
 

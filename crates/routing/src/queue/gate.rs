@@ -11,8 +11,10 @@ use crate::{Micros, WorkerFacts};
 /// Engines that only compute first turns end no response, so nothing shows that those are conversations. When they fill half of the
 /// caches, the gate therefore closes once for this long, and for as long again if turns return meanwhile.
 const FIRST_LOOK: Micros = Micros::from_ms(3_000);
+/// The router whose new conversations have waited longest has each place to itself for this long. The others hear in time that it took it.
+const HEAD_START: Micros = Micros(2 * BUCKET.0);
 /// A prompt below this share of a mean conversation needs no room.
-const SMALL_SHARE: f64 = 1.0 / 16.0;
+const SMALL_SHARE: f64 = 1.0 / 8.0;
 /// Cost of new tokens on a worker whose cache is full of conversations, in percent of their prefill time.
 const EVICTION_PERCENT: f64 = 3_000.0;
 /// Stands for the size of a cache that is unknown. Any number would do, because the retention is a multiple of it.
@@ -144,17 +146,18 @@ impl Gate {
             .is_none_or(|plan| f64::from(tokens) >= SMALL_SHARE * plan.mean_tokens)
     }
 
-    /// Tokens of new conversations that `workers` have room for.
-    pub(crate) fn room<'a>(&self, now: Micros, workers: impl Iterator<Item = &'a WorkerFacts>) -> u64 {
+    /// Tokens of new conversations that `workers` have room for. The new conversations of so many routers are `ahead`: those get
+    /// the room first, and an equal part of it later.
+    pub(crate) fn room<'a>(&self, now: Micros, ahead: u64, workers: impl Iterator<Item = &'a WorkerFacts>) -> u64 {
         let add = |(used, all), facts: &WorkerFacts| (used + self.set.on(facts.worker), all + capacity_of(facts));
         match (workers.fold((0, 0), add), self.limit()) {
             ((0, _), _) => u64::MAX,
             _ if self.is_looking => 0,
             (_, None) => u64::MAX,
-            _ if now < self.next_begin => 0,
+            _ if now < self.next_begin.plus(Micros(HEAD_START.0 * ahead.min(1))) => 0,
             ((used, capacity), Some(plan)) => {
                 let share = capacity as f64 / self.capacity_tokens.max(1) as f64;
-                ((share * plan.tokens_max) as u64).saturating_sub(used)
+                ((share * plan.tokens_max) as u64).saturating_sub(used) / (1 + ahead)
             }
         }
     }

@@ -6,7 +6,6 @@
 
 use cairn_index::WorkerId;
 
-use super::dispatch::PATIENCE;
 use super::room::{LOOKAHEAD, Part};
 use super::{DISPATCH_INTERVAL, Decision, Routing, Waiting};
 use crate::queue::line::{Entry, LaneId, Line, Size};
@@ -16,9 +15,10 @@ use crate::{
     WaitReason,
 };
 
-/// A little prefill time ranks like arriving this multiple of it later. That approaches [`PATIENCE`] for the longest prompts, so
+/// A little prefill time ranks like arriving this multiple of it later. That approaches [`OVERTAKEN_MAX`] for the longest prompts, so
 /// no request is overtaken for longer by those of its tenant and class.
 const WORK_WEIGHT: f64 = 40.0;
+const OVERTAKEN_MAX: Micros = Micros::from_ms(90_000);
 /// Overdue requests go first with one part of the engines' time for so many parts of the others.
 const PARTS_OF_OTHERS: u64 = 9;
 /// Time after which a request that waits for one worker is compared with the others again.
@@ -205,6 +205,11 @@ impl Routing {
             return Admission::Refuse(Refusal::Quarantined(rest));
         }
         entry.size = size_of(request, &choice);
+        if entry.previous.is_some() && self.begins(request, &choice) {
+            // It has lost its place meanwhile.
+            self.report_wait(now, &entry, Phase::Ended);
+            (entry.previous, entry.begins) = (None, true);
+        }
         let obstacles = self.obstacles(now, request, &choice, &entry, &waiting.ahead);
         let waited = now.since(entry.arrived);
         let goes = obstacles.none() || waited >= entry.claim.max_wait;
@@ -381,7 +386,7 @@ fn new_entry(
     begins: bool,
 ) -> Entry {
     let (size, arrived) = (size_of(request, choice), now.since(claim.waited));
-    let (weighted, most) = (WORK_WEIGHT * size.prefill_us as f64, PATIENCE.0 as f64);
+    let (weighted, most) = (WORK_WEIGHT * size.prefill_us as f64, OVERTAKEN_MAX.0 as f64);
     let delay = Micros((most * weighted / (most + weighted)) as u64);
     let spare = claim
         .target

@@ -17,7 +17,7 @@ use crate::{Micros, QueueId};
 pub const DISPATCH_INTERVAL: Micros = Micros::from_ms(20);
 
 /// A request is overdue when it has waited for this long, or is late for its target.
-pub(super) const PATIENCE: Micros = Micros::from_ms(30_000);
+const PATIENCE: Micros = Micros::from_ms(30_000);
 
 /// A waiting request that has its turn.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -100,8 +100,8 @@ impl Routing {
         })
     }
 
-    /// Tokens of the largest conversation that may begin on the workers in `slots`. The routers whose new conversations have waited
-    /// longer than those here, and than `waited`, get an equal part of the room.
+    /// Tokens of the largest conversation that may begin on the workers in `slots`. Routers go first whose new conversations
+    /// have waited longer than those here, and than `waited`.
     pub(super) fn room_to_begin(&self, now: Micros, pool: &str, slots: &[Slot], waited: Micros) -> u64 {
         let Some(gate) = self.fleet.gate(pool).filter(|gate| gate.is_limited()) else {
             return u64::MAX;
@@ -111,7 +111,7 @@ impl Routing {
             .get(pool)
             .map_or(waited, |line| line.longest_wait(now, true).max(waited));
         let workers = slots.iter().filter_map(|slot| Some(&self.fleet.get(*slot)?.facts));
-        gate.room(now, workers) / (1 + self.peers.ahead(now, pool, waited))
+        gate.room(now, self.peers.ahead(now, pool, waited), workers)
     }
 }
 
@@ -150,7 +150,9 @@ impl Look<'_> {
         let Some(free) = free.or_insert_with(|| routing.free_for(now, self.pool, &lane.needs)) else {
             return true;
         };
-        free.workers.retain(|(worker, _)| !self.awaited.contains(worker));
+        while (free.workers.last()).is_some_and(|(worker, _)| self.awaited.contains(worker)) {
+            free.workers.pop();
+        }
         if free.workers.is_empty() || u64::from(entry.size.new_tokens) > free.tokens {
             closed.insert(entry.lane);
             return false;
@@ -165,8 +167,9 @@ impl Look<'_> {
             return true;
         }
         for (worker, _) in wanted {
-            self.ahead.push((*worker, entry.size.work));
-            self.awaited.insert(*worker);
+            if self.awaited.insert(*worker) || pinned.is_some() {
+                self.ahead.push((*worker, entry.size.work));
+            }
         }
         false
     }

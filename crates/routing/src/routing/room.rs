@@ -15,6 +15,8 @@ const LOOKAHEAD_STEPS: u64 = 4;
 /// A request's best worker takes it so much earlier for each worker of the pool, up to twice the lookahead. In a large pool, the
 /// best worker is rarely the one that has just got room, and to choose again is expensive.
 const SLACK_US_PER_WORKER: u64 = 1_000;
+/// In larger pools, long prompts don't wait for a step of their own. Each would need several choices among all workers.
+const SMALL_POOL: usize = 64;
 
 /// What a worker is to do for a request.
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +57,8 @@ impl Routing {
                 return true;
             }
             // The engine would compute it in one step with a request that waits there, and answer neither before its end.
-            let shares_step = load.own.waiting + load.others.waiting > 1 && whole_us > lookahead_us;
+            let is_small = self.fleet.pool(&facts.pool).len() <= SMALL_POOL;
+            let shares_step = is_small && load.own.waiting + load.others.waiting > 1 && whole_us > lookahead_us;
             // It would wait there for memory, and no request could pass it.
             let lacks_memory = load.own.requests > 0 && !fits(long.new_tokens);
             if shares_step || lacks_memory {
