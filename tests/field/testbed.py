@@ -146,7 +146,8 @@ class Testbed:
     def _router(self, settings: Settings, engines: Sequence[Engine]) -> Router:
         defaults = {"listen": "127.0.0.1:0", "check_interval_ms": CHECK_MS}
         router = Router(self._role(self.program, "router", {**defaults, **settings}))
-        router.wait_for(engines)
+        if engines:
+            router.wait_for(engines)
         return router
 
     def index(self) -> str:

@@ -50,7 +50,7 @@ enum Command {
     Explain(inspect::explain::ExplainArgs),
     /// Show the prompt tokens and prefill time that caches saved, by pool and tenant.
     Report(inspect::report::ReportArgs),
-    /// Stop sending new requests to an engine; running requests finish.
+    /// Take an engine out of service; with --wait, hand its conversations over first.
     Drain(inspect::drain::DrainArgs),
     /// List, add, remove, replace or readdress index nodes.
     Members(inspect::members::MembersArgs),

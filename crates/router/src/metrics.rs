@@ -120,6 +120,7 @@ pub(crate) struct Metrics {
     pub responses_ended: CachedFamily<Reason>,
     pub retries: Family<Reason, Counter>,
     pub decisions: CachedFamily<PolicyLabel>,
+    pub hand_over_copies: Family<Reason, Counter>,
     pub shadow: Family<Reason, Counter>,
     pub shadow_new_tokens: Counter,
     pub new_tokens: Counter,
@@ -189,6 +190,11 @@ impl Metrics {
                     "Routing decisions by policy and by what was known of the prompt: tokens, partial_tokens, \
                      text",
                 )),
+                hand_over_copies: add(
+                    r,
+                    "hand_over_copies",
+                    "Copies of turns that stayed on a draining engine, sent to another one with one output token: done or failed",
+                ),
                 shadow: add(
                     r,
                     "shadow",

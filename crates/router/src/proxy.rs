@@ -1,5 +1,6 @@
 //! The proxy: carries requests to engines, and their responses back.
 
+mod copy;
 pub(crate) mod forward;
 pub(crate) mod relay;
 pub(crate) mod split;
@@ -66,6 +67,7 @@ impl Proxy {
     ) -> Result<Response<Box<Relay>>, ApiError> {
         let mut attempts = Attempts::default();
         loop {
+            self.send_copy(request, &mut chosen, exchange);
             let mut watch = Watch::new(&self.tracker.timers, &chosen);
             let outcome = {
                 let movable = upload.is_none().then_some(&attempts);

@@ -57,9 +57,9 @@ pub use queue::claim::{Claim, QueueId, WaitReason};
 pub use queue::limits::{Occupancy, QueueLimits};
 pub use queue::peers::{MAX_FRAME_QUEUES, PoolQueue};
 pub use routing::{
-    Admission, CONFIRMATION_TTL, Condition, DISPATCH_INTERVAL, Decision, Demand, IN_USE_FOR, MAX_FRAME_KEYS,
-    MAX_FRAME_PREFIXES, Reach, Refusal, Routing, RoutingConfig, Ticket, TimeLimits, Verdict, ViewState, WATCH_INTERVAL,
-    Waiting,
+    Admission, CONFIRMATION_TTL, Condition, DISPATCH_INTERVAL, Decision, Demand, DrainPhase, DrainProgress, HandOver,
+    IN_USE_FOR, MAX_FRAME_HAND_OVERS, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Reach, Refusal, Routing, RoutingConfig,
+    Ticket, TimeLimits, Verdict, ViewState, WATCH_INTERVAL, Waiting,
 };
 pub use time::Micros;
 

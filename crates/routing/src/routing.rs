@@ -28,6 +28,7 @@ mod decision;
 mod demand;
 mod dispatch;
 mod frames;
+mod hand_over;
 mod prefix_replication;
 mod request_lifecycle;
 mod room;
@@ -41,6 +42,7 @@ pub use decision::Decision;
 pub use demand::{Demand, IN_USE_FOR};
 pub use dispatch::{DISPATCH_INTERVAL, Waiting};
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
+pub use hand_over::{DrainPhase, DrainProgress, HandOver, MAX_FRAME_HAND_OVERS};
 pub use request_lifecycle::{CONFIRMATION_TTL, Ticket};
 pub use watch::{Condition, Reach, Verdict, WATCH_INTERVAL};
 
@@ -115,6 +117,7 @@ pub struct Routing {
     /// The waiting requests by pool.
     lines: BTreeMap<String, Line>,
     peers: Peers,
+    hand_overs: hand_over::HandOvers,
     /// Number of requests that have ever waited.
     queued: u64,
 }
@@ -148,6 +151,7 @@ impl Routing {
             queue_limits: Some(QueueLimits::default()),
             lines: BTreeMap::new(),
             peers: Peers::default(),
+            hand_overs: hand_over::HandOvers::default(),
             queued: 0,
         })
     }

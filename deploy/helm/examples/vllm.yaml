@@ -16,7 +16,7 @@ spec:
     metadata:
       labels: {app: vllm, llm-d.ai/inference-serving: "true"}
     spec:
-      # The longest time that a terminating engine may take for its last responses.
+      # The longest time that a terminating engine may take: 300 s for its conversations to move, and its last responses.
       terminationGracePeriodSeconds: 600
       containers:
         - name: vllm
@@ -46,15 +46,20 @@ spec:
             periodSeconds: 5
           lifecycle:
             preStop:
-              # Stops the engine when it has no requests. Cairn sends it no new ones from the moment its Pod is deleted.
+              # Keeps the engine running while its conversations move, for 300 s at most, and then until it has no requests.
+              # The URL is that of the routers' Service. The hook sends no secret, so it needn't check their certificate.
               exec:
                 command:
                   - sh
                   - -c
-                  - >-
-                    sleep 5;
-                    while curl -sf localhost:8000/metrics | grep -Eq '^vllm:num_requests_(running|waiting)[{ ].* [1-9]';
-                    do sleep 1; done
+                  - |
+                    end=$(($(date +%s) + 300))
+                    ask() {
+                      curl -sfk -m 3 --retry 3 --retry-all-errors -X POST "https://cairn-router/cairn/drain?seconds=$((end - $(date +%s)))"
+                    }
+                    ask; sleep 3
+                    while ask | grep -Eq 'moving|finishing'; do sleep 1; done
+                    while curl -sf localhost:8000/metrics | grep -Eq '^vllm:num_requests_(running|waiting)[{ ].* [1-9]'; do sleep 1; done
           volumeMounts:
             - {name: cache, mountPath: /root/.cache}
             - {name: shm, mountPath: /dev/shm}

@@ -80,6 +80,7 @@ fn check_router(router: &v1::RouterFrame) -> Result<(), WireError> {
     for queue in router.queues.iter().filter(|queue| !queue.pool.is_empty()) {
         check_name("router.queues.pool", &queue.pool)?;
     }
+    count("router.hand_overs", router.hand_overs.len(), limits::HAND_OVERS_MAX)?;
     count("router.deaths", router.deaths.len(), limits::DEATHS_MAX)?;
     let notes = router.notes.as_ref().map_or(0, prost::Message::encoded_len);
     count("router.notes", notes, limits::NOTES_BYTES_MAX)?;

@@ -27,6 +27,8 @@ pub const SOFT_FRAMES_MAX: usize = 4096;
 pub const RESERVATIONS_MAX: usize = 16_384;
 /// Maximum number of speculative prefixes in a router's frame.
 pub const PREFIXES_MAX: usize = 4096;
+/// Hand-overs in one router frame.
+pub const HAND_OVERS_MAX: usize = 4096;
 /// Pools with waiting requests in one router frame.
 pub const QUEUES_MAX: usize = 1024;
 /// Turns in one router frame.

@@ -50,11 +50,15 @@ impl OperatorAuth {
         if self.credentials.has_operator_token() {
             return sent.any(|sent| self.credentials.is_operator_token(sent));
         }
-        let proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(name));
-        let is_local = peer.ip().to_canonical().is_loopback() && !proxied && names_loopback(headers);
+        let is_local = peer.ip().to_canonical().is_loopback() && !is_proxied(headers) && names_loopback(headers);
         // The cluster token admits everything at the index nodes, so it gives no new right here.
         is_local || sent.any(|sent| self.credentials.is_cluster_token(sent))
     }
+}
+
+/// Whether a request has passed a proxy, so that the address of its connection isn't that of its client.
+pub(crate) fn is_proxied(headers: &HeaderMap) -> bool {
+    PROXY_HEADERS.iter().any(|name| headers.contains_key(name))
 }
 
 /// Whether a request was sent to a loopback address. Also `false` for a web page whose name was made to resolve to one.

@@ -138,6 +138,7 @@ impl LoadSync {
                 routing.frame(self.routing.now())
             };
             repeat |= !frame.prefixes.is_empty() || !frame.deaths.is_empty() || !frame.queues.is_empty();
+            repeat |= !frame.hand_overs.is_empty();
             let reuse_reports = std::mem::take(&mut *self.reuse_reports.lock());
             let message = v1::SoftFrames {
                 frames: std::iter::once(v1::soft_frame::Frame::Router(to_proto(frame, self.notes.lock().take())))
@@ -243,7 +244,12 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
         engine: death.engine,
         is_doubtful: death.is_doubtful,
     };
+    let hand_over = |hand_over: v1::HandOver| cairn_routing::HandOver {
+        worker: WorkerId(hand_over.worker),
+        time_left: Micros::from_ms(hand_over.time_left_ms.into()),
+    };
     RouterFrame {
+        hand_overs: frame.hand_overs.into_iter().map(hand_over).collect(),
         deaths: frame.deaths.into_iter().map(death).collect(),
         turns: frame.turns.into_iter().map(turn).collect(),
         queues: frame.queues.into_iter().map(queue).collect(),
@@ -308,8 +314,13 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
         engine: death.engine,
         is_doubtful: death.is_doubtful,
     };
+    let hand_over = |hand_over: cairn_routing::HandOver| v1::HandOver {
+        worker: hand_over.worker.0,
+        time_left_ms: small(hand_over.time_left.0 / 1_000),
+    };
     v1::RouterFrame {
         notes,
+        hand_overs: frame.hand_overs.into_iter().map(hand_over).collect(),
         deaths: frame.deaths.into_iter().map(death).collect(),
         turns: frame.turns.into_iter().map(turn).collect(),
         queues: frame.queues.into_iter().map(queue).collect(),

@@ -18,7 +18,7 @@ use crate::fleet::store_check::StoreCheck;
 use crate::front::response::{self, ResponseBody};
 use crate::operator::Operator;
 use crate::operator::readiness::ready;
-use crate::operator::{console, findings};
+use crate::operator::{console, drain, findings};
 use crate::pipeline::choose::decisions::DecisionFilter;
 use crate::pipeline::choose::explain::{Misses, explain};
 use crate::pipeline::choose::policies::pool_policy;
@@ -63,22 +63,27 @@ pub(crate) async fn serve(
     if let Some(file) = console::serve_asset(&operator.auth, &parts.method, parts.uri.path(), &parts.headers, peer) {
         return file;
     }
-    if !operator.auth.allows(&parts.headers, peer) {
+    let query = parts.uri.query().unwrap_or_default();
+    let is_drain = parts.uri.path() == "/cairn/drain" && parts.method == Method::POST;
+    let is_engine = || is_drain && drain::is_about_itself(operator, query, &parts.headers, peer);
+    if !operator.auth.allows(&parts.headers, peer) && !is_engine() {
         return not_allowed();
     }
     match (parts.uri.path(), &parts.method) {
-        (path, &Method::GET) if console::has(path) => {
-            match console::serve(operator, path, parts.uri.query().unwrap_or_default()).await {
-                Ok(page) => response::json(StatusCode::OK, page),
-                Err(error) => response::error(&error),
-            }
-        }
-        ("/cairn/status", &Method::GET) => response::json(StatusCode::OK, status(operator).to_string()),
-        ("/cairn/savings", &Method::GET) => match savings(operator, parts.uri.query().unwrap_or_default()) {
+        _ if is_drain => match drain::progress(operator, query, peer) {
             Ok(value) => response::json(StatusCode::OK, value.to_string()),
             Err(error) => response::error(&error),
         },
-        ("/cairn/decisions", &Method::GET) => match decisions(operator, parts.uri.query().unwrap_or_default()) {
+        (path, &Method::GET) if console::has(path) => match console::serve(operator, path, query).await {
+            Ok(page) => response::json(StatusCode::OK, page),
+            Err(error) => response::error(&error),
+        },
+        ("/cairn/status", &Method::GET) => response::json(StatusCode::OK, status(operator).to_string()),
+        ("/cairn/savings", &Method::GET) => match savings(operator, query) {
+            Ok(value) => response::json(StatusCode::OK, value.to_string()),
+            Err(error) => response::error(&error),
+        },
+        ("/cairn/decisions", &Method::GET) => match decisions(operator, query) {
             Ok(value) => response::json(StatusCode::OK, value.to_string()),
             Err(error) => response::error(&error),
         },
@@ -93,7 +98,7 @@ pub(crate) async fn serve(
             format!(
                 "no such operator endpoint: {method} {path}; use GET /cairn/console, /cairn/status, /cairn/fleet, \
                  /cairn/history, /cairn/queue, /cairn/events, /cairn/prefixes, /cairn/members, /cairn/savings or \
-                 /cairn/decisions, or POST /cairn/explain"
+                 /cairn/decisions, or POST /cairn/explain or /cairn/drain"
             ),
         )),
     }

@@ -249,9 +249,10 @@ impl Picker {
         stream: &Stream,
         framing: Framing,
         request: Prepared,
-        chosen: Chosen,
+        mut chosen: Chosen,
         exchange: &Exchange,
     ) -> Result<Sent, Stop> {
+        self.front.proxy.send_copy(&request, &mut chosen, exchange);
         let attempt = Attempt {
             request: &request,
             exchange,

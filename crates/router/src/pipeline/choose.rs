@@ -55,6 +55,8 @@ pub(crate) struct Chosen {
     pub choice: Choice,
     /// The attempt's load on them.
     pub reservation: Reservation,
+    /// The load of a copy, if the request stays on a draining worker.
+    pub copy: Option<Box<Reservation>>,
     /// `kv_transfer_params` for an engine that serves the whole request and fetches blocks from another one.
     pub kv_transfer_params: Option<String>,
 }
@@ -160,6 +162,7 @@ impl Chooser {
             kv_transfer_params: decision.kv_transfer_params,
             choice: decision.choice,
             reservation: decision.reservation,
+            copy: decision.copy,
         }
     }
 

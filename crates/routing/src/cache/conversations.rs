@@ -200,6 +200,11 @@ impl Conversations {
         Some([before, *prompt])
     }
 
+    /// All remembered prompts, in any order.
+    pub(crate) fn prompts(&self) -> impl Iterator<Item = &Prompt> {
+        self.prompts.values()
+    }
+
     /// The start of the latest turn.
     pub(crate) fn latest(&self) -> Micros {
         self.order.back().map_or(Micros(0), |(started, _)| *started)

@@ -144,7 +144,8 @@ impl Routing {
             false if is_behind_held => others.continuing > 0,
             false | true => others.all() > 0,
         };
-        let goes = obstacles.none() && !is_behind;
+        // None of the others could use a draining worker.
+        let goes = obstacles.none() && (!is_behind || self.stays(&choice));
         if let Some(deadline) = claim.deadline {
             let line = &self.lines[request.pool];
             let wait = match (goes, obstacles.is_held || (entry.begins && is_behind_held)) {

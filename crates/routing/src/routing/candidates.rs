@@ -2,6 +2,7 @@
 
 use cairn_index::{Role, WorkerId};
 
+use super::hand_over::move_if_cached;
 use super::suitability::{Requirements, ineligible_reason};
 use super::{Routing, ViewState};
 use crate::cache::conversations::Prompt;
@@ -22,6 +23,8 @@ pub(super) struct Rated {
     pub(super) candidates: Vec<Candidate>,
     /// The earlier prompt that the request continues.
     pub(super) conversation: Option<Prompt>,
+    /// The draining worker that has that prompt, and hands it over.
+    pub(super) keeper: Option<WorkerId>,
     /// Its hot prefixes.
     pub(super) known_prefixes: Vec<KnownPrefix>,
     /// Blocks that some worker can reuse; 0 if its prefix is still being computed for the first time.
@@ -51,7 +54,9 @@ impl Routing {
         let (conversation, ordinal) = (self.conversations.find(request.keys), self.ordinal);
         let fleet = &self.fleet;
         let slots = &*fleet.slots_for(request);
-        let needs = Requirements::of(fleet, slots, request);
+        let mut needs = Requirements::of(fleet, slots, request);
+        let keeper = conversation.and_then(|previous| self.hand_overs.keeper_of(now, &previous));
+        needs.keeper = keeper.filter(|keeper| fleet.by_id(*keeper).is_some_and(|state| state.facts.draining));
         let adapter = Adapter::named(request.adapter);
         let model = fleet.model(request.pool);
         let lengths = model.map(|model| model.lengths).unwrap_or_default();
@@ -194,9 +199,13 @@ impl Routing {
             let reason = ineligible_reason(now, state, request, &needs, &load);
             candidates.push(candidate(&state.facts, reason, inputs));
         }
+        if let Some((keeper, previous)) = needs.keeper.zip(conversation) {
+            move_if_cached(keeper, &previous, &mut candidates);
+        }
         let mut rated = Rated {
             candidates,
             conversation,
+            keeper: needs.keeper,
             output_tokens,
             ..Rated::default()
         };

@@ -25,6 +25,8 @@ pub struct Decision {
     pub(super) entry: Option<Entry>,
     /// See [`crate::Turn::is_admitted`].
     pub(super) is_admitted: bool,
+    /// Whether it is for a copy of a turn, which is no turn itself.
+    pub(super) is_copy: bool,
 }
 
 impl Deref for Decision {
@@ -136,6 +138,7 @@ impl Routing {
             rated,
             entry: None,
             is_admitted: true,
+            is_copy: false,
         })
     }
 

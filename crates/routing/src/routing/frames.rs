@@ -22,6 +22,10 @@ pub(super) fn apply(routing: &mut Routing, now: Micros, frame: &RouterFrame) -> 
         let with_slots = prefixes.filter_map(|p| fleet.slot(p.worker).map(|slot| (slot, p)));
         routing.speculative.replace_router(now, &frame.router, with_slots);
         routing.peers.replace(now, &frame.router, &frame.queues);
+        let hand_overs = frame.hand_overs.iter().take(crate::MAX_FRAME_HAND_OVERS);
+        for hand_over in hand_overs.filter(|hand_over| fleet.slot(hand_over.worker).is_some()) {
+            routing.hand_overs.on_frame(now, *hand_over);
+        }
         for death in frame.deaths.iter().take(crate::MAX_FRAME_DEATHS) {
             routing.quarantine.charge(now, *death);
         }
@@ -94,6 +98,7 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
         workers: workers.collect(),
         prefixes: prefixes.collect(),
         turns: routing.conversations.take_unsent(),
+        hand_overs: routing.hand_overs.announced(now),
         deaths: routing.quarantine.take_shared(now),
     }
 }

@@ -1,5 +1,7 @@
 //! Which workers can serve a request.
 
+use cairn_index::WorkerId;
+
 use super::Routing;
 use crate::choice::selection::is_last_resort;
 use crate::fleet::{Fleet, WorkerState};
@@ -41,6 +43,7 @@ impl Routing {
         let requirements = Requirements {
             length: needs.length,
             doubts_checks: self.fleet.doubts_checks(&slots),
+            keeper: None,
         };
         let (mut eligible, mut last_resorts) = (Vec::new(), Vec::new());
         for &slot in &*slots {
@@ -65,6 +68,8 @@ pub(super) struct Requirements {
     length: u32,
     /// Whether progress counts in place of health checks.
     doubts_checks: bool,
+    /// The draining worker that may serve it, because its conversation is there.
+    pub(super) keeper: Option<WorkerId>,
 }
 
 impl Requirements {
@@ -80,6 +85,7 @@ impl Requirements {
         Self {
             length: if fits { whole } else { prompt.saturating_add(1) },
             doubts_checks: fleet.doubts_checks(slots),
+            keeper: None,
         }
     }
 }
@@ -99,7 +105,7 @@ pub(super) fn ineligible_reason(
     if facts.asleep {
         return Some(IneligibleReason::Asleep);
     }
-    if facts.draining {
+    if facts.draining && needs.keeper != Some(facts.worker) {
         return Some(IneligibleReason::Draining);
     }
     if request.excluded.contains(&facts.worker) {

@@ -21,7 +21,7 @@ impl Routing {
         // Up to the end of the previous prompt, a few blocks are always computed again.
         let lost = if lost > tokens / 16 { lost } else { 0 };
         let turn = Turn {
-            mark: mark_of(request.keys)?,
+            mark: mark_of(request.keys).filter(|_| !choice.is_copy)?,
             previous: previous.map(|previous| previous.mark),
             worker: choice.prefill_worker(),
             tokens,

@@ -52,6 +52,10 @@ fn largest_numbers_of_all_reports_allow_decisions() {
         };
         for router in 0..5 {
             let frame = RouterFrame {
+                hand_overs: vec![cairn_routing::HandOver {
+                    worker: cairn_index::WorkerId(1),
+                    time_left: Micros(u64::MAX),
+                }],
                 queues: vec![PoolQueue {
                     pool: POOL.to_owned(),
                     beginning: u32::MAX,

@@ -4,6 +4,7 @@
 mod cost_model;
 mod faults;
 mod fixtures;
+mod hand_over;
 mod herd;
 mod hostile_numbers;
 mod policies;

@@ -147,6 +147,7 @@ impl RoutingCore {
                 "this router has reached its limit of requests in flight; retry the request",
             )
         })?;
+        let copy = routing.reserve_copy(now, &choice, request, overlaps);
         let shadow = self
             .shadow_policy
             .as_ref()
@@ -157,18 +158,23 @@ impl RoutingCore {
         self.reservations_changed.notify_one();
         Ok(Decided::Goes(Decision {
             choice: choice.choice,
-            reservation: Reservation {
-                core: Arc::clone(self),
-                ticket: Mutex::new(Some(ticket)),
-                prefill_cached: Mutex::new(None),
-                origin: None,
-                times: record.as_ref().map(|_| Arc::default()),
-            },
+            reservation: self.reservation(ticket, record.is_some()),
+            copy: copy.map(|ticket| Box::new(self.reservation(ticket, false))),
             record,
             shadow,
             took: started.elapsed(),
             kv_transfer_params: None,
         }))
+    }
+
+    fn reservation(self: &Arc<Self>, ticket: Ticket, keeps_times: bool) -> Reservation {
+        Reservation {
+            core: Arc::clone(self),
+            ticket: Mutex::new(Some(ticket)),
+            prefill_cached: Mutex::new(None),
+            origin: None,
+            times: keeps_times.then(Arc::default),
+        }
     }
 
     /// Whether a decision among many workers is recorded. Called with the routing core locked.
@@ -272,6 +278,8 @@ pub(crate) struct Decision {
     pub choice: Choice,
     /// The reservation.
     pub reservation: Reservation,
+    /// That of a copy, if the request stays on a draining worker.
+    pub copy: Option<Box<Reservation>>,
     /// All inputs of the decision; `None` for most decisions in large pools.
     pub record: Option<DecisionRecord>,
     /// What the shadow policy would have chosen.
@@ -377,10 +385,15 @@ impl Reservation {
     /// Prompt tokens that the worker that computed the prompt had cached. `reported` is the number in the response: that of
     /// a disaggregated request counts all tokens that were transferred to the decode engine.
     pub(crate) fn cached(&self, reported: Option<u64>) -> Option<u64> {
-        match self.ticket.lock().as_ref().map(Ticket::plan) {
+        match self.plan() {
             Some(Plan::Split { .. }) => *self.prefill_cached.lock(),
             Some(Plan::Whole { .. }) | None => reported,
         }
+    }
+
+    /// Its workers; `None` once it is released.
+    pub(crate) fn plan(&self) -> Option<Plan> {
+        self.ticket.lock().as_ref().map(Ticket::plan)
     }
 
     /// Prompt tokens that the chosen worker had cached according to the view.

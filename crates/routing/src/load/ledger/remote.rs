@@ -98,6 +98,8 @@ pub struct RouterFrame {
     pub deaths: Vec<crate::Death>,
     /// The pools for which requests wait in the sender.
     pub queues: Vec<crate::PoolQueue>,
+    /// The drains for which somebody waits at the sender.
+    pub hand_overs: Vec<crate::HandOver>,
 }
 
 /// What was done with a frame.

@@ -1,0 +1,72 @@
+//! Sends a copy of a turn that stays on a draining worker to another worker, which computes its prompt and one token.
+
+use std::time::Duration;
+
+use cairn_routing::{Ending, Plan};
+
+use super::Proxy;
+use super::forward::{self, Recipient};
+use crate::body::Endpoint;
+use crate::metrics::Reason;
+use crate::pipeline::choose::Chosen;
+use crate::pipeline::prepare::Prepared;
+use crate::pipeline::send::Attempt;
+use crate::pipeline::send::headers::REQUEST_ID;
+use crate::pipeline::track::Exchange;
+
+/// Longest time for a copy: more than any prefill of an idle worker.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Most bytes of its response that are read. One token needs few, unless the client wants the prompt echoed.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
+impl Proxy {
+    /// Sends the copy that `chosen` has reserved, if any. The client's request doesn't wait for it, and doesn't depend on it.
+    pub(crate) fn send_copy(&self, request: &Prepared, chosen: &mut Chosen, exchange: &Exchange) {
+        let Some(reservation) = chosen.copy.take() else { return };
+        let attempt = Attempt {
+            request,
+            exchange,
+            fleet: &chosen.fleet,
+            is_repeated: false,
+        };
+        let Some(Plan::Whole { worker }) = reservation.plan() else {
+            return;
+        };
+        let Ok(worker) = attempt.worker(worker) else { return };
+        let mut edits = attempt.edits(worker);
+        (edits.request_usage, edits.prefill_only, edits.removes_ids) = (false, true, true);
+        match request.parsed.endpoint {
+            Endpoint::Chat | Endpoint::Completions | Endpoint::Messages => {}
+            Endpoint::Responses => {
+                let members = [("max_output_tokens", "1"), ("store", "false"), ("background", "false")];
+                edits.extra.extend(members.map(|(key, json)| (key, json.to_owned())));
+            }
+            Endpoint::Generate => edits
+                .extra
+                .push(("sampling_params", r#"{"max_new_tokens":1}"#.to_owned())),
+            Endpoint::Embeddings | Endpoint::Other => return,
+        }
+        let Ok(edited) = attempt.edit(&edits) else { return };
+        let span = tracing::info_span!("copy", otel.kind = "client", worker = worker.name());
+        let mut copy = attempt.engine_request(worker, &span, edited.body);
+        // Engines refuse two requests with one id, and a retry of the turn may go there too.
+        copy.remove.push(REQUEST_ID);
+        let (upstream, headers) = (self.upstream.clone(), request.head.headers.clone());
+        let copies = self.metrics.hand_over_copies.clone();
+        tokio::spawn(async move {
+            let computed = async {
+                let response = forward::send(&upstream, copy, Recipient::router(&headers)).await.ok();
+                let response = response.filter(|response| response.head.status.is_success())?;
+                response.read_all(RESPONSE_BYTES_MAX).await.ok()
+            };
+            // A failure blames no engine: clients' own requests show soon enough whether it has a fault.
+            let (ending, reason) = match tokio::time::timeout(TIMEOUT, computed).await {
+                Ok(Some(_)) => (Ending::Done { cached_tokens: None }, "done"),
+                Ok(None) | Err(_) => (Ending::Refused, "failed"),
+            };
+            reservation.finish(ending, None);
+            copies.get_or_create(&Reason { reason }).inc();
+            drop(span);
+        });
+    }
+}
