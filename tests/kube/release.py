@@ -106,16 +106,19 @@ class Release:
         """The workers in the index by URL."""
         return {worker["engine_url"]: worker for worker in self.status()["workers"]}
 
+    def draining(self) -> set[str]:
+        return {url for url, worker in self.workers().items() if worker["draining"]}
+
     def blocks(self) -> int:
         """Number of cached blocks that the index knows."""
         return sum(worker["blocks"]["gpu"] for worker in self.workers().values())
 
     def follow(self, what: str, count: int) -> None:
-        """Waits until `count` engine Pods are ready, and are the workers."""
+        """Waits until `count` engine Pods are ready, and are the workers that don't drain."""
         def are_workers() -> bool:
             pods = self.cluster.items("pods", "llm-d.ai/inference-serving=true")
             ready = {f"http://{pod['status']['podIP']}:8000" for pod in pods if serves(pod)}
-            return len(ready) == count and set(self.workers()) == ready
+            return len(ready) == count and set(self.workers()) - self.draining() == ready
 
         wait_until(f"{what}: {count} workers", are_workers, pause=0.5)
 
@@ -152,10 +155,11 @@ class Release:
         wait_until("routers of the old revision", lambda: len(set(self.routers()) - old) == 2, pause=0.5)
         self.await_response("the old revision to serve")
 
-    def documented(self, page: str, part: str, directory: pathlib.Path = ROOT, pool: str = "POOL") -> str:
+    def documented(self, page: str, part: str, directory: pathlib.Path = ROOT, pool: str = "POOL", pod: str = "POD") -> str:
         """Runs the block of commands in docs/`page` that contains `part`, and returns its output."""
         blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs" / page).read_text(), re.S)
         [block] = [block.replace(" serving ", " default ").replace(" POOL ", f" {pool} ") for block in blocks if part in block]
+        block = block.replace(" POD ", f" {pod} ")
         with tempfile.TemporaryDirectory() as programs:
             os.symlink(cairn_binary(), f"{programs}/cairn")
             stand_in = f'kubectl() {{ "{sys.executable}" "{ROOT}/tests/kube/kubectl.py" "$@"; }}\n' if self.cluster.starts else ""

@@ -16,7 +16,7 @@ CHART = ROOT / "deploy" / "helm" / "cairn"
 PICKER = ["picker.enabled=true", "networkPolicy.gateways[0].podSelector.matchLabels.app=gateway"]
 # Values, and what the rendered objects must contain.
 GOOD = [
-    ([], ["kind: StatefulSet", "kind: DaemonSet", "replicas: 3", "kind: NetworkPolicy", "memory: 236Mi"]),
+    ([], ["kind: StatefulSet", "kind: DaemonSet", "replicas: 3", "kind: NetworkPolicy", "memory: 236Mi", "resources: [pods], verbs: [list, watch]}"]),
     (["index.replicas=1"], ["replicas: 1"]),
     (["fleet.workers=1000", "fleet.blocksPerWorker=100000"], ["cpu: 1000m\n              memory: 1844Mi"]),
     (["index.priorityClass.create=true"], ["priorityClassName: cairn-index.serving", "kind: PriorityClass", "value: 1000000\n"]),
@@ -32,6 +32,7 @@ GOOD = [
     (["agent.kind=Deployment"], ['id = "cairn-agent"', "type: Recreate"]),
     (["engines.namespaces={*}"], ["kind: ClusterRole", "namespaces = []"]),
     (["engines.namespaces={ml,serving}"], ["name: serving-cairn-agent\n  namespace: ml", "name: cairn-agent\n  namespace: serving", 'namespaces = ["ml","serving"]']),
+    (["engines.deletionCost=true"], ["kubernetes.deletion_cost = true", "resources: [pods], verbs: [list, watch, patch]}"]),
     (["engines.port=8200"], ['port = "8200"']),
     (["ipv6=true"], [f'listen = "[::]:{port}"' for port in (7400, 7401, 8443, 8444, 7402)]),
     (["engines.apiKeySecret=mine"], ['engine_api_key_file = "/etc/cairn-credentials/engine-api-key"', "path: engine-api-key"]),

@@ -18,6 +18,7 @@ from streams import Client, Streams
 from testkit import ROOT, wait_until
 
 STREAMS = 50
+COST = "controller.kubernetes.io/pod-deletion-cost"
 # Values that create optional objects.
 OPTIONAL = [
     ["credentials.certManager.enabled=true"],
@@ -74,7 +75,7 @@ class TestChart(Release):
         self.start_engines(0)
         # The policy that protects the engines of the example.
         self.cluster.apply(EXAMPLE.read_text().split("\n---\n")[-1])
-        self.helm("install", CHART, *self.values())
+        self.helm("install", CHART, *self.values(), "--set", "engines.deletionCost=true,agent.config=kubernetes.deletion_cost_interval_s = 1")
         client = self.connect()
         assert wait_until("the Service", lambda: client.get("/readyz").status, ignore=UNREACHABLE) == 503
         self.start_engines(4)
@@ -149,6 +150,39 @@ class TestChart(Release):
             assert events.recv(1) == b"", "a host without the engine's key can read its events"
         for path, expected in (("/health", 200), ("/metrics", 401), ("/v1/models", 401)):
             assert status(f"http://{host}:8000{path}") == expected, path
+
+    def test_scale_in(self):
+        """A scale-in removes the engine whose cache isn't in use, although Kubernetes alone would keep it. That engine drains."""
+        if not self.cluster.starts:
+            pytest.skip("this machine must reach the engines' Pods")
+        pods = self.cluster.items("pods", "app=vllm")
+        nodes = [pod["spec"]["nodeName"] for pod in pods]
+        # Without costs, a ReplicaSet removes a Pod that shares its node with others.
+        idle, *busy = sorted(pods, key=lambda pod: nodes.count(pod["spec"]["nodeName"]))
+        body = {"model": MODEL, "prompt": "Stones mark the path across the hills. " * 100, "max_tokens": 1}
+
+        def is_cheapest():
+            for pod in busy:
+                assert plain.post(f"{url_of(pod)}/v1/completions", body, {"authorization": f"Bearer {self.key}"}).status == 200
+            now = {pod["metadata"]["name"]: pod["metadata"].get("annotations", {}) for pod in self.cluster.items("pods", "app=vllm")}
+            cost, *others = (int(now[pod["metadata"]["name"]].get(COST, 0)) for pod in (idle, *busy))
+            return min(others) > 2 * cost
+
+        wait_until("the deletion costs", is_cheapest, pause=0.2)
+        self.cluster.kubectl("scale", "deployment/engine", "--replicas=3")
+        assert wait_until("an engine to drain", self.draining, pause=0.2) == {url_of(idle)}
+        self.cluster.kubectl("scale", "deployment/engine", "--replicas=4")
+
+    def test_label(self):
+        """The documented label takes one Pod out of service, and its removal puts the Pod back."""
+        pod = next(pod for pod in self.cluster.items("pods", "app=vllm") if serves(pod) and url_of(pod) in self.workers())
+        url, name = url_of(pod), pod["metadata"]["name"]
+        incarnation = self.workers()[url]["incarnation"]
+        self.documented("kubernetes.md", "cairn/drain=true", pod=name)
+        wait_until("the Pod to drain", lambda: url in self.draining(), pause=0.2)
+        self.documented("kubernetes.md", "cairn/drain-", pod=name)
+        wait_until("the Pod to serve again", lambda: url not in self.draining(), pause=0.2)
+        assert self.workers()[url]["incarnation"] == incarnation
 
     def test_objects(self):
         """The API server accepts all optional objects of the chart."""
@@ -240,7 +274,7 @@ class TestChart(Release):
             self.follow("scaled to 8", 8)
             self.cluster.kubectl("scale", "deployment/engine", "--replicas=2")
             self.follow("scaled to 2", 2)
-            assert len(self.cluster.items("pods", "app=vllm")) > 2, "workers were removed only after their Pods had ended"
+            assert self.draining(), "the workers of terminating Pods were removed, or drained only when their Pods had ended"
         assert not streams.failures, streams.failures[:5]
         print(f"  no request of {streams.complete} failed", flush=True)
         self.cluster.apply(self.manifest(CRASHING))
@@ -314,6 +348,10 @@ class TestChart(Release):
         self.cluster.kubectl("delete", "deployment/engine", "configmap/engine", "secret/engine", "networkpolicy/vllm", "pod/crashing",
                              "--ignore-not-found", "--wait=false")
         self.cluster.kubectl("delete", "inferencepool/engines", "inferenceobjective/interactive", check=False)
+
+
+def url_of(pod):
+    return f"http://{pod['status']['podIP']}:8000"
 
 
 def status(url):

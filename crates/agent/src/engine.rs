@@ -92,6 +92,8 @@ struct EngineTask {
     ticks: Interval,
     /// Whether the engine responds.
     up: bool,
+    /// Whether the last attempt to connect to it failed.
+    is_unreachable: bool,
     liveness: Liveness,
     /// Number of load reports so far.
     count: u64,
@@ -116,6 +118,7 @@ impl EngineTask {
             backoff: Backoff::new(DISCOVERY_FIRST, DISCOVERY_LAST),
             ticks,
             up: false,
+            is_unreachable: false,
             liveness: Liveness::new(Instant::now()),
             count: 0,
             last_error: None,
@@ -158,6 +161,7 @@ impl EngineTask {
         let health = health_path(found.facts.engine_type);
         let (metrics, health) = tokio::join!(EngineMetrics::fetch(&self.http), self.http.probe(health));
         let events = self.context.board.event_messages(self.ranks.sources());
+        self.is_unreachable = metrics.as_ref().is_err_and(EngineHttpError::is_unreachable);
         let metrics = match metrics {
             Ok(metrics) => metrics,
             // An engine without a metrics route is supported, without load metrics.
@@ -261,6 +265,7 @@ impl EngineTask {
     }
 
     async fn discovered(&mut self, found: Result<Found, DiscoveryError>) {
+        self.is_unreachable = matches!(&found, Err(DiscoveryError::Http { source, .. }) if source.is_unreachable());
         let found = match found {
             Ok(found) => found,
             Err(error) => {
@@ -299,6 +304,7 @@ impl EngineTask {
             status.kind = facts.map(|f| f.engine_type.as_str().to_owned()).unwrap_or_default();
             status.advertised = found.map(|found| found.advertised.clone());
             status.up = self.up;
+            status.is_unreachable = self.is_unreachable;
             status.pool = self.ranks.pool();
             status.models = facts.map(|f| f.models.clone()).unwrap_or_default();
             status.ranks = u32::try_from(self.ranks.len()).unwrap_or(u32::MAX);

@@ -76,6 +76,18 @@ impl EngineHttpError {
         matches!(self, Self::Status { status, .. } if matches!(status.as_u16(), 403 | 404 | 405 | 501))
     }
 
+    /// No connection could be made.
+    #[must_use]
+    pub fn is_unreachable(&self) -> bool {
+        matches!(
+            self,
+            Self::Failed {
+                cause: Error::Connect(_),
+                ..
+            }
+        )
+    }
+
     /// The engine listens, but didn't answer in time or closed the connection early. It may be busy.
     #[must_use]
     pub fn is_late(&self) -> bool {

@@ -1,6 +1,6 @@
 //! Agent: reads the KV events and the load of its host's engines and reports both to the index.
 //!
-//! The engines are configured or found in Kubernetes (`discovery::kubernetes`, `pod_engines`). One task per engine
+//! The engines are configured or found in Kubernetes (`discovery::kubernetes`, `pod_engines`, `deletion_cost`). One task per engine
 //! (`engine`) discovers its settings (`discovery`) and its URL for routers (`advertise`), and polls its load
 //! (`engine_metrics`). `inspection` reads the same for `cairn doctor`. One task per engine rank (`source`) receives the rank's
 //! events (`events`), decodes them (`wire`), passes them to the ingest core and executes the effects that the core returns. One
@@ -14,6 +14,7 @@ mod advertise;
 mod checkpoint;
 mod clock;
 mod config;
+mod deletion_cost;
 mod discovery;
 mod engine;
 mod engine_http;

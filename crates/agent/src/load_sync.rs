@@ -61,6 +61,15 @@ impl Reports {
     }
 }
 
+/// How much some engines are used, by their last reports.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct EngineUse {
+    /// Prompt tokens that they have found in their caches since they started.
+    pub reused_tokens: u64,
+    /// Running and waiting requests.
+    pub requests: u64,
+}
+
 /// Sends load reports in the background; cheap to clone.
 #[derive(Clone)]
 pub struct LoadPublisher {
@@ -85,6 +94,21 @@ impl LoadPublisher {
         if self.pending.reports.lock().put(Instant::now(), report) {
             self.pending.changed.notify_one();
         }
+    }
+
+    /// The use of the engines at these URLs together; `None` without a report, or if one of them isn't healthy.
+    pub fn use_of<'a>(&self, engines: impl Iterator<Item = &'a str>) -> Option<EngineUse> {
+        let (reports, mut sum) = (self.pending.reports.lock(), None);
+        // A source is named `URL#RANK`, and `$` follows `#`.
+        for (_, (_, report)) in engines.flat_map(|url| reports.accepted.range(format!("{url}#")..format!("{url}$"))) {
+            if !report.healthy {
+                return None;
+            }
+            let sum: &mut EngineUse = sum.get_or_insert_default();
+            sum.reused_tokens = sum.reused_tokens.saturating_add(report.prefix_hits);
+            sum.requests += u64::from(report.running) + u64::from(report.waiting);
+        }
+        sum
     }
 
     /// Drops what is kept of a source that doesn't exist any more.

@@ -1,9 +1,11 @@
-//! Runs one task for each engine of a ready Pod, and reports to the index which engines this agent no longer serves.
+//! Runs one task for each engine of a Pod, and reports to the index which engines this agent no longer serves.
 //!
-//! A Pod that is terminating or not ready is removed from the index, so routers send it nothing new. The requests that it
-//! already has aren't affected.
+//! A Pod that isn't ready is removed from the index, so routers send it nothing new. The requests that it already has aren't
+//! affected. The engines of a Pod that is terminating or has the label for it are leaving: they stay registered, and drain.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
@@ -32,6 +34,8 @@ pub struct PodEngines {
     /// The engines that are in the configuration, by URL. They have tasks of their own.
     configured: BTreeMap<String, EngineConfig>,
     running: BTreeMap<String, PodEngine>,
+    /// The engines of terminating Pods that have ended: unique id of the Pod, and URL.
+    ended: BTreeSet<(String, String)>,
     /// Why an engine of a ready Pod can't be used, by URL.
     problems: BTreeMap<String, String>,
     /// The advice that holds and has been logged.
@@ -42,9 +46,15 @@ pub struct PodEngines {
     report_until: Option<Instant>,
 }
 
-/// An engine in a ready Pod. Its task starts again if any of this changes.
-#[derive(Clone, PartialEq)]
+/// An engine that belongs into the index.
 struct Wanted {
+    pod: Found,
+    is_leaving: bool,
+}
+
+/// An engine in a Pod. Its task starts again if any of this changes.
+#[derive(Clone, PartialEq)]
+struct Found {
     /// Namespace and name of the Pod.
     name: String,
     uid: String,
@@ -53,7 +63,8 @@ struct Wanted {
 }
 
 struct PodEngine {
-    pod: Wanted,
+    pod: Found,
+    leaving: Arc<AtomicBool>,
     stop: CancellationToken,
     /// Returns the names of the engine's sources.
     task: JoinHandle<Vec<String>>,
@@ -70,6 +81,7 @@ impl PodEngines {
             engine_context,
             configured,
             running: BTreeMap::new(),
+            ended: BTreeSet::new(),
             problems: BTreeMap::new(),
             notes: BTreeSet::new(),
             known: None,
@@ -92,13 +104,8 @@ impl PodEngines {
             let current = table.borrow_and_update().clone();
             // With an incomplete table, engines of the missing Pods would be removed.
             if current.is_complete() {
-                let ready = self.ready(&current);
-                let replaced = self.stop_unwanted(&ready).await;
-                tokio::select! {
-                    () = stop.cancelled() => break,
-                    () = self.report_engines(&ready, &replaced) => {}
-                }
-                self.start_missing(ready);
+                self.note_ended(&current);
+                self.follow(self.wanted(&current), &stop).await;
                 self.forget_checkpoints(&current);
             }
             self.log_notes(&current);
@@ -107,25 +114,73 @@ impl PodEngines {
         self.stop_unwanted(&BTreeMap::new()).await;
     }
 
-    /// The engines that may get requests, by URL.
-    fn ready(&self, table: &PodTable) -> BTreeMap<String, Wanted> {
-        let ready = table.pods().filter(|pod| pod.state == PodState::Ready);
-        let wanted = |pod: &EnginePod, config: &EngineConfig| Wanted {
-            name: pod.name.clone(),
-            uid: pod.uid.clone(),
-            node: pod.node.clone(),
-            config: config.clone(),
-        };
-        ready
-            .flat_map(|pod| engines(pod).map(move |engine| (engine.url.clone(), wanted(pod, engine))))
-            .filter(|(url, _)| !self.configured.contains_key(url))
-            .collect()
+    /// Notes the terminating Pods' engines that accept no connection any more. Kubernetes doesn't start them again.
+    fn note_ended(&mut self, table: &PodTable) {
+        let (status, before) = (self.context.board.engines(), std::mem::take(&mut self.ended));
+        for pod in table.pods().filter(|pod| pod.state == PodState::Terminating) {
+            for engine in pod.configs() {
+                let key = (pod.uid.clone(), engine.url.clone());
+                if before.contains(&key) || status.get(&engine.url).is_some_and(|status| status.is_unreachable) {
+                    self.ended.insert(key);
+                }
+            }
+        }
     }
 
-    /// Stops the tasks of Pods that aren't ready or have changed. Returns the URLs that now belong to another Pod.
-    async fn stop_unwanted(&mut self, ready: &BTreeMap<String, Wanted>) -> BTreeSet<String> {
-        let unwanted =
-            |url: &String, engine: &PodEngine| ready.get(url) != Some(&engine.pod) || engine.task.is_finished();
+    /// The engines that belong into the index, by URL.
+    fn wanted(&self, table: &PodTable) -> BTreeMap<String, Wanted> {
+        let mut wanted = BTreeMap::new();
+        // A new Pod may already have the address of a terminating one. The later state wins.
+        for state in [PodState::Terminating, PodState::Draining, PodState::Ready] {
+            for pod in table.pods().filter(|pod| pod.state == state) {
+                for config in pod.configs() {
+                    let url = config.url.clone();
+                    if self.configured.contains_key(&url) || self.ended.contains(&(pod.uid.clone(), url.clone())) {
+                        continue;
+                    }
+                    let pod = Found {
+                        name: pod.name.clone(),
+                        uid: pod.uid.clone(),
+                        node: pod.node.clone(),
+                        config: config.clone(),
+                    };
+                    let is_leaving = state != PodState::Ready;
+                    wanted.insert(url, Wanted { pod, is_leaving });
+                }
+            }
+        }
+        wanted
+    }
+
+    /// Makes the tasks and the index match the wanted engines.
+    async fn follow(&mut self, mut wanted: BTreeMap<String, Wanted>, stop: &CancellationToken) {
+        for (url, engine) in &self.running {
+            if let Some(wanted) = wanted.get(url).filter(|wanted| wanted.pod == engine.pod)
+                && engine.leaving.swap(wanted.is_leaving, Ordering::Relaxed) != wanted.is_leaving
+            {
+                let change = if wanted.is_leaving {
+                    "drains"
+                } else {
+                    "is in service again"
+                };
+                tracing::info!(pod = %engine.pod.name, engine = %url, "the engine {change}");
+            }
+        }
+        let replaced = self.stop_unwanted(&wanted).await;
+        let Some(drains) = stop.run_until_cancelled(self.report_engines(&wanted, &replaced)).await else {
+            return;
+        };
+        // An index that can't drain would let routers use a leaving engine like any other.
+        wanted.retain(|url, engine| !engine.is_leaving || drains.unwrap_or_else(|| self.running.contains_key(url)));
+        self.stop_unwanted(&wanted).await;
+        self.start_missing(wanted);
+    }
+
+    /// Stops the tasks of Pods that aren't wanted or have changed. Returns the URLs that now belong to another Pod.
+    async fn stop_unwanted(&mut self, wanted: &BTreeMap<String, Wanted>) -> BTreeSet<String> {
+        let unwanted = |url: &String, engine: &PodEngine| {
+            wanted.get(url).map(|wanted| &wanted.pod) != Some(&engine.pod) || engine.task.is_finished()
+        };
         let urls: Vec<String> = self
             .running
             .iter()
@@ -146,7 +201,7 @@ impl PodEngines {
                 Ok(sources) => self.forget_engine(&url, &sources),
                 Err(error) => tracing::error!(engine = %url, %error, "engine task panicked"),
             }
-            if ready.get(&url).is_some_and(|pod| pod.uid != engine.pod.uid) {
+            if wanted.get(&url).is_some_and(|new| new.pod.uid != engine.pod.uid) {
                 replaced.insert(url);
             }
             self.report_until = Some(Instant::now() + REPEAT_FOR);
@@ -154,37 +209,42 @@ impl PodEngines {
         replaced
     }
 
-    /// Reports to the index which engines this agent serves, so that it removes all others, if that is due.
-    async fn report_engines(&mut self, ready: &BTreeMap<String, Wanted>, replaced: &BTreeSet<String>) {
-        let Some(until) = self.report_until else { return };
-        let mut served: Vec<String> = ready.keys().filter(|url| !replaced.contains(*url)).cloned().collect();
+    /// Reports to the index which engines this agent serves, so that it removes all others, if that is due. Returns whether
+    /// the index drains leaving engines, if it has answered.
+    async fn report_engines(&mut self, wanted: &BTreeMap<String, Wanted>, replaced: &BTreeSet<String>) -> Option<bool> {
+        // During an upgrade, the answer changes with the leader.
+        if self.report_until.is_none() && !wanted.values().any(|engine| engine.is_leaving) {
+            return None;
+        }
+        let kept = wanted.keys().filter(|url| !replaced.contains(*url)).cloned();
+        let (leaving, mut served): (Vec<String>, Vec<String>) = kept.partition(|url| wanted[url].is_leaving);
         for engine in self.configured.values() {
             match self.engine_context.advertiser.url(engine).await {
                 // One that listens on loopback only is registered at its own URL.
                 Ok(url) => served.extend(BTreeSet::from([url, engine.url.trim_end_matches('/').to_owned()])),
                 // The index may have this engine from an earlier run.
-                Err(_) => return,
+                Err(_) => return None,
             }
         }
-        match self
+        let reply = self
             .context
             .uplink
-            .remove_unserved(&self.engine_context.agent, served)
-            .await
-        {
-            Ok(()) if Instant::now() >= until => self.report_until = None,
-            Ok(()) => {}
+            .remove_unserved(&self.engine_context.agent, served, leaving)
+            .await;
+        match &reply {
+            Ok(_) => self.report_until = self.report_until.filter(|until| Instant::now() < *until),
             Err(error) => tracing::debug!(%error, "the index didn't remove the engines that aren't served; retrying"),
         }
+        reply.ok()
     }
 
-    fn start_missing(&mut self, ready: BTreeMap<String, Wanted>) {
-        self.problems.retain(|url, _| ready.contains_key(url));
-        for (url, pod) in ready {
+    fn start_missing(&mut self, wanted: BTreeMap<String, Wanted>) {
+        self.problems.retain(|url, _| wanted.contains_key(url));
+        for (url, Wanted { pod, is_leaving }) in wanted {
             if self.running.contains_key(&url) {
                 continue;
             }
-            match self.start(&pod) {
+            match self.start(&pod, is_leaving) {
                 Ok(engine) => {
                     tracing::info!(pod = %pod.name, engine = %url, "found an engine");
                     self.problems.remove(&url);
@@ -200,7 +260,7 @@ impl PodEngines {
         }
     }
 
-    fn start(&self, pod: &Wanted) -> Result<PodEngine, String> {
+    fn start(&self, pod: &Found, is_leaving: bool) -> Result<PodEngine, String> {
         if self.running.len() + self.configured.len() >= MAX_ENGINES {
             return Err(format!(
                 "this agent already has {MAX_ENGINES} engines; run one agent per node, or one per selector"
@@ -213,16 +273,15 @@ impl PodEngines {
         if !pod.node.is_empty() {
             engine_context.host.clone_from(&pod.node);
         }
-        let stop = CancellationToken::new();
-        let task = tokio::spawn(engine::run(
-            config,
-            http,
-            self.context.clone(),
-            engine_context,
-            stop.clone(),
-        ));
+        let (stop, leaving) = (CancellationToken::new(), Arc::new(AtomicBool::new(is_leaving)));
+        let context = SourceContext {
+            leaving: leaving.clone(),
+            ..self.context.clone()
+        };
+        let task = tokio::spawn(engine::run(config, http, context, engine_context, stop.clone()));
         Ok(PodEngine {
             pod: pod.clone(),
+            leaving,
             stop,
             task,
         })
@@ -241,7 +300,10 @@ impl PodEngines {
     /// Deletes the checkpoints of Pods that don't exist any more. Those of Pods that aren't ready are kept.
     fn forget_checkpoints(&mut self, table: &PodTable) {
         let pods = table.pods().filter(|pod| pod.state != PodState::Ended);
-        let mut known: BTreeSet<String> = pods.flat_map(engines).map(|engine| engine.url.clone()).collect();
+        let mut known: BTreeSet<String> = pods
+            .flat_map(EnginePod::configs)
+            .map(|engine| engine.url.clone())
+            .collect();
         known.extend(self.configured.keys().cloned());
         if self.known.as_ref().is_none_or(|before| !before.is_subset(&known)) {
             checkpoint::retain(&self.context.checkpoints, &known);
@@ -266,7 +328,7 @@ impl PodEngines {
     /// Updates status and metrics.
     fn publish(&self, table: &PodTable) {
         let status = |pod: &EnginePod| {
-            let urls: Vec<String> = engines(pod).map(|engine| engine.url.clone()).collect();
+            let urls: Vec<String> = pod.configs().map(|engine| engine.url.clone()).collect();
             let problem = urls.iter().find_map(|url| self.problems.get(url));
             PodStatus {
                 state: pod.state.as_str(),
@@ -292,9 +354,4 @@ impl PodEngines {
                 .set(i64::try_from(count).unwrap_or(i64::MAX));
         }
     }
-}
-
-/// The engines of a Pod; none if it can't be used.
-fn engines(pod: &EnginePod) -> impl Iterator<Item = &EngineConfig> {
-    pod.engines.as_deref().unwrap_or_default().iter()
 }

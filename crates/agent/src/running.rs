@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::advertise::Advertiser;
 use crate::clock::Clock;
 use crate::config::{Config, ConfigError, KubernetesConfig, field};
+use crate::deletion_cost::DeletionCosts;
 use crate::discovery::kubernetes::{KubernetesError, PodWatch};
 use crate::engine::{self, EngineContext};
 use crate::engine_http::{EngineHttp, EngineHttpError};
@@ -161,6 +162,7 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
         board: board.clone(),
         models: ModelPools::default(),
         renumbered: Arc::default(),
+        leaving: Arc::default(),
         checkpoints: data_dir.checkpoints(),
         sample_ratio: config.telemetry.sample_ratio,
     };
@@ -178,6 +180,15 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
     let stop = CancellationToken::new();
     let mut engines = JoinSet::new();
     if let Some(pods) = pods {
+        if let Some(interval) = config
+            .kubernetes
+            .as_ref()
+            .and_then(KubernetesConfig::deletion_cost_interval)
+        {
+            let costs = DeletionCosts::new(&pods, engine_context.load.clone(), board.clone());
+            let costs = stop.clone().run_until_cancelled_owned(costs.run(interval));
+            engines.spawn(async move { costs.await.unwrap_or_default() });
+        }
         let pod_engines = PodEngines::new(context.clone(), engine_context.clone(), config.engines.clone());
         engines.spawn(pod_engines.run(pods, stop.clone()));
     } else {

@@ -9,6 +9,7 @@ mod publishing;
 pub(crate) mod registration;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cairn_blocks::BlockSize;
@@ -97,6 +98,8 @@ pub struct SourceContext {
     pub models: ModelPools,
     /// Notified when the index has given a source another id than before.
     pub renumbered: Arc<Notify>,
+    /// Whether the engine has to drain. The engine of each Pod has its own.
+    pub leaving: Arc<AtomicBool>,
     /// Directory of checkpoints.
     pub checkpoints: std::path::PathBuf,
     /// Sampling ratio of traces, 0 to 1.
@@ -368,7 +371,8 @@ impl SourceTask {
     /// The current description of the source. If it has changed, the source registers again.
     fn describe(&mut self) -> Arc<SourceSpec> {
         let reuse = self.core.as_ref().map(Source::reuse).unwrap_or_default();
-        let spec = self.description.of(&self.view.borrow().spec, reuse);
+        let is_leaving = self.context.leaving.load(Ordering::Relaxed);
+        let spec = self.description.of(&self.view.borrow().spec, reuse, is_leaving);
         if self.registration.spec_changed(&spec)
             && let Some(core) = &mut self.core
         {

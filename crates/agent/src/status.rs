@@ -15,6 +15,9 @@ pub struct EngineStatus {
     pub advertised: Option<String>,
     /// Whether the engine responds.
     pub up: bool,
+    /// Whether it accepts no connection.
+    #[serde(skip)]
+    pub is_unreachable: bool,
     /// Whether the engine is in sleep mode.
     pub asleep: bool,
     /// Pool that the engine serves.
@@ -116,7 +119,7 @@ pub struct StorePoolStatus {
 /// State of one Pod that matches the selectors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct PodStatus {
-    /// `ready`, `not_ready`, `terminating` or `ended`. Only the engines of ready Pods get requests.
+    /// `ready`, `draining`, `not_ready`, `terminating` or `ended`. Only the engines of ready Pods get new conversations.
     pub state: &'static str,
     /// URL of the Pod's first engine.
     pub engine: Option<String>,
@@ -158,6 +161,8 @@ struct Board {
     stores: BTreeMap<String, StoreStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     kubernetes: Option<KubernetesStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deletion_cost_trouble: Option<String>,
 }
 
 /// The state of the whole agent, updated by its tasks; cheap to clone.
@@ -190,6 +195,11 @@ impl StatusBoard {
     /// Replaces the state of the discovery in Kubernetes.
     pub fn pods(&self, status: KubernetesStatus) {
         self.0.lock().kubernetes = Some(status);
+    }
+
+    /// Records why the deletion costs of Pods can't be set, or that they can.
+    pub fn deletion_cost_problem(&self, problem: Option<String>) {
+        self.0.lock().deletion_cost_trouble = problem;
     }
 
     /// Updates the entry of a source.

@@ -240,29 +240,36 @@ impl Uplink {
             incarnation: incarnation.0,
             ..v1::RemoveRequest::default()
         };
-        self.send_remove(node, request).await
+        self.send_remove(node, request).await.map(drop)
     }
 
-    /// Removes all sources of this agent from the index, except those of the engines at the URLs in `served`.
+    /// Removes all sources of this agent from the index, except those of the engines at the URLs in `served` and `leaving`. Returns
+    /// whether the index drains leaving engines. An earlier release removes them instead.
     ///
     /// # Errors
     /// When the current node fails. The next call goes to another one.
-    pub async fn remove_unserved(&self, agent: &str, served: Vec<String>) -> Result<(), CallError> {
+    pub async fn remove_unserved(
+        &self,
+        agent: &str,
+        served: Vec<String>,
+        leaving: Vec<String>,
+    ) -> Result<bool, CallError> {
         let node = self.shared.nodes.current();
         let request = v1::RemoveRequest {
             agent: agent.to_owned(),
             keep_engines: served,
+            keep_leaving: leaving,
             ..v1::RemoveRequest::default()
         };
         self.send_remove(node, request).await
     }
 
-    async fn send_remove(&self, node: IndexNode, request: v1::RemoveRequest) -> Result<(), CallError> {
+    async fn send_remove(&self, node: IndexNode, request: v1::RemoveRequest) -> Result<bool, CallError> {
         match timeout(CALL_TIMEOUT, node.ingest().remove(request)).await {
-            Ok(Ok(_)) => Ok(()),
+            Ok(Ok(reply)) => Ok(reply.into_inner().drains),
             // The source is removed already. Index nodes of the first release also return this if no source is named; they
             // remove engines when their leases expire.
-            Ok(Err(status)) if status.code() == tonic::Code::NotFound => Ok(()),
+            Ok(Err(status)) if status.code() == tonic::Code::NotFound => Ok(false),
             Ok(Err(status)) => Err(self.call_failed(node, status)),
             Err(_) => Err(self.call_failed(node, timed_out())),
         }

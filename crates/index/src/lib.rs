@@ -11,6 +11,7 @@ mod engine_type;
 mod feature_level;
 mod hint;
 mod ids;
+mod leaving;
 mod op;
 pub mod oracle;
 mod overlap;

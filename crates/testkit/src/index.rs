@@ -59,6 +59,8 @@ pub struct World {
     pub ack_delay: Duration,
     /// The next batch is acknowledged but its stored blocks are left out.
     pub corrupt_next: bool,
+    /// The index is of a release that doesn't drain leaving workers.
+    pub ignores_leaving: bool,
     subscribers: Vec<mpsc::UnboundedSender<Frame>>,
 }
 
@@ -208,6 +210,15 @@ impl Index {
         let mut workers: Vec<_> = state.registry().workers.values().map(|w| w.spec.clone()).collect();
         workers.sort_by_key(|worker| (worker.engine_url.clone(), worker.rank));
         workers
+    }
+
+    /// URLs of the draining workers, sorted.
+    pub fn draining(&self) -> Vec<String> {
+        let state = &self.world.lock().state;
+        let draining = state.registry().workers.values().filter(|worker| worker.draining);
+        let mut urls: Vec<_> = draining.map(|worker| worker.spec.engine_url.clone()).collect();
+        urls.sort();
+        urls
     }
 
     /// Waits until the last load report of `source` meets `condition`, and returns it.

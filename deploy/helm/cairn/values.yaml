@@ -37,6 +37,9 @@ engines:
   inferencePools: []
   # Secret of yours whose key `api-key` has the engines' --api-key, if they have one.
   apiKeySecret: ""
+  # Let agents set the deletion cost of the engines' Pods, so that a scale-in removes the engine that loses the least. This gives agents the
+  # right to patch all Pods in the engines' namespaces.
+  deletionCost: false
 
 # Token and TLS certificate of all Pods. By default the chart generates them once.
 credentials:

@@ -1,6 +1,7 @@
 //! The `[kubernetes]` section of the configuration: which Pods are engines.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use cairn_net::kubernetes::{self, SERVICE_ACCOUNT, is_name};
 use schemars::JsonSchema;
@@ -33,6 +34,11 @@ pub struct KubernetesConfig {
     /// Ports of the engines' HTTP API: names, numbers or ranges such as `8200-8207`, separated by commas. Empty: the first port
     /// of a Pod, and those of the other ranks if its name is like `rank0`. A Pod's annotation `cairn/port` takes precedence.
     pub port: String,
+    /// Whether the agent sets the annotation `controller.kubernetes.io/pod-deletion-cost`, so that a scale-in removes the engine
+    /// that loses the least. The agent then needs the right to patch Pods.
+    pub deletion_cost: bool,
+    /// Minimum time between two changes of a Pod's deletion cost, in seconds.
+    pub deletion_cost_interval_s: u32,
     /// URL of the API server. Empty: the one that Kubernetes names to each Pod.
     pub api_server: String,
     /// File with the token of the service account.
@@ -57,6 +63,8 @@ impl Default for KubernetesConfig {
             inference_pools: Vec::new(),
             node: String::new(),
             port: String::new(),
+            deletion_cost: false,
+            deletion_cost_interval_s: 60,
             api_server: String::new(),
             token_file: PathBuf::from(SERVICE_ACCOUNT).join("token"),
             ca_file: PathBuf::from(SERVICE_ACCOUNT).join("ca.crt"),
@@ -74,6 +82,12 @@ impl KubernetesConfig {
         } else {
             self.node.clone()
         }
+    }
+
+    /// Interval at which deletion costs are updated; `None` if they aren't.
+    pub(crate) fn deletion_cost_interval(&self) -> Option<Duration> {
+        let interval = Duration::from_secs(self.deletion_cost_interval_s.into());
+        self.deletion_cost.then_some(interval)
     }
 
     /// URL of the API server, without a trailing slash.
@@ -132,6 +146,9 @@ impl KubernetesConfig {
                 "kubernetes.port",
                 "must be from 1 to 65535, or the name of a port",
             ));
+        }
+        if self.deletion_cost_interval_s == 0 {
+            return Err(field("kubernetes.deletion_cost_interval_s", "must be at least 1"));
         }
         self.validate_server()?;
         self.validate_engine()
@@ -213,6 +230,7 @@ mod tests {
         check("inference_pools = [\"ml/a?b\"]", "kubernetes.inference_pools");
         check("namespaces = [\"a/../b\"]", "kubernetes.namespaces");
         check("node = \"a b\"", "kubernetes.node");
+        check("deletion_cost_interval_s = 0", "kubernetes.deletion_cost_interval_s");
         check("port = \"70000\"", "kubernetes.port");
         check("api_server = \"http://10.0.0.1:6443\"", "kubernetes.api_server");
         check("engine = { url = \"http://x:1\" }", "kubernetes.engine.url");

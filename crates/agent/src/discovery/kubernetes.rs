@@ -41,7 +41,30 @@ pub enum KubernetesError {
 /// Follows the Pods that match the configuration, until it is dropped.
 pub struct PodWatch {
     table: watch::Receiver<PodTable>,
+    api: Arc<api::PodApi>,
     _tasks: Vec<AbortOnDropHandle<()>>,
+}
+
+/// Changes the Pods that a [`PodWatch`] has found.
+pub struct PodWriter {
+    table: watch::Receiver<PodTable>,
+    api: Arc<api::PodApi>,
+}
+
+impl PodWriter {
+    /// The Pods as they are now.
+    #[must_use]
+    pub fn all(&self) -> Vec<EnginePod> {
+        self.table.borrow().pods().cloned().collect()
+    }
+
+    /// Sets the deletion cost of a Pod, unless the Pod is gone.
+    ///
+    /// # Errors
+    /// When the request fails.
+    pub async fn set_deletion_cost(&self, pod: &EnginePod, cost: i32) -> Result<(), ApiError> {
+        self.api.annotate(pod, pod::COST_ANNOTATION, &cost.to_string()).await
+    }
 }
 
 impl PodWatch {
@@ -63,7 +86,20 @@ impl PodWatch {
                 AbortOnDropHandle::new(tokio::spawn(watcher.run(metrics.clone())))
             })
             .collect();
-        Ok(Self { table, _tasks: tasks })
+        Ok(Self {
+            table,
+            api,
+            _tasks: tasks,
+        })
+    }
+
+    /// Access for changes of the Pods.
+    #[must_use]
+    pub fn writer(&self) -> PodWriter {
+        PodWriter {
+            table: self.table(),
+            api: self.api.clone(),
+        }
     }
 
     /// The Pods, for reading and for waiting until they change.

@@ -1,4 +1,4 @@
-//! The description with which a source registers: what the engine's API says, and what its events have shown.
+//! The description with which a source registers: what the engine's API says, what its events have shown, and whether it leaves.
 
 use std::sync::Arc;
 
@@ -8,15 +8,15 @@ use cairn_ingest::EngineReuse;
 /// Keeps the last description, so that it is built only when something changes.
 #[derive(Default)]
 pub(super) struct Description {
-    last: Option<(Arc<SourceSpec>, EngineReuse, Arc<SourceSpec>)>,
+    last: Option<(Arc<SourceSpec>, (EngineReuse, bool), Arc<SourceSpec>)>,
 }
 
 impl Description {
     /// The description of an engine with this API and this way to reuse its caches.
-    pub(super) fn of(&mut self, api: &Arc<SourceSpec>, reuse: EngineReuse) -> Arc<SourceSpec> {
-        if let Some((old, old_reuse, spec)) = &self.last
+    pub(super) fn of(&mut self, api: &Arc<SourceSpec>, reuse: EngineReuse, is_leaving: bool) -> Arc<SourceSpec> {
+        if let Some((old, additions, spec)) = &self.last
             && Arc::ptr_eq(old, api)
-            && *old_reuse == reuse
+            && *additions == (reuse, is_leaving)
         {
             return spec.clone();
         }
@@ -24,7 +24,10 @@ impl Description {
         if reuse != EngineReuse::default() {
             reuse.describe(Arc::make_mut(&mut spec));
         }
-        self.last = Some((api.clone(), reuse, spec.clone()));
+        if is_leaving {
+            Arc::make_mut(&mut spec).worker.leave();
+        }
+        self.last = Some((api.clone(), (reuse, is_leaving), spec.clone()));
         spec
     }
 }

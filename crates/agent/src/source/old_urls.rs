@@ -39,5 +39,6 @@ async fn remove(
     for engine in engines {
         served.push(agent.advertiser.url(engine).await?);
     }
-    Ok(context.uplink.remove_unserved(&agent.agent, served).await?)
+    context.uplink.remove_unserved(&agent.agent, served, Vec::new()).await?;
+    Ok(())
 }

@@ -22,6 +22,8 @@ struct Store {
     /// The server returns status 503.
     down: bool,
     lists: u64,
+    /// Number of patches, which all lack the right.
+    patches: u64,
     /// Ports of the `InferencePool` `ns/pool`; `None` if it doesn't exist.
     pool: Option<Vec<u16>>,
 }
@@ -111,6 +113,11 @@ impl FakeKubernetes {
         self.break_watches();
     }
 
+    /// Number of refused patches so far.
+    pub fn patches(&self) -> u64 {
+        self.store.lock().patches
+    }
+
     /// Number of lists so far.
     pub fn lists(&self) -> u64 {
         self.store.lock().lists
@@ -125,6 +132,10 @@ fn respond(uri: &http::Uri, store: Arc<Mutex<Store>>, mut wakes: watch::Receiver
         let ports: Vec<Value> = ports.iter().map(|port| json!({"number": port})).collect();
         let spec = json!({"selector": {"matchLabels": {"app": "vllm"}}, "targetPorts": ports});
         return reply(200, json!({"spec": spec}));
+    }
+    if uri.path().starts_with("/api/v1/namespaces/ns/pods/") {
+        store.lock().patches += 1;
+        return reply(403, json!({"message": "cannot patch resource pods"}));
     }
     let breaks = wakes.borrow_and_update().1;
     let query: BTreeMap<_, _> = url::form_urlencoded::parse(uri.query().unwrap().as_bytes()).collect();

@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::fake_kubernetes::FakeKubernetes;
 use crate::{config, gpu};
 
-fn discovering(index: &Index, kubernetes: &FakeKubernetes, dir: &Path) -> Config {
+pub fn discovering(index: &Index, kubernetes: &FakeKubernetes, dir: &Path) -> Config {
     let mut config = config(index, Vec::new(), dir);
     config.agent.host = String::new();
     config.kubernetes = Some(KubernetesConfig {
@@ -24,15 +24,15 @@ fn discovering(index: &Index, kubernetes: &FakeKubernetes, dir: &Path) -> Config
     config
 }
 
-async fn start(index: &Index, kubernetes: &FakeKubernetes, dir: &Path) -> Running {
+pub async fn start(index: &Index, kubernetes: &FakeKubernetes, dir: &Path) -> Running {
     cairn_agent::start(discovering(index, kubernetes, dir)).await.unwrap()
 }
 
-async fn status(agent: &Running) -> String {
+pub async fn status(agent: &Running) -> String {
     http::ok(agent.ops, http::get("/status")).await.body
 }
 
-async fn engines(count: usize) -> Vec<Engine> {
+pub async fn engines(count: usize) -> Vec<Engine> {
     let mut engines = Vec::new();
     for _ in 0..count {
         engines.push(Engine::with_events(Options::default()).await);
@@ -41,7 +41,7 @@ async fn engines(count: usize) -> Vec<Engine> {
 }
 
 /// Waits until the index has exactly the workers of these engines.
-async fn workers(index: &Index, what: &str, engines: &[&Engine]) {
+pub async fn workers(index: &Index, what: &str, engines: &[&Engine]) {
     let mut expected: Vec<String> = engines.iter().map(|engine| engine.url()).collect();
     expected.sort();
     eventually(what, async || {
@@ -78,12 +78,9 @@ async fn only_ready_pods_are_workers() {
     kubernetes.put("b", ports[1], |_| ());
     eventually("the same four blocks", async || gpu(&index, &source) == 4).await;
 
-    // The engine of a terminating Pod still responds, and is no worker.
-    kubernetes.put("a", ports[0], |pod| {
-        pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-    });
-    workers(&index, "the remaining engine", &[&engines[1]]).await;
+    // The engine of a deleted Pod still responds, and is no worker.
     kubernetes.delete("a");
+    workers(&index, "the remaining engine", &[&engines[1]]).await;
     kubernetes.delete("b");
     workers(&index, "no engine", &[]).await;
     eventually(

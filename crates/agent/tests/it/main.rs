@@ -9,6 +9,7 @@ mod fake_kubernetes;
 mod hostile;
 mod index;
 mod kubernetes;
+mod leaving_pods;
 mod parsers;
 mod redis;
 mod restarts;

@@ -17,6 +17,10 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                           selector of their InferencePool";
             findings.add(Severity::Warning, "no_pod", &*agent.url, problem, change);
         }
+        if let Some(problem) = agent.status["deletion_cost_trouble"].as_str() {
+            let change = "correct the agent's rights, or switch `kubernetes.deletion_cost` off";
+            findings.add(Severity::Warning, "deletion_cost", &*agent.url, problem, change);
+        }
         let pods = status["pods"].as_object().into_iter().flatten();
         for (name, pod) in pods.filter(|(_, pod)| pod["state"] == "ready") {
             if let Some(problem) = pod["trouble"].as_str().or(pod["note"].as_str()) {

@@ -113,6 +113,15 @@ impl v1::admin_server::Admin for Service {
             };
             return Err(Status::not_found(format!("no worker {url}{rank}; known: {known}")));
         }
+        let is_leaving = self.node.consensus.read(|state| {
+            let mut known = workers.iter().filter_map(|id| state.registry().workers.get(id));
+            known.any(|worker| worker.spec.is_leaving())
+        });
+        if message.undo && is_leaving {
+            return Err(Status::failed_precondition(format!(
+                "{url} drains because its Pod is being deleted, or has the label cairn/drain; remove the label to end the drain"
+            )));
+        }
         for worker in &workers {
             let command = Command::SetDraining {
                 worker: *worker,

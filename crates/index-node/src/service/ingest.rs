@@ -59,13 +59,14 @@ impl v1::ingest_server::Ingest for Service {
             return self.node.peers.ingest(&address)?.remove(forwarded(message)).await;
         }
         if !message.agent.is_empty() {
-            return self.remove_unserved(&message.agent, &message.keep_engines).await;
+            let served = [message.keep_engines, message.keep_leaving].concat();
+            return self.remove_unserved(&message.agent, &served).await;
         }
         let (source, incarnation) = (SourceId(message.source), Incarnation(message.incarnation));
         let command = Command::RemoveSource { source, incarnation };
         let not_found = || format!("no source {} with incarnation {}", source.0, incarnation.0);
         self.node.commit_existing(&command, not_found).await?;
-        Ok(Response::new(v1::RemoveReply {}))
+        Ok(Response::new(v1::RemoveReply { drains: true }))
     }
 }
 
@@ -123,7 +124,7 @@ impl Service {
             // `Reply::Unknown` means that the source was removed or registered again in the meantime.
             self.node.commit(&command).await?;
         }
-        Ok(Response::new(v1::RemoveReply {}))
+        Ok(Response::new(v1::RemoveReply { drains: true }))
     }
 
     /// The seed of the cluster's block keys. Waits for it if the cluster is new.
@@ -163,6 +164,28 @@ impl Service {
         ))
     }
 
+    /// Commits a registration, and ends or starts the drain that its agent asks for. After a failure, the agent registers again.
+    async fn commit_registration(
+        &self,
+        undrain: Option<Command>,
+        command: &Command,
+    ) -> Result<RegisterOutcome, Status> {
+        if let Some(undrain) = undrain {
+            self.node.commit(&undrain).await?;
+        }
+        let Reply::Register(outcome) = self.node.commit(command).await?.reply else {
+            return Err(Status::internal(
+                "the index replied to a registration with another kind of reply",
+            ));
+        };
+        if let RegisterOutcome::Registered { worker, .. } = outcome
+            && let Some(drain) = self.node.consensus.read(|state| state.registry().drain_for(worker))
+        {
+            self.node.commit(&drain).await?;
+        }
+        Ok(outcome)
+    }
+
     /// Registers a source on this node, the leader.
     pub(crate) async fn register_local(
         &self,
@@ -173,18 +196,12 @@ impl Service {
         let name = spec.name.clone();
         // Members and subscribers that support less couldn't read the command.
         let mut problem = self.missing_feature(&spec).await;
+        let undrain = self.node.consensus.read(|state| state.registry().undrain_for(&spec));
         let command = Command::RegisterSource { spec, resume };
         problem = problem.or_else(|| too_large(&command));
         let outcome = match problem {
             Some(reason) => RegisterOutcome::Invalid { reason },
-            None => match self.node.commit(&command).await?.reply {
-                Reply::Register(outcome) => outcome,
-                _ => {
-                    return Err(Status::internal(
-                        "the index replied to a registration with another kind of reply",
-                    ));
-                }
-            },
+            None => self.commit_registration(undrain, &command).await?,
         };
         match &outcome {
             RegisterOutcome::Registered {

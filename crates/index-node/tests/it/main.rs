@@ -7,6 +7,7 @@ mod faults;
 mod feed;
 mod harness;
 mod ingest;
+mod leaving;
 mod lmcache;
 mod lmcache_bodies;
 mod load_sync;

@@ -21,10 +21,17 @@ impl v1::ingest_server::Ingest for Service {
         let delay = self.world.lock().register_delay;
         tokio::time::sleep(delay).await;
         let (mut world, recorded) = (self.world.lock(), spec.clone());
+        let drains = !world.ignores_leaving;
+        if let Some(undrain) = world.state.registry().undrain_for(&spec).filter(|_| drains) {
+            world.apply(&undrain);
+        }
         let Reply::Register(outcome) = world.apply(&Command::RegisterSource { spec, resume }) else {
             return Err(Status::internal("unexpected reply to a registration"));
         };
-        if let RegisterOutcome::Registered { resumed, .. } = outcome {
+        if let RegisterOutcome::Registered { resumed, worker, .. } = outcome {
+            if let Some(drain) = world.state.registry().drain_for(worker).filter(|_| drains) {
+                world.apply(&drain);
+            }
             world.registrations.push((recorded, resume, resumed));
         }
         let answer = RegisterAnswer {
@@ -82,19 +89,21 @@ impl v1::ingest_server::Ingest for Service {
 
     async fn remove(&self, request: Request<v1::RemoveRequest>) -> Result<Response<v1::RemoveReply>, Status> {
         let (request, mut world) = (request.into_inner(), self.world.lock());
+        let drains = !world.ignores_leaving;
         let mut removed = vec![(SourceId(request.source), Incarnation(request.incarnation))];
         if !request.agent.is_empty() {
             let registry = world.state.registry();
             let own = registry.sources.iter().filter(|(_, source)| {
                 let url = &registry.workers[&source.worker].spec.engine_url;
-                source.agent == request.agent && !request.keep_engines.contains(url)
+                let is_kept = request.keep_engines.contains(url) || (drains && request.keep_leaving.contains(url));
+                source.agent == request.agent && !is_kept
             });
             removed = own.map(|(id, source)| (*id, source.incarnation)).collect();
         }
         for (source, incarnation) in removed {
             world.apply(&Command::RemoveSource { source, incarnation });
         }
-        Ok(Response::new(v1::RemoveReply {}))
+        Ok(Response::new(v1::RemoveReply { drains }))
     }
 }
 

@@ -94,6 +94,9 @@ kubernetes.selectors = {{ .Values.engines.selectors | toJson }}
 kubernetes.namespaces = {{ include "cairn.engines.namespaces" . }}
 kubernetes.port = {{ .Values.engines.port | toString | quote }}
 {{- end }}
+{{- if .Values.engines.deletionCost }}
+kubernetes.deletion_cost = true
+{{- end }}
 metrics.listen = "{{ include "cairn.any" . }}:7402"
 {{ include "cairn.security" . }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- /* Agents list and watch Pods, and read their InferencePools. picker.yaml has the only right of routers. */}}
+{{- /* Agents list and watch Pods, may set their deletion costs, and read their InferencePools. picker.yaml has the only right of routers. */}}
 {{- $name := include "cairn.fullname" . }}
 {{- range $role := splitList " " (include "cairn.roles" .) }}
 ---
@@ -28,7 +28,7 @@ metadata:
   {{- end }}
   labels: {{ include "cairn.labels" (dict "root" $ "role" "agent") | nindent 4 }}
 rules:
-  - {apiGroups: [""], resources: [pods], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, watch{{ if $.Values.engines.deletionCost }}, patch{{ end }}]}
   {{- with get $pools $namespace }}
   - {apiGroups: [inference.networking.k8s.io], resources: [inferencepools], resourceNames: {{ toJson . }}, verbs: [get]}
   {{- end }}

@@ -1,4 +1,4 @@
-//! A client for the calls that discovery needs: list Pods, watch their changes, and read an `InferencePool`.
+//! A client for the calls that the agent needs: list, watch and annotate Pods, and read an `InferencePool`.
 //!
 //! It uses the HTTP client that the agent has for engines. The crate `kube` would add its own HTTP stack and the types of
 //! the whole API, which take longer to compile than this file saves.
@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::events::{EventReader, PodEvent};
-use super::pod::Pod;
+use super::pod::{EnginePod, Pod};
 use super::pool::InferencePool;
 use crate::access::{AccessFiles, FileError};
 
@@ -85,6 +85,9 @@ pub enum ApiError {
     /// The agent may not read an `InferencePool`.
     #[error("the agent may not read the InferencePool {0}; allow its service account to get inferencepools")]
     PoolForbidden(String),
+    /// The agent may not change the Pods of a namespace.
+    #[error("the agent may not change the Pods in namespace {0}; allow its service account to patch pods")]
+    PatchForbidden(String),
     /// The position from which a watch should continue is too old.
     #[error("the position of the watch has expired")]
     Expired,
@@ -110,7 +113,9 @@ impl ApiError {
         match self {
             Self::Token { .. } | Self::Certificate { .. } | Self::Connect { .. } | Self::Body(_) => true,
             Self::Status { status, .. } => status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS,
-            Self::Expired | Self::Unusable(_) | Self::NoPool(_) | Self::PoolForbidden(_) => false,
+            Self::Expired | Self::Unusable(_) | Self::NoPool(_) | Self::PoolForbidden(_) | Self::PatchForbidden(_) => {
+                false
+            }
         }
     }
 }
@@ -248,13 +253,38 @@ impl PodApi {
         InferencePool::read(&response.bytes().await.map_err(ApiError::Body)?)
     }
 
+    /// Sets an annotation of a Pod, unless the Pod is gone.
+    ///
+    /// # Errors
+    /// When the request fails.
+    pub(super) async fn annotate(&self, pod: &EnginePod, key: &str, value: &str) -> Result<(), ApiError> {
+        let (namespace, name) = pod.name.split_once('/').unwrap_or_default();
+        let request = Request::patch(format!("{}/api/v1/namespaces/{namespace}/pods/{name}", self.server))
+            .header(header::CONTENT_TYPE, "application/merge-patch+json");
+        // With the id, the server refuses to change a new Pod of the same name.
+        let patch = serde_json::json!({"metadata": {"uid": pod.uid, "annotations": {key: value}}});
+        match self.send(request, patch.to_string().into(), OBJECT).await {
+            Ok(mut response) => response.bytes().await.map(drop).map_err(ApiError::Body),
+            Err(ApiError::Status { status, .. }) if matches!(status.as_u16(), 404 | 409) => Ok(()),
+            Err(ApiError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
+                Err(ApiError::PatchForbidden(namespace.to_owned()))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     async fn get(&self, path: &str, limits: Limits) -> Result<Response, ApiError> {
-        let mut request = Request::get(format!("{}{path}", self.server)).header(header::ACCEPT, "application/json");
+        let request = Request::get(format!("{}{path}", self.server));
+        self.send(request, Bytes::new(), limits).await
+    }
+
+    async fn send(&self, request: http::request::Builder, body: Bytes, limits: Limits) -> Result<Response, ApiError> {
+        let mut request = request.header(header::ACCEPT, "application/json");
         if let Some(file) = &self.token_file {
             request = request.header(header::AUTHORIZATION, read_token(file)?);
         }
         let client = self.client.current().clone();
-        let mut response = client.send(request, Bytes::new(), limits).await.map_err(|cause| {
+        let mut response = client.send(request, body, limits).await.map_err(|cause| {
             // The server may have a certificate from another authority now. The next request uses what has changed.
             self.client.read_again();
             ApiError::Connect {

@@ -10,6 +10,10 @@ use crate::config::{EngineConfig, KubernetesConfig, RoleConfig};
 
 /// Label with which llm-d marks the role of an engine.
 const ROLE_LABEL: &str = "llm-d.ai/role";
+/// Label that takes a Pod out of service, with the value `true`.
+const DRAIN_LABEL: &str = "cairn/drain";
+/// Among equal Pods, a `ReplicaSet` removes the one with the lowest number in this annotation.
+pub(super) const COST_ANNOTATION: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// A Pod as the API returns it, without the fields that discovery doesn't need.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -67,9 +71,11 @@ struct Condition {
 pub enum PodState {
     /// The Pod is ready.
     Ready,
+    /// It is ready, but a label takes it out of service. Its engines drain.
+    Draining,
     /// It isn't ready yet, or its readiness probe fails.
     NotReady,
-    /// It is being deleted. It finishes its requests and gets no new ones.
+    /// It is being deleted. Its engines drain until they end, whether it is ready or not.
     Terminating,
     /// Its containers have ended for good.
     Ended,
@@ -77,13 +83,20 @@ pub enum PodState {
 
 impl PodState {
     /// All states.
-    pub const ALL: [Self; 4] = [Self::Ready, Self::NotReady, Self::Terminating, Self::Ended];
+    pub const ALL: [Self; 5] = [
+        Self::Ready,
+        Self::Draining,
+        Self::NotReady,
+        Self::Terminating,
+        Self::Ended,
+    ];
 
     /// The name in metrics and status.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Ready => "ready",
+            Self::Draining => "draining",
             Self::NotReady => "not_ready",
             Self::Terminating => "terminating",
             Self::Ended => "ended",
@@ -106,6 +119,15 @@ pub struct EnginePod {
     pub engines: Result<Vec<EngineConfig>, String>,
     /// Advice if the Pod may have more engines.
     pub note: Option<String>,
+    /// Its deletion cost; 0 without the annotation.
+    pub deletion_cost: i32,
+}
+
+impl EnginePod {
+    /// The settings of its engines; none if it can't be used.
+    pub fn configs(&self) -> impl Iterator<Item = &EngineConfig> {
+        self.engines.as_deref().unwrap_or_default().iter()
+    }
 }
 
 impl Pod {
@@ -118,6 +140,11 @@ impl Pod {
             let servers = ports.servers(pool, &config.port)?.into_iter();
             servers.map(|port| self.engine_at((ip, port).into(), config)).collect()
         });
+        let cost = self
+            .metadata
+            .annotations
+            .as_ref()
+            .and_then(|all| all.get(COST_ANNOTATION));
         EnginePod {
             name: format!("{}/{}", self.metadata.namespace, self.metadata.name),
             uid: self.metadata.uid.clone(),
@@ -125,7 +152,12 @@ impl Pod {
             state: self.state(),
             engines,
             note: ports.doubt(pool, &config.port),
+            deletion_cost: cost.and_then(|cost| cost.parse().ok()).unwrap_or(0),
         }
+    }
+
+    fn label(&self, name: &str) -> Option<&str> {
+        self.metadata.labels.as_ref()?.get(name).map(String::as_str)
     }
 
     fn state(&self) -> PodState {
@@ -135,10 +167,12 @@ impl Pod {
             PodState::Ended
         } else if self.metadata.deletion_timestamp.is_some() {
             PodState::Terminating
-        } else if conditions.iter().any(is_ready) {
-            PodState::Ready
-        } else {
+        } else if !conditions.iter().any(is_ready) {
             PodState::NotReady
+        } else if self.label(DRAIN_LABEL) == Some("true") {
+            PodState::Draining
+        } else {
+            PodState::Ready
         }
     }
 
@@ -162,8 +196,7 @@ impl Pod {
 
     /// The role in llm-d's label; `Auto` without the label.
     fn role(&self) -> Result<RoleConfig, String> {
-        let labels = self.metadata.labels.as_ref();
-        match labels.and_then(|labels| labels.get(ROLE_LABEL)).map(String::as_str) {
+        match self.label(ROLE_LABEL) {
             None | Some("") => Ok(RoleConfig::Auto),
             Some("prefill" | "encode-prefill") => Ok(RoleConfig::Prefill),
             Some("decode") => Ok(RoleConfig::Decode),
@@ -218,6 +251,14 @@ mod tests {
         check(
             |p| p["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z"),
             PodState::Terminating,
+        );
+        check(
+            |p| p["metadata"]["labels"][DRAIN_LABEL] = json!("true"),
+            PodState::Draining,
+        );
+        check(
+            |p| p["metadata"]["labels"][DRAIN_LABEL] = json!("false"),
+            PodState::Ready,
         );
         check(|p| p["status"]["phase"] = json!("Failed"), PodState::Ended);
     }

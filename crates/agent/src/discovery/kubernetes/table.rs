@@ -138,6 +138,7 @@ mod tests {
             state,
             engines: Ok(vec![EngineConfig::at("http://127.0.0.1:1")]),
             note: None,
+            deletion_cost: 0,
         }
     }
 

@@ -1,0 +1,47 @@
+//! Drains that an agent asks for, by registering a worker with the parameter `leaving`.
+//!
+//! The state machine ignores the parameter, as earlier releases do. The leader writes the commands that follow from it. The stored
+//! registration shows whose drain it is: one of an agent ends when the worker registers without the parameter, and one of an
+//! operator doesn't.
+
+use crate::{Command, LeaseState, Registry, SourceSpec, WorkerId, WorkerSpec};
+
+const LEAVING: &str = "leaving";
+
+impl WorkerSpec {
+    /// Whether its agent wants the worker to drain.
+    #[must_use]
+    pub fn is_leaving(&self) -> bool {
+        self.engine_kind.split(';').skip(1).any(|part| part.trim() == LEAVING)
+    }
+
+    /// Asks for a drain of the worker.
+    pub fn leave(&mut self) {
+        self.engine_kind = format!("{}; {LEAVING}", self.engine_kind);
+    }
+}
+
+impl Registry {
+    /// The command that ends an agent's drain, if this registration does so. Commit it first: the registration overwrites whose
+    /// drain it was.
+    #[must_use]
+    pub fn undrain_for(&self, spec: &SourceSpec) -> Option<Command> {
+        let (id, known) = self.engines().find(|(_, known)| {
+            known.spec.rank == spec.worker.rank && known.spec.engine_url == spec.worker.engine_url
+        })?;
+        let source = self.sources.get(&known.source)?;
+        let may_register = source.agent == spec.agent || source.lease != LeaseState::Live;
+        let has_returned = known.spec.is_leaving() && !spec.worker.is_leaving();
+        (known.draining && has_returned && may_register).then_some(Command::SetDraining {
+            worker: id,
+            draining: false,
+        })
+    }
+
+    /// The command that starts the drain for which a worker has just registered.
+    #[must_use]
+    pub fn drain_for(&self, worker: WorkerId) -> Option<Command> {
+        let known = self.workers.get(&worker)?;
+        (known.spec.is_leaving() && !known.draining).then_some(Command::SetDraining { worker, draining: true })
+    }
+}
