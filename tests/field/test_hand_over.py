@@ -45,7 +45,7 @@ def test_conversations_move_to_an_empty_engine_without_a_miss(today):
         for router in routers:
             router.wait_for([new])
         start = time.monotonic()
-        done = drain(today, index, routers[0].url, old, "--wait")
+        done = drain(today, index, routers[0].url, old, "--wait", "--timeout", "100s")
         assert done.returncode == 0 and "may stop" in done.stdout, done
         old.role.signal(signal.SIGKILL)
         before = len(load.done)
@@ -68,7 +68,7 @@ def test_wait_fails_at_its_deadline_and_needs_a_router(today):
     late = drain(today, index, router.url, engine, "--wait", "--timeout", "3s")
     assert late.returncode != 0 and "requests to finish: 1" in late.stderr, late
     running.close()
-    assert drain(today, index, router.url, engine, "--wait", "--timeout", "60s").returncode == 0
+    assert drain(today, index, router.url, engine, "--wait", "--timeout", "30s").returncode == 0
 
 
 def test_only_the_engine_itself_needs_no_token(today):

@@ -17,7 +17,7 @@ use crate::{
 
 /// A little prefill time ranks like arriving this multiple of it later. That approaches [`OVERTAKEN_MAX`] for the longest prompts, so
 /// no request is overtaken for longer by those of its tenant and class.
-const WORK_WEIGHT: f64 = 40.0;
+const WORK_WEIGHT: f64 = 10.0;
 const OVERTAKEN_MAX: Micros = Micros::from_ms(90_000);
 /// Overdue requests go first with one part of the engines' time for so many parts of the others.
 const PARTS_OF_OTHERS: u64 = 9;
