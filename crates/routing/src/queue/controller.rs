@@ -39,7 +39,7 @@ pub(crate) struct Plan {
     /// Tokens of conversations that the caches keep, for each token of the GPU caches.
     pub(crate) retention: f64,
     pub(crate) mean_tokens: f64,
-    /// Conversations in progress and waiting, and the number that one worker serves best.
+    /// Conversations in progress and waiting, and the number that one worker serves best with its whole cache.
     pub(crate) conversations: f64,
     pub(crate) per_worker: f64,
     /// The pause for which conversations keep their cache then.
@@ -85,12 +85,18 @@ pub(crate) fn plan(
     let crowded = states.iter().take_while(|state| state.pause_s < best.pause_s);
     let collapsed = crowded.filter(|state| gain * state.turns_per_s <= best.turns_per_s);
     let collapses_from = collapsed.map(|state| state.conversations).reduce(f64::min)?;
+    // Losses on a few crowded workers lower the retention of a pool with idle ones too. More workers wouldn't help then.
+    let evenness = if supply.is_capacity_known {
+        retention.clamp(0.1, 1.0)
+    } else {
+        1.0
+    };
     let growth = libm::pow(peak(shape), LASTING_POWER);
     Some(Plan {
         retention,
         mean_tokens: shape.own_tokens,
         conversations,
-        per_worker: best.conversations,
+        per_worker: best.conversations / evenness,
         pause: Micros((best.pause_s * 1e6) as u64),
         tokens_max: FILL.min(1.0 / growth) * retention * supply.capacity_tokens as f64,
         is_limited: growth * conversations >= collapses_from * workers,

@@ -34,6 +34,8 @@ pub(crate) struct Gate {
     set: WorkingSet,
     traffic: Traffic,
     retention: Retention,
+    /// When a tier last came or went. Earlier turns say nothing about the present caches.
+    retention_since: Micros,
     /// Of the workers at the last update.
     capacity_tokens: u64,
     /// `None` if the caches hardly matter for throughput, or nothing is known.
@@ -54,7 +56,8 @@ impl Gate {
         let now = prompt.started;
         match replaced.iter().flatten().next() {
             Some(previous) => {
-                if let Some((ended, lost)) = previous.ended.zip(turn.lost_tokens).filter(|_| was_kept) {
+                let is_telling = was_kept && previous.started >= self.retention_since;
+                if let Some((ended, lost)) = previous.ended.zip(turn.lost_tokens).filter(|_| is_telling) {
                     let used = self.set.running_tokens() + self.traffic.paused_since(ended);
                     let used = used as f64 / self.capacity_tokens.max(1) as f64;
                     self.retention.observe(used, lost > previous.own_tokens / 2);
@@ -103,7 +106,9 @@ impl Gate {
         let is_bounded = supply.is_capacity_known && !supply.has_tier;
         if supply.workers > 0 {
             self.capacity_tokens = supply.capacity_tokens;
-            self.retention.set_bounded(is_bounded);
+            if self.retention.set_bounded(is_bounded) {
+                self.retention_since = now;
+            }
         }
         let (shape, running) = (self.traffic.shape(now), self.set.running_tokens());
         let was_limited = self.limit().is_some();

@@ -16,15 +16,17 @@ pub(crate) struct Retention {
 }
 
 impl Retention {
-    /// Begins anew if a tier has come or gone.
-    pub(crate) fn set_bounded(&mut self, is_bounded: bool) {
-        if self.is_bounded != is_bounded {
+    /// Begins anew if a tier has come or gone, and returns whether that is so.
+    pub(crate) fn set_bounded(&mut self, is_bounded: bool) -> bool {
+        let has_changed = self.is_bounded != is_bounded;
+        if has_changed {
             *self = Self {
                 is_bounded,
                 is_known: is_bounded,
                 factor: is_bounded.into(),
             };
         }
+        has_changed
     }
 
     /// A conversation has kept or lost its cache while `used` times the GPU caches were in use.

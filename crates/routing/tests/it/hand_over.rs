@@ -54,6 +54,8 @@ fn fleet(name: &str) -> Routing {
     };
     let mut routing = named(name, 1, &workers(3).into_iter().map(small).collect::<Vec<_>>());
     begin(&mut routing, 1, LEAVING);
+    // Each router has had that turn itself.
+    routing.frame(at(2));
     routing.update_worker(LEAVING, |facts| facts.draining = true);
     routing
 }
