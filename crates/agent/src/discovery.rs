@@ -7,7 +7,7 @@ mod vllm;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 
-use cairn_index::EngineType;
+use cairn_index::{EngineType, Revision};
 use serde_json::Value;
 
 use crate::advertise::AdvertiseError;
@@ -51,6 +51,8 @@ pub struct EngineFacts {
     pub adapters: Vec<String>,
     /// Model directory or repository, as the engine reports it.
     pub model_root: Option<String>,
+    /// What must be equal in engines that exchange KV blocks.
+    pub revision: Revision,
     /// Maximum length of prompt and output together, in tokens.
     pub max_model_len: Option<u32>,
     /// Engine block (or page) size in tokens.
@@ -184,6 +186,14 @@ pub async fn discover(http: &EngineHttp, config: &EngineConfig) -> Result<Engine
         models: models.base,
         adapters: models.adapters,
         model_root: models.root,
+        revision: Revision {
+            kv: metrics
+                .ranks
+                .values()
+                .find_map(|r| r.kv_layout.clone())
+                .unwrap_or_default(),
+            ..Revision::default()
+        },
         max_model_len: models.max_model_len,
         block_size: metrics.ranks.values().find_map(|r| r.block_size).unwrap_or(0),
         capacity_blocks: metrics.ranks.values().find_map(|r| r.blocks).unwrap_or(0),
@@ -210,7 +220,21 @@ pub async fn discover(http: &EngineHttp, config: &EngineConfig) -> Result<Engine
     if facts.block_size == 0 {
         facts.block_size = DEFAULT_BLOCK_SIZE;
     }
+    if config.revision_only && !config.revision.is_empty() {
+        facts.revision = Revision::default();
+    } else {
+        let root = facts.model_root.as_deref().unwrap_or_default();
+        root.trim_end_matches('/').clone_into(&mut facts.revision.model);
+    }
+    facts.revision.name.clone_from(&config.revision);
     Ok(facts)
+}
+
+/// Joins the settings that are given, except those that say that the engine's default holds.
+pub(crate) fn chosen_settings<'a>(settings: impl IntoIterator<Item = Option<&'a str>>) -> String {
+    let given = settings.into_iter().flatten();
+    let chosen = given.filter(|value| !matches!(*value, "" | "auto" | "default" | "None"));
+    chosen.collect::<Vec<_>>().join(" ")
 }
 
 /// The engine type, from the owner of the models and the names on the metrics page. Engines of unknown types often

@@ -90,6 +90,8 @@ pub struct RankMetrics {
     pub block_size: Option<u32>,
     /// Number of KV blocks of that size, if the engine reports it.
     pub blocks: Option<u64>,
+    /// Data type and layout of the KV cache, if the engine reports others than its defaults.
+    pub kv_layout: Option<String>,
     /// Tokens that fit into the KV cache, if the engine reports it.
     capacity_tokens: Option<u64>,
     /// Who can read the CPU cache of the engine's KV connector.

@@ -20,6 +20,7 @@ mod register;
 mod registry;
 mod residency;
 mod reuse;
+mod revision;
 mod state;
 
 pub use command::{BatchOutcome, Command, RegisterOutcome, Reply};
@@ -35,4 +36,5 @@ pub use registry::{
 };
 pub use residency::{DEPTH_MAX, READ_AHEAD, Removed, Residency, Stored, WEIGHT_MAX};
 pub use reuse::ReuseRule;
+pub use revision::Revision;
 pub use state::{IndexState, SourceAudit, StateDigest};

@@ -16,6 +16,7 @@ pub(crate) mod own_requests;
 pub(crate) mod pool;
 pub(crate) mod properties;
 pub(crate) mod registry;
+pub(crate) mod revision;
 pub(crate) mod store_check;
 pub(crate) mod target;
 pub(crate) mod trial;
@@ -31,6 +32,7 @@ use cairn_index::{ByWorker, DegradedReason, Registry, Role, Source, SyncState, W
 use crate::config::{Config, EngineConfig};
 use crate::fleet::engines::{Engine, Engines};
 use crate::fleet::pool::{Pool, UNKNOWN_POOL, Worker};
+use crate::fleet::revision::Revision;
 use crate::fleet::target::Target;
 
 /// First worker id of configured engines that aren't in the registry. The registry's own ids count up from 0.
@@ -164,7 +166,8 @@ impl Fleet {
                 id,
                 adapters: adapters_of(&worker.spec.adapters, &engine),
                 engine,
-                spec: Arc::new(worker.spec.clone()),
+                spec: Arc::new(worker.spec.without_revision()),
+                revision: worker.spec.revision().map(Revision::new),
                 draining: worker.draining,
                 sync_state: source.map_or(
                     SyncState::Degraded(DegradedReason::NoEvents),
@@ -302,6 +305,7 @@ fn add_static(pools: &mut Vec<Pool>, configured: &EngineConfig, engine: &Arc<Eng
             id: WorkerId(first_id + rank),
             engine: Arc::clone(engine),
             spec: Arc::new(static_spec(configured, engine, rank)),
+            revision: None,
             draining: false,
             sync_state: SyncState::Degraded(DegradedReason::NoEvents),
             source: String::new(),

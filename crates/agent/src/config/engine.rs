@@ -77,6 +77,13 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = 256)]
     pub max_num_seqs: Option<u32>,
+    /// A name for what the engine doesn't report, such as the commit of its weights. KV moves only between engines whose
+    /// names, versions, models and KV layouts are equal.
+    #[serde(default)]
+    pub revision: String,
+    /// If the engine has a `revision`, compare only that. For engines that can exchange KV although their versions or paths differ.
+    #[serde(default)]
+    pub revision_only: bool,
     /// Allow a link-local address (169.254.0.0/16, fe80::/10) for the engine.
     #[serde(default)]
     pub allow_link_local: bool,
@@ -239,6 +246,8 @@ impl EngineConfig {
             ca_file: None,
             bootstrap: None,
             max_num_seqs: None,
+            revision: String::new(),
+            revision_only: false,
             allow_link_local: false,
         }
     }

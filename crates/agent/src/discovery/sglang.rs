@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::{
-    Completion, Discovery, DiscoveryError, EngineFacts, EventSources, configured_sources, sources_by_rank,
-    without_events,
+    Completion, Discovery, DiscoveryError, EngineFacts, EventSources, chosen_settings, configured_sources,
+    sources_by_rank, without_events,
 };
 use crate::config::{EngineConfig, EventsAt};
 use crate::engine_http::{EngineHttp, EngineHttpError, SCHEDULER_TIMEOUT};
@@ -72,6 +72,11 @@ async fn complete(
     if let Some(path) = text("model_path") {
         facts.model_root = Some(path.to_owned());
     }
+    facts.revision.engine = chosen_settings([Some("sglang"), text("version")]);
+    facts.revision.weights = chosen_settings([text("revision"), text("weight_version")]);
+    // A decode engine refuses a prefill engine that differs in one of these.
+    let page = number("page_size").map(|size| format!("page {size}"));
+    facts.revision.kv = chosen_settings([text("kv_cache_dtype"), page.as_deref()]);
     if facts.max_model_len.is_none() {
         facts.max_model_len = number("context_length").and_then(|n| n.try_into().ok());
     }

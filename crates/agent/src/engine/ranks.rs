@@ -147,7 +147,7 @@ impl Ranks {
         let mut adapters = facts.adapters.clone();
         adapters.truncate(limits::ADAPTERS_MAX);
         let bootstrap = || Some(format!("{}:{}", advertise::host(advertised)?, facts.bootstrap_port?));
-        SourceSpec {
+        let mut spec = SourceSpec {
             name: plan.name.clone(),
             agent: self.engine_context.agent.clone(),
             pool: PoolSpec {
@@ -188,7 +188,9 @@ impl Ranks {
                     },
                 })
                 .collect(),
-        }
+        };
+        spec.worker.set_revision(&facts.revision);
+        spec
     }
 
     /// Passes the engine's metrics to the sources. Returns those of each rank, by name of its source.

@@ -5,10 +5,13 @@ use std::sync::Arc;
 use cairn_index::SourceSpec;
 use cairn_ingest::EngineReuse;
 
+/// How the engine reuses its caches, and whether it leaves.
+type Additions = (EngineReuse, bool);
+
 /// Keeps the last description, so that it is built only when something changes.
 #[derive(Default)]
 pub(super) struct Description {
-    last: Option<(Arc<SourceSpec>, (EngineReuse, bool), Arc<SourceSpec>)>,
+    last: Option<(Arc<SourceSpec>, Additions, Arc<SourceSpec>)>,
 }
 
 impl Description {
@@ -22,7 +25,12 @@ impl Description {
         }
         let mut spec = api.clone();
         if reuse != EngineReuse::default() {
-            reuse.describe(Arc::make_mut(&mut spec));
+            let spec = Arc::make_mut(&mut spec);
+            reuse.describe(spec);
+            // That has replaced the parameters of the engine's type.
+            if let Some((_, parameters)) = api.worker.engine_kind.split_once(';') {
+                spec.worker.engine_kind = format!("{};{parameters}", spec.worker.engine_kind);
+            }
         }
         if is_leaving {
             Arc::make_mut(&mut spec).worker.leave();

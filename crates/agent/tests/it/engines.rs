@@ -32,7 +32,7 @@ async fn vllm_settings_are_discovered_and_updated() {
     );
     assert_eq!(
         (worker.engine_kind.as_str(), worker.host.as_str()),
-        ("vllm", "test-host")
+        ("vllm; revision=vllm 0.35.0, model /models/tiny", "test-host")
     );
     assert_eq!(worker.adapters, ["lora-a"]);
     // An adapter that is loaded later is registered in the same incarnation.
@@ -57,7 +57,10 @@ async fn sglang_settings_are_discovered_from_server_info() {
         let (spec, _, _) = index.world.lock().registrations[0].clone();
         assert_eq!(
             (spec.worker.engine_kind.as_str(), spec.worker.role),
-            ("sglang", Role::Prefill)
+            (
+                "sglang; revision=sglang 1.0.1, model /models/tiny, kv page 1",
+                Role::Prefill
+            )
         );
         assert_eq!((spec.worker.engine_block_size, spec.worker.capacity_blocks), (1, 4096));
         assert_eq!(spec.worker.bootstrap.as_deref(), Some("127.0.0.1:8998"));

@@ -1,5 +1,7 @@
 //! `cairn status`: the index nodes, the workers with the state and size of their caches, and the stores.
 
+use std::collections::BTreeMap;
+
 use cairn_cli::output;
 use cairn_proto::v1::{Finding, Member, Role, StatusReply, StatusRequest, StoreStatus, Tier, WorkerStatus};
 use clap::Args;
@@ -49,6 +51,7 @@ fn worker_json(worker: &WorkerStatus) -> Value {
         "role": role_name(worker), "source": worker.source, "agent": worker.agent,
         "incarnation": worker.incarnation, "seq": worker.seq, "exact": worker.exact, "reason": reason(&worker.reason),
         "lease_live": worker.lease_live, "draining": worker.draining,
+        "revision": (!worker.revision.is_empty()).then_some(&worker.revision),
         "blocks": {"gpu": worker.gpu_blocks, "cpu": worker.cpu_blocks, "shared": worker.shared_blocks},
         "lag_ms": last_heartbeat_ms(worker.lag_ms),
     })
@@ -211,6 +214,7 @@ fn print(status: &StatusReply) {
     if status.workers.is_empty() {
         output::line("no workers; check that an agent is running and can reach this index");
     }
+    print_revisions(&status.workers);
     if !status.stores.is_empty() {
         output::line("");
         print_stores(&status.stores);
@@ -227,6 +231,30 @@ fn print(status: &StatusReply) {
     for found in &status.findings {
         output::line(format!("{}: {}: {}", found.severity, place_of(found), found.problem));
     }
+}
+
+/// Prints the revisions of each pool, unless none is known.
+fn print_revisions(workers: &[WorkerStatus]) {
+    if workers.iter().all(|worker| worker.revision.is_empty()) {
+        return;
+    }
+    let mut groups: BTreeMap<(&str, &str), BTreeMap<&str, usize>> = BTreeMap::new();
+    for worker in workers {
+        let roles = groups.entry((&worker.pool, &worker.revision)).or_default();
+        *roles.entry(role_name(worker)).or_default() += 1;
+    }
+    let mut rows = vec![["POOL", "WORKERS", "REVISION"].map(String::from).to_vec()];
+    for ((pool, revision), roles) in groups {
+        let count = |(role, count): (&&str, &usize)| match *role {
+            "both" => count.to_string(),
+            role => format!("{count} {role}"),
+        };
+        let counts: Vec<String> = roles.iter().map(count).collect();
+        let revision = if revision.is_empty() { "unknown" } else { revision };
+        rows.push(vec![pool.to_owned(), counts.join(", "), revision.to_owned()]);
+    }
+    output::line("");
+    output::table(&rows);
 }
 
 fn print_stores(stores: &[StoreStatus]) {

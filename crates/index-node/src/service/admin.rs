@@ -321,6 +321,7 @@ impl Service {
                     reason: reason.to_owned(),
                     lease_live: source.lease == LeaseState::Live,
                     draining: worker.draining,
+                    revision: worker.spec.revision().unwrap_or_default().to_owned(),
                     lag_ms: node.leases.silent_ms(worker.source).map_or(0, |ms| ms.max(1)),
                     ..v1::WorkerStatus::default()
                 };

@@ -8,5 +8,6 @@ mod hostile;
 mod overlap;
 mod overlap_model;
 mod residency;
+mod revision;
 mod state;
 mod support;

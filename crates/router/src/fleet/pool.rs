@@ -9,6 +9,7 @@ use cairn_index::{EngineType, Role, SyncState, WorkerId, WorkerSpec};
 
 use crate::body::Endpoint;
 use crate::fleet::engines::Engine;
+use crate::fleet::revision::Revision;
 
 /// Name of the pool of engines whose model isn't known yet.
 pub(crate) const UNKNOWN_POOL: &str = "";
@@ -53,6 +54,8 @@ pub(crate) struct Worker {
     pub engine: Arc<Engine>,
     /// Its registration, or the same data from the configuration.
     pub spec: Arc<WorkerSpec>,
+    /// `None` without an agent, or with one of an earlier release.
+    pub revision: Option<Revision>,
     /// Whether it is being drained and takes no new requests.
     pub draining: bool,
     /// Whether the index knows its blocks exactly.

@@ -170,16 +170,14 @@ fn update_routing(
 
 fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool) -> WorkerFacts {
     let spec = &worker.spec;
+    let tokenizer = variants_of(pool).iter().find(|variant| variant.has(worker.id));
     WorkerFacts {
         engine: worker.engine.tag,
         role: spec.role,
         decode_serves_whole: decode_serves_whole(spec.engine_type()),
         healthy: !worker.engine.is_down(),
         fails_checks: worker.engine.health() == Health::Unhealthy,
-        variant: variants_of(pool)
-            .iter()
-            .find(|variant| variant.has(worker.id))
-            .map_or(0, |own| own.variant),
+        variant: WorkerFacts::variant_of(tokenizer.map_or(0, |own| own.variant), worker.revision_id()),
         asleep: worker.engine.is_asleep(),
         draining: worker.draining,
         sync_state: worker.sync_state,

@@ -1,5 +1,7 @@
 //! What is wrong with workers, pools and responses at the moment. Status, console, metrics and `cairn doctor` all show this list.
 
+mod revisions;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,6 +123,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         findings.pool.clone_from(&pool.name);
         findings.worker.clear();
         of_pool(pool, &mut findings);
+        revisions::check(pool, &mut findings);
         let demand = crate::operator::demand::of(operator, &pool.name);
         if demand.longest_wait >= cairn_routing::Micros::from_ms(5_000) {
             let problem = format!(

@@ -31,13 +31,22 @@ pub enum ChoiceError {
     #[error("the pool has no workers; start engines and their agents, or wait until they have registered")]
     EmptyPool,
     /// No worker is eligible.
-    #[error("none of the {workers} workers can serve this request; most frequent reason: {most}", most = most.as_str())]
+    #[error("none of the {workers} workers can serve this request; most frequent reason: {}", explain(*.most))]
     NoneEligible {
         /// Number of workers in the pool.
         workers: usize,
         /// The most frequent reason.
         most: IneligibleReason,
     },
+}
+
+fn explain(reason: IneligibleReason) -> String {
+    let advice = if reason == IneligibleReason::Role {
+        "; it needs an engine that serves whole requests, or a prefill and a decode engine of one revision"
+    } else {
+        ""
+    };
+    format!("{}{advice}", reason.as_str())
 }
 
 /// The selected workers, with the reason and the cost.

@@ -1,5 +1,7 @@
 //! A decision with everything that was found for it. Nothing of it stays in [`Routing`].
 
+mod revisions;
+
 use std::ops::Deref;
 
 use cairn_index::WorkerId;
@@ -12,8 +14,9 @@ use crate::choice::selection::{PairRule, Selection, choose};
 use crate::queue::line::Entry;
 use crate::{
     Candidate, Choice, ChoiceError, DecisionRecord, Micros, Plan, PolicyConfig, RequestFacts, Reuse, ReuseByWorker,
-    Terms,
+    Terms, WorkerFacts,
 };
+use revisions::may_be_equal;
 
 /// A [`Choice`] with its candidates.
 #[derive(Clone, Debug)]
@@ -106,9 +109,11 @@ impl Routing {
         self.fleet.observe_utilization(now, request.pool, &self.ledger);
         self.fleet.update_speeds(now, request.pool, &self.ledger);
         self.update_gate(now, request.pool);
-        let rated = self.rate(now, request, reuse, ahead);
+        let mut rated = self.rate(now, request, reuse, ahead);
         let (ordinal, draw) = (self.ordinal, seeded_random::hash_pair(self.config.seed, self.ordinal));
-        let selection = self.select(now, request, self.policy_for(request), &rated.candidates, ordinal, draw)?;
+        let selection = self.within_revisions(&mut rated.candidates, request.may_split, |candidates| {
+            self.select(now, request, self.policy_for(request), candidates, ordinal, draw)
+        })?;
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = selection.plan;
         let at = rated.candidates.binary_search_by_key(&worker, |c| c.worker);
         let inputs = at.map(|at| &rated.candidates[at].inputs).ok();
@@ -229,14 +234,16 @@ impl Routing {
         selection.ok().map(|selection| selection.plan)
     }
 
-    /// Whether blocks shouldn't be transferred from `prefill` to `decode`: that fails often, or their sizes or tokens differ.
+    /// Whether blocks shouldn't be transferred from `prefill` to `decode`: that fails often, or their sizes, tokens or
+    /// revisions differ.
     fn avoids_pair(&self, now: Micros, prefill: WorkerId, decode: WorkerId) -> bool {
-        let blocks = |worker| {
-            let state = self.fleet.by_id(worker)?;
-            Some((state.facts.engine_block_tokens, state.facts.variant))
+        let facts = |worker| self.fleet.by_id(worker).map(|state| &state.facts);
+        let differ = |(from, to): (&WorkerFacts, &WorkerFacts)| {
+            from.tokenizer() != to.tokenizer()
+                || !may_be_equal(from.revision(), to.revision())
+                || !may_be_equal(from.engine_block_tokens, to.engine_block_tokens)
         };
-        let differ = |((from, ours), (to, theirs))| ours != theirs || (from != to && from > 0 && to > 0);
-        blocks(prefill).zip(blocks(decode)).is_some_and(differ) || self.transfer_health.avoided(now, prefill, decode)
+        facts(prefill).zip(facts(decode)).is_some_and(differ) || self.transfer_health.avoided(now, prefill, decode)
     }
 
     /// The policy that the request names, else the pool's, else the default. A name stands for the pool's own policy with its

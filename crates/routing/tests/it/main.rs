@@ -10,4 +10,5 @@ mod policies;
 mod prefix_replication;
 mod queue;
 mod record_format;
+mod revisions;
 mod simulated_engines;

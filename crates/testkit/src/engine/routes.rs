@@ -46,6 +46,8 @@ impl State {
                 None => not_found,
             },
             "/v1/models" => reply(200, self.model_list()),
+            "/version" if self.sglang => not_found,
+            "/version" => reply(200, json!({"version": "0.35.0"})),
             "/model_info" => reply(200, json!({"model_path": self.root})),
             "/metrics" => reply(200, self.metrics()),
             "/kv_event_sources" if has_events && !self.sglang => {
@@ -94,6 +96,7 @@ impl State {
         json!({
             "model_path": self.root, "page_size": self.options.block_size, "dp_size": self.options.ranks,
             "kv_events_config": self.events_config(&self.logs[0]).to_string(), "max_total_num_tokens": 4096,
+            "version": "1.0.1", "revision": null, "weight_version": "default", "kv_cache_dtype": "auto",
             "max_running_requests": 32, "chunked_prefill_size": 2048,
             "disaggregation_mode": self.disaggregation_mode.unwrap_or("prefill"),
             "disaggregation_bootstrap_port": 8998, "internal_states": [{}],

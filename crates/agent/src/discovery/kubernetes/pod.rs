@@ -10,6 +10,8 @@ use crate::config::{EngineConfig, KubernetesConfig, RoleConfig};
 
 /// Label with which llm-d marks the role of an engine.
 const ROLE_LABEL: &str = "llm-d.ai/role";
+/// Labels that name the revision of an engine: Cairn's own, and the one by which llm-d pairs prefill and decode engines.
+const REVISION_LABELS: [&str; 2] = ["cairn/revision", "disaggregatedset.x-k8s.io/revision"];
 /// Label that takes a Pod out of service, with the value `true`.
 const DRAIN_LABEL: &str = "cairn/drain";
 /// Among equal Pods, a `ReplicaSet` removes the one with the lowest number in this annotation.
@@ -188,6 +190,9 @@ impl Pod {
         if engine.role == RoleConfig::Auto {
             engine.role = self.role()?;
         }
+        let labelled = REVISION_LABELS.into_iter().filter_map(|label| self.label(label));
+        let names = [config.engine.revision.as_str()].into_iter().chain(labelled);
+        engine.revision = names.filter(|name| !name.is_empty()).collect::<Vec<_>>().join("+");
         engine
             .validate("kubernetes.engine")
             .map_err(|error| error.to_string())?;
@@ -296,6 +301,15 @@ mod tests {
         assert_eq!(role("prefill-decode"), Ok(RoleConfig::Both));
         assert!(role("encode").unwrap_err().contains("llm-d.ai/role"));
         assert_eq!(engine(|_| ()).unwrap().role, RoleConfig::Auto);
+    }
+
+    #[test]
+    fn labels_name_the_revision() {
+        let revision = |labels: Value| engine(|p| p["metadata"]["labels"] = labels).unwrap().revision;
+        assert_eq!(revision(json!({})), "");
+        assert_eq!(revision(json!({"disaggregatedset.x-k8s.io/revision": "7f3a"})), "7f3a");
+        let both = json!({"disaggregatedset.x-k8s.io/revision": "7f3a", "cairn/revision": "v2"});
+        assert_eq!(revision(both), "v2+7f3a");
     }
 
     #[test]

@@ -11,19 +11,22 @@ use crate::body::Endpoint;
 use crate::fleet::engines::Health;
 use crate::fleet::pool::{Pool, Worker};
 
-/// The worker that others of its pool can fetch a prompt's blocks from: the one with the longest cached prefix.
+/// The workers that others of their pool can fetch a prompt's blocks from.
 pub(crate) struct KvSource<'a> {
     pool: &'a Pool,
-    worker: &'a Worker,
-    /// Leading tokens that it has cached. Engines copy the blocks of each prompt to CPU memory at once, so those that the
-    /// index lists for the GPU count.
-    tokens: u32,
+    /// For each revision, the worker with the longest cached prefix, and its tokens. Engines copy the blocks of each prompt to CPU
+    /// memory at once, so those that the index lists for the GPU count.
+    longest: Vec<(&'a Worker, u32)>,
 }
 
 impl<'a> KvSource<'a> {
     /// `None` if the pool's engines can't read from each other, or if none has blocks of the prompt.
     pub(crate) fn find(pool: &'a Pool, endpoint: Endpoint, overlaps: &[WorkerOverlap]) -> Option<Self> {
-        if !pool.shares_blocks || !matches!(endpoint, Endpoint::Chat | Endpoint::Completions) {
+        let takes_params = match endpoint {
+            Endpoint::Chat | Endpoint::Completions | Endpoint::Messages | Endpoint::Responses => true,
+            Endpoint::Generate | Endpoint::Embeddings | Endpoint::Other => false,
+        };
+        if !pool.shares_blocks || !takes_params {
             return None;
         }
         let cached = overlaps.iter().filter_map(|found| {
@@ -31,19 +34,38 @@ impl<'a> KvSource<'a> {
             let tokens = found.overlap.gpu.saturating_add(found.overlap.cpu);
             // An engine waits up to 30 s for one that doesn't respond.
             let usable = tokens > 0 && worker.is_readable() && worker.engine.health() == Health::Healthy;
-            usable.then_some((tokens, worker))
+            usable.then_some((worker, tokens))
         });
-        let (tokens, worker) = cached.max_by_key(|(tokens, _)| *tokens)?;
-        Some(Self { pool, worker, tokens })
+        let mut longest: Vec<(&Worker, u32)> = Vec::new();
+        for (worker, tokens) in cached {
+            match longest
+                .iter_mut()
+                .find(|(best, _)| best.revision_id() == worker.revision_id())
+            {
+                Some(best) if best.1 <= tokens => *best = (worker, tokens),
+                Some(_) => {}
+                None => longest.push((worker, tokens)),
+            }
+        }
+        (!longest.is_empty()).then_some(Self { pool, longest })
+    }
+
+    /// The worker from which `reader` would fetch, and its tokens.
+    fn of(&self, reader: WorkerId) -> Option<(&'a Worker, u32)> {
+        let reader = worker_of(self.pool, reader)?;
+        if !reader.is_readable() || reader.spec.role == Role::Prefill {
+            return None;
+        }
+        let equal = self.longest.iter().filter(|(source, _)| source.shares_revision(reader));
+        equal.max_by_key(|(_, tokens)| *tokens).copied()
     }
 
     /// The cached tokens of each worker, with those that it can fetch.
     pub(crate) fn reuse(&self, overlaps: &[WorkerOverlap]) -> Vec<(WorkerId, Reuse)> {
         let with_fetched = |found: &WorkerOverlap| {
             let mut reuse = overlaps.reuse(found.worker);
-            let worker = worker_of(self.pool, found.worker);
-            if worker.is_some_and(|worker| worker.is_readable() && worker.spec.role != Role::Prefill) {
-                reuse.peer = self.tokens.saturating_sub(reuse.gpu.saturating_add(reuse.cpu));
+            if let Some((_, tokens)) = self.of(found.worker) {
+                reuse.peer = tokens.saturating_sub(reuse.gpu.saturating_add(reuse.cpu));
                 reuse.shared = reuse.shared.saturating_sub(reuse.peer);
             }
             (found.worker, reuse)
@@ -56,9 +78,10 @@ impl<'a> KvSource<'a> {
         if choice.predicted.peer == 0 || matches!(choice.plan, Plan::Split { .. }) {
             return None;
         }
-        let (host, port) = self.worker.spec.bootstrap.as_deref()?.rsplit_once(':')?;
+        let (source, _) = self.of(choice.answering_worker())?;
+        let (host, port) = source.spec.bootstrap.as_deref()?.rsplit_once(':')?;
         // Each rank has its own port.
-        let port = port.parse::<u32>().ok()?.checked_add(self.worker.spec.rank)?;
+        let port = port.parse::<u32>().ok()?.checked_add(source.spec.rank)?;
         let source = json!({
             "kv_request_id": format!("{:032x}", rand::random::<u128>()),
             "remote_host": host,

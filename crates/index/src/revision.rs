@@ -1,0 +1,99 @@
+//! The revision of an engine: everything that must be equal for one engine to use the KV blocks of another.
+//!
+//! It is a text for people, such as `vllm 0.35.0, model Qwen/Qwen3-8B, kv fp8`, and is only compared for equality. It is registered
+//! as a parameter of the engine's type, which earlier releases ignore.
+
+use std::fmt;
+
+use crate::digest::scramble;
+use crate::{EngineType, Role, WorkerSpec};
+
+const PARAMETER: &str = "revision=";
+/// Characters of a value that are kept. With all parts, the engine's type stays below its limit of 1,024 bytes.
+const VALUE_CHARS_MAX: usize = 120;
+
+/// What is known about an engine's revision. Empty parts are left out.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Revision {
+    /// Type and version of the engine.
+    pub engine: String,
+    /// Directory or repository of the model.
+    pub model: String,
+    /// Revision of the weights there.
+    pub weights: String,
+    /// How the KV cache is stored.
+    pub kv: String,
+    /// The name that a user gave it.
+    pub name: String,
+}
+
+impl Revision {
+    /// Whether the text of a revision changes with new weights under the same path. Hugging Face's cache has the commit in its
+    /// paths.
+    #[must_use]
+    pub fn identifies_weights(text: &str) -> bool {
+        let identifies = |part: &str| part.starts_with("weights ") || part.starts_with("name ");
+        text.split(", ").any(identifies) || text.contains("/snapshots/")
+    }
+}
+
+impl fmt::Display for Revision {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [
+            ("", &self.engine),
+            ("model ", &self.model),
+            ("weights ", &self.weights),
+            ("kv ", &self.kv),
+            ("name ", &self.name),
+        ];
+        let known = parts.into_iter().filter(|(_, value)| !value.is_empty());
+        let parts: Vec<String> = known.map(|(label, value)| format!("{label}{}", plain(value))).collect();
+        f.write_str(&parts.join(", "))
+    }
+}
+
+/// A value without separators, of bounded length. If it had to be changed, a hash keeps it apart from others.
+fn plain(value: &str) -> String {
+    let is_plain = |c: &char| (c.is_ascii_graphic() || *c == ' ') && !matches!(c, ';' | ',');
+    let kept: String = value.trim().chars().filter(is_plain).take(VALUE_CHARS_MAX).collect();
+    if kept == value {
+        return kept;
+    }
+    let hash = value.bytes().fold(0, |hash, byte| scramble(hash ^ u64::from(byte)));
+    format!("{kept}~{hash:016x}")
+}
+
+impl WorkerSpec {
+    /// The text of its revision; `None` if its agent doesn't say.
+    #[must_use]
+    pub fn revision(&self) -> Option<&str> {
+        let fields = [Some(&self.engine_kind), self.bootstrap.as_ref()].into_iter().flatten();
+        let mut parameters = fields.flat_map(|field| field.split(';').skip(1));
+        parameters.find_map(|parameter| parameter.trim().strip_prefix(PARAMETER))
+    }
+
+    /// Adds the revision.
+    pub fn set_revision(&mut self, revision: &Revision) {
+        if (self.engine_type(), self.role) == (EngineType::Sglang, Role::Decode) {
+            // Routers of the first release would send whole requests to such a worker if its type had a parameter. No release
+            // reads its bootstrap address.
+            self.bootstrap = Some(format!("; {PARAMETER}{revision}"));
+        } else {
+            self.engine_kind = format!("{}; {PARAMETER}{revision}", self.engine_kind);
+        }
+    }
+
+    /// The description without its revision.
+    #[must_use]
+    pub fn without_revision(&self) -> Self {
+        let without = |field: &String| {
+            let kept = field.split(';').filter(|part| !part.trim().starts_with(PARAMETER));
+            kept.collect::<Vec<_>>().join(";")
+        };
+        Self {
+            engine_kind: without(&self.engine_kind),
+            bootstrap: self.bootstrap.as_ref().map(without).filter(|rest| !rest.is_empty()),
+            ..self.clone()
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Splits in pools with several revisions of engines.
+
+use std::num::NonZeroU32;
+
+use cairn_index::{Role, WorkerId};
+use cairn_routing::{Micros, Plan, RequestFacts, Reuse, WorkerFacts};
+
+use crate::fixtures::{core, keep, request, workers};
+
+const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
+
+/// Random fleets. Revision 0 is unknown. Unequal block sizes make pairs a last resort.
+#[test]
+fn request_is_split_within_a_revision_or_served_whole_or_refused() {
+    let (mut random, mut outcomes) = (1u64, [0; 3]);
+    let mut next = |below: u32| {
+        random ^= random << 13;
+        random ^= random >> 7;
+        random ^= random << 17;
+        u32::try_from(random % u64::from(below)).unwrap()
+    };
+    for seed in 0..300 {
+        let (prefills, serves_whole, sizes_differ) = (1 + next(14), next(3) == 0, next(2) == 0);
+        let mut fleet = workers(prefills + 1 + next(3));
+        let revisions: Vec<u32> = fleet.iter().map(|_| next(12)).collect();
+        for (facts, revision) in fleet.iter_mut().zip(&revisions) {
+            let is_prefill = facts.worker.0 < prefills;
+            facts.role = if is_prefill { Role::Prefill } else { Role::Decode };
+            facts.decode_serves_whole = serves_whole;
+            facts.engine_block_tokens = if is_prefill && sizes_differ { 32 } else { 16 };
+            facts.variant = WorkerFacts::variant_of(u64::MAX, NonZeroU32::new(*revision));
+        }
+        let fits = |one: u32, other: u32| one == other || one == 0 || other == 0;
+        let (prefilling, decoding) = revisions.split_at(prefills as usize);
+        let has_pair = prefilling.iter().any(|p| decoding.iter().any(|d| fits(*p, *d)));
+        let mut routing = core(seed, &fleet);
+        let facts = RequestFacts {
+            may_split: true,
+            ..request(16_000)
+        };
+        for _ in 0..4 {
+            let decision = match routing.decide(Micros(0), &facts, &NONE) {
+                Ok(decision) => decision,
+                Err(error) => {
+                    assert!(!has_pair && !serves_whole, "seed {seed}: {error}");
+                    assert!(error.to_string().contains("of one revision"), "{error}");
+                    outcomes[0] += 1;
+                    continue;
+                }
+            };
+            match decision.plan {
+                Plan::Whole { .. } => outcomes[1] += 1,
+                Plan::Split { prefill, decode } => {
+                    let of = |worker: WorkerId| revisions[worker.0 as usize];
+                    assert!(fits(of(prefill), of(decode)), "seed {seed}");
+                    outcomes[2] += 1;
+                }
+            }
+            assert_eq!(routing.record(Micros(0), &decision, &facts).verify(), Ok(()));
+            keep(routing.reserve(Micros(0), &decision, &facts).unwrap());
+        }
+    }
+    assert!(outcomes.iter().all(|count| *count > 50), "{outcomes:?}");
+}
