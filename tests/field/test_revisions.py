@@ -10,7 +10,7 @@ import client
 import pytest
 from mock_engine import MockEngine, Reply, Request, sglang, vllm_metrics
 from predictions import tokens
-from testbed import Router, Testbed
+from testbed import Engine, Router, Testbed
 from testkit import wait_until
 
 PREFILL = {"role": "prefill", "events": "off"}
@@ -130,7 +130,8 @@ def test_blocks_are_fetched_from_the_own_revision(today: Testbed, path: str) -> 
 
     readers = [MockEngine("m", routes={path: lambda _: Reply(200, {}), "/tokenize": tokenize}) for _ in range(3)]
     names = ["old", "new", "old", "new", "other"]
-    index, engines = today.index(), [*holders, *readers]
+    engines: list[Engine] = [*holders, *readers]
+    index = today.index()
     sections = [
         {"url": engine.url, "revision": name, "revision_only": True, "bootstrap": f"127.0.0.1:{port}"}
         for port, (engine, name) in enumerate(zip(engines, names, strict=True), 1)
