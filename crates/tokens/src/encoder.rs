@@ -28,6 +28,8 @@ pub(crate) struct Encoder {
     fast: Option<fastokens::Tokenizer>,
     fast_failed: AtomicBool,
     reference_reason: String,
+    /// Ids of the added tokens, sorted.
+    pub added: Vec<Token>,
     /// Ids of the special tokens before a prompt.
     pub before: Vec<Token>,
     /// Ids of the special tokens after a prompt.
@@ -69,6 +71,7 @@ impl Encoder {
             fast: None,
             fast_failed: AtomicBool::new(false),
             reference_reason: "turned off".to_owned(),
+            added: added.iter().map(|(id, _)| *id).collect(),
             before,
             after,
             entry_chars_max,

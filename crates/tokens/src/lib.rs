@@ -11,6 +11,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
 mod classes;
+mod detokenizer;
 mod embedded;
 mod encoder;
 mod error;
@@ -30,6 +31,7 @@ mod sglang;
 mod small_map;
 mod template;
 
+pub use detokenizer::{Detokenizer, Piece};
 pub use embedded::EMBEDDED_FILES;
 pub use encoder::Pipeline;
 pub use error::{ChatError, EncodeError, LoadError};

@@ -239,6 +239,11 @@ impl ModelTokens {
         self.encoder.decode(ids, skip_special)
     }
 
+    /// Whether an id is that of an added token, special or not.
+    pub(crate) fn is_added(&self, id: Token) -> bool {
+        self.encoder.added.binary_search(&id).is_ok()
+    }
+
     /// Whether a text certainly has more than `tokens_max` tokens, judged by its length alone. Like engines, this
     /// assumes that no token is longer than the longest vocabulary entry.
     pub fn surely_longer_than(&self, text: &str, tokens_max: usize) -> bool {
