@@ -9,7 +9,7 @@ mod endpoint;
 mod fields;
 pub(crate) mod form;
 mod json;
-mod lax;
+pub(crate) mod lax;
 mod responses;
 mod scan;
 pub(crate) mod sglang;

@@ -96,6 +96,9 @@ pub struct Config {
     pub frozen_after_ms: u64,
     /// Time in ms for which a request is refused after it was on two engines when they died. 0: none is refused.
     pub quarantine_ms: u64,
+    /// Whether another engine continues a streamed chat or completion if its vLLM engine fails. Engines then send the token ids
+    /// of each prompt and answer. The router keeps them and the bodies in up to `body_memory_bytes` of further memory.
+    pub continue_streams: bool,
     /// Maximum time in ms for tokenizing a request. After that, the router uses the tokens that are known so far.
     pub tokenize_budget_ms: u64,
     /// Additional time for tokenizing, in µs per KiB of text.
@@ -302,6 +305,7 @@ impl Default for Config {
             health_check_interval_ms: 1_000,
             frozen_after_ms: 15_000,
             quarantine_ms: 600_000,
+            continue_streams: false,
             tokenize_budget_ms: 50,
             tokenize_budget_us_per_kib: 400,
             disaggregation: true,

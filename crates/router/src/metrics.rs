@@ -21,6 +21,7 @@ use prometheus_client::registry::{Metric, Registry};
 
 pub(crate) use crate::metrics::queue::PoolLabel;
 use crate::metrics::savings::Savings;
+use crate::pipeline::track::interruption::Interruption;
 
 /// Label of metrics by cache tier.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -119,6 +120,8 @@ pub(crate) struct Metrics {
     pub failed: Counter,
     pub responses_ended: CachedFamily<Reason>,
     pub retries: Family<Reason, Counter>,
+    pub interrupted: Family<Reason, Counter>,
+    pub kept_bytes: Gauge,
     pub decisions: CachedFamily<PolicyLabel>,
     pub shadow: Family<Reason, Counter>,
     pub shadow_new_tokens: Counter,
@@ -183,6 +186,14 @@ impl Metrics {
                      no_budget: retries that the retry budget prevented. Retries after refused connections \
                      aren't counted",
                 ),
+                interrupted: add(
+                    r,
+                    "streams_interrupted",
+                    "With continue_streams, streams whose engine failed: continued, or why not. Because of the request: api, \
+                     several, structured, sampling, details, prompt. Because of the answer: tool_call, text_differs. Otherwise: \
+                     no_tokenizer, memory, no_ids, no_engine, attempts, ids_ignored, failed_again",
+                ),
+                kept_bytes: add(r, "kept_bytes", "Memory of the bodies and token ids that are kept to continue streams"),
                 decisions: CachedFamily::new(add(
                     r,
                     "decisions",
@@ -317,6 +328,9 @@ impl Metrics {
         // A counter that appears with its first event has no rate at that time, so the counters of faults start at 0.
         for reason in ["cut", "error", "empty", "back_pressure", "stalled", "no_budget"] {
             metrics.retries.get_or_create(&Reason { reason }).inc_by(0);
+        }
+        for (_, reason) in Interruption::ALL {
+            metrics.interrupted.get_or_create(&Reason { reason }).inc_by(0);
         }
         for tier in ["gpu", "cpu", "peer", "shared"] {
             metrics.overlap_tier_tokens.get_or_create(&TierLabel { tier }).inc_by(0);

@@ -1,5 +1,6 @@
 //! The proxy: carries requests to engines, and their responses back.
 
+pub(crate) mod continuation;
 pub(crate) mod forward;
 pub(crate) mod relay;
 pub(crate) mod split;
@@ -24,10 +25,13 @@ use crate::pipeline::choose::routing_core::refused;
 use crate::pipeline::choose::{Chooser, Chosen};
 use crate::pipeline::prepare::{Prepared, Preparer};
 use crate::pipeline::send::Attempt;
+use crate::pipeline::track::interruption::Interruption;
 use crate::pipeline::track::response::{ResponseHead, TrackedResponse};
 use crate::pipeline::track::watch::Watch;
 use crate::pipeline::track::{Exchange, Tracker};
 use crate::pipeline::waiting_room::WaitingRoom;
+use continuation::Continuation;
+use continuation::standby::Eligible;
 use forward::{Outcome, Recipient, ending_of, outcome, status_of};
 use relay::Relay;
 use upload::Upload;
@@ -58,13 +62,17 @@ impl Proxy {
     /// Serves a request up to the first bytes of its response, with retries. `upload` is the whole body, if the request has only
     /// its start.
     pub(crate) async fn serve(
-        &self,
+        self: &Arc<Self>,
         request: &mut Prepared,
         mut chosen: Chosen,
         mut upload: Option<Upload<'_>>,
         exchange: &mut Exchange,
     ) -> Result<Response<Box<Relay>>, ApiError> {
         let mut attempts = Attempts::default();
+        let continues = self.tracker.config.continue_streams && request.parsed.streamed;
+        // Boxed, because every request's future would have to hold it.
+        let eligible = continues.then(|| Eligible::check(self, request).map(Box::new));
+        exchange.wants_ids = matches!(eligible, Some(Ok(_)));
         loop {
             let mut watch = Watch::new(&self.tracker.timers, &chosen);
             let outcome = {
@@ -100,6 +108,15 @@ impl Proxy {
                 let retry_after = response.head.headers.entry(header::RETRY_AFTER);
                 retry_after.or_insert(HeaderValue::from_static("1"));
             }
+            let standby = eligible
+                .filter(|_| response.reader.has_events())
+                .map(|eligible| match eligible? {
+                    _ if response.reader.recorder.is_none() => Err(Interruption::NoIds),
+                    _ if failure.is_some() => Err(Interruption::Attempts),
+                    eligible => eligible
+                        .keep(self, request, exchange, outcome.worker, attempts)
+                        .map(Box::new),
+                });
             let head = ResponseHead {
                 worker: Some(outcome.worker),
                 is_of_sidecar: false,
@@ -107,12 +124,19 @@ impl Proxy {
                 reader: response.reader,
                 watch,
             };
-            let relay = Relay {
+            let mut relay = Relay {
                 first: response.first,
                 upstream: response.rest,
                 length: response.length,
                 tracked: TrackedResponse::new(&self.tracker, exchange, request, chosen, head),
+                continuation: None,
             };
+            if let Some(standby) = standby {
+                relay
+                    .tracked
+                    .set_interruption(*standby.as_ref().err().unwrap_or(&Interruption::Attempts));
+                relay.continuation = standby.ok().map(Continuation::Recorded);
+            }
             return Ok(Response::from_parts(response.head, Box::new(relay)));
         }
     }
@@ -221,6 +245,7 @@ impl Proxy {
             headers,
             expected: attempt.expected(&edited),
             reservation: Some(reservation),
+            records: attempt.asks_for_ids(worker),
         };
         let to_engine = attempt.engine_request(worker, &span, edited.body);
         let sending = pin!(async {

@@ -1,13 +1,21 @@
 //! Parsers of this crate, for its property tests and the fuzz targets.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use cairn_index::IndexState;
+use cairn_tokens::ModelTokens;
 use http::{HeaderMap, HeaderValue, header};
 
 use crate::body::form;
 use crate::body::{Chat, EditPlan, Endpoint, Fields, PromptInput, ScannedBody, edit};
 use crate::fleet::registry;
+use crate::pipeline::track::interruption::Interruption;
+use crate::pipeline::track::recorder::Recorder;
 use crate::pipeline::track::sse::{SseReader, StreamFormat};
+use crate::proxy::continuation::cut::Cut;
+use crate::proxy::continuation::joiner::{Flow, Joiner};
+use crate::proxy::continuation::options::Options;
 
 /// What routing reads from a request body.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -128,4 +136,28 @@ pub fn saved_engines(file: &[u8]) -> (IndexState, Result<(), String>) {
     let mut state = IndexState::new();
     let read = registry::replay(file, &mut state);
     (state, read)
+}
+
+/// What the client gets of a chat whose first engine sends `first` and fails, and whose next engine sends `next`.
+pub fn continue_stream(tokens: &Arc<ModelTokens>, stop: &str, first: &[&[u8]], next: &[&[u8]]) -> Vec<u8> {
+    let options = Options {
+        is_chat: true,
+        stop: vec![stop.to_owned()],
+        ..Options::default()
+    };
+    let (mut recorder, mut reader) = (Recorder::default(), SseReader::new(StreamFormat::Chunks, false));
+    let recorded = first
+        .iter()
+        .map(|part| recorder.push(Bytes::copy_from_slice(part), &mut reader));
+    let mut out: Vec<u8> = recorded.flatten().collect();
+    let recording = recorder.take(Interruption::Attempts);
+    let cut = recording.and_then(|recording| Cut::find(recording, &options, tokens));
+    if let Ok(mut joiner) = cut.and_then(|cut| Joiner::new(cut, options, tokens)) {
+        for part in next {
+            if joiner.push(Bytes::copy_from_slice(part), &mut out) != Ok(Flow::Open) {
+                break;
+            }
+        }
+    }
+    out
 }

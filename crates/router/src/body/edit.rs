@@ -27,6 +27,8 @@ pub(crate) struct EditPlan {
     /// Makes the body that of a prefill request: one output token, not streamed. Replaces `max_tokens`,
     /// `max_completion_tokens` and `stream`; removes `min_tokens`, `n` and `stream_options`.
     pub prefill_only: bool,
+    /// Members that take the place of the client's, as key and JSON text.
+    pub replaced: Vec<(&'static str, String)>,
     /// Further members to add, as key and JSON text.
     pub extra: Vec<(&'static str, String)>,
 }
@@ -82,6 +84,7 @@ pub(crate) fn edit(body: &Bytes, members: &[Member<'_>], plan: &EditPlan) -> Res
             "priority" if plan.removes_priority => out.drop_member(),
             "rid" | "request_id" if plan.removes_ids => out.drop_member(),
             key if REMOVED.contains(&key) => out.drop_member(),
+            key if plan.replaced.iter().any(|(replaced, _)| *replaced == key) => out.drop_member(),
             key if key == EXTRA_ARGUMENTS || key == SAMPLING.0 => match without_removed(value, key == SAMPLING.0)? {
                 Some(new) => out.replace(key, &new),
                 None => out.keep(&body[member.whole.clone()]),
@@ -128,7 +131,7 @@ pub(crate) fn edit(body: &Bytes, members: &[Member<'_>], plan: &EditPlan) -> Res
         }
     }
     // Added last, because engines use the last of several duplicates.
-    for (key, json) in &plan.extra {
+    for (key, json) in plan.replaced.iter().chain(&plan.extra) {
         out.add(format!("\"{key}\":{json}"));
     }
     Ok(Edited {

@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 /// A flag as JSON text; `None` if an engine wouldn't accept it.
-pub(super) fn flag(raw: &[u8]) -> Option<bool> {
+pub(crate) fn flag(raw: &[u8]) -> Option<bool> {
     match raw {
         b"true" => return Some(true),
         b"false" => return Some(false),
@@ -27,7 +27,7 @@ pub(super) fn flag(raw: &[u8]) -> Option<bool> {
 }
 
 /// An integer as JSON text; `None` if an engine wouldn't accept it. Values beyond 64 bits become the nearest one.
-pub(super) fn integer(raw: &[u8]) -> Option<i64> {
+pub(crate) fn integer(raw: &[u8]) -> Option<i64> {
     match serde_json::from_slice(raw).ok()? {
         Value::Bool(value) => Some(i64::from(value)),
         Value::Number(number) => number.as_i64().or_else(|| whole(number.as_f64()?)),

@@ -176,11 +176,16 @@ impl Chooser {
     /// Ends an attempt that failed at `worker`. Excludes that worker, or all ranks of its engine if they would fail too.
     pub(crate) fn failed(&self, chosen: &Chosen, worker: WorkerId, failure: Failure, attempts: &mut Attempts) {
         chosen.reservation.finish(Ending::Failed(failure), Some(worker));
+        self.exclude(&chosen.fleet, worker, failure, attempts);
+    }
+
+    /// Like [`Chooser::failed`], for an attempt whose reservation is released.
+    pub(crate) fn exclude(&self, fleet: &Fleet, worker: WorkerId, failure: Failure, attempts: &mut Attempts) {
         attempts.excluded.push(worker);
-        let Some((_, worker)) = chosen.fleet.worker(worker) else {
+        let Some((_, worker)) = fleet.worker(worker) else {
             return;
         };
-        let (engine, workers) = (&worker.engine, chosen.fleet.workers());
+        let (engine, workers) = (&worker.engine, fleet.workers());
         let ranks = workers.filter_map(|(_, other)| (other.engine.url == engine.url).then_some(other.id));
         match failure {
             Failure::Unreachable => {
@@ -194,7 +199,7 @@ impl Chooser {
             Failure::Broken => engine.check_now(),
             Failure::TooLong => {
                 let is_short = |other: &Worker| other.engine.max_model_len() <= engine.max_model_len();
-                let workers = chosen.fleet.workers().map(|(_, other)| other);
+                let workers = fleet.workers().map(|(_, other)| other);
                 attempts
                     .excluded
                     .extend(workers.filter(|other| is_short(other)).map(|other| other.id));

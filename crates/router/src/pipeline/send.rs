@@ -72,9 +72,15 @@ impl Attempt<'_> {
             cache_salt: replaces_salt.then(|| parsed.salt.clone()),
             model: self.model_at(worker),
             request_usage: self.needs_usage() && allows(Edit::Usage),
+            replaced: Vec::from_iter(self.asks_for_ids(worker).then(|| ("return_token_ids", "true".into()))),
             extra,
             ..EditPlan::default()
         }
+    }
+
+    /// Whether a worker is asked for the token ids of prompt and answer. SGLang rejects that for streamed chats.
+    pub(crate) fn asks_for_ids(&self, worker: &Worker) -> bool {
+        self.exchange.wants_ids && worker.engine.engine_type() == EngineType::Vllm
     }
 
     /// The class that engines get as the priority.

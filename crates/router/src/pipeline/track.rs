@@ -2,10 +2,12 @@
 
 pub(crate) mod cache_feedback;
 pub(crate) mod error_event;
-mod event;
-mod fault;
+pub(crate) mod event;
+pub(crate) mod fault;
+pub(crate) mod interruption;
 pub(crate) mod journal;
 pub(crate) mod reader;
+pub(crate) mod recorder;
 pub(crate) mod response;
 pub(crate) mod slow_requests;
 pub(crate) mod sse;
@@ -57,6 +59,20 @@ pub(crate) struct Exchange {
     pub journal: Journal,
     /// Counts it as in flight, until the response takes it.
     pub admitted: Option<Admitted>,
+    /// Whether engines are asked for token ids, so that another one can continue the stream.
+    pub wants_ids: bool,
+}
+
+impl Exchange {
+    /// The same for attempts after the response has begun, which has the journal and counts the request.
+    pub(crate) fn for_continuation(&self) -> Self {
+        Self {
+            request_id: self.request_id.clone(),
+            journal: Journal::default(),
+            admitted: None,
+            ..*self
+        }
+    }
 }
 
 impl Tracker {
@@ -88,6 +104,7 @@ impl Tracker {
             is_recorded: known_trace.is_some(),
             debug,
             admitted: None,
+            wants_ids: false,
         };
         (exchange, span)
     }

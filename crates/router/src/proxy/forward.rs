@@ -74,6 +74,8 @@ pub(crate) struct Recipient<'a> {
     pub headers: &'a HeaderMap,
     pub expected: Expected,
     pub reservation: Option<&'a Reservation>,
+    /// Whether the stream's token ids are recorded and removed.
+    pub records: bool,
 }
 
 impl<'a> Recipient<'a> {
@@ -83,6 +85,7 @@ impl<'a> Recipient<'a> {
             headers,
             expected: Expected::ANYTHING,
             reservation: None,
+            records: false,
         }
     }
 }
@@ -206,8 +209,9 @@ async fn exchange(upstream: &Upstream, from: EngineRequest, to: Recipient<'_>, b
     let response = upstream.send(&from.origin, request).await?;
     let (mut head, rest) = Response::into_parts(response);
     strip_response(&mut head.headers);
-    let reader = ResponseReader::new(to.expected, head.status, &head.headers);
+    let mut reader = ResponseReader::new(to.expected, head.status, &head.headers);
     if reader.has_events() {
+        reader.recorder = to.records.then(Box::default);
         head.headers.remove(header::CONTENT_LENGTH);
     }
     let mut response = StartedResponse {

@@ -8,6 +8,7 @@ use cairn_routing::End;
 use hyper::body::{Body, Frame, SizeHint};
 
 use crate::pipeline::track::response::TrackedResponse;
+use crate::proxy::continuation::{Continuation, Stream};
 use crate::proxy::upstream::{EngineBody, EngineBodyError};
 
 /// A response that isn't an event stream ended early. The router closes the client's connection, so that the client
@@ -26,12 +27,25 @@ pub(crate) struct Relay {
     pub length: Option<u64>,
     /// Reads all frames.
     pub tracked: TrackedResponse,
+    /// `None` unless another engine may continue the stream, or does.
+    pub continuation: Option<Continuation>,
 }
 
 impl Relay {
     fn end(&mut self, end: End) -> Bytes {
+        if self.continuation.is_some() {
+            return self.stream().end(end);
+        }
         self.upstream = None;
         self.tracked.end(end)
+    }
+
+    fn stream(&mut self) -> Stream<'_> {
+        Stream {
+            upstream: &mut self.upstream,
+            tracked: &mut self.tracked,
+            continuation: &mut self.continuation,
+        }
     }
 
     /// The next bytes for the client, which may be empty; `None` after the end.
@@ -40,13 +54,17 @@ impl Relay {
             return Poll::Ready(Some(Ok(std::mem::take(&mut self.first))));
         }
         let Some(upstream) = &mut self.upstream else {
-            return Poll::Ready(None);
+            return self.stream().poll_moved(cx).map(|bytes| bytes.map(Ok));
         };
         let (end, error) = match Pin::new(upstream).poll_frame(cx) {
             // Trailers aren't relayed.
             Poll::Ready(Some(Ok(frame))) => {
                 let data = frame.into_data().map(|data| self.tracked.chunk(data));
-                return Poll::Ready(Some(Ok(data.unwrap_or_default())));
+                let data = data.unwrap_or_default();
+                return Poll::Ready(Some(Ok(match self.continuation {
+                    None => data,
+                    Some(_) => self.stream().pass(data),
+                })));
             }
             Poll::Ready(None) => (End::Complete, None),
             Poll::Ready(Some(Err(error))) => (End::Cut, Some(error)),
@@ -83,7 +101,7 @@ impl Body for Relay {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.upstream.is_none() && self.first.is_empty()
+        self.upstream.is_none() && self.first.is_empty() && self.continuation.is_none()
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -3,8 +3,11 @@
 use memchr::memmem;
 use serde_json::Value;
 
+/// The data of the last event of a chat or a text completion.
+pub(crate) const DONE: &[u8] = b"[DONE]";
+
 /// One event.
-pub(super) struct Event<'a> {
+pub(crate) struct Event<'a> {
     pub name: Option<&'a [u8]>,
     /// Its last line of data. Engines write one.
     pub data: &'a [u8],
@@ -27,7 +30,7 @@ pub(super) enum Kind {
 
 impl<'a> Event<'a> {
     /// `None` for a comment.
-    pub(super) fn parse(mut bytes: &'a [u8]) -> Option<Self> {
+    pub(crate) fn parse(mut bytes: &'a [u8]) -> Option<Self> {
         let (mut name, mut data) = (None, None);
         while !bytes.is_empty() {
             let (line, rest) = bytes.split_at(memchr::memchr(b'\n', bytes).map_or(bytes.len(), |at| at + 1));
@@ -50,7 +53,7 @@ impl<'a> Event<'a> {
     /// `after_output`: the stream has had output, so an event without a name isn't parsed and counts as more.
     pub(super) fn kind(&self, after_output: bool) -> Kind {
         match self.name {
-            _ if self.data == b"[DONE]" => Kind::Last,
+            _ if self.data == DONE => Kind::Last,
             Some(b"ping" | b"response.created" | b"response.queued" | b"response.in_progress") => Kind::Announcement,
             Some(b"message_start" | b"content_block_start") => Kind::Opening,
             Some(b"content_block_stop" | b"message_delta" | b"error") => Kind::Closing,

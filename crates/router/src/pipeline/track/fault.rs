@@ -30,7 +30,7 @@ pub(crate) struct Fault {
 
 impl Fault {
     /// The fault in an event or in a whole response.
-    pub(super) fn find(json: &[u8]) -> Option<Self> {
+    pub(crate) fn find(json: &[u8]) -> Option<Self> {
         let is_null = |rest: &[u8]| rest.starts_with(b":null") || rest.starts_with(b": null");
         let is_in = |mark: &memmem::Finder<'_>| {
             mark.find_iter(json)

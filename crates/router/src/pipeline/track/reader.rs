@@ -8,6 +8,7 @@ use http::{HeaderMap, StatusCode, header};
 
 use super::error_event::error_event;
 use super::fault::{Fault, cause_in};
+use super::recorder::Recorder;
 use super::sse::{Pieces, SseReader, Stage, StreamFormat};
 use super::usage::{Usage, usage_in_tail};
 use crate::body::Endpoint;
@@ -33,6 +34,8 @@ pub(crate) struct ResponseReader {
     status: StatusCode,
     retry_after: Option<Micros>,
     content: Content,
+    /// Reads the events first, if the router has asked for their token ids.
+    pub recorder: Option<Box<Recorder>>,
     end: Option<End>,
 }
 
@@ -80,6 +83,7 @@ impl ResponseReader {
                 )),
                 false => Content::Whole(Tail::default()),
             },
+            recorder: None,
             end: None,
         }
     }
@@ -87,7 +91,10 @@ impl ResponseReader {
     /// Reads a frame. Returns the bytes for the client, which may be empty.
     pub(crate) fn push(&mut self, data: Bytes) -> Bytes {
         match &mut self.content {
-            Content::Events(events) => events.push(data),
+            Content::Events(events) => match &mut self.recorder {
+                None => events.push(data),
+                Some(recorder) => recorder.push(data, events),
+            },
             Content::Whole(tail) => {
                 tail.push(&data);
                 data
@@ -105,6 +112,9 @@ impl ResponseReader {
         match &mut self.content {
             Content::Whole(tail) => tail.read(self.status.is_success() && self.expected.has_output),
             Content::Events(events) => {
+                if let Some(recorder) = &mut self.recorder {
+                    last.add(recorder.end(events));
+                }
                 let before = (events.next_number, events.in_long_event);
                 let rest = (end == End::Complete).then(|| events.finish());
                 let has_error = events.fault.as_ref().is_some_and(|fault| fault.body.is_some());
@@ -112,11 +122,8 @@ impl ResponseReader {
                     last.add(rest.unwrap_or_default());
                     end = End::Complete;
                 } else if end != End::ClientGone {
-                    let message = "the engine stopped before the end of the response; retry the request";
-                    let error = ApiError::bad_gateway("upstream_cut", message);
-                    let format = StreamFormat::of(self.expected.endpoint);
                     last.add(Bytes::from_static(if before.1 { b"\n\n" } else { b"" }));
-                    last.add(error_event(format, before.0, error.status, error.json().as_bytes()));
+                    last.add(cut_event(StreamFormat::of(self.expected.endpoint), before.0));
                     end = if end == End::Complete { End::Cut } else { end };
                 }
             }
@@ -195,6 +202,13 @@ impl ResponseReader {
             Content::Whole(tail) => tail.fault.as_ref(),
         }
     }
+}
+
+/// The last event of a stream whose engine has stopped. `number` is as for [`error_event`].
+pub(crate) fn cut_event(format: StreamFormat, number: u64) -> Bytes {
+    let message = "the engine stopped before the end of the response; retry the request";
+    let error = ApiError::bad_gateway("upstream_cut", message);
+    error_event(format, number, error.status, error.json().as_bytes())
 }
 
 impl Tail {

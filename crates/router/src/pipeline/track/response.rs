@@ -10,8 +10,10 @@ use cairn_routing::{End, Ending, Failure, KeySource};
 use http::HeaderMap;
 
 use super::cache_feedback::CacheFeedback;
+use super::interruption::Interruption;
 use super::journal::{Ended, Journal};
 use super::reader::ResponseReader;
+use super::recorder::Recorder;
 use super::sse::{Stage, TOKEN_FOLLOWS_WITHIN};
 use super::watch::Watch;
 use super::{Exchange, Tracker, add_debug_headers};
@@ -66,6 +68,10 @@ pub(crate) struct TrackedResponse {
     prompt_tokens: u32,
     block_tokens: u32,
     check: Option<Check>,
+    /// What is counted if the stream's engine fails; `None` if streams aren't continued.
+    interruption: Option<Interruption>,
+    /// Number of tokens that an earlier engine has generated; `None` unless there was one.
+    carried: Option<u32>,
 }
 
 impl TrackedResponse {
@@ -116,6 +122,8 @@ impl TrackedResponse {
             prompt_tokens: routing.prompt_tokens,
             block_tokens: routing.pool.block_size.tokens(),
             check: routing.check.clone(),
+            interruption: None,
+            carried: None,
         };
         tracked.follow_stage();
         tracked
@@ -150,10 +158,12 @@ impl TrackedResponse {
         if self.stage == Stage::Opened {
             return self.watch.expect_first_token(TOKEN_FOLLOWS_WITHIN);
         }
-        let ttft = self.first_token.insert(Instant::now()).duration_since(self.received);
-        self.tracker.metrics.ttft_seconds.observe(ttft.as_secs_f64());
-        self.tracker.history.add_ttft(ttft);
-        self.journal.first_token();
+        if self.first_token.is_none() {
+            let ttft = self.first_token.insert(Instant::now()).duration_since(self.received);
+            self.tracker.metrics.ttft_seconds.observe(ttft.as_secs_f64());
+            self.tracker.history.add_ttft(ttft);
+            self.journal.first_token();
+        }
         if let Some(reservation) = &self.reservation {
             reservation.first_token();
         }
@@ -169,6 +179,64 @@ impl TrackedResponse {
         last
     }
 
+    /// Says what becomes of the stream if its engine fails.
+    pub(crate) fn set_interruption(&mut self, interruption: Interruption) {
+        self.interruption = Some(interruption);
+    }
+
+    pub(crate) fn recorder(&mut self) -> Option<&mut Recorder> {
+        self.reader.recorder.as_deref_mut()
+    }
+
+    /// Like [`TrackedResponse::end`], but records nothing yet, because another engine may continue.
+    pub(crate) fn close(&mut self, end: End) -> Bytes {
+        self.reader.end(end)
+    }
+
+    /// How the engine has failed to send the whole response.
+    pub(crate) fn failure(&self) -> Option<Failure> {
+        let failure = self.reader.observed().ending().and_then(Ending::failure);
+        failure.filter(|failure| *failure != Failure::Empty)
+    }
+
+    /// Ends the attempt that has failed. The response stays open.
+    pub(crate) fn release(&self, failure: Failure) {
+        if let Some(reservation) = &self.reservation {
+            reservation.finish(Ending::Failed(failure), self.worker);
+        }
+    }
+
+    /// Goes on with the stream of another engine, whose prompt ends with `carried` tokens of the answer.
+    pub(crate) fn move_to(&mut self, chosen: Chosen, reader: ResponseReader, watch: Watch, carried: u32) {
+        let worker = chosen.choice.answering_worker();
+        let name = || chosen.fleet.worker(worker).map(|(_, worker)| worker.name());
+        self.journal.chosen(&chosen.choice, || name().unwrap_or_default());
+        self.journal.retry(Interruption::Continued.as_str());
+        (self.worker, self.reservation, self.reader, self.watch) =
+            (Some(worker), Some(chosen.reservation), reader, watch);
+        (self.interruption, self.carried) = (Some(Interruption::Continued), Some(carried));
+        // They are about the client's prompt, and this engine has a longer one.
+        (self.feedback, self.check, self.comparable) = (None, None, false);
+        self.stage = Stage::Waiting;
+        self.follow_stage();
+    }
+
+    /// The response is complete, although the engine would go on. `last_event` is the one that ends its streams.
+    pub(crate) fn end_early(&mut self, last_event: &'static [u8]) {
+        self.chunk([b"\n\n", last_event].concat().into());
+        self.end(End::Complete);
+    }
+
+    /// Ends a continued response with an error.
+    pub(crate) fn give_up(&mut self, interruption: Interruption) {
+        self.set_interruption(interruption);
+        // An engine is only blamed for failures of its own.
+        if let Some(reservation) = self.reservation.as_ref().filter(|_| self.failure().is_none()) {
+            reservation.finish(Ending::Cancelled, None);
+        }
+        self.end(End::Cut);
+    }
+
     fn record(&mut self, reservation: &Reservation) {
         let Tracker {
             metrics,
@@ -178,22 +246,33 @@ impl TrackedResponse {
         } = &*self.tracker;
         let (mut observed, usage, status) = (self.reader.observed(), self.reader.usage(), self.reader.status());
         let cached = reservation.cached(observed.cached_tokens.map(u64::from));
-        let cached = cached.filter(|_| self.uses_cache);
+        let most = self.carried.map_or(u64::MAX, |_| self.prompt_tokens.into());
+        let cached = cached.filter(|_| self.uses_cache).map(|cached| cached.min(most));
         let cached_tokens = cached.map(|tokens| u32::try_from(tokens).unwrap_or(u32::MAX));
         observed.cached_tokens = cached_tokens;
-        let ending = observed.ending().unwrap_or(Ending::Cancelled);
+        let is_given_up = self.carried.is_some() && self.interruption != Some(Interruption::Continued);
+        let ending = observed
+            .ending()
+            .filter(|ending| !is_given_up || ending.failure().is_some());
+        let ending = ending.unwrap_or(Ending::Cancelled);
         // An error status has been counted with the head.
         let (reason, has_failed) = match (ending.failure(), observed.end) {
             _ if observed.error.is_some() => ("failed", true),
             (Some(Failure::Empty), _) => ("empty", true),
             (_, Some(End::Cut | End::GivenUp | End::Unreachable)) => ("upstream_cut", true),
+            _ if is_given_up => ("failed", true),
             (_, Some(End::ClientGone) | None) => ("client_gone", false),
             (_, Some(End::Complete)) => ("done", false),
         };
         metrics.responses_ended.inc(&Reason { reason });
         metrics.failed.inc_by(u64::from(has_failed));
-        if let Some(tokens) = observed.output_tokens {
-            reservation.set_output(tokens);
+        if let Some(interruption) = self.interruption.filter(|_| has_failed || self.carried.is_some()) {
+            let reason = interruption.as_str();
+            metrics.interrupted.get_or_create(&Reason { reason }).inc();
+        }
+        if let Some(tokens) = &mut observed.output_tokens {
+            reservation.set_output(*tokens);
+            *tokens = tokens.saturating_add(self.carried.unwrap_or(0));
         }
         if let Ending::Done { .. } = ending {
             let now = Instant::now();

@@ -18,6 +18,9 @@ use crate::body::Endpoint;
 /// Longest event that is held back, in bytes. Of a longer one, only the name and the usage are read.
 const EVENT_BYTES_MAX: usize = 256 * 1024;
 
+/// Longest event that is rewritten, in bytes: the ids of a prompt of two million tokens.
+const WHOLE_EVENT_BYTES_MAX: usize = 16 << 20;
+
 /// Built once, because every event is searched.
 static USAGE: LazyLock<memmem::Finder<'static>> = LazyLock::new(|| memmem::Finder::new(USAGE_KEY));
 
@@ -119,7 +122,7 @@ impl SseReader {
         let mut out = Pieces::default();
         // The start of the current event, and of the bytes that are relayed as they are.
         let (mut start, mut kept) = (0, 0);
-        while let Some(end) = self.event_end(&data[start..]).map(|length| start + length) {
+        while let Some(end) = event_end(&mut self.before, &data[start..]).map(|length| start + length) {
             if std::mem::take(&mut self.in_long_event) {
                 self.read_usage(&data[start..end]);
             } else if !self.partial.is_empty() {
@@ -159,20 +162,6 @@ impl SseReader {
         };
         self.in_long_event &= !self.has_last_event;
         rest
-    }
-
-    /// Offset after the blank line that ends the current event.
-    fn event_end(&mut self, data: &[u8]) -> Option<usize> {
-        let before = self.before;
-        // The byte at a position that counts from two bytes before the data.
-        let byte = |at: usize| at.checked_sub(2).map_or_else(|| before[at], |at| data[at]);
-        let is_blank = |at: &usize| matches!([byte(*at), byte(at + 1)], [_, b'\n'] | [b'\n', b'\r']);
-        let end = memchr::memchr_iter(b'\n', data).find(is_blank);
-        self.before = match end {
-            Some(_) => [0; 2],
-            None => [byte(data.len()), byte(data.len() + 1)],
-        };
-        end.map(|at| at + 1)
     }
 
     fn read_partial(&mut self) -> Bytes {
@@ -221,6 +210,50 @@ impl SseReader {
         if let Some(usage) = usage_in_tail(text) {
             self.usage = Some(usage.after(self.usage));
         }
+    }
+}
+
+/// Offset after the blank line that ends the current event. `last` has the last two bytes of that event so far.
+fn event_end(last: &mut [u8; 2], data: &[u8]) -> Option<usize> {
+    let before = *last;
+    // The byte at a position that counts from two bytes before the data.
+    let byte = |at: usize| at.checked_sub(2).map_or_else(|| before[at], |at| data[at]);
+    let is_blank = |at: &usize| matches!([byte(*at), byte(at + 1)], [_, b'\n'] | [b'\n', b'\r']);
+    let end = memchr::memchr_iter(b'\n', data).find(is_blank);
+    *last = match end {
+        Some(_) => [0; 2],
+        None => [byte(data.len()), byte(data.len() + 1)],
+    };
+    end.map(|at| at + 1)
+}
+
+/// Divides a stream into whole events, for readers that rewrite them.
+#[derive(Debug, Default)]
+pub(crate) struct WholeEvents {
+    partial: BytesMut,
+    before: [u8; 2],
+}
+
+impl WholeEvents {
+    /// Takes the next event from `data`, or else all its bytes.
+    pub(crate) fn next(&mut self, data: &mut Bytes) -> Option<Bytes> {
+        let end = event_end(&mut self.before, data);
+        let taken = data.split_to(end.unwrap_or(data.len()));
+        if end.is_some() && self.partial.is_empty() {
+            return Some(taken);
+        }
+        self.partial.extend_from_slice(&taken);
+        end.map(|_| self.rest())
+    }
+
+    /// Takes the start of an incomplete event.
+    pub(crate) fn rest(&mut self) -> Bytes {
+        std::mem::take(&mut self.partial).freeze()
+    }
+
+    /// Whether the incomplete event is longer than any that an engine sends.
+    pub(crate) fn is_too_long(&self) -> bool {
+        self.partial.len() > WHOLE_EVENT_BYTES_MAX
     }
 }
 

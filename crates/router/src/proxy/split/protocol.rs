@@ -46,6 +46,7 @@ pub(super) fn recipient<'a>(attempt: &Attempt<'a>, expected: Expected, reservati
         headers: &attempt.request.head.headers,
         expected,
         reservation: Some(reservation),
+        records: false,
     }
 }
 

@@ -97,6 +97,7 @@ async fn run_prefill(
     let span = tracing::info_span!("prefill", otel.kind = "client", worker = worker.name());
     let mut edits = attempt.edits(worker);
     edits.request_usage = false;
+    edits.replaced.clear();
     edits.prefill_only = true;
     edits.kv_transfer_params = Some(PREFILL_PARAMS.to_string());
     let edited = attempt.edit(&edits)?;
@@ -148,7 +149,8 @@ async fn run_decode(
     let mut edits = attempt.edits(worker);
     edits.kv_transfer_params = params.map(str::to_owned);
     let edited = attempt.edit(&edits)?;
-    let to = recipient(attempt, attempt.expected(&edited), reservation);
+    let mut to = recipient(attempt, attempt.expected(&edited), reservation);
+    to.records = attempt.asks_for_ids(worker);
     let request = attempt.engine_request(worker, &span, edited.body);
     // From the end of the prefill to the first byte: the transfer of the blocks and one decode step.
     let transfer = tracing::info_span!(parent: &span, "transfer", worker = worker.name());

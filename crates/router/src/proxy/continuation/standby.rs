@@ -1,0 +1,341 @@
+//! A request that is kept while its stream runs, and the attempts to continue that stream.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cairn_index::{EngineType, WorkerId};
+use cairn_routing::{Attempts, Ending, Failure, Retry, RetryBudget};
+use cairn_tokens::ModelTokens;
+use prometheus_client::metrics::gauge::Gauge;
+use tracing::Instrument;
+
+use super::cut::Cut;
+use super::joiner::Joiner;
+use super::options::{Options, has_media};
+use crate::body::EditPlan;
+use crate::error::ApiError;
+use crate::fleet::Fleet;
+use crate::pipeline::admit::body_memory::HeldBody;
+use crate::pipeline::choose::Chosen;
+use crate::pipeline::prepare::{ExplainOptions, Prepared, Received, RequestHead};
+use crate::pipeline::send::Attempt;
+use crate::pipeline::track::Exchange;
+use crate::pipeline::track::interruption::Interruption;
+use crate::pipeline::track::recorder::Recording;
+use crate::pipeline::track::watch::Watch;
+use crate::proxy::Proxy;
+use crate::proxy::forward::{self, Outcome, Recipient, StartedResponse, ending_of, outcome, status_of};
+
+/// Memory is counted in steps of this many bytes, so that most chunks change no shared number.
+const STEP_BYTES: usize = 4 << 10;
+/// Time between two looks while the failed engine is being checked.
+const CHECK_POLL: Duration = Duration::from_millis(10);
+
+/// One request's part of the memory for kept requests, until it is dropped.
+pub(crate) struct Share {
+    /// The bytes of all shares.
+    all: Gauge,
+    all_max: usize,
+    bytes: usize,
+}
+
+/// A request whose stream may be continued.
+pub(crate) struct Eligible {
+    pub options: Options,
+    share: Share,
+}
+
+/// All that it takes to continue a stream, apart from its recording.
+pub(crate) struct Standby {
+    proxy: Arc<Proxy>,
+    pub options: Options,
+    share: Share,
+    head: RequestHead,
+    body: Bytes,
+    exchange: Exchange,
+    attempts: Attempts,
+    tokens: Arc<ModelTokens>,
+    /// The worker of the stream, and its variant when the stream began.
+    worker: WorkerId,
+    variant: u64,
+}
+
+/// A stream that has begun on the next engine.
+pub(crate) struct Moved {
+    pub chosen: Chosen,
+    pub watch: Watch,
+    pub response: StartedResponse,
+    pub joiner: Joiner,
+    /// Number of generated tokens in its prompt.
+    pub carried: u32,
+}
+
+impl Share {
+    /// Whether it has `bytes` now.
+    fn grow(&mut self, bytes: usize) -> bool {
+        if bytes <= self.bytes {
+            return true;
+        }
+        let more = bytes.next_multiple_of(STEP_BYTES) - self.bytes;
+        let fits = self.all.inc_by(more as i64) as usize + more <= self.all_max;
+        match fits {
+            true => self.bytes += more,
+            false => drop(self.all.dec_by(more as i64)),
+        }
+        fits
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.all.dec_by(self.bytes as i64);
+    }
+}
+
+impl Eligible {
+    /// Decides before the first attempt, so that engines send ids only for streams that can use them.
+    pub(crate) fn check(proxy: &Proxy, request: &Prepared) -> Result<Self, Interruption> {
+        let options = Options::read(&request.body, request.parsed.endpoint)?;
+        let pool = &request.routing.pool;
+        if !pool.engine_types.contains(&EngineType::Vllm) && pool.variants.is_empty() {
+            return Err(Interruption::NoIds);
+        }
+        proxy
+            .preparer
+            .tokenizers
+            .of(pool)
+            .get()
+            .ok_or(Interruption::NoTokenizer)?;
+        let mut share = Share {
+            all: proxy.metrics.kept_bytes.clone(),
+            all_max: proxy.tracker.config.body_memory_bytes,
+            bytes: 0,
+        };
+        let bytes = request.body.bytes().len() + size_of::<u32>() * request.routing.prompt_tokens as usize;
+        share
+            .grow(bytes)
+            .then_some(Self { options, share })
+            .ok_or(Interruption::Memory)
+    }
+
+    /// Keeps the request, whose stream has begun on `worker`.
+    pub(crate) fn keep(
+        self,
+        proxy: &Arc<Proxy>,
+        request: &Prepared,
+        exchange: &Exchange,
+        worker: WorkerId,
+        attempts: Attempts,
+    ) -> Result<Standby, Interruption> {
+        let (head, tokenizer) = (
+            &request.head,
+            proxy.preparer.tokenizers.of(&request.routing.at(worker).pool),
+        );
+        Ok(Standby {
+            proxy: Arc::clone(proxy),
+            options: self.options,
+            share: self.share,
+            head: RequestHead {
+                method: head.method.clone(),
+                uri: head.uri.clone(),
+                headers: head.headers.clone(),
+                gateway: None,
+                ..*head
+            },
+            body: request.body.bytes().clone(),
+            exchange: exchange.for_continuation(),
+            attempts,
+            tokens: tokenizer.get().ok_or(Interruption::NoTokenizer)?,
+            worker,
+            variant: variant_of(proxy, worker).ok_or(Interruption::NoEngine)?,
+        })
+    }
+}
+
+impl Standby {
+    /// Whether there is memory for the request with a recording of this many bytes.
+    pub(crate) fn has_room_for(&mut self, recording: usize) -> bool {
+        self.share.grow(self.body.len() + recording)
+    }
+
+    /// Continues the stream on another engine, after its own has failed.
+    pub(crate) async fn resume(self: Box<Self>, recording: Recording, failure: Failure) -> Result<Moved, Interruption> {
+        let Self {
+            proxy,
+            options,
+            share: _share,
+            head,
+            body,
+            mut exchange,
+            mut attempts,
+            tokens,
+            worker,
+            variant,
+        } = *self;
+        let fleet = proxy.preparer.cluster.fleet();
+        proxy.chooser.exclude(&fleet, worker, failure, &mut attempts);
+        // All streams of an engine end at once, and a long one takes many milliseconds.
+        let finding = (body.clone(), options.clone(), Arc::clone(&tokens));
+        let finding = tokio::task::spawn_blocking(move || match has_media(&finding.0) {
+            true => Err(Interruption::Prompt),
+            false => Cut::find(recording, &finding.1, &finding.2),
+        });
+        let cut = finding.await.map_err(|_| Interruption::TextDiffers)??;
+        let mut request = prepare(&proxy, head, body, &mut exchange).await?;
+        let mut failed = (worker, failure);
+        loop {
+            let fleet = proxy.preparer.refresh(&mut request, &mut exchange.journal).await;
+            let fleet = fleet.map_err(|_| Interruption::NoEngine)?;
+            let count = |tokens: usize| u32::try_from(tokens).unwrap_or(u32::MAX);
+            request.routing.prompt_tokens = count(cut.ids.len());
+            request.routing.max_tokens = options.tokens_left(cut.carried).map(count);
+            // Prefill and decode engines would both need the ids.
+            request.routing.may_split = false;
+            let is_equal = |fleet: &Fleet, id| {
+                let is_vllm = fleet
+                    .worker(id)
+                    .is_some_and(|(_, other)| other.engine.engine_type() == EngineType::Vllm);
+                is_vllm && variant_of(&proxy, id) == Some(variant)
+            };
+            let others = fleet.workers().map(|(_, other)| other.id);
+            attempts.excluded.extend(others.filter(|id| !is_equal(&fleet, *id)));
+            permit(&proxy, &request, failed, &mut attempts).await?;
+            let chosen = proxy.chooser.choose_again(fleet, &request, &attempts, &mut exchange);
+            // A worker may have joined or restarted meanwhile.
+            let chosen = chosen.filter(|chosen| is_equal(&chosen.fleet, chosen.choice.answering_worker()));
+            let chosen = chosen.ok_or(Interruption::NoEngine)?;
+            let mut watch = Watch::new(&proxy.tracker.timers, &chosen);
+            let outcome = {
+                let sending = pin!(send(&proxy, &request, &exchange, &chosen, (&cut, &options)));
+                proxy
+                    .wait_for_outcome(sending, &mut watch, &request, &chosen, Some(&attempts))
+                    .await
+            };
+            let Outcome { worker, sent } = outcome.map_err(|_| Interruption::NoEngine)?;
+            match (ending_of(&sent), sent) {
+                (Some(Ending::Failed(failure)), _) => {
+                    proxy.chooser.failed(&chosen, worker, failure, &mut attempts);
+                    failed = (worker, failure);
+                }
+                (_, Ok(response)) if response.reader.has_events() => {
+                    return Ok(Moved {
+                        carried: count(cut.carried),
+                        joiner: Joiner::new(cut, options, &tokens)?,
+                        chosen,
+                        watch,
+                        response,
+                    });
+                }
+                _ => return Err(Interruption::IdsIgnored),
+            }
+        }
+    }
+}
+
+fn variant_of(proxy: &Proxy, worker: WorkerId) -> Option<u64> {
+    proxy.chooser.routing.lock().worker(worker).map(|facts| facts.variant)
+}
+
+/// Prepares the request again. Its keys and tokens aren't kept, because few streams need them.
+async fn prepare(
+    proxy: &Proxy,
+    head: RequestHead,
+    bytes: Bytes,
+    exchange: &mut Exchange,
+) -> Result<Prepared, Interruption> {
+    let held = HeldBody {
+        bytes,
+        is_whole: true,
+        _share: None,
+    };
+    let (received, options) = (
+        Received::new(head, held).map_err(|_| Interruption::Prompt)?,
+        ExplainOptions::default(),
+    );
+    let prepared = proxy.preparer.prepare(received, &options, Some(&mut exchange.journal));
+    prepared.await.map_err(|_| Interruption::NoEngine)
+}
+
+/// Applies the rules of retries, except for their budget: the client's own retry would cause more work.
+async fn permit(
+    proxy: &Proxy,
+    request: &Prepared,
+    failed: (WorkerId, Failure),
+    attempts: &mut Attempts,
+) -> Result<(), Interruption> {
+    let (routing, excluded) = (
+        &proxy.chooser.routing,
+        [&request.routing.unsuitable[..], &attempts.excluded].concat(),
+    );
+    loop {
+        let facts = request.routing.facts(&excluded);
+        let retry = routing
+            .lock()
+            .retry(routing.now(), &facts, failed, attempts, &mut RetryBudget::default());
+        match retry {
+            Retry::Later => tokio::time::sleep(CHECK_POLL).await,
+            Retry::Free | Retry::FromBudget => return Ok(()),
+            Retry::NoWorker => return Err(Interruption::NoEngine),
+            Retry::NoBudget | Retry::LimitReached | Retry::Quarantined => return Err(Interruption::Attempts),
+        }
+    }
+}
+
+async fn send(
+    proxy: &Proxy,
+    request: &Prepared,
+    exchange: &Exchange,
+    chosen: &Chosen,
+    (cut, options): (&Cut, &Options),
+) -> Result<Outcome, ApiError> {
+    let attempt = Attempt {
+        request,
+        exchange,
+        fleet: &chosen.fleet,
+        is_repeated: true,
+    };
+    let worker = attempt.worker(chosen.choice.answering_worker())?;
+    let mut edits = attempt.edits(worker);
+    edits.kv_transfer_params = chosen.kv_transfer_params.clone();
+    begin_at(cut, options, &mut edits);
+    let edited = attempt.edit(&edits)?;
+    let to = Recipient {
+        headers: &request.head.headers,
+        expected: attempt.expected(&edited),
+        reservation: Some(&chosen.reservation),
+        records: false,
+    };
+    let span = tracing::info_span!("forward", otel.kind = "client", worker = worker.name());
+    let sending = forward::send(&proxy.upstream, attempt.engine_request(worker, &span, edited.body), to);
+    let sent = sending.instrument(span.clone()).await;
+    attempt.record(&span, worker, status_of(&sent));
+    Ok(outcome(worker, sent))
+}
+
+/// Adds the edits with which an engine begins at the cut.
+fn begin_at(cut: &Cut, options: &Options, edits: &mut EditPlan) {
+    let ids = serde_json::to_string(&cut.ids).unwrap_or_default();
+    if options.is_chat {
+        let others = edits
+            .kv_transfer_params
+            .as_deref()
+            .and_then(|params| params.strip_prefix('{'));
+        let others = others.map_or_else(|| "}".to_owned(), |others| format!(",{others}"));
+        edits.kv_transfer_params = Some(format!("{{\"prompt_token_ids\":{ids}{others}"));
+    } else {
+        edits.replaced.push(("prompt", ids));
+    }
+    if let Some(left) = options.tokens_left(cut.carried) {
+        edits.replaced.push(("max_tokens", left.to_string()));
+        edits
+            .replaced
+            .extend(options.is_chat.then(|| ("max_completion_tokens", left.to_string())));
+    }
+    if options.min_tokens > 0 {
+        edits
+            .replaced
+            .push(("min_tokens", options.min_tokens.saturating_sub(cut.carried).to_string()));
+    }
+}
