@@ -11,6 +11,7 @@
 //! | `cache` | what is known about caches in addition to the index |
 //! | `choice` | costs, policies and decision records |
 //! | `queue` | requests that wait in the router |
+//! | `scaling` | the number of workers that meets latency targets |
 //! | `health` | failures, and whose fault they are |
 //! | `fleet`, `routing` | the state of workers and pools, and the calls that connect these parts |
 
@@ -26,6 +27,7 @@ mod load;
 mod model;
 mod queue;
 mod routing;
+mod scaling;
 mod time;
 
 pub use cache::conversations::{MAX_FRAME_TURNS, Phase, Turn};
@@ -61,6 +63,7 @@ pub use routing::{
     MAX_FRAME_PREFIXES, Reach, Refusal, Routing, RoutingConfig, Ticket, TimeLimits, Verdict, ViewState, WATCH_INTERVAL,
     Waiting,
 };
+pub use scaling::sizing::{Sizing, Targets};
 pub use time::Micros;
 
 use ids::Slot;

@@ -16,6 +16,7 @@ use crate::load::ledger::Ledger;
 use crate::queue::limits::QueueLimits;
 use crate::queue::line::Line;
 use crate::queue::peers::Peers;
+use crate::scaling::arrivals::Arrivals;
 use crate::{
     Accuracy, FrameOutcome, LedgerCounters, Load, LoadReport, Micros, PredictionError, RouterFrame, RouterName, Speeds,
     WorkerFacts,
@@ -32,6 +33,7 @@ mod prefix_replication;
 mod request_lifecycle;
 mod room;
 mod suitability;
+mod targets;
 mod turns;
 mod watch;
 
@@ -115,6 +117,8 @@ pub struct Routing {
     /// The waiting requests by pool.
     lines: BTreeMap<String, Line>,
     peers: Peers,
+    /// What arrives for each pool, if there are latency targets.
+    arrivals: BTreeMap<String, Arrivals>,
     /// Number of requests that have ever waited.
     queued: u64,
 }
@@ -148,6 +152,7 @@ impl Routing {
             queue_limits: Some(QueueLimits::default()),
             lines: BTreeMap::new(),
             peers: Peers::default(),
+            arrivals: BTreeMap::new(),
             queued: 0,
         })
     }
@@ -297,7 +302,12 @@ impl Routing {
     /// Applies the load and the prefixes that another router sent.
     pub fn on_router_frame(&mut self, now: Micros, frame: &RouterFrame) -> FrameOutcome {
         self.catch_up(now);
-        frames::apply(self, now, frame)
+        let arrivals = self.arrivals_in(now, frame);
+        let outcome = frames::apply(self, now, frame);
+        if outcome == FrameOutcome::Applied {
+            self.count(now, arrivals);
+        }
+        outcome
     }
 
     /// Builds the frame with this router's load and prefixes for the other routers.

@@ -17,8 +17,11 @@ pub struct QueueConfig {
     /// Whether a request that doesn't fit into the queue gets status 429. If not, it goes to an engine at once.
     pub refuse_when_full: bool,
     /// Time in ms within which a request should have its first token. Those that can still meet it go first, and the late ones keep a
-    /// tenth of the engines' time. It refuses nothing. 0: no target.
+    /// tenth of the engines' time. It refuses nothing. `cairn_router_engines_needed` then counts the engines with which nine requests
+    /// in ten meet it. 0: no target.
     pub target_ttft_ms: u64,
+    /// Mean time in ms that a response should take for each output token. It changes only `cairn_router_engines_needed`. 0: no target.
+    pub target_tpot_ms: u64,
     /// Time in ms within which a request needs its first token. One that can't have it gets status 429. 0: no deadline.
     pub deadline_ms: u64,
     /// Longest wait in ms of a streamed request; then it goes to an engine in any case. Comments keep its connection open.
@@ -45,6 +48,7 @@ impl Default for QueueConfig {
             max_requests: 10_000,
             refuse_when_full: false,
             target_ttft_ms: 0,
+            target_tpot_ms: 0,
             deadline_ms: 0,
             max_wait_ms: 3_600_000,
             max_silent_wait_ms: 45_000,

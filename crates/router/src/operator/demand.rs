@@ -7,6 +7,7 @@ use cairn_proto::v1::PoolEngine;
 use cairn_routing::{Demand, ViewState, WaitReason};
 use serde_json::{Value, json};
 
+use crate::config::QueueConfig;
 use crate::fleet::pool::Pool;
 use crate::metrics::PoolLabel;
 use crate::metrics::queue::{PoolReason, PoolRole, PoolTime};
@@ -49,6 +50,26 @@ pub(crate) fn engines(demand: &Demand, pool: &Pool) -> (usize, usize) {
     (engines, (needed.ceil() as usize).saturating_sub(engines))
 }
 
+/// For each target that more engines wouldn't meet, the problem in words.
+pub(crate) fn targets_out_of_reach(demand: &Demand, config: &QueueConfig) -> Vec<String> {
+    let sizing = demand.for_targets.unwrap_or_default();
+    let first_token = sizing.least_first_token.map(|least| {
+        format!(
+            "queue.target_ttft_ms = {} is out of reach: on idle engines, one prompt in ten takes {:.0} ms or more",
+            config.target_ttft_ms,
+            least.ms()
+        )
+    });
+    let output_token = sizing.least_output_token.map(|least| {
+        format!(
+            "queue.target_tpot_ms = {} is out of reach: on an idle engine, a token takes {:.1} ms, and other requests add to that",
+            config.target_tpot_ms,
+            least.ms()
+        )
+    });
+    first_token.into_iter().chain(output_token).collect()
+}
+
 /// The queue of a pool for the status.
 pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
     let demand = of(operator, &pool.name);
@@ -63,6 +84,8 @@ pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
         "saturation": demand.saturation(),
         "engines_needed": {"compute": compute, "working_set": working_set},
         "engines_needed_by_role": engines_by_role(&demand, pool).map(|[prefill, decode]| json!({"prefill": prefill, "decode": decode})),
+        "is_sized_for_targets": demand.for_targets.is_some(),
+        "targets_out_of_reach": targets_out_of_reach(&demand, &operator.config.queue),
         "working_set_tokens": demand.working_set_tokens,
         "working_set_limit": demand.working_set_limit,
     })

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::Claim;
+use crate::{Claim, Targets};
 
-/// The size of a router's queue.
+/// The size of a router's queue, and the times that it aims at.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QueueLimits {
     /// Maximum number of requests. One owner can have three quarters of both limits.
@@ -13,6 +13,8 @@ pub struct QueueLimits {
     pub bytes: u64,
     /// Whether a request that doesn't fit is refused. Otherwise it goes to an engine at once.
     pub refuses: bool,
+    /// The times for which [`crate::Demand`] counts the workers.
+    pub targets: Targets,
 }
 
 impl Default for QueueLimits {
@@ -21,6 +23,7 @@ impl Default for QueueLimits {
             requests: 10_000,
             bytes: 256 << 20,
             refuses: false,
+            targets: Targets::default(),
         }
     }
 }

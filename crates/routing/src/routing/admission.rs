@@ -153,6 +153,7 @@ impl Routing {
                 (false, false) => Micros(line.ahead_us(&entry) / self.workers_of(request.pool)),
             };
             if claim.waited.plus(wait).plus(choice.terms.ttft()) > deadline {
+                self.count_unserved(now, request.pool, &entry);
                 return Admission::Refuse(Refusal::Deadline(self.time_to_empty(now, request.pool)));
             }
         }
@@ -165,7 +166,10 @@ impl Routing {
                 self.report_wait(now, &entry, Phase::Returned);
                 self.wait(request, QueueId(self.queued), entry)
             }
-            false if limits.refuses => Admission::Refuse(Refusal::Full(self.time_to_empty(now, request.pool))),
+            false if limits.refuses => {
+                self.count_unserved(now, request.pool, &entry);
+                Admission::Refuse(Refusal::Full(self.time_to_empty(now, request.pool)))
+            }
             false => self.send(request, choice, entry, obstacles),
         }
     }
@@ -185,6 +189,7 @@ impl Routing {
         let admission = self.reconsider(now, waiting, entry, request, reuse);
         if let Admission::Refuse(_) = admission {
             self.report_wait(now, &entry, Phase::Ended);
+            self.count_unserved(now, request.pool, &entry);
         }
         admission
     }
@@ -233,10 +238,13 @@ impl Routing {
 
     /// Takes a request out of the queue, because its client has left. Returns whether it was there.
     pub fn withdraw(&mut self, now: Micros, id: QueueId) -> bool {
-        let entry = self.lines.values_mut().find_map(|line| line.remove(id));
-        entry
-            .inspect(|entry| self.report_wait(now, entry, Phase::Ended))
-            .is_some()
+        let mut lines = self.lines.iter_mut();
+        let Some((entry, pool)) = lines.find_map(|(pool, line)| Some((line.remove(id)?, pool.clone()))) else {
+            return false;
+        };
+        self.report_wait(now, &entry, Phase::Ended);
+        self.count_unserved(now, &pool, &entry);
+        true
     }
 
     /// A later turn begins to wait, or leaves without a response. Its conversation is in use meanwhile.

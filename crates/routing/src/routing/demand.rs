@@ -8,7 +8,7 @@ use crate::ids::Slot;
 use crate::model::batch::Batch;
 use crate::model::speeds::time_us;
 use crate::queue::peers::Backlog;
-use crate::{Load, Micros};
+use crate::{Load, Micros, Sizing};
 
 /// Share of an engine's time, slots and cache that the demand should take.
 const TARGET_USE: f64 = 0.8;
@@ -33,10 +33,12 @@ pub struct Demand {
     pub is_in_use: bool,
     /// Workers that take requests.
     pub workers: u32,
-    /// Workers that the prefills and the running responses need.
+    /// Workers that the prefills and the running responses need. With targets, those that meet them.
     pub workers_for_compute: f64,
     /// The same for the workers that only prefill and for those that decode; `None` if the pool doesn't split requests.
     pub workers_by_role: Option<[f64; 2]>,
+    /// What the targets need; `None` without any, while the pool isn't in use, and until some responses have ended.
+    pub for_targets: Option<Sizing>,
     /// Workers whose caches the conversations need.
     pub workers_for_working_set: f64,
     /// Tokens of the conversations that are about to be continued, with those that wait.
@@ -56,7 +58,6 @@ impl Demand {
 /// How many workers of one role are in use, by each of their limits.
 #[derive(Default)]
 struct Use {
-    workers: u32,
     requests: f64,
     slots: f64,
     memory: f64,
@@ -69,7 +70,6 @@ struct Use {
 impl Use {
     fn add(&mut self, state: &WorkerState, load: &Load, batch: &Batch) {
         let (requests, speeds) = (f64::from(load.in_flight()), &state.speeds);
-        self.workers += 1;
         self.requests += requests;
         if state.slots > 0 {
             self.slots += requests / f64::from(state.slots);
@@ -101,6 +101,18 @@ impl Routing {
     pub fn demand(&mut self, now: Micros, pool: &str) -> Demand {
         self.catch_up(now);
         self.update_gate(now, pool);
+        let mut demand = self.demand_by_use(now, pool);
+        if demand.is_in_use {
+            demand.for_targets = self.size_for_targets(now, pool, demand.workers_by_role.is_some());
+        }
+        if let Some(sizing) = demand.for_targets {
+            (demand.workers_for_compute, demand.workers_by_role) = (sizing.workers, sizing.by_role);
+        }
+        demand
+    }
+
+    /// The demand without targets.
+    fn demand_by_use(&self, now: Micros, pool: &str) -> Demand {
         let (supply, Some(gate)) = (self.fleet.supply(pool), self.fleet.gate(pool)) else {
             return Demand::default();
         };
@@ -111,10 +123,13 @@ impl Routing {
         );
         let held = |backlog: Backlog| if gate.is_limited() { backlog.beginning } else { 0 };
         let (mut prefill, mut decode) = (Use::default(), Use::default());
+        // One role may have been scaled to zero.
+        let mut splits = false;
         for slot in self.fleet.pool(pool) {
             let Some(state) = self.fleet.get(*slot) else { continue };
             let load = self.ledger.load(now, *slot);
             let batch = state.batch(&state.speeds, &load, self.ledger.work_rate(now, *slot));
+            splits |= matches!(state.facts.role, Role::Prefill | Role::Decode);
             let of_role = if state.facts.role == Role::Prefill {
                 &mut prefill
             } else {
@@ -127,7 +142,8 @@ impl Routing {
         let last_sent = self.fleet.pool(pool).iter().filter_map(sent).max();
         // Waiting requests are assumed to be like those that run.
         let ready = (all.all() - held(all)) as f64;
-        let by_responses = prefill.for_responses().max(decode.for_responses()) * (1.0 + ready / running.max(1.0));
+        let with_ready = 1.0 + ready / running.max(1.0);
+        let by_responses = prefill.for_responses().max(decode.for_responses()) * with_ready;
         let ready_us = ready * line.map_or(0.0, |line| line.prefill_us() as f64 / own.all().max(1) as f64);
         // Held conversations are assumed to be like the admitted ones.
         let with_held = gate.plan().map_or(1.0, |plan| {
@@ -138,10 +154,11 @@ impl Routing {
         });
         let by_prefills =
             (prefill.prefills + decode.prefills) * gate.useful_share() * with_held + ready_us / CATCH_UP_US;
-        let by_role = (prefill.workers > 0).then(|| {
+        let by_role = splits.then(|| {
             // Decode workers compute prompts only because the prefill workers are busy, or because they are short.
             let for_prompts = prefill.prefills + decode.prefills + (prefill.backlog_us + ready_us) / CATCH_UP_US;
-            [for_prompts, decode.for_responses().max(decode.steps)].map(|workers| workers / TARGET_USE)
+            let for_responses = decode.for_responses() * (1.0 + ready / decode.requests.max(1.0));
+            [for_prompts, for_responses.max(decode.steps)].map(|workers| workers / TARGET_USE)
         });
         Demand {
             waiting_for_engines: (own.all() - held(own)) as usize,
@@ -152,6 +169,7 @@ impl Routing {
             workers: supply.workers,
             workers_for_compute: (by_prefills + decode.steps).max(by_responses) / TARGET_USE,
             workers_by_role: by_role,
+            for_targets: None,
             workers_for_working_set: gate
                 .plan()
                 .map_or(0.0, |plan| plan.conversations / plan.per_worker / TARGET_USE),

@@ -217,14 +217,12 @@ impl Routing {
             .rated
             .conversation
             .filter(|previous| !is_exact && previous.worker == choice.prefill_worker());
+        let waited = entry.map_or(Micros(0), |entry| now.since(entry.arrived));
+        let turn = self.start_turn(now, choice, request, waited);
+        self.count_sent(now, choice, request.prompt_tokens, turn.as_ref());
         Some(Ticket {
             prompt_tokens: request.prompt_tokens,
-            turn: self.start_turn(
-                now,
-                choice,
-                request,
-                entry.map_or(Micros(0), |entry| now.since(entry.arrived)),
-            ),
+            turn,
             remembered: previous.map(|previous| previous.tokens.min(request.prompt_tokens)),
             charged: entry.map(|entry| Charged {
                 flow: entry.flow,
@@ -393,6 +391,7 @@ impl Routing {
     fn observe_response(&mut self, now: Micros, ticket: &Ticket, output: u32) {
         let worker = ticket.awaited.worker;
         let Some(slot) = self.fleet.slot(worker) else { return };
+        self.count_response(now, worker, output);
         if let Some(state) = self.fleet.get_mut(slot) {
             state.pace.response_time = now.since(ticket.awaited.since);
         }

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod cost_model;
+mod demand;
 mod faults;
 mod fixtures;
 mod herd;

@@ -123,6 +123,7 @@ fn every_request_leaves_exactly_once() {
             requests: random.random_range(5..400),
             bytes: 1 << 20,
             refuses: random.random(),
+            ..QueueLimits::default()
         };
         let mut bench = Bench::new(random.random_range(1..6), limits);
         for _ in 0..300 {

@@ -1,17 +1,22 @@
 //! What the queue's settings mean together with the others.
 
-use cairn_routing::QueueLimits;
+use cairn_routing::{Micros, QueueLimits, Targets};
 use cairn_telemetry::ConfigWarning;
 
 use crate::config::Config;
 
 pub(crate) fn limits(config: &Config) -> QueueLimits {
+    let target = |ms: u64| (ms > 0).then(|| Micros::from_ms(ms));
     QueueLimits {
         requests: config.queue.max_requests,
         // The rest stays free for reading bodies.
         bytes: (config.body_memory_bytes / 2).min(config.body_memory_bytes.saturating_sub(config.max_body_bytes))
             as u64,
         refuses: config.queue.refuse_when_full,
+        targets: Targets {
+            first_token: target(config.queue.target_ttft_ms),
+            output_token: target(config.queue.target_tpot_ms),
+        },
     }
 }
 
@@ -27,9 +32,15 @@ pub(crate) fn warnings(config: &Config) -> impl Iterator<Item = ConfigWarning> {
     let no_classes = queue.classes.is_empty() && config.picker.listen.is_empty();
     let checks = [
         (without_queue(queue.deadline_ms > 0), "queue.deadline_ms", no_queue),
+        // Targets also size the pools of other policies.
         (
-            without_queue(queue.target_ttft_ms > 0),
+            queue.target_ttft_ms > 0 && !queue.enabled,
             "queue.target_ttft_ms",
+            no_queue,
+        ),
+        (
+            queue.target_tpot_ms > 0 && !queue.enabled,
+            "queue.target_tpot_ms",
             no_queue,
         ),
         (

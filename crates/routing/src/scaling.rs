@@ -1,0 +1,9 @@
+//! The number of workers that meets latency targets. `docs/autoscaling.md` describes it.
+//!
+//! [`arrivals`] measures what clients ask of a pool. [`sizing`] is a pure function of that and the model of one worker. Neither knows how
+//! many workers there are.
+
+pub(crate) mod arrivals;
+pub(crate) mod sizing;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,187 @@
+//! Measures what clients ask of a pool: the rate of their requests, and what those are like.
+
+use crate::Micros;
+
+/// Averaging time of the rate, in seconds: well below the start time of an engine.
+const RATE_MEMORY_S: f64 = 60.0;
+/// Averaging time of lengths. Rare long prompts are much of the work, so they need more samples.
+const SHAPE_MEMORY_S: f64 = 300.0;
+/// A rate is taken over at least this many seconds.
+const SPAN_MIN_S: f64 = 10.0;
+/// Recent responses from which their length, and the model of an engine, count as known.
+const RESPONSES_MIN: f64 = 8.0;
+/// Time between two samples of the requests in progress.
+const SAMPLE_INTERVAL: Micros = Micros::from_ms(1_000);
+/// Prefills are counted by their work, in four bins for each doubling from 64 tokens on.
+const BINS: usize = 64;
+
+/// The result of the measurements.
+#[derive(Clone, Debug)]
+pub(crate) struct Workload {
+    /// Requests that arrive in a second.
+    pub(crate) per_s: f64,
+    /// Requests that wait or run, averaged like the rate.
+    pub(crate) in_progress: f64,
+    /// Shares of the requests, each with its prefill work in tokens at zero context.
+    pub(crate) prefills: Vec<(f64, f64)>,
+    /// Mean tokens of a prompt, of its part that no other conversation shares, and of a response.
+    pub(crate) prompt_tokens: f64,
+    pub(crate) own_tokens: f64,
+    pub(crate) output_tokens: f64,
+    /// Share of the requests that follow a response in their conversation, and the mean pause between the two.
+    pub(crate) later_share: f64,
+    pub(crate) pause_s: f64,
+}
+
+/// One request, or `count` equal ones.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Arrival {
+    pub(crate) at: Micros,
+    pub(crate) count: f64,
+    /// Prefill work of the tokens that no worker has cached.
+    pub(crate) work: u64,
+    /// `None` if the request wasn't sent.
+    pub(crate) prompt: Option<Prompt>,
+}
+
+/// What is known of a request that was sent.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Prompt {
+    pub(crate) tokens: u32,
+    pub(crate) own_tokens: u32,
+    /// Time since the previous response of its conversation ended.
+    pub(crate) pause: Option<Micros>,
+}
+
+/// A weighted mean.
+#[derive(Clone, Copy, Debug, Default)]
+struct Mean {
+    weight: f64,
+    sum: f64,
+}
+
+impl Mean {
+    fn add(&mut self, weight: f64, value: f64) {
+        self.weight += weight;
+        self.sum += weight * value;
+    }
+
+    fn get(self) -> f64 {
+        self.sum / self.weight.max(f64::MIN_POSITIVE)
+    }
+}
+
+/// Sums over the requests of one pool that decay with time.
+#[derive(Clone, Debug)]
+pub(crate) struct Arrivals {
+    /// The time up to which they have decayed.
+    at: Micros,
+    /// Seconds that were measured, and the requests in them.
+    span_s: f64,
+    requests: f64,
+    in_progress: Mean,
+    sampled: Micros,
+    prefills: [Mean; BINS],
+    prompt_tokens: Mean,
+    own_tokens: Mean,
+    output_tokens: Mean,
+    pause_s: Mean,
+}
+
+fn seconds(time: Micros) -> f64 {
+    time.ms() / 1e3
+}
+
+/// The weights of something of this age: in the rate, and in the lengths.
+fn weights(age: Micros) -> [f64; 2] {
+    [RATE_MEMORY_S, SHAPE_MEMORY_S].map(|memory_s| libm::exp(-seconds(age) / memory_s))
+}
+
+impl Arrivals {
+    pub(crate) fn new(now: Micros) -> Self {
+        Self {
+            at: now,
+            span_s: 0.0,
+            requests: 0.0,
+            in_progress: Mean::default(),
+            sampled: now,
+            prefills: [Mean::default(); BINS],
+            prompt_tokens: Mean::default(),
+            own_tokens: Mean::default(),
+            output_tokens: Mean::default(),
+            pause_s: Mean::default(),
+        }
+    }
+
+    fn decay(&mut self, now: Micros) {
+        if now <= self.at {
+            return;
+        }
+        let [rate, shape] = weights(now.since(self.at));
+        self.at = now;
+        self.span_s = rate * self.span_s + (1.0 - rate) * RATE_MEMORY_S;
+        self.requests *= rate;
+        let lengths = [
+            &mut self.prompt_tokens,
+            &mut self.own_tokens,
+            &mut self.output_tokens,
+            &mut self.pause_s,
+        ];
+        let of_shape = self.prefills.iter_mut().chain(lengths).map(|mean| (mean, shape));
+        for (mean, kept) in of_shape.chain([(&mut self.in_progress, rate)]) {
+            mean.weight *= kept;
+            mean.sum *= kept;
+        }
+    }
+
+    /// Counts a request at the time of its arrival, so that it doesn't matter how long it has waited since.
+    pub(crate) fn add(&mut self, now: Micros, arrival: &Arrival) {
+        self.decay(now);
+        let [rate, shape] = weights(self.at.since(arrival.at)).map(|weight| weight * arrival.count);
+        self.requests += rate;
+        let bin = 4.0 * libm::log2(arrival.work.max(64) as f64 / 64.0);
+        self.prefills[(bin as usize).min(BINS - 1)].add(shape, arrival.work as f64);
+        if let Some(prompt) = arrival.prompt {
+            self.prompt_tokens.add(shape, prompt.tokens.into());
+            self.own_tokens.add(shape, prompt.own_tokens.into());
+            if let Some(pause) = prompt.pause {
+                self.pause_s.add(shape, seconds(pause));
+            }
+        }
+    }
+
+    /// A response has ended after so many tokens.
+    pub(crate) fn add_response(&mut self, now: Micros, tokens: u32) {
+        self.decay(now);
+        self.output_tokens.add(1.0, tokens.into());
+    }
+
+    /// Takes a sample of the requests in progress, if one is due.
+    pub(crate) fn sample(&mut self, now: Micros, in_progress: impl FnOnce() -> u64) {
+        if now.since(self.sampled) >= SAMPLE_INTERVAL {
+            self.decay(now);
+            let [earlier, _] = weights(now.since(self.sampled));
+            self.in_progress.add(1.0 - earlier, in_progress() as f64);
+            self.sampled = now;
+        }
+    }
+
+    /// The workload with the requests that are still `waiting`. `None` if too few responses have ended lately.
+    pub(crate) fn workload(&self, now: Micros, waiting: impl IntoIterator<Item = Arrival>) -> Option<Workload> {
+        let mut all = self.clone();
+        all.decay(now);
+        waiting.into_iter().for_each(|arrival| all.add(now, &arrival));
+        let bins = || all.prefills.iter().filter(|bin| bin.weight > 0.0);
+        let requests: f64 = bins().map(|bin| bin.weight).sum();
+        (all.output_tokens.weight >= RESPONSES_MIN).then(|| Workload {
+            per_s: all.requests / all.span_s.max(SPAN_MIN_S),
+            in_progress: all.in_progress.get(),
+            prefills: bins().map(|bin| (bin.weight / requests, bin.get())).collect(),
+            prompt_tokens: all.prompt_tokens.get(),
+            own_tokens: all.own_tokens.get(),
+            output_tokens: all.output_tokens.get(),
+            later_share: all.pause_s.weight / all.prompt_tokens.weight.max(f64::MIN_POSITIVE),
+            pause_s: all.pause_s.get(),
+        })
+    }
+}

@@ -1,0 +1,277 @@
+//! The fewest workers with which nine requests in ten meet the targets, by queueing theory and the model of one worker.
+
+use super::arrivals::Workload;
+use crate::model::speeds::STEP_TOKENS;
+use crate::{Micros, Speeds};
+
+/// Share of the requests that may miss a target.
+const LATE_SHARE: f64 = 0.1;
+/// The most that a worker may use of its time, slots and memory. An autoscaler tolerates a tenth more.
+const USE_MAX: f64 = 0.85;
+/// Targets ask for at most this multiple of the workers that carry the load.
+const GROWTH_MAX: f64 = 5.0;
+/// A prompt that misses the target on an idle worker may still wait for this share of its own time.
+const WAIT_SHARE_MIN: f64 = 0.25;
+/// Standard deviation of the time for each output token that has other causes than prefills, as a share of that time.
+const STEP_SPREAD: f64 = 0.05;
+/// Routers let a decode worker compute prompts of up to so much work whenever it is free, if its engine can.
+const WHOLE_WORK_MAX: f64 = 2.0 * STEP_TOKENS as f64;
+/// Requests that have piled up should be served within this many seconds. Engines for a shorter time would start too late for them.
+const CATCH_UP_S: f64 = 120.0;
+
+/// The times that requests should meet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Targets {
+    /// Time to the first token.
+    pub first_token: Option<Micros>,
+    /// Mean time for each later token of a response.
+    pub output_token: Option<Micros>,
+}
+
+/// What the targets need.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub struct Sizing {
+    /// Workers that serve whole requests. In a pool that splits them, the sum of both roles.
+    pub workers: f64,
+    /// Workers that only prefill, and those that decode; `None` if the pool doesn't split requests.
+    pub by_role: Option<[f64; 2]>,
+    /// Set if the target for the first token can't be met: the 90th percentile on idle workers.
+    pub least_first_token: Option<Micros>,
+    /// Set if the target for each output token can't be met: that time on an idle worker.
+    pub least_output_token: Option<Micros>,
+}
+
+/// One worker. Unknown limits are infinite.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Worker {
+    pub(crate) speeds: Speeds,
+    pub(crate) slots: f64,
+    pub(crate) capacity_tokens: f64,
+    /// Whether it can serve whole requests in a pool that splits them.
+    pub(crate) serves_whole: bool,
+}
+
+/// `prefill` is the worker that computes prompts, if the pool splits requests.
+pub(crate) fn size(load: &Workload, worker: &Worker, prefill: Option<&Worker>, targets: Targets) -> Sizing {
+    let stages = match prefill {
+        None => vec![Stage::new(load, worker, targets, f64::INFINITY)],
+        Some(prefill) => {
+            // The share of the short prompts that decode workers take depends on the fleet, so each role is sized for all of them.
+            let are_in_the_way = worker.serves_whole && targets.output_token.is_some();
+            let work_max = if are_in_the_way { WHOLE_WORK_MAX } else { 0.0 };
+            vec![
+                Stage::new(load, prefill, targets, f64::INFINITY).only_prefill(),
+                Stage::new(load, worker, targets, work_max),
+            ]
+        }
+    };
+    let response_s = stages.iter().map(|stage| stage.fit(load.per_s).response_s).sum();
+    let per_s = rate_with_enough_workers(load, response_s);
+    let fits: Vec<Fit> = stages.iter().map(|stage| stage.fit(per_s)).collect();
+    Sizing {
+        workers: fits.iter().map(|fit| fit.workers).sum(),
+        by_role: prefill.map(|_| [fits[0].workers, fits[1].workers]),
+        least_first_token: fits.iter().find_map(|fit| fit.least_first_token),
+        least_output_token: fits.iter().find_map(|fit| fit.least_output_token),
+    }
+}
+
+/// The rate of requests if each took `response_s`. A conversation waits for a response before its next turn, so its rate depends on the
+/// fleet. The number of conversations doesn't: by Little's law, it is the requests in progress plus the rate times the pause.
+fn rate_with_enough_workers(load: &Workload, response_s: f64) -> f64 {
+    let excess = load.in_progress - load.per_s * response_s;
+    let of_conversations = load.later_share * excess / (load.pause_s + response_s);
+    load.per_s + of_conversations + (1.0 - load.later_share) * excess.max(0.0) / CATCH_UP_S
+}
+
+/// The workers for a stage, and the mean time of a request there.
+struct Fit {
+    workers: f64,
+    response_s: f64,
+    least_first_token: Option<Micros>,
+    least_output_token: Option<Micros>,
+}
+
+/// What one kind of workers does for a request. Times are in seconds.
+struct Stage {
+    /// Shares of the requests with the time of their prefill, the shortest first.
+    prefills: Vec<(f64, f64)>,
+    /// Fixed time until a first token, and the steps that a second of prefill takes.
+    start_s: f64,
+    steps_per_prefill_s: f64,
+    /// Time of a KV transfer.
+    transfer_s: f64,
+    /// Steps after the first token, their fixed time, and what one request adds to each.
+    steps: f64,
+    step_s: f64,
+    sequence_s: f64,
+    /// Requests that fit into the slots and the memory.
+    places: f64,
+    /// Share of the requests that stay with the worker that has their conversation.
+    bound_share: f64,
+    /// Infinite without a target.
+    first_token_max_s: f64,
+    output_token_max_s: f64,
+}
+
+/// The steady state of one worker.
+struct State {
+    /// Requests that it gets in a second.
+    per_s: f64,
+    /// Shares of its time: for prefills, and for all but the fixed time of steps.
+    prefill_use: f64,
+    time_use: f64,
+    place_use: f64,
+    /// Time of a step without prefills, and the time that a request is on the worker.
+    step_s: f64,
+    response_s: f64,
+}
+
+impl Stage {
+    /// Prefills of more than `work_max` are done elsewhere.
+    fn new(load: &Workload, worker: &Worker, targets: Targets, work_max: f64) -> Self {
+        let (speeds, steps) = (&worker.speeds, (load.output_tokens - 1.0).max(0.0));
+        let token_s = f64::from(speeds.prefill_ns_per_token.max(1)) / 1e9;
+        let seconds = |target: Option<Micros>| target.map_or(f64::INFINITY, |time| time.ms() / 1e3);
+        let fitting = worker.capacity_tokens / (load.own_tokens + steps / 2.0).max(1.0);
+        let (here, elsewhere): (Vec<(f64, f64)>, Vec<(f64, f64)>) =
+            load.prefills.iter().partition(|(_, work)| *work <= work_max);
+        let here = here.into_iter().map(|(share, work)| (share, work * token_s));
+        let prefills = elsewhere.into_iter().map(|(share, _)| (share, 0.0)).chain(here);
+        Self {
+            prefills: prefills.collect(),
+            start_s: f64::from(speeds.prefill_start_us.max(1)) / 1e6,
+            steps_per_prefill_s: 1.0 / (STEP_TOKENS as f64 * token_s),
+            transfer_s: speeds.transfer_us(load.own_tokens as u32) as f64 / 1e6,
+            steps,
+            step_s: f64::from(speeds.step_us) / 1e6,
+            sequence_s: speeds.batch_us(1.0, load.prompt_tokens + steps / 2.0) / 1e6,
+            places: worker.slots.min(fitting).max(1.0),
+            bound_share: load.later_share,
+            first_token_max_s: seconds(targets.first_token),
+            output_token_max_s: seconds(targets.output_token.filter(|_| steps > 0.0)),
+        }
+    }
+
+    fn only_prefill(self) -> Self {
+        Self {
+            start_s: self.start_s + self.transfer_s,
+            steps: 0.0,
+            output_token_max_s: f64::INFINITY,
+            ..self
+        }
+    }
+
+    fn fit(&self, per_s: f64) -> Fit {
+        let most_per_s = highest(1e6, |rate| {
+            let state = self.state(rate);
+            state.time_use <= USE_MAX && state.place_use <= USE_MAX
+        });
+        let idle = self.state(0.0);
+        let idle_s = |prefill_s| self.first_token_s(&idle, prefill_s);
+        let too_long = self
+            .prefills
+            .iter()
+            .filter(|(_, s)| idle_s(*s) > self.first_token_max_s);
+        let too_long: f64 = too_long.map(|(share, _)| share).sum();
+        let allowed = (LATE_SHARE - too_long).max(LATE_SHARE / 2.0);
+        let late = |rate: f64| {
+            let state = self.state(rate);
+            [
+                self.late_first_tokens(&state, per_s / rate),
+                self.slow_responses(&state),
+            ]
+        };
+        let rate = highest(most_per_s, |rate| late(rate).iter().sum::<f64>() <= allowed).max(most_per_s / GROWTH_MAX);
+        let [late_first, slow] = late(rate);
+        let is_missed = late_first + slow > allowed + 1e-3;
+        let mut below = 0.0;
+        let at_p90 = self.prefills.iter().find(|(share, _)| {
+            below += share;
+            below >= 1.0 - LATE_SHARE
+        });
+        let time = |seconds: f64| Micros((seconds * 1e6) as u64);
+        Fit {
+            workers: per_s / rate,
+            response_s: self.state(rate).response_s,
+            least_first_token: at_p90
+                .filter(|_| too_long > LATE_SHARE || (is_missed && late_first > allowed / 2.0))
+                .map(|(_, prefill_s)| time(idle_s(*prefill_s))),
+            least_output_token: (is_missed && slow > allowed / 2.0).then(|| time(idle.step_s)),
+        }
+    }
+
+    /// The mean of a power of the prefill times up to `longest_s`. Longer ones count as 0.
+    fn moment(&self, power: i32, longest_s: f64) -> f64 {
+        let prefills = self.prefills.iter().filter(|(_, s)| *s <= longest_s);
+        prefills.map(|(share, s)| share * s.powi(power)).sum()
+    }
+
+    fn state(&self, per_s: f64) -> State {
+        let prefill_s = self.moment(1, f64::INFINITY);
+        let (prefill_use, time_use) = (per_s * prefill_s, per_s * (prefill_s + self.steps * self.sequence_s));
+        // The fixed time of the steps fills what the requests leave, and slower steps make the batch larger.
+        let token_s = (self.step_s + self.sequence_s) / (1.0 - time_use).max(1e-9);
+        let response_s = self.start_s + prefill_s + self.steps * token_s;
+        State {
+            per_s,
+            prefill_use,
+            time_use,
+            place_use: per_s * response_s / self.places,
+            step_s: token_s * (1.0 - prefill_use),
+            response_s,
+        }
+    }
+
+    /// Time to the first token without a wait. The start contains one step without a batch.
+    fn first_token_s(&self, state: &State, prefill_s: f64) -> f64 {
+        self.start_s + (state.step_s - self.step_s) + prefill_s * (1.0 + self.steps_per_prefill_s * state.step_s)
+    }
+
+    /// Share of the requests that wait too long, for other prefills or for a place.
+    fn late_first_tokens(&self, state: &State, workers: f64) -> f64 {
+        let rest_s = self.moment(2, f64::INFINITY) / (2.0 * self.moment(1, f64::INFINITY)).max(1e-9);
+        let late = |workers: f64, wait_s: f64| {
+            waits_longer(wait_s, workers, state.prefill_use, rest_s)
+                + waits_longer(wait_s, workers * self.places, state.place_use, state.response_s)
+        };
+        let of_bin = |(share, prefill_s): &(f64, f64)| {
+            let own_s = self.first_token_s(state, *prefill_s);
+            let wait_s = (self.first_token_max_s - own_s).max(WAIT_SHARE_MIN * own_s);
+            share * (self.bound_share * late(1.0, wait_s) + (1.0 - self.bound_share) * late(workers.max(1.0), wait_s))
+        };
+        self.prefills.iter().map(of_bin).sum()
+    }
+
+    /// Share of the responses that the prefills of other requests hold up for too long: a single long one, or the sum of the others.
+    fn slow_responses(&self, state: &State) -> f64 {
+        if self.output_token_max_s.is_infinite() {
+            return 0.0;
+        }
+        let spare_s = self.steps * (self.output_token_max_s - state.step_s);
+        let prefills = state.per_s * self.steps * self.output_token_max_s;
+        let by_one = 1.0 - libm::exp(-prefills * (1.0 - self.moment(0, spare_s)));
+        let variance = prefills * self.moment(2, spare_s) + (STEP_SPREAD * self.steps * state.step_s).powi(2);
+        let by_sum = libm::erfc((spare_s - prefills * self.moment(1, spare_s)) / (2.0 * variance).sqrt()) / 2.0;
+        by_one + (1.0 - by_one) * by_sum
+    }
+}
+
+/// Probability of a longer wait for one of so many `servers`, by Sakasegawa's approximation of Erlang's C formula. `rest_s` is the mean
+/// time that a busy server still needs.
+fn waits_longer(wait_s: f64, servers: f64, busy: f64, rest_s: f64) -> f64 {
+    if busy <= 0.0 {
+        return 0.0;
+    }
+    libm::pow(busy, (2.0 * (servers + 1.0)).sqrt() - 1.0) * libm::exp(-wait_s * servers * (1.0 - busy) / rest_s)
+}
+
+/// The highest rate up to `most` that `is_fine`, by bisection. It is above 0.
+fn highest(most: f64, is_fine: impl Fn(f64) -> bool) -> f64 {
+    let (mut low, mut high) = (most * 1e-12, most);
+    for _ in 0..20 {
+        let middle = (low * high).sqrt();
+        *(if is_fine(middle) { &mut low } else { &mut high }) = middle;
+    }
+    low
+}

@@ -1,0 +1,101 @@
+//! The number of workers that a pool needs, by role and for latency targets.
+
+use cairn_index::{Role, WorkerOverlap};
+use cairn_routing::{Admission, Claim, Ending, Micros, QueueLimits, RequestFacts, Routing, Targets};
+
+use crate::fixtures::{POOL, core, keep, keys, named, request, workers};
+
+const NOTHING_CACHED: &[WorkerOverlap] = &[];
+
+fn with_targets(name: &str) -> Routing {
+    let mut routing = named(name, 1, &workers(4));
+    routing.set_queue(Some(QueueLimits {
+        targets: Targets {
+            first_token: Some(Micros::from_ms(5_000)),
+            output_token: None,
+        },
+        ..QueueLimits::default()
+    }));
+    routing
+}
+
+/// Offers a request that is answered as fast as a router expects at first. Returns whether it was sent.
+fn serve(routing: &mut Routing, now: Micros, claim: Claim) -> bool {
+    let prompt = keys(now.0, 125);
+    let facts = RequestFacts {
+        keys: &prompt,
+        ..request(2_000)
+    };
+    let Admission::Send(choice) = routing.offer(now, &facts, NOTHING_CACHED, claim) else {
+        return false;
+    };
+    let mut ticket = routing.reserve(now, &choice, &facts).unwrap();
+    let end = now.plus(Micros::from_ms(160));
+    routing.first_token(end, &mut ticket);
+    ticket.set_output(1);
+    routing.finish(end, ticket, Ending::Done { cached_tokens: None }, None);
+    true
+}
+
+/// Five requests a second, for a minute.
+fn times() -> impl Iterator<Item = (u64, Micros)> {
+    (0..300).map(|number| (number, Micros::from_ms(200 * number + 1)))
+}
+
+/// They take 140 ms each, and workers should be 85 % busy.
+#[track_caller]
+fn assert_needs_all_requests(routing: &mut Routing) {
+    let workers = routing
+        .demand(Micros::from_ms(60_000), POOL)
+        .for_targets
+        .unwrap()
+        .workers;
+    assert!((workers / (5.0 * 0.14 / 0.85) - 1.0).abs() < 0.1, "{workers}");
+}
+
+#[test]
+fn each_router_counts_the_requests_of_all_once() {
+    let mut routers = ["busy", "quiet"].map(with_targets);
+    for (number, now) in times() {
+        let own = usize::from(number % 10 == 0);
+        assert!(serve(&mut routers[own], now, Claim::default()));
+        let frame = routers[own].frame(now.plus(Micros::from_ms(160)));
+        for _ in 0..2 {
+            routers[1 - own].on_router_frame(now.plus(Micros::from_ms(160)), &frame);
+        }
+    }
+    routers.iter_mut().for_each(assert_needs_all_requests);
+}
+
+#[test]
+fn refused_requests_count_and_an_idle_pool_needs_nothing() {
+    let mut routing = with_targets("router");
+    for (number, now) in times() {
+        let deadline = (number % 2 == 0).then_some(Micros(1));
+        let claim = Claim {
+            deadline,
+            ..Claim::default()
+        };
+        assert_eq!(serve(&mut routing, now, claim), deadline.is_none());
+    }
+    assert_needs_all_requests(&mut routing);
+    assert!(routing.demand(Micros::from_ms(121_000), POOL).for_targets.is_none());
+}
+
+#[test]
+fn requests_that_wait_for_slots_need_decode_workers_also_without_a_prefill_worker() {
+    let mut facts = workers(1);
+    (facts[0].role, facts[0].max_num_seqs, facts[0].decode_serves_whole) = (Role::Decode, 4, true);
+    let (mut routing, now) = (core(1, &facts), Micros(1));
+    for _ in 0..40 {
+        if let Admission::Send(choice) = routing.offer(now, &request(16), NOTHING_CACHED, Claim::default()) {
+            keep(routing.reserve(now, &choice, &request(16)).unwrap());
+        }
+    }
+    assert!(routing.waiting() > 30);
+    let [prefill, decode] = routing.demand(now, POOL).workers_by_role.unwrap();
+    assert!(
+        prefill < 1.0 && (decode - 40.0 / 4.0 / 0.8).abs() < 0.01,
+        "{prefill} {decode}"
+    );
+}
