@@ -2,6 +2,7 @@
 
 mod advise;
 mod args;
+mod autoscale;
 mod model;
 pub mod output_file;
 mod profiles;
@@ -65,10 +66,7 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
         Vec::new()
     };
     let mut needed = serde_json::Map::new();
-    for policy in policies
-        .iter()
-        .filter(|_| options.slo_ttft.is_some() && !args.no_sizing)
-    {
+    for policy in policies.iter().filter(|_| args.searches_fleet()) {
         needed.insert(
             policy.label.clone(),
             sizing::engines_needed(&trace, policy, &options, &interrupt)?.into(),
@@ -94,7 +92,9 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
         output::line(match engines.as_u64() {
             Some(1) => format!("{policy} needs 1 engine to serve {goal}"),
             Some(engines) => format!("{policy} needs {engines} engines to serve {goal}"),
-            None => format!("{policy} doesn't serve {goal} even with many more engines; raise --slo-ttft"),
+            None => {
+                format!("{policy} doesn't serve {goal} even with many more engines; raise --slo-ttft or --slo-tpot")
+            }
         });
     }
     interrupt.check()

@@ -190,6 +190,39 @@ fn over_time(runs: &[(&str, &Run)], title: &str, of: impl Fn(&crate::Window) -> 
     plot(&axes, &lines)
 }
 
+/// For each role, the engines that served, and in a lighter line those that the routers asked for.
+fn engines(runs: &[(&str, &Run)]) -> String {
+    let roles = runs.first().and_then(|(_, run)| run.scaling.as_ref());
+    let mut out = String::new();
+    for (at, role) in roles.iter().flat_map(|scaling| &scaling.roles).enumerate() {
+        let light: Vec<String> = runs.iter().map(|(colour, _)| format!("{colour}50")).collect();
+        let mut lines = Vec::new();
+        for ((colour, run), light) in runs.iter().zip(&light) {
+            let of_role = run.scaling.as_ref().and_then(|scaling| scaling.roles.get(at));
+            let steps = || of_role.iter().flat_map(|role| &role.steps);
+            let needed = steps().map(|step| (step.at_s, step.needed)).collect();
+            let serving = steps().map(|step| (step.at_s, step.serving.into())).collect();
+            lines
+                .extend([(light.as_str(), needed), (*colour, serving)].map(|(colour, points)| Line { colour, points }));
+        }
+        let points = || lines.iter().flat_map(|line| &line.points);
+        let y_title = match role.role.as_str() {
+            "both" => "engines".to_owned(),
+            role => format!("{role} engines"),
+        };
+        let axes = Axes {
+            x: (0.0, points().map(|point| point.0).fold(1.0, f64::max)),
+            y: (0.0, points().map(|point| point.1).fold(1.0, f64::max)),
+            x_title: "seconds since the start of the trace",
+            y_title: &y_title,
+            log_x: false,
+            marks: &[],
+        };
+        out.push_str(&plot(&axes, &lines));
+    }
+    out
+}
+
 /// Colour, policy name, and shares with their labels.
 type Bars<'a> = (&'a str, &'a str, Vec<(String, f64)>);
 
@@ -279,6 +312,10 @@ impl Report {
         page.push_str(&curves(&runs, "time of the whole response, ms", |run| {
             &run.e2e_curve_ms
         }));
+        if runs.iter().any(|(_, run)| run.scaling.is_some()) {
+            page.push_str("<h2>Engines over time</h2><p>Dark lines are the engines that served, light ones those that were needed.</p>");
+            page.push_str(&engines(&runs));
+        }
         page.push_str("<h2>Cache hits over time</h2>");
         if self.summary.repeated.is_some() {
             let percent = self.oracle_hit * 100.0;

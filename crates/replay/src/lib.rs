@@ -6,6 +6,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
+mod autoscaler;
 mod cache_size;
 pub mod calibrate;
 pub mod engine_model;
@@ -15,13 +16,16 @@ mod latency;
 mod options;
 mod report;
 mod run;
+mod scaling_report;
 pub mod trace;
 mod tune;
 
+pub use autoscaler::Autoscaler;
 pub use cache_size::smallest_useful;
 pub use generated::{Comparison, GeneratedLoad, Served};
 pub use latency::{Latency, time_per_output_token};
 pub use options::{ENGINES_MAX, InvalidOptions, Model, Options, ROUTERS_MAX, Scenario, SplitRule, reference_timing};
 pub use report::{Difference, Goodput, Report, Run, Window};
 pub use run::{Conversations, ReplayError, run, run_until};
+pub use scaling_report::{RoleScaling, Scaling, ScalingStep};
 pub use tune::{best, grid};

@@ -5,6 +5,7 @@ use serde::de::IntoDeserializer;
 use serde::de::value::StrDeserializer;
 use serde::{Deserialize, Serialize};
 
+use crate::autoscaler::Autoscaler;
 use crate::engine_model::{CpuStorePolicy, CpuTierConfig, Micros, ModelConfig, Timing, constants};
 use crate::trace::{Row, Trace};
 
@@ -52,7 +53,7 @@ pub enum Scenario {
     Cold,
     /// A third more engines (at least one) start halfway through: 6 become 8.
     ScaleOut,
-    /// A quarter of the engines (at least one) are drained halfway through: 8 become 6.
+    /// A quarter of the engines (at least one) are drained halfway through: 8 become 6. Each stops when a real one would.
     ScaleIn,
     /// One engine restarts halfway through. It is unavailable until it has started, and its cache is empty.
     Restart,
@@ -166,12 +167,18 @@ pub struct Options {
     pub session_ids: bool,
     /// Whether the policy `kv` lets requests wait in the routers.
     pub queue: bool,
-    /// Time to the first token by which the queue orders requests.
+    /// Time to the first token by which the queue orders requests, and for which routers count the engines that are needed.
     pub target: Option<Micros>,
+    /// Time for each output token for which they count them.
+    pub target_tpot: Option<Micros>,
+    /// Sets the number of engines by that count.
+    pub autoscaler: Option<Autoscaler>,
     /// Time within which a request needs its first token, or is refused by the queue.
     pub deadline: Option<Micros>,
     /// Time to the first token within which a request counts as served well.
     pub slo_ttft: Option<Micros>,
+    /// The same for each output token. A request has to meet both.
+    pub slo_tpot: Option<Micros>,
     /// Number of users who wait for each answer. 0: requests arrive at their recorded times.
     pub users: u32,
     /// Time for which those users send requests.
@@ -204,8 +211,11 @@ impl Default for Options {
             session_ids: false,
             queue: true,
             target: None,
+            target_tpot: None,
+            autoscaler: None,
             deadline: None,
             slo_ttft: None,
+            slo_tpot: None,
             users: 0,
             duration: Micros(3_600_000_000),
         }
@@ -258,13 +268,28 @@ impl Options {
             "engines_per_host",
             self.engines_per_host.into(),
             1,
-            if self.scenario.changes_fleet() {
+            if self.scenario.changes_fleet() || self.autoscaler.is_some() {
                 1
             } else {
                 self.engines.into()
             },
-            "1 to the number of engines, and 1 if the scenario changes the fleet",
+            "1 to the number of engines, and 1 if the scenario changes the fleet or with --autoscale",
         )?;
+        if let Some(rule) = self.autoscaler {
+            let (least, most) = (rule.engines_min.into(), rule.engines_max.into());
+            let range = "MIN..MAX with 1 <= MIN <= MAX <= 4096";
+            check("autoscale", most, 1, ENGINES_MAX.into(), range)?;
+            check("autoscale", least, 1, most, range)?;
+            check("autoscale_period", rule.period.0 / 1_000_000, 1, u64::MAX, "1s or more")?;
+            if self.scenario.changes_fleet() {
+                let (field, range) = ("autoscale", "it only with a scenario that leaves the fleet as it is");
+                return Err(InvalidOptions {
+                    field,
+                    value: most,
+                    range,
+                });
+            }
+        }
         let least = u64::from(self.block_size.max(1));
         if self.shared_tokens > 0 {
             check(

@@ -6,6 +6,7 @@ use cairn_routing::PolicyConfig;
 use serde::{Deserialize, Serialize};
 
 use crate::latency::Latency;
+use crate::scaling_report::Scaling;
 use crate::trace::{Trace, TraceSummary};
 
 /// Results of one time window. Requests belong to the window in which they arrived.
@@ -25,7 +26,7 @@ pub struct Window {
     pub work: Vec<u64>,
 }
 
-/// What was served within a target for the time to first token.
+/// What was served within the targets for the first token and for each output token.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Goodput {
     /// Share of all requests, including refused ones.
@@ -85,7 +86,7 @@ pub struct Run {
     pub reasons: BTreeMap<String, u64>,
     /// Requests that waited in a router's queue.
     pub queued: u64,
-    /// How much was served within the target for the first token, if there is one.
+    /// How much was served within the targets, if there are any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub goodput: Option<Goodput>,
     /// Requests rejected with a 429, because of their deadline or because every engine that was tried was full.
@@ -102,6 +103,9 @@ pub struct Run {
     pub preemptions: u64,
     /// Times at which the fleet changed, in seconds since the start of the trace.
     pub changes_s: Vec<f64>,
+    /// What the autoscaler did, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scaling: Option<Scaling>,
     /// Results per time window.
     pub windows: Vec<Window>,
 }
@@ -214,7 +218,8 @@ impl Report {
                 mean(&|r| r.work_max_over_mean),
             );
         }
-        text + "\n" + &self.response_table(width) + "\n" + &self.verdict + "\n"
+        let scaling = Scaling::table(&self.by_policy(), width);
+        text + "\n" + &self.response_table(width) + "\n" + &scaling + &self.verdict + "\n"
     }
 
     /// Renders the times per output token and of whole responses. `width` is that of the policies' names.

@@ -7,6 +7,7 @@ mod engines;
 mod fetch;
 mod results;
 mod routers;
+mod scaling;
 mod shared_store;
 mod users;
 
@@ -28,6 +29,7 @@ use engines::{EngineRequest, Fleet};
 use fetch::PendingFetch;
 use results::RequestResult;
 use routers::{Decision, Routed, Routers};
+use scaling::Deployments;
 use shared_store::{SharedStore, StoreChange};
 
 /// Why a replay can't run.
@@ -82,6 +84,7 @@ pub fn run_until(
         now: Micros(0),
         fleet,
         routers,
+        deployments: Deployments::new(options),
         shared: (options.shared_tokens > 0)
             .then(|| SharedStore::new(options.shared_tokens / u64::from(options.block_size))),
         host_tiers: options.host_tier_tokens().map_or_else(Vec::new, |tokens| {
@@ -102,6 +105,7 @@ pub fn run_until(
         batches: 0,
     };
     simulation.run(progress);
+    simulation.deployments.count_time(simulation.now);
     Ok(simulation.summarize(policy, seed))
 }
 
@@ -112,8 +116,12 @@ enum Event {
     ViewUpdate,
     /// The scenario changes the fleet.
     FleetChange,
-    /// An engine has started: the given one after a restart, or a new one.
-    EngineStarted(Option<usize>),
+    /// The autoscaler decides.
+    Autoscale,
+    /// This engine has started again.
+    EngineRestarted(usize),
+    /// A new engine of this deployment has started.
+    EngineAdded(usize),
     /// The request with this index arrives.
     Arrival(usize),
     /// An engine has to be stepped.
@@ -158,6 +166,7 @@ struct Simulation<'a> {
     now: Micros,
     fleet: Fleet,
     routers: Routers,
+    deployments: Deployments,
     shared: Option<SharedStore>,
     /// Host-memory tiers that the engines of a host share, by host; empty if each engine has its own or none.
     host_tiers: Vec<SharedStore>,
@@ -203,6 +212,9 @@ impl Simulation<'_> {
             }
         }
         self.schedule(self.options.load_period, Event::LoadReports);
+        if let Some(autoscaler) = self.options.autoscaler {
+            self.schedule(autoscaler.period, Event::Autoscale);
+        }
         if self.options.routers > 1 {
             self.schedule(ROUTER_SYNC_PERIOD, Event::RouterSync);
         }
@@ -275,7 +287,8 @@ impl Simulation<'_> {
             }
             Event::ViewUpdate => self.apply_published(),
             Event::LoadReports => {
-                for engine in 0..self.fleet.len() {
+                self.stop_drained();
+                for engine in (0..self.fleet.len()).filter(|engine| !self.deployments.is_stopped(*engine)) {
                     self.routers
                         .report_load(self.now, engine, self.fleet.gauges(engine), self.fleet.counters(engine));
                 }
@@ -286,7 +299,15 @@ impl Simulation<'_> {
                 self.schedule(self.now.plus(ROUTER_SYNC_PERIOD), Event::RouterSync);
             }
             Event::FleetChange => self.change_fleet(),
-            Event::EngineStarted(engine) => self.engine_started(engine),
+            Event::Autoscale => self.autoscale(),
+            Event::EngineRestarted(engine) => {
+                self.routers.set_healthy(engine, true);
+                self.mark_change();
+            }
+            Event::EngineAdded(deployment) => {
+                self.add_engine(deployment);
+                self.mark_change();
+            }
         }
     }
 
@@ -464,49 +485,24 @@ impl Simulation<'_> {
     }
 
     fn change_fleet(&mut self) {
-        self.changes.push(self.now);
-        let engines = self.options.engines as usize;
+        self.mark_change();
+        let engines = self.options.engines;
         match self.options.scenario {
             Scenario::Steady | Scenario::HotPrefix | Scenario::LostEvents | Scenario::Overload => {}
-            Scenario::ScaleOut => {
-                for _ in 0..(engines / 3).max(1) {
-                    self.start_engine(None);
-                }
-            }
-            Scenario::ScaleIn => {
-                for engine in (engines - (engines / 4).max(1)).max(1)..engines {
-                    self.routers.drain(engine);
-                }
-            }
+            Scenario::ScaleOut => self.scale(0, engines + (engines / 3).max(1)),
+            Scenario::ScaleIn => self.scale(0, (engines - (engines / 4).max(1)).max(1)),
             Scenario::Restart => {
                 self.routers.set_healthy(0, false);
                 self.restart_engine(0);
-                self.start_engine(Some(0));
+                self.schedule(self.now.plus(self.options.engine_start()), Event::EngineRestarted(0));
             }
-            Scenario::Cold => (0..engines).for_each(|engine| self.restart_engine(engine)),
+            Scenario::Cold => (0..engines as usize).for_each(|engine| self.restart_engine(engine)),
         }
     }
 
-    /// Starts the process of a new engine (`None`) or a restarted one. It serves once the start time has passed.
-    fn start_engine(&mut self, engine: Option<usize>) {
-        let at = self.now.plus(self.options.engine_start());
-        if at > self.now {
-            self.schedule(at, Event::EngineStarted(engine));
-        } else {
-            self.engine_started(engine);
-        }
-    }
-
-    fn engine_started(&mut self, engine: Option<usize>) {
-        match engine {
-            Some(engine) => self.routers.set_healthy(engine, true),
-            None => {
-                let engine = self.fleet.add();
-                let role = self.options.role(engine);
-                self.routers.add_worker(self.now, engine, self.fleet.config(), role);
-            }
-        }
-        if self.changes.last() != Some(&self.now) {
+    /// Records that the scenario has changed the fleet. An autoscaler's changes have a report of their own.
+    fn mark_change(&mut self) {
+        if self.options.autoscaler.is_none() && self.changes.last() != Some(&self.now) {
             self.changes.push(self.now);
         }
     }
@@ -515,6 +511,8 @@ impl Simulation<'_> {
     fn restart_engine(&mut self, engine: usize) {
         self.routers.clear_cache(engine);
         for index in self.fleet.restart(engine) {
+            self.release_prefill_blocks(index);
+            self.disaggregated.remove(&(index as u64));
             if self
                 .routers
                 .failed(self.now, index, engine, Observed::without_response(End::Cut))

@@ -4,6 +4,7 @@ mod builder;
 mod clock;
 mod conversation;
 mod date;
+mod day;
 mod decision_log;
 mod decode;
 mod dynamo;
@@ -29,6 +30,7 @@ mod vllm_log;
 
 pub(crate) use builder::Builder;
 pub use clock::TimeUnit;
+pub use day::day;
 pub use error::{READ_BYTES_MAX, TraceError};
 pub use prompt::PromptTokenizer;
 pub use read::{ReadOptions, each_text, read};

@@ -14,6 +14,8 @@ use cairn_routing::PolicyConfig;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
 
+use super::autoscale::AutoscaleArgs;
+
 /// Maximum number of seeds: more would hardly narrow the confidence intervals.
 const SEEDS_MAX: u64 = 100;
 /// Default number of seeds, and the number of requests above which one is enough: results of long traces vary little between
@@ -23,10 +25,11 @@ const ONE_SEED_ABOVE: usize = 200_000;
 
 /// Arguments of `cairn replay`.
 #[derive(Args, Debug)]
+#[command(group(clap::ArgGroup::new("slo").multiple(true)))]
 pub struct ReplayArgs {
     /// Trace to replay. A file, or `-` for standard input: a public trace (Mooncake, Azure, BurstGPT, ShareGPT and others), a request log (OpenAI-style,
     /// LiteLLM, vLLM, Cairn), or a table with times and lengths, also compressed; docs/replay.md lists all formats. Or a
-    /// synthetic workload: synthetic:longctx, chat, rag, agent, sagemaker-8k, system-prompts, unique, mixed, overload or flood.
+    /// synthetic workload: synthetic:longctx, chat, rag, agent, sagemaker-8k, system-prompts, unique, mixed, overload, flood or day.
     #[arg(long, value_name = "FILE|synthetic:NAME", required_unless_present_any = ["show_model", "list_profiles", "verify"])]
     pub trace: Option<String>,
     /// Policies to simulate; `cairn policy --help` describes them. The report compares the others with the first one. Set
@@ -82,7 +85,7 @@ pub struct ReplayArgs {
     /// Size of a cache that all engines share, in KV tokens; 0: none.
     #[arg(long, value_name = "TOKENS", default_value_t = 0)]
     shared_tokens: u64,
-    /// Seconds until a started engine accepts requests, in the scenarios scale-out and restart; default: 215 with the default
+    /// Seconds until a started engine accepts requests, with --autoscale and in the scenarios scale-out and restart; default: 215 with the default
     /// model, 0 with the reference model.
     #[arg(long, value_name = "S")]
     engine_start_s: Option<f64>,
@@ -132,18 +135,27 @@ pub struct ReplayArgs {
     /// Let `kv` send every request at once, like a router with `queue.enabled = false`.
     #[arg(long)]
     no_queue: bool,
-    /// Let `kv` send those requests first that can still have their first token within this time, such as 3s.
+    /// Let `kv` send those requests first that can still have their first token within this time, such as 3s. --autoscale
+    /// aims at it.
     #[arg(long, value_name = "TIME", value_parser = time)]
     target_ttft: Option<Micros>,
+    /// Time for each output token that --autoscale aims at, such as 40ms.
+    #[arg(long, value_name = "TIME", value_parser = time, requires = "autoscale")]
+    target_tpot: Option<Micros>,
+    #[command(flatten)]
+    autoscale: AutoscaleArgs,
     /// Let `kv` refuse requests whose first token would come later than this, such as 5s or 800ms.
     #[arg(long, value_name = "TIME", value_parser = time)]
     deadline: Option<Micros>,
     /// Report how much is served within this time to the first token, such as 5s, and how many engines each policy needs for that.
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    #[arg(long, value_name = "TIME", value_parser = time, group = "slo")]
     slo_ttft: Option<Micros>,
-    /// With --slo-ttft, don't search for the number of engines.
-    #[arg(long, requires = "slo_ttft")]
-    pub no_sizing: bool,
+    /// The same for the time of each output token, such as 40ms. With both, a request has to meet both.
+    #[arg(long, value_name = "TIME", value_parser = time, group = "slo")]
+    slo_tpot: Option<Micros>,
+    /// With --slo-ttft or --slo-tpot, don't search for the number of engines.
+    #[arg(long, requires = "slo")]
+    no_sizing: bool,
     /// Let so many users work through the trace's conversations. Each waits for an answer before the next turn.
     #[arg(long, default_value_t = 0)]
     users: u32,
@@ -220,6 +232,11 @@ impl ReplayArgs {
             .unwrap_or(if trace.rows.len() > ONE_SEED_ABOVE { 1 } else { SEEDS })
     }
 
+    /// Whether to search for the smallest fixed fleet.
+    pub fn searches_fleet(&self) -> bool {
+        self.slo_ttft.or(self.slo_tpot).is_some() && !self.no_sizing
+    }
+
     /// The profile that `--timing` names. A file of the same name has priority.
     fn profile(&self) -> Option<Profile> {
         let name = self.timing.as_deref().filter(|path| !path.is_file())?;
@@ -262,6 +279,12 @@ impl ReplayArgs {
         if self.max_num_seqs.is_some() && matches!(self.model, ModelName::Reference) {
             bail!("--max-num-seqs needs --model default; the reference model runs one request at a time");
         }
+        let autoscaler = self.autoscale.autoscaler()?;
+        if autoscaler.is_some() && self.no_queue && self.target_ttft.or(self.target_tpot).is_some() {
+            bail!(
+                "--autoscale follows targets only with the queue; leave out --no-queue, or use --slo-ttft and --slo-tpot"
+            );
+        }
         let defaults = Options::default();
         let capacity_tokens = self.capacity_tokens.or_else(|| self.profile()?.capacity_tokens);
         let options = Options {
@@ -294,7 +317,10 @@ impl ReplayArgs {
             queue: !self.no_queue,
             target: self.target_ttft,
             deadline: self.deadline,
-            slo_ttft: self.slo_ttft,
+            target_tpot: self.target_tpot,
+            autoscaler,
+            slo_ttft: self.slo_ttft.or(autoscaler.and(self.target_ttft)),
+            slo_tpot: self.slo_tpot.or(self.target_tpot),
             users: self.users,
             duration: self.duration,
             ..defaults

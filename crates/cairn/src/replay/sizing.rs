@@ -12,7 +12,7 @@ pub const SHARE: f64 = 0.9;
 /// The search ends at this multiple of the given fleet. Some prompts take longer than the target on any engine.
 const GROWTH_MAX: u32 = 16;
 
-/// The smallest fleet that meets the target, by bisection; `None` if none does, or after an interruption.
+/// The smallest fixed fleet that meets the target, by bisection; `None` if none does, or after an interruption.
 pub fn engines_needed(
     trace: &Trace,
     policy: &PolicyArg,
@@ -30,6 +30,7 @@ pub fn engines_needed(
             &policy.config,
             &Options {
                 engines,
+                autoscaler: None,
                 ..options.clone()
             },
             interrupt,

@@ -6,6 +6,7 @@ use super::Simulation;
 use crate::engine_model::{CachedTokens, Finish, Micros};
 use crate::latency::{Latency, curve, quantile, time_per_output_token};
 use crate::report::{Goodput, Run, Window};
+use crate::trace::Row;
 
 /// Result of one request.
 #[derive(Clone, Copy, Default)]
@@ -111,8 +112,21 @@ impl Simulation<'_> {
         let rate = |of: &mut dyn Iterator<Item = &RequestResult>| {
             of.filter(|one| one.done && one.first_us() <= rated_us).count() as f64 / (rated_us as f64 / 1e6)
         };
-        let goodput = self.options.slo_ttft.map(|slo| {
-            let good = || self.results.iter().filter(|one| one.done && one.wait_us <= slo.0);
+        let (slo_ttft, slo_tpot) = (self.options.slo_ttft, self.options.slo_tpot);
+        let is_good = |(one, row): &(&RequestResult, &Row)| {
+            let later_tokens = u64::from(self.options.output_tokens(row).saturating_sub(1));
+            one.done
+                && slo_ttft.is_none_or(|slo| one.wait_us <= slo.0)
+                && slo_tpot.is_none_or(|slo| later_tokens == 0 || one.decode_us <= slo.0.saturating_mul(later_tokens))
+        };
+        let goodput = slo_ttft.or(slo_tpot).map(|_| {
+            let good = || {
+                self.results
+                    .iter()
+                    .zip(&self.trace.rows)
+                    .filter(is_good)
+                    .map(|(one, _)| one)
+            };
             Goodput {
                 request_share: good().count() as f64 / sent().count().max(1) as f64,
                 token_share: good().map(|one| u64::from(one.prompt)).sum::<u64>() as f64 / all,
@@ -125,6 +139,10 @@ impl Simulation<'_> {
         let (ttft_ms, ttft_curve_ms) = self.distribution(|one, _| Some(one.wait_ms()));
         let (e2e_ms, e2e_curve_ms) = self.distribution(|one, _| Some(one.wait_ms() + one.decode_ms()));
         let (tpot_ms, tpot_curve_ms) = self.distribution(|one, output| time_per_output_token(one.decode_ms(), output));
+        let engine_s = match self.options.autoscaler {
+            Some(_) => self.deployments.started_s,
+            None => engines.max(1) as f64 * end as f64 / 1e6,
+        };
         Run {
             policy: policy.name().to_owned(),
             parameters: policy.clone(),
@@ -142,7 +160,7 @@ impl Simulation<'_> {
             e2e_ms: e2e_ms.unwrap_or_default(),
             e2e_curve_ms,
             // Engines also decode after the last first token, which matters in short traces.
-            utilisation: (self.fleet.busy_s() / (engines.max(1) as f64 * end as f64 / 1e6)).min(1.0),
+            utilisation: (self.fleet.busy_s() / engine_s).min(1.0),
             throughput_rps: rate(&mut self.results.iter()),
             goodput,
             queued: self.results.iter().filter(|one| one.was_queued).count() as u64,
@@ -160,6 +178,7 @@ impl Simulation<'_> {
             work_max_over_mean: work.iter().max().copied().unwrap_or(0) as f64 / mean_work.max(f64::MIN_POSITIVE),
             preemptions: self.fleet.preemptions(),
             changes_s: self.changes.iter().map(|at| at.as_seconds()).collect(),
+            scaling: self.options.autoscaler.map(|_| self.deployments.report()),
             windows: self.windows(),
         }
     }

@@ -1,5 +1,7 @@
 //! The simulated routers, which run the routing code of live routers on a shared cache view.
 
+mod scaling;
+
 use std::collections::BTreeMap;
 
 use cairn_blocks::BlockKey;
@@ -7,7 +9,7 @@ use cairn_index::{Role, WorkerId};
 use cairn_routing::{
     Admission, Attempts, Choice, Claim, Counters, Ending, Examination, Liveness, LoadReport, Observed, Plan,
     PolicyConfig, PolicyError, QueueId, QueueLimits, Reason, RequestFacts, Retry, RetryBudget, Reuse, RouterFrame,
-    RouterName, Routing, RoutingConfig, Ticket, Waiting, WorkerFacts,
+    RouterName, Routing, RoutingConfig, Targets, Ticket, Waiting, WorkerFacts,
 };
 
 use super::cache_view::CacheView;
@@ -105,7 +107,13 @@ impl Routers {
                 identity_seed: seed,
             })?;
             routing.set_pool_policy(POOL, Some(policy.clone()))?;
-            routing.set_queue(options.queue.then(QueueLimits::default));
+            routing.set_queue(options.queue.then(|| QueueLimits {
+                targets: Targets {
+                    first_token: options.target.map(time),
+                    output_token: options.target_tpot.map(time),
+                },
+                ..QueueLimits::default()
+            }));
             Ok(routing)
         });
         let mut view = CacheView::new();

@@ -9,7 +9,7 @@ use super::{Builder, Row, Trace};
 use crate::engine_model::{Micros, Timing, hash};
 
 /// Names that [`synthetic`] accepts.
-pub const SYNTHETIC_NAMES: [&str; 10] = [
+pub const SYNTHETIC_NAMES: [&str; 11] = [
     "longctx",
     "chat",
     "rag",
@@ -20,6 +20,7 @@ pub const SYNTHETIC_NAMES: [&str; 10] = [
     "mixed",
     "overload",
     "flood",
+    "day",
 ];
 
 /// Tokens per block.
@@ -101,6 +102,7 @@ pub fn synthetic(name: &str, seed: u64) -> Option<Trace> {
         "mixed" => mixed(own(7)),
         "overload" => overload(own(8)),
         "flood" => flood(own(9)),
+        "day" => return Some(super::day(own(10), Micros::from_seconds(86_400.0))),
         _ => return None,
     };
     let mut trace = builder.build(&format!("synthetic:{name}"), BLOCK);

@@ -1,6 +1,7 @@
 //! The integration tests of the crate, in one program.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod autoscaling;
 mod engine_model;
 mod full_cache;
 mod overload;

@@ -1,0 +1,190 @@
+//! The routers' number of needed engines against replayed engines, an autoscaler on it, and engines that leave.
+
+use cairn_replay::engine_model::{Micros, Profile};
+use cairn_replay::trace::{Trace, day, synthetic};
+use cairn_replay::{Autoscaler, Options, Report, Run, ScalingStep, Scenario};
+use cairn_routing::PolicyConfig;
+
+fn seconds(seconds: u64) -> Micros {
+    Micros(seconds * 1_000_000)
+}
+
+fn kv(trace: &Trace, options: &Options) -> Run {
+    cairn_replay::run(trace, &PolicyConfig::default(), 1, options, &mut |_| {}).unwrap()
+}
+
+/// A fleet that stays as it is, with targets in milliseconds.
+fn fixed(engines: u32, profile: &str, [ttft, tpot]: [u64; 2]) -> Options {
+    let (profile, [ttft, tpot]) = (
+        profile.parse::<Profile>().unwrap(),
+        [ttft, tpot].map(|ms| Some(Micros(ms * 1_000))),
+    );
+    Options {
+        engines,
+        timing: Some(profile.timing),
+        capacity_tokens: profile.capacity_tokens.unwrap(),
+        block_size: 512,
+        target: ttft,
+        target_tpot: tpot,
+        slo_ttft: ttft,
+        slo_tpot: tpot,
+        autoscaler: Some(Autoscaler::between(engines, engines)),
+        ..Options::default()
+    }
+}
+
+const LLAMA: &str = "llama-70b-fp8-4xh100";
+
+fn steps(run: &Run) -> &[ScalingStep] {
+    &run.scaling.as_ref().unwrap().roles[0].steps
+}
+
+fn in_time(run: &Run) -> f64 {
+    run.goodput.unwrap().request_share
+}
+
+/// The mean signal between two times.
+fn needed(run: &Run, from_s: f64, to_s: f64) -> f64 {
+    let within = steps(run).iter().filter(|step| (from_s..to_s).contains(&step.at_s));
+    within.clone().map(|step| step.needed).sum::<f64>() / within.count() as f64
+}
+
+fn first(name: &str, speed: f64, time: Micros) -> Trace {
+    let mut trace = synthetic(name, 0).unwrap().faster(speed);
+    trace.rows.retain(|row| row.at < time);
+    trace
+}
+
+#[test]
+fn signal_is_near_the_smallest_fleet_that_meets_the_targets() {
+    for (name, speed, profile, targets, smallest) in [
+        ("unique", 5.0, LLAMA, [1_000, 30], 5),
+        ("unique", 5.0, LLAMA, [5_000, 100], 3),
+        ("unique", 12.0, "llama-8b-bf16-1xh100", [400, 20], 6),
+    ] {
+        let trace = first(name, speed, seconds(180));
+        let [short, enough] = [smallest - 1, smallest].map(|engines| kv(&trace, &fixed(engines, profile, targets)));
+        let figures = (in_time(&short), in_time(&enough), needed(&enough, 60.0, 180.0));
+        assert!(
+            figures.0 < 0.9 && figures.1 >= 0.9,
+            "{profile} {targets:?}: {figures:?}"
+        );
+        assert!(
+            (figures.2 - f64::from(smallest)).abs() < 1.0,
+            "{profile} {targets:?}: {figures:?}"
+        );
+    }
+}
+
+/// A day of three hours. Engines start, and the window passes, sooner than in a real one.
+#[test]
+fn day_settles_without_oscillation_and_saves_engine_hours() {
+    let options = Options {
+        engine_start: Some(seconds(60)),
+        autoscaler: Some(Autoscaler {
+            stabilization: seconds(900),
+            ..Autoscaler::between(1, 64)
+        }),
+        ..fixed(2, LLAMA, [2_000, 20])
+    };
+    let trace = day(1, seconds(3 * 3_600));
+    let run = kv(&trace, &options);
+    let scaling = run.scaling.as_ref().unwrap();
+    let changes: Vec<i64> = scaling.roles[0].changes().collect();
+    let turns = changes.windows(2).filter(|pair| pair[0].signum() != pair[1].signum());
+    assert!(changes.len() >= 6 && turns.count() == 1, "{changes:?}");
+    let most = steps(&run).iter().map(|step| step.replicas).max().unwrap();
+    assert!(
+        scaling.mean_engines < 0.8 * f64::from(most),
+        "{} of {most}",
+        scaling.mean_engines
+    );
+    assert!(in_time(&run) > 0.9 && run.refused == 0, "{:?}", run.goodput);
+
+    let hours = format!(" {:.1} ", scaling.engine_hours);
+    let report = Report::new(&trace, vec![run]);
+    assert!(report.table().contains("engine hours") && report.table().contains(&hours));
+    assert!(report.html().contains("Engines over time") && !report.html().contains("NaN"));
+}
+
+/// The same requests, with and without a scale-out after five minutes.
+#[test]
+fn signal_never_rises_because_engines_were_added() {
+    let (single, conversations) = (first("unique", 4.0, seconds(600)), day(1, seconds(3_600)));
+    for (name, trace, users, engines) in [
+        ("overloaded", &single, 0, 2),
+        ("enough engines", &single, 0, 4),
+        ("waiting users", &conversations, 200, 2),
+        ("users with enough engines", &conversations, 200, 6),
+    ] {
+        let [same, grown] = [engines, 4 * engines].map(|later| {
+            let options = Options {
+                users,
+                duration: seconds(600),
+                engine_start: Some(seconds(240)),
+                autoscaler: Some(Autoscaler::between(later, later)),
+                ..fixed(engines, LLAMA, [2_000, 30])
+            };
+            kv(trace, &options)
+        });
+        assert_eq!(steps(&grown).last().unwrap().serving, 4 * engines);
+        for from_s in [255.0, 370.0, 485.0] {
+            let [same, grown] = [&same, &grown].map(|run| needed(run, from_s, from_s + 115.0));
+            // Users meet other conversations when they are faster, and the model learns from other batches.
+            assert!(grown < 1.1 * same, "{name}, from {from_s} s: {grown} instead of {same}");
+        }
+    }
+}
+
+#[test]
+fn target_out_of_reach_is_reported_and_needs_a_bounded_fleet() {
+    let trace = first("unique", 2.0, seconds(120));
+    let [loose, impossible] = [1_000, 1].map(|tpot| kv(&trace, &fixed(4, LLAMA, [10_000, tpot])));
+    let share = |run: &Run| run.scaling.as_ref().unwrap().unreachable_share;
+    assert!(share(&loose) == 0.0 && share(&impossible) > 0.8);
+    assert!(needed(&impossible, 60.0, 120.0) < 5.1 * needed(&loose, 60.0, 120.0));
+    assert!(Report::new(&trace, vec![impossible]).table().contains("out of reach"));
+}
+
+#[test]
+fn prefill_and_decode_engines_scale_apart() {
+    let options = Options {
+        prefill: 1,
+        engine_start: Some(seconds(30)),
+        autoscaler: Some(Autoscaler {
+            stabilization: seconds(60),
+            ..Autoscaler::between(1, 64)
+        }),
+        ..fixed(9, LLAMA, [3_000, 30])
+    };
+    let run = kv(&first("mixed", 1.0, seconds(300)), &options);
+    let roles = &run.scaling.as_ref().unwrap().roles;
+    let [prefill, decode] = [0, 1].map(|role| roles[role].steps.last().unwrap().serving);
+    assert!(
+        prefill >= 4 && decode <= 4 && in_time(&run) > 0.9,
+        "{prefill} {decode} {:?}",
+        run.goodput
+    );
+}
+
+#[test]
+#[ignore = "needs CAIRN_DATA"]
+fn scale_in_with_peer_fetch_or_a_shared_tier_keeps_first_tokens_fast_needs_data() {
+    let trace = crate::targets::data("claudecode_60min_b512.jsonl.gz");
+    for (peer_fetch, shared_tokens) in [(true, 0), (false, 24_000_000)] {
+        let [steady, smaller] = [Scenario::Steady, Scenario::ScaleIn].map(|scenario| {
+            let options = Options {
+                scenario,
+                peer_fetch,
+                shared_tokens,
+                window: seconds(300),
+                ..Options::default()
+            };
+            kv(&trace, &options).windows[6].ttft_p90_ms
+        });
+        assert!(
+            smaller <= 1.5 * steady,
+            "peer fetch {peer_fetch}: {smaller} against {steady}"
+        );
+    }
+}
