@@ -29,6 +29,7 @@ mod decision;
 mod demand;
 mod dispatch;
 mod frames;
+mod hand_over;
 mod prefix_replication;
 mod request_lifecycle;
 mod room;
@@ -43,6 +44,7 @@ pub use decision::Decision;
 pub use demand::{Demand, IN_USE_FOR};
 pub use dispatch::{DISPATCH_INTERVAL, Waiting};
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
+pub use hand_over::{DrainPhase, DrainProgress, HandOver, MAX_FRAME_HAND_OVERS};
 pub use request_lifecycle::{CONFIRMATION_TTL, Ticket};
 pub use watch::{Condition, Reach, Verdict, WATCH_INTERVAL};
 
@@ -119,6 +121,7 @@ pub struct Routing {
     peers: Peers,
     /// What arrives for each pool, if there are latency targets.
     arrivals: BTreeMap<String, Arrivals>,
+    hand_overs: hand_over::HandOvers,
     /// Number of requests that have ever waited.
     queued: u64,
 }
@@ -153,6 +156,7 @@ impl Routing {
             lines: BTreeMap::new(),
             peers: Peers::default(),
             arrivals: BTreeMap::new(),
+            hand_overs: hand_over::HandOvers::default(),
             queued: 0,
         })
     }

@@ -5,6 +5,7 @@ mod cost_model;
 mod demand;
 mod faults;
 mod fixtures;
+mod hand_over;
 mod herd;
 mod hostile_numbers;
 mod policies;
