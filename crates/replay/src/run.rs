@@ -367,15 +367,22 @@ impl Simulation<'_> {
         let row = &trace.rows[index];
         let mut hashes = self.block_hashes(index);
         loop {
-            let Decision { engine, decode, fetch } =
-                match self
-                    .routers
-                    .decide(self.now, index, trace, &self.path, &hashes, place.take())
-                {
-                    Routed::Goes(decision) => decision,
-                    Routed::Waits => return self.results[index].was_queued = true,
-                    Routed::Refused => break,
-                };
+            let Decision {
+                engine,
+                decode,
+                fetch,
+                copy,
+            } = match self
+                .routers
+                .decide(self.now, index, trace, &self.path, &hashes, place.take())
+            {
+                Routed::Goes(decision) => decision,
+                Routed::Waits => return self.results[index].was_queued = true,
+                Routed::Refused => break,
+            };
+            if let Some((id, successor)) = copy {
+                self.send_copy(id, successor, row.input, &hashes);
+            }
             let remote = self.start_fetch(index, engine, fetch, &hashes);
             let request = EngineRequest {
                 prompt: HashedPrompt {
@@ -458,6 +465,12 @@ impl Simulation<'_> {
 
     fn handle_output(&mut self, engine: usize, output: Output) {
         let index = output.id.0 as usize;
+        if self.is_copy(index) {
+            if output.finish.is_some() {
+                self.routers.finish_copy(self.now, index, true);
+            }
+            return;
+        }
         if self.is_prefill_output(engine, index) {
             if let Some(finish) = output.finish {
                 self.start_decode(index, &finish);
@@ -511,6 +524,10 @@ impl Simulation<'_> {
     fn restart_engine(&mut self, engine: usize) {
         self.routers.clear_cache(engine);
         for index in self.fleet.restart(engine) {
+            if self.is_copy(index) {
+                self.routers.finish_copy(self.now, index, false);
+                continue;
+            }
             self.release_prefill_blocks(index);
             self.disaggregated.remove(&(index as u64));
             if self

@@ -41,6 +41,8 @@ pub(super) struct Decision {
     /// Engine that generates the output, if it is another one.
     pub(super) decode: Option<usize>,
     pub(super) fetch: FetchSources,
+    /// The id and the engine of a copy with one output token, if the request stays on a draining engine.
+    pub(super) copy: Option<(usize, usize)>,
 }
 
 /// Sources that blocks can be fetched from.
@@ -336,6 +338,15 @@ impl Routers {
         let Some(ticket) = router.reserve(time(now), &choice, &facts) else {
             return Routed::Refused;
         };
+        let copy_id = trace.rows.len() + index;
+        let mut copy = None;
+        if !self.tickets.contains_key(&(copy_id as u64))
+            && let Some(ticket) = router.reserve_copy(time(now), &choice, &facts, &self.reuse)
+        {
+            let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = ticket.plan();
+            copy = Some((copy_id, worker.0 as usize));
+            self.tickets.insert(copy_id as u64, (at, ticket));
+        }
         let engine = choice.prefill_worker().0 as usize;
         let decode = match choice.plan {
             Plan::Whole { .. } => None,
@@ -349,7 +360,12 @@ impl Routers {
         });
         *self.reasons.entry(choice.reason.as_str()).or_default() += 1;
         self.tickets.insert(index as u64, (at, ticket));
-        Routed::Goes(Decision { engine, decode, fetch })
+        Routed::Goes(Decision {
+            engine,
+            decode,
+            fetch,
+            copy,
+        })
     }
 
     /// Number of requests that weren't sent to their preferred worker because of its load.

@@ -5,13 +5,15 @@ use std::collections::VecDeque;
 
 use cairn_index::Role;
 
+use super::engines::EngineRequest;
 use super::{Event, Simulation};
 use crate::autoscaler::Recommendations;
-use crate::engine_model::Micros;
+use crate::engine_model::{EngineHash, HashedPrompt, Micros};
 use crate::options::Options;
 use crate::scaling_report::{RoleScaling, Scaling, ScalingStep};
 
-/// A drained engine is stopped after this time in any case, like the Pods of the examples.
+/// As in the Pods of the examples: the time that a drained engine's conversations get to move, and that until it is killed.
+const HAND_OVER_TIME: Micros = Micros(300_000_000);
 const DRAIN_DEADLINE: Micros = Micros(600_000_000);
 
 /// The engines of one role, like the Pods of a Deployment.
@@ -145,6 +147,8 @@ impl Simulation<'_> {
                 self.deployments.draining.push((least, self.now));
             }
         }
+        // The first question about a drain begins its hand-over.
+        self.stop_drained();
     }
 
     /// An engine of a deployment has started, unless it was removed meanwhile.
@@ -163,7 +167,7 @@ impl Simulation<'_> {
     /// Stops the drained engines that may stop. Their caches are gone, and so are requests that outlast the deadline.
     pub(super) fn stop_drained(&mut self) {
         for (engine, since) in self.deployments.draining.clone() {
-            if self.may_stop(engine) || self.now.since(since) >= DRAIN_DEADLINE {
+            if self.may_stop(engine, since) || self.now.since(since) >= DRAIN_DEADLINE {
                 self.deployments.count_time(self.now);
                 self.deployments.draining.retain(|(other, _)| *other != engine);
                 self.deployments.stopped.push(engine);
@@ -173,9 +177,34 @@ impl Simulation<'_> {
         }
     }
 
-    fn may_stop(&mut self, engine: usize) -> bool {
+    fn may_stop(&mut self, engine: usize, since: Micros) -> bool {
+        let time_left = since.plus(HAND_OVER_TIME).since(self.now);
         // A prefill engine also holds blocks that a decode engine has yet to pull.
         let is_part_of_split = self.disaggregated.values().any(|split| split.prefill == engine);
-        !is_part_of_split && self.routers.may_stop(self.now, engine)
+        self.routers.may_stop(self.now, engine, time_left) && !is_part_of_split
+    }
+
+    /// Copies have the ids after those of the trace's requests.
+    pub(super) fn is_copy(&self, id: usize) -> bool {
+        id >= self.trace.rows.len()
+    }
+
+    /// Lets an engine compute the prompt of a turn that stays on a draining one.
+    pub(super) fn send_copy(&mut self, id: usize, engine: usize, tokens: u32, hashes: &[EngineHash]) {
+        let request = EngineRequest {
+            prompt: HashedPrompt {
+                tokens,
+                hashes: hashes.to_vec(),
+            },
+            remote: 0,
+            output: 1,
+            hold: false,
+        };
+        let submitted = self.fleet.submit(engine, self.now, id, request);
+        let outcome = submitted.unwrap_or_else(|(_, outcome)| {
+            self.routers.finish_copy(self.now, id, false);
+            outcome
+        });
+        self.apply_outcome(engine, outcome);
     }
 }

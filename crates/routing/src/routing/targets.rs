@@ -82,7 +82,7 @@ impl Routing {
 
     /// Counts a request that this router sends.
     pub(super) fn count_sent(&mut self, now: Micros, choice: &super::Decision, tokens: u32, turn: Option<&Turn>) {
-        if self.targets().is_none() {
+        if self.targets().is_none() || choice.is_copy {
             return;
         }
         let arrival = match turn {

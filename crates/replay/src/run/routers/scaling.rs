@@ -1,6 +1,7 @@
 //! What the routers tell an autoscaler, and an engine that is drained.
 
 use cairn_index::Role;
+use cairn_routing::Ending;
 
 use super::{POOL, Routers, time, worker};
 use crate::engine_model::Micros;
@@ -50,10 +51,24 @@ impl Routers {
         self.routers[0].cache_in_use(time(now), worker(engine))
     }
 
-    /// Whether all routers agree that a drained engine may stop.
-    pub(in crate::run) fn may_stop(&mut self, now: Micros, engine: usize) -> bool {
-        let mut routers = self.routers.iter_mut();
-        routers.all(|router| router.load(time(now), worker(engine)).own.requests == 0)
+    /// Whether all routers agree that a drained engine may stop. Its conversations have `time_left` to move.
+    pub(in crate::run) fn may_stop(&mut self, now: Micros, engine: usize, time_left: Micros) -> bool {
+        let routers = self.routers.iter_mut();
+        let progress = routers.map(|router| router.drain_progress(time(now), worker(engine), time(time_left)));
+        // Each router has to be asked, or it ends the hand-over.
+        progress.filter(|progress| !progress.may_stop()).count() == 0
+    }
+
+    /// Records the end of a copy. Its failure blames no engine.
+    pub(in crate::run) fn finish_copy(&mut self, now: Micros, id: usize, is_done: bool) {
+        if let Some((router, ticket)) = self.tickets.remove(&(id as u64)) {
+            let ending = match is_done {
+                true => Ending::Done { cached_tokens: None },
+                false => Ending::Refused,
+            };
+            self.has_news = true;
+            self.routers[router].finish(time(now), ticket, ending, None);
+        }
     }
 
     /// Removes an engine that has stopped.
