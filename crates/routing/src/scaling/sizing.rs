@@ -10,10 +10,11 @@ const LATE_SHARE: f64 = 0.1;
 const USE_MAX: f64 = 0.85;
 /// Targets ask for at most this multiple of the workers that carry the load.
 const GROWTH_MAX: f64 = 5.0;
-/// A prompt that misses the target on an idle worker may still wait for this share of its own time.
-const WAIT_SHARE_MIN: f64 = 0.25;
-/// Standard deviation of the time for each output token that has other causes than prefills, as a share of that time.
-const STEP_SPREAD: f64 = 0.05;
+/// Whatever the target, a first token may take this multiple of its time on an idle worker.
+const SLOWDOWN_MIN: f64 = 1.25;
+/// Workers get uneven shares of the load. This is the standard deviation of what it adds to each output token, as a share of that.
+/// With 0, fleets for a time per token were up to a tenth too small in replays.
+const LOAD_SPREAD: f64 = 0.2;
 /// Routers let a decode worker compute prompts of up to so much work whenever it is free, if its engine can.
 const WHOLE_WORK_MAX: f64 = 2.0 * STEP_TOKENS as f64;
 /// Requests that have piled up should be served within this many seconds. Engines for a shorter time would start too late for them.
@@ -134,8 +135,8 @@ impl Stage {
         let token_s = f64::from(speeds.prefill_ns_per_token.max(1)) / 1e9;
         let seconds = |target: Option<Micros>| target.map_or(f64::INFINITY, |time| time.ms() / 1e3);
         let fitting = worker.capacity_tokens / (load.own_tokens + steps / 2.0).max(1.0);
-        let (here, elsewhere): (Vec<(f64, f64)>, Vec<(f64, f64)>) =
-            load.prefills.iter().partition(|(_, work)| *work <= work_max);
+        let (here, elsewhere): (Vec<_>, Vec<_>) =
+            load.prefills.iter().copied().partition(|(_, work)| *work <= work_max);
         let here = here.into_iter().map(|(share, work)| (share, work * token_s));
         let prefills = elsewhere.into_iter().map(|(share, _)| (share, 0.0)).chain(here);
         Self {
@@ -228,16 +229,22 @@ impl Stage {
         self.start_s + (state.step_s - self.step_s) + prefill_s * (1.0 + self.steps_per_prefill_s * state.step_s)
     }
 
-    /// Share of the requests that wait too long, for other prefills or for a place.
+    /// Share of the requests whose steps are too slow, or that wait too long for other prefills or for a place.
     fn late_first_tokens(&self, state: &State, workers: f64) -> f64 {
         let rest_s = self.moment(2, f64::INFINITY) / (2.0 * self.moment(1, f64::INFINITY)).max(1e-9);
         let late = |workers: f64, wait_s: f64| {
             waits_longer(wait_s, workers, state.prefill_use, rest_s)
                 + waits_longer(wait_s, workers * self.places, state.place_use, state.response_s)
         };
+        let idle = self.state(0.0);
         let of_bin = |(share, prefill_s): &(f64, f64)| {
-            let own_s = self.first_token_s(state, *prefill_s);
-            let wait_s = (self.first_token_max_s - own_s).max(WAIT_SHARE_MIN * own_s);
+            let allowed_s = self
+                .first_token_max_s
+                .max(SLOWDOWN_MIN * self.first_token_s(&idle, *prefill_s));
+            let wait_s = allowed_s - self.first_token_s(state, *prefill_s);
+            if wait_s < 0.0 {
+                return *share;
+            }
             share * (self.bound_share * late(1.0, wait_s) + (1.0 - self.bound_share) * late(workers.max(1.0), wait_s))
         };
         self.prefills.iter().map(of_bin).sum()
@@ -251,7 +258,8 @@ impl Stage {
         let spare_s = self.steps * (self.output_token_max_s - state.step_s);
         let prefills = state.per_s * self.steps * self.output_token_max_s;
         let by_one = 1.0 - libm::exp(-prefills * (1.0 - self.moment(0, spare_s)));
-        let variance = prefills * self.moment(2, spare_s) + (STEP_SPREAD * self.steps * state.step_s).powi(2);
+        let added_s = self.steps * (state.step_s / (1.0 - state.prefill_use) - self.step_s);
+        let variance = prefills * self.moment(2, spare_s) + (LOAD_SPREAD * added_s).powi(2);
         let by_sum = libm::erfc((spare_s - prefills * self.moment(1, spare_s)) / (2.0 * variance).sqrt()) / 2.0;
         by_one + (1.0 - by_one) * by_sum
     }

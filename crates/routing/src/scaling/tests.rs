@@ -123,7 +123,7 @@ fn backlog_of_two_minutes_doubles_the_signal() {
 
 #[test]
 fn tighter_targets_need_more_workers_up_to_a_bound() {
-    let by_output = [1_000, 80, 40, 25, 20, 15, 1].map(|ms| sized(&load(100.0), 0, ms));
+    let by_output = [1_000, 80, 40, 30, 25, 15, 1].map(|ms| sized(&load(100.0), 0, ms));
     let workers = by_output.map(|sizing| sizing.workers);
     assert!(workers[..5].is_sorted_by(|a, b| a < b), "{workers:?}");
     assert_near(workers[0], CARRYING);
@@ -132,8 +132,16 @@ fn tighter_targets_need_more_workers_up_to_a_bound() {
     let least = by_output.map(|sizing| sizing.least_output_token.map(|time| time.0 / 1_000));
     assert_eq!(least, [None, None, None, None, None, Some(16), Some(16)]);
 
-    let [loose, tight] = [5_000, 180].map(|ms| sized(&load(100.0), ms, 0));
-    assert!(tight.workers > 1.05 * loose.workers && tight.least_first_token.is_none());
+    // Short prompts hardly wait, but each takes a step of the whole batch.
+    let short = Workload {
+        prefills: vec![(1.0, 50.0)],
+        ..load(1_000.0)
+    };
+    let [loose, tight] = [5_000, 50].map(|ms| sized(&short, ms, 0));
+    assert!(
+        tight.workers > 1.2 * loose.workers && tight.least_first_token.is_none(),
+        "{tight:?} {loose:?}"
+    );
 }
 
 #[test]
