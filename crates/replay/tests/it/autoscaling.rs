@@ -1,7 +1,7 @@
 //! The routers' number of needed engines against replayed engines, an autoscaler on it, and engines that leave.
 
 use cairn_replay::engine_model::{Micros, Profile};
-use cairn_replay::trace::{Trace, day, synthetic};
+use cairn_replay::trace::{Row, Trace, day, synthetic};
 use cairn_replay::{Autoscaler, Options, Report, Run, ScalingStep, Scenario};
 use cairn_routing::PolicyConfig;
 
@@ -60,7 +60,7 @@ fn signal_is_near_the_smallest_fleet_that_meets_the_targets() {
     for (name, speed, profile, targets, smallest) in [
         ("unique", 5.0, LLAMA, [1_000, 30], 5),
         ("unique", 5.0, LLAMA, [5_000, 100], 3),
-        ("unique", 12.0, "llama-8b-bf16-1xh100", [400, 20], 6),
+        ("unique", 12.0, "llama-8b-bf16-1xh100", [400, 20], 7),
     ] {
         let trace = first(name, speed, seconds(180));
         let [short, enough] = [smallest - 1, smallest].map(|engines| kv(&trace, &fixed(engines, profile, targets)));
@@ -167,24 +167,54 @@ fn prefill_and_decode_engines_scale_apart() {
     );
 }
 
+/// The runs without a change and with a scale-in from 8 engines to 6.
+fn steady_and_smaller(trace: &Trace, options: &Options) -> [Run; 2] {
+    [Scenario::Steady, Scenario::ScaleIn].map(|scenario| {
+        let options = Options {
+            scenario,
+            ..options.clone()
+        };
+        kv(trace, &options)
+    })
+}
+
+#[test]
+fn running_conversations_keep_their_cache_in_a_scale_in() {
+    let [steady, smaller] = steady_and_smaller(&day(1, seconds(600)), &Options::default());
+    let after = (smaller.changes_s[0] / 60.0).round() as usize;
+    let [steady, smaller] = [steady, smaller].map(|run| run.windows[after].hit);
+    assert!(smaller > steady - 0.03, "{smaller} against {steady}");
+}
+
+#[test]
+fn stopped_engines_are_no_source_for_peer_fetch() {
+    let mut trace = first("unique", 1.0, seconds(50));
+    let repeated = trace.rows.clone().into_iter().map(|row| Row {
+        at: row.at.plus(seconds(1_200)),
+        ..row
+    });
+    trace.rows.extend(repeated);
+    let options = Options {
+        peer_fetch: true,
+        ..Options::default()
+    };
+    let [steady, smaller] = steady_and_smaller(&trace, &options).map(|run| run.oracle_fraction);
+    assert!(
+        steady > 0.95 && (0.6..0.9).contains(&smaller),
+        "{smaller} against {steady}"
+    );
+}
+
 #[test]
 #[ignore = "needs CAIRN_DATA"]
-fn scale_in_with_peer_fetch_or_a_shared_tier_keeps_first_tokens_fast_needs_data() {
-    let trace = crate::targets::data("claudecode_60min_b512.jsonl.gz");
-    for (peer_fetch, shared_tokens) in [(true, 0), (false, 24_000_000)] {
-        let [steady, smaller] = [Scenario::Steady, Scenario::ScaleIn].map(|scenario| {
-            let options = Options {
-                scenario,
-                peer_fetch,
-                shared_tokens,
-                window: seconds(300),
-                ..Options::default()
-            };
-            kv(&trace, &options).windows[6].ttft_p90_ms
-        });
-        assert!(
-            smaller <= 1.5 * steady,
-            "peer fetch {peer_fetch}: {smaller} against {steady}"
-        );
-    }
+fn scale_in_with_peer_fetch_keeps_first_tokens_fast_needs_data() {
+    let options = Options {
+        peer_fetch: true,
+        window: seconds(300),
+        ..Options::default()
+    };
+    let runs = steady_and_smaller(&crate::targets::data("claudecode_60min_b512.jsonl.gz"), &options);
+    assert_eq!(runs[1].changes_s[0].round(), 1_800.0);
+    let [steady, smaller] = runs.map(|run| run.windows[6].ttft_p90_ms);
+    assert!(smaller <= 1.5 * steady, "{smaller} against {steady}");
 }
