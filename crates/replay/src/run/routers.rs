@@ -1,5 +1,7 @@
 //! The simulated routers, which run the routing code of live routers on a shared cache view.
 
+mod scaling;
+
 use std::collections::BTreeMap;
 
 use cairn_blocks::BlockKey;
@@ -7,7 +9,7 @@ use cairn_index::{Role, WorkerId};
 use cairn_routing::{
     Admission, Attempts, Choice, Claim, Counters, Ending, Examination, Liveness, LoadReport, Observed, Plan,
     PolicyConfig, PolicyError, QueueId, QueueLimits, Reason, RequestFacts, Retry, RetryBudget, Reuse, RouterFrame,
-    RouterName, Routing, RoutingConfig, Ticket, Waiting, WorkerFacts,
+    RouterName, Routing, RoutingConfig, Targets, Ticket, Waiting, WorkerFacts,
 };
 
 use super::cache_view::CacheView;
@@ -39,6 +41,8 @@ pub(super) struct Decision {
     /// Engine that generates the output, if it is another one.
     pub(super) decode: Option<usize>,
     pub(super) fetch: FetchSources,
+    /// The id and the engine of a copy with one output token, if the request stays on a draining engine.
+    pub(super) copy: Option<(usize, usize)>,
 }
 
 /// Sources that blocks can be fetched from.
@@ -105,7 +109,13 @@ impl Routers {
                 identity_seed: seed,
             })?;
             routing.set_pool_policy(POOL, Some(policy.clone()))?;
-            routing.set_queue(options.queue.then(QueueLimits::default));
+            routing.set_queue(options.queue.then(|| QueueLimits {
+                targets: Targets {
+                    first_token: options.target.map(time),
+                    output_token: options.target_tpot.map(time),
+                },
+                ..QueueLimits::default()
+            }));
             Ok(routing)
         });
         let mut view = CacheView::new();
@@ -328,6 +338,15 @@ impl Routers {
         let Some(ticket) = router.reserve(time(now), &choice, &facts) else {
             return Routed::Refused;
         };
+        let copy_id = trace.rows.len() + index;
+        let mut copy = None;
+        if !self.tickets.contains_key(&(copy_id as u64))
+            && let Some(ticket) = router.reserve_copy(time(now), &choice, &facts, &self.reuse)
+        {
+            let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = ticket.plan();
+            copy = Some((copy_id, worker.0 as usize));
+            self.tickets.insert(copy_id as u64, (at, ticket));
+        }
         let engine = choice.prefill_worker().0 as usize;
         let decode = match choice.plan {
             Plan::Whole { .. } => None,
@@ -341,7 +360,12 @@ impl Routers {
         });
         *self.reasons.entry(choice.reason.as_str()).or_default() += 1;
         self.tickets.insert(index as u64, (at, ticket));
-        Routed::Goes(Decision { engine, decode, fetch })
+        Routed::Goes(Decision {
+            engine,
+            decode,
+            fetch,
+            copy,
+        })
     }
 
     /// Number of requests that weren't sent to their preferred worker because of its load.
