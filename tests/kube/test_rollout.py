@@ -26,6 +26,7 @@ def engines(deploy):
     """Eight engines with the hook of the example in `deploy`. A new one starts every ten seconds."""
     example = (deploy / "helm" / "examples" / "vllm.yaml").read_text()
     hook = re.search(r"^ {12}preStop:\n(?: {14}.*\n)+", example, re.M)[0].replace("+ 300", f"+ {MOVE_SECONDS}")
+    hook = hook.replace("- sh\n", "- /bin/sh\n")
     rollout = "replicas: 8\n  minReadySeconds: 10\n  strategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}"
     text = re.sub(r"^ {12}preStop: .*\n", lambda _: hook, ENGINES, flags=re.M).replace("speed = 0.1", TIMING)
     return text.replace("replicas: 4", rollout).replace("Seconds: 60", f"Seconds: {2 * MOVE_SECONDS}")
@@ -53,6 +54,7 @@ def play(deploy):
                 # Both releases are watched for the same time.
                 time.sleep(max(10, start + {"update": 130, "scale-in": 75}[name] - time.monotonic()))
                 results[name] = load.since(start)
+        assert [event["message"] for event in cluster.items("events") if event["reason"] == "FailedPreStopHook"] == []
     return results
 
 

@@ -26,6 +26,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// After an engine has stopped, the list of served engines is sent to the index again for this long: a registration of
 /// that engine may still have been on its way.
 const REPEAT_FOR: Duration = Duration::from_secs(5);
+/// Time that a `preStop` hook gets to ask for its hand-over. Conversations whose turn fell between the drain and that request would
+/// lose their caches.
+const HOOK_START: Duration = Duration::from_secs(2);
 
 /// The running tasks of all Pods.
 pub struct PodEngines {
@@ -50,6 +53,8 @@ pub struct PodEngines {
 struct Wanted {
     pod: Found,
     is_leaving: bool,
+    /// Whether it is being deleted, and its hook asks for a hand-over.
+    hands_over: bool,
 }
 
 /// An engine in a Pod. Its task starts again if any of this changes.
@@ -65,6 +70,8 @@ struct Found {
 struct PodEngine {
     pod: Found,
     leaving: Arc<AtomicBool>,
+    /// When the hook of its deletion will have started.
+    hook_started: Option<Instant>,
     stop: CancellationToken,
     /// Returns the names of the engine's sources.
     task: JoinHandle<Vec<String>>,
@@ -138,6 +145,7 @@ impl PodEngines {
                     if self.configured.contains_key(&url) || self.ended.contains(&(pod.uid.clone(), url.clone())) {
                         continue;
                     }
+                    let hands_over = pod.hands_over && state == PodState::Terminating;
                     let pod = Found {
                         name: pod.name.clone(),
                         uid: pod.uid.clone(),
@@ -145,7 +153,14 @@ impl PodEngines {
                         config: config.clone(),
                     };
                     let is_leaving = state != PodState::Ready;
-                    wanted.insert(url, Wanted { pod, is_leaving });
+                    wanted.insert(
+                        url,
+                        Wanted {
+                            pod,
+                            is_leaving,
+                            hands_over,
+                        },
+                    );
                 }
             }
         }
@@ -154,10 +169,15 @@ impl PodEngines {
 
     /// Makes the tasks and the index match the wanted engines.
     async fn follow(&mut self, mut wanted: BTreeMap<String, Wanted>, stop: &CancellationToken) {
-        for (url, engine) in &self.running {
-            if let Some(wanted) = wanted.get(url).filter(|wanted| wanted.pod == engine.pod)
-                && engine.leaving.swap(wanted.is_leaving, Ordering::Relaxed) != wanted.is_leaving
-            {
+        let now = Instant::now();
+        for (url, engine) in &mut self.running {
+            let Some(wanted) = wanted.get_mut(url).filter(|wanted| wanted.pod == engine.pod) else {
+                continue;
+            };
+            if wanted.hands_over && now < *engine.hook_started.get_or_insert(now + HOOK_START) {
+                wanted.is_leaving = engine.leaving.load(Ordering::Relaxed);
+            }
+            if engine.leaving.swap(wanted.is_leaving, Ordering::Relaxed) != wanted.is_leaving {
                 let change = if wanted.is_leaving {
                     "drains"
                 } else {
@@ -240,7 +260,7 @@ impl PodEngines {
 
     fn start_missing(&mut self, wanted: BTreeMap<String, Wanted>) {
         self.problems.retain(|url, _| wanted.contains_key(url));
-        for (url, Wanted { pod, is_leaving }) in wanted {
+        for (url, Wanted { pod, is_leaving, .. }) in wanted {
             if self.running.contains_key(&url) {
                 continue;
             }
@@ -282,6 +302,7 @@ impl PodEngines {
         Ok(PodEngine {
             pod: pod.clone(),
             leaving,
+            hook_started: None,
             stop,
             task,
         })

@@ -4,7 +4,7 @@ pub(crate) mod adapters;
 pub(crate) mod console;
 mod credentials;
 pub(crate) mod demand;
-mod drain;
+pub(crate) mod drain;
 pub(crate) mod endpoints;
 pub(crate) mod findings;
 pub(crate) mod queue_page;

@@ -5,6 +5,7 @@ mod copy;
 pub(crate) mod forward;
 pub(crate) mod relay;
 pub(crate) mod split;
+mod state;
 pub(crate) mod upload;
 pub(crate) mod upstream;
 
@@ -21,32 +22,22 @@ use tracing::Instrument;
 use crate::error::ApiError;
 use crate::fleet::edit_tests::is_refusal;
 use crate::front::routes::{Route, route};
-use crate::metrics::{Metrics, Reason};
+use crate::metrics::Reason;
+use crate::pipeline::choose::Chosen;
 use crate::pipeline::choose::routing_core::refused;
-use crate::pipeline::choose::{Chooser, Chosen};
-use crate::pipeline::prepare::{Prepared, Preparer};
+use crate::pipeline::prepare::Prepared;
 use crate::pipeline::send::Attempt;
+use crate::pipeline::track::Exchange;
 use crate::pipeline::track::interruption::Interruption;
 use crate::pipeline::track::response::{ResponseHead, TrackedResponse};
 use crate::pipeline::track::watch::Watch;
-use crate::pipeline::track::{Exchange, Tracker};
-use crate::pipeline::waiting_room::WaitingRoom;
 use continuation::Continuation;
 use continuation::standby::Eligible;
 use forward::{Outcome, Recipient, ending_of, outcome, status_of};
 use relay::Relay;
+pub(crate) use state::Proxy;
 use upload::Upload;
-use upstream::{Upstream, UpstreamError};
-
-/// Makes the attempts of requests.
-pub(crate) struct Proxy {
-    pub preparer: Arc<Preparer>,
-    pub chooser: Arc<Chooser>,
-    pub waiting_room: Arc<WaitingRoom>,
-    pub tracker: Arc<Tracker>,
-    pub upstream: Upstream,
-    pub metrics: Metrics,
-}
+use upstream::UpstreamError;
 
 /// An attempt that was refused or has failed.
 struct Unserved<'a> {

@@ -66,7 +66,7 @@ const STAGES: &[&[&[Check]]] = &[
         ],
         &[
             ("console", &["install", "build"], Pytest("tests/console")),
-            ("kube", &["install", "build"], Pytest("tests/kube/test_cluster.py tests/kube/test_procedures.py")),
+            ("kube", &["install", "build"], Pytest("tests/kube/test_cluster.py tests/kube/test_procedures.py tests/kube/test_rollout.py")),
             ("gateway", &["install", "build"], Pytest("tests/gateway -n 2 --dist loadfile")),
             ("clients", &["install", "build"], Pytest("tests/clients")),
             ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2 --dist loadfile")),

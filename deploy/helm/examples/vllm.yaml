@@ -50,14 +50,14 @@ spec:
               # The URL is that of the routers' Service. The hook sends no secret, so it needn't check their certificate.
               exec:
                 command:
-                  - sh
+                  - /bin/sh
                   - -c
                   - |
                     end=$(($(date +%s) + 300))
                     ask() {
                       curl -sfk -m 3 --retry 3 --retry-all-errors -X POST "https://cairn-router/cairn/drain?seconds=$((end - $(date +%s)))"
                     }
-                    ask; sleep 3
+                    for _ in 1 2 3 4 5 6 7 8; do ask; sleep 1; done    # the drain begins meanwhile
                     while ask | grep -Eq 'moving|finishing'; do sleep 1; done
                     while curl -sf localhost:8000/metrics | grep -Eq '^vllm:num_requests_(running|waiting)[{ ].* [1-9]'; do sleep 1; done
           volumeMounts:

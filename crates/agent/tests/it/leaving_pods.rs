@@ -56,6 +56,24 @@ async fn terminating_pod_drains_with_its_cache_until_its_engine_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hook_that_hands_over_has_time_to_start() {
+    let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
+    let (engine, dir) = (engines(1).await.remove(0), tempfile::tempdir().unwrap());
+    kubernetes.put("a", engine.addr.port(), |_| ());
+    let agent = start(&index, &kubernetes, dir.path()).await;
+    drains(&index, "a worker", &engine, false).await;
+    let deleted = std::time::Instant::now();
+    kubernetes.put("a", engine.addr.port(), |pod| {
+        terminating(pod);
+        let command = json!(["curl", "https://cairn-router/cairn/drain?seconds=300"]);
+        pod["spec"]["containers"][0]["lifecycle"] = json!({"preStop": {"exec": {"command": command}}});
+    });
+    drains(&index, "the drain", &engine, true).await;
+    assert!(deleted.elapsed().as_secs() >= 2);
+    agent.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_pod_at_the_same_address_does_not_drain() {
     for is_agent_stopped in [false, true] {
         let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);

@@ -199,8 +199,10 @@ impl Group {
         }
         let peers = (1..=size).map(|id| (id, Self::peer(id))).collect();
         members[0].initialise(peers).await.unwrap();
-        eventually("a leader is elected", async || {
-            members.iter().any(|member| member.view().leads)
+        // A member votes before it has the list of members, but it needs that list to become a candidate itself.
+        eventually("a leader is elected, and all know the members", async || {
+            let views = || members.iter().map(Consensus::view);
+            views().any(|view| view.leads) && views().all(|view| view.members.len() == members.len())
         })
         .await;
         members.sort_by_key(|member| !member.view().leads);

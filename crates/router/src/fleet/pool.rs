@@ -69,6 +69,17 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
+    /// `None` if its revision is unknown.
+    pub(crate) fn revision_id(&self) -> Option<std::num::NonZeroU32> {
+        self.revision.as_ref().map(|revision| revision.id)
+    }
+
+    /// Whether KV blocks may move between the two. An unknown revision may be any.
+    pub(crate) fn shares_revision(&self, other: &Self) -> bool {
+        let known = self.revision_id().zip(other.revision_id());
+        known.is_none_or(|(own, other)| own == other)
+    }
+
     /// Display name: the engine's URL and the rank.
     pub(crate) fn name(&self) -> String {
         format!("{}#{}", self.engine.url, self.spec.rank)

@@ -1,5 +1,6 @@
 //! What is wrong with workers, pools and responses at the moment. Status, console, metrics and `cairn doctor` all show this list.
 
+mod list;
 mod revisions;
 
 use std::collections::BTreeSet;
@@ -17,6 +18,7 @@ use crate::fleet::edits::Edit;
 use crate::fleet::pool::{Pool, Worker};
 use crate::metrics::{FindingLabels, PoolLabel};
 use crate::operator::{Operator, credentials};
+use list::{ERROR, Findings, NOTE, WARNING};
 
 /// Time between two notes to the index.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -29,32 +31,6 @@ const QUARANTINED_MAX: usize = 10;
 /// Predictions are judged after so many requests, and if so many tokens were wrong.
 const COMPARED_MIN: u64 = 5;
 const WRONG_TOKENS_MIN: u64 = 256;
-
-const ERROR: &str = "error";
-const WARNING: &str = "warning";
-const NOTE: &str = "note";
-
-/// The findings so far, and the place that is being looked at.
-#[derive(Default)]
-struct Findings {
-    all: Vec<Finding>,
-    pool: String,
-    worker: String,
-}
-
-impl Findings {
-    fn add(&mut self, severity: &str, check: &str, problem: impl Into<String>, change: &str) {
-        self.all.push(Finding {
-            check: check.into(),
-            severity: severity.into(),
-            pool: self.pool.clone(),
-            worker: self.worker.clone(),
-            // It may quote an engine.
-            problem: problem.into().chars().filter(|c| !c.is_control()).take(400).collect(),
-            change: change.into(),
-        });
-    }
-}
 
 /// Sends the findings and the adapters to the index, for as long as the router runs.
 pub(crate) async fn publish(operator: Arc<Operator>) {

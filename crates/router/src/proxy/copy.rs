@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use cairn_routing::{Ending, Plan};
 
-use super::Proxy;
 use super::forward::{self, Recipient};
+use super::state::Proxy;
 use crate::body::Endpoint;
 use crate::metrics::Reason;
 use crate::pipeline::choose::Chosen;

@@ -141,6 +141,8 @@ pub(crate) struct Line {
     pub(crate) occupancy: Occupancy,
     /// Engine time that other requests get before the next overdue one goes first.
     pub(crate) overdue_debt_us: u64,
+    /// One target after the last request that left in time for it. Until then, more of those are expected.
+    pub(crate) in_time_until: Micros,
 }
 
 impl Line {

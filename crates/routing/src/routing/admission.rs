@@ -159,7 +159,7 @@ impl Routing {
             }
         }
         if goes || claim.max_wait <= claim.waited {
-            return self.send(request, choice, entry, obstacles);
+            return self.send(now, request, choice, entry, obstacles);
         }
         match limits.has_place(self.lines.values().map(|line| &line.occupancy), &claim) {
             true => {
@@ -171,7 +171,7 @@ impl Routing {
                 self.count_unserved(now, request.pool, &entry);
                 Admission::Refuse(Refusal::Full(self.time_to_empty(now, request.pool)))
             }
-            false => self.send(request, choice, entry, obstacles),
+            false => self.send(now, request, choice, entry, obstacles),
         }
     }
 
@@ -232,7 +232,7 @@ impl Routing {
             if waiting.is_overdue {
                 line.overdue_debt_us = (PARTS_OF_OTHERS + 1) * entry.size.engine_us;
             }
-            return self.send(request, choice, entry, obstacles);
+            return self.send(now, request, choice, entry, obstacles);
         }
         if is_late {
             line.make_late(&mut entry);
@@ -291,10 +291,9 @@ impl Routing {
                     .is_some_and(|slot| !self.has_room(now, slot, part))
         };
         let response = (answering != computing).then_some((answering, Part::Response));
-        let full = [(computing, Part::Prompt(size))]
-            .into_iter()
-            .chain(response)
-            .find(is_full);
+        let line = self.lines.get(request.pool);
+        let prompt = line.map_or(Part::Prompt(size), |line| Part::prompt_of(now, entry, line));
+        let full = [(computing, prompt)].into_iter().chain(response).find(is_full);
         let begins = entry.begins;
         let slots = || self.suitable(now, request.pool, &self.needs_of(request, begins));
         Obstacles {
@@ -315,6 +314,7 @@ impl Routing {
 
     fn send(
         &mut self,
+        now: Micros,
         request: &RequestFacts<'_>,
         mut choice: Decision,
         entry: Entry,
@@ -324,6 +324,9 @@ impl Routing {
         if let Some(line) = self.lines.get_mut(request.pool) {
             line.on_turn(entry.flow, entry.claim.weight, entry.size.engine_us);
             line.overdue_debt_us = line.overdue_debt_us.saturating_sub(entry.size.engine_us);
+            if let Some(target) = entry.claim.target.filter(|_| now < entry.late_from) {
+                line.in_time_until = now.plus(target);
+            }
         }
         choice.entry = Some(entry);
         choice.is_admitted = !obstacles.is_held;

@@ -160,9 +160,9 @@ impl Look<'_> {
         let pinned = entry.pin.filter(|(_, until)| now < *until);
         let pinned = pinned.and_then(|(worker, _)| Some((worker, routing.fleet.slot(worker)?)));
         let wanted = pinned.as_ref().map_or(&free.workers[..], std::slice::from_ref);
-        let takes = |&(worker, slot): &(WorkerId, Slot)| {
-            !self.awaited.contains(&worker) && routing.has_room(now, slot, Part::Prompt(entry.size))
-        };
+        let part = Part::prompt_of(now, entry, self.line);
+        let takes =
+            |&(worker, slot): &(WorkerId, Slot)| !self.awaited.contains(&worker) && routing.has_room(now, slot, part);
         if now >= entry.next_turn && wanted.iter().any(takes) {
             return true;
         }

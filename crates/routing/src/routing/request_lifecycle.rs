@@ -367,6 +367,12 @@ impl Routing {
     }
 
     fn on_prefill(&mut self, now: Micros, ticket: &Ticket) {
+        let is_long = |charged: Charged| charged.size.prefill_us > super::room::LOOKAHEAD.0;
+        if ticket.charged.is_some_and(is_long)
+            && let Some(state) = self.fleet.by_id_mut(ticket.prefill_worker())
+        {
+            state.long_prefill_ended = now;
+        }
         let slot = self.fleet.slot(ticket.prefill_worker());
         if let Some((prefills, slot)) = self.ledger.first_token(now, ticket.prefill).zip(slot) {
             self.fleet

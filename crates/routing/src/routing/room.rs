@@ -5,7 +5,7 @@ use cairn_index::Role;
 use super::Routing;
 use super::candidates::head_done_us;
 use crate::ids::Slot;
-use crate::queue::line::Size;
+use crate::queue::line::{Entry, Line, Size};
 use crate::{Load, Micros};
 
 /// A worker has room while its prefills take less than this, or than a few of its steps. The next prompt then arrives before it has
@@ -17,6 +17,9 @@ const LOOKAHEAD_STEPS: u64 = 4;
 const SLACK_US_PER_WORKER: u64 = 1_000;
 /// In larger pools, long prompts don't wait for a step of their own. Each would need several choices among all workers.
 const SMALL_POOL: usize = 64;
+/// A worker's responses go on for this long between a long prompt and the next late one. Long prompts in a row would slow them all,
+/// and no request that can still meet its target would find the worker free.
+const PAUSE_BEFORE_LATE: Micros = Micros(2 * LOOKAHEAD.0);
 
 /// What a worker is to do for a request.
 #[derive(Clone, Copy, Debug)]
@@ -25,8 +28,20 @@ pub(super) enum Part {
     Any,
     /// This prompt.
     Prompt(Size),
+    /// This prompt, which can't meet its target while others can.
+    Late(Size),
     /// Only the response, after a transfer.
     Response,
+}
+
+impl Part {
+    /// The prompt of a request that is to wait in `line`.
+    pub(super) fn prompt_of(now: Micros, entry: &Entry, line: &Line) -> Self {
+        match now >= entry.late_from && now < line.in_time_until {
+            true => Self::Late(entry.size),
+            false => Self::Prompt(entry.size),
+        }
+    }
 }
 
 impl Routing {
@@ -37,9 +52,13 @@ impl Routing {
         };
         let (facts, speeds) = (&state.facts, &state.speeds);
         let long = match part {
-            Part::Prompt(size) => Some(size).filter(|size| size.prefill_us > LOOKAHEAD.0),
+            Part::Prompt(size) | Part::Late(size) => Some(size).filter(|size| size.prefill_us > LOOKAHEAD.0),
             Part::Any | Part::Response => None,
         };
+        let pauses = load.own.requests > 0 && now.since(state.long_prefill_ended) < PAUSE_BEFORE_LATE;
+        if matches!((part, long), (Part::Late(_), Some(_))) && (load.own.waiting > 0 || pauses) {
+            return false;
+        }
         // Each router may always have one request waiting there, so that others can't crowd it out.
         let has_none = load.own.waiting + load.own.transferring == 0;
         if (has_none && long.is_none()) || self.catches_up(now, &facts.pool, &load) {
@@ -76,7 +95,7 @@ impl Routing {
         let needs_prompts = match part {
             Part::Response => true,
             Part::Any => load.own.waiting == 0 || rest_us < lookahead_us,
-            Part::Prompt(_) => {
+            Part::Prompt(_) | Part::Late(_) => {
                 let slack_us = self.fleet.pool(&facts.pool).len() as u64 * SLACK_US_PER_WORKER;
                 load.own.waiting == 0 || rest_us < lookahead_us + slack_us.min(LOOKAHEAD.0)
             }

@@ -49,6 +49,7 @@ struct Spec {
 #[serde(default)]
 struct Container {
     ports: Option<Vec<Port>>,
+    lifecycle: serde_json::Value,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -123,6 +124,8 @@ pub struct EnginePod {
     pub note: Option<String>,
     /// Its deletion cost; 0 without the annotation.
     pub deletion_cost: i32,
+    /// Whether its `preStop` hook asks the routers for a hand-over.
+    pub hands_over: bool,
 }
 
 impl EnginePod {
@@ -155,6 +158,10 @@ impl Pod {
             engines,
             note: ports.doubt(pool, &config.port),
             deletion_cost: cost.and_then(|cost| cost.parse().ok()).unwrap_or(0),
+            hands_over: self.spec.containers.iter().flatten().any(|container| {
+                let hook = &container.lifecycle["preStop"];
+                hook.to_string().contains("/cairn/drain")
+            }),
         }
     }
 

@@ -139,6 +139,7 @@ mod tests {
             engines: Ok(vec![EngineConfig::at("http://127.0.0.1:1")]),
             note: None,
             deletion_cost: 0,
+            hands_over: false,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use cairn_index::{Revision, Role};
 
-use super::{Findings, NOTE, WARNING};
+use super::list::{Findings, NOTE, WARNING};
 use crate::fleet::pool::{Pool, Worker};
 
 /// Finds nothing in a pool whose engines keep their blocks to themselves.

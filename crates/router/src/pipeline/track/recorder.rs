@@ -124,15 +124,17 @@ impl Recorder {
             // vLLM writes one line. Ids in further ones wouldn't be removed.
             let is_one_line = event.trim_ascii().len() <= b"data: ".len() + json.len();
             let chunk = serde_json::from_slice::<Chunk<'_>>(json).ok().filter(|_| is_one_line);
-            let relayed = match &chunk {
-                Some(chunk) if chunk.has_only_ids(json) => Bytes::new(),
-                Some(chunk) => reader.push(chunk.without_ids(&event)),
-                None if memmem::find(&event, b"token_ids").is_none() => reader.push(event.clone()),
-                None => {
-                    self.is_broken = true;
-                    break;
-                }
+            let (shown, ids): (_, &[u8]) = match &chunk {
+                Some(chunk) if chunk.has_only_ids(json) => (None, b""),
+                // Ids in a member that isn't read would stay. In a text, the quote would be escaped.
+                Some(chunk) => (Some(chunk.without_ids(&event)), b"token_ids\":["),
+                None => (Some(event.clone()), b"token_ids"),
             };
+            if shown.as_ref().is_some_and(|shown| memmem::find(shown, ids).is_some()) {
+                self.is_broken = true;
+                break;
+            }
+            let relayed = shown.map(|shown| reader.push(shown)).unwrap_or_default();
             if reader.fault.is_none() {
                 out.add(relayed);
                 if let Some(chunk) = &chunk {

@@ -25,8 +25,8 @@ use crate::pipeline::track::Exchange;
 use crate::pipeline::track::interruption::Interruption;
 use crate::pipeline::track::recorder::Recording;
 use crate::pipeline::track::watch::Watch;
-use crate::proxy::Proxy;
 use crate::proxy::forward::{self, Outcome, Recipient, StartedResponse, ending_of, outcome, status_of};
+use crate::proxy::state::Proxy;
 
 /// Memory is counted in steps of this many bytes, so that most chunks change no shared number.
 const STEP_BYTES: usize = 4 << 10;
