@@ -77,6 +77,8 @@ pub struct RankMetrics {
     pub prefix_hits: u64,
     /// Prompts computed since the engine started.
     pub prompts: u64,
+    /// Sum of the times that these prompts took, without their waits.
+    pub prefill_us: u64,
     /// Tokens computed and generated since the engine started, if it counts them.
     pub processed_tokens: Option<u64>,
     /// Tokens generated since the engine started, if it counts them after each step.
@@ -99,6 +101,10 @@ pub struct RankMetrics {
 }
 
 impl RankMetrics {
+    fn add_prefill_time(&mut self, sample: &Sample) {
+        self.prefill_us = self.prefill_us.saturating_add(to_u64(sample.value * 1e6));
+    }
+
     fn add_generated(&mut self, sample: &Sample) {
         self.add_processed(sample);
         let before = self.generated_tokens.unwrap_or(0);

@@ -2,7 +2,8 @@
 //!
 //! The engines are configured or found in Kubernetes (`discovery::kubernetes`, `pod_engines`, `deletion_cost`). One task per engine
 //! (`engine`) discovers its settings (`discovery`) and its URL for routers (`advertise`), and polls its load
-//! (`engine_metrics`). `inspection` reads the same for `cairn doctor`. One task per engine rank (`source`) receives the rank's
+//! (`engine_metrics`). `inspection` reads the same for `cairn doctor`, and `observer` for `cairn survey`.
+//! One task per engine rank (`source`) receives the rank's
 //! events (`events`), decodes them (`wire`), passes them to the ingest core and executes the effects that the core returns. One
 //! task per store (`store`) follows the KV chunks in it. One task (`uplink`) keeps a stream to an index node. All queues between
 //! the tasks are bounded.
@@ -25,6 +26,7 @@ pub mod inspection;
 mod load_sync;
 mod metrics;
 mod nodes;
+pub mod observer;
 mod pod_engines;
 mod prometheus_text;
 mod running;

@@ -8,6 +8,7 @@ mod manual;
 mod replay;
 mod role;
 mod signals;
+mod survey;
 mod up;
 
 use std::process::ExitCode;
@@ -27,6 +28,8 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Read the KV events of running engines, and say how much of their prefill Cairn would save. It sends no inference request.
+    Survey(Box<survey::SurveyArgs>),
     /// Run a whole cluster on this machine: index nodes, agents, routers and, by default, simulated engines.
     Up(up::UpArgs),
     /// Run an index node, or save and restore the index.
@@ -89,6 +92,7 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
+        Command::Survey(args) => survey::run(&args),
         Command::Up(args) => up::run(args),
         Command::Index(args) => index::run(args),
         Command::Agent(args) => role::run::<role::AgentRole>(args),

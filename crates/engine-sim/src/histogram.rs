@@ -23,6 +23,7 @@ pub(crate) struct Histograms {
     pub(crate) first_token: Histogram,
     pub(crate) inter_token: Histogram,
     pub(crate) queue: Histogram,
+    pub(crate) prefill: Histogram,
     pub(crate) request: Histogram,
 }
 
@@ -32,6 +33,7 @@ impl Default for Histograms {
             first_token: Histogram::new(FIRST_TOKEN_EDGES.iter().copied()),
             inter_token: Histogram::new(INTER_TOKEN_EDGES.iter().copied()),
             queue: Histogram::new(REQUEST_EDGES.iter().copied()),
+            prefill: Histogram::new(REQUEST_EDGES.iter().copied()),
             request: Histogram::new(REQUEST_EDGES.iter().copied()),
         }
     }

@@ -104,7 +104,7 @@ impl KubernetesConfig {
         })
     }
 
-    pub(super) fn validate(&self) -> Result<(), ConfigError> {
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let lacks_selector = self.selectors.is_empty() && self.inference_pools.is_empty();
         if lacks_selector || self.selectors.iter().any(|selector| selector.trim().is_empty()) {
             return Err(field(

@@ -58,6 +58,14 @@ const UPDATES: &[(&str, Update)] = &[
     ),
     ("sglang:realtime_tokens_total", OfProcess(add_tokens)),
     (
+        "sglang:per_stage_req_latency_seconds_sum",
+        OfProcess(|rank, s| {
+            if s.label("stage") == Some("prefill_forward") {
+                rank.add_prefill_time(s);
+            }
+        }),
+    ),
+    (
         "sglang:lora_pool_slots_total",
         OfProcess(|rank, s| rank.adapters.slots = to_u32(s.value)),
     ),

@@ -68,6 +68,10 @@ const UPDATES: &[(&str, Update)] = &[
     ("vllm:gpu_prefix_cache_hits_total", OfProcess(read_hits)),
     ("vllm:prompt_tokens_total", OfProcess(RankMetrics::add_processed)),
     ("vllm:generation_tokens_total", OfProcess(RankMetrics::add_generated)),
+    (
+        "vllm:request_prefill_time_seconds_sum",
+        OfProcess(RankMetrics::add_prefill_time),
+    ),
     ("vllm:lora_requests_info", OfEngine(read_adapters)),
     ("vllm:engine_sleep_state", OfProcess(read_sleep_state)),
     ("vllm:cache_config_info", OfProcess(read_cache_config)),

@@ -133,6 +133,7 @@ fn vllm_requests(page: &mut Page, snapshot: &Snapshot) {
         ("vllm:time_to_first_token_seconds", "TTFT.", &h.first_token),
         ("vllm:inter_token_latency_seconds", "ITL.", &h.inter_token),
         ("vllm:request_queue_time_seconds", "Queue time.", &h.queue),
+        ("vllm:request_prefill_time_seconds", "Prefill time.", &h.prefill),
         ("vllm:e2e_request_latency_seconds", "End-to-end latency.", &h.request),
     ] {
         page.add(name, help, Value::Histogram(histogram.clone()));

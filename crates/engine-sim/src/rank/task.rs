@@ -168,6 +168,11 @@ impl Task {
         if let Some(finish) = &output.finish {
             let span = |end: Micros| end.since(finish.arrived).as_seconds() / self.pace;
             self.histograms.queue.observe(span(finish.scheduled));
+            if let Some(first_token) = finish.first_token {
+                self.histograms
+                    .prefill
+                    .observe(span(first_token) - span(finish.scheduled));
+            }
             self.histograms.request.observe(span(output.at));
         }
         let (id, choice, last) = (output.id, client.choice, output.finish.is_some());

@@ -27,6 +27,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-replay",
         ],
     ),
+    ("cairn-survey", &["cairn-ingest"]),
     ("cairn-proto", &["cairn-blocks", "cairn-index"]),
     ("cairn-net", &[]),
     ("cairn-telemetry", &["cairn-net"]),
@@ -51,6 +52,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-ingest",
             "cairn-net",
             "cairn-proto",
+            "cairn-survey",
             "cairn-telemetry",
         ],
     ),
@@ -103,7 +105,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// Core libraries. They are sans-IO.
-const CORES: [&str; 6] = [
+const CORES: [&str; 7] = [
+    "cairn-survey",
     "cairn-blocks",
     "cairn-index",
     "cairn-ingest",

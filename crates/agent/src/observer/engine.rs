@@ -1,0 +1,200 @@
+//! Observes one engine: finds its ranks, subscribes to their events, and reads their counters.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
+
+use cairn_index::{EngineType, Role};
+use cairn_survey::{Counters, Observation, Worker};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::config::{EngineConfig, Limits};
+use crate::discovery::{DiscoveryError, EngineFacts, discover};
+use crate::engine::reject_link_local;
+use crate::engine_http::EngineHttp;
+use crate::engine_metrics::{EngineMetrics, RankMetrics};
+use crate::events::{SocketEvent, connect};
+use crate::wire;
+use crate::zmtp::Endpoint;
+
+/// Time between two requests to an engine.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Received messages that wait for each worker. A thousand workers share one process.
+const QUEUED_BYTES_MAX: usize = 128 << 10;
+
+/// What the tasks of all engines share.
+#[derive(Clone)]
+pub(super) struct Context {
+    pub sender: mpsc::Sender<Observation>,
+    pub next_id: Arc<AtomicU32>,
+    pub stop: CancellationToken,
+}
+
+impl Context {
+    async fn send(&self, observation: Observation) {
+        // It fails only when the survey has ended.
+        let _ = self.sender.send(observation).await;
+    }
+
+    /// Says that a place has this problem now, or none.
+    pub(super) async fn report(&self, place: &str, problem: Option<String>) {
+        let observation = match problem {
+            Some(problem) => Observation::Problem(place.to_owned(), problem),
+            None => Observation::Solved(place.to_owned()),
+        };
+        self.send(observation).await;
+    }
+
+    /// Waits for the next request. Returns whether the survey goes on.
+    async fn pause(&self) -> bool {
+        self.stop.run_until_cancelled(sleep(INTERVAL)).await.is_some()
+    }
+}
+
+struct Rank {
+    id: u32,
+    rank: u32,
+    is_connected: Arc<AtomicBool>,
+    _events: Option<AbortOnDropHandle<()>>,
+}
+
+/// Observes an engine until the context stops, also across its restarts.
+pub(super) async fn follow(http: EngineHttp, config: EngineConfig, context: Context) {
+    while !context.stop.is_cancelled() {
+        let found = async {
+            reject_link_local(&http, &config).await?;
+            discover(&http, &config).await
+        };
+        let problem = match context.stop.run_until_cancelled(found).await {
+            None => return,
+            Some(Ok(facts)) if config.role.resolve(facts.is_prefill) == Role::Decode => {
+                "decode engines are left out, because they receive most of their blocks".to_owned()
+            }
+            Some(Ok(facts)) => {
+                follow_process(&http, &facts, &context).await;
+                continue;
+            }
+            Some(Err(DiscoveryError::Http { source, .. })) => source.to_string(),
+            Some(Err(DiscoveryError::Unusable { fault, .. })) => fault,
+            Some(Err(error)) => error.to_string(),
+        };
+        context.report(http.base(), Some(problem)).await;
+        context.pause().await;
+    }
+}
+
+/// Returns when the engine has restarted, or the context stops.
+async fn follow_process(http: &EngineHttp, facts: &EngineFacts, context: &Context) {
+    context.report(http.base(), without_events(facts)).await;
+    let mut ranks = Vec::new();
+    for (rank, source) in &facts.events {
+        let (id, is_connected) = (
+            context.next_id.fetch_add(1, Ordering::Relaxed),
+            Arc::<AtomicBool>::default(),
+        );
+        let worker = Worker {
+            model: facts.models.first().cloned().unwrap_or_default(),
+            engine: facts.engine_type.as_str(),
+            block_tokens: facts.block_size,
+            capacity_tokens: source
+                .as_ref()
+                .map_or(0, |_| facts.capacity_blocks.saturating_mul(facts.block_size.into())),
+        };
+        context.send(Observation::Found(id, worker)).await;
+        let events = source.as_ref().map(|source| {
+            let (place, endpoint) = (format!("{}#{rank}", http.base()), source.endpoint.clone());
+            let task = forward_events(id, place, endpoint, is_connected.clone(), context.clone());
+            AbortOnDropHandle::new(tokio::spawn(task))
+        });
+        ranks.push(Rank {
+            id,
+            rank: *rank,
+            is_connected,
+            _events: events,
+        });
+    }
+    let mut last = EngineMetrics::fetch(http).await.ok().map(|page| (Instant::now(), page));
+    let mut goes_on = true;
+    while goes_on {
+        goes_on = context.pause().await;
+        let Ok(page) = EngineMetrics::fetch(http).await else {
+            continue;
+        };
+        if page.start_time != facts.start_time {
+            break;
+        }
+        for rank in &ranks {
+            let (Some((at, before)), Some(now)) = (&last, page.ranks.get(&rank.rank)) else {
+                continue;
+            };
+            // SGLang's metrics appear with its first request.
+            let before = before.ranks.get(&rank.rank).cloned().unwrap_or_default();
+            let counters = rise(&before, now, at.elapsed(), rank.is_connected.load(Ordering::Relaxed));
+            context.send(Observation::Counted(rank.id, counters)).await;
+        }
+        last = Some((Instant::now(), page));
+    }
+    for rank in ranks {
+        context.send(Observation::Gone(rank.id)).await;
+    }
+}
+
+fn rise(before: &RankMetrics, now: &RankMetrics, time: Duration, is_followed: bool) -> Counters {
+    let rise = |counter: fn(&RankMetrics) -> u64| counter(now).saturating_sub(counter(before));
+    Counters {
+        seconds: time.as_secs_f64(),
+        is_followed,
+        prompt_tokens: rise(|rank| rank.prefix_queries),
+        computed_tokens: rise(|rank| rank.prefix_queries.saturating_sub(rank.prefix_hits)),
+        generated_tokens: rise(|rank| rank.generated_tokens.unwrap_or(0)),
+        prefill_s: rise(|rank| rank.prefill_us) as f64 / 1e6,
+    }
+}
+
+/// What to change if an engine publishes no events.
+fn without_events(facts: &EngineFacts) -> Option<String> {
+    let remedy = match facts.engine_type {
+        EngineType::Vllm => {
+            "'{\"enable_kv_cache_events\":true,\"publisher\":\"zmq\",\"endpoint\":\"tcp://*:5557\"}'. vLLM before 0.31 \
+             doesn't report that endpoint; name it with --events 'tcp://*:5557'"
+        }
+        EngineType::Sglang => "'{\"publisher\":\"zmq\",\"endpoint\":\"tcp://*:5557\"}'",
+    };
+    let has_none = facts.events.values().all(Option::is_none);
+    has_none.then(|| format!("no KV events are published; start the engine with --kv-events-config {remedy}"))
+}
+
+async fn forward_events(id: u32, place: String, endpoint: Endpoint, is_connected: Arc<AtomicBool>, context: Context) {
+    let limits = Limits {
+        max_queued_bytes: QUEUED_BYTES_MAX,
+        ..Limits::default()
+    };
+    let mut events = connect(endpoint, limits);
+    while let Some(event) = events.next().await {
+        match event {
+            SocketEvent::Connected => {
+                is_connected.store(true, Ordering::Relaxed);
+                context.report(&place, None).await;
+            }
+            SocketEvent::Lost(error) => {
+                is_connected.store(false, Ordering::Relaxed);
+                let problem = format!(
+                    "no connection to the socket with KV events ({error}); open its port to this host. The engine listens \
+                     only if its endpoint begins with tcp://*"
+                );
+                context.report(&place, Some(problem)).await;
+            }
+            SocketEvent::Message(message) => {
+                if let Ok(frames) = wire::live_frames(&message.frames) {
+                    let batch = wire::decode(frames.seq, frames.payload);
+                    context.send(Observation::Events(id, batch)).await;
+                }
+            }
+            // The next message's number shows the gap.
+            SocketEvent::Skipped(_) => {}
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! Surveys of fleets with LRU caches, against what routing by conversation saves on the same requests.
+
+#![allow(clippy::unwrap_used)]
+
+mod fleet;
+mod surveys;
