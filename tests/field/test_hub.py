@@ -1,6 +1,7 @@
 """Routers download tokenizers from a hub."""
 
 import json
+import socket
 import threading
 
 import pytest
@@ -42,10 +43,50 @@ def test_tokenizer_is_downloaded_once_and_delays_no_request(today, hub, tmp_path
     wait_for_tokenizer(router, str(tmp_path / "hub"))
     assert router.explain({"model": NAME, "messages": [{"role": "user", "content": "a"}]})["key_source"] == "exact"
     assert {request.headers["authorization"] for request in server.seen} == {"Bearer secret"}
-    assert [request.headers["authorization"] for request in files.seen] == [None, None]
+    assert [request.headers["authorization"] for request in files.seen] == [None], "a store signs its URLs only for GET"
     assert (tmp_path / "hub" / "models--owner--model" / "refs" / "main").read_text() == COMMIT
     wait_for_tokenizer(today.router([engine]), "local model cache")
-    assert len(files.seen) == 2
+    assert len(files.seen) == 1
+
+
+@pytest.mark.parametrize("has_listing", [True, False])
+def test_named_templates_are_downloaded(today, hub, tmp_path, has_listing):
+    server, path = hub[0], "additional_chat_templates/tool_use.jinja"
+    server.routes[f"/{NAME}/resolve/{COMMIT}/{path}"] = lambda _: Reply(200, "{{ tools | tojson }}")
+    if has_listing:
+        listing = [{"path": path}, {"path": "additional_chat_templates/../../outside.jinja"}]
+        server.routes[f"/api/models/{NAME}/tree/{COMMIT}/additional_chat_templates"] = lambda _: Reply(200, listing)
+    router = today.router([MockEngine(NAME)])
+    wait_for_tokenizer(router, str(tmp_path / "hub"))
+    tools = [{"type": "function", "function": {"name": "look", "description": "stone " * 200}}]
+    assert router.explain({"model": NAME, "messages": [{"role": "user", "content": "a"}], "tools": tools})["tokens"] > 200
+    assert not any("outside" in request.path for request in server.seen)
+
+
+def test_proxy_gets_the_requests_unless_the_host_is_excluded(today, hub, tmp_path, monkeypatch):
+    server, proxy = hub[0], MockEngine()
+    monkeypatch.setenv("HTTP_PROXY", proxy.url.replace("//", "//user:word@"))
+    monkeypatch.setenv("NO_PROXY", "")
+    wait_for_tokenizer(today.router([MockEngine(NAME)]), "the hub answers 404")
+    assert [request.headers["proxy-authorization"] for request in proxy.seen] == ["Basic dXNlcjp3b3Jk"]
+    assert not server.seen
+    monkeypatch.setenv("NO_PROXY", "localhost,127.0.0.0/8")
+    wait_for_tokenizer(today.router([MockEngine(NAME)]), str(tmp_path / "hub"))
+    assert len(proxy.seen) == 1
+
+
+def test_proxy_gets_only_the_host_of_a_hub_with_tls(today, hub, monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as proxy:
+        proxy.settimeout(HANG_SECONDS)
+        monkeypatch.setenv("HTTPS_PROXY", f"http://127.0.0.1:{proxy.getsockname()[1]}")
+        monkeypatch.setenv("NO_PROXY", "")
+        monkeypatch.setenv("HF_ENDPOINT", hub[0].url.replace("http:", "https:"))
+        today.router([MockEngine(NAME)])
+        with proxy.accept()[0] as tunnel:
+            head = tunnel.recv(4096)
+            assert head.startswith(b"CONNECT 127.0.0.1:") and b"secret" not in head
+            tunnel.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+            assert tunnel.recv(1) == b"\x16", "the start of a TLS handshake"
 
 
 def test_pinned_revision_goes_to_the_data_directory_if_the_cache_is_read_only(today, hub, tmp_path):

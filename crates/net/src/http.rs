@@ -1,5 +1,7 @@
 //! The HTTP client for everything off a router's request path. Each request has a time limit and a size limit.
 
+mod connector;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use rustls::{ClientConfig, RootCertStore};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{cause_text, tls};
+use connector::{Connector, Proxies};
 
 /// Idle connections are closed after this time, because uvicorn, the server of most engines, closes them after 5 s.
 const POOL_IDLE: Duration = Duration::from_secs(4);
@@ -52,12 +55,25 @@ pub enum Error {
 
 /// A client for HTTP/1.1 with and without TLS. Clones share its connections.
 #[derive(Clone, Debug)]
-pub struct Client(legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
+pub struct Client {
+    client: legacy::Client<HttpsConnector<Connector>, Full<Bytes>>,
+    proxies: Proxies,
+}
 
 impl Client {
     /// A client that uses `tls` for `https` URLs.
     #[must_use]
     pub fn new(tls: Arc<ClientConfig>, connect_timeout: Option<Duration>) -> Self {
+        Self::through(Proxies::default(), tls, connect_timeout)
+    }
+
+    /// The same for hosts on the internet. It follows `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`.
+    #[must_use]
+    pub fn with_proxies(tls: Arc<ClientConfig>, connect_timeout: Option<Duration>) -> Self {
+        Self::through(Proxies::of_environment(), tls, connect_timeout)
+    }
+
+    fn through(proxies: Proxies, tls: Arc<ClientConfig>, connect_timeout: Option<Duration>) -> Self {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
@@ -67,7 +83,14 @@ impl Client {
         tcp.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
         let mut builder = legacy::Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_idle_timeout(POOL_IDLE);
-        Self(builder.build((tcp, tls).into()))
+        let connector = Connector {
+            tcp,
+            proxies: proxies.clone(),
+        };
+        Self {
+            client: builder.build((connector, tls).into()),
+            proxies,
+        }
     }
 
     /// A client that trusts no `https` server.
@@ -78,9 +101,19 @@ impl Client {
 
     /// Sends a request, and waits for the head of its response. No status is an error.
     pub async fn send(&self, request: request::Builder, body: Bytes, limits: Limits) -> Result<Response, Error> {
-        let request = request.body(Full::new(body)).map_err(Error::Invalid)?;
+        let mut request = request.body(Full::new(body)).map_err(Error::Invalid)?;
+        // In a tunnel, the server would get this header.
+        let proxy = self
+            .proxies
+            .of(request.uri())
+            .filter(|_| request.uri().scheme_str() == Some("http"));
+        if let Some(authorization) = proxy.as_ref().and_then(|proxy| proxy.basic_auth()) {
+            request
+                .headers_mut()
+                .insert(header::PROXY_AUTHORIZATION, authorization.clone());
+        }
         let deadline = Instant::now() + limits.time;
-        let (head, body) = match timeout_at(deadline, self.0.request(request)).await {
+        let (head, body) = match timeout_at(deadline, self.client.request(request)).await {
             Ok(Ok(response)) => response.into_parts(),
             Ok(Err(error)) if error.is_connect() => return Err(Error::Connect(cause_text(&error))),
             Ok(Err(error)) => return Err(Error::Broken(cause_text(&error))),

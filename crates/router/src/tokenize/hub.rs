@@ -1,6 +1,6 @@
 //! Downloads the files of tokenizers from Hugging Face's hub, with the variables and the cache layout of its own clients.
 //!
-//! The hub's crate, `hf-hub`, would add a second HTTP and TLS stack and a client for chunked weights, for six small files.
+//! The hub's crate, `hf-hub`, would add a second HTTP and TLS stack and a client for chunked weights, for a few small files.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -29,13 +29,16 @@ const OPTIONAL: [&str; 5] = [
     "chat_template.json",
     "config.json",
 ];
+/// The folder of named chat templates, and how many of them are downloaded.
+const TEMPLATES: &str = "additional_chat_templates";
+const TEMPLATES_MAX: usize = 16;
 /// Limits of one file. The largest tokenizers in use have 35 MB.
 const LIMITS: Limits = Limits {
     time: Duration::from_secs(300),
     bytes: 128 << 20,
 };
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const REDIRECTS_MAX: usize = 5;
+const REDIRECTS_MAX: usize = 20;
 /// Time before a repository is requested again after the hub refused it or didn't know it.
 const REFUSED_FOR: Duration = Duration::from_secs(600);
 
@@ -65,6 +68,10 @@ impl Repository {
 
     pub(crate) fn has_owner(&self) -> bool {
         self.name.contains('/')
+    }
+
+    fn path_of(&self, revision: &str, file: &str) -> String {
+        format!("{}/resolve/{}/{file}", self.name, revision.replace('/', "%2F"))
     }
 
     fn directory(&self, cache: &Path) -> PathBuf {
@@ -170,15 +177,16 @@ impl Hub {
         let revision = known.as_ref().unwrap_or(&repository.revision);
         // Some mirrors name the commit only in answers to HEAD.
         let (response, commit) = self
-            .send(&client, Method::HEAD, repository, revision, TOKENIZER)
+            .send(&client, Method::HEAD, &repository.path_of(revision, TOKENIZER))
             .await?;
-        if response.status != StatusCode::OK {
+        if response.status != StatusCode::OK && !response.status.is_redirection() {
             let advice = match response.status {
                 StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => ", so it is unknown or needs HF_TOKEN",
                 _ => "",
             };
             let reason = format!("the hub answers {} for {TOKENIZER}{advice}", response.status.as_u16());
-            if response.status.is_client_error() {
+            let may_pass = [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS].contains(&response.status);
+            if response.status.is_client_error() && !may_pass {
                 self.refused
                     .lock()
                     .insert(repository.clone(), (Instant::now(), reason.clone()));
@@ -187,8 +195,14 @@ impl Hub {
         }
         let commit = known.or(commit).ok_or("the hub doesn't name the commit")?;
         let mut files = Vec::new();
-        for name in OPTIONAL.into_iter().chain([TOKENIZER]) {
-            let (mut response, _) = self.send(&client, Method::GET, repository, &commit, name).await?;
+        let templates = self.templates(&client, repository, &commit).await?;
+        for name in templates
+            .into_iter()
+            .chain(OPTIONAL.into_iter().chain([TOKENIZER]).map(String::from))
+        {
+            let (mut response, _) = self
+                .send(&client, Method::GET, &repository.path_of(&commit, &name))
+                .await?;
             match response.status {
                 StatusCode::OK => files.push((name, response.bytes().await.map_err(|error| error.to_string())?)),
                 StatusCode::NOT_FOUND if name != TOKENIZER => {}
@@ -205,17 +219,34 @@ impl Hub {
         stored.ok_or_else(|| "no cache directory can be written; set HF_HOME or `data_dir`".into())
     }
 
-    /// Requests a file and follows redirects. Also returns the commit that the hub names.
-    async fn send(
-        &self,
-        client: &Client,
-        method: Method,
-        repository: &Repository,
-        revision: &str,
-        file: &str,
-    ) -> Result<(Response, Option<String>), String> {
-        let (endpoint, revision) = (self.endpoint.trim_end_matches('/'), revision.replace('/', "%2F"));
-        let first = Url::parse(&format!("{endpoint}/{}/resolve/{revision}/{file}", repository.name));
+    /// The paths of a repository's named chat templates.
+    async fn templates(&self, client: &Client, repository: &Repository, commit: &str) -> Result<Vec<String>, String> {
+        #[derive(serde::Deserialize)]
+        struct Entry {
+            path: String,
+        }
+        let path = format!("api/models/{}/tree/{commit}/{TEMPLATES}", repository.name);
+        let (mut response, _) = self.send(client, Method::GET, &path).await?;
+        let listing = response
+            .bytes()
+            .await
+            .ok()
+            .filter(|_| response.status == StatusCode::OK);
+        let Some(entries) = listing.and_then(|listing| serde_json::from_slice::<Vec<Entry>>(&listing).ok()) else {
+            // Mirrors may have only files. Engines choose this template by themselves.
+            return Ok(vec![format!("{TEMPLATES}/tool_use.jinja")]);
+        };
+        let is_template = |path: &String| {
+            let parts = path.split_once('/');
+            parts.is_some_and(|(folder, name)| folder == TEMPLATES && name.ends_with(".jinja") && is_word(name))
+        };
+        let paths = entries.into_iter().map(|entry| entry.path);
+        Ok(paths.filter(is_template).take(TEMPLATES_MAX).collect())
+    }
+
+    /// Requests a path of the hub and follows redirects. Also returns the commit that the hub names.
+    async fn send(&self, client: &Client, method: Method, path: &str) -> Result<(Response, Option<String>), String> {
+        let first = Url::parse(&format!("{}/{path}", self.endpoint.trim_end_matches('/')));
         let first = first.map_err(|_| "HF_ENDPOINT is not a URL")?;
         let token = match (&self.token, &self.token_file) {
             (None, Some(path)) => tokio::fs::read_to_string(path).await.ok(),
@@ -242,6 +273,11 @@ impl Hub {
                 return Ok((response, commit));
             };
             url = redirected(&url, location).ok_or("the hub redirects to an address that isn't allowed")?;
+            // The URL of a store is signed for GET only.
+            let is_store = text("x-linked-etag").is_some() || url.origin() != first.origin();
+            if method == Method::HEAD && is_store && commit.is_some() {
+                return Ok((response, commit));
+            }
         }
         Err("the hub redirects too often".into())
     }
@@ -263,11 +299,11 @@ fn client() -> Result<Client, String> {
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
     let tls = builder.with_root_certificates(roots).with_no_client_auth();
-    Ok(Client::new(Arc::new(tls), Some(CONNECT_TIMEOUT)))
+    Ok(Client::with_proxies(Arc::new(tls), Some(CONNECT_TIMEOUT)))
 }
 
 /// Adds files to a cache. Other processes may do the same at the same time, so each file appears whole.
-fn store(cache: &Path, repository: &Repository, commit: &str, files: &[(&str, Vec<u8>)]) -> std::io::Result<PathBuf> {
+fn store(cache: &Path, repository: &Repository, commit: &str, files: &[(String, Vec<u8>)]) -> std::io::Result<PathBuf> {
     let root = repository.directory(cache);
     let add = |path: PathBuf, bytes: &[u8]| {
         if path.exists() {
