@@ -93,9 +93,12 @@ pub struct LiveBenchArgs {
         default_value_if("paced", ArgPredicate::IsPresent, "1")
     )]
     speed: f64,
-    /// Unit of the times of traces, as for `cairn replay`: s, ms, us or ns.
+    /// Unit of the times of traces, as for `cairn replay`: d, s, ms, us or ns.
     #[arg(long, value_name = "UNIT")]
     time_unit: Option<TimeUnit>,
+    /// Which column or JSON field of the traces holds what, as for `cairn replay`.
+    #[arg(long, value_name = "MEANING=NAME")]
+    field: Vec<cairn_replay::trace::NamedField>,
     /// Use only the first N requests of each trace [default: all; with --compare 1000, except for capacity].
     #[arg(long, value_name = "N")]
     requests: Option<NonZeroUsize>,
@@ -116,6 +119,7 @@ impl LiveBenchArgs {
         let reading = TraceOptions {
             requests,
             time_unit: self.time_unit,
+            fields: &self.field,
             ..TraceOptions::default()
         };
         let trace = open_trace(source, speed, &reading)?;

@@ -6,7 +6,7 @@ use std::num::NonZeroUsize;
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use cairn_replay::trace::{ReadOptions, SYNTHETIC_NAMES, TimeUnit, Trace, read, synthetic};
+use cairn_replay::trace::{NamedField, ReadOptions, SYNTHETIC_NAMES, TimeUnit, Trace, read, synthetic};
 
 use crate::tokenizer::TraceTokenizer;
 
@@ -17,6 +17,8 @@ pub struct TraceOptions<'a> {
     pub block_size: Option<u32>,
     /// Unit of times that are numbers; needed if the file doesn't show it.
     pub time_unit: Option<TimeUnit>,
+    /// The user's own names of columns or JSON fields.
+    pub fields: &'a [NamedField],
     /// Directory of the model's tokenizer, for logs that contain prompts. The embedded one is used if absent.
     pub tokenizer: Option<&'a Path>,
     /// Keep only the first requests.
@@ -74,10 +76,18 @@ fn open_file(source: &str, options: &TraceOptions<'_>) -> anyhow::Result<Trace> 
     let reading = ReadOptions {
         block: options.block_size,
         time_unit: options.time_unit,
+        fields: options.fields,
         tokenizer: Some(&tokenizer),
         ..ReadOptions::default()
     };
-    read(&name, counted, &reading).with_context(|| format!("cannot read the trace {source}"))
+    let trace = read(&name, counted, &reading).with_context(|| format!("cannot read the trace {source}"))?;
+    if trace.origin.fields.is_none() && !options.fields.is_empty() {
+        bail!(
+            "--field is for tables and JSON, but {source} has the format \"{}\"",
+            trace.origin.format
+        );
+    }
+    Ok(trace)
 }
 
 /// A file that reports how much of it was read.

@@ -9,6 +9,7 @@ mod decision_log;
 mod decode;
 mod dynamo;
 mod error;
+mod fields;
 mod key_values;
 mod lines;
 pub(crate) mod mix;
@@ -32,6 +33,7 @@ pub(crate) use builder::Builder;
 pub use clock::TimeUnit;
 pub use day::day;
 pub use error::{READ_BYTES_MAX, TraceError};
+pub use fields::{NamedField, UsedFields};
 pub use prompt::PromptTokenizer;
 pub use read::{ReadOptions, each_text, read};
 pub use summary::TraceSummary;
@@ -103,6 +105,8 @@ pub struct Origin {
     pub prefixes_known: bool,
     /// Unit of the times, if they are numbers and neither the user nor the file named it.
     pub assumed_time_unit: Option<TimeUnit>,
+    /// Which fields were taken for what, if the format has names for them.
+    pub fields: Option<UsedFields>,
     /// Assumptions, and requests that were left out.
     pub notes: Vec<String>,
 }

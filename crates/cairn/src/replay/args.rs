@@ -54,9 +54,13 @@ pub struct ReplayArgs {
     /// Request rate relative to the recorded one.
     #[arg(long, value_name = "X", default_value_t = 1.0)]
     speed: f64,
-    /// Unit of the trace's times if they are numbers: s, ms, us or ns. By default, the report's first line names the assumed one.
+    /// Unit of the trace's times if they are numbers: d, s, ms, us or ns. By default, the report's first line names the assumed one.
     #[arg(long, value_name = "UNIT")]
     time_unit: Option<TimeUnit>,
+    /// Which column or JSON field of the trace holds what, such as time=received_at or prompt-tokens=prefix_len+input_len; repeat
+    /// for more. The meanings are time, prompt-tokens, output-tokens, session, block-ids, messages, prompt and status.
+    #[arg(long, value_name = "MEANING=NAME")]
+    field: Vec<cairn_replay::trace::NamedField>,
     /// Directory with the model's tokenizer.json, for logs that contain prompts. By default, prompts are compared with a general
     /// tokenizer.
     #[arg(long, value_name = "DIR")]
@@ -217,6 +221,7 @@ impl ReplayArgs {
         let options = TraceOptions {
             block_size: self.trace_block_size,
             time_unit: self.time_unit,
+            fields: &self.field,
             tokenizer: self.tokenizer.as_deref(),
             requests: self.requests,
             on_read: Some(&on_read),

@@ -8,6 +8,8 @@ use crate::engine_model::Micros;
 /// Unit of times that are numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TimeUnit {
+    /// Days, as in the serial dates of spreadsheets.
+    Days,
     /// Seconds.
     Seconds,
     /// Milliseconds.
@@ -23,11 +25,12 @@ impl std::str::FromStr for TimeUnit {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
+            "d" => Ok(Self::Days),
             "s" => Ok(Self::Seconds),
             "ms" => Ok(Self::Milliseconds),
             "us" => Ok(Self::Microseconds),
             "ns" => Ok(Self::Nanoseconds),
-            _ => Err("use s, ms, us or ns"),
+            _ => Err("use s, ms, us or ns, or d for days"),
         }
     }
 }
@@ -36,6 +39,7 @@ impl TimeUnit {
     /// The name in words.
     pub(super) fn name(self) -> &'static str {
         match self {
+            Self::Days => "days, as in the dates of a spreadsheet",
             Self::Seconds => "seconds",
             Self::Milliseconds => "milliseconds",
             Self::Microseconds => "microseconds",
@@ -45,6 +49,7 @@ impl TimeUnit {
 
     fn micros(self) -> f64 {
         match self {
+            Self::Days => 86_400e6,
             Self::Seconds => 1e6,
             Self::Milliseconds => 1e3,
             Self::Microseconds => 1.0,
@@ -84,6 +89,8 @@ const INTERVAL_MEAN_S: f64 = 1.0;
 const TURN_MEAN_S: f64 = 30.0;
 /// Random seed of these intervals.
 const INTERVAL_SEED: u64 = 11;
+/// The years 2020 to 2049 in the days that spreadsheets count.
+const SERIAL_DATES: std::ops::Range<f64> = 43_831.0..54_789.0;
 /// Latest start of a trace in microseconds. Half of the range is left for its duration.
 const START_MAX: u64 = u64::MAX / 2;
 
@@ -167,7 +174,11 @@ impl Clock {
     /// Sets the times that are numbers. Returns their unit if it is an assumption.
     pub(super) fn finish(self, rows: &mut [Row]) -> Option<TimeUnit> {
         let first = self.numbers.iter().map(|(_, number)| *number).reduce(f64::min)?;
-        let unit = self.given.or(TimeUnit::of_unix_time(first)).unwrap_or(self.format);
+        let numbers = || self.numbers.iter().map(|(_, number)| *number);
+        let are_dates = numbers().all(|number| SERIAL_DATES.contains(&number) && number - first < 366.0)
+            && numbers().any(|number| number.fract() != 0.0);
+        let by_size = TimeUnit::of_unix_time(first).or(are_dates.then_some(TimeUnit::Days));
+        let unit = self.given.or(by_size).unwrap_or(self.format);
         let micros = |number: f64| (number * unit.micros()).round() as u64;
         for (index, number) in self.numbers {
             // In two parts, so that large numbers keep their last digits.

@@ -7,6 +7,7 @@ use serde_json::value::RawValue;
 use super::Row;
 use super::clock::{Arrival, TimeUnit};
 use super::error::{LENGTH_MAX, TraceError, invalid, json};
+use super::fields::{UsedFields, members};
 use super::reading::Reading;
 use crate::engine_model::Micros;
 
@@ -45,6 +46,28 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
         }
     }
     reading.origin.set_format("Mooncake trace");
+    if reading.origin.fields.is_none() {
+        let record = serde_json::from_str(text).unwrap_or_default();
+        let all = members(&record);
+        let names = || all.iter().map(|(name, _)| name.as_str());
+        let session = if fields.session_id.is_none() && session.is_some() {
+            "chat_id"
+        } else {
+            "session_id"
+        };
+        let used = [
+            "timestamp",
+            "input_length",
+            "output_length",
+            session,
+            "hash_ids",
+            "",
+            "",
+            "",
+        ];
+        let used = used.map(|used| names().filter(|name| *name == used).collect());
+        reading.origin.fields = Some(UsedFields::new(used, names()));
+    }
     let ids: Vec<u64> = match fields.hash_ids {
         None => Vec::new(),
         Some(ids) if ids.get() == "null" => Vec::new(),

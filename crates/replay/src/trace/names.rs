@@ -138,6 +138,14 @@ pub(super) fn field(name: &str) -> Option<(Field, usize)> {
     })
 }
 
+/// The unit that is the last word of a name, as in `received_ms`.
+pub(super) fn unit_in(name: &str) -> Option<TimeUnit> {
+    let mut words = name.split(|letter: char| !letter.is_alphanumeric());
+    let last = words.rfind(|word| !word.is_empty())?;
+    let found = UNITS.iter().find(|(unit, _)| unit.eq_ignore_ascii_case(last));
+    found.map(|(_, unit)| *unit)
+}
+
 fn rank_of_time(name: &str) -> Option<usize> {
     TIMES.iter().position(|known| *known == name)
 }

@@ -7,6 +7,7 @@ use serde_json::value::RawValue;
 
 use super::clock::TimeUnit;
 use super::error::{TraceError, json};
+use super::fields::NamedField;
 use super::prompt::PromptTokenizer;
 use super::reading::Reading;
 use super::values::Values;
@@ -20,6 +21,8 @@ pub struct ReadOptions<'a> {
     pub block: Option<u32>,
     /// Unit of times that are numbers. `None`: from the file if it shows it, or else milliseconds.
     pub time_unit: Option<TimeUnit>,
+    /// The user's own names of columns or JSON fields.
+    pub fields: &'a [NamedField],
     /// Tokenizer for prompts that are texts. `None`: only their lengths are used.
     pub tokenizer: Option<&'a dyn PromptTokenizer>,
     /// Maximum number of distinct blocks, which bounds the memory. `None`: 134 million, which take about 6 GB.
@@ -100,31 +103,36 @@ impl Format {
         let fields: FormatFields<'_> = json(line, text)?;
         let is_list = |field: Option<&RawValue>| field.is_some_and(|value| value.get().starts_with('['));
         let is_object = |field: Option<&RawValue>| field.is_some_and(|value| value.get().starts_with('{'));
-        Ok(if is_list(fields.requests) {
-            Self::Sessions
-        } else if is_object(fields.event) {
-            Self::Dynamo
-        } else if fields
-            .timestamp
-            .and(fields.input_length)
-            .and(fields.output_length)
-            .is_some()
-        {
-            Self::Mooncake
-        } else if is_object(fields.record) || is_list(fields.candidates) || is_list(fields.decisions) {
-            Self::Decisions
-        } else if is_list(fields.conversations) {
-            Self::Conversations
-        } else if fields
-            .input_length
-            .or(fields.output_length)
-            .or(fields.hash_ids)
-            .is_some()
-        {
-            Self::Mooncake
-        } else {
-            Self::RequestLog
-        })
+        let has_own_times = |requests: &RawValue| requests.get().contains("\"t\"");
+        Ok(
+            if is_list(fields.requests) && fields.timestamp.is_some() && !fields.requests.is_some_and(has_own_times) {
+                Self::RequestLog
+            } else if is_list(fields.requests) {
+                Self::Sessions
+            } else if is_object(fields.event) {
+                Self::Dynamo
+            } else if fields
+                .timestamp
+                .and(fields.input_length)
+                .and(fields.output_length)
+                .is_some()
+            {
+                Self::Mooncake
+            } else if is_object(fields.record) || is_list(fields.candidates) || is_list(fields.decisions) {
+                Self::Decisions
+            } else if is_list(fields.conversations) {
+                Self::Conversations
+            } else if fields
+                .input_length
+                .or(fields.output_length)
+                .or(fields.hash_ids)
+                .is_some()
+            {
+                Self::Mooncake
+            } else {
+                Self::RequestLog
+            },
+        )
     }
 }
 
@@ -141,7 +149,7 @@ impl Reading<'_> {
         };
         if is_json {
             self.json(text)
-        } else if table::starts_with_header(start) {
+        } else if table::starts_with_header(start, self.options.fields) {
             // Its cells may have the words by which logs are recognised.
             table::read(text, self)
         } else if vllm_log::is_log(start) {
@@ -155,7 +163,7 @@ impl Reading<'_> {
 
     fn json(&mut self, input: impl BufRead) -> Result<(), TraceError> {
         let mut values = Values::new(input);
-        let mut format = None;
+        let mut format = (!self.options.fields.is_empty()).then_some(Format::RequestLog);
         while let Some((line, text)) = values.next()? {
             let format = match format {
                 Some(format) => format,

@@ -34,7 +34,7 @@ pub(super) struct Facts<'a> {
 
 /// The requests that were read so far.
 pub(super) struct Reading<'a> {
-    options: &'a ReadOptions<'a>,
+    pub(super) options: &'a ReadOptions<'a>,
     pub(super) builder: Builder,
     pub(super) clock: Clock,
     /// Orders requests with equal times; one entry for each request.
@@ -325,10 +325,13 @@ impl<'a> Reading<'a> {
         let notes = &mut origin.notes;
         notes.extend(self.notes.iter().map(|(note, example)| format!("{note} ({example})")));
         if self.clock.is_made_up() {
-            notes.push(
-                "the file has no times, so arrivals are random, with a mean of one per second; change it with --speed"
-                    .into(),
-            );
+            let cause = match origin.fields.as_ref().and_then(|fields| fields.unused_time()) {
+                Some(name) => format!("no field was taken for the time (--field time={name} names one)"),
+                None => "the file has no times".into(),
+            };
+            notes.push(format!(
+                "{cause}, so arrivals are random, with a mean of one per second; change it with --speed"
+            ));
         }
         if self.outputs_unknown > 0 {
             let count = self.outputs_unknown;

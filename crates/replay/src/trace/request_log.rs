@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use super::clock::{Arrival, TimeUnit};
 use super::date::{has_short_year, parse_date_time};
 use super::error::{TraceError, invalid};
+use super::fields::{MEANINGS, NamedField, UsedFields, member, members, shortened};
 use super::names::{Field, field};
 use super::prompt::Prompt;
 use super::reading::{Facts, Reading};
@@ -55,13 +56,129 @@ pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) ->
         if let Some(Value::Array(list)) = list {
             return list.into_iter().try_for_each(|record| read(line, record, reading));
         }
+        // Requests that arrive together, with their time outside the list.
+        if let Some(time) = fields.get("timestamp").filter(|time| time.is_number()).cloned()
+            && let Some(Value::Array(list)) = fields.get_mut("requests")
+        {
+            return std::mem::take(list).into_iter().try_for_each(|mut record| {
+                if let Some(fields) = record.as_object_mut() {
+                    fields.entry("timestamp").or_insert_with(|| time.clone());
+                }
+                read(line, record, reading)
+            });
+        }
         parse_embedded(fields, 0);
     }
     let mut found = Found::default();
     let mut names = std::mem::take(&mut reading.names);
     search(&record, 0, &mut names, &mut found);
     reading.names = names;
+    let (named, mut parts) = (reading.options.fields, Vec::new());
+    for field in named {
+        match field
+            .names
+            .iter()
+            .map(|name| member(&record, name).ok_or(name))
+            .collect::<Result<Vec<_>, _>>()
+        {
+            Ok(values) => parts.push(values),
+            Err(name) if reading.origin.fields.is_none() && !found.has_level && !found.failed => {
+                let names = shortened(members(&record).iter().map(|(name, _)| name.as_str())).join(", ");
+                return Err(invalid(
+                    line,
+                    "the record",
+                    format!("has no field {name:?}, which --field names; it has {names}"),
+                ));
+            }
+            Err(_) => {
+                reading.leave_out("without a field that --field names");
+                return Ok(());
+            }
+        }
+    }
+    let sums = named
+        .iter()
+        .zip(&parts)
+        .map(|(field, values)| combined(line, field.field, values))
+        .collect::<Result<Vec<_>, _>>()?;
+    for ((field, values), sum) in named.iter().zip(&parts).zip(&sums) {
+        found.set(field.field, sum.as_ref().unwrap_or(values[0]));
+    }
+    if reading.origin.fields.is_none() && !found.is_message() {
+        reading.origin.fields = Some(found.describe(&record, named));
+    }
     request(line, &found, reading)
+}
+
+/// The sum of several numbers of tokens, or the body of a chat; `None` if the value can be used as it is.
+fn combined(line: usize, field: Field, values: &[&Value]) -> Result<Option<Value>, TraceError> {
+    if field == Field::Messages {
+        return Ok(Some(serde_json::json!({ "messages": values[0] })));
+    }
+    if values.len() == 1 {
+        return Ok(None);
+    }
+    let texts = values
+        .iter()
+        .filter(|value| !value.is_null())
+        .map(|value| text_of(value));
+    let counts = texts.map(|text| number::count(&text).map(u64::from));
+    let sum = counts
+        .sum::<Result<u64, _>>()
+        .map_err(|problem| invalid(line, "a field of --field", problem))?;
+    Ok(Some(sum.into()))
+}
+
+fn text_of(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+impl<'v> Found<'v> {
+    /// Whether the record is a line of a server's log about something else than a request.
+    fn is_message(&self) -> bool {
+        self.has_level && self.input.is_none() && self.chat.is_none() && self.prompt.is_none()
+    }
+
+    /// Takes the value that the user has named.
+    fn set(&mut self, field: Field, value: &'v Value) {
+        let given = Some(value).filter(|value| !value.is_null());
+        match field {
+            Field::Time(unit) => self.time = Some((0, value, unit)),
+            Field::Input => self.input = given.map(|value| (0, value)),
+            Field::Output => self.output = given.map(|value| (0, value)),
+            Field::Session => self.session = given.map(|value| (0, value)),
+            Field::Ids => self.ids = given,
+            Field::Messages => self.chat = value["messages"].as_array().map(|messages| (value, &messages[..])),
+            Field::Prompt => (self.prompt, self.chat) = (given, None),
+            Field::Status => self.failed = is_failure(&text_of(value)),
+            Field::ProxyCacheHit | Field::Container => {}
+        }
+    }
+
+    fn describe(&self, record: &Value, named: &[NamedField]) -> UsedFields {
+        let all = members(record);
+        let used = MEANINGS.map(|(_, meaning)| {
+            let is_meant =
+                |named: &&NamedField| std::mem::discriminant(&named.field) == std::mem::discriminant(&meaning);
+            let values: Vec<&Value> = match (named.iter().rfind(is_meant), meaning) {
+                (Some(named), _) => named.names.iter().filter_map(|name| member(record, name)).collect(),
+                (None, Field::Time(_)) => self.time.iter().map(|time| time.1).collect(),
+                (None, Field::Input) => self.input.iter().map(|input| input.1).collect(),
+                (None, Field::Output) => self.output.iter().map(|output| output.1).collect(),
+                (None, Field::Session) => self.session.iter().map(|session| session.1).collect(),
+                (None, Field::Ids) => self.ids.into_iter().collect(),
+                (None, Field::Messages) => self.chat.iter().filter_map(|chat| member(chat.0, "messages")).collect(),
+                (None, Field::Prompt) => self.prompt.into_iter().filter(|_| self.chat.is_none()).collect(),
+                (None, Field::Status | Field::ProxyCacheHit | Field::Container) => Vec::new(),
+            };
+            let found = all
+                .iter()
+                .filter(|(_, value)| values.iter().any(|used| std::ptr::eq(*used, *value)));
+            found.map(|(name, _)| name.as_str()).collect()
+        });
+        let plain = all.iter().filter(|(_, value)| value.is_number() || value.is_string());
+        UsedFields::new(used, plain.map(|(name, _)| name.as_str()))
+    }
 }
 
 /// Parses members that are JSON in a string, as some loggers write bodies.
@@ -165,7 +282,7 @@ fn better<'v>(best: &mut Option<(usize, &'v Value)>, rank: usize, value: &'v Val
 }
 
 fn request(line: usize, found: &Found<'_>, reading: &mut Reading<'_>) -> Result<(), TraceError> {
-    if found.has_level && found.input.is_none() && found.chat.is_none() && found.prompt.is_none() {
+    if found.is_message() {
         reading.skip_message();
         return Ok(());
     }
@@ -181,7 +298,7 @@ fn request(line: usize, found: &Found<'_>, reading: &mut Reading<'_>) -> Result<
         return Ok(());
     }
     let count = |field: &'static str, value: Option<(usize, &Value)>| {
-        let value = value.map(|(_, value)| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+        let value = value.map(|(_, value)| text_of(value));
         value
             .map(|text| number::count(&text).map_err(|problem| invalid(line, field, problem)))
             .transpose()
@@ -220,9 +337,7 @@ fn request(line: usize, found: &Found<'_>, reading: &mut Reading<'_>) -> Result<
             )
         })?,
     };
-    let session = found
-        .session
-        .map(|(_, value)| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+    let session = found.session.map(|(_, value)| text_of(value));
     let prompt = match (found.chat, found.prompt) {
         (Some((body, _)), _) => Some(Prompt::Chat(body)),
         (None, Some(Value::String(text))) => Some(Prompt::Text(text)),

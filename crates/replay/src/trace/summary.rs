@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::Trace;
+use super::{Trace, UsedFields};
 
 /// The content of a trace. Reports start with it, so that users see whether their file was understood.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -25,6 +25,9 @@ pub struct TraceSummary {
     pub repeated: Option<f64>,
     /// Unit of the times in words, if they are numbers and neither the user nor the file named it.
     pub assumed_time_unit: Option<String>,
+    /// Which fields were taken for what, if the format has names for them.
+    #[serde(default)]
+    pub fields: Option<UsedFields>,
     /// Assumptions, and requests that were left out.
     pub notes: Vec<String>,
 }
@@ -48,6 +51,7 @@ impl Trace {
             prompt_tokens: self.prompt_tokens(),
             repeated: self.origin.prefixes_known.then(|| self.oracle_hit()),
             assumed_time_unit: self.origin.assumed_time_unit.map(|unit| unit.name().to_owned()),
+            fields: self.origin.fields.clone(),
             notes: self.origin.notes.clone(),
         }
     }
@@ -81,6 +85,20 @@ impl fmt::Display for TraceSummary {
         }
         if let Some(unit) = &self.assumed_time_unit {
             write!(f, "; times are assumed to be {unit} (--time-unit changes it)")?;
+        }
+        if let Some(UsedFields { used, unused }) = &self.fields {
+            write!(f, "\nfields: {}", used.join(", "))?;
+            if !unused.is_empty() {
+                let names = unused.join(", ");
+                write!(
+                    f,
+                    "\nnote: these fields aren't used, and may be times or numbers of tokens: {names}. "
+                )?;
+                write!(
+                    f,
+                    "--field names others, as in --field time=NAME or --field prompt-tokens=NAME+NAME"
+                )?;
+            }
         }
         self.notes.iter().try_for_each(|note| write!(f, "\nnote: {note}"))
     }
@@ -132,6 +150,7 @@ mod tests {
             prompt_tokens: 1_234_567,
             repeated: Some(0.374),
             assumed_time_unit: None,
+            fields: None,
             notes: vec!["3 requests that failed were left out".into()],
         };
         assert_eq!(

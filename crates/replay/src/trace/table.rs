@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::clock::{Arrival, TimeUnit};
 use super::error::{RECORD_BYTES_MAX, TraceError, invalid};
+use super::fields::{NamedField, UsedFields, shortened};
 use super::mooncake::BAILIAN;
 use super::names::{Field, field, plain};
 use super::number;
@@ -36,6 +37,10 @@ struct Columns {
     status: Option<(usize, usize)>,
     proxy_cache_hit: Option<(usize, usize)>,
     parent_chat: Option<(usize, usize)>,
+    /// Further columns that are added to the prompt's or the output's tokens.
+    added: Vec<(Field, usize)>,
+    /// A name of `--field` that no column has.
+    missing: Option<String>,
     unit: Option<TimeUnit>,
     format: &'static str,
     /// The header as it is in the file.
@@ -47,7 +52,7 @@ const BURST_GPT: &str = "BurstGPT trace";
 const LITELLM: &str = "LiteLLM log";
 
 impl Columns {
-    fn of(names: &ByteRecord) -> Self {
+    fn of(names: &ByteRecord, named: &[NamedField]) -> Self {
         let mut columns = Self {
             names: names
                 .iter()
@@ -64,10 +69,19 @@ impl Columns {
             () if has("hashids") => "Mooncake trace",
             () => "table",
         };
-        for (at, name) in names.iter().enumerate() {
-            let Some((field, rank)) = field(&String::from_utf8_lossy(name)) else {
-                continue;
-            };
+        let mut found = Vec::new();
+        for NamedField { field, names } in named.iter().rev() {
+            for (part, name) in names.iter().enumerate() {
+                match columns.names.iter().position(|column| plain(column) == plain(name)) {
+                    Some(at) if part == 0 => found.push((at, *field, 0)),
+                    Some(at) => columns.added.push((*field, at)),
+                    None => columns.missing = Some(name.clone()),
+                }
+            }
+        }
+        let known = columns.names.iter().enumerate();
+        found.extend(known.filter_map(|(at, name)| field(name).map(|(field, rank)| (at, field, rank + 1))));
+        for (at, field, rank) in found {
             let column = match field {
                 Field::Time(unit) => {
                     if columns.time.is_none_or(|(best, _)| rank < best) {
@@ -96,12 +110,25 @@ impl Columns {
         columns
     }
 
-    /// The names of the necessary columns, if the table has others that could have been meant.
-    fn choice(&self) -> Option<String> {
-        let chosen = [self.time, self.input, self.output].into_iter().flatten();
-        let chosen: Vec<&str> = chosen.map(|(_, at)| self.names[at].as_str()).collect();
-        let fits = |name: &&String| matches!(field(name), Some((Field::Time(_) | Field::Input | Field::Output, _)));
-        (self.names.iter().filter(fits).count() > chosen.len()).then(|| chosen.join(", "))
+    /// The positions of all columns whose numbers are added up for a field.
+    fn parts(&self, field: Field, first: Option<(usize, usize)>) -> impl Iterator<Item = usize> {
+        let added = self.added.iter().filter(move |(of, _)| *of == field);
+        first.map(|(_, at)| at).into_iter().chain(added.map(|(_, at)| *at))
+    }
+
+    fn describe(&self) -> UsedFields {
+        let used = [
+            (Field::Time(None), self.time),
+            (Field::Input, self.input),
+            (Field::Output, self.output),
+            (Field::Session, self.session),
+            (Field::Ids, self.ids),
+            (Field::Messages, self.messages),
+            (Field::Prompt, self.prompt),
+            (Field::Status, self.status),
+        ];
+        let used = used.map(|(field, first)| self.parts(field, first).map(|at| self.names[at].as_str()).collect());
+        UsedFields::new(used, self.names.iter().map(String::as_str))
     }
 
     /// A problem with a cell, with the name of its column.
@@ -118,7 +145,8 @@ impl Columns {
     }
 
     fn is_complete(&self) -> bool {
-        self.found() == 3 || (self.time.is_some() && self.messages.or(self.prompt).is_some())
+        self.missing.is_none()
+            && (self.found() == 3 || (self.time.is_some() && self.messages.or(self.prompt).is_some()))
     }
 }
 
@@ -131,8 +159,12 @@ struct Header {
 }
 
 /// Whether the first line of a text names all necessary columns.
-pub(super) fn starts_with_header(text: &[u8]) -> bool {
-    find_header(&text[..memchr::memchr2(b'\n', b'\r', text).unwrap_or(text.len())]).is_ok()
+pub(super) fn starts_with_header(text: &[u8], named: &[NamedField]) -> bool {
+    find_header(
+        &text[..memchr::memchr2(b'\n', b'\r', text).unwrap_or(text.len())],
+        named,
+    )
+    .is_ok()
 }
 
 /// Adds the requests of a table.
@@ -146,7 +178,7 @@ pub(super) fn read(mut input: Content<'_>, reading: &mut Reading<'_>) -> Result<
     if head.trim_ascii().is_empty() {
         return Ok(());
     }
-    let header = find_header(&head).map_err(|error| TraceError::Format(Box::new(error)))?;
+    let header = find_header(&head, reading.options.fields).map_err(|error| TraceError::Format(Box::new(error)))?;
     reading.origin.set_format(header.columns.format);
     if let Some(unit) = header.columns.unit {
         reading.clock.set_unit(unit);
@@ -154,12 +186,7 @@ pub(super) fn read(mut input: Content<'_>, reading: &mut Reading<'_>) -> Result<
     if matches!(header.columns.format, BURST_GPT | BAILIAN) {
         reading.clock.assume_unit(TimeUnit::Seconds);
     }
-    if let Some(chosen) = header.columns.choice() {
-        reading.note(
-            "several columns could be the time or a length; to use another, rename these",
-            || chosen,
-        );
-    }
+    reading.origin.fields.get_or_insert_with(|| header.columns.describe());
     reading.ids_are_optional |= header.columns.ids.is_some();
     // Old Mac files have no line feeds, which the CSV reader counts.
     let counts_lines = head.contains(&b'\n');
@@ -207,7 +234,7 @@ pub(super) fn read(mut input: Content<'_>, reading: &mut Reading<'_>) -> Result<
 }
 
 /// Finds the first line that names all necessary columns.
-fn find_header(head: &[u8]) -> Result<Header, TraceError> {
+fn find_header(head: &[u8], named: &[NamedField]) -> Result<Header, TraceError> {
     let mut best: Option<(usize, usize, Columns)> = None;
     let (mut start, mut line) = (0, 1);
     while start < head.len() && line <= HEAD_LINES {
@@ -226,7 +253,7 @@ fn find_header(head: &[u8]) -> Result<Header, TraceError> {
             if !matches!(reader.read_byte_record(&mut names), Ok(true)) {
                 continue;
             }
-            let columns = Columns::of(&names);
+            let columns = Columns::of(&names, named);
             if columns.is_complete() {
                 return Ok(Header {
                     columns,
@@ -247,20 +274,30 @@ fn find_header(head: &[u8]) -> Result<Header, TraceError> {
         let first = String::from_utf8_lossy(&head[..head.len().min(60)]);
         let first = first.trim_start().lines().next().unwrap_or_default();
         let problem = format!(
-            "is neither JSON nor a table with column names such as timestamp, prompt_tokens and completion_tokens; it starts with {first:?}"
+            "is neither JSON nor a table with column names such as timestamp, prompt_tokens and completion_tokens; it starts with {first:?}. --field names other columns"
         );
         return Err(invalid(0, "the file", problem));
     };
-    let (field, names) = match (columns.time, columns.input) {
-        (None, _) => ("time", "timestamp, time, start_time"),
-        (_, None) => ("input", "ContextTokens, prompt_tokens, input_length"),
-        (Some(_), Some(_)) => ("output", "GeneratedTokens, completion_tokens, output_length"),
+    let own = shortened(columns.names.iter().map(String::as_str)).join(", ");
+    if let Some(name) = &columns.missing {
+        return Err(invalid(
+            line,
+            "the header",
+            format!("has no column {name:?}, which --field names; it has {own}"),
+        ));
+    }
+    let (field, meaning, names) = match (columns.time, columns.input) {
+        (None, _) => ("time", "time", "timestamp, time, start_time"),
+        (_, None) => ("input", "prompt-tokens", "ContextTokens, prompt_tokens, input_length"),
+        (Some(_), Some(_)) => (
+            "output",
+            "output-tokens",
+            "GeneratedTokens, completion_tokens, output_length",
+        ),
     };
-    Err(invalid(
-        line,
-        field,
-        format!("has no column; name it for example {names}"),
-    ))
+    let problem =
+        format!("has no column; name it for example {names}, or add --field {meaning}=NAME with one of {own}");
+    Err(invalid(line, field, problem))
 }
 
 fn add_row(line: usize, row: &ByteRecord, header: &Header, reading: &mut Reading<'_>) -> Result<(), TraceError> {
@@ -284,19 +321,22 @@ fn add_row(line: usize, row: &ByteRecord, header: &Header, reading: &mut Reading
         reading.leave_out("that failed");
         return Ok(());
     }
-    let count = |field: &'static str, column: Option<(usize, usize)>| {
-        if column.is_none() {
-            return Ok(None);
-        }
-        let wrong = |problem: &str| invalid(line, field, columns.explain(column, problem));
-        let text = cell(column).ok_or_else(|| wrong("is missing; complete the row, or remove it"))?;
-        number::count(&text).map(Some).map_err(|problem| wrong(&problem))
+    let count = |name: &'static str, field: Field, first: Option<(usize, usize)>| {
+        columns.parts(field, first).try_fold(None, |sum: Option<u32>, at| {
+            let wrong = |problem: &str| invalid(line, name, columns.explain(Some((0, at)), problem));
+            let text = cell(Some((0, at))).ok_or_else(|| wrong("is missing; complete the row, or remove it"))?;
+            let count = number::count(&text).map_err(|problem| wrong(&problem))?;
+            Ok::<_, TraceError>(Some(count.saturating_add(sum.unwrap_or(0))))
+        })
     };
     let wrong_time = |problem: &str| invalid(line, "time", columns.explain(columns.time, problem));
     let time = cell(columns.time).ok_or_else(|| wrong_time("is missing; complete the row, or remove it"))?;
     let arrival: Arrival =
         parse_arrival(&time, header.separator == b',', reading).map_err(|problem| wrong_time(&problem))?;
-    let (input, output) = (count("input", columns.input)?, count("output", columns.output)?);
+    let (input, output) = (
+        count("input", Field::Input, columns.input)?,
+        count("output", Field::Output, columns.output)?,
+    );
     if columns.format == BURST_GPT && output == Some(0) {
         reading.leave_out("that failed (no response tokens)");
         return Ok(());

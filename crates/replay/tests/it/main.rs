@@ -12,5 +12,6 @@ mod sick_fleets;
 mod slots_and_streams;
 mod splits;
 mod targets;
+mod trace_fields;
 mod trace_files;
 mod whole_responses;

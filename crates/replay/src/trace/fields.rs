@@ -1,0 +1,133 @@
+//! The user's own names for the fields of a trace, and the list of which field was taken for what.
+
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::names::{Field, plain, unit_in};
+
+/// What a field can be taken for, as `--field` names it.
+pub(super) const MEANINGS: [(&str, Field); 8] = [
+    ("time", Field::Time(None)),
+    ("prompt-tokens", Field::Input),
+    ("output-tokens", Field::Output),
+    ("session", Field::Session),
+    ("block-ids", Field::Ids),
+    ("messages", Field::Messages),
+    ("prompt", Field::Prompt),
+    ("status", Field::Status),
+];
+/// Most names in a list for people, and most letters of each.
+const NAMES_MAX: usize = 12;
+const LETTERS_MAX: usize = 60;
+/// Depth of objects whose members are named.
+const DEPTH_MAX: usize = 4;
+
+/// `MEANING=NAME`: the column or JSON field that holds something. Several names, joined by `+`, are added up.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NamedField {
+    pub(super) field: Field,
+    pub(super) names: Vec<String>,
+}
+
+impl FromStr for NamedField {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (meaning, names) = text.split_once('=').unwrap_or_default();
+        let known = MEANINGS.iter().find(|(known, _)| plain(known) == plain(meaning));
+        let Some((_, field)) = known else {
+            let meanings = MEANINGS.map(|(meaning, _)| meaning).join(", ");
+            return Err(format!("write MEANING=NAME, with one of these meanings: {meanings}"));
+        };
+        let names: Vec<String> = names.split('+').map(|name| name.trim().to_owned()).collect();
+        if names.iter().any(|name| plain(name).is_empty()) {
+            return Err("a name is missing; write for example time=received_at".into());
+        }
+        let field = match field {
+            Field::Input | Field::Output => *field,
+            _ if names.len() > 1 => return Err("only numbers of tokens can be added with +".into()),
+            Field::Time(_) => Field::Time(unit_in(&names[0])),
+            other => *other,
+        };
+        Ok(Self { field, names })
+    }
+}
+
+/// Which fields of a file were used.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct UsedFields {
+    /// What was taken from where, as `--field` would say it.
+    pub used: Vec<String>,
+    /// Other fields whose names suggest a time or a number of tokens.
+    pub unused: Vec<String>,
+}
+
+impl UsedFields {
+    /// `used` has the names for each meaning, in the order of [`MEANINGS`].
+    pub(super) fn new<'a>(used: [Vec<&str>; MEANINGS.len()], all: impl Iterator<Item = &'a str>) -> Self {
+        let is_unused = |name: &&str| !used.iter().flatten().any(|used| used == name);
+        let unused = all.filter(is_unused).filter(|name| is_time(name) || is_count(name));
+        let pairs = MEANINGS.iter().zip(&used).filter(|(_, names)| !names.is_empty());
+        Self {
+            unused: shortened(unused),
+            used: pairs
+                .map(|((meaning, _), names)| format!("{meaning}={}", shortened(names.iter().copied()).join("+")))
+                .collect(),
+        }
+    }
+
+    /// An unused field that may have the arrival times.
+    pub(super) fn unused_time(&self) -> Option<&str> {
+        self.unused.iter().map(String::as_str).find(|name| is_time(name))
+    }
+}
+
+fn has_word(name: &str, words: &[&str]) -> bool {
+    let mut parts = name.split(|letter: char| !letter.is_alphanumeric());
+    parts.any(|part| words.iter().any(|word| part.eq_ignore_ascii_case(word)))
+}
+
+fn is_time(name: &str) -> bool {
+    let has_part = |part: &&str| plain(name).contains(part);
+    ["time", "arriv"].iter().any(has_part) || has_word(name, &["ts", "at", "date", "epoch", "start", "created"])
+}
+
+fn is_count(name: &str) -> bool {
+    let has_part = |part: &&str| plain(name).contains(part);
+    let is_length = ["tokens", "length"].iter().any(has_part) || has_word(name, &["len", "token", "tok", "isl", "osl"]);
+    is_length && !has_part(&"total")
+}
+
+/// The first names of a list, each cut short.
+pub(super) fn shortened<'a>(names: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let names = names.take(NAMES_MAX);
+    names.map(|name| name.chars().take(LETTERS_MAX).collect()).collect()
+}
+
+/// All members of a record, each with its path, such as `usage.prompt_tokens`. Outer ones come first.
+pub(super) fn members(record: &Value) -> Vec<(String, &Value)> {
+    let (mut all, mut outer) = (Vec::new(), vec![(String::new(), record)]);
+    for _ in 0..DEPTH_MAX {
+        let inner = outer.iter().flat_map(|(path, value)| {
+            let (members, dot) = (
+                value.as_object().into_iter().flatten(),
+                if path.is_empty() { "" } else { "." },
+            );
+            members.map(move |(name, value)| (format!("{path:.LETTERS_MAX$}{dot}{name}"), value))
+        });
+        outer = inner.collect();
+        all.extend(outer.iter().cloned());
+    }
+    all
+}
+
+/// The member with a name or a path, in any case and spacing.
+pub(super) fn member<'v>(record: &'v Value, path: &str) -> Option<&'v Value> {
+    let child = |object: &'v Value, name: &str| {
+        let similar = || object.as_object()?.iter().find(|(key, _)| plain(key) == plain(name));
+        object.get(name).or_else(|| Some(similar()?.1))
+    };
+    path.split('.').try_fold(record, child).or_else(|| child(record, path))
+}
