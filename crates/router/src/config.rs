@@ -260,11 +260,16 @@ pub struct TenantConfig {
 }
 
 impl TenantConfig {
-    /// The warning about the sections of one file, if they have a setting that doesn't do what it says.
-    pub(crate) fn warning(sections: &[Self]) -> Option<ConfigWarning> {
+    /// The warnings about the sections of one file, if they have settings that don't do what they say.
+    pub(crate) fn warnings(sections: &[Self]) -> impl Iterator<Item = ConfigWarning> {
         let remedy = "give the other tenants higher weights, or this one a lower highest_class";
         let has_no_weight = sections.iter().any(|tenant| tenant.weight == 0);
-        has_no_weight.then(|| ConfigWarning::new("tenant.weight", "0 counts as 1", remedy))
+        let weight = has_no_weight.then(|| ConfigWarning::new("tenant.weight", "0 counts as 1", remedy));
+        let has_no_name = sections.iter().any(|tenant| tenant.name.trim().is_empty());
+        let problem = "is empty, so logs and reports can't tell this tenant from requests without one";
+        weight
+            .into_iter()
+            .chain(has_no_name.then(|| ConfigWarning::new("tenant.name", problem, "write a name")))
     }
 }
 
@@ -355,6 +360,27 @@ impl Config {
         }
     }
 
+    /// Two settings whose addresses can't both be bound.
+    fn shared_port(&self) -> Option<(&'static str, &'static str)> {
+        let all = [
+            ("listen", &self.listen),
+            ("metrics_listen", &self.metrics_listen),
+            ("picker.listen", &self.picker.listen),
+            ("picker.health_listen", &self.picker.health_listen),
+        ];
+        let all = all.map(|(field, text)| (field, text.parse::<SocketAddr>().ok().filter(|at| at.port() != 0)));
+        let overlap = |(a, b): (SocketAddr, SocketAddr)| {
+            let is_any = a.is_ipv4() == b.is_ipv4() && (a.ip().is_unspecified() || b.ip().is_unspecified());
+            a.port() == b.port() && (a.ip() == b.ip() || is_any)
+        };
+        all.iter().enumerate().find_map(|(at, (field, address))| {
+            let (other, _) = all[..at]
+                .iter()
+                .find(|(_, other)| address.zip(*other).is_some_and(overlap))?;
+            Some((*field, *other))
+        })
+    }
+
     /// Checks all fields without using the network or reading files.
     ///
     /// # Errors
@@ -386,6 +412,9 @@ impl Config {
         }
         if let Some((field, problem)) = self.picker.problem(self.security.tls_cert_file.is_some()) {
             return wrong(field, problem);
+        }
+        if let Some((field, other)) = self.shared_port() {
+            return wrong(field, format!("has the same port as {other}; choose another one"));
         }
         if let Err(error) = PolicyConfig::by_name(&self.policy) {
             return wrong("policy", error.to_string());

@@ -362,7 +362,7 @@ fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError>
     }
     let engine_keys =
         EngineKeys::load(&config, credentials).map_err(|error| StartError::file(&error.field, error.problem))?;
-    if let Some(warning) = TenantConfig::warning(&config.tenant) {
+    for warning in TenantConfig::warnings(&config.tenant) {
         warning.report();
     }
     let tenants = Tenants::load(&config.tenant, &config.tenants_file, credentials)

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use bytes::Bytes;
 use cairn_cli::output;
 use clap::{ArgGroup, Args};
@@ -37,6 +37,9 @@ pub struct ExplainArgs {
     /// Also print the token ids of each prompt, as the router computes them.
     #[arg(long, requires = "body")]
     token_ids: bool,
+    /// Show all candidates that the router has kept, not only the best ones.
+    #[arg(long)]
+    all: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -57,27 +60,23 @@ pub fn run(args: ExplainArgs) -> anyhow::Result<()> {
             super::block_on(access.request(Method::POST, &url, body))?
         }
         (None, request) => {
-            let mut query = Serializer::new("limit=1".to_owned());
-            query.extend_pairs(request.iter().map(|id| ("id", id)));
-            let url = format!("{router}/cairn/decisions?{}", query.finish());
-            let found = super::block_on(access.request(Method::GET, &url, Bytes::new()))?;
-            let list = found
-                .get("decisions")
-                .and_then(Value::as_array)
-                .cloned()
-                .unwrap_or_default();
-            match list.into_iter().next() {
-                Some(decision) => decision,
-                None => bail!(
-                    "{router} has no such decision; each router keeps only the latest requests that it served itself"
-                ),
-            }
+            let newest = |query: &str| -> anyhow::Result<Value> {
+                let url = format!("{router}/cairn/decisions?limit=1&{query}");
+                let found = super::block_on(access.request(Method::GET, &url, Bytes::new()))?;
+                found.pointer("/decisions/0").cloned().with_context(|| {
+                    format!("{router} has no such decision; each router keeps only the latest requests that it served itself")
+                })
+            };
+            // In a large pool, a list without an id has only some of the decisions. Old routers have no summaries.
+            let last = || Some(plain(&newest("summary=true").ok()?["trace_id"]));
+            let id = request.clone().or_else(last).map(|id| ("id", id));
+            newest(&Serializer::new(String::new()).extend_pairs(id).finish())?
         }
     };
     if args.json {
         output::line(serde_json::to_string(&decision)?);
     } else {
-        print(&decision);
+        print(&decision, args.all);
     }
     Ok(())
 }
@@ -94,7 +93,7 @@ fn read_body(file: &PathBuf) -> anyhow::Result<Bytes> {
         .into())
 }
 
-fn print(decision: &Value) {
+fn print(decision: &Value, shows_all: bool) {
     let text = |key: &str| decision.get(key).map(plain).unwrap_or_default();
     output::line(format!(
         "pool {}, {} prompt tokens, policy {}",
@@ -130,16 +129,32 @@ fn print(decision: &Value) {
             output::line(format!("token ids: {ids}"));
         }
     }
-    let candidates = decision["candidates"].as_array().map_or(&[][..], Vec::as_slice);
-    for rows in table(candidates) {
+    let mut candidates = decision["candidates"].as_array().cloned().unwrap_or_default();
+    let workers = decision["workers"].as_u64().unwrap_or(candidates.len() as u64);
+    if workers > SHOWN_MAX as u64 {
+        candidates.sort_by_key(|candidate| {
+            let is_named = ["chosen", "decode"]
+                .iter()
+                .any(|key| decision[key] == candidate["worker"]);
+            let cost_us = candidate["cost_ms"].as_f64().unwrap_or_default() * 1e3;
+            (!is_named, candidate["eligible"] == false, cost_us as u64)
+        });
+        candidates.truncate(if shows_all { usize::MAX } else { SHOWN_MAX });
+    }
+    for rows in table(&candidates) {
         output::line("");
         output::table(&rows);
     }
-    for advice in advice(candidates) {
+    if workers > candidates.len() as u64 {
+        output::line(format!("these are the best {} of {workers} workers", candidates.len()));
+    }
+    for advice in advice(&candidates) {
         wrapped(&format!("no cache hit: {advice}"));
     }
 }
 
+/// Candidates that are shown without `--all`.
+const SHOWN_MAX: usize = 16;
 /// Width of the output in columns.
 const WIDTH: usize = 120;
 

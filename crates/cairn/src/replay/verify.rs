@@ -51,6 +51,12 @@ fn check(file: &Path, text: impl BufRead, number: &mut usize, wrong: &mut Vec<St
         let value = value.with_context(|| format!("{} has invalid JSON after decision {number}", file.display()))?;
         for record in records(value) {
             *number += 1;
+            if record.is_null() {
+                bail!(
+                    "decision {number} has only its best candidates, so it can't be repeated; /cairn/decisions without an id \
+                     lists complete ones"
+                );
+            }
             let record: DecisionRecord = serde_json::from_value(record)
                 .with_context(|| format!("decision {number} of {} is not a decision record", file.display()))?;
             if let Err(error) = record.verify() {

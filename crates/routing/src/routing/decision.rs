@@ -54,6 +54,33 @@ impl Decision {
         self.candidates().get(at.ok()?)
     }
 
+    /// The chosen workers, the runner-up, the one with the longest prefix and the cheapest others, sorted by id.
+    #[must_use]
+    pub fn best_candidates(&self, count: usize) -> Vec<Candidate> {
+        let longest = self.candidates().iter().max_by_key(|c| c.inputs.cached_tokens());
+        let longest = longest.filter(|c| c.inputs.cached_tokens() > 0).map(|c| c.worker);
+        let named = [
+            Some(self.prefill_worker()),
+            Some(self.answering_worker()),
+            self.runner_up,
+            longest,
+        ];
+        let rank = |c: &Candidate| {
+            (
+                !named.contains(&Some(c.worker)),
+                c.ineligible_reason.is_some(),
+                c.terms.cost(),
+            )
+        };
+        let mut ranked: Vec<_> = self.candidates().iter().map(rank).zip(0usize..).collect();
+        if count < ranked.len() {
+            ranked.select_nth_unstable(count);
+            ranked.truncate(count);
+        }
+        ranked.sort_unstable_by_key(|(_, at)| *at);
+        ranked.into_iter().map(|(_, at)| self.candidates()[at]).collect()
+    }
+
     /// Whether a worker without any request could serve it.
     pub(super) fn has_idle_worker(&self) -> bool {
         let mut eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
@@ -180,7 +207,19 @@ impl Routing {
     /// A decision with all its inputs, for logs and for [`DecisionRecord::verify`].
     #[must_use]
     pub fn record(&self, now: Micros, decision: &Decision, request: &RequestFacts<'_>) -> DecisionRecord {
-        let (policy, candidates) = (self.policy_for(request), decision.candidates());
+        self.record_of(now, decision, request, decision.candidates())
+    }
+
+    /// Like [`Routing::record`], but only with some of the candidates. It explains the decision, and can't repeat it.
+    #[must_use]
+    pub fn record_of(
+        &self,
+        now: Micros,
+        decision: &Decision,
+        request: &RequestFacts<'_>,
+        candidates: &[Candidate],
+    ) -> DecisionRecord {
+        let policy = self.policy_for(request);
         let (chosen, decode) = match decision.plan {
             Plan::Whole { worker } => (worker, None),
             Plan::Split { prefill, decode } => (prefill, Some(decode)),

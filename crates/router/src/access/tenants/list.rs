@@ -40,7 +40,7 @@ impl List {
             format!("line {line}: {}", explained.as_deref().unwrap_or(error.message()))
         })?;
         let mut warnings = config_text::warnings(&text);
-        warnings.extend(TenantConfig::warning(&tenant));
+        warnings.extend(TenantConfig::warnings(&tenant));
         for warning in &mut warnings {
             warning.setting.insert_str(0, "tenants_file: ");
         }

@@ -42,8 +42,16 @@ pub(crate) struct PastDecision {
     pub times: Arc<OnceLock<Times>>,
     /// Why candidates had no cache hit.
     pub misses: Misses,
-    /// All inputs of the decision.
+    /// The inputs of the decision; in a large pool mostly only those of the best candidates.
     pub record: DecisionRecord,
+    /// Number of all candidates.
+    pub workers: usize,
+}
+
+impl PastDecision {
+    fn is_complete(&self) -> bool {
+        self.record.candidates.len() == self.workers
+    }
 }
 
 /// Selects past decisions. Fields that are `None` match all.
@@ -58,6 +66,10 @@ pub(crate) struct DecisionFilter {
 }
 
 impl DecisionFilter {
+    fn has_id(&self) -> bool {
+        self.request_id.is_some() || self.trace_id.is_some() || self.any_id.is_some()
+    }
+
     fn matches(&self, decision: &PastDecision) -> bool {
         let has_request_id = |id: &String| decision.request_id.as_bytes() == id.as_bytes();
         let has_trace_id = |id: &String| decision.trace.trace_id_hex() == *id;
@@ -90,14 +102,30 @@ fn summary(fleet: &Fleet, decision: &PastDecision) -> Value {
         "chosen": worker_name(fleet, record.chosen),
         "decode": record.decode.map(|id| worker_name(fleet, id)),
         "reason": record.reason.as_str(),
-        "candidates": record.candidates.len(),
+        "candidates": decision.workers,
     })
 }
 
 /// A ring buffer of past decisions.
 #[derive(Default)]
 pub(crate) struct RecentDecisions {
-    ring: Mutex<Ring>,
+    /// Those with only the best candidates, and the complete ones. The first would soon displace the second in a large pool.
+    rings: Mutex<[Ring; 2]>,
+}
+
+/// Up to `limit` decisions that match, newest first.
+fn newest<'a>(rings: &'a [Ring], filter: &DecisionFilter, limit: usize) -> Vec<&'a PastDecision> {
+    let of_ring = |ring: &'a Ring| {
+        ring.decisions
+            .iter()
+            .rev()
+            .filter(|one| filter.matches(one))
+            .take(limit)
+    };
+    let mut found: Vec<&PastDecision> = rings.iter().flat_map(of_ring).collect();
+    found.sort_by_key(|decision| std::cmp::Reverse(decision.record.ordinal));
+    found.truncate(limit);
+    found
 }
 
 #[derive(Default)]
@@ -110,7 +138,7 @@ struct Ring {
 impl RecentDecisions {
     /// Adds a decision and drops the oldest ones above the limits.
     pub(crate) fn push(&self, decision: PastDecision) {
-        let mut ring = self.ring.lock();
+        let ring = &mut self.rings.lock()[usize::from(decision.is_complete())];
         ring.candidates += decision.record.candidates.len();
         ring.decisions.push_back(decision);
         while ring.decisions.len() > DECISIONS_MAX || (ring.candidates > CANDIDATES_MAX && ring.decisions.len() > 1) {
@@ -122,19 +150,16 @@ impl RecentDecisions {
 
     /// Up to `limit` decisions that match, newest first, without their candidates.
     pub(crate) fn summaries(&self, fleet: &Fleet, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
-        let ring = self.ring.lock();
-        let found = ring.decisions.iter().rev().filter(|decision| filter.matches(decision));
-        found.take(limit).map(|decision| summary(fleet, decision)).collect()
+        let rings = self.rings.lock();
+        let found = newest(&*rings, filter, limit).into_iter();
+        found.map(|decision| summary(fleet, decision)).collect()
     }
 
-    /// Explains up to `limit` decisions that match, newest first.
+    /// Explains up to `limit` decisions that match, newest first. Without an id, these are complete ones, which can be repeated.
     pub(crate) fn find(&self, fleet: &Fleet, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
-        let ring = self.ring.lock();
-        ring.decisions
-            .iter()
-            .rev()
-            .filter(|decision| filter.matches(decision))
-            .take(limit)
+        let rings = self.rings.lock();
+        newest(&rings[usize::from(!filter.has_id())..], filter, limit)
+            .into_iter()
             .map(|decision| {
                 let mut value = explain(fleet, &decision.misses, &decision.record);
                 value["request_id"] = json!(decision.request_id.to_str().unwrap_or_default());
@@ -150,7 +175,8 @@ impl RecentDecisions {
                     value["shadow"] = json!(worker_name(fleet, shadow));
                 }
                 value["real"] = json!(decision.times.get().map(times_to_json));
-                value["record"] = json!(decision.record);
+                value["workers"] = json!(decision.workers);
+                value["record"] = json!(decision.is_complete().then_some(&decision.record));
                 value
             })
             .collect()

@@ -19,6 +19,8 @@ use crate::pipeline::choose::origin::Origin;
 
 /// With more workers than this, a decision's record is too large to be kept for every request.
 const RECORD_WORKERS_MAX: usize = 128;
+/// Candidates that are kept of the other decisions.
+const BEST_CANDIDATES: usize = 8;
 /// Shortest time between two records that are larger.
 const LARGE_RECORD_INTERVAL: Micros = Micros::from_ms(1_000);
 
@@ -152,15 +154,25 @@ impl RoutingCore {
             .shadow_policy
             .as_ref()
             .and_then(|policy| evaluate_shadow(&routing, now, &choice, request, policy));
-        let keeps_record = choice.candidates().len() <= RECORD_WORKERS_MAX || self.large_record_is_due(now);
-        let record = keeps_record.then(|| routing.record(now, &choice, request));
+        let workers = choice.candidates().len();
+        let is_complete = workers <= RECORD_WORKERS_MAX || self.large_record_is_due(now);
+        let mut record = routing.record_of(
+            now,
+            &choice,
+            request,
+            if is_complete { choice.candidates() } else { &[] },
+        );
         drop(routing);
+        if !is_complete {
+            record.candidates = choice.best_candidates(BEST_CANDIDATES);
+        }
         self.reservations_changed.notify_one();
         Ok(Decided::Goes(Decision {
             choice: choice.choice,
-            reservation: self.reservation(ticket, record.is_some()),
+            reservation: self.reservation(ticket, true),
             copy: copy.map(|ticket| Box::new(self.reservation(ticket, false))),
-            record,
+            record: Some(record),
+            workers,
             shadow,
             took: started.elapsed(),
             kv_transfer_params: None,
@@ -280,8 +292,10 @@ pub(crate) struct Decision {
     pub reservation: Reservation,
     /// That of a copy, if the request stays on a draining worker.
     pub copy: Option<Box<Reservation>>,
-    /// All inputs of the decision; `None` for most decisions in large pools.
+    /// The inputs of the decision, until they are recorded. Most decisions in large pools keep only the best candidates.
     pub record: Option<DecisionRecord>,
+    /// Number of all candidates.
+    pub workers: usize,
     /// What the shadow policy would have chosen.
     pub shadow: Option<ShadowChoice>,
     /// Duration of the decision, including the lookup in the view.

@@ -49,6 +49,14 @@ pub(crate) fn warnings(config: &Config) -> impl Iterator<Item = ConfigWarning> {
             no_queue,
         ),
         (
+            queue.classes.keys().any(|name| name.trim().is_empty()),
+            "queue.classes",
+            (
+                "has a class with an empty name",
+                "write the name that requests send in x-cairn-class",
+            ),
+        ),
+        (
             queue.engine_priorities && no_classes,
             "queue.engine_priorities",
             ("has no effect without classes", "set queue.classes"),

@@ -1,0 +1,81 @@
+"""What somebody meets who tries Cairn on a fleet: the survey, explanations in a large pool, and checks of a configuration."""
+
+import json
+import random
+import signal
+import subprocess
+
+import pytest
+from mock_engine import MockEngine
+from testkit import HANG_SECONDS, cairn_binary, wait_until
+
+
+def cairn(*arguments):
+    return subprocess.run([cairn_binary(), *arguments], capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
+
+
+@pytest.mark.parametrize(("seeds", "compared_by"), [((1, 1), "hashes"), ((1, 2), "content")])
+def test_survey_of_warm_engines_finds_what_both_computed(today, tmp_path, seeds, compared_by):
+    engines = [today.engine(seed=seed, events={"endpoint": "tcp://127.0.0.1:0"}) for seed in seeds]
+    silent, draw, page = MockEngine("other"), random.Random(1), tmp_path / "survey.html"
+    system = [777] * 64
+
+    def send_to_both():
+        prompt = system + draw.choices(range(10, 700), k=1_600)
+        for engine in engines:
+            assert engine.complete({"model": "m", "prompt": prompt, "max_tokens": 1, "cache_salt": "pepper"}).status == 200
+
+    send_to_both()
+    urls = ",".join(engine.url for engine in [*engines, silent])
+    survey = today.start("survey", ["survey", "--engine", urls, "--json", "--html", str(page)])
+
+    def has_progress():
+        send_to_both()
+        return "avoidable by routing" in survey.text()
+
+    wait_until("a line of progress", has_progress, pause=0.1)
+    survey.signal(signal.SIGINT)
+    text = survey.first_line()
+    assert survey.wait() == 1 and "interrupted" in survey.text()
+    pool = json.loads(text)["pools"][0]
+    assert (pool["workers"], pool["compared_by"]) == (2, compared_by)
+    assert 0.4 < pool["routing"]["share"] < 0.6 and pool["understood"] > 0.5, pool
+    [problem] = json.loads(text)["problems"]
+    assert problem["places"] == [silent.url] and "--kv-events-config" in problem["problem"]
+    assert not any(request.body for request in silent.seen)
+    assert "routing would save about" in page.read_text()
+    assert "pepper" not in text + page.read_text() + survey.text()
+
+
+def test_survey_names_what_is_wrong(tmp_path):
+    for arguments, expected in [
+        (["--engine", "gpu-1:8000"], "use a URL such as http://gpu-1:8000"),
+        (["--engine", "http://127.0.0.1:1", "--duration", "1s"], "no engine has reported a block"),
+        (["--engine", "http://127.0.0.1:1", "--html", str(tmp_path / "no" / "page.html")], "cannot write --html"),
+    ]:
+        done = cairn("survey", *arguments)
+        assert done.returncode == 1 and expected in done.stderr, done.stderr
+
+
+def test_every_recent_request_of_a_large_pool_is_explained(today):
+    engines = [MockEngine("m") for _ in range(4)]
+    router = today._router({"engine": [{"url": engine.url, "ranks": 50} for engine in engines]}, engines)
+    for number in range(20):
+        assert router.complete({"model": "m", "prompt": f"hello {number}"}, {"x-request-id": f"q{number}"}).status == 200
+    for number in range(20):
+        text = cairn("explain", "--router", router.url, "--request", f"q{number}").stdout
+        assert "of 200 workers" in text and text.count("\n") < 60, text
+    last = json.loads(cairn("explain", "--router", router.url, "--last", "--json").stdout)
+    assert last["request_id"] == "q19" and last["chosen"] in [candidate["worker"] for candidate in last["candidates"]]
+
+
+def test_check_of_a_configuration_finds_empty_names_and_equal_ports(tmp_path):
+    config, key = tmp_path / "router.toml", tmp_path / "key"
+    key.write_text("k" * 32)
+    start = 'listen = "127.0.0.1:8080"\nindex = ["http://127.0.0.1:7400"]\n'
+    config.write_text(f'{start}[queue]\nclasses = {{ "" = 1 }}\n[[tenant]]\nname = ""\napi_key_file = "{key}"\n')
+    done = cairn("router", "--check-config", "--config", str(config))
+    assert "would start" in done.stderr and "tenant.name" in done.stderr and "queue.classes" in done.stderr, done.stderr
+    config.write_text(f'{start}[picker]\nlisten = "127.0.0.1:8080"\n')
+    done = cairn("router", "--check-config", "--config", str(config))
+    assert done.returncode == 1 and "picker.listen: has the same port as listen" in done.stderr, done.stderr
