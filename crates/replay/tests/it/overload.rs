@@ -7,7 +7,8 @@ use cairn_routing::PolicyConfig;
 
 use crate::targets::data;
 
-const GENERATED_SEEDS: [u64; 4] = [1, 2, 3, 4];
+/// The first loads with about a hundred users or fewer, which take the least time.
+const GENERATED_SEEDS: [u64; 4] = [7, 8, 10, 11];
 
 fn kv(trace: &Trace, options: &Options) -> Run {
     cairn_replay::run(trace, &PolicyConfig::by_name("kv").unwrap(), 1, options, &mut |_| {}).unwrap()

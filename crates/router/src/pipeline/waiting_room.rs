@@ -277,6 +277,7 @@ impl WaitingRoom {
             true => Step::AtOnce,
             false => Step::Offer(Claim {
                 waited: waited.map_or(Micros(0), Waited::micros),
+                is_unrecognised: routing.degraded == Some(crate::tokenize::Degraded::Budget),
                 ..parsed.claim
             }),
         };

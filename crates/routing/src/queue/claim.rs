@@ -21,6 +21,8 @@ pub struct Claim {
     pub target: Option<Micros>,
     /// Whether it is refused instead of waiting beyond its target.
     pub is_sheddable: bool,
+    /// Whether its keys are incomplete only this time, so that it may belong to a conversation without showing that.
+    pub is_unrecognised: bool,
     /// Time within which it needs its first token, or is refused.
     pub deadline: Option<Micros>,
     /// Time after which it is sent in any case.
@@ -40,6 +42,7 @@ impl Default for Claim {
             class: 0,
             target: None,
             is_sheddable: false,
+            is_unrecognised: false,
             deadline: None,
             max_wait: Micros(u64::MAX),
             waited: Micros(0),

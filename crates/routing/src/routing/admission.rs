@@ -120,7 +120,7 @@ impl Routing {
             Ok(choice) => choice,
             Err(error) => return Admission::Refuse(Refusal::NoWorker(error)),
         };
-        let begins = self.begins(request, &choice);
+        let begins = !claim.is_unrecognised && self.begins(request, &choice);
         if !self.lines.contains_key(request.pool) {
             self.lines.insert(request.pool.to_owned(), Line::default());
         }

@@ -271,6 +271,28 @@ impl World {
 }
 
 #[test]
+fn request_that_may_be_a_later_turn_is_not_held() {
+    let mut world = World::new(0);
+    world.run(Micros::from_ms(60_000));
+    let held = world.held();
+    for (is_unrecognised, more) in [(true, 0), (false, 1)] {
+        world.users.push(User {
+            conversation: u64::from(u32::MAX) + more as u64,
+            tokens: 5_000,
+            turns_left: 1,
+            adapter: "",
+            claim: Claim {
+                is_unrecognised,
+                ..Claim::default()
+            },
+            due: None,
+        });
+        world.decide(world.users.len() - 1, 0, None);
+        assert_eq!(world.held(), held + more);
+    }
+}
+
+#[test]
 fn requests_wait_only_for_what_they_need_and_the_queue_follows_the_fleet() {
     for seed in 0..24 {
         let mut world = World::new(seed);
