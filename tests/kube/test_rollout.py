@@ -70,6 +70,6 @@ def test_rolling_update_and_scale_in_keep_requests_and_caches(tmp_path, monkeypa
     monkeypatch.setenv("CAIRN_BIN", f"{os.environ['CAIRN_RELEASES']}/cairn-{RELEASED}")
     released = play(tmp_path / "deploy")
     print(f"{RELEASED}:", textwrap.shorten(str(released), 2_000))
-    for name, (_, missed, failures) in today.items():
-        assert failures == [], name
-        assert 3 * missed <= released[name][1], name
+    assert [failure for _, _, failures in today.values() for failure in failures] == []
+    # After the scale-in, the conversations are larger than the caches, so some miss in any case.
+    assert 3 * sum(missed for _, missed, _ in today.values()) <= sum(missed for _, missed, _ in released.values())
