@@ -1,12 +1,14 @@
 """What somebody meets who tries Cairn on a fleet: the survey, explanations in a large pool, and checks of a configuration."""
 
+import itertools
 import json
 import random
 import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
-from mock_engine import MockEngine
+from mock_engine import MockEngine, Reply
 from testkit import HANG_SECONDS, cairn_binary, wait_until
 
 
@@ -45,6 +47,24 @@ def test_survey_of_warm_engines_finds_what_both_computed(today, tmp_path, seeds,
     assert not any(request.body for request in silent.seen)
     assert "routing would save about" in page.read_text()
     assert "pepper" not in text + page.read_text() + survey.text()
+
+
+def test_survey_finds_engines_in_pods(today):
+    engine, numbers = today.engine(events={"endpoint": "tcp://127.0.0.1:0"}), itertools.count(10)
+    pod = {
+        "metadata": {"name": "a", "namespace": "serving", "uid": "1"},
+        "spec": {"containers": [{"ports": [{"containerPort": int(engine.url.rsplit(":", 1)[1])}]}]},
+        "status": {"podIP": "127.0.0.1", "conditions": [{"type": "Ready", "status": "True"}]},
+    }
+    listing = Reply(200, {"metadata": {"resourceVersion": "1"}, "items": [pod]})
+    api = MockEngine(routes={"/api/v1/namespaces/serving/pods": lambda _: listing})
+    options = f"--kubernetes --api-server {api.url} --namespace serving --selector app=vllm --duration 5s --json"
+    with ThreadPoolExecutor() as pool:
+        survey = pool.submit(cairn, "survey", *options.split())
+        while not wait([survey], 0.1).done:
+            engine.complete({"model": "m", "prompt": [next(numbers)] * 320, "max_tokens": 1})
+    [found] = json.loads(survey.result().stdout)["pools"]
+    assert found["workers"] == 1 and found["routing"]["share"] == 0, found
 
 
 def test_survey_names_what_is_wrong(tmp_path):

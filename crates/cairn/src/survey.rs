@@ -107,9 +107,9 @@ fn progress(report: &Report) -> String {
     match results.reduce(|sum, pool| (sum.0.saturating_add(pool.0), sum.1.saturating_add(pool.1))) {
         Some((avoidable, computed)) => {
             let percent = 100.0 * avoidable as f64 / computed as f64;
-            format!("{workers} workers; {percent:.0} % of their prefill was avoidable by routing")
+            format!("{percent:.0} % of the prefill was avoidable by routing (workers: {workers})")
         }
-        None => format!("{workers} workers; no block was stored yet"),
+        None => format!("no block was stored yet (workers: {workers})"),
     }
 }
 

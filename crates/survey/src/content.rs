@@ -13,6 +13,10 @@ const WINDOW: usize = 4;
 /// Last blocks of an event after which another one may go on. The next turn can differ from the last block of a prompt.
 const ENDS: usize = 2;
 
+/// Beginnings that are remembered, and how many must have other hashes in two workers.
+const BEGINNINGS_MAX: usize = 20_000;
+const DIFFERENT_MIN: u64 = 3;
+
 /// The hashes of the latest blocks of a chain, oldest first. `None` is a block that no event has shown.
 type Window = [Option<u64>; WINDOW];
 
@@ -21,6 +25,11 @@ type Window = [Option<u64>; WINDOW];
 pub(crate) struct Ends {
     recent: HashMap<(u32, u64), Window>,
     older: HashMap<(u32, u64), Window>,
+    /// The worker and its hash for the first key of each chain. Later blocks may be equal text behind different beginnings.
+    beginnings: HashMap<u64, (u32, u64)>,
+    /// How often two workers had the same beginning with equal hashes, and with different ones.
+    equal: u64,
+    different: u64,
 }
 
 impl Ends {
@@ -34,7 +43,10 @@ impl Ends {
             let known = [&self.recent, &self.older].map(|ends| ends.get(&(worker, parent.0)));
             known.into_iter().flatten().next().copied().unwrap_or_default()
         });
+        let mut is_beginning = stored.parent.is_none() || window[WINDOW - 1].is_none();
         let adapter = xxh3_64(stored.adapter.as_deref().unwrap_or_default().as_bytes());
+        let salt = stored.cache_salt.as_deref().unwrap_or_default();
+        let adapter = xxh3_64_with_seed(salt.as_bytes(), adapter);
         let (mut extras, mut bytes) = (stored.extra_keys.iter().peekable(), Vec::new());
         for (at, (hash, tokens)) in stored.hashes.iter().zip(stored.tokens.chunks(size)).enumerate() {
             bytes.clear();
@@ -46,12 +58,34 @@ impl Ends {
             window[WINDOW - 1] = Some(xxh3_64_with_seed(&bytes, adapter));
             let chained = |key, block: &Option<u64>| Some(xxh3_64_with_seed(&(*block)?.to_le_bytes(), key));
             if let Some(key) = window.iter().try_fold(0, chained) {
+                if std::mem::take(&mut is_beginning) {
+                    self.compare(worker, hash.0, key);
+                }
                 take(hash.0, key);
             }
             if at + ENDS >= stored.hashes.len() {
                 self.recent.insert((worker, hash.0), window);
             }
         }
+    }
+
+    fn compare(&mut self, worker: u32, hash: u64, key: u64) {
+        if self.beginnings.len() >= BEGINNINGS_MAX {
+            self.beginnings.clear();
+        }
+        if let Some((_, other)) = self
+            .beginnings
+            .insert(key, (worker, hash))
+            .filter(|(other, _)| *other != worker)
+        {
+            self.equal += u64::from(other == hash);
+            self.different += u64::from(other != hash);
+        }
+    }
+
+    /// Whether equal prompts mostly have other hashes in other workers.
+    pub(crate) fn hashes_differ(&self) -> bool {
+        self.different >= DIFFERENT_MIN && self.different > self.equal
     }
 
     /// An end takes as much memory as three other entries.

@@ -1,6 +1,6 @@
 //! Counts what the workers of one model have stored, and how much of it was avoidable.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use cairn_ingest::{EngineEvent, EventBatch, Medium, SpecKind, Stored};
 use xxhash_rust::xxh3::xxh3_64;
@@ -15,6 +15,8 @@ const FREED: [f64; 3] = [0.5, 1.0, 1.25];
 pub(crate) const TIERS: [u64; 4] = [2, 4, 8, 16];
 /// With more periods, two and two are joined.
 const PERIODS_MAX: usize = 240;
+/// Messages that are compared with each new one, to find an engine with two names.
+const RECENT_MAX: usize = 32;
 /// Smaller blocks are SGLang's, whose hashes are equal in all engines.
 const CONTENT_BLOCK_MIN: u32 = 8;
 
@@ -121,6 +123,9 @@ pub(crate) struct Pool {
     /// Messages that were lost, or had events that can't be read.
     pub(crate) lost_messages: u64,
     pub(crate) has_tier: bool,
+    /// The hashes of the latest messages, which have a time in them, and their workers.
+    recent: VecDeque<(u64, u32)>,
+    pub(crate) has_twins: bool,
 }
 
 impl Pool {
@@ -160,10 +165,8 @@ impl Pool {
     }
 
     pub(crate) fn add_counters(&mut self, id: u32, counters: &Counters) {
-        let stored = self
-            .workers
-            .get_mut(&id)
-            .map_or(0, |state| std::mem::take(&mut state.stored));
+        let Some(state) = self.workers.get_mut(&id) else { return };
+        let stored = std::mem::take(&mut state.stored);
         if !counters.is_followed {
             self.unseen_tokens = self.unseen_tokens.saturating_add(counters.computed_tokens);
             return;
@@ -183,6 +186,18 @@ impl Pool {
 
     pub(crate) fn add_events(&mut self, at_s: f64, id: u32, batch: &EventBatch) {
         let Some(state) = self.workers.get_mut(&id) else { return };
+        if batch.content != 0
+            && self
+                .recent
+                .iter()
+                .any(|(content, other)| *content == batch.content && *other != id)
+        {
+            self.remove_worker(id);
+            (self.has_twins, self.most_workers) = (true, self.most_workers.saturating_sub(1));
+            return;
+        }
+        self.recent.truncate(RECENT_MAX);
+        self.recent.push_front((batch.content, id));
         let expected = state.next_seq.replace(batch.seq.saturating_add(1)).unwrap_or(batch.seq);
         let mut group = state.group;
         let lost = batch
@@ -283,7 +298,7 @@ impl Pool {
 
     /// Whether equal blocks have other hashes in most workers.
     pub(crate) fn hashes_differ(&self) -> bool {
-        2 * self.by_hash.reuse.repeaters() < self.by_content.reuse.repeaters()
+        self.ends.hashes_differ()
     }
 
     pub(crate) fn entries(&self) -> usize {

@@ -200,6 +200,7 @@ fn notes(pool: &Pool, stored: f64, has_metrics: bool) -> Vec<String> {
             pool.has_tier,
             "The engines have a tier. Tokens that they load from it count as computed, so the savings are too high.",
         ),
+        (pool.has_twins, "Two URLs lead to the same engine. It counts once."),
         (pool.lost_messages > 0, lost.as_str()),
     ];
     notes

@@ -5,8 +5,8 @@
 //!
 //! Large fleets are sampled by key. All copies of a block have one key, so the shares in a sample are those of all blocks.
 
+use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
 
 /// Evictions that share one counter. A place in the order is exact to half of this.
 const BUCKET: u32 = 64;
@@ -45,8 +45,6 @@ pub(crate) struct Reuse {
     /// Evicted blocks in each bucket of numbers.
     buckets: Vec<u32>,
     next_number: u32,
-    /// Workers that have stored a block that another one had.
-    repeaters: HashSet<u32>,
 }
 
 impl Reuse {
@@ -68,10 +66,6 @@ impl Reuse {
     /// All distinct blocks that were seen.
     pub(crate) fn seen(&self) -> u64 {
         self.blocks.len() as u64 * self.weight()
-    }
-
-    pub(crate) fn repeaters(&self) -> usize {
-        self.repeaters.len()
     }
 
     pub(crate) fn entries(&self) -> usize {
@@ -96,7 +90,6 @@ impl Reuse {
         match self.blocks.insert(key, Block::Held(1)) {
             Some(Block::Held(holders)) => {
                 self.blocks.insert(key, Block::Held(holders + 1));
-                self.repeaters.insert(worker);
                 Found::Elsewhere
             }
             Some(Block::Evicted(number)) => {

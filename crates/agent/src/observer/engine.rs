@@ -179,8 +179,9 @@ async fn forward_events(id: u32, place: String, endpoint: Endpoint, is_connected
                 is_connected.store(true, Ordering::Relaxed);
                 context.report(&place, None).await;
             }
+            // The engine has stopped. What it computes without a connection counts as not understood.
+            SocketEvent::Lost(_) if is_connected.swap(false, Ordering::Relaxed) => {}
             SocketEvent::Lost(error) => {
-                is_connected.store(false, Ordering::Relaxed);
                 let problem = format!(
                     "no connection to the socket with KV events ({error}); open its port to this host. The engine listens \
                      only if its endpoint begins with tcp://*"

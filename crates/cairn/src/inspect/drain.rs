@@ -56,7 +56,9 @@ async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     if let Some(waiter) = &waiter {
         // Before the drain, so that no turn is sent away from its cache meanwhile.
         let asked = waiter.ask(0).await;
-        asked.context("the engine isn't drained, because --wait needs a router; name one with --router URL")?;
+        asked.context(
+            "the engine isn't drained, because --wait needs a router that knows it; name one with --router URL",
+        )?;
     }
     let request = DrainRequest {
         engine_url: url,

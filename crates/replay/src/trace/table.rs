@@ -263,7 +263,10 @@ fn find_header(head: &[u8], named: &[NamedField]) -> Result<Header, TraceError> 
                 });
             }
             let found = columns.found();
-            if found > 0 && names.len() > 1 && best.as_ref().is_none_or(|(most, ..)| found > *most) {
+            if (found > 0 || columns.missing.is_some())
+                && names.len() > 1
+                && best.as_ref().is_none_or(|(most, ..)| found > *most)
+            {
                 best = Some((found, line, columns));
             }
         }

@@ -199,6 +199,9 @@ async fn a_thousand_workers_have_a_page_and_one_recorded_decision_a_second() {
     assert_eq!(fleet.json()["workers"].as_array().map(Vec::len), Some(1_000));
     let decisions = send(router.addr, get("/cairn/decisions?summary=true")).await.json();
     let found = decisions["decisions"].as_array().unwrap();
-    assert!((1..20).contains(&found.len()), "{} decisions", found.len());
-    assert_eq!(found[0]["candidates"], 1_000);
+    assert_eq!((found.len(), &found[0]["candidates"]), (20, &1_000.into()));
+    let complete = send(router.addr, get("/cairn/decisions")).await.json();
+    let complete = complete["decisions"].as_array().unwrap();
+    assert!((1..20).contains(&complete.len()), "{} decisions", complete.len());
+    assert!(complete.iter().all(|decision| decision["record"].is_object()));
 }

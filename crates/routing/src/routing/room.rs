@@ -15,8 +15,6 @@ const LOOKAHEAD_STEPS: u64 = 4;
 /// A request's best worker takes it so much earlier for each worker of the pool, up to twice the lookahead. In a large pool, the
 /// best worker is rarely the one that has just got room, and to choose again is expensive.
 const SLACK_US_PER_WORKER: u64 = 1_000;
-/// A router whose long prompt has waited for so many like it of other routers sends it without room.
-const CONTESTED_PROMPTS: u64 = 3;
 /// In larger pools, long prompts don't wait for a step of their own. Each would need several choices among all workers.
 const SMALL_POOL: usize = 64;
 /// A worker's responses go on for this long between a long prompt and the next late one. Long prompts in a row would slow them all,
@@ -74,7 +72,7 @@ impl Routing {
         let mut lookahead_us = LOOKAHEAD.0.max(LOOKAHEAD_STEPS * u64::from(speeds.prefill_start_us));
         if let Some(long) = long {
             let is_contested = load.others.waiting + load.unexplained_waiting > 0;
-            if has_none && is_contested && load.own_idle.0 / CONTESTED_PROMPTS >= long.prefill_us {
+            if has_none && is_contested && load.own_idle.0 >= long.prefill_us {
                 return true;
             }
             // The engine would compute it in one step with a request that waits there, and answer neither before its end.

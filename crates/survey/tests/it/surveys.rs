@@ -105,10 +105,49 @@ fn unique_prompts_gain_nothing() {
     assert!(page.contains("&lt;m&gt;") && !page.contains("<m>"));
 }
 
+/// Surveys two workers that take turns with these messages.
+fn of_messages(message: impl Fn(u64) -> (u64, Stored)) -> PoolReport {
+    let mut survey = Survey::default();
+    (0..2).for_each(|id| survey.add(0.0, Observation::Found(id, worker(10_000))));
+    for number in 0..40 {
+        let (content, stored) = message(number);
+        let batch = EventBatch {
+            seq: number / 2,
+            content,
+            events: vec![EngineEvent::Stored(stored)],
+            ..EventBatch::default()
+        };
+        survey.add(number as f64, Observation::Events(number as u32 % 2, batch));
+    }
+    survey.report(40.0).pools.remove(0)
+}
+
+/// Twenty blocks of the same text behind a first token of their own.
+fn stamped(number: u64) -> Stored {
+    Stored {
+        hashes: (0..20).map(|block| EngineHash(100 * number + block)).collect(),
+        tokens: [1_000 + number as u32].into_iter().chain(1..320).collect(),
+        block_size: 16,
+        ..Stored::default()
+    }
+}
+
+#[test]
+fn equal_text_behind_different_beginnings_is_not_avoidable() {
+    let report = of_messages(|number| (number + 1, stamped(number)));
+    assert_eq!((report.routing.unwrap().share, report.compared_by), (0.0, "hashes"));
+}
+
+#[test]
+fn engine_with_two_names_counts_once() {
+    let report = of_messages(|number| (number / 2 + 1, stamped(number / 2)));
+    assert_eq!((report.routing.unwrap().share, report.workers), (0.0, 1));
+}
+
 #[test]
 fn any_events_of_a_thousand_workers_take_bounded_memory() {
     let mut random = SmallRng::seed_from_u64(1);
-    let report = heap::within(3 << 20, || {
+    let report = heap::within(5 << 20, || {
         let mut survey = Survey::with_entries_max(20_000);
         (0..1_000).for_each(|id| survey.add(0.0, Observation::Found(id, worker(1_000))));
         for step in 0..20_000 {

@@ -81,7 +81,7 @@ fn further_columns_never_make_a_table_unreadable() {
         ("hash_ids", "1 2 3", "hash_ids"),
         ("hash_ids", "\"[1,2,3]\"", "--trace-block-size"),
         ("messages", "[redacted]", "messages"),
-        ("request_time", "0.3", "(timestamp, input, output)"),
+        ("request_time", "0.3", "times or numbers of tokens: request_time"),
         ("line", "\"POST /v1/completions\"", "(table)"),
     ] {
         let table = format!("timestamp,input,output,{column}\n0,10,1,{cell}\n1500,20,2,{cell}\n");
