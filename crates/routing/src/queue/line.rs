@@ -143,6 +143,9 @@ pub(crate) struct Line {
     pub(crate) overdue_debt_us: u64,
     /// One target after the last request that left in time for it. Until then, more of those are expected.
     pub(crate) in_time_until: Micros,
+    /// The tenant of the last request that left, and until when the pool counts as shared by several.
+    pub(crate) last_tenant: Option<u64>,
+    pub(crate) shared_until: Micros,
 }
 
 impl Line {

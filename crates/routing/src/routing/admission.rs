@@ -324,6 +324,10 @@ impl Routing {
         if let Some(line) = self.lines.get_mut(request.pool) {
             line.on_turn(entry.flow, entry.claim.weight, entry.size.engine_us);
             line.overdue_debt_us = line.overdue_debt_us.saturating_sub(entry.size.engine_us);
+            let tenant = entry.claim.tenant;
+            if line.last_tenant.replace(tenant).is_some_and(|last| last != tenant) {
+                line.shared_until = now.plus(super::dispatch::PATIENCE);
+            }
             if let Some(target) = entry.claim.target.filter(|_| now < entry.late_from) {
                 line.in_time_until = now.plus(target);
             }
@@ -350,7 +354,7 @@ impl Routing {
         }
     }
 
-    fn is_limited(&self, pool: &str) -> bool {
+    pub(super) fn is_limited(&self, pool: &str) -> bool {
         self.fleet.gate(pool).is_some_and(|gate| gate.is_limited())
     }
 

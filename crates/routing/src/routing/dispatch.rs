@@ -17,7 +17,7 @@ use crate::{Micros, QueueId};
 pub const DISPATCH_INTERVAL: Micros = Micros::from_ms(20);
 
 /// A request is overdue when it has waited for this long, or is late for its target.
-const PATIENCE: Micros = Micros::from_ms(30_000);
+pub(super) const PATIENCE: Micros = Micros::from_ms(30_000);
 
 /// A waiting request that has its turn.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -15,6 +15,8 @@ const LOOKAHEAD_STEPS: u64 = 4;
 /// A request's best worker takes it so much earlier for each worker of the pool, up to twice the lookahead. In a large pool, the
 /// best worker is rarely the one that has just got room, and to choose again is expensive.
 const SLACK_US_PER_WORKER: u64 = 1_000;
+/// Between tenants, a router sends a long prompt without room only after it has waited for so many like it of other routers.
+const CONTESTED_PROMPTS: u64 = 3;
 /// In larger pools, long prompts don't wait for a step of their own. Each would need several choices among all workers.
 const SMALL_POOL: usize = 64;
 /// A worker's responses go on for this long between a long prompt and the next late one. Long prompts in a row would slow them all,
@@ -71,8 +73,14 @@ impl Routing {
         let rest_us = whole_us.saturating_sub(head_done_us(speeds, &load) + u64::from(speeds.prefill_start_us));
         let mut lookahead_us = LOOKAHEAD.0.max(LOOKAHEAD_STEPS * u64::from(speeds.prefill_start_us));
         if let Some(long) = long {
+            // A router sees the short prompts of other routers late. Sending later leaves room for those of other tenants, but
+            // conversations then lose their caches more often.
+            let has_tenants = self.lines.get(&facts.pool).is_some_and(|line| now < line.shared_until);
+            let has_peers = self.peers.backlog(now, &facts.pool).all() > 0;
+            let leaves_room = has_peers && has_tenants && !self.is_limited(&facts.pool);
+            let patience = if leaves_room { CONTESTED_PROMPTS } else { 1 };
             let is_contested = load.others.waiting + load.unexplained_waiting > 0;
-            if has_none && is_contested && load.own_idle.0 >= long.prefill_us {
+            if has_none && is_contested && load.own_idle.0 / patience >= long.prefill_us {
                 return true;
             }
             // The engine would compute it in one step with a request that waits there, and answer neither before its end.
@@ -83,13 +91,15 @@ impl Routing {
             if shares_step || lacks_memory {
                 return false;
             }
-            // Routers take turns. Otherwise, all would see the same room at the same time. They send later than a single one, because
-            // each sees the short prompts of the others late.
-            if self.peers.backlog(now, &facts.pool).all() > 0 {
-                lookahead_us /= if has_none { 2 } else { 4 };
+            if leaves_room {
+                lookahead_us /= 2;
             }
             if has_none {
                 return rest_us < lookahead_us;
+            }
+            // Routers take turns. Otherwise, all would see the same room at the same time.
+            if has_peers {
+                lookahead_us /= 2;
             }
         }
         let has_slot = state.slots == 0 || load.in_flight() <= state.slots.saturating_add(state.slots / 16);
