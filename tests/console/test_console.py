@@ -227,7 +227,7 @@ def test_queue(browser: Browser, up: Role) -> None:
     expect(page.get_by_text("has 4 engines and needs 7 more")).to_be_visible()
     expect(page.get_by_role("img", name=re.compile("Working set over time.*limit 220K"))).to_be_visible()
     page.get_by_role("group", name="Lines").get_by_role("button", name="Tenant").click()
-    expect(page.get_by_role("img", name=re.compile("Waiting requests over time.*<b>support</b> 1, agents 80"))).to_be_visible()
+    expect(page.get_by_role("img", name=re.compile("Waiting requests over time.*<b>support<.b> 1, agents 80"))).to_be_visible()
     watched.check()
 
 

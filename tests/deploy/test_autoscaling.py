@@ -1,4 +1,4 @@
-"""The KEDA example of docs/queue.md, with its query evaluated by Prometheus' own engine."""
+"""The KEDA example of docs/autoscaling.md, with its query evaluated by Prometheus' own engine."""
 
 import re
 
@@ -24,7 +24,7 @@ CASES = {
 
 @pytest.fixture(scope="module")
 def spec():
-    [example] = re.findall(r"```yaml\n(apiVersion: keda.*?)```", (ROOT / "docs/queue.md").read_text(), re.S)
+    [example] = re.findall(r"```yaml\n(apiVersion: keda.*?)```", (ROOT / "docs/autoscaling.md").read_text(), re.S)
     return yaml.safe_load(example)["spec"]
 
 

@@ -215,7 +215,7 @@ def test_what_cannot_go_on_ends_with_an_error_and_a_reason(today: Testbed) -> No
 
 @pytest.mark.parametrize("other", ["variant", "sglang"])
 def test_only_an_equal_engine_continues(today: Testbed, other: str) -> None:
-    pool = Pool(today, policy="round_robin")
+    pool = Pool(today, policy="round-robin")
     if other == "sglang":
         pool.engines[1].owner = "sglang"
     else:

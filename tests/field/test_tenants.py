@@ -115,7 +115,7 @@ SECTION = '[[tenant]]\nname = "a"\napi_key_file = "a.key"\n'
     [
         (SECTION, "utf-16", "is valid"),
         (SECTION, "utf-8-sig", "is valid"),
-        (SECTION.replace('"a"', '""'), "utf-8", "is valid"),
+        (SECTION.replace('"a"', '""'), "utf-8", "would start"),
         (SECTION + "weight = 0", "utf-8", "would start"),
         (SECTION.replace("a.key", "~/a.key"), "utf-8", "would start"),
         (SECTION + "# grün", "latin-1", "save the file as UTF-8"),
