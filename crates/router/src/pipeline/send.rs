@@ -78,7 +78,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// Whether a worker is asked for the token ids of prompt and answer. SGLang rejects that for streamed chats.
+    /// Whether a request to a worker may ask for the token ids of prompt and answer. SGLang rejects that for streamed chats.
     pub(crate) fn asks_for_ids(&self, worker: &Worker) -> bool {
         self.exchange.wants_ids && worker.engine.engine_type() == EngineType::Vllm
     }

@@ -59,7 +59,7 @@ pub(crate) struct Exchange {
     pub journal: Journal,
     /// Counts it as in flight, until the response takes it.
     pub admitted: Option<Admitted>,
-    /// Whether engines are asked for token ids, so that another one can continue the stream.
+    /// Whether the router requests token ids, so that another one can continue the stream.
     pub wants_ids: bool,
 }
 

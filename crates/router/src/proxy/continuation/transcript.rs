@@ -72,7 +72,7 @@ impl Transcript {
             let piece = self.unsent.front().ok_or(DIFFERS)?;
             let rest = &piece.text[self.offset..];
             let common = common_bytes(rest, text);
-            // An engine that holds text back may send a marker in parts. But the text may also be what follows the marker.
+            // An engine that holds text back may send a marker in parts. But the text may also come after the marker.
             let is_part = || {
                 common == text.len()
                     && self
