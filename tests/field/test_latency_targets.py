@@ -2,17 +2,19 @@
 
 import json
 
-from test_model import request, series, users
+from test_model import SLOW_STEPS, request, series, users
 
 
 def test_router_sizes_a_pool_for_its_targets_and_names_one_out_of_reach(today):
-    router = today.cluster([today.engine()], queue={"target_ttft_ms": 60_000, "target_tpot_ms": 1}, drain_grace_ms=0)
+    # No machine makes a step of 40 ms meet the target.
+    engine = today.engine(timing=SLOW_STEPS)
+    router = today.cluster([engine], queue={"target_ttft_ms": 60_000, "target_tpot_ms": 1}, drain_grace_ms=0)
 
     def queue():
         return router.status()["pools"][0]["queue"]
 
     assert not queue()["is_sized_for_targets"]
-    with users(router, 4, lambda: request(200, 8)):
+    with users(router, 8, lambda: request(200, 8)):
         [problem] = today.eventually("the target is out of reach", 0, lambda: queue()["targets_out_of_reach"])
         assert problem.startswith("queue.target_tpot_ms = 1 is out of reach")
         assert queue()["is_sized_for_targets"] and 1 <= max(series(router, "cairn_router_engines_needed").values()) < 50
