@@ -17,12 +17,15 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 330
     env:
       PROPTEST_RNG_SEED: "1"
       RUSTUP_TOOLCHAIN: "1.95.0"
     steps:
       - uses: actions/checkout@v5
+        with:
+          # The releases are built from their commits.
+          fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
@@ -32,9 +35,30 @@ jobs:
         with:
           tool: cargo-nextest
       - run: sudo apt-get update && sudo apt-get install -y libnuma1 redis-tools shellcheck valgrind
+      # The runner has Helm. The cache is saved before the tests run, so that a failed test doesn't cost another build of the releases.
+      - id: fixtures
+        uses: actions/cache/restore@v4
+        with:
+          path: ~/.cache/cairn-fixtures
+          key: fixtures-ubuntu-24.04-${{ hashFiles('tests/fixtures/*.py', 'tests/fixtures/*.sh', 'tests/fixtures/*.sha256') }}
+      - run: tests/fixtures/setup.sh >> "$GITHUB_ENV"
+      - if: steps.fixtures.outputs.cache-hit != 'true'
+        uses: actions/cache/save@v4
+        with:
+          path: ~/.cache/cairn-fixtures
+          key: ${{ steps.fixtures.outputs.cache-primary-key }}
       - run: cargo xtask verify
+      - name: Tests that need root for network namespaces
+        if: ${{ !cancelled() }}
+        env:
+          CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER: sudo --preserve-env
+          HF_HUB_OFFLINE: "1"
+        run: cargo nextest run --cargo-profile quick --workspace --no-fail-fast --run-ignored all needs_netns
       - if: github.event_name == 'schedule'
-        run: cargo xtask soak
+        run: |
+          python -m venv target/peers-venv/sglang-router
+          target/peers-venv/sglang-router/bin/pip install --only-binary :all: sglang-router==0.3.2 aiohttp
+          cargo xtask soak
 
   minimum-rust:
     runs-on: ubuntu-24.04
