@@ -122,7 +122,6 @@ pub fn init(service: &str, instance: &str, config: &TelemetryConfig) -> Result<G
             .boxed(),
     };
     let provider = traces(service, instance, config)?;
-    // The log filter doesn't apply to traces: `sample_ratio` selects traces, `log` selects log lines.
     let otel = provider.as_ref().map(|provider| {
         tracing_opentelemetry::layer()
             .with_tracer(provider.tracer("cairn"))
@@ -130,14 +129,18 @@ pub fn init(service: &str, instance: &str, config: &TelemetryConfig) -> Result<G
             .with_threads(false)
             .with_target(false)
             .with_tracked_inactivity(false)
-            .with_filter(tracing_subscriber::filter::filter_fn(|meta| {
-                meta.target().starts_with("cairn")
-                    && *meta.level() <= tracing::Level::INFO
-                    && meta.target() != ACCESS_LOG
-            }))
+    });
+    // The log filter doesn't apply to traces: `sample_ratio` selects traces, `log` selects log lines. An absent layer needs a filter
+    // too; without one, it makes every request create its spans.
+    let is_traced = otel.is_some();
+    let traced = tracing_subscriber::filter::filter_fn(move |meta| {
+        is_traced
+            && meta.target().starts_with("cairn")
+            && *meta.level() <= tracing::Level::INFO
+            && meta.target() != ACCESS_LOG
     });
     tracing_subscriber::registry()
-        .with(otel)
+        .with(otel.with_filter(traced))
         .with(fmt.with_filter(EventsOf(filter)))
         .try_init()
         .map_err(InitError::Twice)?;
