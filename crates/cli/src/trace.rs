@@ -51,6 +51,11 @@ pub fn open_trace(source: &str, speed: f64, options: &TraceOptions<'_>) -> anyho
 }
 
 fn open_file(source: &str, options: &TraceOptions<'_>) -> anyhow::Result<Trace> {
+    if let Some(meaning) = NamedField::repeated(options.fields) {
+        bail!(
+            "--field names {meaning} twice; name it once. Numbers of tokens are added with +, as in prompt-tokens=a+b"
+        );
+    }
     let path = Path::new(source);
     if path.is_dir() {
         bail!("the trace {source} is a directory; give one file, or an archive of it");

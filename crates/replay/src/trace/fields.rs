@@ -55,6 +55,20 @@ impl FromStr for NamedField {
     }
 }
 
+impl NamedField {
+    /// A meaning that several of these fields name.
+    #[must_use]
+    pub fn repeated(fields: &[Self]) -> Option<&'static str> {
+        let count = |meaning| fields.iter().filter(|named| named.means(meaning)).count();
+        let found = MEANINGS.iter().find(|(_, meaning)| count(*meaning) > 1);
+        found.map(|(name, _)| *name)
+    }
+
+    pub(super) fn means(&self, meaning: Field) -> bool {
+        std::mem::discriminant(&self.field) == std::mem::discriminant(&meaning)
+    }
+}
+
 /// Which fields of a file were used.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct UsedFields {

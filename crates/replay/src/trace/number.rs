@@ -4,6 +4,8 @@ use super::error::LENGTH_MAX;
 
 /// Exponent from which a spreadsheet's rounding loses the order of requests, as in `1.72E+12` for milliseconds.
 const ROUNDED_EXPONENT: usize = 9;
+/// Most letters of a wrong value in a message.
+const SHOWN_MAX: usize = 60;
 
 /// Parses a number of tokens.
 pub(super) fn count(text: &str) -> Result<u32, String> {
@@ -55,8 +57,16 @@ fn decimal(text: &str) -> Result<f64, String> {
     let separators = text.bytes().filter(|byte| matches!(byte, b',' | b'.')).count();
     let starts_like_number =
         text.starts_with(|first: char| first.is_ascii_digit() || matches!(first, '-' | '+' | '.' | ','));
+    if text.is_empty() {
+        return Err("is empty; write a number, or remove the line".into());
+    }
+    if !starts_like_number {
+        return Err(format!(
+            "is {:?}, which is no number; correct it, or name another field with --field",
+            text.chars().take(SHOWN_MAX).collect::<String>()
+        ));
+    }
     let parsed = match separators {
-        _ if !starts_like_number => None,
         0 => text.parse::<f64>().ok(),
         1 => text.replace(',', ".").parse::<f64>().ok(),
         _ => None,

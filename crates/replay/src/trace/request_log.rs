@@ -113,7 +113,13 @@ pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) ->
 /// The sum of several numbers of tokens, or the body of a chat; `None` if the value can be used as it is.
 fn combined(line: usize, field: Field, values: &[&Value]) -> Result<Option<Value>, TraceError> {
     if field == Field::Messages {
-        return Ok(Some(serde_json::json!({ "messages": values[0] })));
+        let messages = match values[0] {
+            Value::String(text) => serde_json::from_str(text).ok().filter(Value::is_array),
+            value => (value.is_array() || value.is_null()).then(|| value.clone()),
+        };
+        let problem = "is no list; name the field with the messages, or use prompt=NAME for a text";
+        let messages = messages.ok_or_else(|| invalid(line, "the field of --field messages", problem))?;
+        return Ok(Some(serde_json::json!({ "messages": messages })));
     }
     if values.len() == 1 {
         return Ok(None);
@@ -158,9 +164,7 @@ impl<'v> Found<'v> {
     fn describe(&self, record: &Value, named: &[NamedField]) -> UsedFields {
         let all = members(record);
         let used = MEANINGS.map(|(_, meaning)| {
-            let is_meant =
-                |named: &&NamedField| std::mem::discriminant(&named.field) == std::mem::discriminant(&meaning);
-            let values: Vec<&Value> = match (named.iter().rfind(is_meant), meaning) {
+            let values: Vec<&Value> = match (named.iter().rfind(|named| named.means(meaning)), meaning) {
                 (Some(named), _) => named.names.iter().filter_map(|name| member(record, name)).collect(),
                 (None, Field::Time(_)) => self.time.iter().map(|time| time.1).collect(),
                 (None, Field::Input) => self.input.iter().map(|input| input.1).collect(),

@@ -64,6 +64,31 @@ fn missing_name_is_an_error_with_the_names_of_the_file() {
 }
 
 #[test]
+fn named_field_of_another_kind_is_an_error_with_a_remedy() {
+    let chat =
+        r#"{"ts": 1780000000, "log": "[{\"role\":\"user\",\"content\":\"Hi\"}]", "id": "a", "output_tokens": 1}"#;
+    for (text, field, expected) in [
+        (
+            LOG,
+            "prompt-tokens=stats",
+            "which is no number; correct it, or name another field",
+        ),
+        (chat, "messages=id", "is no list; name the field with the messages"),
+        (
+            "time,a,output_len\n1780000000,5,1\n1780000001,,1\n",
+            "prompt-tokens=a",
+            "is empty",
+        ),
+    ] {
+        let error = with(text, &[field]).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+    let fields = ["time=a_ms", "session=s", "time=b"].map(|field| field.parse().unwrap());
+    assert_eq!(NamedField::repeated(&fields), Some("time"));
+    assert_eq!(NamedField::repeated(&fields[1..]), None);
+}
+
+#[test]
 fn requests_that_share_a_time_are_read() {
     let text = r#"{"timestamp": 0, "requests": [{"Prompt Length": 9, "Output Length": 8}, {"Prompt Length": 5, "Output Length": 8}]}
 {"timestamp": 1000, "requests": [{"Prompt Length": 7, "Output Length": 8}]}"#;
