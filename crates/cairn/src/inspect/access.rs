@@ -27,7 +27,7 @@ pub struct AccessArgs {
         env = "CAIRN_CLUSTER_TOKEN_FILE"
     )]
     cluster_token_file: Option<PathBuf>,
-    /// File with the operators' token. Routers accept no other; index nodes also accept the cluster token.
+    /// File with the operators' token. Index nodes, agents and routers without such a token accept the cluster token instead.
     #[arg(
         long,
         alias = "token",

@@ -36,7 +36,7 @@ pub struct SurveyArgs {
     #[arg(long, value_name = "URL", requires = "kubernetes")]
     api_server: Option<String>,
     /// Endpoint of the KV events of engines that don't report it, such as tcp://*:5557. `*` is each engine's host.
-    #[arg(long, value_name = "ENDPOINT")]
+    #[arg(long, value_name = "ENDPOINT", value_parser = endpoint)]
     events: Option<String>,
     /// File with the API key of the engines (their --api-key).
     #[arg(long, value_name = "FILE")]
@@ -53,6 +53,11 @@ pub struct SurveyArgs {
     /// Print JSON.
     #[arg(long)]
     pub json: bool,
+}
+
+fn endpoint(text: &str) -> Result<String, String> {
+    let endpoint = cairn_agent::zmtp::Endpoint::parse(text);
+    endpoint.map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
 impl SurveyArgs {

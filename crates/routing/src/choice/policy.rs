@@ -81,7 +81,7 @@ macro_rules! policies {
 }
 
 policies! {
-    /// the shortest expected time to first token, by cached tokens and load
+    /// the least expected time for this request and the others, by cached tokens and load
     "kv" => kv::Kv,
     /// any worker
     "random" => random::Random,
