@@ -1,6 +1,6 @@
 //! Compares the result of event streams that were captured from real engines with golden files.
 //!
-//! The captures aren't part of this repository. `CAIRN_CAPTURES` names their directory; without it these tests are
+//! `CAIRN_CAPTURES` names the directory of the captures, such as `tests/fixtures/captures`. Without it, these tests are
 //! skipped. `CAIRN_BLESS=1` rewrites the golden files.
 
 #![allow(clippy::print_stderr)]
