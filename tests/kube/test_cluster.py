@@ -128,6 +128,13 @@ class TestChart(Release):
         assert explained, "no router explains the request with cached tokens"
         print(f"  {cached[1]} cached tokens\n{explained[0]}", flush=True)
 
+    def test_survey(self):
+        """A survey in a Pod finds all engines through the API server, and reads them."""
+        agent = self.cluster.items("pods", "app.kubernetes.io/component=agent")[0]["metadata"]["name"]
+        options = "--kubernetes --namespace default --engine-api-key-file /etc/cairn-credentials/engine-api-key --duration 3s --json"
+        report = json.loads(self.cluster.execute(agent, CAIRN, "survey", *options.split(), check=False))
+        assert ([pool["workers"] for pool in report["pools"]], report["problems"]) == ([4], []), report
+
     def test_network(self):
         """The NetworkPolicies admit all connections between the Pods, and engines admit only hosts that have their key."""
         if not self.cluster.starts:
