@@ -45,7 +45,7 @@ def test_survey_of_warm_engines_finds_what_both_computed(today, tmp_path, seeds,
     [problem] = json.loads(text)["problems"]
     assert problem["places"] == [silent.url] and "--kv-events-config" in problem["problem"]
     assert not any(request.body for request in silent.seen)
-    assert "routing would save about" in page.read_text()
+    assert "routing would save about" in page.read_text() and "was interrupted on" in page.read_text()
     assert "pepper" not in text + page.read_text() + survey.text()
 
 
@@ -71,6 +71,7 @@ def test_survey_names_what_is_wrong(tmp_path):
     for arguments, expected in [
         (["--engine", "gpu-1:8000"], "use a URL such as http://gpu-1:8000"),
         (["--engine", "http://127.0.0.1:1", "--duration", "1s"], "no engine has reported a block"),
+        (["--engine", "http://127.0.0.1:1", "--duration", "1s"], "check the URL, and that the engine runs"),
         (["--engine", "http://127.0.0.1:1", "--html", str(tmp_path / "no" / "page.html")], "cannot write --html"),
     ]:
         done = cairn("survey", *arguments)

@@ -3,7 +3,7 @@
 mod args;
 
 use std::collections::HashSet;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail};
 use cairn_agent::observer::observe;
@@ -48,7 +48,11 @@ pub fn run(args: &SurveyArgs) -> anyhow::Result<()> {
         print(&report);
     }
     if let Some(file) = &args.html {
-        std::fs::write(file, report.html()).with_context(|| format!("cannot write {}", file.display()))?;
+        let (version, now) = (crate::VERSION, httpdate::fmt_http_date(SystemTime::now()));
+        let ending = interrupt.check().map_or("was interrupted", |()| "ended");
+        let page = report.html(&format!("This survey by cairn {version} {ending} on {now}."));
+        std::fs::write(file, page).with_context(|| format!("cannot write {}", file.display()))?;
+        output::note(format!("wrote {}", file.display()));
     }
     if report.pools.iter().all(|pool| pool.routing.is_none()) {
         bail!("no engine has reported a block; the survey needs engines that publish KV events and serve requests");

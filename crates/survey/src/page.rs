@@ -10,6 +10,13 @@ body{font:15px/1.5 system-ui,sans-serif;margin:2rem auto;max-width:56rem;padding
 table{border-collapse:collapse}td,th{padding:.3rem .7rem;text-align:right;border-bottom:1px solid #ddd}\
 td:first-child,th:first-child{text-align:left}meter{width:8rem}h2{margin-top:2rem;overflow-wrap:anywhere}\
 </style></head><body><h1>Cairn survey</h1>";
+/// For readers who haven't run the survey themselves.
+const TERMS: &str = "<h2>Terms</h2><dl>\
+<dt>prefill</dt><dd>Computing a prompt. Tokens that an engine has cached need none.</dd>\
+<dt>routing</dt><dd>Cairn sends each request to an engine that has its beginning cached, and spreads the load.</dd>\
+<dt>tier</dt><dd>A further cache in CPU memory or a shared store. Its size is for all engines together.</dd>\
+<dt>range</dt><dd>The share with less or more usable memory, and with its variation during the survey.</dd>\
+<dt>understood</dt><dd>The share of all computed tokens that the survey could compare with others.</dd></dl>";
 
 /// A part of a report.
 #[derive(Clone, PartialEq, Debug)]
@@ -39,9 +46,9 @@ impl Report {
         pools.chain(heading).chain(problems).collect()
     }
 
-    /// A page that needs no other file.
+    /// A page that needs no other file. It begins with `about`, which says how the survey ran.
     #[must_use]
-    pub fn html(&self) -> String {
+    pub fn html(&self, about: &str) -> String {
         let element = |tag: &str, text: &str| {
             let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
             format!("<{tag}>{text}</{tag}>")
@@ -58,7 +65,8 @@ impl Report {
             Part::Text(text) => element("p", &text),
             Part::Table(rows) => format!("<table>{}</table>", rows.iter().map(row).collect::<String>()),
         });
-        format!("{HEAD}{}</body></html>\n", parts.collect::<String>())
+        let (about, parts) = (element("p", about), parts.collect::<String>());
+        format!("{HEAD}{about}{parts}{TERMS}</body></html>\n")
     }
 }
 
@@ -67,7 +75,7 @@ impl PoolReport {
         let workers = format!("{} worker{}", self.workers, if self.workers == 1 { "" } else { "s" });
         let (engine, caches) = (self.engine, amount(self.capacity_tokens));
         let heading = Part::Heading(format!(
-            "{}: {workers} of {engine}, with caches of {caches} tokens",
+            "{}: {workers} of {engine}, with caches of {caches} tokens in all",
             self.model
         ));
         let Some(routing) = &self.routing else {

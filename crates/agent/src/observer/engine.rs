@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::config::{EngineConfig, Limits};
 use crate::discovery::{DiscoveryError, EngineFacts, discover};
 use crate::engine::reject_link_local;
-use crate::engine_http::EngineHttp;
+use crate::engine_http::{EngineHttp, EngineHttpError};
 use crate::engine_metrics::{EngineMetrics, RankMetrics};
 use crate::events::{SocketEvent, connect};
 use crate::wire;
@@ -77,12 +77,25 @@ pub(super) async fn follow(http: EngineHttp, config: EngineConfig, context: Cont
                 follow_process(&http, &facts, &context).await;
                 continue;
             }
-            Some(Err(DiscoveryError::Http { source, .. })) => source.to_string(),
+            Some(Err(DiscoveryError::Http { source, .. })) => with_remedy(&source),
             Some(Err(DiscoveryError::Unusable { fault, .. })) => fault,
             Some(Err(error)) => error.to_string(),
         };
         context.report(http.base(), Some(problem)).await;
         context.pause().await;
+    }
+}
+
+/// A survey has options where an agent has settings.
+fn with_remedy(error: &EngineHttpError) -> String {
+    match error {
+        EngineHttpError::Failed { .. } => {
+            format!("{error}; check the URL, and that the engine runs and this host reaches it")
+        }
+        EngineHttpError::Status { path, status } if status.as_u16() == 401 => {
+            format!("{path}: HTTP {status}; name a file with the engine's --api-key in --engine-api-key-file")
+        }
+        _ => error.to_string(),
     }
 }
 

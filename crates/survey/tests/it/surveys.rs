@@ -34,7 +34,7 @@ fn text(pool: PoolReport) -> String {
         pools: vec![pool],
         problems: Vec::new(),
     };
-    report.html()
+    report.html("")
 }
 
 #[test]
