@@ -130,10 +130,18 @@ class TestChart(Release):
 
     def test_survey(self):
         """A survey in a Pod finds all engines through the API server, and reads them."""
+        if not self.cluster.starts:
+            pytest.skip("an image of Cairn has no program to unset the agent's node")
         agent = self.cluster.items("pods", "app.kubernetes.io/component=agent")[0]["metadata"]["name"]
         options = "--kubernetes --namespace default --engine-api-key-file /etc/cairn-credentials/engine-api-key --duration 3s --json"
-        report = json.loads(self.cluster.execute(agent, CAIRN, "survey", *options.split(), check=False))
-        assert ([pool["workers"] for pool in report["pools"]], report["problems"]) == ([4], []), report
+
+        def reads_all():
+            command = ["/usr/bin/env", "CAIRN_NODE_NAME=", CAIRN, "survey", *options.split()]
+            report = json.loads(self.cluster.execute(agent, *command, check=False))
+            print(f"  {report}", flush=True)
+            return ([pool["workers"] for pool in report["pools"]], report["problems"]) == ([4], [])
+
+        wait_until("a survey of all engines", reads_all)
 
     def test_network(self):
         """The NetworkPolicies admit all connections between the Pods, and engines admit only hosts that have their key."""

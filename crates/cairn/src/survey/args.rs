@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use cairn_agent::{EngineConfig, EventsAt, EventsConfig, KubernetesConfig};
 use cairn_cli::http::base_url;
-use cairn_cli::time;
+use cairn_cli::{output, time};
 use cairn_replay::engine_model::Micros;
 use clap::{ArgGroup, Args};
 
@@ -107,6 +107,12 @@ impl SurveyArgs {
             !self.kubernetes || config.server_url().is_ok(),
             "this isn't a Pod, so --kubernetes needs --api-server; run `kubectl proxy`, and add --api-server http://127.0.0.1:8001"
         );
+        let node = config.node_name();
+        if self.kubernetes && !node.is_empty() {
+            output::note(format!(
+                "warning: CAIRN_NODE_NAME limits the survey to the node {node}; unset it for all engines"
+            ));
+        }
         Ok(self.kubernetes.then_some(config))
     }
 }
