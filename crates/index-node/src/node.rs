@@ -222,14 +222,15 @@ impl Node {
         if let Some(waiting) = self.waiting() {
             return Err(waiting);
         }
+        let (age, limit) = (self.consensus.read_age_ms(), self.config.max_read_lag_ms);
+        // This cause comes before its effects below.
+        if let Some(reason) = self.other_directory.get().filter(|_| age > limit) {
+            return Err(reason.clone());
+        }
         if self.consensus.read(|state| state.registry().seed.is_none()) {
             return Err("the first log entry of the cluster isn't applied yet".to_owned());
         }
-        let (age, limit) = (self.consensus.read_age_ms(), self.config.max_read_lag_ms);
         if age > limit {
-            if let Some(reason) = self.other_directory.get() {
-                return Err(reason.clone());
-            }
             return Err(format!(
                 "reads may lack what was committed in the last {age} ms, and the limit is {limit} ms: this node has no \
                  contact to a majority, or is catching up"

@@ -131,6 +131,8 @@ async fn node_with_a_replaced_data_directory_says_so() {
     let mut cluster = Cluster::start(3).await;
     let (victim, saved) = (cluster.follower().await, cluster.directory.path().join("saved"));
     let data_dir = cluster.configs[victim].data_dir.clone();
+    // A directory that has received nothing yet counts as empty.
+    cluster.agree().await;
     cluster.stop(victim).await;
     std::fs::rename(&data_dir, &saved).unwrap();
     cluster.restart(victim).await;
