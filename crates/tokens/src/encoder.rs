@@ -5,6 +5,7 @@ use crate::Token;
 use crate::error::EncodeError;
 use crate::files::Files;
 use crate::segments::Splitter;
+use fastokens::AddedTokenPolicy;
 use serde_json::Value;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,6 +29,8 @@ pub(crate) struct Encoder {
     fast: Option<fastokens::Tokenizer>,
     fast_failed: AtomicBool,
     reference_reason: String,
+    /// Which added tokens the fast encoder looks for in a segment.
+    in_segments: AddedTokenPolicy,
     /// Ids of the added tokens, sorted.
     pub added: Vec<Token>,
     /// Ids of the special tokens before a prompt.
@@ -71,6 +74,10 @@ impl Encoder {
             fast: None,
             fast_failed: AtomicBool::new(false),
             reference_reason: "turned off".to_owned(),
+            in_segments: match splitter.removes_added_tokens() {
+                true => AddedTokenPolicy::None,
+                false => AddedTokenPolicy::All,
+            },
             added: added.iter().map(|(id, _)| *id).collect(),
             before,
             after,
@@ -87,7 +94,7 @@ impl Encoder {
             }
         }
         let warm_up = CORPUS.join("\n").repeat(WARM_UP_REPEATS / CORPUS.len() + 1);
-        encoder.encode(&warm_up).map_err(|e| e.to_string())?;
+        encoder.encode_segment(&warm_up).map_err(|e| e.to_string())?;
         Ok((encoder, splitter))
     }
 
@@ -115,7 +122,7 @@ impl Encoder {
         }
         for text in texts {
             let reference = self.encode_reference(&text).map_err(|e| e.to_string())?;
-            let same = encode_fast(&fast, &text).is_some_and(|ids| ids == reference);
+            let same = encode_fast(&fast, &text, AddedTokenPolicy::All).is_some_and(|ids| ids == reference);
             if !same {
                 return Err("the fast encoder differs from the reference encoder on the check texts".to_owned());
             }
@@ -123,10 +130,10 @@ impl Encoder {
         Ok(fast)
     }
 
-    /// Encodes a text without the special tokens around it.
-    pub fn encode(&self, text: &str) -> Result<Vec<Token>, EncodeError> {
+    /// Encodes a segment from the splitter, without the special tokens around it.
+    pub fn encode_segment(&self, text: &str) -> Result<Vec<Token>, EncodeError> {
         if let Some(fast) = self.fast.as_ref().filter(|_| !self.fast_failed.load(Ordering::Relaxed)) {
-            match encode_fast(fast, text) {
+            match encode_fast(fast, text, self.in_segments) {
                 Some(ids) => return Ok(ids),
                 None => self.disable_fast(),
             }
@@ -194,8 +201,9 @@ impl std::fmt::Debug for Encoder {
 ///
 /// `fastokens` runs inputs of 64 KiB and more on a thread pool of its own, in addition to the router's threads. Most
 /// texts are split into much smaller segments first.
-fn encode_fast(fast: &fastokens::Tokenizer, text: &str) -> Option<Vec<Token>> {
-    catch_unwind(AssertUnwindSafe(|| fast.encode(text))).ok()?.ok()
+fn encode_fast(fast: &fastokens::Tokenizer, text: &str, added: AddedTokenPolicy) -> Option<Vec<Token>> {
+    let encode = || fast.encode_with_policy(text, false, added);
+    catch_unwind(AssertUnwindSafe(encode)).ok()?.ok()
 }
 
 /// Adds the tokens that `tokenizer_config.json` defines, as `transformers` does. Returns whether any of them were new.

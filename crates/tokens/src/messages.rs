@@ -261,22 +261,14 @@ fn content_of<'a>(role: &str, mut parts: Vec<Part<'a>>, format: ContentFormat) -
 
 /// Joins text parts with newlines. A marker at the start stands for media, whose placeholders depend on the model.
 fn flatten(parts: Vec<Part<'_>>, media: bool) -> Cow<'_, str> {
-    let mut texts: Vec<Cow<'_, str>> = Vec::with_capacity(parts.len() + 1);
-    if media {
-        texts.push(MEDIA_MARK.into());
-    }
-    for part in parts {
-        match part.kind {
-            PartKind::Text(text) if !text.is_empty() => texts.push(text),
-            PartKind::ToolReference(name) if !name.is_empty() => texts.push(name.into()),
-            PartKind::Text(_) | PartKind::ToolReference(_) | PartKind::Media(_) => {}
-        }
-    }
-    match texts.len() {
-        0 => "".into(),
-        1 => texts.swap_remove(0),
-        _ => texts.join("\n").into(),
-    }
+    let texts = parts.into_iter().map(|part| match part.kind {
+        PartKind::Text(text) => text,
+        PartKind::ToolReference(name) => name.into(),
+        PartKind::Media(_) => "".into(),
+    });
+    let mark = media.then_some(Cow::from(MEDIA_MARK));
+    let texts = mark.into_iter().chain(texts).filter(|text| !text.is_empty());
+    texts.reduce(|all, text| all + "\n" + text).unwrap_or_default()
 }
 
 /// Joins the content of a tool message into one string if all its parts are text, since most templates expect a string.

@@ -177,7 +177,7 @@ impl ModelTokens {
         }
         let whole = end == text.len();
         let text = &text[..end];
-        let mut ids = Vec::with_capacity(text.len() / 4 + 8);
+        let mut ids = Vec::with_capacity(text.len() / 3 + 8);
         if add_special {
             ids.extend_from_slice(&self.encoder.before);
         }
@@ -223,7 +223,7 @@ impl ModelTokens {
                         return Ok(false);
                     }
                 }
-                let computed = self.encoder.encode(segment)?;
+                let computed = self.encoder.encode_segment(segment)?;
                 ids.extend_from_slice(&computed);
                 if let Some(cache) = &self.cache {
                     cache.insert(segment, &computed);

@@ -1,8 +1,11 @@
-//! A bounded LRU cache from text segments to their token ids.
+//! A bounded cache from text segments to their token ids.
+//!
+//! The oldest segment is evicted, unless it was used since it was last the oldest (second chance). A hit thus touches only its own
+//! entry. The cache is much larger than a CPU's, so each further place in memory would cost as much as encoding a word or two.
 
 use crate::Token;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, Hasher, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,8 +13,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// threads.
 const SHARDS: usize = 16;
 
-/// Bytes per entry in addition to its text and ids: map slot, list links, two allocations.
-const ENTRY_BYTES: usize = 160;
+/// Bytes per entry in addition to its text and ids: its places in the map and the queue, which both grow by doubling, and one
+/// allocation.
+const ENTRY_BYTES: usize = 128;
 
 /// A segment larger than 1/8 of its shard isn't cached, so that one large segment can't evict all others.
 const SEGMENT_SHARE: usize = 8;
@@ -44,21 +48,18 @@ pub(crate) struct SegmentCache {
 
 #[derive(Debug, Default)]
 struct Shard {
-    map: HashMap<u64, usize, BuildHasherDefault<IdentityHasher>>,
-    slots: Vec<Slot>,
-    free: Vec<usize>,
-    /// The most and the least recently used slot.
-    ends: Option<(usize, usize)>,
+    entries: HashMap<u64, Entry, BuildHasherDefault<IdentityHasher>>,
+    /// The keys of all entries, the oldest first.
+    queue: VecDeque<u64>,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct Slot {
-    hash: u64,
-    text: Box<str>,
-    ids: Box<[Token]>,
-    newer: Option<usize>,
-    older: Option<usize>,
+struct Entry {
+    /// The text, and then its ids.
+    data: Box<[u8]>,
+    text_bytes: usize,
+    was_used: bool,
 }
 
 /// Returns `u64` keys unchanged, because they are hashes already.
@@ -100,48 +101,42 @@ impl SegmentCache {
     pub fn append(&self, text: &str, out: &mut Vec<Token>) -> bool {
         let (hash, shard) = self.shard_of(text);
         let mut shard = shard.lock();
-        let found = shard
-            .map
-            .get(&hash)
-            .copied()
-            .filter(|at| *shard.slots[*at].text == *text);
-        let counter = match found {
-            Some(at) => {
-                out.extend_from_slice(&shard.slots[at].ids);
-                shard.touch(at);
-                &self.hits
-            }
-            None => &self.misses,
-        };
+        let found = shard.entries.get_mut(&hash).and_then(|entry| {
+            let (known, ids) = entry.data.split_at(entry.text_bytes);
+            (known == text.as_bytes()).then(|| {
+                out.extend(ids.as_chunks().0.iter().map(|id| Token::from_ne_bytes(*id)));
+                entry.was_used = true;
+            })
+        });
         drop(shard);
+        let counter = if found.is_some() { &self.hits } else { &self.misses };
         counter.fetch_add(1, Ordering::Relaxed);
         found.is_some()
     }
 
-    /// Caches the ids of `text`.
+    /// Caches the ids of `text`, unless another text has its hash.
     pub fn insert(&self, text: &str, ids: &[Token]) {
-        let cost = cost(text, ids);
-        if cost > self.shard_bytes / SEGMENT_SHARE {
+        let bytes = text.len() + size_of_val(ids);
+        if bytes + ENTRY_BYTES > self.shard_bytes / SEGMENT_SHARE {
             return;
         }
+        let mut data = Vec::with_capacity(bytes);
+        data.extend_from_slice(text.as_bytes());
+        data.extend(ids.iter().flat_map(|id| id.to_ne_bytes()));
+        let entry = Entry {
+            data: data.into(),
+            text_bytes: text.len(),
+            was_used: false,
+        };
         let (hash, shard) = self.shard_of(text);
         let mut shard = shard.lock();
-        if let Some(at) = shard.map.get(&hash).copied() {
-            shard.remove(at);
+        if shard.entries.contains_key(&hash) {
+            return;
         }
-        let mut evicted = 0;
-        while shard.bytes + cost > self.shard_bytes {
-            let Some((_, oldest)) = shard.ends else { break };
-            shard.remove(oldest);
-            evicted += 1;
-        }
-        shard.insert(Slot {
-            hash,
-            text: text.into(),
-            ids: ids.into(),
-            newer: None,
-            older: None,
-        });
+        let evicted = shard.shrink_to(self.shard_bytes - entry.bytes());
+        shard.bytes += entry.bytes();
+        shard.entries.insert(hash, entry);
+        shard.queue.push_back(hash);
         drop(shard);
         self.evicted.fetch_add(evicted, Ordering::Relaxed);
     }
@@ -162,75 +157,35 @@ impl SegmentCache {
         };
         for shard in &self.shards {
             let shard = shard.lock();
-            stats.entries += shard.map.len() as u64;
+            stats.entries += shard.entries.len() as u64;
             stats.bytes += shard.bytes as u64;
         }
         stats
     }
 }
 
-fn cost(text: &str, ids: &[Token]) -> usize {
-    text.len() + size_of_val(ids) + ENTRY_BYTES
+impl Entry {
+    fn bytes(&self) -> usize {
+        self.data.len() + ENTRY_BYTES
+    }
 }
 
 impl Shard {
-    fn insert(&mut self, slot: Slot) {
-        self.bytes += cost(&slot.text, &slot.ids);
-        let hash = slot.hash;
-        let at = match self.free.pop() {
-            Some(at) => {
-                self.slots[at] = slot;
-                at
+    /// Returns the number of evicted entries.
+    fn shrink_to(&mut self, bytes: usize) -> u64 {
+        let mut evicted = 0;
+        while self.bytes > bytes
+            && let Some(oldest) = self.queue.pop_front()
+        {
+            let entry = self.entries.get_mut(&oldest);
+            if entry.is_some_and(|entry| std::mem::take(&mut entry.was_used)) {
+                self.queue.push_back(oldest);
+            } else if let Some(entry) = self.entries.remove(&oldest) {
+                self.bytes -= entry.bytes();
+                evicted += 1;
             }
-            None => {
-                self.slots.push(slot);
-                self.slots.len() - 1
-            }
-        };
-        self.map.insert(hash, at);
-        self.link(at);
-    }
-
-    fn remove(&mut self, at: usize) {
-        self.unlink(at);
-        let slot = &mut self.slots[at];
-        self.bytes -= cost(&slot.text, &slot.ids);
-        self.map.remove(&slot.hash);
-        slot.text = Box::default();
-        slot.ids = Box::default();
-        self.free.push(at);
-    }
-
-    fn touch(&mut self, at: usize) {
-        if self.ends.is_some_and(|(newest, _)| newest != at) {
-            self.unlink(at);
-            self.link(at);
         }
-    }
-
-    fn link(&mut self, at: usize) {
-        let (newest, oldest) = self.ends.map_or((None, at), |(newest, oldest)| (Some(newest), oldest));
-        self.slots[at].older = newest;
-        self.slots[at].newer = None;
-        if let Some(newest) = newest {
-            self.slots[newest].newer = Some(at);
-        }
-        self.ends = Some((at, oldest));
-    }
-
-    fn unlink(&mut self, at: usize) {
-        let (newer, older) = (self.slots[at].newer, self.slots[at].older);
-        if let Some(newer) = newer {
-            self.slots[newer].older = older;
-        }
-        if let Some(older) = older {
-            self.slots[older].newer = newer;
-        }
-        self.ends = self.ends.and_then(|(newest, oldest)| {
-            let newest = if newest == at { older } else { Some(newest) };
-            let oldest = if oldest == at { newer } else { Some(oldest) };
-            newest.zip(oldest)
-        });
+        evicted
     }
 }
 
@@ -259,6 +214,22 @@ mod tests {
         assert_eq!(ids(&cache, "segment 1"), None);
         cache.clear();
         assert_eq!(cache.stats().bytes, 0);
+    }
+
+    #[test]
+    fn segments_that_were_all_used_make_room_for_new_ones() {
+        let limit = SHARDS * 4096;
+        let cache = SegmentCache::new(limit);
+        for n in 0..10_000u32 {
+            let text = format!("segment {n}");
+            // Two threads may encode the same text at once.
+            cache.insert(&text, &[n, u32::MAX - n]);
+            cache.insert(&text, &[n, u32::MAX - n]);
+            assert_eq!(ids(&cache, &text), Some(vec![n, u32::MAX - n]));
+        }
+        let stats = cache.stats();
+        assert!(stats.bytes <= limit as u64, "{stats:?}");
+        assert_eq!(stats.entries + stats.evicted, 10_000);
     }
 
     #[test]

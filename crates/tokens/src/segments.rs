@@ -91,6 +91,11 @@ impl Splitter {
         self.split != AddedTokenSplit::Never
     }
 
+    /// Whether no [`Segment::Text`] contains an added token.
+    pub fn removes_added_tokens(&self) -> bool {
+        self.split == AddedTokenSplit::Around
+    }
+
     /// Calls `each` for every segment in order, until it fails or returns `false`. Returns whether all segments were
     /// processed.
     pub fn for_each_segment<'a, E>(

@@ -270,10 +270,11 @@ impl Templates {
     pub fn base_variables(&self) -> Vec<(&str, Jinja)> {
         let special = self.special.iter();
         let special = special.map(|(name, token)| (name.as_str(), Jinja::from(token.as_str())));
-        [("tools", Jinja::from(())), ("documents", Jinja::from(()))]
-            .into_iter()
-            .chain(special)
-            .collect()
+        // Callers add a few.
+        let mut variables = Vec::with_capacity(special.len() + 8);
+        variables.extend([("tools", Jinja::from(())), ("documents", Jinja::from(()))]);
+        variables.extend(special);
+        variables
     }
 
     /// Template variables that the engines add to every request.
