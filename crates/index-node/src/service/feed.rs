@@ -247,13 +247,20 @@ impl Subscriber {
                 }
                 _ = idle.tick() => self.send(Frame::Idle(v1::Idle {})).await?,
                 group = loads.recv() => {
-                    let frames = collect(group, &mut loads, &node.metrics).await;
+                    let mut frames = collect(group, &mut loads, &node.metrics).await;
+                    frames.retain(|frame| !self.has_sent(frame));
                     for part in frames.chunks(LOADS_PER_FRAME) {
                         self.send(Frame::Soft(v1::SoftFrames { frames: part.to_vec(), relayed: true })).await?;
                     }
                 }
             }
         }
+    }
+
+    /// Whether a frame is the subscriber's own, which it would only decode and drop. Notes may come from its earlier run.
+    fn has_sent(&self, frame: &v1::SoftFrame) -> bool {
+        let is_own = |router: &v1::RouterFrame| router.router == self.name && router.notes.is_none();
+        matches!(&frame.frame, Some(v1::soft_frame::Frame::Router(router)) if is_own(router))
     }
 
     /// Sends the state at entry `oldest` or a later one.

@@ -1,7 +1,7 @@
 //! Load reports and reservations reach the feed of every node, and aren't written to the log.
 
 use cairn_proto::v1::{self, feed_frame::Frame, soft_frame};
-use cairn_testkit::HANG;
+use cairn_testkit::{HANG, bounded};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -73,6 +73,35 @@ async fn published_frames_reach_the_feed_of_every_node() {
         after == before || after.0 > before.0,
         "the log has grown from {before:?} to {after:?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn router_gets_the_frames_of_others_but_not_its_own() {
+    let cluster = Cluster::start(1).await;
+    let mut client = v1::feed_client::FeedClient::new(channel(&cluster.address(0)));
+    let request = v1::FollowRequest {
+        follower: "r1".to_owned(),
+        ..Default::default()
+    };
+    let mut stream = client.follow(request).await.unwrap().into_inner();
+    // The subscription has begun.
+    stream.message().await.unwrap();
+    let mut frames = router(1);
+    let mut other = frames.frames[0].clone();
+    if let Some(soft_frame::Frame::Router(frame)) = &mut other.frame {
+        frame.router = "r2".to_owned();
+    }
+    frames.frames.push(other.clone());
+    let sender = publisher(&cluster.address(0)).await;
+    sender.send(frames).await.unwrap();
+    let first = bounded("frames arrive", async {
+        loop {
+            if let Some(Frame::Soft(soft)) = stream.message().await.unwrap().unwrap().frame {
+                break soft.frames;
+            }
+        }
+    });
+    assert_eq!(first.await, [other]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
