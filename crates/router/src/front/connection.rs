@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::ApiError;
 use crate::front::Front;
-use crate::front::dispatch::serve as serve_request;
+use crate::front::dispatch::{Client, serve as serve_request};
 use crate::runtime::ready_flag::ReadyFlag;
 
 /// Maximum time for a TLS handshake.
@@ -118,9 +118,10 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let idle_timeout = idle_timeout(&front);
+    let client = Client::new(front, peer);
     let service = service_fn(move |request| {
-        let front = Arc::clone(&front);
-        async move { Ok::<_, Infallible>(serve_request(front, request, peer).await) }
+        let client = Arc::clone(&client);
+        async move { Ok::<_, Infallible>(serve_request(client, request).await) }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -153,9 +154,10 @@ async fn serve_http2<S>(front: Arc<Front>, stream: S, peer: SocketAddr, close: C
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    let client = Client::new(front, peer);
     let service = service_fn(move |request| {
-        let front = Arc::clone(&front);
-        async move { Ok::<_, Infallible>(serve_request(front, request, peer).await) }
+        let client = Arc::clone(&client);
+        async move { Ok::<_, Infallible>(serve_request(client, request).await) }
     });
     // Requests are tasks of the connection's I/O thread.
     let connection = http2::Builder::new(TokioExecutor::new())

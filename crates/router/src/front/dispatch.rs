@@ -22,14 +22,31 @@ use crate::front::routes::{Route, route};
 use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{adapters, endpoints};
 use crate::pipeline::prepare::RequestHead;
-use crate::pipeline::send::headers::{REQUEST_ID, add_forwarded_for, request_id};
+use crate::pipeline::send::headers::{REQUEST_ID, add_forwarded_for, forwarded_for, request_id};
 use crate::pipeline::track::Exchange;
 use crate::pipeline::waiting_room::{Entered, Waiting};
 use crate::proxy::upload::Upload;
 
+/// What the requests of one connection share.
+pub(crate) struct Client {
+    front: Arc<Front>,
+    peer: SocketAddr,
+    forwarded_for: http::HeaderValue,
+}
+
+impl Client {
+    pub(crate) fn new(front: Arc<Front>, peer: SocketAddr) -> Arc<Self> {
+        Arc::new(Self {
+            front,
+            peer,
+            forwarded_for: forwarded_for(peer.ip()),
+        })
+    }
+}
+
 /// Answers one request.
-pub(crate) async fn serve(front: Arc<Front>, request: Request<Incoming>, peer: SocketAddr) -> Response<ResponseBody> {
-    let received = Instant::now();
+pub(crate) async fn serve(client: Arc<Client>, request: Request<Incoming>) -> Response<ResponseBody> {
+    let (front, received) = (&client.front, Instant::now());
     let (mut parts, mut body) = request.into_parts();
     to_origin_form(&mut parts);
     // Operator paths admit clients on this host without a token. A web page in a browser there must not use that.
@@ -40,7 +57,7 @@ pub(crate) async fn serve(front: Arc<Front>, request: Request<Incoming>, peer: S
     let mut response = if parts.method == Method::OPTIONS {
         cors::options(&parts.headers, origin.as_ref())
     } else {
-        dispatch(&front, parts, &mut body, peer, received).await
+        dispatch(&client, parts, &mut body, received).await
     };
     // The client may send its next request on this connection only if the whole body was read.
     let waits = expects_continue || response.status() == StatusCode::REQUEST_TIMEOUT;
@@ -55,19 +72,19 @@ pub(crate) async fn serve(front: Arc<Front>, request: Request<Incoming>, peer: S
 }
 
 async fn dispatch(
-    front: &Front,
+    client: &Client,
     mut parts: http::request::Parts,
     body: &mut Incoming,
-    peer: SocketAddr,
     received: Instant,
 ) -> Response<ResponseBody> {
+    let (front, peer) = (&*client.front, client.peer);
     let route = route(&parts.method, parts.uri.path());
     let Some(endpoint) = forwarded_to(front, route) else {
         return serve_other(front, route, &parts, body, peer).await;
     };
     let request_id = request_id(&mut parts.headers);
     let debug = endpoints::wants_debug_headers(&front.operator, &parts.headers, peer);
-    add_forwarded_for(&mut parts.headers, peer.ip());
+    add_forwarded_for(&mut parts.headers, &client.forwarded_for);
     let uri = parts.uri.clone();
     let head = RequestHead {
         received,

@@ -115,17 +115,21 @@ pub(crate) fn withheld(headers: &HeaderMap) -> impl Iterator<Item = &HeaderName>
     })
 }
 
-/// Adds the client's address to those that the request came from.
-pub(crate) fn add_forwarded_for(headers: &mut HeaderMap, peer: IpAddr) {
-    let before = headers
-        .get_all(&FORWARDED_FOR)
-        .iter()
-        .filter_map(|value| value.to_str().ok());
-    let mut addresses: Vec<&str> = before.collect();
-    let peer = peer.to_canonical().to_string();
-    addresses.push(&peer);
-    if let Ok(value) = HeaderValue::from_str(&addresses.join(", ")) {
-        headers.insert(FORWARDED_FOR, value);
+/// An address as it stands in `x-forwarded-for`.
+pub(crate) fn forwarded_for(peer: IpAddr) -> HeaderValue {
+    HeaderValue::try_from(peer.to_canonical().to_string()).expect("an address is a valid header value")
+}
+
+/// Adds the client's address, from [`forwarded_for`], to those that the request came from.
+pub(crate) fn add_forwarded_for(headers: &mut HeaderMap, peer: &HeaderValue) {
+    match headers.entry(FORWARDED_FOR) {
+        header::Entry::Vacant(entry) => _ = entry.insert(peer.clone()),
+        header::Entry::Occupied(mut entry) => {
+            let addresses: Vec<&str> = entry.iter().chain([peer]).flat_map(HeaderValue::to_str).collect();
+            if let Ok(value) = HeaderValue::try_from(addresses.join(", ")) {
+                entry.insert(value);
+            }
+        }
     }
 }
 
@@ -172,9 +176,9 @@ mod tests {
     #[test]
     fn client_address_follows_those_of_proxies() {
         let mut headers = HeaderMap::new();
-        add_forwarded_for(&mut headers, "10.0.0.1".parse().unwrap());
+        add_forwarded_for(&mut headers, &forwarded_for("10.0.0.1".parse().unwrap()));
         assert_eq!(headers["x-forwarded-for"], "10.0.0.1");
-        add_forwarded_for(&mut headers, "::ffff:10.0.0.2".parse().unwrap());
+        add_forwarded_for(&mut headers, &forwarded_for("::ffff:10.0.0.2".parse().unwrap()));
         assert_eq!(headers["x-forwarded-for"], "10.0.0.1, 10.0.0.2");
     }
 
