@@ -121,7 +121,7 @@ limits: {memory: {{ $memory }}Mi}
 requests:
 {{- if eq .role "index" }}
   cpu: {{ add 500 (div $workers 2) }}m
-  memory: {{ add 128 (mul 2 $locationsMi) }}Mi
+  memory: {{ add 128 (mul 3 $locationsMi) }}Mi
 {{- else if eq .role "router" }}
   cpu: 500m
   memory: {{ add 512 $locationsMi }}Mi
