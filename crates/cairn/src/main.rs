@@ -1,5 +1,6 @@
 //! The `cairn` binary: one subcommand per role, `up` for a local cluster, and the operator tools.
 
+mod allocator;
 mod calibrate;
 mod doctor;
 mod index;

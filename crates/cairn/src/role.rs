@@ -100,7 +100,10 @@ const STOP_GRACE: Duration = Duration::from_secs(30);
 
 /// Runs a router until a shutdown request or a fatal error.
 pub fn run_router(args: RouterArgs) -> anyhow::Result<()> {
-    run_with::<RouterRole>(args.role, |config| config.access_log |= args.access_log)
+    run_with::<RouterRole>(args.role, |config| {
+        config.access_log |= args.access_log;
+        crate::allocator::choose_for_router(config.io_thread_count());
+    })
 }
 
 /// Runs a role until a shutdown request or a fatal error.

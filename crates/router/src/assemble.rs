@@ -23,7 +23,6 @@ use crate::pipeline::track::Tracker;
 use crate::pipeline::waiting_room::WaitingRoom;
 use crate::proxy::Proxy;
 use crate::proxy::upstream::Upstream;
-use crate::runtime::io_threads;
 use crate::tokenize::Budget;
 use crate::tokenize::from_engine::EngineTokenizer;
 use crate::tokenize::pools::Tokenizers;
@@ -83,7 +82,7 @@ fn proxy(
 ) -> Proxy {
     let metrics = Metrics::new();
     let upstream = Upstream::new(
-        io_threads::count(config.io_threads),
+        config.io_thread_count(),
         Duration::from_millis(config.connect_timeout_ms),
         credentials.clone(),
     );

@@ -13,7 +13,7 @@ use cairn_tokens::ContentFormatOption;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::runtime::io_threads::IO_THREADS_MAX;
+use crate::runtime::io_threads::{self, IO_THREADS_MAX};
 pub use picker::{PickerConfig, PickerTls};
 pub use queue::QueueConfig;
 
@@ -341,6 +341,12 @@ impl ConfigError {
 }
 
 impl Config {
+    /// The number of I/O threads on this machine.
+    #[must_use]
+    pub fn io_thread_count(&self) -> usize {
+        io_threads::count(self.io_threads)
+    }
+
     /// Warns of wrong settings with which the router runs.
     pub fn tolerate(&mut self) {
         for (i, pool) in self.pool.iter_mut().enumerate() {

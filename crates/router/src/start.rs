@@ -26,7 +26,7 @@ use crate::picker::objectives::Classes;
 use crate::picker::server::{Port, Server};
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::pipeline::queue;
-use crate::runtime::io_threads::{self, IoThreads};
+use crate::runtime::io_threads::IoThreads;
 use crate::tokenize::{hub, samples};
 
 /// Maximum time for connections to close after the drain.
@@ -114,7 +114,7 @@ async fn open(config: Config) -> Result<Running, StartError> {
     let front = Arc::new(build(config, &credentials)?);
     credentials.watch(credential_metrics(&front.proxy.metrics.registry));
     let ops = open_metrics_port(&front.operator, &credentials).await?;
-    let io_threads = IoThreads::start(io_threads::count(front.config.io_threads)).map_err(StartError::IoThreads)?;
+    let io_threads = IoThreads::start(front.config.io_thread_count()).map_err(StartError::IoThreads)?;
     let io_threads = Arc::new(io_threads);
     let shutdown = Shutdown::default();
     let mut tasks = JoinSet::new();
