@@ -97,8 +97,12 @@ fn request_goes_to_a_worker_that_can_read_its_chunks() {
     // Each prompt is in the store of one host.
     for ((url, ..), prompt) in engines.iter().zip(&prompts) {
         let body = json!({"model": POOL, "prompt": prompt, "max_tokens": 1});
-        let (code, explained) = post(&format!("{router}/cairn/explain"), &body);
-        assert_eq!(code, 200, "{explained}");
+        let explained = eventually_blocking("no worker counts as busy for lack of a load report", || {
+            let (code, explained) = post(&format!("{router}/cairn/explain"), &body);
+            assert_eq!(code, 200, "{explained}");
+            let are_idle = items(&explained["candidates"]).all(|candidate| candidate["queue_ms"] == 0.0);
+            are_idle.then_some(explained)
+        });
         assert_eq!(explained["chosen"], format!("{url}#0"), "{explained}");
         // The same tokens under a salt or for an adapter are other chunks.
         let salted = json!({"model": POOL, "prompt": prompt, "max_tokens": 1, "cache_salt": "tenant"});
