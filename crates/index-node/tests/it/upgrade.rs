@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use cairn_net::HeldPort;
 use cairn_proto::v1;
-use cairn_testkit::fixture;
+use cairn_testkit::{eventually, fixture};
 
 use crate::agent::Agent;
-use crate::child::{ChildNode, agree};
+use crate::child::{ChildNode, agree, leader};
 use crate::feed::View;
-use crate::harness::channel;
+use crate::harness::{channel, members_of};
 
 const BLOCKS: u64 = 8;
 
@@ -87,4 +87,34 @@ async fn upgrade_and_back(previous: PathBuf) {
             agent.verify(address, BLOCKS).await;
         }
     }
+}
+
+/// The first release has no pre-vote, so this version stands for election although it can't win.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs releases"]
+async fn upgraded_node_with_a_short_log_lets_the_first_release_elect_needs_releases() {
+    let first = Path::new(&fixture("CAIRN_RELEASES")).join("cairn-4ebd320");
+    let directory = tempfile::tempdir().unwrap();
+    let mut nodes = nodes(directory.path());
+    nodes.iter_mut().for_each(|node| node.start_release(&first));
+    let mut agent = Agent::register(vec![nodes[0].address(), nodes[1].address()], "a").await;
+    agent.push_until(10, BLOCKS).await;
+    let before = agree(&nodes).await.term;
+    nodes[2].kill();
+    agent.push_until(20, BLOCKS).await;
+    // Without a leader, nobody sends the upgraded node what it lacks.
+    let leader = leader(&nodes[..2]).await;
+    nodes[leader].kill();
+    nodes[2].restart();
+    eventually("the upgraded node has lost two elections", async || {
+        let members = members_of(&nodes[2].address()).await?;
+        members
+            .into_iter()
+            .find(|member| member.id == 3 && member.term >= before + 2)
+    })
+    .await;
+    nodes[leader].start_release(&first);
+    agent.push_until(30, BLOCKS).await;
+    agree(&nodes).await;
+    agent.verify(&nodes[2].address(), BLOCKS).await;
 }

@@ -26,6 +26,9 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1500);
 const CHECK_EVERY: Duration = Duration::from_millis(2);
 /// Time limit of one message about an election.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
+/// How often the pause after a lost election doubles. Members of the first release have no pre-vote, so a node stands although it
+/// can't win. It must then be quiet for long enough that they catch up with its term.
+const DOUBLINGS_MAX: u32 = 5;
 /// A log position that no log reaches.
 const NOWHERE: u64 = u64::MAX / 2;
 
@@ -53,10 +56,22 @@ impl Electorate {
     }
 }
 
+/// What came of standing for election.
+#[derive(PartialEq, Eq)]
+enum Outcome {
+    /// No election took place.
+    Withdrawn,
+    /// The term has risen, and there is no leader.
+    Lost,
+    /// This node or another one leads.
+    Decided,
+}
+
 /// Stands for election whenever the leader is silent for too long, until the member is dropped.
 pub(super) async fn run(member: Weak<Inner>) {
     let mut heard = None;
     let mut stands_at = Instant::now();
+    let mut doublings = 0;
     loop {
         let Some(inner) = member.upgrade() else { return };
         if inner.closing.load(Ordering::SeqCst) {
@@ -67,6 +82,7 @@ pub(super) async fn run(member: Weak<Inner>) {
         if heard != Some(last) {
             heard = Some(last);
             stands_at = last + between(election, 1.0, 1.5);
+            doublings = 0;
         }
         let mut pause = election / 4;
         if let Some(electorate) = inner.electorate_of_follower() {
@@ -76,10 +92,16 @@ pub(super) async fn run(member: Weak<Inner>) {
             } else if now < stands_at {
                 pause = stands_at - now;
             } else {
-                inner.stand(&electorate).await;
-                stands_at = Instant::now() + between(election, 0.1, 0.5);
+                let mut retry_after = between(election, 0.1, 0.5);
+                if inner.stand(&electorate).await == Outcome::Lost {
+                    retry_after *= 1 << doublings;
+                    doublings = DOUBLINGS_MAX.min(doublings + 1);
+                }
+                stands_at = Instant::now() + retry_after;
                 pause = Duration::ZERO;
             }
+        } else {
+            doublings = 0;
         }
         drop(inner);
         tokio::time::sleep(pause.max(CHECK_EVERY)).await;
@@ -116,10 +138,10 @@ impl Inner {
     }
 
     /// Stands for election if a majority would vote for this node.
-    async fn stand(&self, electorate: &Electorate) {
+    async fn stand(&self, electorate: &Electorate) -> Outcome {
         let raft = self.raft();
         let Some(last_log_id) = self.last_log_id().await else {
-            return;
+            return Outcome::Withdrawn;
         };
         let term = raft.metrics().borrow().current_term;
         let request = VoteRequest::new(Vote::new(term + 1, self.options.node), last_log_id);
@@ -133,12 +155,14 @@ impl Inner {
                 ?granted,
                 "not standing for election, because a majority follows a leader or has more log"
             );
-            return;
+            return Outcome::Withdrawn;
         }
         tracing::info!(term = term + 1, "the leader is silent; standing for election");
-        if raft.trigger().elect().await.is_ok() {
-            self.wait_for_leader(term + 1, self.options.election / 2).await;
+        if raft.trigger().elect().await.is_err() {
+            return Outcome::Withdrawn;
         }
+        let leader = self.wait_for_leader(term + 1, self.options.election / 2).await;
+        leader.map_or(Outcome::Lost, |_| Outcome::Decided)
     }
 
     /// Sends a message to all other voters. Returns who agreed, with this node, as soon as that is a majority.
