@@ -8,6 +8,7 @@ use super::{Decision, Routing};
 use crate::cache::hot_prefixes::REPLICATION_PRICE_PERCENT;
 use crate::choice::cost::Inputs;
 use crate::choice::policy::Candidate;
+use crate::ids::Slot;
 use crate::{Micros, RequestFacts};
 
 /// A pool needs so many workers with recent responses to tell which of them is slow.
@@ -89,10 +90,22 @@ impl Routing {
         if let Some(idle) = untried.min_by_key(|c| c.terms.cost())
             && response_time >= COMPARED_FROM
             && idle.terms.cost().since(best.terms.cost()) < Micros(response_time.0 / 2)
+            && self.measured_or_tried(now, request.pool) < MEASURED_MIN
         {
             idle.inputs.replication_credit_us += idle.terms.cost().0;
             idle.terms = idle.inputs.terms();
         }
+    }
+
+    /// Workers that aren't slow, and that have been observed lately or will be once a request in flight is answered.
+    fn measured_or_tried(&self, now: Micros, pool: &str) -> usize {
+        let counts = |slot: &&Slot| {
+            let pace = self.fleet.get(**slot).map(|state| &state.pace);
+            pace.is_some_and(|pace| {
+                pace.slowdown == 1.0 && (pace.is_fresh(now) || self.ledger.own_requests(**slot) > 0)
+            })
+        };
+        self.fleet.pool(pool).iter().filter(counts).count()
     }
 
     /// After a decision: counts which prefixes the request reuses, adds its waiting time to them, or subtracts the price of

@@ -92,3 +92,39 @@ fn prefill_and_decode_workers_get_no_copies() {
     let (chosen, _) = run_burst(&facts, Micros::from_ms(20), 60);
     assert!(chosen.iter().all(|(_, credit)| *credit == 0), "{chosen:?}");
 }
+
+#[test]
+fn trials_in_flight_count_for_the_comparison_of_workers() {
+    let mut routing = core(1, &workers(50));
+    let reuse = |w: WorkerId| Reuse {
+        gpu: if w.0 == 0 { 1_280 } else { 0 },
+        ..Reuse::default()
+    };
+    let send = |routing: &mut Routing, now: Micros| {
+        let prompt = prompt(now.0);
+        let facts = RequestFacts {
+            keys: &prompt,
+            ..request(PROMPT)
+        };
+        let choice = routing.decide(now, &facts, &reuse).unwrap();
+        let mut ticket = routing.reserve(now, &choice, &facts).unwrap();
+        if whole(&choice).0 == 0 {
+            routing.first_token(now.plus(choice.terms.ttft()), &mut ticket);
+        }
+        (whole(&choice), choice.terms.replication_credit_us, ticket)
+    };
+    // One response shows that responses take long next to a copy of the prefix.
+    let (_, _, mut first) = send(&mut routing, Micros::from_ms(1_000));
+    first.set_output(100);
+    routing.finish(
+        Micros::from_ms(3_000),
+        first,
+        Ending::Done { cached_tokens: None },
+        None,
+    );
+
+    // Nothing waits on worker 0, and the others have shown nothing yet.
+    let sent = (0..10).map(|i| send(&mut routing, Micros::from_ms(3_000 + 50 * i)));
+    let trials: Vec<_> = sent.filter(|(_, credit, _)| *credit > 0).map(|sent| sent.0).collect();
+    assert_eq!(trials.len(), 2, "{trials:?}");
+}
