@@ -245,7 +245,17 @@ impl Fleet {
         ledger.set_slots(slot, state.slots);
     }
 
+    /// Notes that a time on a worker says nothing about its pace.
+    pub(crate) fn observe_nothing(&mut self, slot: Slot) {
+        if let Some((state, pool)) = self.with_pool(slot) {
+            pool.model.has_news |= state.pace.on_unmeasured();
+        }
+    }
+
     fn observe(&mut self, now: Micros, slot: Slot, sample: Sample, span: &Span, ledger: &Ledger) {
+        if span.had_unseen_work {
+            self.observe_nothing(slot);
+        }
         let Some((state, pool)) = self.with_pool(slot) else {
             return;
         };

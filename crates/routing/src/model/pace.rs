@@ -79,12 +79,13 @@ impl Pace {
         self.observed = now;
     }
 
-    /// A response couldn't be measured, because it may have waited in the engine. A worker that seems fast attracts requests until
-    /// all of them wait there, and then nothing would correct its factor.
-    pub(crate) fn on_unmeasured(&mut self) {
+    /// A time couldn't be measured, because of waits or unseen work in the engine. A worker that seems fast attracts requests until
+    /// that is true of all its times, and then nothing would correct its factor. Returns whether the observations are forgotten.
+    pub(crate) fn on_unmeasured(&mut self) -> bool {
         if self.factor < 1.0 {
             self.count = 0;
         }
+        self.factor < 1.0
     }
 
     /// Whether the worker has been observed lately.

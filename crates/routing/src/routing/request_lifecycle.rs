@@ -417,8 +417,8 @@ impl Routing {
         if let Some(progressed) = self.progressed(now, ticket) {
             self.fleet
                 .observe_response(now, slot, &progressed, output, &self.ledger);
-        } else if let Some(state) = self.fleet.get_mut(slot).filter(|_| !ticket.fetches) {
-            state.pace.on_unmeasured();
+        } else if !ticket.fetches {
+            self.fleet.observe_nothing(slot);
         }
     }
 
