@@ -9,8 +9,8 @@ use crate::{Micros, Speeds};
 
 /// A limit begins when the best state serves this multiple of what no limit would, and ends below the second one. A limit reaches only
 /// [`FILL`] of that state, and smaller gains aren't worth the waits of first turns.
-const GAIN_TO_BEGIN: f64 = 1.45;
-const GAIN_TO_END: f64 = 1.35;
+const GAIN_TO_BEGIN: f64 = 1.5;
+const GAIN_TO_END: f64 = 1.4;
 /// The share of the caches that a limit fills at most. The rest is for uneven workers, and for conversations that begin together.
 const FILL: f64 = 0.85;
 /// Until their ends show otherwise, conversations are expected to grow for so many turns.

@@ -17,6 +17,8 @@ const HEAD_START: Micros = Micros(2 * BUCKET.0);
 const SMALL_SHARE: f64 = 1.0 / 8.0;
 /// Cost of new tokens on a worker whose cache is full of conversations, in percent of their prefill time.
 const EVICTION_PERCENT: f64 = 3_000.0;
+/// Caches lose nothing while more than this share of the prefill time is for new tokens. Some pauses are too long for any cache.
+const LOSSLESS_FROM: f64 = 0.98;
 /// Stands for the size of a cache that is unknown. Any number would do, because the retention is a multiple of it.
 const UNKNOWN_CAPACITY: u64 = 1 << 20;
 
@@ -112,6 +114,9 @@ impl Gate {
         }
         let (shape, running) = (self.traffic.shape(now), self.set.running_tokens());
         let was_limited = self.limit().is_some();
+        if was_limited && waiting > 0 && self.useful_share() > LOSSLESS_FROM {
+            self.retention.probe();
+        }
         self.plan = shape.zip(self.retention.factor()).and_then(|(shape, retention)| {
             let conversations = (running as f64 + shape.returning_tokens) / shape.own_tokens + waiting as f64;
             plan(&shape, retention, supply, conversations, was_limited)
@@ -184,5 +189,49 @@ impl Gate {
     /// The share of prefill time that isn't for lost prefixes.
     pub(crate) fn useful_share(&self) -> f64 {
         self.traffic.useful_share()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_blocks::BlockKey;
+    use cairn_index::WorkerId;
+
+    use super::*;
+    use crate::DEFAULT_SPEEDS;
+    use crate::cache::conversations::{Conversations, Phase};
+
+    #[test]
+    fn limit_recovers_after_another_client_has_stopped_evicting() {
+        let supply = Supply {
+            workers: 1,
+            capacity_tokens: 2_000_000,
+            slots: f64::INFINITY,
+            is_capacity_known: true,
+            has_tier: false,
+            speeds: DEFAULT_SPEEDS,
+            output_tokens: 50.0,
+        };
+        let (mut gate, mut conversations, mut retentions) = (Gate::default(), Conversations::default(), Vec::new());
+        // Eight conversations take turns and fill 8 % of the cache. In the first minute, each turn finds nothing.
+        for at in 0..4 * 600 {
+            let (now, lost) = (Micros(BUCKET.0 * at), u32::from((8..4 * 60).contains(&at)));
+            let turn = Turn {
+                previous: at.checked_sub(8).map(BlockKey),
+                tokens: 20_000,
+                own_tokens: 20_000,
+                prefill_us: 100_000 + u64::from(lost) * 100_000,
+                lost_us: u64::from(lost) * 100_000,
+                lost_tokens: Some(lost * 20_000),
+                ..Turn::later(BlockKey(at), WorkerId(0), Phase::Started)
+            };
+            gate.update(now, &supply, 500);
+            let (prompt, replaced) = conversations.start(now, &turn);
+            gate.on_start(&turn, &prompt, replaced, true);
+            gate.on_change(&conversations.change(now, turn.mark, Phase::Ended).unwrap());
+            retentions.push(gate.limit().map(|plan| plan.retention));
+        }
+        assert!(retentions[4 * 60].unwrap() < 0.1, "{:?}", retentions[4 * 60]);
+        assert_eq!(retentions.last(), Some(&Some(1.0)));
     }
 }

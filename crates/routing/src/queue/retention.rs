@@ -3,8 +3,13 @@
 //! Shared prefixes, outputs, other clients and uneven workers make that less than 1, and tiers make it more. Each later turn is a
 //! measurement: so many tokens were used during its pause, and it has or hasn't lost its cache.
 
+use super::pauses::{BUCKET, MEMORY};
+
 /// The part of the way that the estimate moves towards a measurement which contradicts it.
 const RATE: f64 = 1.0 / 16.0;
+/// Caches of unknown size are full when this share of the recent turns has lost its cache: three in a row. A single loss may have
+/// another cause, such as a client that left before its prompt was computed.
+const FULL_FROM: f64 = 2.0 * RATE;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Retention {
@@ -13,6 +18,8 @@ pub(crate) struct Retention {
     /// Whether `factor` is an estimate. Otherwise it is the most that the caches have kept.
     is_known: bool,
     factor: f64,
+    /// Until it is known: the share of recent turns that have lost their cache.
+    lost_share: f64,
 }
 
 impl Retention {
@@ -24,6 +31,7 @@ impl Retention {
                 is_bounded,
                 is_known: is_bounded,
                 factor: is_bounded.into(),
+                lost_share: 0.0,
             };
         }
         has_changed
@@ -34,7 +42,10 @@ impl Retention {
         if !self.is_known {
             self.factor = self.factor.max(used);
             // A loss says nothing if the caches have kept far more.
-            self.is_known = is_lost && used >= self.factor / 2.0;
+            if used >= self.factor / 2.0 {
+                self.lost_share += RATE * (f64::from(is_lost) - self.lost_share);
+            }
+            self.is_known = self.lost_share > FULL_FROM;
         } else if is_lost == (used < self.factor) {
             // Turns that wait count as used, so a measurement can say more than is possible.
             let most = if self.is_bounded {
@@ -46,7 +57,14 @@ impl Retention {
         }
     }
 
-    /// `None` until caches of unknown size have lost a conversation.
+    /// For one [`BUCKET`], a limit has held conversations although the caches lose nothing. No turn then shows that they would keep
+    /// more, so the estimate grows by itself, and doubles in about a minute.
+    pub(crate) fn probe(&mut self) {
+        let grown = self.factor * (1.0 + BUCKET.ms() / MEMORY.ms());
+        self.factor = if self.is_bounded { grown.min(1.0) } else { grown };
+    }
+
+    /// `None` until caches of unknown size have lost conversations.
     pub(crate) fn factor(&self) -> Option<f64> {
         self.is_known.then_some(self.factor)
     }
@@ -67,7 +85,7 @@ mod tests {
     #[test]
     fn estimate_follows_steps_without_overshoot() {
         let mut retention = Retention::default();
-        retention.observe(1.0, true);
+        (0..3).for_each(|_| retention.observe(1.0, true));
         for kept in [0.6, 3.0, 1.0] {
             let before = retention.factor().unwrap();
             for _ in 0..25 {
@@ -86,12 +104,14 @@ mod tests {
     }
 
     #[test]
-    fn tier_has_no_limit_until_it_loses_a_conversation() {
+    fn tier_has_no_limit_until_it_loses_conversations() {
         let mut retention = Retention::default();
+        retention.observe(0.03, true);
+        assert_eq!(retention.factor(), None, "a single loss");
         feed(&mut retention, 10.0, 80);
-        retention.observe(0.3, true);
+        (0..9).for_each(|_| retention.observe(0.3, true));
         assert_eq!(retention.factor(), None);
-        retention.observe(4.5, true);
+        (0..3).for_each(|_| retention.observe(4.5, true));
         assert_eq!(retention.factor(), Some(4.5));
         retention.set_bounded(true);
         feed(&mut retention, 10.0, 80);

@@ -1,7 +1,7 @@
 //! Follows the turns of conversations, and the engine time that they use.
 
 use super::{Decision, Routing, Ticket, ViewState};
-use crate::cache::conversations::{Phase, Turn, mark_of};
+use crate::cache::conversations::{Phase, Turn, mark_of, marked_tokens};
 use crate::{KeySource, Micros, RequestFacts};
 
 impl Routing {
@@ -15,9 +15,11 @@ impl Routing {
     ) -> Option<Turn> {
         let (tokens, terms) = (request.prompt_tokens, &choice.terms);
         let previous = choice.rated.conversation.filter(|previous| !previous.is_continued);
-        let lost = previous.map_or(0, |previous| {
-            previous.tokens.min(tokens).saturating_sub(choice.most_reused(request))
-        });
+        // Beyond its mark, the previous prompt may have been another one.
+        let reused = choice.most_reused(request);
+        let lost = previous
+            .filter(|previous| reused < marked_tokens(previous.tokens, request.block_tokens))
+            .map_or(0, |previous| previous.tokens.min(tokens).saturating_sub(reused));
         // Up to the end of the previous prompt, a few blocks are always computed again.
         let lost = if lost > tokens / 16 { lost } else { 0 };
         let turn = Turn {

@@ -14,3 +14,4 @@ mod queue;
 mod record_format;
 mod revisions;
 mod simulated_engines;
+mod wrong_estimates;

@@ -1,0 +1,73 @@
+//! Observations that look like something else, and must not mislead a router for long.
+
+use cairn_index::WorkerId;
+use cairn_routing::{Ending, LoadReport, Micros, Phase, RequestFacts, Reuse, Routing};
+
+use crate::fixtures::{core, keys, request, workers};
+
+const DONE: Ending = Ending::Done { cached_tokens: None };
+const PREFILL_US: f64 = 1.4e6;
+
+/// Serves a prompt on one of four workers. Its first token comes after this `share` of the usual time.
+fn serve(routing: &mut Routing, now: &mut Micros, worker: u32, share: f64) {
+    let excluded: Vec<WorkerId> = (0..4).filter(|other| *other != worker).map(WorkerId).collect();
+    let facts = RequestFacts {
+        excluded: &excluded,
+        ..request(16_000)
+    };
+    let decision = routing.decide(*now, &facts, &|_| Reuse::default()).unwrap();
+    let mut ticket = routing.reserve(*now, &decision, &facts).unwrap();
+    *now = now.plus(Micros((PREFILL_US * share) as u64));
+    routing.first_token(*now, &mut ticket);
+    routing.finish(*now, ticket, DONE, None);
+}
+
+#[test]
+fn worker_that_seemed_fast_is_like_its_peers_once_its_memory_is_crowded() {
+    let (mut routing, mut now) = (core(1, &workers(4)), Micros::from_ms(1_000));
+    let is_faster = |routing: &Routing| {
+        let [own, usual] = [0, 3].map(|worker| routing.speeds(WorkerId(worker)).unwrap().prefill_ns_per_token);
+        own < usual
+    };
+    (0..100).for_each(|at| serve(&mut routing, &mut now, at % 4, 1.0));
+    // These find more in the cache than the router knows of.
+    (0..4).for_each(|_| serve(&mut routing, &mut now, 0, 0.1));
+    assert!(is_faster(&routing));
+
+    let crowded = LoadReport {
+        running: 60,
+        waiting: 1,
+        kv_usage: 0.7,
+        ..LoadReport::default()
+    };
+    for _ in 0..4 {
+        routing.on_load_report(now, WorkerId(0), &crowded);
+        serve(&mut routing, &mut now, 0, 1.0);
+    }
+    assert!(!is_faster(&routing));
+}
+
+#[test]
+fn short_prompts_that_differ_only_at_their_end_have_lost_nothing() {
+    for (cached, is_lost) in [(160, false), (0, true)] {
+        let mut routing = core(1, &workers(1));
+        for (second, family) in [(1, 2), (2, 3)] {
+            let (now, keys) = (Micros::from_ms(second * 1_000), [keys(1, 10), keys(family, 2)].concat());
+            let facts = RequestFacts {
+                keys: &keys,
+                ..request(200)
+            };
+            let reuse = |_| Reuse {
+                gpu: cached,
+                ..Reuse::default()
+            };
+            let decision = routing.decide(now, &facts, &reuse).unwrap();
+            let ticket = routing.reserve(now, &decision, &facts).unwrap();
+            routing.finish(now, ticket, Ending::Cancelled, None);
+        }
+        let turns = routing.frame(Micros::from_ms(2_000)).turns;
+        let last = turns.iter().rfind(|turn| turn.phase == Phase::Started).unwrap();
+        assert!(last.previous.is_some());
+        assert_eq!(last.lost_tokens.unwrap() > 0, is_lost, "{last:?}");
+    }
+}
