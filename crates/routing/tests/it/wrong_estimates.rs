@@ -8,8 +8,8 @@ use crate::fixtures::{core, keys, request, workers};
 const DONE: Ending = Ending::Done { cached_tokens: None };
 const PREFILL_US: f64 = 1.4e6;
 
-/// Serves a prompt on one of four workers. Its first token comes after this `share` of the usual time.
-fn serve(routing: &mut Routing, now: &mut Micros, worker: u32, share: f64) {
+/// Serves a prompt on one of four workers. Its first token comes after this `share` of the usual time, and after `report`.
+fn serve(routing: &mut Routing, now: &mut Micros, worker: u32, share: f64, report: Option<&LoadReport>) {
     let excluded: Vec<WorkerId> = (0..4).filter(|other| *other != worker).map(WorkerId).collect();
     let facts = RequestFacts {
         excluded: &excluded,
@@ -18,6 +18,9 @@ fn serve(routing: &mut Routing, now: &mut Micros, worker: u32, share: f64) {
     let decision = routing.decide(*now, &facts, &|_| Reuse::default()).unwrap();
     let mut ticket = routing.reserve(*now, &decision, &facts).unwrap();
     *now = now.plus(Micros((PREFILL_US * share) as u64));
+    if let Some(report) = report {
+        routing.on_load_report(*now, WorkerId(worker), report);
+    }
     routing.first_token(*now, &mut ticket);
     routing.finish(*now, ticket, DONE, None);
 }
@@ -29,9 +32,9 @@ fn worker_that_seemed_fast_is_like_its_peers_once_its_memory_is_crowded() {
         let [own, usual] = [0, 3].map(|worker| routing.speeds(WorkerId(worker)).unwrap().prefill_ns_per_token);
         own < usual
     };
-    (0..100).for_each(|at| serve(&mut routing, &mut now, at % 4, 1.0));
+    (0..100).for_each(|at| serve(&mut routing, &mut now, at % 4, 1.0, None));
     // These find more in the cache than the router knows of.
-    (0..4).for_each(|_| serve(&mut routing, &mut now, 0, 0.1));
+    (0..4).for_each(|_| serve(&mut routing, &mut now, 0, 0.1, None));
     assert!(is_faster(&routing));
 
     let crowded = LoadReport {
@@ -40,10 +43,7 @@ fn worker_that_seemed_fast_is_like_its_peers_once_its_memory_is_crowded() {
         kv_usage: 0.7,
         ..LoadReport::default()
     };
-    for _ in 0..4 {
-        routing.on_load_report(now, WorkerId(0), &crowded);
-        serve(&mut routing, &mut now, 0, 1.0);
-    }
+    (0..4).for_each(|_| serve(&mut routing, &mut now, 0, 1.0, Some(&crowded)));
     assert!(!is_faster(&routing));
 }
 
