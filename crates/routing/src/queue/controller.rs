@@ -8,9 +8,10 @@ use super::traffic::Shape;
 use crate::{Micros, Speeds};
 
 /// A limit begins when the best state serves this multiple of what no limit would, and ends below the second one. A limit reaches only
-/// [`FILL`] of that state, and smaller gains aren't worth the waits of first turns.
+/// [`FILL`] of that state, and smaller gains aren't worth the waits of first turns. The end of a limit lets all waiting
+/// conversations begin, which can't be undone, so the gap is wider than the noise of the estimates.
 const GAIN_TO_BEGIN: f64 = 1.5;
-const GAIN_TO_END: f64 = 1.4;
+const GAIN_TO_END: f64 = 1.35;
 /// The share of the caches that a limit fills at most. The rest is for uneven workers, and for conversations that begin together.
 const FILL: f64 = 0.85;
 /// Until their ends show otherwise, conversations are expected to grow for so many turns.
