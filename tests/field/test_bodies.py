@@ -10,7 +10,7 @@ from client import connect, exchange, post
 from lax_json import VALUES, is_forwarded, random_body, with_own_fields
 from mock_engine import MockEngine, Reply
 from testbed import Router, Testbed
-from testkit import ROOT
+from testkit import ROOT, wait_until
 
 RANDOM_BODIES = 2_000
 MARK = "x-from-client"
@@ -59,7 +59,8 @@ def test_lax_bodies_lose_only_the_fields_of_the_router(today: Testbed, encoding:
 def test_lax_prompts_are_tokenized_and_forwarded(today: Testbed) -> None:
     simulated, engine = today.engine(), MockEngine("m", routes=dict.fromkeys(PATHS, lambda _: Reply(200, {})))
     router = today.router([engine], tokenizer=str(ROOT / "crates/tokens/assets"))
-    explainer = today.cluster([simulated], tokenizer=str(ROOT / "crates/tokens/assets"))
+    explainer = today.cluster([simulated], tokenizer=str(ROOT / "crates/tokens/assets"), tokenize_budget_ms=5_000)
+    wait_until("the tokenizer", lambda: explainer.explain({"model": "m", "prompt": "a"}, "token_ids=true")["token_ids"])
     for name, value in VALUES.items():
         tools = f'[{{"type":"function","function":{{"name":"f","parameters":{{"properties":{{"a":{{"default":{value}}}}}}}}}}}]'
         text = f'{{"model":"m","messages":[{{"role":"user","content":"cut \\ud83d"}}],"tools":{tools}}}'

@@ -36,7 +36,7 @@ def test_tokenizer_is_downloaded_once_and_delays_no_request(today, hub, tmp_path
     released, serve = threading.Event(), files.routes["/file"]
     files.routes["/file"] = lambda request: released.wait(HANG_SECONDS) and serve(request)
     engine = MockEngine(NAME)
-    router = today.router([engine])
+    router = today.router([engine], tokenize_budget_ms=5_000)
     wait_for_tokenizer(router, f"downloading the tokenizer of {NAME}@main")
     assert router.complete({"model": NAME, "prompt": "a"}).status == 200
     released.set()
