@@ -8,6 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 
+/// The summary repeats this many lines of the messages with which a step's tests failed.
+const MESSAGE_LINES_MAX: usize = 40;
+
 /// The results of the steps so far. Steps may run on several threads.
 #[derive(Default)]
 pub struct Steps(Mutex<Vec<Step>>);
@@ -19,6 +22,10 @@ pub struct Step {
     took: Duration,
     status: Status,
     notes: Vec<String>,
+    /// What failed tests said. Often only the end of the output is kept.
+    messages: Vec<String>,
+    /// The last line announced a panic, so the next one has its message.
+    has_panicked: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -41,6 +48,7 @@ impl Steps {
         if let Err(error) = work(&mut step) {
             step.status = Status::Failed;
             step.notes.push(format!("{error:#}"));
+            step.notes.append(&mut step.messages);
         }
         step.took = started.elapsed();
         say(&format!("<== {name}: {:?}", step.status));
@@ -136,6 +144,16 @@ impl Step {
         if is_notable && !self.notes.iter().any(|note| note == text) {
             self.notes.push(text.to_owned());
         }
+        self.keep_message(text);
+    }
+
+    /// Keeps a line if it belongs to an exception in pytest's report or to a panic.
+    fn keep_message(&mut self, text: &str) {
+        let is_panic = text.starts_with("thread '") && text.contains(" panicked at ");
+        let is_message = std::mem::replace(&mut self.has_panicked, is_panic) || is_panic || text.starts_with("E   ");
+        if is_message && self.messages.len() < MESSAGE_LINES_MAX && !self.messages.iter().any(|kept| kept == text) {
+            self.messages.push(text.to_owned());
+        }
     }
 }
 
@@ -173,5 +191,23 @@ mod tests {
             ["SKIPPED [1] no helm", "2 passed, 1 skipped in 1s"]
         );
         assert!(steps.summary().is_err());
+    }
+
+    #[test]
+    fn summary_says_why_tests_failed() {
+        let message = [
+            "E   AssertionError:",
+            "E     address already in use",
+            "thread 'a' (7) panicked at a.rs:1:1:",
+            "no leader",
+        ];
+        let output = format!("other\n{0}\nbacktrace\n{0}\n", message.join("\n"));
+        let steps = Steps::default();
+        for status in ["1", "0"] {
+            let script = ["-c", "printf %s \"$0\"; exit $1", &output, status];
+            steps.run("suite", |step| step.run(Command::new("sh").args(script)));
+        }
+        assert_eq!(steps.done()[0].notes[1..], message);
+        assert!(steps.done()[1].notes.is_empty());
     }
 }
