@@ -1,9 +1,10 @@
-"""What the Python suites share: the programs that they run, and waiting for a condition."""
+"""What the Python suites share: the programs that they run, ports, and waiting for a condition."""
 
 import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import time
 from collections.abc import Callable
@@ -59,6 +60,26 @@ def wait_until(
             last = error
         time.sleep(pause)
     raise TimeoutError(f"not within {seconds} s: {what}") from last
+
+
+class Port:
+    """A port that only its holder's processes get, also while none of them listens there.
+
+    A socket that is bound and never listens keeps the port. Programs with SO_REUSEADDR can listen on it nevertheless.
+    """
+
+    def __init__(self, host: str = "127.0.0.1") -> None:
+        self._socket = socket.socket()
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._socket.bind((host, 0))
+        self.host = host
+        self.number: int = self._socket.getsockname()[1]
+
+    def __str__(self) -> str:
+        return f"{self.host}:{self.number}"
+
+    def release(self) -> None:
+        self._socket.close()
 
 
 class Role:

@@ -1,11 +1,10 @@
-"""Processes of the program, and the ports and settings that they get."""
+"""Processes of the program, and the settings that they get."""
 
 from __future__ import annotations
 
 import json
 import pathlib
 import select
-import socket
 import subprocess
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -18,26 +17,6 @@ Settings = Mapping[str, object]
 
 class NotStarted(Exception):
     """A process didn't start. This is no finding about the behaviour under test."""
-
-
-class Port:
-    """A port that only its holder's processes get, also while none of them listens there.
-
-    A socket that is bound and never listens keeps the port. Programs with SO_REUSEADDR can listen on it nevertheless.
-    """
-
-    def __init__(self, host: str = "127.0.0.1") -> None:
-        self._socket = socket.socket()
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self._socket.bind((host, 0))
-        self.host = host
-        self.number: int = self._socket.getsockname()[1]
-
-    def __str__(self) -> str:
-        return f"{self.host}:{self.number}"
-
-    def release(self) -> None:
-        self._socket.close()
 
 
 def toml(settings: Settings, section: str = "") -> str:

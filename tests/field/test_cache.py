@@ -4,9 +4,8 @@ import time
 
 from client import post
 from predictions import BLOCK, known, predicted_and_cached, tokens
-from roles import Port
 from testbed import Testbed
-from testkit import wait_until
+from testkit import Port, wait_until
 
 
 def test_late_agent_learns_what_its_engine_had_cached(bed: Testbed) -> None:

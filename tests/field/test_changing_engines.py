@@ -6,7 +6,7 @@ import pytest
 from client import get, post, send
 from mock_engine import MockEngine, Reply
 from predictions import tokens
-from roles import Port
+from testkit import Port
 
 OTHER_TEMPLATE = "{% for m in messages %}[{{ m.role }}] {{ m.content }}\n{% endfor %}[assistant] "
 

@@ -5,7 +5,7 @@ import time
 
 from client import post, send
 from mock_engine import MockEngine, Reply, Request, Route
-from roles import Port
+from testkit import Port
 from testbed import Testbed
 
 REQUEST = {"model": "m", "prompt": "hi", "max_tokens": 1}

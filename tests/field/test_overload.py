@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from client import connect, get, post
 from mock_engine import MockEngine, Reply
-from roles import Port, Role
+from roles import Role
+from testkit import Port
 from predictions import tokens
 
 SLOW_PREFILL = {"speed": 0.1}

@@ -12,8 +12,8 @@ from contextlib import ExitStack
 from typing import Any, Protocol, Self
 
 import client
-from roles import NotStarted, Port, Process, Role, Settings
-from testkit import HANG_SECONDS, Result, wait_until
+from roles import NotStarted, Process, Role, Settings
+from testkit import HANG_SECONDS, Port, Result, wait_until
 
 # What a router knows of an engine is read again this often. Both releases know the setting by this name.
 CHECK_MS = 100

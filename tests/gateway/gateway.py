@@ -8,8 +8,8 @@ from typing import Any
 
 import client
 import yaml
-from roles import Port, Process
-from testkit import ROOT, tool, wait_until
+from roles import Process
+from testkit import ROOT, Port, tool, wait_until
 
 TYPES = "type.googleapis.com/envoy.extensions"
 DESTINATION = "x-gateway-destination-endpoint"

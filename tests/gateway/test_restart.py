@@ -10,8 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import client
 import pytest
 from pickers import PICKER, await_idle, await_metric, begin, metric
-from roles import Port
-from testkit import wait_until
+from testkit import Port, wait_until
 
 STREAMS = 50
 TOKENS = 12

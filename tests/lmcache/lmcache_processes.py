@@ -32,6 +32,8 @@ def environment(version: str) -> dict[str, str]:
         "OMP_NUM_THREADS": "1",
         "DO_NOT_TRACK": "1",
         "LMCACHE_TRACK_USAGE": "false",
+        "LMCACHE_DISABLE_BANNER": "1",
+        "PYTHONFAULTHANDLER": "1",
         "LMCACHE_LOG_LEVEL": "WARNING",
     }
 
@@ -95,7 +97,7 @@ class MainSetUp:
 
     def wait(self) -> None:
         def is_registered() -> bool:
-            assert self.server.alive(), self.server.tail(30)
+            assert self.server.alive(), f"LMCache's server exited with {self.server.child.returncode}:\n{self.server.tail(30)}"
             return bool(call_json(self.coordinator + "/instances")["instances"])
 
         wait_until("LMCache's server to register", is_registered, START_SECONDS)

@@ -19,8 +19,8 @@ from typing import Any, Self
 import client
 from paced_engines import MODEL, TOKENIZER, Deployment, Engine
 from pacing import words
-from roles import Port, Role, Settings
-from testkit import cairn_binary, wait_until
+from roles import Role, Settings
+from testkit import Port, cairn_binary, wait_until
 
 WORD_IDS = words(TOKENIZER)
 WORDS = {number: word for word, number in WORD_IDS.items()}

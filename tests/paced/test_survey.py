@@ -15,8 +15,8 @@ import client
 import pytest
 from paced_engines import KINDS, MODEL, deployment
 from paced_fleet import WORDS, Fleet, text_of, tokens
-from roles import Port, Process
-from testkit import ROOT, cairn_binary, wait_until
+from roles import Process
+from testkit import ROOT, Port, cairn_binary, wait_until
 
 # As docs/bench.md installs it.
 SGLANG_ROUTER = ROOT / "target/peers-venv/sglang-router/bin/sglang-router"

@@ -5,7 +5,6 @@ import json
 import os
 import pathlib
 import signal
-import socket
 import subprocess
 import tempfile
 import urllib.error
@@ -46,15 +45,14 @@ def need_vllm():
         pytest.skip(f"no vLLM in {VLLM_DIR}: run tests/real/setup.sh, or set CAIRN_VLLM_DIR")
 
 
+HELD_PORTS = []
+
+
 def free_ports(count):
-    """Different TCP ports that are currently free."""
-    sockets = [socket.socket() for _ in range(count)]
-    for each in sockets:
-        each.bind(("127.0.0.1", 0))
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
-    return ports
+    """TCP ports that no other process gets until the tests end. A server may take minutes before it listens."""
+    ports = [testkit.Port() for _ in range(count)]
+    HELD_PORTS.extend(ports)
+    return [port.number for port in ports]
 
 
 def call(url, body=None, headers=None, timeout=120, method=None):

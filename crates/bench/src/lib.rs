@@ -14,9 +14,10 @@ mod stats;
 mod tier;
 mod version;
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::mem::ManuallyDrop;
 
 use anyhow::Context;
+use cairn_net::HeldPort;
 use clap::Subcommand;
 
 /// The benchmarks.
@@ -58,8 +59,8 @@ pub fn run(command: BenchCommand) -> anyhow::Result<()> {
     }
 }
 
-/// A free port on loopback. Another process may take it before the caller listens there.
+/// A port on loopback that no other process gets until this one exits. A server may take minutes before it listens.
 fn free_port() -> anyhow::Result<u16> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no free port on loopback")?;
-    Ok(listener.local_addr()?.port())
+    let held = HeldPort::hold(0).context("no free port on loopback")?;
+    Ok(ManuallyDrop::new(held).port())
 }
