@@ -268,20 +268,19 @@ fn of_pool(pool: &Pool, findings: &mut Findings) {
 }
 
 fn of_model(accuracy: cairn_routing::Accuracy, findings: &mut Findings) {
-    let interrupted = "nothing if prefills take longer than answers, because later prompts can't be foreseen; else ";
-    for (what, errors, harmless) in [
-        ("to the first token", accuracy.first_token, ""),
-        ("of whole responses", accuracy.output_token, interrupted),
+    let unfit = accuracy.unfit();
+    for (what, errors) in [
+        ("to the first token", unfit.first_token),
+        ("of whole responses", unfit.output_token),
     ] {
-        if let Some(errors) = errors.filter(|errors| errors.is_far_off) {
+        if let Some(errors) = errors {
             let percent = 100.0 * errors.median;
             let problem = format!(
                 "the predicted times {what} are wrong by {percent:.0} %, so choices and deadlines are imprecise"
             );
-            let change = format!(
-                "{harmless}look for clients that bypass the routers, engines without an agent, and hosts that lack CPU time"
-            );
-            findings.add(NOTE, "model_unfit", problem, &change);
+            let change =
+                "look for clients that bypass the routers, engines without an agent, and hosts that lack CPU time";
+            findings.add(NOTE, "model_unfit", problem, change);
         }
     }
 }
