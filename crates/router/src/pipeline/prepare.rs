@@ -297,11 +297,11 @@ impl Preparer {
         request.fetches = identity::fetches(body.bytes());
         request.affinity = affinity(&head.headers, &fields)?;
         if request.affinity.is_empty()
-            && let Some(session) = session(&self.config, &head.headers)
             && reading
                 .policy
                 .unwrap_or_else(|| policies::pool_policy_name(&self.config, pool))
                 == "session"
+            && let Some(session) = session(&self.config, &head.headers)
         {
             request.affinity = session.to_vec();
         }
