@@ -15,6 +15,7 @@ use crate::tools::{command, target};
 const LIST: &str = "crates/cairn/build/request_path.txt";
 /// A part of the symbol of `Chooser::adopt`, which runs once for each request.
 const ONCE_PER_REQUEST: &str = "7Chooser5adopt";
+
 /// A caller, a function that it calls, and how often.
 type Call = (String, String, u64);
 
@@ -70,7 +71,7 @@ fn requests(calls: &[Call]) -> u64 {
     counts.map(|(.., count)| count).sum()
 }
 
-/// The functions that run for every fourth request or more often, depth first. Sorted by name, they gain a third less.
+/// The functions that run for every fourth request or more often, depth first. Sorted by name, they gain less.
 fn in_call_order(calls: &[Call]) -> Vec<&str> {
     let requests = requests(calls);
     let frequent: Vec<&Call> = calls.iter().filter(|(.., count)| 4 * count > requests).collect();
