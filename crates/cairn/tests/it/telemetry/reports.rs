@@ -30,10 +30,10 @@ fn replay_reads_access_logs_and_report_shows_savings() {
             request.send_json(body).unwrap()
         };
         for i in 0..5 {
-            assert_eq!(
-                send(&format!("request-{i}"), &chat(&prose(1, 500), i % 2 == 0)).status(),
-                200
-            );
+            let mut response = send(&format!("request-{i}"), &chat(&prose(1, 500), i % 2 == 0));
+            assert_eq!(response.status(), 200);
+            // A stream that its client leaves early has no usage to count.
+            response.body_mut().read_to_vec().unwrap();
         }
         let refused = send("refused", &json!({"model": "unknown", "messages": []}));
         assert_eq!(refused.status(), 404);
