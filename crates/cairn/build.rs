@@ -1,8 +1,5 @@
 //! Finds the commit and the build profile for `--version`. No other crate knows them, so a new commit recompiles only this one.
 
-#[path = "build/layout.rs"]
-mod layout;
-
 use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,7 +9,7 @@ const ARCHIVED: &str = "$Format:%H$";
 /// The repository, from this crate's directory.
 const ROOT: &str = "../..";
 
-fn main() -> std::io::Result<()> {
+fn main() {
     println!("cargo::rerun-if-env-changed=CAIRN_COMMIT");
     let given = env::var("CAIRN_COMMIT").ok().filter(|commit| !commit.trim().is_empty());
     let archived = (!ARCHIVED.starts_with('$')).then(|| ARCHIVED.to_owned());
@@ -21,7 +18,6 @@ fn main() -> std::io::Result<()> {
         None => "unknown commit".to_owned(),
     };
     println!("cargo::rustc-env=CAIRN_BUILD={commit}, {}", profile());
-    layout::apply()
 }
 
 fn checked_out() -> Option<String> {

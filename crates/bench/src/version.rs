@@ -27,7 +27,7 @@ pub fn reported(program: &Path, args: &[&str]) -> anyhow::Result<String> {
     }
 }
 
-/// The version of this program, such as `cairn 0.3.0 (1a2b3c4, release)`.
+/// The version of this program, such as `cairn 0.4.0 (1a2b3c4, release)`.
 pub fn own() -> anyhow::Result<String> {
     // Unlike the file's name, this link survives a new build during a long benchmark.
     reported(Path::new("/proc/self/exe"), &["--version"])

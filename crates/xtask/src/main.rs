@@ -1,6 +1,5 @@
-//! Developer tasks. `cargo xtask fix` and `layout` change source files; the other tasks don't.
+//! Developer tasks. `cargo xtask fix` changes source files; the other tasks don't.
 
-mod layout;
 mod links;
 mod package;
 mod soak;
@@ -33,8 +32,6 @@ enum Task {
         /// Tests to run: request, network, objects, scaling, upgrades, lost_index, engines (default: all)
         tests: Vec<String>,
     },
-    /// List the functions of a request for the linker; needs valgrind
-    Layout,
     /// Check the links in all Markdown files
     Links,
     /// Build a package to install: a wheel, a Debian package or a container image
@@ -48,7 +45,6 @@ fn main() -> anyhow::Result<()> {
         Task::Fix => verify::fix(&root),
         Task::Soak => soak::run(&root),
         Task::Kube { tests } => verify::kube(&root, &tests),
-        Task::Layout => layout::run(&root),
         Task::Links => links::check(&root),
         Task::Package(args) => package::run(&root, &args),
     }

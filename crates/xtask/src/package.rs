@@ -75,7 +75,7 @@ fn compile(root: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Runs a command that must succeed.
-pub fn execute(command: &mut Command) -> anyhow::Result<()> {
+fn execute(command: &mut Command) -> anyhow::Result<()> {
     let name = command.get_program().to_string_lossy().into_owned();
     let status = command
         .status()
