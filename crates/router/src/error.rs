@@ -4,6 +4,7 @@ use cairn_routing::{ChoiceError, IneligibleReason};
 use http::StatusCode;
 
 use crate::body::{FieldsError, JsonError};
+use crate::metrics::exits::Left;
 
 /// An error response to a client. Messages never contain prompts, tokens, keys or salts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +23,8 @@ pub(crate) struct ApiError {
     pub retry_after: Option<u32>,
     /// The pool that has no engine for the request.
     pub pool: Option<Box<str>>,
+    /// Why the queue has refused the request.
+    pub left: Option<Left>,
 }
 
 impl ApiError {
@@ -40,6 +43,7 @@ impl ApiError {
             message: message.into(),
             retry_after: None,
             pool: None,
+            left: None,
         }
     }
 

@@ -1,5 +1,6 @@
 //! The router's metrics: names, units, label values and bucket borders. All label sets are closed.
 
+pub(crate) mod exits;
 pub(crate) mod history;
 mod latency;
 pub(crate) mod queue;

@@ -5,3 +5,64 @@ pub(crate) mod hot_prefixes;
 pub(crate) mod no_hit;
 pub(crate) mod overlay;
 pub(crate) mod prediction_error;
+pub(crate) mod replication;
+
+use crate::Slot;
+use conversations::Conversations;
+use hot_prefixes::HotPrefixes;
+use overlay::{Overlay, OverlayLimits, SpeculativeBlocks};
+
+/// Limits for prefixes that requests in flight are computing: a few seconds' worth at thousands of requests per second.
+const SPECULATIVE: OverlayLimits = OverlayLimits {
+    entries: 8_192,
+    keys: 262_144,
+};
+
+/// Limits for prefixes sent to workers that report no KV events: minutes' worth.
+const APPROXIMATE: OverlayLimits = OverlayLimits {
+    entries: 16_384,
+    keys: 1_048_576,
+};
+
+/// Whether the router's view of the index is up to date.
+///
+/// The router's status JSON contains the variant names in lowercase, so they can't be renamed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ViewState {
+    /// The feed is connected and the view is up to date.
+    #[default]
+    Current,
+    /// The feed is disconnected. Decisions use the last view and the prefixes that this router has sent since.
+    Last,
+    /// The router has no view yet.
+    Absent,
+}
+
+#[derive(Debug)]
+pub(crate) struct Caches {
+    pub(crate) view: ViewState,
+    pub(crate) speculative: Overlay,
+    pub(crate) approximate: Overlay,
+    /// Memory for lookups in these two. Its content means nothing between two decisions.
+    pub(crate) found: [SpeculativeBlocks; 2],
+    pub(crate) hot_prefixes: HotPrefixes,
+    pub(crate) conversations: Conversations,
+}
+
+impl Caches {
+    pub(crate) fn new() -> Self {
+        Self {
+            view: ViewState::Current,
+            speculative: Overlay::new(SPECULATIVE),
+            approximate: Overlay::new(APPROXIMATE),
+            found: Default::default(),
+            hot_prefixes: HotPrefixes::default(),
+            conversations: Conversations::default(),
+        }
+    }
+
+    pub(crate) fn forget(&mut self, slot: Slot) {
+        self.speculative.withdraw_worker(slot);
+        self.approximate.withdraw_worker(slot);
+    }
+}

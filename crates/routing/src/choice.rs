@@ -5,5 +5,6 @@ pub(crate) mod cost;
 pub(crate) mod decision_record;
 pub mod policy;
 pub(crate) mod ranking;
+pub(crate) mod revisions;
 pub(crate) mod seeded_random;
 pub(crate) mod selection;

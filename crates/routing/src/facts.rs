@@ -208,6 +208,16 @@ impl WorkerFacts {
         }
     }
 
+    /// Whether it computes prompts, and whether it generates responses.
+    pub(crate) fn parts(&self, may_split: bool) -> (bool, bool) {
+        match self.role {
+            Role::Both => (true, true),
+            Role::Prefill => (may_split, false),
+            Role::Decode => (self.decode_serves_whole, may_split || self.decode_serves_whole),
+            Role::Store => (false, false),
+        }
+    }
+
     /// Whether the worker's cache is estimated from the requests sent to it, because its KV events are missing or
     /// unusable.
     #[must_use]

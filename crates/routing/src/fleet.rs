@@ -1,6 +1,7 @@
 //! The workers that a router knows, with their facts and what it has learned about them.
 
 mod learning;
+pub(crate) mod suitability;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use crate::health::progress::Progress;
 use crate::health::suspicion::Suspicion;
 use crate::ids::Slot;
 use crate::load::adapter_slots::AdapterSlots;
-use crate::load::ledger::{FRAME_TTL, Ledger};
+use crate::load::ledger::{Backlog, FRAME_TTL, Ledger};
 use crate::load::utilization::{RecentWork, Utilization};
 use crate::model::batch::Batch;
 use crate::model::counters::EngineCounters;
@@ -21,8 +22,7 @@ use crate::model::pace::Pace;
 use crate::model::transfer::Transfers;
 use crate::queue::controller::Supply;
 use crate::queue::gate::{Gate, capacity_of};
-use crate::queue::peers::Backlog;
-use crate::{DEFAULT_SPEEDS, Load, Micros, RequestFacts, Speeds, WorkerFacts};
+use crate::{DEFAULT_SPEEDS, Load, Micros, Speeds, WorkerFacts};
 pub(crate) use learning::{OVERDUE_FACTOR, PoolModel};
 
 /// State of one worker.
@@ -122,6 +122,10 @@ impl Fleet {
         self.slots.get_mut(slot.at()).and_then(Option::as_mut)
     }
 
+    pub(crate) fn states(&self, slots: &[Slot]) -> impl Iterator<Item = &WorkerState> + Clone {
+        slots.iter().filter_map(|slot| self.get(*slot))
+    }
+
     pub(crate) fn by_id(&self, worker: WorkerId) -> Option<&WorkerState> {
         self.get(self.slot(worker)?)
     }
@@ -170,10 +174,7 @@ impl Fleet {
 
     /// The workers of a pool that take requests. Those that can't compute prompts don't count.
     pub(crate) fn supply(&self, pool: &str) -> Supply {
-        let (states, model) = (
-            self.pool(pool).iter().filter_map(|slot| self.get(*slot)),
-            self.model(pool),
-        );
+        let (states, model) = (self.states(self.pool(pool)), self.model(pool));
         let computes = |facts: &WorkerFacts| facts.role != Role::Decode || facts.decode_serves_whole;
         let mut supply = Supply {
             workers: 0,
@@ -202,6 +203,11 @@ impl Fleet {
         self.pools.get(pool).map(|pool| &pool.gate)
     }
 
+    /// The gate of a pool whose new conversations may have to wait.
+    pub(crate) fn limit(&self, pool: &str) -> Option<&Gate> {
+        self.gate(pool).filter(|gate| gate.is_limited())
+    }
+
     /// The gate of a worker's pool.
     pub(crate) fn gate_of(&mut self, worker: WorkerId) -> Option<&mut Gate> {
         let state = self.slots[self.by_id.get(&worker)?.at()].as_ref()?;
@@ -224,9 +230,9 @@ impl Fleet {
     }
 
     /// Slots of all pools that serve a request, sorted by worker id.
-    pub(crate) fn slots_for(&self, request: &RequestFacts<'_>) -> Cow<'_, [Slot]> {
-        let mut slots = Cow::Borrowed(self.pool(request.pool));
-        for pool in request.other_pools {
+    pub(crate) fn slots_of(&self, pool: &str, other_pools: &[String]) -> Cow<'_, [Slot]> {
+        let mut slots = Cow::Borrowed(self.pool(pool));
+        for pool in other_pools {
             let slots = slots.to_mut();
             slots.extend(self.pool(pool));
             slots.sort_by_key(|slot| self.get(*slot).map(|state| state.facts.worker));
@@ -237,7 +243,7 @@ impl Fleet {
     /// Whether most of these workers that can be reached fail their health checks. The checks are then more likely wrong than
     /// the engines. Envoy calls this the panic threshold.
     pub(crate) fn doubts_checks(&self, slots: &[Slot]) -> bool {
-        let reached = slots.iter().filter_map(|slot| self.get(*slot));
+        let reached = self.states(slots);
         let votes = reached.filter(|state| state.facts.healthy && !state.facts.draining);
         votes
             .map(|state| if state.facts.fails_checks { 1 } else { -1 })
@@ -249,7 +255,7 @@ impl Fleet {
     /// that serves some requests is better than none.
     pub(crate) fn may_eject(&self, now: Micros, worker: WorkerId) -> bool {
         let slots = self.by_id(worker).map_or(&[][..], |state| self.pool(&state.facts.pool));
-        let states = slots.iter().filter_map(|slot| self.get(*slot));
+        let states = self.states(slots);
         let ejected = states.filter(|state| state.circuit_breaker.state(now) == BreakerState::Open);
         2 * (ejected.count() + 1) <= slots.len()
     }

@@ -4,6 +4,7 @@
 //! [`suspicion`] decides that by requests of the router's own. [`quarantine`] finds the requests that kill engines.
 
 pub(crate) mod attempts;
+pub(crate) mod blame;
 pub(crate) mod circuit_breaker;
 pub(crate) mod outcome;
 pub(crate) mod progress;

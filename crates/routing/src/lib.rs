@@ -30,6 +30,7 @@ mod routing;
 mod scaling;
 mod time;
 
+pub use cache::ViewState;
 pub use cache::conversations::{MAX_FRAME_TURNS, Phase, Turn};
 pub use cache::hot_prefixes::ReusedPrefix;
 pub use cache::no_hit::{NoHitFacts, NoHitReason, no_hit_reasons};
@@ -41,6 +42,7 @@ pub use choice::policy::{self, Candidate, Policy, PolicyConfig, PolicyError, Rea
 pub use choice::selection::{ChoiceError, Plan};
 pub use facts::{IneligibleReason, KeySource, RequestFacts, Reuse, ReuseByWorker, WorkerFacts};
 pub use health::attempts::{Attempts, Retry, Spare};
+pub use health::blame::TimeLimits;
 pub use health::circuit_breaker::{BreakerState, CircuitBreaker};
 pub use health::outcome::{Cause, End, Ending, Failure, Observed};
 pub use health::progress::{Counters, Inquiry, Probed};
@@ -50,19 +52,19 @@ pub use health::suspicion::{Examination, Liveness};
 pub use health::transfer_health::TransferHealth;
 pub use ids::RouterName;
 pub use load::ledger::{
-    FRAME_TTL, FrameOutcome, LedgerCounters, Load, LoadReport, MAX_REMOTE_ROUTERS, MAX_RESERVATIONS,
-    MAX_WORKERS_PER_FRAME, REPORT_TTL, RemoteReservation, Reserved, RouterFrame, SpeculativePrefix,
+    FRAME_TTL, FrameOutcome, Load, LoadReport, MAX_FRAME_QUEUES, MAX_REMOTE_ROUTERS, MAX_RESERVATIONS,
+    MAX_WORKERS_PER_FRAME, PoolQueue, REPORT_TTL, RemoteReservation, Reserved, RouterFrame, SpeculativePrefix,
 };
 pub use model::accuracy::{Accuracy, Errors, Times};
 pub use model::speeds::{DEFAULT_SPEEDS, Speeds};
-pub use queue::claim::{Claim, QueueId, WaitReason};
+pub use queue::claim::{Claim, Exit, QueueId, Refusal, WaitReason};
 pub use queue::limits::{Occupancy, QueueLimits};
-pub use queue::peers::{MAX_FRAME_QUEUES, PoolQueue};
+pub use queue::{DISPATCH_INTERVAL, fit::Fit, fit::Obstacle, look::Waiting};
 pub use routing::{
-    Admission, CONFIRMATION_TTL, Condition, DISPATCH_INTERVAL, Decision, Demand, DrainPhase, DrainProgress, HandOver,
-    IN_USE_FOR, MAX_FRAME_HAND_OVERS, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Reach, Refusal, Routing, RoutingConfig,
-    Ticket, TimeLimits, Verdict, ViewState, WATCH_INTERVAL, Waiting,
+    Admission, CONFIRMATION_TTL, Condition, Decision, DrainPhase, DrainProgress, HandOver, MAX_FRAME_HAND_OVERS,
+    MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Reach, Routing, RoutingConfig, Ticket, Verdict, WATCH_INTERVAL,
 };
+pub use scaling::demand::{Demand, IN_USE_FOR};
 pub use scaling::sizing::{Sizing, Targets};
 pub use time::Micros;
 

@@ -1,21 +1,130 @@
-//! Requests that wait in a router. `routing/admission.rs` says when they leave.
+//! The requests that wait in a router, in one queue for each pool (ADR 15 and 25).
 //!
 //! | File | Job |
 //! |---|---|
-//! | `claim`, `limits` | what a request may wait for, and how many may wait |
+//! | `claim`, `entry`, `limits` | what a request may wait for, what it needs, and how many may wait |
 //! | `line` | their order |
-//! | `peers` | the queues of other routers |
+//! | `view`, `fit` | what a queue sees of the fleet, and whether a request fits a worker |
+//! | `look`, `pool` | who has the turn, and how it leaves |
 //! | `working_set`, `traffic`, `pauses`, `retention` | estimators: conversations in use, their turns and pauses, what caches keep |
 //! | `controller` | how many conversations serve the most, as a function of those estimates |
 //! | `gate` | connects them, and lets new conversations begin |
 
 pub(crate) mod claim;
 pub(crate) mod controller;
+pub(crate) mod entry;
+pub(crate) mod fit;
 pub(crate) mod gate;
 pub(crate) mod limits;
 pub(crate) mod line;
-pub(crate) mod pauses;
-pub(crate) mod peers;
-pub(crate) mod retention;
-pub(crate) mod traffic;
-pub(crate) mod working_set;
+pub(crate) mod look;
+mod pauses;
+pub(crate) mod pool;
+mod retention;
+mod traffic;
+pub(crate) mod view;
+mod working_set;
+
+use std::collections::BTreeMap;
+
+use crate::load::ledger::{Backlog, Ledger};
+use crate::{Claim, Decision, Exit, Micros, QueueId, QueueLimits, Waiting};
+use entry::Entry;
+use line::Line;
+use pool::Queue;
+use view::View;
+
+/// Longest time between two looks at the queue: room also comes with time, as engines get on with their prefills.
+pub const DISPATCH_INTERVAL: Micros = Micros::from_ms(20);
+
+/// The queues of all pools, and the limits that they share.
+#[derive(Debug, Default)]
+pub(crate) struct Queues {
+    /// `None` while nothing is to wait.
+    pub(crate) limits: Option<QueueLimits>,
+    by_pool: BTreeMap<String, Queue>,
+    entered: u64,
+    /// The last request that has taken a place beyond the limits.
+    intruder: Option<Entry>,
+}
+
+impl Queues {
+    pub(crate) fn of(&mut self, pool: &str) -> &mut Queue {
+        if !self.by_pool.contains_key(pool) {
+            self.by_pool.entry(pool.to_owned()).or_default().pool = pool.into();
+        }
+        self.by_pool.get_mut(pool).expect("it was just added")
+    }
+
+    pub(crate) fn line(&self, pool: &str) -> Option<&Line> {
+        self.by_pool.get(pool).map(Queue::line)
+    }
+
+    /// The pools for which requests wait.
+    pub(crate) fn lines(&self) -> impl Iterator<Item = (&str, &Line)> {
+        let all = self.by_pool.values().map(|queue| (&*queue.pool, queue.line()));
+        all.filter(|(_, line)| !line.is_empty())
+    }
+
+    /// The requests that wait for a pool in all routers.
+    pub(crate) fn backlog(&self, now: Micros, pool: &str, ledger: &Ledger) -> Backlog {
+        let own = self.line(pool).map(|line| line.backlog).unwrap_or_default();
+        ledger.backlog(now, pool, own)
+    }
+
+    /// Takes a request out. Returns its pool too.
+    pub(crate) fn remove(&mut self, id: QueueId) -> Option<(String, Entry)> {
+        let mut queues = self.by_pool.iter_mut();
+        queues.find_map(|(pool, queue)| queue.remove(id).map(|entry| (pool.clone(), entry)))
+    }
+
+    /// The entry of a new request. It isn't in a line yet.
+    pub(crate) fn entry(&mut self, now: Micros, pool: &str, choice: &Decision, claim: Claim) -> Entry {
+        self.entered += 1;
+        Entry::new(now, QueueId(self.entered), self.of(pool).flow_of(&claim), choice, claim)
+    }
+
+    /// Whether a request that has just joined its line may stay. In a full queue, it can take the place of another one.
+    pub(crate) fn keeps(&mut self, entry: &Entry) -> bool {
+        let displaced = self.displaced_by(entry);
+        self.intruder = displaced
+            .filter(|id| *id != entry.id)
+            .and(Some(*entry))
+            .or(self.intruder);
+        displaced != Some(entry.id)
+    }
+
+    /// The request to refuse, if the limits are exceeded: the last one of the largest tenant of the lowest class.
+    fn displaced_by(&self, new: &Entry) -> Option<QueueId> {
+        let (limits, owner) = (self.limits.filter(|limits| limits.refuses)?, new.claim.owner);
+        let (by_all, by_owner) = limits.are_exceeded(self.lines().map(|(_, line)| &line.occupancy), owner);
+        let lines = self.lines().filter(|_| by_all || by_owner);
+        let lasts = lines.flat_map(|(_, line)| line.last_of_flows(new.id));
+        let lasts = lasts.filter(|(_, last)| !by_owner || last.claim.owner == owner);
+        lasts.map(|(order, last)| (order, last.id)).max().map(|(_, id)| id)
+    }
+
+    /// The request to examine next.
+    pub(crate) fn next(&mut self, view: View<'_>) -> Option<Waiting> {
+        let Some(limits) = self.limits else {
+            let (_, line) = self.lines().next()?;
+            return Some(Waiting::new(
+                line.find(&mut BTreeMap::new(), |_, _| true)?.id,
+                Some(Exit::Shutdown),
+            ));
+        };
+        match self.intruder.and_then(|entry| self.displaced_by(&entry)) {
+            Some(id) => {
+                return Some(Waiting {
+                    is_displaced: true,
+                    ..Waiting::new(id, None)
+                });
+            }
+            None => self.intruder = None,
+        }
+        let (is_overfull, _) = limits.are_exceeded(self.lines().map(|(_, line)| &line.occupancy), 0);
+        self.by_pool
+            .values_mut()
+            .find_map(|queue| queue.next(view, is_overfull))
+    }
+}

@@ -1,81 +1,43 @@
 //! Routing for one router: takes worker facts and load, returns decisions, and tracks the requests in flight.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use cairn_index::WorkerId;
 
-use crate::cache::conversations::Conversations;
-use crate::cache::hot_prefixes::{HotPrefixes, ReusedPrefix};
-use crate::cache::overlay::{Overlay, OverlayLimits};
-use crate::choice::policy::{PolicyConfig, PolicyError};
+use crate::cache::Caches;
 use crate::fleet::Fleet;
-use crate::health::circuit_breaker::BreakerState;
-use crate::health::quarantine::Quarantine;
-use crate::health::transfer_health::TransferHealth;
+use crate::health::blame::Health;
 use crate::load::ledger::Ledger;
-use crate::queue::limits::QueueLimits;
-use crate::queue::line::Line;
-use crate::queue::peers::Peers;
-use crate::scaling::arrivals::Arrivals;
+use crate::policy::Policies;
+use crate::queue::Queues;
+use crate::scaling::{arrivals::Arrivals, sizer::Sizer};
 use crate::{
-    Accuracy, FrameOutcome, LedgerCounters, Load, LoadReport, Micros, PredictionError, RouterFrame, RouterName, Speeds,
-    WorkerFacts,
+    Accuracy, BreakerState, Demand, FrameOutcome, Load, LoadReport, Micros, PolicyConfig, PolicyError, PredictionError,
+    QueueLimits, ReusedPrefix, RouterFrame, RouterName, Speeds, ViewState, WorkerFacts,
 };
 
 mod admission;
 mod blame;
 mod candidates;
 mod decision;
-mod demand;
-mod dispatch;
 mod frames;
 mod hand_over;
-mod prefix_replication;
 mod request_lifecycle;
-mod room;
-mod suitability;
-mod targets;
+mod ticket;
 mod turns;
 mod watch;
 
-pub use admission::{Admission, Refusal};
-pub use blame::TimeLimits;
+pub use admission::Admission;
+pub(crate) use candidates::Rated;
 pub use decision::Decision;
-pub use demand::{Demand, IN_USE_FOR};
-pub use dispatch::{DISPATCH_INTERVAL, Waiting};
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
 pub use hand_over::{DrainPhase, DrainProgress, HandOver, MAX_FRAME_HAND_OVERS};
-pub use request_lifecycle::{CONFIRMATION_TTL, Ticket};
+pub use request_lifecycle::CONFIRMATION_TTL;
+pub use ticket::Ticket;
 pub use watch::{Condition, Reach, Verdict, WATCH_INTERVAL};
-
-/// Limits for prefixes that requests in flight are computing: a few seconds' worth at thousands of requests per second.
-const SPECULATIVE: OverlayLimits = OverlayLimits {
-    entries: 8_192,
-    keys: 262_144,
-};
-
-/// Limits for prefixes sent to workers that report no KV events: minutes' worth.
-const APPROXIMATE: OverlayLimits = OverlayLimits {
-    entries: 16_384,
-    keys: 1_048_576,
-};
 
 /// Initial estimate of the prefill work, in tokens, of a waiting request that no router has reserved.
 const INITIAL_TYPICAL_WORK: u64 = 512;
-
-/// Whether the router's view of the index is up to date.
-///
-/// The router's status JSON contains the variant names in lowercase, so they can't be renamed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum ViewState {
-    /// The feed is connected and the view is up to date.
-    #[default]
-    Current,
-    /// The feed is disconnected. Decisions use the last view and the prefixes that this router has sent since.
-    Last,
-    /// The router has no view yet.
-    Absent,
-}
 
 /// Configuration of [`Routing`].
 #[derive(Clone, Debug)]
@@ -91,73 +53,42 @@ pub struct RoutingConfig {
     pub identity_seed: u64,
 }
 
-/// Routing state of one router process. The caller provides the lock.
+/// Connects the parts of one router process. The caller provides the lock.
 #[derive(Debug)]
 pub struct Routing {
     config: RoutingConfig,
     fleet: Fleet,
     ledger: Ledger,
-    speculative: Overlay,
-    approximate: Overlay,
-    transfer_health: TransferHealth,
-    quarantine: Quarantine,
-    /// The workers that are still to be examined.
-    suspects: BTreeSet<WorkerId>,
-    time_limits: TimeLimits,
-    /// Policies by name, for requests that name one.
-    policies: BTreeMap<&'static str, PolicyConfig>,
-    pool_policies: BTreeMap<String, PolicyConfig>,
-    view: ViewState,
+    caches: Caches,
+    health: Health,
+    policies: Policies,
+    queues: Queues,
+    arrivals: BTreeMap<String, Arrivals>,
+    hand_overs: hand_over::HandOvers,
     ordinal: u64,
     frame_n: u64,
     typical_work: u64,
-    buffers: candidates::Buffers,
-    hot_prefixes: HotPrefixes,
-    conversations: Conversations,
-    /// `None` while the queue is off.
-    queue_limits: Option<QueueLimits>,
-    /// The waiting requests by pool.
-    lines: BTreeMap<String, Line>,
-    peers: Peers,
-    /// What arrives for each pool, if there are latency targets.
-    arrivals: BTreeMap<String, Arrivals>,
-    hand_overs: hand_over::HandOvers,
-    /// Number of requests that have ever waited.
-    queued: u64,
 }
 
 impl Routing {
     /// Creates the state without any workers.
     pub fn new(config: RoutingConfig) -> Result<Self, PolicyError> {
-        let mut policies = BTreeMap::new();
-        for name in PolicyConfig::NAMES {
-            policies.insert(name, PolicyConfig::by_name(name)?);
-        }
+        let named = Result::from_iter(PolicyConfig::NAMES.map(PolicyConfig::by_name))?;
+        let (mut queues, by_pool) = (Queues::default(), BTreeMap::new());
+        queues.limits = Some(QueueLimits::default());
         Ok(Self {
             config,
             fleet: Fleet::default(),
             ledger: Ledger::default(),
-            speculative: Overlay::new(SPECULATIVE),
-            approximate: Overlay::new(APPROXIMATE),
-            transfer_health: TransferHealth::default(),
-            quarantine: Quarantine::default(),
-            suspects: BTreeSet::new(),
-            time_limits: TimeLimits::default(),
-            policies,
-            pool_policies: BTreeMap::new(),
-            view: ViewState::Current,
+            caches: Caches::new(),
+            health: Health::default(),
+            policies: Policies { named, by_pool },
+            queues,
+            arrivals: BTreeMap::new(),
+            hand_overs: hand_over::HandOvers::default(),
             ordinal: 0,
             frame_n: 0,
             typical_work: INITIAL_TYPICAL_WORK,
-            buffers: candidates::Buffers::default(),
-            hot_prefixes: HotPrefixes::default(),
-            conversations: Conversations::default(),
-            queue_limits: Some(QueueLimits::default()),
-            lines: BTreeMap::new(),
-            peers: Peers::default(),
-            arrivals: BTreeMap::new(),
-            hand_overs: hand_over::HandOvers::default(),
-            queued: 0,
         })
     }
 
@@ -185,9 +116,8 @@ impl Routing {
     /// Removes a worker. Its requests in flight still have to be finished.
     pub fn remove_worker(&mut self, now: Micros, worker: WorkerId) {
         if let Some(slot) = self.fleet.remove(now, worker) {
-            self.speculative.withdraw_worker(slot);
-            self.approximate.withdraw_worker(slot);
-            self.transfer_health.remove(worker);
+            self.caches.forget(slot);
+            self.health.transfers.remove(worker);
         }
     }
 
@@ -195,11 +125,10 @@ impl Routing {
     /// sleep.
     pub fn forget_cache(&mut self, worker: WorkerId) {
         if let Some(slot) = self.fleet.slot(worker) {
-            self.speculative.withdraw_worker(slot);
-            self.approximate.withdraw_worker(slot);
+            self.caches.forget(slot);
             if let Some(state) = self.fleet.get_mut(slot) {
                 state.prediction_error = PredictionError::default();
-                state.cached_since = self.conversations.latest().plus(Micros(1));
+                state.cached_since = self.caches.conversations.latest().plus(Micros(1));
             }
         }
     }
@@ -213,6 +142,35 @@ impl Routing {
     /// The facts of all workers.
     pub fn workers(&self) -> impl Iterator<Item = &WorkerFacts> {
         self.fleet.workers().map(|(_, w)| &w.facts)
+    }
+
+    /// Whether a pool has a worker that is healthy, awake and not draining.
+    #[must_use]
+    pub fn has_usable_worker(&self, pool: &str) -> bool {
+        self.fleet.states(self.fleet.pool(pool)).any(|state| state.is_usable())
+    }
+
+    /// How much its conversations would lose without a worker: their own tokens, with a half-life of 40 seconds.
+    #[must_use]
+    pub fn cache_in_use(&self, now: Micros, worker: WorkerId) -> u64 {
+        self.fleet.by_id(worker).map_or(0, |w| w.recent_tokens.work(now))
+    }
+
+    /// The demand on a pool. It contains the requests of all routers.
+    pub fn demand(&mut self, now: Micros, pool: &str) -> Demand {
+        self.catch_up(now);
+        self.update_gate(now, pool);
+        self.sizer(now).demand(pool)
+    }
+
+    fn sizer(&mut self, now: Micros) -> Sizer<'_> {
+        Sizer {
+            now,
+            arrivals: &mut self.arrivals,
+            fleet: &self.fleet,
+            ledger: &self.ledger,
+            queues: &self.queues,
+        }
     }
 
     /// The load of a worker, separated by source.
@@ -260,7 +218,7 @@ impl Routing {
     /// The prefixes that saved the most prompt tokens on this router's requests, at most `limit`.
     #[must_use]
     pub fn most_reused_prefixes(&self, limit: usize) -> Vec<ReusedPrefix> {
-        self.hot_prefixes.most_reused(limit)
+        self.caches.hot_prefixes.most_reused(limit)
     }
 
     /// Number of reservations that haven't been released.
@@ -269,28 +227,23 @@ impl Routing {
         self.ledger.live()
     }
 
-    /// How often the ledger rejected or ignored something.
+    /// How often a reservation was released again.
     #[must_use]
-    pub fn ledger_counters(&self) -> LedgerCounters {
-        self.ledger.counters()
+    pub fn released_twice(&self) -> u64 {
+        self.ledger.released_twice
     }
 
     /// Sets whether the view of the index is up to date.
     pub fn set_view(&mut self, view: ViewState) {
-        self.view = view;
+        self.caches.view = view;
     }
 
     /// Sets the policy of a pool; `None` for the default policy.
     pub fn set_pool_policy(&mut self, pool: &str, policy: Option<PolicyConfig>) -> Result<(), PolicyError> {
-        match policy {
-            None => {
-                self.pool_policies.remove(pool);
-            }
-            Some(config) => {
-                config.build()?;
-                self.pool_policies.insert(pool.to_owned(), config);
-            }
-        }
+        policy.as_ref().map(PolicyConfig::build).transpose()?;
+        self.policies
+            .by_pool
+            .insert(pool.to_owned(), policy.unwrap_or_default());
         Ok(())
     }
 
@@ -306,12 +259,7 @@ impl Routing {
     /// Applies the load and the prefixes that another router sent.
     pub fn on_router_frame(&mut self, now: Micros, frame: &RouterFrame) -> FrameOutcome {
         self.catch_up(now);
-        let arrivals = self.arrivals_in(now, frame);
-        let outcome = frames::apply(self, now, frame);
-        if outcome == FrameOutcome::Applied {
-            self.count(now, arrivals);
-        }
-        outcome
+        frames::apply(self, now, frame)
     }
 
     /// Builds the frame with this router's load and prefixes for the other routers.
@@ -323,7 +271,7 @@ impl Routing {
     /// Ends the prefills whose first token is hidden and due.
     fn catch_up(&mut self, now: Micros) {
         for prefix in self.ledger.advance(now) {
-            self.speculative.set_ready(prefix, now.plus(CONFIRMATION_TTL));
+            self.caches.speculative.set_ready(prefix, now.plus(CONFIRMATION_TTL));
         }
     }
 }

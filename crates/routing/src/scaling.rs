@@ -4,6 +4,8 @@
 //! many workers there are.
 
 pub(crate) mod arrivals;
+pub(crate) mod demand;
+pub(crate) mod sizer;
 pub(crate) mod sizing;
 #[cfg(test)]
 mod tests;

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 pub struct Micros(pub u64);
 
 impl Micros {
+    pub(crate) const NEVER: Self = Self(u64::MAX);
+
     /// A duration of `ms` milliseconds.
     #[must_use]
     pub const fn from_ms(ms: u64) -> Self {

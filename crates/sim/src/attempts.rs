@@ -48,6 +48,12 @@ impl World {
 
     fn end_attempt(&mut self, request: usize, observed: Observed) {
         let ending = observed.ending().expect("the attempt has ended");
+        // Only a picker sees an engine's end as that of a client.
+        let ending = if ending == Ending::Cancelled {
+            Ending::Interrupted
+        } else {
+            ending
+        };
         self.release_reservation(request, ending);
         let entry = &mut self.requests[request];
         let (router, engine, attempt) = (entry.router, entry.engine, entry.attempt);
@@ -69,7 +75,7 @@ impl World {
                 entry.stage = Stage::Failing(worker, failure, process.generation);
                 self.retry(request);
             }
-            (Ending::Failed(_) | Ending::Cancelled | Ending::Refused, _) => self.fail(request),
+            (Ending::Failed(_) | Ending::Cancelled | Ending::Interrupted | Ending::Refused, _) => self.fail(request),
         }
         self.cancel_on_engine(engine, request, attempt);
         self.examine(router);

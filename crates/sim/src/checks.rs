@@ -330,7 +330,7 @@ impl World {
                 0
             };
             let routing = &self.routers[router].routing;
-            let (reserved, twice) = (routing.reservations(), routing.ledger_counters().released_twice);
+            let (reserved, twice) = (routing.reservations(), routing.released_twice());
             if reserved != expected || twice > 0 {
                 let what = format!(
                     "router {router}: {expected} requests in progress, {reserved} reservations, {twice} released twice"

@@ -159,7 +159,7 @@ const SHOWN_MAX: usize = 16;
 const WIDTH: usize = 120;
 
 /// The JSON key and the two lines of the head of each column, and whether it is shown even if it is 0 for all candidates.
-const COLUMNS: [(&str, &str, &str, bool); 17] = [
+const COLUMNS: [(&str, &str, &str, bool); 18] = [
     ("worker", "WORKER", "", true),
     ("gpu_tokens", "GPU", "TOKENS", true),
     ("cpu_tokens", "CPU", "TOKENS", false),
@@ -175,6 +175,7 @@ const COLUMNS: [(&str, &str, &str, bool); 17] = [
     ("slowdown_ms", "SLOW", "ms", false),
     ("paid_ms", "CREDIT", "ms", false),
     ("cost_ms", "COST", "ms", true),
+    ("fits", "WAITS", "FOR", false),
     ("why_not", "INELIGIBLE", "", false),
     ("why_zero", "NO CACHE HIT", "", false),
 ];
@@ -244,6 +245,8 @@ fn plain(value: &Value) -> String {
                 .collect();
             named.join(", ")
         }
+        Value::Object(_) if value["when"] == "later" => plain(&value["why"]),
+        Value::Object(_) if value["when"].is_string() => String::new(),
         Value::Number(n) if n.is_f64() => format!("{:.2}", n.as_f64().unwrap_or_default()),
         other => other.to_string(),
     }

@@ -24,7 +24,7 @@ pub struct PickerConfig {
     /// certificates if `tls_client_ca_file` is set. `off`: no TLS.
     #[schemars(with = "String")]
     pub tls: PickerTls,
-    /// Longest wait in ms in the queue. The client gets no byte meanwhile, so keep it below the gateway's timeouts.
+    /// Longest wait in ms for room in the working set. The client gets no byte meanwhile, so keep it below the gateway's timeouts.
     pub max_wait_ms: u64,
     /// Requests that gateways send to this router at a time, such as Envoy's `max_requests`. In the last quarter of them, a request
     /// gets status 429 instead of waiting if there are higher classes. 0: gateways have no limit.

@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 pub struct QueueConfig {
     /// Whether requests wait in the router. If not, each goes to an engine at once.
     pub enabled: bool,
-    /// Maximum number of waiting requests. Their bodies may take half of `body_memory_bytes`. One tenant may have three quarters of
+    /// Number of waiting requests with which the queue is full. Their bodies may take half of `body_memory_bytes`. One tenant may have three quarters of
     /// both.
     pub max_requests: usize,
-    /// Whether a request that doesn't fit into the queue gets status 429. If not, it goes to an engine at once.
+    /// Whether a full queue refuses the request that ranks last, with status 429. If not, further requests wait in order too, and
+    /// none is held for the working set.
     pub refuse_when_full: bool,
     /// Time in ms within which a request should have its first token. Those that can still meet it go first, and the late ones keep a
     /// tenth of the engines' time. It refuses nothing. `cairn_router_engines_needed` then counts the engines with which nine requests
@@ -24,7 +25,8 @@ pub struct QueueConfig {
     pub target_tpot_ms: u64,
     /// Time in ms within which a request needs its first token. One that can't have it gets status 429. 0: no deadline.
     pub deadline_ms: u64,
-    /// Longest wait in ms of a streamed request; then it goes to an engine in any case. Comments keep its connection open.
+    /// Longest wait in ms of a streamed request for room in the working set. After that, it waits only for its turn. Comments keep its
+    /// connection open, unless this is below 20000.
     pub max_wait_ms: u64,
     /// The same for a request that isn't streamed. Keep it below the idle time of a load balancer before the router.
     pub max_silent_wait_ms: u64,

@@ -30,7 +30,9 @@ pub(crate) type Events = Pin<Box<dyn Stream<Item = Result<Bytes, RelayError>> + 
 /// Whether a request could wait for so long that its connection is ended. Other requests keep the status of their errors.
 pub(crate) fn needs_comments(waiting: &Waiting, config: &Config) -> bool {
     let silence = Duration::from_millis(config.queue.max_silent_wait_ms);
-    waiting.is_streamed && waiting.timeout.is_none_or(|timeout| timeout > silence)
+    // A shorter wait is the setting for clients that can't read comments.
+    let is_long = Duration::from_millis(config.queue.max_wait_ms) >= SILENCE_MAX;
+    waiting.is_streamed && is_long && waiting.timeout.is_none_or(|timeout| timeout > silence)
 }
 
 /// Serves a request that still waits.

@@ -3,10 +3,13 @@
 use std::sync::atomic::AtomicU64;
 
 use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry};
+
+use super::exits::Left;
 
 /// Label of metrics by pool.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -53,6 +56,7 @@ pub(crate) struct QueueMetrics {
     pub requests: Family<PoolReason, Gauge>,
     pub bytes: Family<PoolLabel, Gauge>,
     pub wait_seconds: Histogram,
+    exits: Family<PoolReason, Counter>,
     pub saturation: Family<PoolLabel, Gauge<f64, AtomicU64>>,
     pub engines_needed: Family<PoolReason, Gauge<f64, AtomicU64>>,
     pub engines_needed_by_role: Family<PoolRole, Gauge<f64, AtomicU64>>,
@@ -60,6 +64,11 @@ pub(crate) struct QueueMetrics {
 }
 
 impl QueueMetrics {
+    pub(crate) fn count_exit(&self, pool: &str, left: Left) {
+        let (reason, pool) = (left.as_str(), PoolLabel::of(pool));
+        self.exits.get_or_create(&PoolReason { reason, pool }).inc();
+    }
+
     pub(crate) fn new(r: &mut Registry) -> Self {
         fn add<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, metric: M) -> M {
             registry.register(name, help, metric.clone());
@@ -84,6 +93,13 @@ impl QueueMetrics {
                 "queue_wait_seconds",
                 "Time in the queue, of the requests that waited",
                 waits,
+            ),
+            exits: add(
+                r,
+                "queue_exits",
+                "Requests that have waited, or that the queue has refused. Sent: turn, overdue, hold_ended, shutdown. \
+                 Not sent: deadline, shed, queue_full, no_worker, quarantined, client_timeout, client_left",
+                Family::default(),
             ),
             saturation: add(
                 r,

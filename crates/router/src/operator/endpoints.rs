@@ -193,9 +193,12 @@ async fn explain_request(
     };
     let preparing = operator.preparer.prepare(Received::new(head, held)?, &options, None);
     let prepared = preparing.await.map_err(|failed| failed.1)?;
-    let (record, request) = (operator.chooser.explain(&prepared)?, &prepared.routing);
+    let ((record, fits), request) = (operator.chooser.explain(&prepared)?, &prepared.routing);
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
     let mut value = explain(&fleet, &Misses::new(view, &fleet, request, &record), &record);
+    for (at, candidate) in record.candidates.iter().enumerate() {
+        value["candidates"][at]["fits"] = json!(fits.get(&candidate.worker));
+    }
     value["degraded"] = json!(request.degraded.map(Degraded::as_str));
     value["applied_index"] = json!(view.applied());
     value["view_age_ms"] = json!(view.age_ms());

@@ -29,7 +29,6 @@ use crate::metrics::Reason;
 use crate::operator::endpoints::wants_debug_headers;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::choose::Chosen;
-use crate::pipeline::choose::routing_core::refused;
 use crate::pipeline::prepare::gateway::Gateway;
 use crate::pipeline::prepare::{Prepared, RequestHead};
 use crate::pipeline::send::Attempt;
@@ -166,7 +165,7 @@ impl Picker {
         exchange: &mut Exchange,
     ) -> Result<Sent, Stop> {
         stream.modes = sent.modes()?;
-        head.gateway = Some(Box::new(Gateway {
+        head.gateway = Some(Arc::new(Gateway {
             queue: self.classes.queue(),
             subset: sent.subset(),
             buffers_response: stream.modes.1 == Mode::Buffered,
@@ -179,7 +178,7 @@ impl Picker {
                 Entered::Waiting(waiting) if self.streams.may_wait(most, waiting.class, &self.classes.queue()) => {
                     Box::pin(room.wait(waiting, exchange)).await
                 }
-                Entered::Waiting(_) => Err(refused(Refusal::Full(RETRY_AFTER))),
+                Entered::Waiting(waiting) => Err(waiting.refuse(Refusal::Full(RETRY_AFTER))),
             }
         };
         let (request, chosen) = tokio::select! {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use cairn_index::{WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Attempts, CandidateTerms, Choice, DecisionRecord, Ending, Failure, KeySource, PolicyConfig, Retry, Spare,
+    Attempts, CandidateTerms, Choice, Claim, DecisionRecord, Ending, Failure, KeySource, PolicyConfig, Retry, Spare,
     WaitReason,
 };
 
@@ -31,7 +31,7 @@ use decisions::{PastDecision, RecentDecisions};
 use explain::Misses;
 use kv_source::KvSource;
 use origin::Origin;
-use routing_core::{Decided, Decision, Reservation, RoutingCore, Step};
+use routing_core::{Decided, Decision, Explained, Reservation, RoutingCore, Step};
 
 /// Maximum number of candidates that are recorded as events of a `select_worker` span.
 const SPAN_CANDIDATES_MAX: usize = 8;
@@ -125,7 +125,11 @@ impl Chooser {
     ) -> Option<Chosen> {
         let span = decision_span();
         let excluded = excluded(request, attempts);
-        match span.in_scope(|| self.decide(&request.routing, request.parsed.endpoint, &excluded, Step::AtOnce)) {
+        let step = Step::Offer(Claim {
+            is_retry: true,
+            ..request.parsed.claim
+        });
+        match span.in_scope(|| self.decide(&request.routing, request.parsed.endpoint, &excluded, step)) {
             Ok(Decided::Goes(decision)) => Some(self.adopt(fleet, request, decision, None, exchange, &span)),
             Ok(Decided::Waits(..)) | Err(_) => None,
         }
@@ -154,6 +158,7 @@ impl Chooser {
             tenant: request.parsed.tenant.clone(),
             endpoint: request.parsed.endpoint,
             is_streamed: request.parsed.streamed,
+            has_gateway: request.head.gateway.is_some(),
             engines: [choice.prefill_worker(), choice.answering_worker()].map(engine_of),
         });
         self.record(&fleet, request, &mut decision, waited, exchange, span);
@@ -167,12 +172,12 @@ impl Chooser {
     }
 
     /// Decides a request without reserving a worker.
-    pub(crate) fn explain(&self, request: &Prepared) -> Result<DecisionRecord, ApiError> {
-        let routing = &request.routing;
+    pub(crate) fn explain(&self, request: &Prepared) -> Result<Explained, ApiError> {
+        let (routing, claim) = (&request.routing, request.parsed.claim);
         let (overlaps, facts) = (routing.overlap(self.cluster.view()), routing.facts(&routing.unsuitable));
         Ok(match kv_source(routing, request.parsed.endpoint, &overlaps) {
-            None => self.routing.explain(&facts, overlaps.as_slice())?,
-            Some(source) => self.routing.explain(&facts, &source.reuse(&overlaps))?,
+            None => self.routing.explain(&facts, overlaps.as_slice(), claim)?,
+            Some(source) => self.routing.explain(&facts, &source.reuse(&overlaps), claim)?,
         })
     }
 

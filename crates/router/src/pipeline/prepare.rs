@@ -7,6 +7,7 @@ mod prompts;
 pub(crate) mod routing_request;
 mod split_rules;
 pub(crate) mod stored_responses;
+pub(crate) mod wanted;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -68,7 +69,7 @@ pub(crate) struct RequestHead {
     /// Its headers.
     pub headers: HeaderMap,
     /// The gateway that carries it; `None` if the router does.
-    pub gateway: Option<Box<Gateway>>,
+    pub gateway: Option<Arc<Gateway>>,
 }
 
 /// Options of `/cairn/explain`, which evaluates a request without sending it to an engine.
@@ -143,39 +144,6 @@ pub(crate) struct Parsed {
     pub account: Option<Arc<Account>>,
 }
 
-impl Parsed {
-    /// The pools and the adapter that it is for.
-    pub(crate) fn target<'a>(&self, fleet: &'a Fleet) -> Result<Target<'a>, ApiError> {
-        match (&self.model, self.stored, fleet.pools.split_first()) {
-            // A request for a stored response names no model.
-            (None, Some(_), Some((first, others))) => Ok(Target {
-                others,
-                ..Target::base(first)
-            }),
-            (model, ..) => target_of(fleet, model.as_deref()),
-        }
-    }
-
-    /// Says which workers a request can go to.
-    fn restrict(&self, request: &mut RoutingRequest, target: &Target<'_>, head: &RequestHead) -> Result<(), ApiError> {
-        request.other_pools = target.others.iter().map(|pool| pool.name.clone()).collect();
-        target.unsuitable.clone_into(&mut request.unsuitable);
-        let workers = || target.pools().flat_map(|pool| &pool.workers);
-        let tag = self.stored.and_then(|stored| stored.engine);
-        if let Some(tag) = tag.filter(|tag| workers().any(|worker| worker.engine.tag == *tag)) {
-            let others = workers().filter(|worker| worker.engine.tag != tag);
-            request.unsuitable.extend(others.map(|worker| worker.id));
-        }
-        if let Some(gateway) = &head.gateway {
-            gateway.check(target)?;
-            let others = workers().filter(|worker| !gateway.reaches(worker));
-            request.unsuitable.extend(others.map(|worker| worker.id));
-            request.streamed &= !gateway.buffers_response;
-        }
-        Ok(())
-    }
-}
-
 /// The stage that prepares requests.
 pub(crate) struct Preparer {
     pub config: Arc<Config>,
@@ -211,7 +179,9 @@ impl Preparer {
         let fleet = self.cluster.fleet();
         let target = request.parsed.target(&fleet)?;
         if request.routing.follow(&fleet, &target) {
-            request.parsed.restrict(&mut request.routing, &target, &request.head)?;
+            request
+                .parsed
+                .restrict(&mut request.routing, &target, request.head.gateway.as_deref())?;
         } else {
             let options = ExplainOptions::default();
             // Boxed, because few requests need it and every request's future would have to hold it.
@@ -305,7 +275,7 @@ impl Preparer {
         {
             request.affinity = session.to_vec();
         }
-        parsed.restrict(&mut request, &target, head)?;
+        parsed.restrict(&mut request, &target, head.gateway.as_deref())?;
         Ok((parsed, request))
     }
 

@@ -17,6 +17,7 @@ use crate::pipeline::choose::Chooser;
 use crate::pipeline::choose::routing_core::{Decided, Decision, Step};
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
+use crate::pipeline::prepare::wanted::Wanted;
 
 /// Number of decisions after which other tasks get the thread.
 const DECISIONS_PER_TURN: usize = 64;
@@ -30,6 +31,7 @@ pub(crate) struct Queue {
 
 struct Waiter {
     request: Arc<RoutingRequest>,
+    wanted: Wanted,
     endpoint: Endpoint,
     reason: WaitReason,
     reply: oneshot::Sender<(Result<Decision, ApiError>, WaitReason)>,
@@ -57,6 +59,7 @@ impl Queue {
         let (sender, reply) = oneshot::channel();
         let waiter = Waiter {
             request: Arc::new(request.routing.clone()),
+            wanted: Wanted::of(request),
             endpoint: request.parsed.endpoint,
             reason,
             reply: sender,
@@ -96,11 +99,11 @@ impl Queue {
         let routing = &self.chooser.routing;
         let waiting = routing.lock().next_waiting(routing.now())?;
         let id = waiting.id;
-        let (request, endpoint) = self
-            .waiters
-            .lock()
-            .get(&id)
-            .map(|waiter| (waiter.request.clone(), waiter.endpoint))?;
+        let (request, endpoint) = self.waiters.lock().get_mut(&id).map(|waiter| {
+            let fleet = self.chooser.cluster.fleet();
+            waiter.wanted.refresh(Arc::make_mut(&mut waiter.request), &fleet);
+            (waiter.request.clone(), waiter.endpoint)
+        })?;
         let decided = self
             .chooser
             .decide(&request, endpoint, &request.unsuitable, Step::Examine(&waiting));

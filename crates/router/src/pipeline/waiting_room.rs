@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use cairn_routing::{Claim, Micros, Refusal, WaitReason};
+use cairn_routing::{Claim, Exit, Micros, Refusal, WaitReason};
 use http::StatusCode;
 
 use crate::body::Endpoint;
 use crate::error::ApiError;
 use crate::metrics::Metrics;
+use crate::metrics::exits::Left;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::choose::routing_core::{Decided, Step, refused};
 use crate::pipeline::choose::{Chooser, Chosen, Waited, decision_span};
@@ -55,6 +56,13 @@ pub(crate) struct Waiting {
     stage: Stage,
 }
 
+impl Waiting {
+    /// Ends the wait.
+    pub(crate) fn refuse(mut self: Box<Self>, refusal: Refusal) -> ApiError {
+        self.seat.fail(refused(refusal))
+    }
+}
+
 #[expect(clippy::large_enum_variant, reason = "it is part of a box")]
 enum Stage {
     /// Only engines have the tokenizer, so the routing core can't queue such a request. It waits until this time.
@@ -84,7 +92,7 @@ impl WaitingRoom {
 
     /// Ends all waits, because the router stops. Requests go to engines if there are any, else their clients ask another router.
     pub(crate) fn stop(&self) {
-        self.chooser.routing.lock().flush_queue();
+        self.chooser.routing.lock().set_queue(None);
         self.is_stopping.store(true, Ordering::Release);
     }
 
@@ -116,7 +124,7 @@ impl WaitingRoom {
                     let (parsed, _) = self.preparer.parse(&request.head, &request.body)?;
                     self.register.note_demand(pool);
                     let until = self.engine_due(parsed.claim, Duration::ZERO, error.clone())?;
-                    let about = waiting(&request.head, &parsed, pool);
+                    let mut about = waiting(&request.head, &parsed, pool);
                     about.2.without_engine(error)?;
                     (about, Stage::NoEngine(request, until))
                 }
@@ -156,12 +164,12 @@ impl WaitingRoom {
         let gives_up = waiting.timeout.map(rest).filter(|rest| *rest <= time);
         let until = Instant::now() + gives_up.unwrap_or(time);
         while Instant::now() < until {
-            let seat = &mut waiting.seat;
+            let (seat, mut exit) = (&mut waiting.seat, None);
             let (offered, engine_due) = match waiting.stage {
                 Stage::NoEngine(request, due) => {
                     let has_engine = self.look_for_engine(seat.pool(), due).await;
                     let waited = seat.note(WaitReason::NoEngine, &mut exchange.journal);
-                    if !has_engine? {
+                    if !has_engine.map_err(|error| seat.fail(error))? {
                         waiting.stage = Stage::NoEngine(request, due);
                         continue;
                     }
@@ -174,6 +182,7 @@ impl WaitingRoom {
                         Err(_) => Offered::Queued(request, place),
                         Ok(Err(error)) => Offered::Failed(request.into(), error),
                         Ok(Ok(decision)) => {
+                            exit = decision.exit;
                             let (fleet, span) = (self.chooser.cluster.fleet(), decision_span());
                             let chosen = self
                                 .chooser
@@ -185,22 +194,29 @@ impl WaitingRoom {
                 }
             };
             waiting.stage = match (offered, engine_due) {
-                (Offered::Chosen(request, chosen), _) => return Ok(Entered::Chosen(request, chosen)),
+                (Offered::Chosen(request, chosen), _) => {
+                    seat.left = Left::Sent(exit.unwrap_or(Exit::Turn));
+                    return Ok(Entered::Chosen(request, chosen));
+                }
                 (Offered::Queued(request, place), _) => {
                     seat.queued(place.id());
                     Stage::Queued(request, place)
                 }
-                (Offered::Failed(_, error), _) if error.pool.is_none() => return Err(error),
+                (Offered::Failed(_, error), _) if error.pool.is_none() => return Err(seat.fail(error)),
                 (Offered::Failed(request, _), Some(due)) => Stage::NoEngine(request, due),
                 (Offered::Failed(request, error), None) => {
-                    let due = self.engine_due(seat.claim(), seat.waited(), error.clone())?;
+                    let due = self.engine_due(seat.claim(), seat.waited(), error.clone());
+                    let due = due.map_err(|error| seat.fail(error))?;
                     seat.without_engine(error)?;
                     Stage::NoEngine(request, due)
                 }
             };
         }
         match gives_up {
-            Some(_) => Err(timed_out()),
+            Some(_) => {
+                waiting.seat.left = Left::TimedOut;
+                Err(timed_out())
+            }
             None => Ok(Entered::Waiting(waiting)),
         }
     }
@@ -220,11 +236,12 @@ impl WaitingRoom {
         else {
             return false;
         };
-        let seat = self.register.seat(pool, &request.parsed);
+        let mut seat = self.register.seat(pool, &request.parsed);
         let mut found = seat.without_engine(no_engine(pool)).map(|()| false);
         while found == Ok(false) {
             found = self.look_for_engine(pool, due).await;
         }
+        seat.left = found.as_ref().map_or(Left::NoWorker, |_| Left::Sent(Exit::Turn));
         found.is_ok()
     }
 
@@ -291,7 +308,13 @@ impl WaitingRoom {
                 let place = self.queue.join(id, reason, &request);
                 Offered::Queued(request, place)
             }
-            Err(error) => return Offered::Failed(request.into(), error),
+            Err(error) => {
+                // A request that has waited is counted with its seat.
+                if let (Some(left @ (Left::Deadline | Left::Full)), None) = (error.left, waited) {
+                    self.metrics.queue.count_exit(&routing.pool.name, left);
+                }
+                return Offered::Failed(request.into(), error);
+            }
         };
         let time = received
             .elapsed()

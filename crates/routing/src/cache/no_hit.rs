@@ -103,45 +103,31 @@ pub struct NoHitFacts {
 /// Returns the reasons that apply, the most decisive first. Empty if no reason is known.
 #[must_use]
 pub fn no_hit_reasons(facts: &NoHitFacts) -> Vec<NoHitReason> {
-    let mut reasons = Vec::new();
-    let mut add_if = |applies: bool, reason: NoHitReason| {
-        if applies {
-            reasons.push(reason);
-        }
-    };
-    add_if(
-        facts.prompt_tokens < facts.block_tokens.max(1) + 1,
-        NoHitReason::PromptShorterThanBlock,
-    );
-    add_if(
-        facts.keys == 0 && facts.prompt_tokens > facts.block_tokens,
-        NoHitReason::NoKeys,
-    );
-    add_if(facts.key_source == KeySource::Text, NoHitReason::NoTokenizer);
-    add_if(facts.view == ViewState::Absent, NoHitReason::NoView);
-    match facts.sync_state {
-        SyncState::Exact => {}
-        SyncState::Degraded(DegradedReason::Silent | DegradedReason::NoEvents) => {
-            add_if(true, NoHitReason::WorkerSilent)
-        }
-        SyncState::Degraded(DegradedReason::Mismatch) => add_if(true, NoHitReason::WorkerMismatch),
+    let of_events = match facts.sync_state {
+        SyncState::Exact => None,
+        SyncState::Degraded(DegradedReason::Silent | DegradedReason::NoEvents) => Some(NoHitReason::WorkerSilent),
+        SyncState::Degraded(DegradedReason::Mismatch) => Some(NoHitReason::WorkerMismatch),
         SyncState::Degraded(
             DegradedReason::Gap
             | DegradedReason::Replaying
             | DegradedReason::Hybrid
             | DegradedReason::LeaseLapsed
             | DegradedReason::Bounded,
-        ) => add_if(true, NoHitReason::WorkerCatchingUp),
-    }
-    add_if(facts.held_blocks == 0, NoHitReason::CacheEmpty);
+        ) => Some(NoHitReason::WorkerCatchingUp),
+    };
     let has_keys = facts.keys > 0 && facts.key_source != KeySource::Text;
-    add_if(
-        facts.held_blocks > 0 && has_keys && !facts.first_block,
-        NoHitReason::FirstBlockMissing,
-    );
-    add_if(facts.first_block && facts.trust < 64, NoHitReason::NotTrusted);
-    add_if(facts.first_block && facts.trust >= 64, NoHitReason::BelowFetchUnit);
-    reasons
+    let reasons = [
+        (facts.prompt_tokens <= facts.block_tokens.max(1)).then_some(NoHitReason::PromptShorterThanBlock),
+        (facts.keys == 0 && facts.prompt_tokens > facts.block_tokens).then_some(NoHitReason::NoKeys),
+        (facts.key_source == KeySource::Text).then_some(NoHitReason::NoTokenizer),
+        (facts.view == ViewState::Absent).then_some(NoHitReason::NoView),
+        of_events,
+        (facts.held_blocks == 0).then_some(NoHitReason::CacheEmpty),
+        (facts.held_blocks > 0 && has_keys && !facts.first_block).then_some(NoHitReason::FirstBlockMissing),
+        (facts.first_block && facts.trust < 64).then_some(NoHitReason::NotTrusted),
+        (facts.first_block && facts.trust >= 64).then_some(NoHitReason::BelowFetchUnit),
+    ];
+    reasons.into_iter().flatten().collect()
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
 
 use cairn_blocks::BlockKey;
+use slotmap::SlotMap;
 use smallvec::SmallVec;
 
 use crate::Micros;
@@ -53,10 +54,8 @@ impl Hasher for KeyHasher {
 /// A map by block key.
 pub(crate) type ByKey<T> = HashMap<BlockKey, T, BuildHasherDefault<KeyHasher>>;
 
-type KeyMap = ByKey<SmallVec<[u32; 2]>>;
-
 /// Size limits of an overlay.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OverlayLimits {
     /// Maximum number of entries.
     pub entries: usize,
@@ -64,39 +63,22 @@ pub struct OverlayLimits {
     pub keys: usize,
 }
 
-/// Identifies an entry. The generation detects ids of removed entries.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct OverlayId {
-    index: u32,
-    generation: u32,
-}
-
-/// Numbers of entries added and removed, by reason.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct OverlayCounters {
-    /// Entries added.
-    pub inserted: u64,
-    /// Entries removed because the view contains their blocks.
-    pub confirmed: u64,
-    /// Entries removed because their request failed or their worker was removed.
-    pub withdrawn: u64,
-    /// Entries removed because their lifetime was over.
-    pub expired: u64,
-    /// Entries removed, shortened or rejected because of a limit.
-    pub over_limit: u64,
+slotmap::new_key_type! {
+    /// Identifies an entry. The id of a removed one names no other.
+    pub struct OverlayId;
 }
 
 #[derive(Debug)]
-struct Prefix {
-    slot: Slot,
+pub(crate) struct Prefix {
+    pub(crate) slot: Slot,
     /// The router that announced the prefix; `None` for this router.
     router: Option<RouterName>,
     /// Number of stored keys left out before `keys[0]`, which is at depth `(first + 1) * STRIDE`.
-    first: u32,
-    keys: Vec<BlockKey>,
-    expires: Micros,
+    pub(crate) first: u32,
+    pub(crate) keys: Vec<BlockKey>,
+    pub(crate) expires: Micros,
     /// Whether the request had its first token: the blocks exist, and no reservation waits for them.
-    ready: bool,
+    pub(crate) ready: bool,
 }
 
 impl Prefix {
@@ -106,52 +88,26 @@ impl Prefix {
     }
 }
 
-#[derive(Debug, Default)]
-struct SlabEntry {
-    generation: u32,
-    live: Option<Prefix>,
-}
-
 /// A set of speculative prefixes, by block key.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Overlay {
     limits: OverlayLimits,
-    slab: Vec<SlabEntry>,
-    free: Vec<u32>,
-    by_key: KeyMap,
-    by_expiry: BTreeSet<(Micros, u32)>,
-    by_router: BTreeMap<RouterName, BTreeSet<u32>>,
+    entries: SlotMap<OverlayId, Prefix>,
+    by_key: ByKey<SmallVec<[OverlayId; 2]>>,
+    by_expiry: BTreeSet<(Micros, OverlayId)>,
+    by_router: BTreeMap<RouterName, BTreeSet<OverlayId>>,
     keys: usize,
     /// For each slot, the number of reserved blocks that another reservation on it computes anyway.
     duplicates: Vec<u32>,
-    counters: OverlayCounters,
-    confirmed: Vec<u32>,
 }
 
-/// Number of entries in `list` that wait for `slot` to compute a key although the blocks exist or another entry waits
-/// for them too.
-fn duplicates(slab: &[SlabEntry], list: &[u32], slot: Slot) -> u32 {
-    let (mut pending, mut ready) = (0u32, false);
-    for prefix in list
-        .iter()
-        .filter_map(|at| slab[*at as usize].live.as_ref())
-        .filter(|p| p.slot == slot)
-    {
-        if prefix.ready {
-            ready = true;
-        } else {
-            pending += 1;
-        }
-    }
-    if ready { pending } else { pending.saturating_sub(1) }
-}
-
-/// What a frame contains about one of this router's prefixes, besides its keys.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct OwnPrefix {
-    pub(crate) first: u32,
-    pub(crate) expires: Micros,
-    pub(crate) ready: bool,
+/// The duplicate blocks that the entry `id` adds to the others in the `list` of one key, if it `is_ready` or not. All that wait for a
+/// key are duplicates, except for the one that computes it.
+fn duplicates(entries: &SlotMap<OverlayId, Prefix>, list: &[OverlayId], id: OverlayId, is_ready: bool) -> u32 {
+    let others = list.iter().filter(|other| **other != id).map(|other| &entries[*other]);
+    let there = others.filter(|other| other.slot == entries[id].slot);
+    let exists = there.map(|other| other.ready).max();
+    STRIDE * u32::from(exists.is_some_and(|exists| !exists || !is_ready))
 }
 
 /// For each slot, how many leading blocks of one request are speculative. The buffer is reused between requests.
@@ -220,22 +176,8 @@ impl Overlay {
     pub fn new(limits: OverlayLimits) -> Self {
         Self {
             limits,
-            slab: Vec::new(),
-            free: Vec::new(),
-            by_key: KeyMap::default(),
-            by_expiry: BTreeSet::new(),
-            by_router: BTreeMap::new(),
-            keys: 0,
-            duplicates: Vec::new(),
-            counters: OverlayCounters::default(),
-            confirmed: Vec::new(),
+            ..Self::default()
         }
-    }
-
-    /// Numbers of entries added and removed.
-    #[cfg(test)]
-    pub fn counters(&self) -> OverlayCounters {
-        self.counters
     }
 
     /// Adds an entry: `slot` will have the blocks of `keys` cached. The first `have` blocks are cached or speculative
@@ -244,168 +186,85 @@ impl Overlay {
     /// Returns `None` if the rest is shorter than [`STRIDE`].
     pub(crate) fn insert(&mut self, slot: Slot, keys: &[BlockKey], have: u32, expires: Micros) -> Option<OverlayId> {
         let first = have / STRIDE;
-        let stored = keys
-            .iter()
-            .copied()
-            .skip(((first + 1) * STRIDE - 1) as usize)
-            .step_by(STRIDE as usize);
-        let stored: Vec<BlockKey> = stored.take(MAX_KEYS_PER_ENTRY).collect();
+        let later = keys.iter().copied().skip(((first + 1) * STRIDE - 1) as usize);
         self.add(Prefix {
             slot,
             router: None,
             first,
-            keys: stored,
+            keys: later.step_by(STRIDE as usize).take(MAX_KEYS_PER_ENTRY).collect(),
             expires,
             ready: false,
         })
     }
 
-    fn add(&mut self, mut prefix: Prefix) -> Option<OverlayId> {
-        if prefix.keys.len() > MAX_KEYS_PER_ENTRY {
-            prefix.keys.truncate(MAX_KEYS_PER_ENTRY);
-            self.counters.over_limit += 1;
-        }
-        if prefix.keys.is_empty() || prefix.keys.len() > self.limits.keys || self.limits.entries == 0 {
+    fn add(&mut self, prefix: Prefix) -> Option<OverlayId> {
+        if prefix.keys.is_empty() || prefix.keys.len() > self.limits.keys {
             return None;
         }
         while self.by_expiry.len() >= self.limits.entries || self.keys + prefix.keys.len() > self.limits.keys {
-            let (_, oldest) = *self
-                .by_expiry
-                .first()
-                .expect("a limit is reached, so there are entries");
-            self.counters.over_limit += 1;
-            self.remove(oldest);
+            self.withdraw(self.by_expiry.first()?.1);
         }
-        let index = self.free.pop().unwrap_or_else(|| {
-            self.slab.push(SlabEntry::default());
-            (self.slab.len() - 1) as u32
-        });
+        let (at, id) = (prefix.slot.at(), self.entries.insert(prefix));
+        let prefix = &self.entries[id];
         self.keys += prefix.keys.len();
-        self.by_expiry.insert((prefix.expires, index));
+        self.by_expiry.insert((prefix.expires, id));
         if let Some(router) = &prefix.router {
-            self.by_router.entry(router.clone()).or_default().insert(index);
+            self.by_router.entry(router.clone()).or_default().insert(id);
         }
-        self.counters.inserted += 1;
-        let slot = prefix.slot;
-        if self.duplicates.len() <= slot.at() {
-            self.duplicates.resize(slot.at() + 1, 0);
-        }
-        let (keys, entry) = (prefix.keys.clone(), &mut self.slab[index as usize]);
-        let generation = entry.generation;
-        entry.live = Some(prefix);
-        for key in &keys {
+        self.duplicates.resize(self.duplicates.len().max(at + 1), 0);
+        for key in &prefix.keys {
             let list = self.by_key.entry(*key).or_default();
-            if list.len() >= MAX_PER_KEY {
-                self.counters.over_limit += 1;
-                continue;
+            if list.len() < MAX_PER_KEY && !list.contains(&id) {
+                self.duplicates[at] += duplicates(&self.entries, list, id, prefix.ready);
+                list.push(id);
             }
-            let before = if list.is_empty() {
-                0
-            } else {
-                duplicates(&self.slab, list, slot)
-            };
-            list.push(index);
-            let after = if list.len() == 1 {
-                0
-            } else {
-                duplicates(&self.slab, list, slot)
-            };
-            self.duplicates[slot.at()] = self.duplicates[slot.at()] + after * STRIDE - before * STRIDE;
         }
-        Some(OverlayId { index, generation })
+        Some(id)
     }
 
-    fn remove(&mut self, index: u32) {
-        // The entry stays in the slab while its keys are removed, because `duplicates` looks at it.
-        let Some(prefix) = self.slab[index as usize].live.as_ref() else {
-            return;
-        };
-        let slot = prefix.slot;
+    /// Removes an entry, if it still exists.
+    pub fn withdraw(&mut self, id: OverlayId) {
+        let Some(prefix) = self.entries.get(id) else { return };
         for key in &prefix.keys {
             let Some(list) = self.by_key.get_mut(key) else { continue };
-            if let Some(at) = list.iter().position(|at| *at == index) {
-                let before = duplicates(&self.slab, list, slot);
+            if let Some(at) = list.iter().position(|other| *other == id) {
+                let sum = &mut self.duplicates[prefix.slot.at()];
+                *sum = sum.saturating_sub(duplicates(&self.entries, list, id, prefix.ready));
                 list.remove(at);
-                let after = duplicates(&self.slab, list, slot);
-                self.duplicates[slot.at()] = self.duplicates[slot.at()] + after * STRIDE - before * STRIDE;
             }
             if list.is_empty() {
                 self.by_key.remove(key);
             }
         }
-        let entry = &mut self.slab[index as usize];
-        entry.generation = entry.generation.wrapping_add(1);
-        let Some(prefix) = entry.live.take() else { return };
-        self.free.push(index);
-        self.by_expiry.remove(&(prefix.expires, index));
+        self.by_expiry.remove(&(prefix.expires, id));
         self.keys -= prefix.keys.len();
         if let Some(router) = &prefix.router
-            && let Some(list) = self.by_router.get_mut(router)
+            && (self.by_router.get_mut(router)).is_some_and(|ids| ids.remove(&id) && ids.is_empty())
         {
-            list.remove(&index);
-            if list.is_empty() {
-                self.by_router.remove(router);
-            }
+            self.by_router.remove(router);
         }
-    }
-
-    fn live(&self, id: OverlayId) -> bool {
-        self.slab
-            .get(id.index as usize)
-            .is_some_and(|c| c.generation == id.generation && c.live.is_some())
-    }
-
-    /// Removes an entry whose request failed.
-    pub fn withdraw(&mut self, id: OverlayId) {
-        if self.live(id) {
-            self.counters.withdrawn += 1;
-            self.remove(id.index);
-        }
+        self.entries.remove(id);
     }
 
     /// Removes all entries of a worker that was removed or whose cache was cleared.
     pub(crate) fn withdraw_worker(&mut self, slot: Slot) {
-        for index in 0..self.slab.len() as u32 {
-            if self.slab[index as usize].live.as_ref().is_some_and(|p| p.slot == slot) {
-                self.counters.withdrawn += 1;
-                self.remove(index);
-            }
-        }
+        let ids = Vec::from_iter(self.entries.keys().filter(|id| self.entries[*id].slot == slot));
+        ids.into_iter().for_each(|id| self.withdraw(id));
     }
 
     /// Marks an entry whose request had its first token. It is kept until `expires`, by when the view contains the
     /// blocks.
     pub(crate) fn set_ready(&mut self, id: OverlayId, expires: Micros) {
-        if self.live(id) {
-            self.set_expiry(id, expires);
-            self.mark_ready(id.index);
-        }
-    }
-
-    fn mark_ready(&mut self, index: u32) {
-        let Some(prefix) = self.slab[index as usize].live.as_mut().filter(|p| !p.ready) else {
+        self.set_expiry(id, expires);
+        let Some(prefix) = self.entries.get(id).filter(|prefix| !prefix.ready) else {
             return;
         };
-        prefix.ready = true;
-        let slot = prefix.slot;
-        let keys = std::mem::take(&mut prefix.keys);
-        for key in &keys {
-            let Some(list) = self.by_key.get(key).filter(|l| l.contains(&index)) else {
-                continue;
-            };
-            let after = duplicates(&self.slab, list, slot);
-            if let Some(prefix) = self.slab[index as usize].live.as_mut() {
-                prefix.ready = false;
-            }
-            let before = duplicates(&self.slab, list, slot);
-            if let Some(prefix) = self.slab[index as usize].live.as_mut() {
-                prefix.ready = true;
-            }
-            self.duplicates[slot.at()] = self.duplicates[slot.at()] + after * STRIDE - before * STRIDE;
+        let lists = prefix.keys.iter().filter_map(|key| self.by_key.get(key));
+        for list in lists.filter(|list| list.contains(&id)) {
+            let [before, after] = [false, true].map(|is_ready| duplicates(&self.entries, list, id, is_ready));
+            self.duplicates[prefix.slot.at()] = self.duplicates[prefix.slot.at()].saturating_sub(before - after);
         }
-        if let Some(prefix) = self.slab[index as usize].live.as_mut() {
-            prefix.keys = keys;
-        }
+        self.entries[id].ready = true;
     }
 
     /// Number of blocks in reservations on a slot that another reservation computes anyway, because several routers
@@ -416,24 +275,17 @@ impl Overlay {
 
     /// Changes the time at which an entry expires.
     pub(crate) fn set_expiry(&mut self, id: OverlayId, expires: Micros) {
-        if !self.live(id) {
-            return;
-        }
-        if let Some(prefix) = self.slab[id.index as usize].live.as_mut() {
-            self.by_expiry.remove(&(prefix.expires, id.index));
+        if let Some(prefix) = self.entries.get_mut(id) {
+            self.by_expiry.remove(&(prefix.expires, id));
             prefix.expires = expires;
-            self.by_expiry.insert((expires, id.index));
+            self.by_expiry.insert((expires, id));
         }
     }
 
     /// Removes expired entries.
     pub fn expire(&mut self, now: Micros) {
-        while let Some(&(at, index)) = self.by_expiry.first() {
-            if at > now {
-                return;
-            }
-            self.counters.expired += 1;
-            self.remove(index);
+        while let Some(&(_, id)) = self.by_expiry.first().filter(|(at, _)| *at <= now) {
+            self.withdraw(id);
         }
     }
 
@@ -444,27 +296,15 @@ impl Overlay {
         router: &RouterName,
         prefixes: impl Iterator<Item = (Slot, &'a crate::SpeculativePrefix)>,
     ) {
-        let mut old: Vec<u32> = self
-            .by_router
-            .get(router)
-            .map(|l| l.iter().copied().collect())
-            .unwrap_or_default();
+        let mut old = Vec::from_iter(self.by_router.get(router).into_iter().flatten().copied());
         for (slot, announced) in prefixes {
             let expires = now.plus(Micros(announced.ttl.0.min(MAX_TTL.0)));
-            let same = old.iter().position(|&index| {
-                self.slab[index as usize].live.as_ref().is_some_and(|p| {
-                    p.slot == slot
-                        && p.first == announced.first
-                        && p.keys.last() == announced.keys.last()
-                        && p.keys.len() == announced.keys.len()
-                })
-            });
-            if let Some(at) = same {
-                let index = old.swap_remove(at);
-                let generation = self.slab[index as usize].generation;
-                self.set_expiry(OverlayId { index, generation }, expires);
-                if announced.ready {
-                    self.mark_ready(index);
+            let wanted = (slot, announced.first, announced.keys.last(), announced.keys.len());
+            let is_same = |p: &Prefix| (p.slot, p.first, p.keys.last(), p.keys.len()) == wanted;
+            if let Some(at) = old.iter().position(|id| self.entries.get(*id).is_some_and(is_same)) {
+                match announced.ready {
+                    true => self.set_ready(old.swap_remove(at), expires),
+                    false => self.set_expiry(old.swap_remove(at), expires),
                 }
             } else if announced.stride == STRIDE {
                 let keys = announced.keys.iter().copied().take(MAX_KEYS_PER_ENTRY).collect();
@@ -477,33 +317,15 @@ impl Overlay {
                     expires,
                     ready: announced.ready,
                 });
-            } else {
-                self.counters.over_limit += 1;
             }
         }
-        for index in old {
-            self.remove(index);
-        }
+        old.into_iter().for_each(|id| self.withdraw(id));
     }
 
-    /// This router's entries for a frame, the newest first and at most `max`.
-    pub(crate) fn own_prefixes(&self, max: usize) -> impl Iterator<Item = (Slot, &[BlockKey], OwnPrefix)> {
-        let live = self
-            .by_expiry
-            .iter()
-            .rev()
-            .filter_map(|&(_, index)| self.slab[index as usize].live.as_ref());
-        live.filter(|p| p.router.is_none()).take(max).map(|p| {
-            (
-                p.slot,
-                p.keys.as_slice(),
-                OwnPrefix {
-                    first: p.first,
-                    expires: p.expires,
-                    ready: p.ready,
-                },
-            )
-        })
+    /// This router's entries, the newest first.
+    pub(crate) fn own_prefixes(&self) -> impl Iterator<Item = &Prefix> {
+        let all = self.by_expiry.iter().rev().map(|(_, id)| &self.entries[*id]);
+        all.filter(|prefix| prefix.router.is_none())
     }
 
     /// Finds the speculative blocks of a request with these `keys`. `committed` returns how many leading blocks a
@@ -516,30 +338,20 @@ impl Overlay {
         if self.by_expiry.is_empty() {
             return;
         }
+        let mut confirmed = SmallVec::<[OverlayId; 4]>::new();
         for at in (STRIDE as usize - 1..keys.len()).step_by(STRIDE as usize) {
-            let Some(list) = self.by_key.get(&keys[at]) else {
-                continue;
-            };
-            let depth = at as u32 + 1;
-            for &index in list {
-                let Some(prefix) = self.slab[index as usize].live.as_ref() else {
-                    continue;
-                };
+            for id in self.by_key.get(&keys[at]).into_iter().flatten() {
+                let (prefix, depth) = (&self.entries[*id], at as u32 + 1);
                 let held = committed(prefix.slot);
                 if held >= prefix.end() {
-                    if !self.confirmed.contains(&index) {
-                        self.confirmed.push(index);
-                    }
+                    confirmed.extend((!confirmed.contains(id)).then_some(*id));
                 } else if held.max(out.blocks(prefix.slot)) + STRIDE >= depth {
                     let before = if prefix.ready { u32::MAX } else { prefix.first * STRIDE };
                     out.raise(prefix.slot, Computed { blocks: depth, before });
                 }
             }
         }
-        while let Some(index) = self.confirmed.pop() {
-            self.counters.confirmed += 1;
-            self.remove(index);
-        }
+        confirmed.into_iter().rev().for_each(|id| self.withdraw(id));
     }
 }
 

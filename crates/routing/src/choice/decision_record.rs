@@ -33,19 +33,13 @@ impl Choice {
     /// The worker that computes the prompt.
     #[must_use]
     pub fn prefill_worker(&self) -> WorkerId {
-        match self.plan {
-            Plan::Whole { worker } => worker,
-            Plan::Split { prefill, .. } => prefill,
-        }
+        self.plan.workers().0
     }
 
     /// The worker that generates the response.
     #[must_use]
     pub fn answering_worker(&self) -> WorkerId {
-        match self.plan {
-            Plan::Whole { worker } => worker,
-            Plan::Split { decode, .. } => decode,
-        }
+        self.plan.workers().1.unwrap_or(self.prefill_worker())
     }
 }
 
@@ -192,10 +186,7 @@ impl DecisionRecord {
             |p, d| self.avoided.contains(&AvoidedPair { prefill: p, decode: d }),
         )
         .map_err(VerifyError::NoWorker)?;
-        let (chosen, decode) = match selection.plan {
-            Plan::Whole { worker } => (worker, None),
-            Plan::Split { prefill, decode } => (prefill, Some(decode)),
-        };
+        let (chosen, decode) = selection.plan.workers();
         let repeated = (chosen, decode, selection.runner_up, selection.reason);
         let recorded = (self.chosen, self.decode, self.runner_up, self.reason);
         if repeated != recorded {

@@ -20,6 +20,7 @@ mod round_robin;
 mod session;
 mod sticky;
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use cairn_index::WorkerId;
@@ -164,6 +165,24 @@ impl PolicyConfig {
     #[must_use]
     pub fn text_bytes(&self) -> u32 {
         self.policy().text_bytes()
+    }
+}
+
+/// The policies of a router.
+#[derive(Debug)]
+pub(crate) struct Policies {
+    /// All policies with their default options, beginning with the default one.
+    pub(crate) named: Vec<PolicyConfig>,
+    pub(crate) by_pool: BTreeMap<String, PolicyConfig>,
+}
+
+impl Policies {
+    /// The policy that the request names, else the pool's, else the default. A name stands for the pool's own policy with its
+    /// options if that has the same name.
+    pub(crate) fn of(&self, request: &RequestFacts<'_>) -> &PolicyConfig {
+        let pool = self.by_pool.get(request.pool).unwrap_or(&self.named[0]);
+        let is_named = |own: &&PolicyConfig| request.policy.is_none_or(|name| name == own.name());
+        [pool].into_iter().chain(&self.named).find(is_named).unwrap_or(pool)
     }
 }
 

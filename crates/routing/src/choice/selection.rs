@@ -24,6 +24,16 @@ pub enum Plan {
     },
 }
 
+impl Plan {
+    /// The worker that computes the prompt, and the one that generates the response if that is another.
+    pub(crate) fn workers(self) -> (WorkerId, Option<WorkerId>) {
+        match self {
+            Self::Whole { worker } => (worker, None),
+            Self::Split { prefill, decode } => (prefill, Some(decode)),
+        }
+    }
+}
+
 /// Why no worker was selected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChoiceError {
@@ -56,6 +66,18 @@ pub(crate) struct Selection {
     pub(crate) runner_up: Option<WorkerId>,
     pub(crate) reason: Reason,
     pub(crate) terms: Terms,
+}
+
+impl Selection {
+    fn whole(set: &[Candidate], picked: Pick, reason: Reason) -> Self {
+        let Candidate { worker, terms, .. } = set[picked.chosen];
+        Self {
+            plan: Plan::Whole { worker },
+            runner_up: picked.runner_up.map(|at| set[at].worker),
+            reason,
+            terms,
+        }
+    }
 }
 
 /// Whether a worker with this reason may still be used if no other worker is eligible.
@@ -134,17 +156,7 @@ pub(crate) fn choose(
     };
     let aggregated = (!set.is_empty()).then(|| {
         let (picked, reason) = pick_among(set);
-        let c = &set[picked.chosen];
-        let runner_up = picked.runner_up.map(|at| set[at].worker);
-        (
-            Selection {
-                plan: Plan::Whole { worker: c.worker },
-                runner_up,
-                reason,
-                terms: c.terms,
-            },
-            c,
-        )
+        (Selection::whole(set, picked, reason), &set[picked.chosen])
     });
     if let Some(rule) = split {
         let tolerance = |cost| match rule {
@@ -199,11 +211,8 @@ fn best_pair(
     if prefill.is_empty() || decode.is_empty() {
         return None;
     }
-    let mut best: Option<(u64, Selection)> = None;
-    for _ in 0..PAIR_WIDTH {
-        if prefill.is_empty() {
-            break;
-        }
+    let mut best: Option<Selection> = None;
+    for _ in 0..PAIR_WIDTH.min(prefill.len()) {
         // The policy ranks prefill workers. Decode workers are compared by the time that they add.
         let (picked, _) = pick_among(&prefill);
         let p = prefill[picked.chosen];
@@ -227,28 +236,19 @@ fn best_pair(
                 ..p.terms
             };
             let cost = terms.cost().0;
-            if best
-                .as_ref()
-                .is_none_or(|(least, _)| cost.saturating_add(tolerance(cost)) < *least)
-            {
-                let plan = Plan::Split {
-                    prefill: p.worker,
-                    decode: d.worker,
-                };
-                best = Some((
-                    cost,
-                    Selection {
-                        plan,
-                        runner_up,
-                        reason: Reason::Split,
-                        terms,
-                    },
-                ));
+            if best.is_none_or(|best| cost.saturating_add(tolerance(cost)) < best.terms.cost().0) {
+                let (prefill, decode) = (p.worker, d.worker);
+                best = Some(Selection {
+                    plan: Plan::Split { prefill, decode },
+                    runner_up,
+                    reason: Reason::Split,
+                    terms,
+                });
             }
         }
         prefill.remove(picked.chosen);
     }
-    best.map(|(_, selection)| selection)
+    best
 }
 
 /// Selects among workers that are only paused, failing or at their limit, because no worker is eligible (INV-10).
@@ -265,16 +265,7 @@ fn choose_last_resort(
         set.retain(|c| !is_stalled(c));
     }
     if !set.is_empty() {
-        let (picked, _) = pick_among(set);
-        let c = &set[picked.chosen];
-        let runner_up = picked.runner_up.map(|at| set[at].worker);
-        let plan = Plan::Whole { worker: c.worker };
-        return Ok(Selection {
-            plan,
-            runner_up,
-            reason: Reason::LastResort,
-            terms: c.terms,
-        });
+        return Ok(Selection::whole(set, pick_among(set).0, Reason::LastResort));
     }
     if let Some(rule) = split {
         // Only avoided pairs are left: an unreliable transfer is better than an error.

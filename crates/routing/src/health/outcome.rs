@@ -2,6 +2,24 @@
 
 use crate::Micros;
 
+/// The one record of how an attempt ended. Fairness, the model and health all read it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Outcome {
+    pub(crate) at: Micros,
+    pub(crate) ending: Ending,
+    pub(crate) by: EndedBy,
+    /// What it has used. Without the engine's numbers, these are estimates.
+    pub(crate) output_tokens: u32,
+    pub(crate) engine_us: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum EndedBy {
+    Client,
+    Engine,
+    Unknown,
+}
+
 /// What was seen of an attempt so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Observed {
@@ -61,6 +79,8 @@ pub enum Ending {
     },
     /// The client disconnected, or the router cancelled the request.
     Cancelled,
+    /// A gateway ended the exchange. It does that when the client leaves, and also when the engine dies.
+    Interrupted,
     /// The request is invalid, so no other engine would serve it.
     Refused,
     /// The attempt failed, and another engine might serve the request.
@@ -151,7 +171,7 @@ impl Ending {
     pub fn failure(self) -> Option<Failure> {
         match self {
             Self::Failed(failure) => Some(failure),
-            Self::Done { .. } | Self::Cancelled | Self::Refused => None,
+            Self::Done { .. } | Self::Cancelled | Self::Interrupted | Self::Refused => None,
         }
     }
 }

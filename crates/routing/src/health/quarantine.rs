@@ -60,8 +60,10 @@ pub(crate) struct Incident {
 pub(crate) enum Kind {
     /// The request failed. If another worker serves it, that speaks against this one.
     Witness,
-    /// The request failed, was rejected or was cancelled, and its success elsewhere says nothing.
+    /// The request failed or was rejected, and its success elsewhere says nothing.
     Ended,
+    /// Either its client has left, or its engine has died.
+    Interrupted,
     /// The worker stalled with the request.
     Stall,
 }
@@ -123,6 +125,12 @@ impl Quarantine {
                 incident.at = now;
             }
         }
+    }
+
+    /// A worker was alive at this time, so the earlier interruptions came from clients.
+    pub(crate) fn on_alive(&mut self, checked: Micros, worker: WorkerId) {
+        let is_open = |found: &Incident| found.kind != Kind::Interrupted || found.at > checked;
+        self.incidents.retain(|(_, at), found| *at != worker || is_open(found));
     }
 
     /// A worker's engine is dead. Charges the requests of its recent incidents.
@@ -203,7 +211,8 @@ impl Quarantine {
     pub(crate) fn expire(&mut self, now: Micros, kept: Micros) {
         let has_room = self.incidents.len() < ENTRIES_MAX / 2;
         self.incidents.retain(|_, found| {
-            found.is_fresh(now) || (has_room && found.kind != Kind::Ended && now.since(found.at) < KEPT_FOR)
+            found.is_fresh(now)
+                || (has_room && matches!(found.kind, Kind::Witness | Kind::Stall) && now.since(found.at) < KEPT_FOR)
         });
         self.deaths
             .retain(|_, all| all.last().is_some_and(|(_, at)| now.since(*at) < kept));

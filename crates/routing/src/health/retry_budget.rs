@@ -21,7 +21,6 @@ pub struct RetryBudget {
     retries: [u32; BUCKETS],
     /// Index of the newest bucket, counted from time 0.
     newest: u64,
-    denied: u64,
 }
 
 impl Default for RetryBudget {
@@ -30,7 +29,6 @@ impl Default for RetryBudget {
             requests: [0; BUCKETS],
             retries: [0; BUCKETS],
             newest: 0,
-            denied: 0,
         }
     }
 }
@@ -60,17 +58,10 @@ impl RetryBudget {
         let retries: u64 = self.retries.iter().map(|n| u64::from(*n)).sum();
         let allowed = (requests * RETRY_PERCENT / 100).max(RETRY_FLOOR);
         if retries >= allowed >> u32::from(from_first_half) {
-            self.denied += 1;
             return false;
         }
         self.retries[at] = self.retries[at].saturating_add(1);
         true
-    }
-
-    /// Number of retries that were denied.
-    #[must_use]
-    pub fn denied(&self) -> u64 {
-        self.denied
     }
 }
 
@@ -89,7 +80,6 @@ mod tests {
         }
         assert!(granted <= 600, "{granted}");
         assert!(granted >= 590, "{granted}");
-        assert_eq!(budget.denied(), 6_000 - granted);
     }
 
     #[test]

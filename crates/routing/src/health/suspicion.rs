@@ -98,6 +98,11 @@ impl Suspicion {
         self.checks.left > 0 || self.checks.is_running
     }
 
+    /// When the latest check began.
+    pub(crate) fn checked(&self) -> Micros {
+        self.checks.started.unwrap_or_default()
+    }
+
     pub(crate) fn on_checked(&mut self, is_dead: bool) {
         (self.checks.is_running, self.is_dead) = (false, is_dead);
     }

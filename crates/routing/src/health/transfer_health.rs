@@ -52,7 +52,6 @@ impl PairHistory {
 #[derive(Debug, Default)]
 pub struct TransferHealth {
     pairs: BTreeMap<(WorkerId, WorkerId), PairHistory>,
-    evicted: u64,
 }
 
 impl TransferHealth {
@@ -91,11 +90,11 @@ impl TransferHealth {
     }
 
     fn history(&mut self, now: Micros, prefill: WorkerId, decode: WorkerId) -> &mut PairHistory {
-        if self.pairs.len() >= MAX_PAIRS && !self.pairs.contains_key(&(prefill, decode)) {
-            self.evicted += 1;
-            if let Some(oldest) = self.pairs.iter().min_by_key(|(_, p)| p.last_used).map(|(k, _)| *k) {
-                self.pairs.remove(&oldest);
-            }
+        if self.pairs.len() >= MAX_PAIRS
+            && !self.pairs.contains_key(&(prefill, decode))
+            && let Some(oldest) = self.pairs.iter().min_by_key(|(_, p)| p.last_used).map(|(k, _)| *k)
+        {
+            self.pairs.remove(&oldest);
         }
         let pair = self.pairs.entry((prefill, decode)).or_insert(PairHistory {
             since: now,
@@ -117,12 +116,6 @@ impl TransferHealth {
     /// Removes all pairs of a worker.
     pub fn remove(&mut self, worker: WorkerId) {
         self.pairs.retain(|(p, d), _| *p != worker && *d != worker);
-    }
-
-    /// Number of pairs removed because the table was full.
-    #[must_use]
-    pub fn evicted(&self) -> u64 {
-        self.evicted
     }
 }
 
@@ -172,7 +165,6 @@ mod tests {
             health.observe(at(u64::from(i)), WorkerId(i), D, true);
         }
         assert_eq!(health.pairs.len(), MAX_PAIRS);
-        assert_eq!(health.evicted(), 10);
         health.remove(D);
         assert!(health.pairs.is_empty());
     }

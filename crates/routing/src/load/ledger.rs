@@ -10,17 +10,19 @@ mod report;
 mod timing;
 
 use cairn_index::WorkerId;
+use slotmap::SlotMap;
 
+pub(crate) use remote::Backlog;
 pub use remote::{
-    FRAME_TTL, FrameOutcome, MAX_REMOTE_ROUTERS, MAX_WORKERS_PER_FRAME, RemoteReservation, RouterFrame,
-    SpeculativePrefix,
+    FRAME_TTL, FrameOutcome, MAX_FRAME_QUEUES, MAX_REMOTE_ROUTERS, MAX_WORKERS_PER_FRAME, PoolQueue, RemoteReservation,
+    RouterFrame, SpeculativePrefix,
 };
 pub use report::{LoadReport, REPORT_TTL};
 pub(crate) use timing::{Prefills, Progressed};
 
 use super::meter::{Meter, Reading};
-use crate::Micros;
 use crate::ids::Slot;
+use crate::{Micros, Speeds};
 use hidden::{Hidden, HiddenPrefills};
 use remote::RemoteRouters;
 use report::Reported;
@@ -30,11 +32,9 @@ use timing::Period;
 /// reservations.
 pub const MAX_RESERVATIONS: usize = 1 << 20;
 
-/// Identifies a reservation. The generation detects ids of released reservations.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct ReservationId {
-    index: u32,
-    generation: u32,
+slotmap::new_key_type! {
+    /// Identifies a reservation. The id of a released one names no other.
+    pub struct ReservationId;
 }
 
 /// The load that a request puts on a worker.
@@ -113,6 +113,22 @@ pub struct Load {
 }
 
 impl Load {
+    /// KV memory of the running requests, by the engine's report or by the reservations.
+    pub(crate) fn running_tokens(&self, capacity_tokens: u64) -> u64 {
+        (capacity_tokens * u64::from(self.kv_usage) / 1024).max(self.own.decode_tokens + self.others.decode_tokens)
+    }
+
+    /// Estimated time that the worker has already spent on the prefill at the head of its queue, at most the whole prefill.
+    pub(crate) fn head_done_us(&self, speeds: &Speeds) -> u64 {
+        self.head_age.0.min(speeds.prefill_us(self.head_work))
+    }
+
+    /// The same as work.
+    pub(crate) fn head_done_work(&self, speeds: &Speeds) -> u64 {
+        let done_ns = self.head_done_us(speeds).saturating_mul(1_000);
+        (done_ns / u64::from(speeds.prefill_ns_per_token.max(1))).min(self.head_work)
+    }
+
     /// Requests on the worker, from all sources.
     #[must_use]
     pub fn in_flight(&self) -> u32 {
@@ -130,21 +146,6 @@ impl Load {
     pub fn running(&self) -> u32 {
         (self.own.running() + self.others.running() + self.unexplained_running).min(self.limit.unwrap_or(u32::MAX))
     }
-}
-
-/// How often the ledger rejected, ignored or removed something.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct LedgerCounters {
-    /// Reservations rejected because of [`MAX_RESERVATIONS`].
-    pub rejected: u64,
-    /// Releases of reservations that were released before.
-    pub released_twice: u64,
-    /// Frames ignored because a newer one had been applied.
-    pub frames_ignored: u64,
-    /// Frames rejected because of [`MAX_REMOTE_ROUTERS`], or shortened to [`MAX_WORKERS_PER_FRAME`].
-    pub frames_over_limit: u64,
-    /// Routers removed because they stopped sending frames.
-    pub routers_expired: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -168,23 +169,16 @@ struct Reservation {
     /// `None` if its first token will be seen.
     hidden: Option<Hidden>,
     /// Neighbours in the worker's linked list of waiting prefills.
-    older: Option<u32>,
-    newer: Option<u32>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Entry {
-    generation: u32,
-    /// `None` if the entry is free.
-    live: Option<Reservation>,
+    older: Option<ReservationId>,
+    newer: Option<ReservationId>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct WorkerLoad {
     own: Reserved,
     /// Ends of the linked list of reservations that wait for their first token.
-    oldest: Option<u32>,
-    newest: Option<u32>,
+    oldest: Option<ReservationId>,
+    newest: Option<ReservationId>,
     /// Last time at which the worker finished one of this router's prefills.
     last_first_token: Option<Micros>,
     reported: Reported,
@@ -209,25 +203,18 @@ impl WorkerLoad {
 #[derive(Debug, Default)]
 pub struct Ledger {
     workers: Vec<WorkerLoad>,
-    entries: Vec<Entry>,
-    free: Vec<u32>,
-    live: usize,
+    entries: SlotMap<ReservationId, Reservation>,
     remote_routers: RemoteRouters,
-    counters: LedgerCounters,
+    /// Releases of reservations that were released before.
+    pub(crate) released_twice: u64,
     hidden: HiddenPrefills,
 }
 
 impl Ledger {
-    /// How often the ledger rejected, ignored or removed something.
-    #[must_use]
-    pub fn counters(&self) -> LedgerCounters {
-        self.counters
-    }
-
     /// Number of reservations that haven't been released.
     #[must_use]
     pub fn live(&self) -> usize {
-        self.live
+        self.entries.len()
     }
 
     fn worker_mut(&mut self, slot: Slot) -> &mut WorkerLoad {
@@ -261,12 +248,12 @@ impl Ledger {
         worker.own.waiting += 1;
         worker.own.prefill_tokens += u64::from(demand.new_tokens);
         worker.own.prefill_work += demand.new_work;
-        let older = worker.newest.replace(id.index);
-        worker.oldest.get_or_insert(id.index);
+        let older = worker.newest.replace(id);
+        worker.oldest.get_or_insert(id);
         if let Some(older) = older {
-            self.live_mut(older).newer = Some(id.index);
+            self.entries[older].newer = Some(id);
         }
-        self.live_mut(id.index).older = older;
+        self.entries[id].older = older;
         Some(id)
     }
 
@@ -286,20 +273,9 @@ impl Ledger {
     }
 
     fn add(&mut self, now: Micros, slot: Slot, demand: Demand, stage: Stage) -> Option<ReservationId> {
-        let index = match self.free.pop() {
-            Some(index) => index,
-            None if self.entries.len() < MAX_RESERVATIONS => {
-                self.entries.push(Entry {
-                    generation: 0,
-                    live: None,
-                });
-                (self.entries.len() - 1) as u32
-            }
-            None => {
-                self.counters.rejected += 1;
-                return None;
-            }
-        };
+        if self.entries.len() >= MAX_RESERVATIONS {
+            return None;
+        }
         let others_work = self.others(slot).prefill_work;
         let worker = self.worker_mut(slot);
         let from = worker.meter.read(now).after(demand.done_work);
@@ -308,8 +284,7 @@ impl Ledger {
         worker.own.coming_tokens += u64::from(demand.context_tokens);
         let now_in_flight = worker.own.requests;
         worker.reported.on_in_flight(now, now_in_flight);
-        let entry = &mut self.entries[index as usize];
-        entry.live = Some(Reservation {
+        Some(self.entries.insert(Reservation {
             slot,
             demand,
             stage,
@@ -320,26 +295,11 @@ impl Ledger {
             hidden: None,
             older: None,
             newer: None,
-        });
-        self.live += 1;
-        Some(ReservationId {
-            index,
-            generation: entry.generation,
-        })
-    }
-
-    fn live_mut(&mut self, index: u32) -> &mut Reservation {
-        self.entries[index as usize]
-            .live
-            .as_mut()
-            .expect("a listed reservation is live")
+        }))
     }
 
     fn find(&self, id: ReservationId) -> Option<Reservation> {
-        self.entries
-            .get(id.index as usize)
-            .filter(|e| e.generation == id.generation)
-            .and_then(|e| e.live)
+        self.entries.get(id).copied()
     }
 
     /// The worker of a reservation that hasn't been released.
@@ -356,8 +316,8 @@ impl Ledger {
     /// if their time is known.
     pub(crate) fn first_token(&mut self, now: Micros, id: ReservationId) -> Option<Prefills> {
         let found = self.find(id).filter(|r| r.stage == Stage::Prefill)?;
-        self.start_decode(now, id.index);
-        self.restart_timing(now, id.index);
+        self.start_decode(now, id);
+        self.restart_timing(now, id);
         self.end_period(now, found.slot)
     }
 
@@ -366,23 +326,23 @@ impl Ledger {
         let Some(found) = self.find(id).filter(|r| r.stage == Stage::Transfer) else {
             return;
         };
-        self.leave_stage(id.index, &found);
-        self.enter_decode(now, id.index);
-        self.restart_timing(now, id.index);
+        self.leave_stage(&found);
+        self.enter_decode(now, id);
+        self.restart_timing(now, id);
     }
 
     /// Like [`Ledger::first_token`], but without measurements, because the first token was not observed.
     pub(crate) fn assume_first_token(&mut self, now: Micros, id: ReservationId) {
         if let Some(found) = self.find(id).filter(|r| r.stage == Stage::Prefill) {
-            self.start_decode(now, id.index);
+            self.start_decode(now, id);
             self.workers[found.slot.at()].period = None;
         }
     }
 
-    fn start_decode(&mut self, now: Micros, index: u32) {
-        let found = *self.live_mut(index);
-        self.leave_stage(index, &found);
-        self.enter_decode(now, index);
+    fn start_decode(&mut self, now: Micros, id: ReservationId) {
+        let found = self.entries[id];
+        self.leave_stage(&found);
+        self.enter_decode(now, id);
         let (worker, demand) = (&mut self.workers[found.slot.at()], found.demand);
         worker.last_first_token = worker.last_first_token.max(Some(now));
         worker
@@ -390,8 +350,8 @@ impl Ledger {
             .add_prefills(demand.new_tokens.into(), demand.new_pairs, demand.new_work);
     }
 
-    fn enter_decode(&mut self, now: Micros, index: u32) {
-        let reservation = self.live_mut(index);
+    fn enter_decode(&mut self, now: Micros, id: ReservationId) {
+        let reservation = &mut self.entries[id];
         (reservation.stage, reservation.since) = (Stage::Decode, now);
         let (slot, demand) = (reservation.slot, reservation.demand);
         let own = &mut self.workers[slot.at()].own;
@@ -401,7 +361,7 @@ impl Ledger {
     }
 
     /// Takes a reservation out of the sums of its stage.
-    fn leave_stage(&mut self, index: u32, found: &Reservation) {
+    fn leave_stage(&mut self, found: &Reservation) {
         let (worker, demand) = (&mut self.workers[found.slot.at()], found.demand);
         let own = &mut worker.own;
         match found.stage {
@@ -411,7 +371,7 @@ impl Ledger {
                 own.prefill_work -= demand.new_work;
                 own.coming_tokens -= u64::from(demand.context_tokens);
                 worker.hidden.waiting -= u32::from(found.hidden.is_some());
-                self.unlink(index, found);
+                self.unlink(found);
             }
             Stage::Transfer => {
                 own.transferring -= 1;
@@ -428,37 +388,30 @@ impl Ledger {
     /// Releases a reservation. Returns `false` and counts it if it was released before.
     pub(crate) fn release(&mut self, now: Micros, id: ReservationId) -> bool {
         let Some(found) = self.find(id) else {
-            self.counters.released_twice += 1;
+            self.released_twice += 1;
             return false;
         };
-        self.leave_stage(id.index, &found);
+        self.leave_stage(&found);
         let worker = &mut self.workers[found.slot.at()];
         worker.own.requests -= 1;
         worker.reported.on_in_flight(now, worker.own.requests);
         worker.period.take_if(|_| found.stage == Stage::Prefill);
-        let entry = &mut self.entries[id.index as usize];
-        entry.live = None;
-        entry.generation = entry.generation.wrapping_add(1);
-        self.free.push(id.index);
-        self.live -= 1;
+        self.entries.remove(id);
         self.update_meter(now, found.slot);
         self.advance_worker(now, found.slot);
         true
     }
 
     /// Removes a reservation from its worker's list of waiting prefills.
-    fn unlink(&mut self, index: u32, found: &Reservation) {
+    fn unlink(&mut self, found: &Reservation) {
         match found.older {
-            Some(older) => self.live_mut(older).newer = found.newer,
+            Some(older) => self.entries[older].newer = found.newer,
             None => self.workers[found.slot.at()].oldest = found.newer,
         }
         match found.newer {
-            Some(newer) => self.live_mut(newer).older = found.older,
+            Some(newer) => self.entries[newer].older = found.older,
             None => self.workers[found.slot.at()].newest = found.older,
         }
-        let entry = self.live_mut(index);
-        entry.older = None;
-        entry.newer = None;
     }
 
     /// Sets a worker's sequence slots; 0 if they are unknown.
@@ -481,7 +434,7 @@ impl Ledger {
         frame: &RouterFrame,
         slot_of: impl Fn(WorkerId) -> Option<Slot>,
     ) -> FrameOutcome {
-        let outcome = self.remote_routers.apply(now, frame, &slot_of, &mut self.counters);
+        let outcome = self.remote_routers.apply(now, frame, &slot_of);
         let entries = frame.workers.iter().take(MAX_WORKERS_PER_FRAME);
         for entry in entries.filter(|_| outcome == FrameOutcome::Applied) {
             let Some(slot) = slot_of(entry.worker) else { continue };
@@ -491,20 +444,6 @@ impl Ledger {
             self.advance_worker(now, slot);
         }
         outcome
-    }
-
-    /// Removes routers that stopped sending frames.
-    pub(crate) fn expire(&mut self, now: Micros) {
-        self.remote_routers.expire(now, &mut self.counters);
-    }
-
-    /// Number of the other routers that have requests.
-    pub(crate) fn other_routers(&self) -> u64 {
-        self.remote_routers.count() as u64
-    }
-
-    fn others(&self, slot: Slot) -> Reserved {
-        self.remote_routers.sum(slot)
     }
 
     /// The load of one worker.
@@ -517,9 +456,7 @@ impl Ledger {
                 ..Load::default()
             };
         };
-        let head = worker
-            .oldest
-            .and_then(|index| self.entries[index as usize].live.as_ref());
+        let head = worker.oldest.map(|id| &self.entries[id]);
         let (head_age, head_work) = head.map_or((Micros(0), 0), |r| {
             let since = worker.last_first_token.map_or(r.since, |last| last.max(r.since));
             (now.since(since), r.demand.new_work)

@@ -1,9 +1,9 @@
 //! Who sends a request, and what it may wait for.
 
-use crate::Micros;
+use crate::{ChoiceError, Micros};
 
 /// Names a waiting request.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct QueueId(pub(crate) u64);
 
 /// Who sends a request, and what it may wait for. Times count from its arrival.
@@ -23,9 +23,11 @@ pub struct Claim {
     pub is_sheddable: bool,
     /// Whether its keys are incomplete only this time, so that it may belong to a conversation without showing that.
     pub is_unrecognised: bool,
+    /// Whether an earlier attempt has had its turn. It then goes at once, and its tenant is charged again.
+    pub is_retry: bool,
     /// Time within which it needs its first token, or is refused.
     pub deadline: Option<Micros>,
-    /// Time after which it is sent in any case.
+    /// Time after which it is no longer held for the working set.
     pub max_wait: Micros,
     /// Time for which it has waited before this offer.
     pub waited: Micros,
@@ -43,12 +45,41 @@ impl Default for Claim {
             target: None,
             is_sheddable: false,
             is_unrecognised: false,
+            is_retry: false,
             deadline: None,
             max_wait: Micros(u64::MAX),
             waited: Micros(0),
             bytes: 0,
         }
     }
+}
+
+/// Why a request is refused. The times of the first three say when the queue will have emptied.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Refusal {
+    /// Its first token would come after its deadline.
+    Deadline(Micros),
+    /// It is sheddable, and would wait beyond its target.
+    Shed(Micros),
+    /// The queue is full.
+    Full(Micros),
+    /// No worker can serve it.
+    NoWorker(ChoiceError),
+    /// Engines have died with it. It is refused for this much longer.
+    Quarantined(Micros),
+}
+
+/// Why a request may go to an engine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Exit {
+    /// It is the first in order that fits a worker.
+    Turn,
+    /// It uses the share of overdue requests.
+    Overdue,
+    /// It has its turn, and begins a conversation without room in the working set.
+    HoldEnded,
+    /// The router stops.
+    Shutdown,
 }
 
 /// Why a request waits.

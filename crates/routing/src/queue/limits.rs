@@ -11,7 +11,7 @@ pub struct QueueLimits {
     pub requests: usize,
     /// Maximum memory of their bodies.
     pub bytes: u64,
-    /// Whether a request that doesn't fit is refused. Otherwise it goes to an engine at once.
+    /// Whether a request that doesn't fit is refused. Otherwise it waits too, and nothing is held for the working set.
     pub refuses: bool,
     /// The times for which [`crate::Demand`] counts the workers.
     pub targets: Targets,
@@ -29,18 +29,18 @@ impl Default for QueueLimits {
 }
 
 impl QueueLimits {
-    /// Whether one more request fits into a queue that has these `parts`.
-    pub fn has_place<'a>(&self, parts: impl IntoIterator<Item = &'a Occupancy>, claim: &Claim) -> bool {
+    /// Whether a queue with these `parts` has too much in all, and whether it has too much of `owner`.
+    pub fn are_exceeded<'a>(&self, parts: impl IntoIterator<Item = &'a Occupancy>, owner: u64) -> (bool, bool) {
         let (mut all, mut own) = (Amount::default(), Amount::default());
         for part in parts {
             all.add(part.all);
-            own.add(part.by_owner.get(&claim.owner).copied().unwrap_or_default());
+            own.add(part.by_owner.get(&owner).copied().unwrap_or_default());
         }
-        let fits = |used: Amount, quarters: u64| {
-            4 * used.requests < quarters.saturating_mul(self.requests as u64)
-                && used.bytes + claim.bytes <= self.bytes / 4 * quarters
+        let exceeds = |used: Amount, quarters: u64| {
+            used.requests > quarters.saturating_mul(self.requests as u64).div_ceil(4)
+                || used.bytes > self.bytes / 4 * quarters
         };
-        fits(all, 4) && fits(own, 3)
+        (exceeds(all, 4), exceeds(own, 3))
     }
 }
 

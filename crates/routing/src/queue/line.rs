@@ -8,10 +8,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_blocks::BlockKey;
-use cairn_index::WorkerId;
-
-use super::peers::Backlog;
+use super::entry::{Entry, Hold, Needs};
+use crate::load::ledger::Backlog;
 use crate::{Claim, Micros, Occupancy, QueueId};
 
 /// Maximum number of tenants with an account of their own in a pool. Further ones share one.
@@ -27,82 +25,23 @@ pub(crate) struct FlowKey {
 /// A class, and whether the requests are late.
 type Level = (Reverse<i32>, bool);
 
-/// What the requests of a lane need.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(crate) struct Needs {
-    pub(crate) adapter: String,
-    pub(crate) other_pools: Vec<String>,
-    pub(crate) excluded: Vec<WorkerId>,
-    /// The least `max_model_len`; 0 if every worker has enough.
-    pub(crate) length: u32,
-    pub(crate) may_split: bool,
-    /// Whether they begin conversations, and so need room in the working set.
-    pub(crate) begins: bool,
+impl FlowKey {
+    pub(super) fn is_late(self) -> bool {
+        self.level.1
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(crate) struct LaneId(u64);
+pub(super) struct LaneId(u64);
 
-#[derive(Debug)]
-pub(crate) struct Lane {
-    pub(crate) needs: Needs,
-    /// The oldest first.
-    pub(crate) waiting: BTreeSet<QueueId>,
-}
+/// The lanes that can't move, each with the highest class for which that holds.
+pub(super) type Closed = BTreeMap<LaneId, i32>;
 
-/// What a request takes of its best worker.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Size {
-    /// Its prefill as tokens, work and time.
-    pub(crate) new_tokens: u32,
-    pub(crate) work: u64,
-    pub(crate) prefill_us: u64,
-    /// Engine time until its response ends.
-    pub(crate) engine_us: u64,
-}
-
-/// A waiting request.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Entry {
-    pub(crate) claim: Claim,
-    pub(crate) arrived: Micros,
-    /// It goes before the requests of its flow with a later rank.
-    pub(crate) rank: Micros,
-    /// From this time it can't meet its target.
-    pub(crate) late_from: Micros,
-    pub(crate) size: Size,
-    /// See [`Needs::begins`].
-    pub(crate) begins: bool,
-    /// The worker that it prefers to one with room, and when that choice is made again.
-    pub(crate) pin: Option<(WorkerId, Micros)>,
-    /// The mark and the worker of the turn that it continues.
-    pub(crate) previous: Option<(BlockKey, WorkerId)>,
-    /// It isn't examined again before this time.
-    pub(crate) next_turn: Micros,
-    pub(crate) flow: FlowKey,
-    pub(crate) lane: LaneId,
-}
-
-impl Entry {
-    pub(crate) fn is_late(&self) -> bool {
-        self.flow.level.1
-    }
-
-    /// When it leaves, whatever its place.
-    pub(crate) fn leaves_by(&self) -> Micros {
-        let deadline = self.claim.deadline.map(|time| time.since(Micros(self.size.prefill_us)));
-        self.arrived
-            .plus(deadline.unwrap_or(Micros(u64::MAX)).min(self.claim.max_wait))
-    }
-
-    fn due(&self) -> Micros {
-        let late_from = if self.is_late() {
-            Micros(u64::MAX)
-        } else {
-            self.late_from
-        };
-        self.leaves_by().min(late_from)
-    }
+/// The requests of one flow in one lane, and their prefill time.
+#[derive(Debug, Default)]
+struct Ranks {
+    waiting: BTreeSet<(Micros, QueueId)>,
+    prefill_us: u64,
 }
 
 #[derive(Debug, Default)]
@@ -111,9 +50,7 @@ struct Flow {
     used_us: u64,
     /// The request with which it began to wait. It decides between flows that have used the same.
     since: Option<QueueId>,
-    by_lane: BTreeMap<LaneId, BTreeSet<(Micros, QueueId)>>,
-    /// Prefill time of its waiting requests.
-    prefill_us: u64,
+    by_lane: BTreeMap<LaneId, Ranks>,
 }
 
 impl Flow {
@@ -124,12 +61,11 @@ impl Flow {
 
 type Place = (Level, u64, QueueId, u64);
 
-/// The queue of one pool.
 #[derive(Debug, Default)]
 pub(crate) struct Line {
     /// The oldest first.
-    pub(crate) entries: BTreeMap<QueueId, Entry>,
-    pub(crate) lanes: BTreeMap<LaneId, Lane>,
+    entries: BTreeMap<QueueId, Entry>,
+    lanes: BTreeMap<LaneId, (Needs, BTreeSet<QueueId>)>,
     lane_ids: BTreeMap<Needs, LaneId>,
     flows: BTreeMap<FlowKey, Flow>,
     /// Flows with waiting requests, in the order of their turns.
@@ -139,18 +75,36 @@ pub(crate) struct Line {
     clocks: BTreeMap<Level, u64>,
     pub(crate) backlog: Backlog,
     pub(crate) occupancy: Occupancy,
-    /// Engine time that other requests get before the next overdue one goes first.
-    pub(crate) overdue_debt_us: u64,
-    /// One target after the last request that left in time for it. Until then, more of those are expected.
-    pub(crate) in_time_until: Micros,
-    /// The tenant of the last request that left, and until when the pool counts as shared by several.
-    pub(crate) last_tenant: Option<u64>,
-    pub(crate) shared_until: Micros,
 }
 
 impl Line {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(crate) fn get(&self, id: QueueId) -> Option<&Entry> {
+        self.entries.get(&id)
+    }
+
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.values()
+    }
+
+    /// The oldest request of each lane.
+    pub(super) fn oldest(&self) -> impl Iterator<Item = &Entry> {
+        self.lanes.values().filter_map(|(_, ids)| self.get(*ids.first()?))
+    }
+
+    pub(super) fn needs(&self, lane: LaneId) -> &Needs {
+        &self.lanes[&lane].0
+    }
+
+    pub(super) fn highest_class(&self) -> Option<i32> {
+        self.turns.first().map(|((class, _), ..)| class.0)
+    }
+
     /// The flow of a claim, which exists afterwards.
-    pub(crate) fn flow_of(&mut self, claim: &Claim, is_late: bool) -> FlowKey {
+    pub(super) fn flow_of(&mut self, claim: &Claim, is_late: bool) -> FlowKey {
         let mut key = FlowKey {
             level: (Reverse(claim.class), is_late),
             tenant: claim.tenant,
@@ -172,69 +126,38 @@ impl Line {
     }
 
     /// Adds a request to the lane with these `needs`.
-    pub(crate) fn insert(&mut self, id: QueueId, mut entry: Entry, needs: Needs) {
-        *self.count_of(needs.begins) += 1;
+    pub(super) fn insert(&mut self, mut entry: Entry, needs: Needs) -> LaneId {
+        *self.backlog.count_of(entry.hold != Hold::None) += 1;
         let unused = LaneId(self.lanes.last_key_value().map_or(0, |(last, _)| last.0 + 1));
-        entry.lane = self.lane_ids.get(&needs).copied().unwrap_or(unused);
-        let lane = self.lanes.entry(entry.lane).or_insert_with(|| {
-            self.lane_ids.insert(needs.clone(), unused);
-            Lane {
-                needs,
-                waiting: BTreeSet::new(),
-            }
-        });
-        lane.waiting.insert(id);
+        entry.lane = *self.lane_ids.entry(needs.clone()).or_insert(unused);
+        let (_, ids) = self.lanes.entry(entry.lane).or_insert((needs, BTreeSet::new()));
+        ids.insert(entry.id);
         self.occupancy.add(&entry.claim);
-        self.link(id, entry);
+        let flow = self.flows.entry(entry.flow).or_default();
+        let ranks = flow.by_lane.entry(entry.lane).or_default();
+        ranks.waiting.insert((entry.rank, entry.id));
+        ranks.prefill_us += entry.size.prefill_us;
+        flow.since.get_or_insert(entry.id);
+        self.turns.extend(flow.place(entry.flow));
+        self.by_due.insert((entry.due(), entry.id));
+        self.entries.insert(entry.id, entry);
+        entry.lane
     }
 
-    pub(crate) fn remove(&mut self, id: QueueId) -> Option<Entry> {
-        let entry = self.unlink(id)?;
+    pub(super) fn remove(&mut self, id: QueueId) -> Option<Entry> {
+        let entry = self.entries.remove(&id)?;
+        *self.backlog.count_of(entry.hold != Hold::None) -= 1;
         self.occupancy.remove(&entry.claim);
-        let lane = self.lanes.get_mut(&entry.lane)?;
-        lane.waiting.remove(&id);
-        let begins = lane.needs.begins;
-        if lane.waiting.is_empty() {
-            self.lane_ids.remove(&lane.needs);
+        self.by_due.remove(&(entry.due(), id));
+        let (needs, ids) = self.lanes.get_mut(&entry.lane)?;
+        if ids.remove(&id) && ids.is_empty() {
+            self.lane_ids.remove(needs);
             self.lanes.remove(&entry.lane);
         }
-        *self.count_of(begins) -= 1;
-        Some(entry)
-    }
-
-    fn count_of(&mut self, begins: bool) -> &mut u64 {
-        match begins {
-            true => &mut self.backlog.beginning,
-            false => &mut self.backlog.continuing,
-        }
-    }
-
-    /// Changes a waiting request. It stays in its lane.
-    pub(crate) fn change(&mut self, id: QueueId, change: impl FnOnce(&mut Self, &mut Entry)) {
-        if let Some(mut entry) = self.unlink(id) {
-            change(self, &mut entry);
-            self.link(id, entry);
-        }
-    }
-
-    fn link(&mut self, id: QueueId, entry: Entry) {
-        let flow = self.flows.entry(entry.flow).or_default();
-        flow.by_lane.entry(entry.lane).or_default().insert((entry.rank, id));
-        flow.prefill_us += entry.size.prefill_us;
-        flow.since.get_or_insert(id);
-        self.turns.extend(flow.place(entry.flow));
-        self.by_due.insert((entry.due(), id));
-        self.entries.insert(id, entry);
-    }
-
-    fn unlink(&mut self, id: QueueId) -> Option<Entry> {
-        let entry = self.entries.remove(&id)?;
-        self.by_due.remove(&(entry.due(), id));
         let flow = self.flows.get_mut(&entry.flow)?;
-        flow.prefill_us -= entry.size.prefill_us;
         let ranks = flow.by_lane.get_mut(&entry.lane)?;
-        ranks.remove(&(entry.rank, id));
-        if ranks.is_empty() {
+        ranks.prefill_us -= entry.size.prefill_us;
+        if ranks.waiting.remove(&(entry.rank, id)) && ranks.waiting.is_empty() {
             flow.by_lane.remove(&entry.lane);
         }
         if flow.by_lane.is_empty() {
@@ -244,54 +167,71 @@ impl Line {
         Some(entry)
     }
 
-    /// Puts a request among the late ones. There, the least work goes first, and the oldest have the share of overdue requests.
-    pub(crate) fn make_late(&mut self, entry: &mut Entry) {
-        (entry.flow, entry.rank) = (self.flow_of(&entry.claim, true), Micros(entry.size.prefill_us));
-    }
-
-    /// Moves the requests that have become late behind the others. Returns one that may have to leave now.
-    pub(crate) fn due(&mut self, now: Micros) -> Option<QueueId> {
-        loop {
-            let (_, id) = *self.by_due.first().filter(|(due, _)| *due <= now)?;
-            let entry = self.entries.get(&id)?;
-            if entry.claim.is_sheddable || entry.leaves_by() <= now {
-                return Some(id);
-            }
-            self.change(id, Self::make_late);
+    /// Applies the time limits of a request that is out of the line. Among late ones, the least work goes first.
+    pub(super) fn age(&mut self, now: Micros, entry: &mut Entry) {
+        if now >= entry.late_from {
+            (entry.flow, entry.rank) = (self.flow_of(&entry.claim, true), Micros(entry.size.prefill_us));
+        }
+        if entry.hold == Hold::Possible && now >= entry.arrived.plus(entry.claim.max_wait) {
+            entry.hold = Hold::Ended;
         }
     }
 
-    /// Shows `look` the requests in the order of their turns, until it has found one. Leaves out the `closed` lanes.
-    pub(crate) fn find(
+    /// Applies the time limits that have ended. Returns a request that may have to be refused for one.
+    pub(super) fn advance(&mut self, now: Micros) -> Option<QueueId> {
+        loop {
+            let (_, id) = *self.by_due.first().filter(|(due, _)| *due <= now)?;
+            let mut entry = *self.get(id)?;
+            if entry.claim.is_sheddable || entry.expires() <= now {
+                return Some(id);
+            }
+            let mut needs = self.needs(entry.lane).clone();
+            self.remove(id);
+            self.age(now, &mut entry);
+            needs.hold = entry.hold;
+            self.insert(entry, needs);
+        }
+    }
+
+    /// Shows `look` the requests in the order of their turns, until it has found one. Leaves out what is `closed`.
+    pub(super) fn find(
         &self,
-        closed: &mut BTreeSet<LaneId>,
-        mut look: impl FnMut(QueueId, &Entry, &mut BTreeSet<LaneId>) -> bool,
-    ) -> Option<QueueId> {
+        closed: &mut Closed,
+        mut look: impl FnMut(&Entry, &mut Closed) -> bool,
+    ) -> Option<&Entry> {
         let mut heads = Vec::new();
-        for &(level, _, _, tenant) in &self.turns {
-            if closed.len() == self.lanes.len() {
+        for (key, flow) in self.waiting_flows() {
+            let is_open = |lane: &LaneId, closed: &Closed| closed.get(lane) < Some(&key.level.0.0);
+            if !self.lanes.keys().any(|lane| is_open(lane, closed)) {
                 break;
             }
-            let lanes = self.flows.get(&FlowKey { level, tenant })?.by_lane.iter();
             heads.clear();
-            heads.extend(lanes.map(|(lane, ranks)| (*lane, ranks.iter(), ranks.first())));
-            while let Some((_, rest, head)) = heads
+            heads.extend(flow.by_lane.iter().map(|(lane, ranks)| (lane, ranks.waiting.iter())));
+            while let Some((_, rest)) = heads
                 .iter_mut()
-                .filter(|(lane, _, head)| head.is_some() && !closed.contains(lane))
-                .min_by_key(|(_, _, head)| *head)
+                .filter(|(lane, rest)| rest.len() > 0 && is_open(lane, closed))
+                .min_by_key(|(_, rest)| rest.clone().next())
             {
-                let &(_, id) = rest.next()?;
-                *head = rest.clone().next();
-                if look(id, self.entries.get(&id)?, closed) {
-                    return Some(id);
+                if let Some(entry) = self.get(rest.next()?.1).filter(|entry| look(entry, closed)) {
+                    return Some(entry);
                 }
             }
         }
         None
     }
 
+    /// The last request of each flow, with the flow's level and length. A `new` request is the last of its flow.
+    pub(super) fn last_of_flows(&self, new: QueueId) -> impl Iterator<Item = ((Level, usize), &Entry)> {
+        self.waiting_flows().filter_map(move |(key, flow)| {
+            let lanes = || flow.by_lane.values().map(|ranks| &ranks.waiting);
+            let last = self.get(lanes().filter_map(BTreeSet::last).max()?.1)?;
+            let last = self.get(new).filter(|new| new.flow == key).unwrap_or(last);
+            Some(((key.level, lanes().map(BTreeSet::len).sum()), last))
+        })
+    }
+
     /// A flow has its turn, and is charged for `engine_us`.
-    pub(crate) fn on_turn(&mut self, key: FlowKey, weight: u32, engine_us: u64) {
+    pub(super) fn on_turn(&mut self, key: FlowKey, weight: u32, engine_us: u64) {
         let used_us = self.flows.get(&key).map_or(0, |flow| flow.used_us);
         let clock = self.clocks.entry(key.level).or_default();
         *clock = used_us.max(*clock);
@@ -299,7 +239,7 @@ impl Line {
     }
 
     /// Changes what a request of a flow has used from `before_us` to `after_us`.
-    pub(crate) fn charge(&mut self, key: FlowKey, weight: u32, before_us: u64, after_us: u64) {
+    pub(super) fn charge(&mut self, key: FlowKey, weight: u32, before_us: u64, after_us: u64) {
         let Some(flow) = self.flows.get_mut(&key) else { return };
         if let Some(place) = flow.place(key) {
             self.turns.remove(&place);
@@ -314,45 +254,42 @@ impl Line {
 
     /// Prefill time of all waiting requests.
     pub(crate) fn prefill_us(&self) -> u64 {
-        self.waiting_flows().map(|(_, flow)| flow.prefill_us).sum()
+        let lanes = self.waiting_flows().flat_map(|(_, flow)| flow.by_lane.values());
+        lanes.map(|ranks| ranks.prefill_us).sum()
     }
 
     fn waiting_flows(&self) -> impl Iterator<Item = (FlowKey, &Flow)> {
-        let keys = self
-            .turns
-            .iter()
-            .map(|&(level, _, _, tenant)| FlowKey { level, tenant });
+        let keys = self.turns.iter().map(|&(level, .., tenant)| FlowKey { level, tenant });
         keys.filter_map(|key| Some((key, self.flows.get(&key)?)))
     }
 
-    /// Prefill time of the requests that get their turn before a new `entry`.
-    pub(crate) fn ahead_us(&self, entry: &Entry) -> u64 {
-        let Some(own) = self.flows.get(&entry.flow) else {
-            return 0;
+    /// Prefill time of the requests in `lane` that get their turn before a new `entry`.
+    pub(super) fn ahead_us(&self, entry: &Entry, lane: LaneId) -> u64 {
+        let own_us = self.flows[&entry.flow].by_lane.get(&lane).map_or(0, |own| {
+            // Few have a later rank than a new request.
+            let behind = own.waiting.range((entry.rank, entry.id)..);
+            own.prefill_us - behind.map(|(_, id)| self.entries[id].size.prefill_us).sum::<u64>()
+        });
+        let of_flow = |(key, flow): (FlowKey, &Flow)| match (flow.by_lane.get(&lane), key.level) {
+            _ if key == entry.flow => own_us,
+            (Some(ranks), level) if level < entry.flow.level => ranks.prefill_us,
+            (Some(ranks), level) if level == entry.flow.level => ranks.prefill_us.min(own_us + entry.size.prefill_us),
+            _ => 0,
         };
-        // Few have a later rank than a new request.
-        let behind = own
-            .by_lane
-            .values()
-            .flat_map(|ranks| ranks.range((entry.rank, QueueId(u64::MAX))..));
-        let behind_us: u64 = behind
-            .filter_map(|(_, id)| Some(self.entries.get(id)?.size.prefill_us))
-            .sum();
-        let own_us = own.prefill_us - behind_us;
-        let of_others = self
-            .waiting_flows()
-            .map(|(key, flow)| match key.level.cmp(&entry.flow.level) {
-                std::cmp::Ordering::Less => flow.prefill_us,
-                std::cmp::Ordering::Equal if key != entry.flow => flow.prefill_us.min(own_us + entry.size.prefill_us),
-                std::cmp::Ordering::Equal | std::cmp::Ordering::Greater => 0,
-            });
-        own_us + of_others.sum::<u64>()
+        self.waiting_flows().map(of_flow).sum()
+    }
+
+    /// Age of the first request in the flow and the lane of `entry`.
+    pub(super) fn wait_in_flow(&self, now: Micros, entry: &Entry) -> Micros {
+        let first = self.flows[&entry.flow].by_lane[&entry.lane].waiting.first();
+        first.map_or(Micros(0), |(_, id)| now.since(self.entries[id].arrived))
     }
 
     /// Age of the oldest request, of all or of those that begin a conversation.
     pub(crate) fn longest_wait(&self, now: Micros, only_beginning: bool) -> Micros {
-        let lanes = self.lanes.values().filter(|lane| lane.needs.begins || !only_beginning);
-        let oldest = lanes.filter_map(|lane| self.entries.get(lane.waiting.first()?));
+        let oldest = self
+            .oldest()
+            .filter(|first| first.hold != Hold::None || !only_beginning);
         oldest.map(|entry| now.since(entry.arrived)).max().unwrap_or_default()
     }
 }

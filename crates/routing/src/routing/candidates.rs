@@ -2,42 +2,36 @@
 
 use cairn_index::{Role, WorkerId};
 
+use super::Routing;
 use super::hand_over::move_if_cached;
-use super::suitability::{Requirements, ineligible_reason};
-use super::{Routing, ViewState};
 use crate::cache::conversations::Prompt;
 use crate::cache::hot_prefixes::KnownPrefix;
-use crate::cache::overlay::SpeculativeBlocks;
+use crate::cache::replication::credit_comparison;
 use crate::choice::batch::{Costs, Response};
 use crate::choice::cost::{self, Inputs, NEVER_CHOSEN};
 use crate::choice::policy::Candidate;
 use crate::choice::selection::is_last_resort;
+use crate::fleet::suitability::Requirements;
 use crate::ids::Slot;
 use crate::load::adapter_slots::Adapter;
-use crate::{IneligibleReason, KeySource, Load, Micros, RequestFacts, Reuse, ReuseByWorker, Speeds, WorkerFacts};
+use crate::queue::fit::Ahead;
+use crate::{IneligibleReason, KeySource, Load, Micros, RequestFacts, Reuse, ReuseByWorker, ViewState, WorkerFacts};
 
 /// What was found for one request.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Rated {
+pub(crate) struct Rated {
     /// Sorted by worker.
-    pub(super) candidates: Vec<Candidate>,
+    pub(crate) candidates: Vec<Candidate>,
     /// The earlier prompt that the request continues.
-    pub(super) conversation: Option<Prompt>,
+    pub(crate) conversation: Option<Prompt>,
     /// The draining worker that has that prompt, and hands it over.
-    pub(super) keeper: Option<WorkerId>,
+    pub(crate) keeper: Option<WorkerId>,
     /// Its hot prefixes.
-    pub(super) known_prefixes: Vec<KnownPrefix>,
+    pub(crate) known_prefixes: Vec<KnownPrefix>,
     /// Blocks that some worker can reuse; 0 if its prefix is still being computed for the first time.
-    pub(super) reusable_blocks: u32,
+    pub(crate) reusable_blocks: u32,
     /// Expected length of its response.
-    pub(super) output_tokens: u32,
-}
-
-/// Memory for lookups, kept to save allocations. Its content means nothing between two calls.
-#[derive(Debug, Default)]
-pub(super) struct Buffers {
-    speculative: SpeculativeBlocks,
-    approximate: SpeculativeBlocks,
+    pub(crate) output_tokens: u32,
 }
 
 impl Routing {
@@ -47,13 +41,13 @@ impl Routing {
         now: Micros,
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
-        ahead: &[(WorkerId, u64)],
+        ahead: &Ahead,
     ) -> Rated {
         let block = request.block_tokens.max(1);
         let text = request.key_source == KeySource::Text;
-        let (conversation, ordinal) = (self.conversations.find(request.keys), self.ordinal);
+        let (conversation, ordinal) = (self.caches.conversations.find(request.keys), self.ordinal);
         let fleet = &self.fleet;
-        let slots = &*fleet.slots_for(request);
+        let slots = &*fleet.slots_of(request.pool, request.other_pools);
         let mut needs = Requirements::of(fleet, slots, request);
         let keeper = conversation.and_then(|previous| self.hand_overs.keeper_of(now, &previous));
         needs.keeper = keeper.filter(|keeper| fleet.by_id(*keeper).is_some_and(|state| state.facts.draining));
@@ -67,28 +61,20 @@ impl Routing {
             least_step_us: model.map_or(0.0, |model| f64::from(model.speeds.step_us) * model.least_factor),
         };
         let reuse_of = |slot: Slot| {
-            let worker = fleet.get(slot).map(|w| w.facts.worker);
-            if text {
-                Reuse::default()
-            } else {
-                worker.map_or_else(Reuse::default, |w| reuse.reuse(w))
-            }
+            let state = fleet.get(slot).filter(|_| !text);
+            state.map_or_else(Reuse::default, |state| reuse.reuse(state.facts.worker))
         };
-        self.speculative.look_up(
-            request.keys,
-            |slot| reuse_of(slot).gpu / block,
-            &mut self.buffers.speculative,
-        );
-        self.approximate
-            .look_up(request.keys, |_| 0, &mut self.buffers.approximate);
+        let ([speculative, approximate], cached) = (&mut self.caches.found, |slot| reuse_of(slot).gpu / block);
+        self.caches.speculative.look_up(request.keys, cached, speculative);
+        self.caches.approximate.look_up(request.keys, |_| 0, approximate);
         let any_fresh = slots.iter().any(|s| self.ledger.load(now, *s).report_age.is_some());
-        let in_flight_tokens = self.buffers.speculative.max() * block;
+        let in_flight_tokens = speculative.max() * block;
         // Requests in flight compute at least half of the prompt, and no worker had that half before: a burst of requests
         // with one uncached prefix.
         let half = request.prompt_tokens / 2;
         let lacked_half = |slot: &Slot| {
             let cached = reuse_of(*slot).gpu;
-            let before = || self.buffers.speculative.cached_before(*slot, cached / block) * block;
+            let before = || speculative.cached_before(*slot, cached / block) * block;
             in_flight_tokens >= cached + half || in_flight_tokens >= before() + half
         };
         let cold = in_flight_tokens > half && slots.iter().all(lacked_half);
@@ -99,8 +85,8 @@ impl Routing {
             let Some(state) = fleet.get(slot) else { continue };
             let load = self.ledger.load(now, slot);
             let mut cached = reuse_of(slot);
-            if text || self.view != ViewState::Current || state.facts.is_approximate() {
-                cached.gpu = cached.gpu.max(self.buffers.approximate.blocks(slot) * block);
+            if text || self.caches.view != ViewState::Current || state.facts.is_approximate() {
+                cached.gpu = cached.gpu.max(approximate.blocks(slot) * block);
             }
             if let Some(previous) = conversation.filter(|previous| previous.worker == state.facts.worker)
                 && request.key_source != KeySource::Exact
@@ -112,11 +98,7 @@ impl Routing {
                     u64::from(tokens) * u64::from(state.conversation_error.trust()) / u64::from(cost::TRUST_FULL);
                 cached.gpu = cached.gpu.max(trusted as u32);
             }
-            let first = ahead.partition_point(|(worker, _)| *worker < state.facts.worker);
-            let ahead = ahead[first..]
-                .iter()
-                .take_while(|(worker, _)| *worker == state.facts.worker);
-            let (passed, ahead) = ahead.fold((0, 0), |(count, sum), (_, work)| (count + 1, sum + work));
+            let (passed, ahead) = ahead.work_for(state.facts.worker);
             let is_trial = state.pace.factor > 1.0 && load.in_flight() == 0 && state.pace.is_trial_due(now);
             let (mut speeds, slowdown) = match is_trial {
                 true => (state.speeds.times(1.0 / state.pace.factor), 1.0),
@@ -124,14 +106,9 @@ impl Routing {
             };
             let batch = state.batch(&speeds, &load, self.ledger.work_rate(now, slot));
             let capacity_tokens = state.facts.capacity_tokens;
+            let usage = usage(capacity_tokens, &load);
             let costs = match state.facts.role {
-                Role::Both | Role::Decode => response.costs(
-                    &speeds,
-                    &batch,
-                    capacity_tokens,
-                    usage(capacity_tokens, &load),
-                    slowdown,
-                ),
+                Role::Both | Role::Decode => response.costs(&speeds, &batch, capacity_tokens, usage, slowdown),
                 Role::Prefill | Role::Store => Costs::default(),
             };
             if let Some(usual) = lengths.running() {
@@ -145,7 +122,7 @@ impl Routing {
                 0
             };
             let freed_tokens = freed_tokens(&state.facts, &load);
-            let duplicates = u64::from(self.speculative.duplicate_blocks(slot)) * u64::from(block);
+            let duplicates = u64::from(self.caches.speculative.duplicate_blocks(slot)) * u64::from(block);
             let queued = |own: u64, others: u64| {
                 (own + others).saturating_sub(duplicates)
                     + u64::from(load.unexplained_waiting) * self.typical_work
@@ -158,13 +135,13 @@ impl Routing {
                 cpu_tokens: cached.cpu,
                 shared_tokens: cached.shared,
                 peer_tokens: cached.peer,
-                speculative_tokens: self.buffers.speculative.blocks(slot) * block,
+                speculative_tokens: speculative.blocks(slot) * block,
                 trust: state.prediction_error.trust(),
                 in_flight: load.in_flight() + passed,
                 waiting: load.waiting() + passed,
                 queued_work: queued(load.own.prefill_work, load.others.prefill_work),
                 queued_tokens: queued(load.own.prefill_tokens, load.others.prefill_tokens),
-                head_done_us: head_done_us(&state.speeds, &load),
+                head_done_us: load.head_done_us(&state.speeds),
                 context_tokens: load.own.decode_tokens + load.others.decode_tokens,
                 max_num_seqs: state.slots,
                 capacity_tokens,
@@ -196,7 +173,7 @@ impl Routing {
                 memory_ns_per_token: costs.memory_ns_per_token,
                 speeds,
             };
-            let reason = ineligible_reason(now, state, request, &needs, &load);
+            let reason = needs.ineligible_reason(now, state, &load);
             candidates.push(candidate(&state.facts, reason, inputs));
         }
         if let Some((keeper, previous)) = needs.keeper.zip(conversation) {
@@ -211,8 +188,8 @@ impl Routing {
         };
         // While a prefix is being computed for the first time, requests wait for that, not for another copy.
         if !cold {
-            self.credit_replication(request, &mut rated);
-            self.credit_comparison(now, request, &mut rated.candidates);
+            self.caches.hot_prefixes.credit_replication(request, &mut rated);
+            credit_comparison(now, fleet, &self.ledger, request.pool, &mut rated.candidates);
         }
         rated
     }
@@ -223,8 +200,7 @@ fn usage(capacity_tokens: u64, load: &Load) -> f64 {
     if capacity_tokens == 0 {
         return 0.0;
     }
-    let reserved =
-        (load.own.decode_tokens + load.others.decode_tokens).max(capacity_tokens * u64::from(load.kv_usage) / 1024);
+    let reserved = load.running_tokens(capacity_tokens);
     ((reserved + load.own.prefill_tokens + load.others.prefill_tokens) as f64 / capacity_tokens as f64).min(1.0)
 }
 
@@ -235,26 +211,8 @@ fn freed_tokens(facts: &WorkerFacts, load: &Load) -> u64 {
     used.checked_div(u64::from(running)).unwrap_or(0)
 }
 
-/// Estimated time that a worker has already spent on the prefill at the head of its queue, at most the whole prefill.
-pub(super) fn head_done_us(speeds: &Speeds, load: &Load) -> u64 {
-    match load.own.waiting {
-        0 => 0,
-        _ => load.head_age.0.min(speeds.prefill_us(load.head_work)),
-    }
-}
-
-/// The same as work.
-pub(super) fn head_done_work(speeds: &Speeds, load: &Load) -> u64 {
-    (head_done_us(speeds, load).saturating_mul(1_000) / u64::from(speeds.prefill_ns_per_token.max(1)))
-        .min(load.head_work)
-}
-
 fn candidate(facts: &WorkerFacts, reason: Option<IneligibleReason>, inputs: Inputs) -> Candidate {
-    let serves_whole = match facts.role {
-        Role::Both => true,
-        Role::Decode => facts.decode_serves_whole,
-        Role::Prefill | Role::Store => false,
-    };
+    let (serves_whole, _) = facts.parts(false);
     let eligible = reason.is_none();
     Candidate {
         worker: facts.worker,

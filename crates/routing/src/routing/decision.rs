@@ -1,7 +1,5 @@
 //! A decision with everything that was found for it. Nothing of it stays in [`Routing`].
 
-mod revisions;
-
 use std::ops::Deref;
 
 use cairn_index::WorkerId;
@@ -9,27 +7,28 @@ use cairn_index::WorkerId;
 use super::Routing;
 use super::candidates::Rated;
 use crate::choice::decision_record::{AvoidedPair, RECORD_VERSION};
+use crate::choice::revisions::{may_be_equal, within_revisions};
 use crate::choice::seeded_random;
 use crate::choice::selection::{PairRule, Selection, choose};
-use crate::queue::line::Entry;
+use crate::queue::{fit::Ahead, gate::Gate, pool::Pass};
 use crate::{
     Candidate, Choice, ChoiceError, DecisionRecord, Micros, Plan, PolicyConfig, RequestFacts, Reuse, ReuseByWorker,
     Terms, WorkerFacts,
 };
-use revisions::may_be_equal;
 
 /// A [`Choice`] with its candidates.
 #[derive(Clone, Debug)]
 pub struct Decision {
     /// The outcome.
     pub choice: Choice,
-    pub(super) rated: Rated,
-    /// The request as the queue saw it; `None` if it didn't pass the queue.
-    pub(super) entry: Option<Entry>,
-    /// See [`crate::Turn::is_admitted`].
-    pub(super) is_admitted: bool,
+    pub(crate) rated: Rated,
+    /// Whether the request needs room in the working set, and whether its pool has more conversations than it serves best.
+    pub(crate) begins: bool,
+    pub(crate) is_crowded: bool,
+    /// `None` if it didn't pass a queue.
+    pub(crate) pass: Option<Pass>,
     /// Whether it is for a copy of a turn, which is no turn itself.
-    pub(super) is_copy: bool,
+    pub(crate) is_copy: bool,
 }
 
 impl Deref for Decision {
@@ -81,8 +80,30 @@ impl Decision {
         ranked.into_iter().map(|(_, at)| self.candidates()[at]).collect()
     }
 
+    /// Why the queue has let it go; `None` without a queue.
+    #[must_use]
+    pub fn exit(&self) -> Option<crate::Exit> {
+        self.pass.as_ref().map(|pass| pass.exit)
+    }
+
+    /// The draining worker on which it leaves a turn.
+    pub(crate) fn keeper(&self) -> Option<WorkerId> {
+        self.rated.keeper.filter(|keeper| *keeper == self.prefill_worker())
+    }
+
+    /// A conversation that has begun goes on, unless others have taken its place. If it took one in turn, all would lose their cache.
+    fn has_to_pass(&self, gate: &Gate, request: &RequestFacts<'_>) -> bool {
+        match self.rated.conversation {
+            // A first turn that another request has continued is a shared prefix.
+            Some(previous) if previous.earlier_turns > 0 || !previous.is_continued => {
+                gate.is_overrun() && previous.tokens.saturating_sub(self.most_reused(request)) > previous.own_tokens / 4
+            }
+            Some(_) | None => !request.keys.is_empty() && gate.concerns(self.terms.new_tokens),
+        }
+    }
+
     /// Whether a worker without any request could serve it.
-    pub(super) fn has_idle_worker(&self) -> bool {
+    pub(crate) fn has_idle_worker(&self) -> bool {
         let mut eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
         eligible.any(|candidate| candidate.inputs.in_flight == 0)
     }
@@ -99,17 +120,6 @@ impl Decision {
 }
 
 impl Routing {
-    /// Decides like [`Routing::decide`], but doesn't count the decision.
-    pub fn explain(
-        &mut self,
-        now: Micros,
-        request: &RequestFacts<'_>,
-        reuse: &(impl ReuseByWorker + ?Sized),
-    ) -> Result<(Choice, DecisionRecord), ChoiceError> {
-        let decision = self.consider(now, request, reuse, &[])?;
-        Ok((decision.choice, self.record(now, &decision, request)))
-    }
-
     /// Chooses a worker.
     pub fn decide(
         &mut self,
@@ -117,31 +127,30 @@ impl Routing {
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
     ) -> Result<Decision, ChoiceError> {
-        let decision = self.consider(now, request, reuse, &[])?;
-        self.commit(&decision, request);
-        Ok(decision)
+        let decision = self.consider(now, request, reuse, Ahead::NONE)?;
+        Ok(self.commit(decision, request))
     }
 
-    /// Chooses a worker, and leaves it to [`Routing::commit`] to count that. `ahead` is the work that waits in the router for
-    /// certain workers and has its turn first, sorted by worker.
+    /// Chooses a worker, and leaves it to [`Routing::commit`] to count that. The requests `ahead` have their turn first.
     pub(super) fn consider(
         &mut self,
         now: Micros,
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
-        ahead: &[(WorkerId, u64)],
+        ahead: &Ahead,
     ) -> Result<Decision, ChoiceError> {
         self.catch_up(now);
         self.ledger.expire(now);
-        self.speculative.expire(now);
-        self.approximate.expire(now);
+        self.caches.speculative.expire(now);
+        self.caches.approximate.expire(now);
         self.fleet.observe_utilization(now, request.pool, &self.ledger);
         self.fleet.update_speeds(now, request.pool, &self.ledger);
         self.update_gate(now, request.pool);
         let mut rated = self.rate(now, request, reuse, ahead);
         let (ordinal, draw) = (self.ordinal, seeded_random::hash_pair(self.config.seed, self.ordinal));
-        let selection = self.within_revisions(&mut rated.candidates, request.may_split, |candidates| {
-            self.select(now, request, self.policy_for(request), candidates, ordinal, draw)
+        let revision = |worker| self.worker(worker).map_or(0, WorkerFacts::revision);
+        let selection = within_revisions(revision, &mut rated.candidates, request.may_split, |candidates| {
+            self.select(now, request, self.policies.of(request), candidates, ordinal)
         })?;
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = selection.plan;
         let at = rated.candidates.binary_search_by_key(&worker, |c| c.worker);
@@ -165,23 +174,28 @@ impl Routing {
             ordinal,
             draw,
         };
-        Ok(Decision {
+        let gate = self.fleet.gate(request.pool);
+        let mut decision = Decision {
             choice,
             rated,
-            entry: None,
-            is_admitted: true,
+            begins: false,
+            is_crowded: gate.and_then(Gate::plan).is_some_and(|plan| plan.is_crowded),
+            pass: None,
             is_copy: false,
-        })
+        };
+        decision.begins = gate.is_some_and(|gate| decision.has_to_pass(gate, request));
+        Ok(decision)
     }
 
-    pub(super) fn commit(&mut self, decision: &Decision, request: &RequestFacts<'_>) {
+    pub(super) fn commit(&mut self, decision: Decision, request: &RequestFacts<'_>) -> Decision {
         self.ordinal += 1;
-        self.account_replication(decision, request);
+        self.caches.hot_prefixes.account_replication(&decision, request);
         for worker in [decision.prefill_worker(), decision.answering_worker()] {
             if let Some(state) = self.fleet.by_id_mut(worker) {
                 state.last_chosen = Some(decision.ordinal);
             }
         }
+        decision
     }
 
     fn select(
@@ -191,13 +205,12 @@ impl Routing {
         policy: &PolicyConfig,
         candidates: &[Candidate],
         ordinal: u64,
-        draw: u64,
     ) -> Result<Selection, ChoiceError> {
         choose(
             policy.policy(),
             candidates,
             ordinal,
-            draw,
+            seeded_random::hash_pair(self.config.seed, ordinal),
             policy.policy().identity(request, self.config.identity_seed),
             request.may_split.then_some(PairRule::BothQueues),
             |prefill, decode| self.avoids_pair(now, prefill, decode),
@@ -219,11 +232,8 @@ impl Routing {
         request: &RequestFacts<'_>,
         candidates: &[Candidate],
     ) -> DecisionRecord {
-        let policy = self.policy_for(request);
-        let (chosen, decode) = match decision.plan {
-            Plan::Whole { worker } => (worker, None),
-            Plan::Split { prefill, decode } => (prefill, Some(decode)),
-        };
+        let policy = self.policies.of(request);
+        let (chosen, decode) = decision.plan.workers();
         let mut avoided = Vec::new();
         for p in candidates.iter().filter(|c| request.may_split && c.prefill_leg) {
             for d in candidates.iter().filter(|c| c.decode_leg) {
@@ -265,14 +275,7 @@ impl Routing {
         request: &RequestFacts<'_>,
         policy: &PolicyConfig,
     ) -> Option<Plan> {
-        let selection = self.select(
-            now,
-            request,
-            policy,
-            decision.candidates(),
-            decision.ordinal,
-            decision.draw,
-        );
+        let selection = self.select(now, request, policy, decision.candidates(), decision.ordinal);
         selection.ok().map(|selection| selection.plan)
     }
 
@@ -285,18 +288,6 @@ impl Routing {
                 || !may_be_equal(from.revision(), to.revision())
                 || !may_be_equal(from.engine_block_tokens, to.engine_block_tokens)
         };
-        facts(prefill).zip(facts(decode)).is_some_and(differ) || self.transfer_health.avoided(now, prefill, decode)
-    }
-
-    /// The policy that the request names, else the pool's, else the default. A name stands for the pool's own policy with its
-    /// options if that has the same name.
-    pub(super) fn policy_for(&self, request: &RequestFacts<'_>) -> &PolicyConfig {
-        let pool = self.pool_policies.get(request.pool);
-        let is_named = |own: &&PolicyConfig| request.policy.is_none_or(|name| name == own.name());
-        let named = || request.policy.and_then(|name| self.policies.get(name));
-        pool.filter(is_named)
-            .or_else(named)
-            .or(pool)
-            .unwrap_or_else(|| &self.policies["kv"])
+        facts(prefill).zip(facts(decode)).is_some_and(differ) || self.health.transfers.avoided(now, prefill, decode)
     }
 }

@@ -20,16 +20,24 @@ pub(super) fn apply(routing: &mut Routing, now: Micros, frame: &RouterFrame) -> 
     if outcome == FrameOutcome::Applied {
         let prefixes = frame.prefixes.iter().take(MAX_FRAME_PREFIXES);
         let with_slots = prefixes.filter_map(|p| fleet.slot(p.worker).map(|slot| (slot, p)));
-        routing.speculative.replace_router(now, &frame.router, with_slots);
-        routing.peers.replace(now, &frame.router, &frame.queues);
+        routing
+            .caches
+            .speculative
+            .replace_router(now, &frame.router, with_slots);
         let hand_overs = frame.hand_overs.iter().take(crate::MAX_FRAME_HAND_OVERS);
         for hand_over in hand_overs.filter(|hand_over| fleet.slot(hand_over.worker).is_some()) {
             routing.hand_overs.on_frame(now, *hand_over);
         }
         for death in frame.deaths.iter().take(crate::MAX_FRAME_DEATHS) {
-            routing.quarantine.charge(now, *death);
+            routing.health.quarantine.charge(now, *death);
         }
         for turn in frame.turns.iter().take(crate::MAX_FRAME_TURNS) {
+            if turn.phase == crate::Phase::Started {
+                let previous = turn
+                    .previous
+                    .and_then(|mark| routing.caches.conversations.find(&[mark]));
+                routing.sizer(now).count_turn(turn, previous);
+            }
             routing.apply_turn(now, turn);
         }
     }
@@ -37,16 +45,13 @@ pub(super) fn apply(routing: &mut Routing, now: Micros, frame: &RouterFrame) -> 
 }
 
 pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
-    routing.speculative.expire(now);
+    routing.caches.speculative.expire(now);
     routing.frame_n += 1;
     let own = routing.ledger.take_own();
     let id_of = |slot| routing.fleet.get(slot).map(|w| w.facts.worker);
     let workers = own.into_iter().filter_map(|(slot, sent_work)| {
         let load = routing.ledger.load(now, slot);
-        let (own, done) = (
-            load.own,
-            super::candidates::head_done_work(&routing.fleet.get(slot)?.speeds, &load),
-        );
+        let (own, done) = (load.own, load.head_done_work(&routing.fleet.get(slot)?.speeds));
         Some(RemoteReservation {
             worker: id_of(slot)?,
             requests: own.requests,
@@ -61,31 +66,22 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
         })
     });
     let mut room = MAX_FRAME_KEYS;
-    let prefixes = routing
-        .speculative
-        .own_prefixes(MAX_FRAME_PREFIXES)
-        .take_while(|(_, keys, _)| match room.checked_sub(keys.len()) {
-            Some(left) => {
-                room = left;
-                true
-            }
-            None => false,
+    let newest = routing.caches.speculative.own_prefixes().take(MAX_FRAME_PREFIXES);
+    let fitting = newest.take_while(|own| room.checked_sub(own.keys.len()).map(|left| room = left).is_some());
+    let prefixes = fitting.filter_map(|own| {
+        Some(SpeculativePrefix {
+            worker: id_of(own.slot)?,
+            keys: own.keys.clone(),
+            stride: STRIDE,
+            first: own.first,
+            ttl: own.expires.since(now),
+            ready: own.ready,
         })
-        .filter_map(|(slot, keys, own)| {
-            let worker = id_of(slot)?;
-            Some(SpeculativePrefix {
-                worker,
-                keys: keys.to_vec(),
-                stride: STRIDE,
-                first: own.first,
-                ttl: own.expires.since(now),
-                ready: own.ready,
-            })
-        });
+    });
     let count = |requests: u64| u32::try_from(requests).unwrap_or(u32::MAX);
-    let lines = routing.lines.iter().filter(|(_, line)| !line.entries.is_empty());
+    let lines = routing.queues.lines();
     let queues = lines.take(MAX_FRAME_QUEUES).map(|(pool, line)| PoolQueue {
-        pool: pool.clone(),
+        pool: pool.to_owned(),
         beginning: count(line.backlog.beginning),
         continuing: count(line.backlog.continuing),
         longest_wait: line.longest_wait(now, true),
@@ -97,8 +93,8 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
         n: routing.frame_n,
         workers: workers.collect(),
         prefixes: prefixes.collect(),
-        turns: routing.conversations.take_unsent(),
+        turns: routing.caches.conversations.take_unsent(),
         hand_overs: routing.hand_overs.announced(now),
-        deaths: routing.quarantine.take_shared(now),
+        deaths: routing.health.quarantine.take_shared(now),
     }
 }

@@ -10,6 +10,7 @@ use cairn_index::WorkerId;
 
 use super::{Decision, Routing, Ticket};
 use crate::cache::conversations::Prompt;
+use crate::queue::fit::Ahead;
 use crate::{Candidate, FRAME_TTL, IneligibleReason, Micros, Plan, RequestFacts, ReuseByWorker};
 
 /// Maximum number of workers in a frame's list of hand-overs.
@@ -200,11 +201,6 @@ impl Routing {
         }
     }
 
-    /// Whether a decision leaves a turn on a draining worker.
-    pub(super) fn stays(&self, decision: &Decision) -> bool {
-        decision.rated.keeper == Some(decision.prefill_worker())
-    }
-
     /// Reserves a worker for a copy of a request with one output token, if the request stays on a draining worker. The conversation
     /// then moves there with its next turn. Copies go only to a worker that has no prefill waiting, and a cache with room for
     /// it besides all running conversations: elsewhere they would delay requests or evict what is needed.
@@ -215,7 +211,7 @@ impl Routing {
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
     ) -> Option<Ticket> {
-        if !self.stays(decision) || !matches!(decision.plan, Plan::Whole { .. }) {
+        if decision.keeper().is_none() || !matches!(decision.plan, Plan::Whole { .. }) {
             return None;
         }
         self.take_census(now);
@@ -243,7 +239,7 @@ impl Routing {
             may_split: false,
             ..request.clone()
         };
-        let mut decision = self.consider(now, &copy, reuse, &[]).ok()?;
+        let mut decision = self.consider(now, &copy, reuse, Ahead::NONE).ok()?;
         decision.is_copy = true;
         self.hand_overs.census.entry(successor).or_default().tokens += u64::from(decision.terms.new_tokens);
         self.reserve(now, &decision, &copy)
@@ -259,7 +255,7 @@ impl Routing {
         hand_overs.leases.retain(|_, lease| now <= lease.expires);
         let longest = hand_overs.leases.values().map(|lease| lease.deadline.since(now)).max();
         hand_overs.census.clear();
-        for prompt in self.conversations.prompts() {
+        for prompt in self.caches.conversations.prompts() {
             let time_left = hand_overs.time_left(now, prompt.worker).or(longest);
             if is_running(now, prompt, time_left.unwrap_or_default()) {
                 let held = hand_overs.census.entry(prompt.worker).or_default();

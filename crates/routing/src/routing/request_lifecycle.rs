@@ -2,15 +2,16 @@
 
 use cairn_index::{WorkerId, WorkerOverlap};
 
-use super::candidates::head_done_work;
-use super::{Decision, Routing, ViewState};
-use crate::cache::overlay::OverlayId;
+use super::ticket::{Awaited, Ticket};
+use super::{Decision, Routing};
 use crate::choice::cost::sum;
+use crate::health::outcome::{EndedBy, Outcome};
 use crate::load::adapter_slots::Adapter;
-use crate::load::ledger::{Demand, Progressed, ReservationId};
+use crate::load::ledger::{Demand, Progressed};
 use crate::load::utilization::RECENT_PREFILL;
 use crate::model::speeds::pairs;
-use crate::{Ending, Failure, Fingerprint, KeySource, Micros, Plan, Reason, RequestFacts, Slot, Spare, Times, Turn};
+use crate::queue::fit::Ahead;
+use crate::{Ending, Failure, KeySource, Micros, Phase, Plan, Reason, RequestFacts, Slot, Spare, Turn, ViewState};
 
 /// Lifetime of a speculative prefix after its request's first token. The blocks exist by then, and the view shows them
 /// within a few hundred milliseconds.
@@ -24,108 +25,6 @@ const SPECULATIVE_TTL_MAX: Micros = Micros::from_ms(60_000);
 
 /// Lifetime of a prefix in the approximate cache of a worker without KV events.
 const APPROXIMATE_TTL: Micros = Micros::from_ms(600_000);
-
-/// A reserved request. It isn't `Clone`, so that it is given back to [`Routing::finish`] exactly once (INV-13).
-#[derive(Debug)]
-#[must_use = "the request counts as load until its ticket is given back to `finish`"]
-pub struct Ticket {
-    plan: Plan,
-    prefill: ReservationId,
-    decode: Option<ReservationId>,
-    speculative: Option<OverlayId>,
-    approximate: Option<OverlayId>,
-    predicted: u32,
-    /// Tokens that a split request's decode worker gets from the prefill worker.
-    transfer_tokens: u32,
-    prefill_done: Option<Micros>,
-    /// Whether the engine's `cached_tokens` can be compared with `predicted`.
-    comparable: bool,
-    /// Whether requests take most of the worker's KV memory. Blocks may then be evicted before the engine gets to this one, and
-    /// a miss says nothing about the index.
-    may_be_evicted: bool,
-    /// When its first token was seen.
-    pub(super) first_token: Option<Micros>,
-    pub(super) is_streamed: bool,
-    pub(super) max_output: u32,
-    /// Whether the request has counted as late for its worker's pace.
-    pub(super) is_overdue: bool,
-    pub(super) awaited: Awaited,
-    adapter: Option<Adapter>,
-    output_tokens: Option<u32>,
-    pub(super) prompt_tokens: u32,
-    pub(super) turn: Option<Turn>,
-    /// Tokens of an earlier turn on the same worker, if the index couldn't know them.
-    remembered: Option<u32>,
-    pub(super) charged: Option<Charged>,
-    pub(super) fingerprint: Fingerprint,
-    /// See [`RequestFacts::fetches`].
-    pub(super) fetches: bool,
-    pub(super) sent: Micros,
-    /// Whether nothing said that its engines were dead when it was sent.
-    pub(super) found_sound: bool,
-    /// Whether its worker has stalled with it, and it has had no output since.
-    pub(super) has_stalled: bool,
-    /// The estimates of its decision.
-    ttft: Micros,
-    fetch_us: u64,
-    pub(super) token_us: u32,
-}
-
-/// The engine time that a request has added to its tenant's account.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Charged {
-    pub(super) flow: crate::queue::line::FlowKey,
-    pub(super) weight: u32,
-    pub(super) size: crate::queue::line::Size,
-}
-
-/// The worker that a request waits for: the prefill worker of a split request, and then its decode worker.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Awaited {
-    pub(super) worker: WorkerId,
-    pub(super) since: Micros,
-    /// Estimated time from `since` to the first token.
-    pub(super) first_token_us: u64,
-}
-
-impl Ticket {
-    /// Records the length of the response, from the engine's usage report.
-    pub fn set_output(&mut self, tokens: u32) {
-        self.output_tokens = Some(tokens);
-    }
-
-    /// The real times of a response that ends `now`.
-    #[must_use]
-    pub fn times(&self, now: Micros) -> Times {
-        let later = self.output_tokens.map_or(0, |tokens| tokens.saturating_sub(1));
-        Times {
-            first_token: self.first_token.map(|first| first.since(self.sent)),
-            output_token: self
-                .first_token
-                .and_then(|first| now.since(first).0.checked_div(later.into()).map(Micros)),
-            whole: now.since(self.sent),
-            output_tokens: self.output_tokens,
-        }
-    }
-
-    /// The workers that serve the request.
-    #[must_use]
-    pub fn plan(&self) -> Plan {
-        self.plan
-    }
-
-    /// The fingerprint of the request.
-    #[must_use]
-    pub fn fingerprint(&self) -> Fingerprint {
-        self.fingerprint
-    }
-
-    /// Tokens that the committed view predicted to be cached.
-    #[must_use]
-    pub fn predicted(&self) -> u32 {
-        self.predicted
-    }
-}
 
 impl Routing {
     /// Reserves load for a decision. Returns `None` if there are too many reservations or the worker was
@@ -145,7 +44,7 @@ impl Routing {
             new_pairs: pairs(terms.new_tokens, request.prompt_tokens.saturating_sub(terms.new_tokens)),
             memory_tokens: split.map_or(terms.new_tokens.saturating_add(output), |_| 0),
             context_tokens: split.map_or(context_tokens, |_| 0),
-            done_work: head_done_work(&inputs.speeds, &self.ledger.load(now, slot)),
+            done_work: self.ledger.load(now, slot).head_done_work(&inputs.speeds),
             is_opaque: request.fetches || self.fleet.get(slot)?.adapter_slots.may_delay(request.adapter),
         };
         let prefill = self.ledger.reserve(now, slot, demand)?;
@@ -198,11 +97,14 @@ impl Routing {
         let speculative = if text {
             None
         } else {
-            self.speculative.insert(slot, request.keys, cached_blocks, expires)
+            self.caches
+                .speculative
+                .insert(slot, request.keys, cached_blocks, expires)
         };
-        let approximate = (text || worker_is_approximate || self.view != ViewState::Current)
+        let approximate = (text || worker_is_approximate || self.caches.view != ViewState::Current)
             .then(|| {
-                self.approximate
+                self.caches
+                    .approximate
                     .insert(slot, request.keys, 0, now.plus(APPROXIMATE_TTL))
             })
             .flatten();
@@ -211,24 +113,19 @@ impl Routing {
             let computed_us = sum([inputs.prefills_ahead_us(), terms.fetch_us, terms.prefill_us]);
             self.ledger.hide(prefill, now.plus(Micros(computed_us)), speculative);
         }
-        let entry = choice.entry;
         let is_exact = request.key_source == KeySource::Exact;
         let previous = choice
             .rated
             .conversation
             .filter(|previous| !is_exact && previous.worker == choice.prefill_worker());
-        let waited = entry.map_or(Micros(0), |entry| now.since(entry.arrived));
-        let turn = self.start_turn(now, choice, request, waited);
-        self.count_sent(now, choice, request.prompt_tokens, turn.as_ref());
+        let turn = self.start_turn(now, choice, request);
+        self.sizer(now).count_sent(choice, request.prompt_tokens, turn.as_ref());
         Some(Ticket {
             prompt_tokens: request.prompt_tokens,
             turn,
             remembered: previous.map(|previous| previous.tokens.min(request.prompt_tokens)),
-            charged: entry.map(|entry| Charged {
-                flow: entry.flow,
-                weight: entry.claim.weight,
-                size: entry.size,
-            }),
+            pass: choice.pass.clone(),
+            events: 0,
             plan: choice.plan,
             prefill,
             decode,
@@ -263,7 +160,7 @@ impl Routing {
     /// The best worker that can take a request; `None` if there is none.
     pub fn spare(&mut self, now: Micros, request: &RequestFacts<'_>) -> Option<Spare> {
         let no_overlaps: &[WorkerOverlap] = &[];
-        let choice = self.consider(now, request, no_overlaps, &[]).ok()?;
+        let choice = self.consider(now, request, no_overlaps, Ahead::NONE).ok()?;
         Some(match choice.reason {
             Reason::LastResort => Spare::LastResort,
             _ => Spare::Eligible,
@@ -330,7 +227,7 @@ impl Routing {
                         .transfers
                         .observe(now, ticket.transfer_tokens, time, &mut state.speeds);
                 }
-                self.transfer_health.observe(now, prefill, to, true);
+                self.health.transfers.observe(now, prefill, to, true);
                 self.on_worker_success(now, to);
             }
             (_, Plan::Whole { .. } | Plan::Split { .. }) => {
@@ -367,8 +264,7 @@ impl Routing {
     }
 
     fn on_prefill(&mut self, now: Micros, ticket: &Ticket) {
-        let is_long = |charged: Charged| charged.size.prefill_us > super::room::LOOKAHEAD.0;
-        if ticket.charged.is_some_and(is_long)
+        if ticket.pass.as_ref().is_some_and(|pass| pass.size.is_long())
             && let Some(state) = self.fleet.by_id_mut(ticket.prefill_worker())
         {
             state.long_prefill_ended = now;
@@ -393,16 +289,33 @@ impl Routing {
         (progressed.ahead_work.is_none() || !progressed.demand.is_opaque).then_some(progressed)
     }
 
-    /// Learns from a complete response of `output` tokens.
-    fn observe_response(&mut self, now: Micros, ticket: &Ticket, output: u32) {
-        let worker = ticket.awaited.worker;
-        let Some(slot) = self.fleet.slot(worker) else { return };
-        self.count_response(now, worker, output);
+    /// Teaches the model. Any response that was counted has a length, but only a complete one shows the worker's speed.
+    fn learn(&mut self, ticket: &mut Ticket, outcome: &Outcome) {
+        let (now, output, worker) = (outcome.at, outcome.output_tokens, ticket.awaited.worker);
+        let (Some(slot), Some(model)) = (self.fleet.slot(worker), self.fleet.model_of(worker)) else {
+            return;
+        };
+        let usual = model.lengths.usual().map_or(0, |tokens| tokens as u32);
+        let (is_done, is_left) = (
+            matches!(outcome.ending, Ending::Done { .. }),
+            outcome.by != EndedBy::Engine,
+        );
+        if (is_done || is_left) && (ticket.output_tokens.is_some() || ticket.events > 0) {
+            model.lengths.on_ended(output, ticket.max_output);
+            self.sizer(now).count_response(worker, output);
+        }
+        if is_left {
+            // The client may have given up because the worker is slow.
+            let limit = Some(ticket.max_output).filter(|limit| *limit > 0);
+            self.observe_overdue(now, ticket, limit.unwrap_or(usual.max(ticket.events)));
+        }
+        if !is_done || ticket.output_tokens.is_none() {
+            return;
+        }
         if let Some(state) = self.fleet.get_mut(slot) {
             state.pace.response_time = now.since(ticket.awaited.since);
         }
         if let Some(model) = self.fleet.model_of(worker) {
-            model.lengths.on_ended(output, ticket.max_output);
             let decode_us = f64::from(output.saturating_sub(1)) * f64::from(ticket.token_us);
             let (predicted_us, since) = match ticket.first_token {
                 Some(first) => (decode_us, first),
@@ -424,58 +337,42 @@ impl Routing {
 
     fn await_confirmation(&mut self, now: Micros, ticket: &Ticket) {
         if let Some(speculative) = ticket.speculative {
-            self.speculative.set_ready(speculative, now.plus(CONFIRMATION_TTL));
+            self.caches
+                .speculative
+                .set_ready(speculative, now.plus(CONFIRMATION_TTL));
         }
     }
 
     /// Call before [`Routing::finish`] if the KV transfer between the two workers of a split request failed.
     pub fn transfer_failed(&mut self, now: Micros, ticket: &Ticket) {
         if let (Plan::Split { prefill, decode }, false) = (ticket.plan, ticket.fetches) {
-            self.transfer_health.observe(now, prefill, decode, false);
+            self.health.transfers.observe(now, prefill, decode, false);
         }
     }
 
     /// Releases a request. `blamed` is the worker that the ending comes from. With `None`, that is the worker that sends the
     /// response, or either worker of a split whose prefill wasn't seen to end.
     pub fn finish(&mut self, now: Micros, mut ticket: Ticket, ending: Ending, blamed: Option<WorkerId>) {
-        let (prefill_worker, response_worker) = match ticket.plan {
-            Plan::Whole { worker } => (worker, worker),
-            Plan::Split { prefill, decode } => (prefill, decode),
-        };
+        let (prefill_worker, response_worker) = (
+            ticket.prefill_worker(),
+            ticket.plan.workers().1.unwrap_or(ticket.prefill_worker()),
+        );
         self.catch_up(now);
         let (slot, was_waiting) = (
             self.ledger.slot_of(ticket.prefill),
             self.ledger.is_waiting(ticket.prefill),
         );
-        match (ending, ticket.output_tokens) {
-            (Ending::Done { .. }, Some(output)) => self.observe_response(now, &ticket, output),
-            (Ending::Cancelled, _) => {
-                // The client may have given up because the worker is slow.
-                let usual = self
-                    .fleet
-                    .model_of(response_worker)
-                    .and_then(|model| model.lengths.usual());
-                let usual = usual.map_or(0, |tokens| tokens as u32);
-                let output = if ticket.max_output > 0 {
-                    ticket.max_output
-                } else {
-                    usual
-                };
-                self.observe_overdue(now, &mut ticket, output);
-            }
-            (Ending::Done { .. } | Ending::Refused | Ending::Failed(_), _) => {}
+        let awaited = ticket.awaited.worker;
+        let speeds = self.speeds(awaited).unwrap_or(crate::DEFAULT_SPEEDS);
+        let outcome = ticket.outcome(now, ending, &speeds, self.load(now, awaited).in_flight());
+        self.learn(&mut ticket, &outcome);
+        if let Some(pass) = &ticket.pass {
+            self.queues.of(&pass.pool).settle(pass, outcome.engine_us);
         }
-        let was_answered = !matches!(ending, Ending::Cancelled | Ending::Failed(Failure::Stalled));
-        self.fleet.stop_awaiting(now, ticket.awaited.worker, was_answered);
-        let cached = match ending {
-            Ending::Done { cached_tokens } => cached_tokens,
-            Ending::Cancelled | Ending::Refused | Ending::Failed(_) => None,
-        };
-        self.end_turn(now, &ticket, cached, ticket.output_tokens);
-        if let Some(((remembered, cached), state)) =
-            ticket.remembered.zip(cached).zip(self.fleet.by_id_mut(prefill_worker))
-        {
-            state.conversation_error.observe(remembered, cached);
+        let was_answered = outcome.by == EndedBy::Engine && ending != Ending::Failed(Failure::Stalled);
+        self.fleet.stop_awaiting(now, awaited, was_answered);
+        if let Some(turn) = ticket.turn {
+            self.report_turn(now, Turn::later(turn.mark, turn.worker, Phase::Ended));
         }
         let workers = [Some(prefill_worker), ticket.decode.map(|_| response_worker)];
         for (worker, adapter) in workers.into_iter().filter_map(|worker| worker.zip(ticket.adapter)) {
@@ -494,20 +391,14 @@ impl Routing {
         }
         let is_computed = match ending {
             Ending::Done { .. } => true,
-            Ending::Cancelled => !was_waiting,
+            Ending::Cancelled | Ending::Interrupted => !was_waiting,
             Ending::Refused | Ending::Failed(_) => ticket.first_token.is_some(),
         };
         if !is_computed && ticket.prefill_done.is_none() {
-            for (overlay, id) in [
-                (&mut self.speculative, ticket.speculative),
-                (&mut self.approximate, ticket.approximate),
-            ] {
-                if let Some(id) = id {
-                    overlay.withdraw(id);
-                }
-            }
+            ticket.speculative.inspect(|id| self.caches.speculative.withdraw(*id));
+            ticket.approximate.inspect(|id| self.caches.approximate.withdraw(*id));
         }
-        self.assign_blame(now, &ticket, ending, blamed);
+        self.health.judge(&mut self.fleet, &ticket, &outcome, blamed);
         if let Ending::Done { cached_tokens } = ending {
             self.on_progress(now, response_worker);
             self.compare_prediction(slot, prefill_worker, &ticket, cached_tokens);
@@ -515,19 +406,18 @@ impl Routing {
     }
 
     fn compare_prediction(&mut self, slot: Option<Slot>, worker: WorkerId, ticket: &Ticket, cached: Option<u32>) {
-        let Some(cached) = cached.filter(|_| ticket.comparable) else {
+        // If the worker was removed, its slot may belong to another one.
+        let is_comparable = ticket.comparable && (slot.is_none() || slot == self.fleet.slot(worker));
+        let Some((cached, state)) = cached.zip(self.fleet.by_id_mut(worker)) else {
             return;
         };
-        // If the worker was removed, its slot may belong to another one.
-        if slot.is_some() && slot != self.fleet.slot(worker) {
-            return;
+        if let Some(remembered) = ticket.remembered {
+            state.conversation_error.observe(remembered, cached);
         }
-        match self.fleet.by_id_mut(worker) {
-            Some(state) if ticket.may_be_evicted && cached < ticket.predicted => {
-                state.prediction_error.count(ticket.predicted, cached);
-            }
-            Some(state) => state.prediction_error.observe(ticket.predicted, cached),
-            None => {}
+        if is_comparable && ticket.may_be_evicted && cached < ticket.predicted {
+            state.prediction_error.count(ticket.predicted, cached);
+        } else if is_comparable {
+            state.prediction_error.observe(ticket.predicted, cached);
         }
     }
 }
@@ -539,13 +429,4 @@ fn transfer_tokens(decision: &Decision, request: &RequestFacts<'_>) -> u32 {
     };
     let cached = decision.candidate(decode).map_or(0, |c| c.inputs.gpu_tokens);
     request.prompt_tokens.saturating_sub(cached)
-}
-
-impl Ticket {
-    pub(super) fn prefill_worker(&self) -> WorkerId {
-        match self.plan {
-            Plan::Whole { worker } => worker,
-            Plan::Split { prefill, .. } => prefill,
-        }
-    }
 }

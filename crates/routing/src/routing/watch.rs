@@ -3,15 +3,11 @@
 use cairn_index::WorkerId;
 
 use super::{Routing, Ticket};
-use crate::fleet::OVERDUE_FACTOR;
 use crate::health::quarantine::Kind;
 use crate::{BreakerState, Counters, Inquiry, Micros, Plan, Probed};
 
 /// How often the caller asks [`Routing::watch`] about each open request, and [`Routing::inquiries`] about the workers.
 pub const WATCH_INTERVAL: Micros = Micros::from_ms(500);
-
-/// A response that isn't streamed takes at most this time on an engine that has closed its port.
-const UNSEEN_RESPONSE_MAX: Micros = Micros::from_ms(900_000);
 
 /// What the health checks say about an engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,11 +74,10 @@ impl Routing {
 
     /// What the caller should find out about silent workers. It reports the end of each probe to [`Routing::on_probed`].
     pub fn inquiries(&mut self, now: Micros) -> Vec<(WorkerId, Inquiry)> {
-        self.review_incidents(now);
+        self.health.review_incidents(now, &mut self.fleet);
         let mut due = Vec::new();
         for (slots, doubts_checks) in self.fleet.pools().map(|slots| (slots, self.fleet.doubts_checks(slots))) {
-            let states = slots.iter().filter_map(|slot| self.fleet.get(*slot));
-            for state in states.filter(|state| !state.facts.asleep) {
+            for state in self.fleet.states(slots).filter(|state| !state.facts.asleep) {
                 if state.progress.silence(now) >= WATCH_INTERVAL {
                     due.push((state.facts.worker, Inquiry::Events));
                 }
@@ -145,7 +140,7 @@ impl Routing {
         let state = self.fleet.by_id(worker);
         let (is_asleep, is_stalled) = state.map_or((false, false), |state| (state.facts.asleep, state.is_stalled(now)));
         let engine = state.map_or(0, |state| state.facts.engine);
-        let limit = self.time_limits.silence.filter(|_| reach(worker) == Reach::Closed);
+        let limit = self.health.limits.silence.filter(|_| reach(worker) == Reach::Closed);
         let Some(progress) = self.fleet.progress(worker) else {
             return Verdict::Wait;
         };
@@ -166,7 +161,8 @@ impl Routing {
         // A request that was there first may be the cause, for example of a compilation. So it moves only once.
         if is_lost {
             Verdict::GiveUp(worker)
-        } else if came_later || (is_worth_it && !self.quarantine.has_harmed_another(ticket.fingerprint, engine)) {
+        } else if came_later || (is_worth_it && !self.health.quarantine.has_harmed_another(ticket.fingerprint, engine))
+        {
             Verdict::Move(worker)
         } else {
             Verdict::Wait
@@ -175,7 +171,7 @@ impl Routing {
 
     fn note_stall(&mut self, now: Micros, ticket: &mut Ticket, worker: WorkerId) {
         if !std::mem::replace(&mut ticket.has_stalled, true) {
-            self.add_incident(now, ticket, worker, Kind::Stall);
+            self.health.add_incident(now, &self.fleet, ticket, worker, Kind::Stall);
         }
     }
 
@@ -222,18 +218,5 @@ impl Routing {
         {
             ticket.is_overdue = self.fleet.observe_overdue(now, slot, &progressed, output);
         }
-    }
-}
-
-impl Ticket {
-    /// When the first output is long overdue. That of a response that isn't streamed is the whole response.
-    fn output_is_due(&self) -> Micros {
-        let steps = match (self.is_streamed, self.max_output) {
-            (true, _) => 0.0,
-            (false, 0) => return self.awaited.since.plus(UNSEEN_RESPONSE_MAX),
-            (false, tokens) => f64::from(tokens),
-        };
-        let time_us = OVERDUE_FACTOR * (self.awaited.first_token_us as f64 + steps * f64::from(self.token_us));
-        self.awaited.since.plus(Micros(time_us as u64).min(UNSEEN_RESPONSE_MAX))
     }
 }

@@ -56,7 +56,7 @@ fn aborts_at_every_stage_leave_no_load() {
     for w in 0..4 {
         assert_eq!(routing.load(ms(2_000), WorkerId(w)).in_flight(), 0);
     }
-    assert_eq!(routing.ledger_counters().released_twice, 0);
+    assert_eq!(routing.released_twice(), 0);
 }
 
 #[test]
@@ -436,7 +436,7 @@ fn split_releases_both_workers_for_every_outcome() {
             }
             routing.finish(ms(3), ticket, ending, Some(decode));
             assert_eq!(load(&routing), (0, 0), "{ending:?} at {stage}");
-            assert_eq!(routing.ledger_counters().released_twice, 0);
+            assert_eq!(routing.released_twice(), 0);
         }
     }
 }

@@ -485,7 +485,7 @@ fn shadow_and_explained_policy_choose_like_the_live_one() {
                 policy: Some(policy),
                 ..request.clone()
             };
-            let (explained, _) = other.explain(now, &named, &cached(n)).unwrap();
+            let (explained, _) = other.explain(now, &named, &cached(n), Default::default()).unwrap();
             let choice = other.decide(now, &request, &cached(n)).unwrap();
             let shadow = other.shadow(now, &choice, &request, &config);
             assert_eq!((explained.plan, shadow), (live, Some(live)), "{policy}, request {n}");
@@ -503,7 +503,10 @@ fn named_policy_has_the_options_of_its_pool() {
     });
     let mut routing = core(1, &workers(4));
     routing.set_pool_policy(POOL, Some(own.clone())).unwrap();
-    let mut policy_of = |name| routing.explain(Micros(0), &facts(name, b"t"), &NONE).unwrap().1.policy;
+    let mut policy_of = |name| {
+        let decision = routing.decide(Micros(0), &facts(name, b"t"), &NONE).unwrap();
+        routing.record(Micros(0), &decision, &facts(name, b"t")).policy
+    };
     assert_eq!(policy_of("prefix"), own);
     assert_eq!(policy_of("chwbl"), PolicyConfig::by_name("chwbl").unwrap());
 }

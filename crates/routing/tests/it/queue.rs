@@ -1,5 +1,7 @@
 //! The queue before engines that compute one prompt at a time.
 
+mod order;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use cairn_index::{WorkerId, WorkerOverlap};
@@ -67,7 +69,7 @@ impl Bench {
                 engine.push_back((start.plus(Micros(u64::from(tokens) * US_PER_TOKEN)), ticket));
                 Left::Sent
             }
-            Admission::Refuse(Refusal::Deadline(_)) => Left::Deadline,
+            Admission::Refuse(Refusal::Deadline(_) | Refusal::Shed(_)) => Left::Deadline,
             Admission::Refuse(Refusal::Full(_)) => Left::Full,
             Admission::Refuse(other @ (Refusal::NoWorker(_) | Refusal::Quarantined(_))) => panic!("{other:?}"),
         };
@@ -85,6 +87,10 @@ impl Bench {
                     .finish(self.now, ticket, Ending::Done { cached_tokens: None }, None);
             }
         }
+        self.dispatch();
+    }
+
+    fn dispatch(&mut self) {
         while let Some(next) = self.routing.next_waiting(self.now) {
             let number = self.waiting.remove(&next.id).unwrap();
             let facts = request(self.requests[number].0);
@@ -142,7 +148,8 @@ fn every_request_leaves_exactly_once() {
                 ..of_tenant(random.random_range(0..4), random.random_range(1..4))
             };
             bench.offer(random.random_range(1..10_000), claim);
-            assert!(bench.waiting.len() <= limits.requests);
+            bench.dispatch();
+            assert!(!limits.refuses || bench.waiting.len() <= limits.requests);
             if let Some((id, number)) = random.random_bool(0.05).then(|| bench.waiting.pop_last()).flatten() {
                 assert!(bench.routing.withdraw(bench.now, id) && !bench.routing.withdraw(bench.now, id));
                 bench.left.insert(number, (Left::Withdrawn, bench.now));
@@ -150,7 +157,7 @@ fn every_request_leaves_exactly_once() {
             (0..random.random_range(0..3)).for_each(|_| bench.tick());
         }
         if random.random_bool(0.2) {
-            bench.routing.flush_queue();
+            bench.routing.set_queue(None);
             bench.tick();
             assert_eq!(bench.waiting.len(), 0);
         }
@@ -179,6 +186,7 @@ fn one_owner_leaves_a_quarter_of_the_places_whatever_its_ids_and_classes() {
             },
         );
     }
+    bench.dispatch();
     assert_eq!(bench.waiting.len(), 6);
     bench.offer(8_000, of_tenant(2, 1));
     assert_eq!(bench.waiting.len(), 7);
@@ -450,7 +458,7 @@ fn requests_for_a_busy_adapter_cause_no_decisions_and_delay_no_others() {
     }
     assert!(routing.waiting() > 990);
     for ms in 1..200 {
-        assert_eq!(routing.next_waiting(Micros::from_ms(ms)), None);
+        assert!(routing.next_waiting(Micros::from_ms(ms)).is_none());
     }
     let now = Micros::from_ms(200);
     if let Admission::Wait(id, _) = routing.offer(now, &request(600), NOTHING_CACHED, of_tenant(999, 1)) {

@@ -15,6 +15,8 @@ pub(crate) struct Origin {
     pub tenant: Option<Arc<TenantConfig>>,
     pub endpoint: Endpoint,
     pub is_streamed: bool,
+    /// Whether a gateway carries it, which hides who ends it early.
+    pub has_gateway: bool,
     /// The engines of the prefill and of the response.
     pub engines: [Option<Arc<Engine>>; 2],
 }

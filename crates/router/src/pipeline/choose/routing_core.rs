@@ -1,20 +1,21 @@
 //! The routing core of `cairn-routing` behind a lock, with the clock that it needs and the reservations that it gives.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Admission, Attempts, Choice, ChoiceError, Claim, DecisionRecord, Ending, Failure, Fingerprint, Micros, Plan,
-    PolicyConfig, QueueId, Reach, Refusal, RequestFacts, Retry, RetryBudget, ReuseByWorker, Routing, Speeds, Ticket,
-    Times, Verdict, WaitReason, Waiting,
+    Admission, Attempts, Choice, ChoiceError, Claim, DecisionRecord, Ending, Exit, Failure, Fingerprint, Fit, Micros,
+    Plan, PolicyConfig, QueueId, Reach, Refusal, RequestFacts, Retry, RetryBudget, ReuseByWorker, Routing, Speeds,
+    Ticket, Times, Verdict, WaitReason, Waiting,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::error::ApiError;
+use crate::metrics::exits::Left;
 use crate::pipeline::choose::origin::Origin;
 
 /// With more workers than this, a decision's record is too large to be kept for every request.
@@ -169,6 +170,7 @@ impl RoutingCore {
         self.reservations_changed.notify_one();
         Ok(Decided::Goes(Decision {
             choice: choice.choice,
+            exit: choice.exit(),
             reservation: self.reservation(ticket, true),
             copy: copy.map(|ticket| Box::new(self.reservation(ticket, false))),
             record: Some(record),
@@ -204,9 +206,11 @@ impl RoutingCore {
         &self,
         request: &RequestFacts<'_>,
         overlaps: &(impl ReuseByWorker + ?Sized),
-    ) -> Result<DecisionRecord, ChoiceError> {
-        let mut routing = self.routing.lock();
-        routing.explain(self.now(), request, overlaps).map(|(_, record)| record)
+        claim: Claim,
+    ) -> Result<Explained, ChoiceError> {
+        let (mut routing, now) = (self.routing.lock(), self.now());
+        let (decision, fits) = routing.explain(now, request, overlaps, claim)?;
+        Ok((routing.record(now, &decision, request), fits))
     }
 
     /// Excludes workers until a health check of their engine passes.
@@ -235,6 +239,14 @@ impl RoutingCore {
 }
 
 pub(crate) fn refused(refusal: Refusal) -> ApiError {
+    let left = Some(Left::of(&refusal));
+    ApiError {
+        left,
+        ..error_of(refusal)
+    }
+}
+
+fn error_of(refusal: Refusal) -> ApiError {
     let (code, message, pause) = match refusal {
         Refusal::NoWorker(error) => return error.into(),
         // Clients repeat requests after 429 and 5xx.
@@ -246,7 +258,7 @@ pub(crate) fn refused(refusal: Refusal) -> ApiError {
             let status = http::StatusCode::UNPROCESSABLE_ENTITY;
             return ApiError::new(status, "invalid_request_error", "quarantined", message);
         }
-        Refusal::Deadline(pause) => (
+        Refusal::Deadline(pause) | Refusal::Shed(pause) => (
             "deadline",
             "the first token would come after the deadline; retry the request later",
             pause,
@@ -261,14 +273,17 @@ pub(crate) fn refused(refusal: Refusal) -> ApiError {
     ApiError::new(http::StatusCode::TOO_MANY_REQUESTS, "rate_limit_error", code, message).retry_after(seconds)
 }
 
+/// A decision that sends nothing, and how the request fits each worker.
+pub(crate) type Explained = (DecisionRecord, BTreeMap<WorkerId, Fit>);
+
 /// Why a request is decided.
 #[derive(Clone, Copy)]
 pub(crate) enum Step<'a> {
-    /// It is new.
+    /// It is new, or an attempt has failed.
     Offer(Claim),
     /// It has its turn in the queue.
     Examine(&'a Waiting),
-    /// It doesn't wait: it needs no GPU, or an attempt has failed.
+    /// It needs no GPU, so it doesn't wait.
     AtOnce,
 }
 
@@ -288,6 +303,8 @@ pub(crate) struct Decision {
     pub kv_transfer_params: Option<String>,
     /// The chosen workers and the reason.
     pub choice: Choice,
+    /// Why the queue has let it go.
+    pub exit: Option<Exit>,
     /// The reservation.
     pub reservation: Reservation,
     /// That of a copy, if the request stays on a draining worker.
@@ -364,6 +381,13 @@ impl Reservation {
         }
     }
 
+    /// Its stream has had this many events with output.
+    pub(crate) fn set_events(&self, events: u64) {
+        if let Some(ticket) = &mut *self.ticket.lock() {
+            ticket.set_events(u32::try_from(events).unwrap_or(u32::MAX));
+        }
+    }
+
     /// Whether to wait further. `has_output`: there was output since the last call.
     pub(crate) fn watch(&self, has_output: bool, reach: impl Fn(WorkerId) -> Reach) -> Verdict {
         let Some(ticket) = &mut *self.ticket.lock() else {
@@ -420,6 +444,10 @@ impl Reservation {
     pub(crate) fn finish(&self, ending: Ending, responsible: Option<WorkerId>) -> Option<Speeds> {
         let ticket = self.ticket.lock().take()?;
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = ticket.plan();
+        let ending = match (ending, &self.origin) {
+            (Ending::Cancelled, Some(origin)) if origin.has_gateway => Ending::Interrupted,
+            _ => ending,
+        };
         let core = &self.core;
         let (mut routing, request) = (core.routing.lock(), ticket.fingerprint());
         let now = core.now();
@@ -432,6 +460,8 @@ impl Reservation {
                 origin
                     .engines()
                     .for_each(|engine| engine.set_last_failed(origin.endpoint, origin.is_streamed));
+            }
+            if routing.has_suspects() {
                 core.suspects_changed.notify_one();
             }
             if routing.suspects_request(request) {

@@ -95,6 +95,7 @@ pub(crate) fn claim_of(
         is_sheddable: class.min(highest) < 0 && trusted(TARGET).is_some(),
         deadline: (config.deadline_ms > 0).then(|| Micros::from_ms(config.deadline_ms)),
         is_unrecognised: false,
+        is_retry: false,
         waited: Micros(0),
         max_wait: Micros::from_ms(if is_streamed {
             config.max_wait_ms

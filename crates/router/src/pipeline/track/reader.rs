@@ -188,6 +188,11 @@ impl ResponseReader {
         }
     }
 
+    /// The number of a stream's events since its output began.
+    pub(crate) fn events(&self) -> u64 {
+        self.progress() * u64::from(self.stage() == Stage::Output)
+    }
+
     pub(crate) fn usage(&self) -> Option<Usage> {
         match &self.content {
             Content::Events(events) => events.usage,

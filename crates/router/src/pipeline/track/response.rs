@@ -202,6 +202,7 @@ impl TrackedResponse {
     /// Ends the attempt that has failed. The response stays open.
     pub(crate) fn release(&self, failure: Failure) {
         if let Some(reservation) = &self.reservation {
+            reservation.set_events(self.reader.events());
             reservation.finish(Ending::Failed(failure), self.worker);
         }
     }
@@ -270,6 +271,7 @@ impl TrackedResponse {
             let reason = interruption.as_str();
             metrics.interrupted.get_or_create(&Reason { reason }).inc();
         }
+        reservation.set_events(self.reader.events());
         if let Some(tokens) = &mut observed.output_tokens {
             reservation.set_output(*tokens);
             *tokens = tokens.saturating_add(self.carried.unwrap_or(0));

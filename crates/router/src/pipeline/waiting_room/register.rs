@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use cairn_routing::{Claim, IN_USE_FOR, Micros, Occupancy, QueueId, QueueLimits, Refusal, WaitReason};
 use parking_lot::Mutex;
-use prometheus_client::metrics::histogram::Histogram;
 
 use crate::error::ApiError;
 use crate::metrics::Metrics;
+use crate::metrics::exits::Left;
+use crate::metrics::queue::QueueMetrics;
 use crate::pipeline::choose::Waited;
 use crate::pipeline::choose::routing_core::refused;
 use crate::pipeline::prepare::Parsed;
@@ -18,7 +19,7 @@ use crate::pipeline::track::journal::Journal;
 /// The waiting requests.
 pub(crate) struct Register {
     limits: QueueLimits,
-    wait_seconds: Histogram,
+    metrics: QueueMetrics,
     state: Mutex<State>,
 }
 
@@ -73,13 +74,15 @@ pub(crate) struct Seat {
     since: Instant,
     reason: Option<WaitReason>,
     span: tracing::Span,
+    /// Why the wait ends if it does so now.
+    pub(super) left: Left,
 }
 
 impl Register {
     pub(super) fn new(limits: QueueLimits, metrics: &Metrics) -> Self {
         Self {
             limits,
-            wait_seconds: metrics.queue.wait_seconds.clone(),
+            metrics: metrics.queue.clone(),
             state: Mutex::default(),
         }
     }
@@ -104,6 +107,7 @@ impl Register {
             claim: request.claim,
             since,
             reason: None,
+            left: Left::ClientGone,
             span: tracing::info_span!("queue", reason = tracing::field::Empty),
         }
     }
@@ -186,14 +190,25 @@ impl Seat {
     }
 
     /// The request waits for an engine, within the limits of the queue. Otherwise it fails, by default with `error`.
-    pub(super) fn without_engine(&self, error: ApiError) -> Result<(), ApiError> {
+    pub(super) fn without_engine(&mut self, error: ApiError) -> Result<(), ApiError> {
         let (limits, mut state) = (self.register.limits, self.register.state.lock());
-        match limits.has_place([&state.occupancy], &self.claim) {
-            true => state.set(self.number, &self.claim, Where::NoEngine),
-            false if limits.refuses => return Err(refused(Refusal::Full(Micros(u64::MAX)))),
-            false => return Err(error),
+        state.set(self.number, &self.claim, Where::NoEngine);
+        if limits.are_exceeded([&state.occupancy], self.claim.owner) == (false, false) {
+            return Ok(());
         }
-        Ok(())
+        state.set(self.number, &self.claim, Where::Entering);
+        self.left = Left::Full;
+        Err(if limits.refuses {
+            refused(Refusal::Full(Micros(u64::MAX)))
+        } else {
+            error
+        })
+    }
+
+    /// The wait ends with an error.
+    pub(super) fn fail(&mut self, error: ApiError) -> ApiError {
+        self.left = error.left.unwrap_or(Left::NoWorker);
+        error
     }
 
     /// Records the wait so far. The first reason stays.
@@ -216,6 +231,7 @@ impl Drop for Seat {
         drop(state);
         // A span ends when it was last entered.
         self.span.in_scope(|| ());
-        self.register.wait_seconds.observe(waited.as_secs_f64());
+        self.register.metrics.count_exit(&self.pool, self.left);
+        self.register.metrics.wait_seconds.observe(waited.as_secs_f64());
     }
 }

@@ -65,7 +65,7 @@ fn failure_removal_confirmation_and_expiry_remove_entries() {
     overlay.withdraw(id);
     overlay.withdraw(id);
     assert_eq!(speculative_blocks(&mut overlay, &keys, Slot(0), 0), 0);
-    assert_eq!(overlay.counters().withdrawn, 1);
+    assert!(overlay.entries.is_empty());
 
     overlay.insert(Slot(0), &keys, 0, ms(1_000)).unwrap();
     overlay.withdraw_worker(Slot(0));
@@ -77,7 +77,7 @@ fn failure_removal_confirmation_and_expiry_remove_entries() {
         0,
         "all blocks are cached"
     );
-    assert_eq!(overlay.counters().confirmed, 1);
+    assert!(overlay.entries.is_empty());
 
     let id = overlay.insert(Slot(0), &keys, 0, ms(1_000)).unwrap();
     overlay.set_expiry(id, ms(2_000));
@@ -100,7 +100,7 @@ fn full_overlay_removes_the_entry_that_expires_first() {
         800
     );
     assert_eq!(speculative_blocks(&mut overlay, &chain(0, 0, 800, 800), Slot(0), 0), 0);
-    assert!(overlay.counters().over_limit > 900);
+    assert!(overlay.entries.len() <= 64);
 }
 
 fn announced(worker: u32, keys: &[BlockKey], first: u32) -> SpeculativePrefix {
@@ -127,8 +127,13 @@ fn frame_replaces_all_entries_of_its_router() {
     let (a, b) = (chain(1, 1, 80, 80), chain(2, 2, 80, 80));
     let first = announced(0, &a, 0);
     overlay.replace_router(ms(0), &name, [(Slot(0), &first)].into_iter());
+    let ids = Vec::from_iter(overlay.entries.keys());
     overlay.replace_router(ms(50), &name, [(Slot(0), &first)].into_iter());
-    assert_eq!(overlay.counters().inserted, 1, "a repeated entry isn't added again");
+    assert_eq!(
+        Vec::from_iter(overlay.entries.keys()),
+        ids,
+        "a repeated entry isn't added again"
+    );
     overlay.expire(ms(540));
     assert_eq!(
         speculative_blocks(&mut overlay, &a, Slot(0), 0),

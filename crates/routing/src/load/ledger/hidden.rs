@@ -42,7 +42,7 @@ pub(super) struct HiddenPrefills {
 impl Ledger {
     /// Marks a new reservation as hidden. Its first token is `due` if the engine has room.
     pub(crate) fn hide(&mut self, id: ReservationId, due: Micros, prefix: Option<OverlayId>) {
-        let reservation = self.live_mut(id.index);
+        let reservation = &mut self.entries[id];
         reservation.hidden = Some(Hidden { due, prefix });
         let slot = reservation.slot;
         let worker = &mut self.workers[slot.at()];
@@ -76,7 +76,7 @@ impl Ledger {
     }
 
     pub(super) fn advance_worker(&mut self, now: Micros, slot: Slot) {
-        while let Some((index, hidden)) = self.oldest_hidden(slot) {
+        while let Some((id, hidden)) = self.oldest_hidden(slot) {
             if hidden.due > now {
                 self.hidden.next_due = self.hidden.next_due.min(hidden.due);
                 break;
@@ -95,23 +95,20 @@ impl Ledger {
             if at > hidden.due {
                 // The wait isn't the engine's speed.
                 let (from, has_slots) = (worker.meter.read(at), worker.slots > 0);
-                let reservation = self.live_mut(index);
+                let reservation = &mut self.entries[id];
                 (reservation.from, reservation.ahead_work) = (from, 0);
                 // An engine's report is too old to say when the wait has ended.
                 reservation.demand.is_opaque |= !has_slots;
             }
-            self.start_decode(at, index);
+            self.start_decode(at, id);
             self.hidden.computed.extend(hidden.prefix);
         }
         self.workers[slot.at()].hidden.lacks_room = false;
     }
 
-    fn oldest_hidden(&self, slot: Slot) -> Option<(u32, Hidden)> {
+    fn oldest_hidden(&self, slot: Slot) -> Option<(ReservationId, Hidden)> {
         let worker = self.workers.get(slot.at()).filter(|worker| worker.hidden.waiting > 0)?;
-        let live = |index: u32| self.entries[index as usize].live.as_ref();
-        let waiting = std::iter::successors(worker.oldest, |index| live(*index)?.newer);
-        waiting
-            .take(SEARCHED)
-            .find_map(|index| Some((index, live(index)?.hidden?)))
+        let mut waiting = std::iter::successors(worker.oldest, |id| self.entries[*id].newer).take(SEARCHED);
+        waiting.find_map(|id| Some((id, self.entries[id].hidden?)))
     }
 }

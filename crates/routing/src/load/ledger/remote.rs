@@ -1,11 +1,11 @@
-//! Reservations of other routers. Each frame replaces the former one, and expires after a second.
+//! Reservations and queues of other routers. Each frame replaces the former one, and expires after a second.
 
 use std::collections::BTreeMap;
 
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 
-use super::{LedgerCounters, REQUESTS_MAX, Reserved};
+use super::{Ledger, REQUESTS_MAX, Reserved};
 use crate::Micros;
 use crate::ids::{RouterName, Slot};
 
@@ -17,6 +17,9 @@ pub const MAX_REMOTE_ROUTERS: usize = 256;
 
 /// Maximum number of workers in a frame.
 pub const MAX_WORKERS_PER_FRAME: usize = 8_192;
+
+/// Maximum number of pools in a frame.
+pub const MAX_FRAME_QUEUES: usize = 1_024;
 
 /// Limits numbers of tokens to far more than an engine can have, so that no frame can overflow the sums.
 pub(super) const TOKENS_MAX: u64 = 1 << 36;
@@ -44,24 +47,6 @@ pub struct RemoteReservation {
     pub coming_tokens: u64,
 }
 
-impl RemoteReservation {
-    /// No reservations on `worker`.
-    #[must_use]
-    pub fn none(worker: WorkerId) -> Self {
-        Self {
-            worker,
-            requests: 0,
-            prefill_work: 0,
-            prefill_tokens: 0,
-            decode_tokens: 0,
-            waiting: 0,
-            sent_work: 0,
-            context_tokens: 0,
-            coming_tokens: 0,
-        }
-    }
-}
-
 /// A prefix of a request in flight.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SpeculativePrefix {
@@ -77,6 +62,40 @@ pub struct SpeculativePrefix {
     pub ttl: Micros,
     /// Whether the request had its first token: the blocks exist, and no reservation of the sender waits for them.
     pub ready: bool,
+}
+
+/// The requests that wait for one pool in one router.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PoolQueue {
+    /// The pool.
+    pub pool: String,
+    /// Requests that would begin a conversation.
+    pub beginning: u32,
+    /// All other requests.
+    pub continuing: u32,
+    /// Age of the oldest request that would begin a conversation.
+    pub longest_wait: Micros,
+}
+
+/// Numbers of waiting requests, as in [`PoolQueue`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Backlog {
+    pub(crate) beginning: u64,
+    pub(crate) continuing: u64,
+}
+
+impl Backlog {
+    pub(crate) fn count_of(&mut self, begins: bool) -> &mut u64 {
+        if begins {
+            &mut self.beginning
+        } else {
+            &mut self.continuing
+        }
+    }
+
+    pub(crate) fn all(self) -> u64 {
+        self.beginning + self.continuing
+    }
 }
 
 /// Load and prefixes of one router. Each frame replaces the router's former one.
@@ -97,7 +116,7 @@ pub struct RouterFrame {
     /// The requests that the sender has just found on engines that died.
     pub deaths: Vec<crate::Death>,
     /// The pools for which requests wait in the sender.
-    pub queues: Vec<crate::PoolQueue>,
+    pub queues: Vec<PoolQueue>,
     /// The drains for which somebody waits at the sender.
     pub hand_overs: Vec<crate::HandOver>,
 }
@@ -119,6 +138,7 @@ struct RemoteRouter {
     n: u64,
     received_at: Micros,
     loads: Vec<(Slot, Reserved)>,
+    queues: Vec<PoolQueue>,
 }
 
 #[derive(Debug, Default)]
@@ -127,36 +147,61 @@ pub(super) struct RemoteRouters {
     sums: Vec<Reserved>,
 }
 
+impl Ledger {
+    /// Number of the other routers that have requests.
+    pub(crate) fn other_routers(&self) -> u64 {
+        self.remote_routers.routers.len() as u64
+    }
+
+    pub(super) fn others(&self, slot: Slot) -> Reserved {
+        self.remote_routers.sums.get(slot.at()).copied().unwrap_or_default()
+    }
+
+    /// The queues of the other routers, with the ages of their frames.
+    fn queues(&self, now: Micros, pool: &str) -> impl Iterator<Item = (Micros, &PoolQueue)> {
+        self.remote_routers.routers.values().filter_map(move |router| {
+            let age = Some(now.since(router.received_at)).filter(|age| *age <= FRAME_TTL);
+            age.zip(router.queues.iter().find(|queue| queue.pool == pool))
+        })
+    }
+
+    /// Adds the requests that wait for a pool in the other routers.
+    pub(crate) fn backlog(&self, now: Micros, pool: &str, own: Backlog) -> Backlog {
+        self.queues(now, pool).fold(own, |sum, (_, queue)| Backlog {
+            beginning: sum.beginning + u64::from(queue.beginning),
+            continuing: sum.continuing + u64::from(queue.continuing),
+        })
+    }
+
+    /// Number of routers in which a new conversation has waited for longer than `waited`.
+    pub(crate) fn routers_ahead(&self, now: Micros, pool: &str, waited: Micros) -> u64 {
+        let is_older = |(age, q): &(Micros, &PoolQueue)| q.beginning > 0 && q.longest_wait.plus(*age) > waited;
+        self.queues(now, pool).filter(is_older).count() as u64
+    }
+
+    /// Removes routers that stopped sending frames.
+    pub(crate) fn expire(&mut self, now: Micros) {
+        let RemoteRouters { routers, sums } = &mut self.remote_routers;
+        routers.retain(|_, router| {
+            let has_expired = now.since(router.received_at) > FRAME_TTL;
+            subtract(sums, if has_expired { &router.loads } else { &[] });
+            !has_expired
+        });
+    }
+}
+
 impl RemoteRouters {
-    pub(super) fn count(&self) -> usize {
-        self.routers.len()
-    }
-
-    pub(super) fn sum(&self, slot: Slot) -> Reserved {
-        self.sums.get(slot.at()).copied().unwrap_or_default()
-    }
-
     pub(super) fn apply(
         &mut self,
         now: Micros,
         frame: &RouterFrame,
         slot_of: impl Fn(WorkerId) -> Option<Slot>,
-        counters: &mut LedgerCounters,
     ) -> FrameOutcome {
         match self.routers.get(&frame.router) {
-            Some(known) if (frame.boot, frame.n) <= (known.boot, known.n) => {
-                counters.frames_ignored += 1;
-                return FrameOutcome::Ignored;
-            }
-            None if self.routers.len() >= MAX_REMOTE_ROUTERS => {
-                counters.frames_over_limit += 1;
-                return FrameOutcome::TooManyRouters;
-            }
-            Some(_) | None => {}
-        }
-        self.drop_router(&frame.router);
-        if frame.workers.len() > MAX_WORKERS_PER_FRAME {
-            counters.frames_over_limit += 1;
+            Some(known) if (frame.boot, frame.n) <= (known.boot, known.n) => return FrameOutcome::Ignored,
+            None if self.routers.len() >= MAX_REMOTE_ROUTERS => return FrameOutcome::TooManyRouters,
+            Some(known) => subtract(&mut self.sums, &known.loads),
+            None => {}
         }
         let mut loads: Vec<(Slot, Reserved)> = Vec::with_capacity(frame.workers.len().min(MAX_WORKERS_PER_FRAME));
         for entry in frame.workers.iter().take(MAX_WORKERS_PER_FRAME) {
@@ -199,30 +244,10 @@ impl RemoteRouters {
             n: frame.n,
             received_at: now,
             loads,
+            queues: frame.queues.iter().take(MAX_FRAME_QUEUES).cloned().collect(),
         };
         self.routers.insert(frame.router.clone(), remote);
         FrameOutcome::Applied
-    }
-
-    pub(super) fn expire(&mut self, now: Micros, counters: &mut LedgerCounters) {
-        while let Some(name) = self
-            .routers
-            .iter()
-            .find(|(_, r)| now.since(r.received_at) > FRAME_TTL)
-            .map(|(name, _)| name.clone())
-        {
-            self.drop_router(&name);
-            counters.routers_expired += 1;
-        }
-    }
-
-    fn drop_router(&mut self, name: &RouterName) {
-        let Some(removed) = self.routers.remove(name) else {
-            return;
-        };
-        for (slot, load) in removed.loads {
-            subtract(&mut self.sums[slot.at()], load);
-        }
     }
 }
 
@@ -237,13 +262,16 @@ fn add(sum: &mut Reserved, load: Reserved) {
     sum.coming_tokens += load.coming_tokens;
 }
 
-fn subtract(sum: &mut Reserved, load: Reserved) {
-    sum.requests -= load.requests;
-    sum.waiting -= load.waiting;
-    sum.prefill_tokens -= load.prefill_tokens;
-    sum.prefill_work -= load.prefill_work;
-    sum.decode_tokens -= load.decode_tokens;
-    sum.transferring -= load.transferring;
-    sum.context_tokens -= load.context_tokens;
-    sum.coming_tokens -= load.coming_tokens;
+fn subtract(sums: &mut [Reserved], loads: &[(Slot, Reserved)]) {
+    for (slot, load) in loads {
+        let sum = &mut sums[slot.at()];
+        sum.requests -= load.requests;
+        sum.waiting -= load.waiting;
+        sum.prefill_tokens -= load.prefill_tokens;
+        sum.prefill_work -= load.prefill_work;
+        sum.decode_tokens -= load.decode_tokens;
+        sum.transferring -= load.transferring;
+        sum.context_tokens -= load.context_tokens;
+        sum.coming_tokens -= load.coming_tokens;
+    }
 }

@@ -116,10 +116,10 @@ impl Ledger {
     }
 
     /// The request is known to generate from now on.
-    pub(super) fn restart_timing(&mut self, now: Micros, index: u32) {
-        let slot = self.live_mut(index).slot;
+    pub(super) fn restart_timing(&mut self, now: Micros, id: ReservationId) {
+        let slot = self.entries[id].slot;
         let from = self.reading(now, slot);
-        let reservation = self.live_mut(index);
+        let reservation = &mut self.entries[id];
         (reservation.from, reservation.includes_prefill) = (from, false);
     }
 

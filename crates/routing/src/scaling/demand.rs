@@ -2,12 +2,12 @@
 
 use cairn_index::Role;
 
-use super::Routing;
+use super::sizer::Sizer;
 use crate::fleet::WorkerState;
 use crate::ids::Slot;
+use crate::load::ledger::Backlog;
 use crate::model::batch::Batch;
 use crate::model::speeds::time_us;
-use crate::queue::peers::Backlog;
 use crate::{Load, Micros, Sizing};
 
 /// Share of an engine's time, slots and cache that the demand should take.
@@ -88,22 +88,11 @@ impl Use {
     }
 }
 
-impl Routing {
-    /// How much its conversations would lose without a worker: their own tokens, with a half-life of 40 seconds.
-    #[must_use]
-    pub fn cache_in_use(&self, now: Micros, worker: cairn_index::WorkerId) -> u64 {
-        self.fleet
-            .by_id(worker)
-            .map_or(0, |state| state.recent_tokens.work(now))
-    }
-
-    /// The demand on a pool. It contains the requests of all routers.
-    pub fn demand(&mut self, now: Micros, pool: &str) -> Demand {
-        self.catch_up(now);
-        self.update_gate(now, pool);
-        let mut demand = self.demand_by_use(now, pool);
+impl Sizer<'_> {
+    pub(crate) fn demand(&mut self, pool: &str) -> Demand {
+        let mut demand = self.demand_by_use(pool);
         if demand.is_in_use {
-            demand.for_targets = self.size_for_targets(now, pool, demand.workers_by_role.is_some());
+            demand.for_targets = self.size_for_targets(pool, demand.workers_by_role.is_some());
         }
         if let Some(sizing) = demand.for_targets {
             (demand.workers_for_compute, demand.workers_by_role) = (sizing.workers, sizing.by_role);
@@ -112,30 +101,26 @@ impl Routing {
     }
 
     /// The demand without targets.
-    fn demand_by_use(&self, now: Micros, pool: &str) -> Demand {
+    fn demand_by_use(&self, pool: &str) -> Demand {
         let (supply, Some(gate)) = (self.fleet.supply(pool), self.fleet.gate(pool)) else {
             return Demand::default();
         };
-        let line = self.lines.get(pool);
-        let (own, all) = (
-            line.map(|line| line.backlog).unwrap_or_default(),
-            self.backlog(now, pool),
-        );
+        let line = self.queues.line(pool);
+        let own = line.map(|line| line.backlog).unwrap_or_default();
+        let (all, plan) = (self.ledger.backlog(self.now, pool, own), gate.plan());
         let held = |backlog: Backlog| if gate.is_limited() { backlog.beginning } else { 0 };
         let (mut prefill, mut decode) = (Use::default(), Use::default());
         // One role may have been scaled to zero.
         let mut splits = false;
         for slot in self.fleet.pool(pool) {
             let Some(state) = self.fleet.get(*slot) else { continue };
-            let load = self.ledger.load(now, *slot);
-            let batch = state.batch(&state.speeds, &load, self.ledger.work_rate(now, *slot));
+            let load = self.ledger.load(self.now, *slot);
+            let batch = state.batch(&state.speeds, &load, self.ledger.work_rate(self.now, *slot));
             splits |= matches!(state.facts.role, Role::Prefill | Role::Decode);
-            let of_role = if state.facts.role == Role::Prefill {
-                &mut prefill
-            } else {
-                &mut decode
-            };
-            of_role.add(state, &load, &batch);
+            match state.facts.role == Role::Prefill {
+                true => prefill.add(state, &load, &batch),
+                false => decode.add(state, &load, &batch),
+            }
         }
         let running = prefill.requests + decode.requests;
         let sent = |slot: &Slot| self.fleet.get(*slot)?.pace.sent;
@@ -146,7 +131,7 @@ impl Routing {
         let by_responses = prefill.for_responses().max(decode.for_responses()) * with_ready;
         let ready_us = ready * line.map_or(0.0, |line| line.prefill_us() as f64 / own.all().max(1) as f64);
         // Held conversations are assumed to be like the admitted ones.
-        let with_held = gate.plan().map_or(1.0, |plan| {
+        let with_held = plan.map_or(1.0, |plan| {
             plan.conversations.max(1.0)
                 / (plan.conversations - held(all) as f64)
                     .max(plan.per_worker)
@@ -164,22 +149,15 @@ impl Routing {
             waiting_for_engines: (own.all() - held(own)) as usize,
             waiting_for_working_set: held(own) as usize,
             bytes: line.map_or(0, |line| line.occupancy.bytes()),
-            is_in_use: running > 0.0 || last_sent.is_some_and(|sent| now.since(sent) < IN_USE_FOR),
-            longest_wait: line.map_or(Micros(0), |line| line.longest_wait(now, false)),
+            is_in_use: running > 0.0 || last_sent.is_some_and(|sent| self.now.since(sent) < IN_USE_FOR),
+            longest_wait: line.map_or(Micros(0), |line| line.longest_wait(self.now, false)),
             workers: supply.workers,
             workers_for_compute: (by_prefills + decode.steps).max(by_responses) / TARGET_USE,
             workers_by_role: by_role,
             for_targets: None,
-            workers_for_working_set: gate
-                .plan()
-                .map_or(0.0, |plan| plan.conversations / plan.per_worker / TARGET_USE),
-            working_set_tokens: gate
-                .plan()
-                .map_or(0, |plan| gate.tokens() + (held(all) as f64 * plan.mean_tokens) as u64),
-            working_set_limit: gate
-                .plan()
-                .filter(|plan| plan.is_limited)
-                .map(|plan| plan.tokens_max as u64),
+            workers_for_working_set: plan.map_or(0.0, |plan| plan.conversations / plan.per_worker / TARGET_USE),
+            working_set_tokens: plan.map_or(0, |plan| gate.tokens() + (held(all) as f64 * plan.mean_tokens) as u64),
+            working_set_limit: plan.filter(|plan| plan.is_limited).map(|plan| plan.tokens_max as u64),
         }
     }
 }

@@ -3,13 +3,11 @@
 //! Requests that queue at a prefix's workers while others are idle add their waiting time to that prefix. When the sum
 //! reaches the price of computing the prefix once more, idle workers get that price as a credit on their cost.
 
-use super::candidates::Rated;
-use super::{Decision, Routing};
-use crate::cache::hot_prefixes::REPLICATION_PRICE_PERCENT;
-use crate::choice::cost::Inputs;
-use crate::choice::policy::Candidate;
-use crate::ids::Slot;
-use crate::{Micros, RequestFacts};
+use super::hot_prefixes::{HotPrefixes, REPLICATION_PRICE_PERCENT};
+use crate::fleet::Fleet;
+use crate::load::ledger::Ledger;
+use crate::routing::Rated;
+use crate::{Candidate, Decision, Inputs, Micros, RequestFacts, Slot};
 
 /// A pool needs so many workers with recent responses to tell which of them is slow.
 const MEASURED_MIN: usize = 3;
@@ -42,15 +40,14 @@ fn serves_whole(c: &Candidate) -> bool {
     !c.prefill_leg && !c.decode_leg
 }
 
-impl Routing {
+impl HotPrefixes {
     /// Gives idle candidates a credit for the longest prefix whose waiting time has reached the price of a copy.
-    pub(super) fn credit_replication(&self, request: &RequestFacts<'_>, rated: &mut Rated) {
+    pub(crate) fn credit_replication(&self, request: &RequestFacts<'_>, rated: &mut Rated) {
         let block = request.block_tokens.max(1);
         let eligible = |c: &&Candidate| c.ineligible_reason.is_none() || c.prefill_leg;
         let reusable = rated.candidates.iter().filter(eligible).map(reused_tokens).max();
         rated.reusable_blocks = reusable.unwrap_or(0) / block;
-        self.hot_prefixes
-            .look_up(request.keys, rated.reusable_blocks, &mut rated.known_prefixes);
+        self.look_up(request.keys, rated.reusable_blocks, &mut rated.known_prefixes);
         if rated.known_prefixes.iter().all(|k| k.waited_us == 0) {
             return;
         }
@@ -70,61 +67,22 @@ impl Routing {
         }
     }
 
-    /// Sends a request to an idle worker if a few others serve the whole pool, and responses take much longer than a copy of
-    /// the prefix. Nothing else would show that the holder of a hot prefix is slow.
-    pub(super) fn credit_comparison(&self, now: Micros, request: &RequestFacts<'_>, candidates: &mut [Candidate]) {
-        let is_compared = |model: &crate::fleet::PoolModel| model.measured >= MEASURED_MIN;
-        if self.fleet.model(request.pool).is_none_or(is_compared) {
-            return;
-        }
-        let usable = |c: &Candidate| c.ineligible_reason.is_none() && serves_whole(c);
-        let best = candidates.iter().filter(|c| usable(c)).min_by_key(|c| c.terms.cost());
-        let Some(best) = best.filter(|best| best.inputs.in_flight > 0).copied() else {
-            return;
-        };
-        let pace = |c: &Candidate| self.fleet.by_id(c.worker).map(|state| &state.pace);
-        let response_time = pace(&best).map_or(Micros(0), |pace| pace.response_time);
-        let is_untried =
-            |c: &Candidate| usable(c) && c.inputs.in_flight == 0 && pace(c).is_some_and(|pace| pace.is_trial_due(now));
-        let untried = candidates.iter_mut().filter(|c| is_untried(c));
-        if let Some(idle) = untried.min_by_key(|c| c.terms.cost())
-            && response_time >= COMPARED_FROM
-            && idle.terms.cost().since(best.terms.cost()) < Micros(response_time.0 / 2)
-            && self.measured_or_tried(now, request.pool) < MEASURED_MIN
-        {
-            idle.inputs.replication_credit_us += idle.terms.cost().0;
-            idle.terms = idle.inputs.terms();
-        }
-    }
-
-    /// Workers that aren't slow, and that have been observed lately or will be once a request in flight is answered.
-    fn measured_or_tried(&self, now: Micros, pool: &str) -> usize {
-        let counts = |slot: &&Slot| {
-            let pace = self.fleet.get(**slot).map(|state| &state.pace);
-            pace.is_some_and(|pace| {
-                pace.slowdown == 1.0 && (pace.is_fresh(now) || self.ledger.own_requests(**slot) > 0)
-            })
-        };
-        self.fleet.pool(pool).iter().filter(counts).count()
-    }
-
     /// After a decision: counts which prefixes the request reuses, adds its waiting time to them, or subtracts the price of
     /// the copy that it makes.
-    pub(super) fn account_replication(&mut self, decision: &Decision, request: &RequestFacts<'_>) {
+    pub(crate) fn account_replication(&mut self, decision: &Decision, request: &RequestFacts<'_>) {
         let block = request.block_tokens.max(1);
         let (worker, rated) = (decision.prefill_worker(), &decision.rated);
         if let Ok(at) = rated.candidates.binary_search_by_key(&worker, |c| c.worker) {
             let cached = reused_tokens(&rated.candidates[at]);
             for known in rated.known_prefixes.iter().filter(|k| k.blocks * block <= cached) {
-                self.hot_prefixes.count_reuse(*known, known.blocks * block, worker);
+                self.count_reuse(*known, known.blocks * block, worker);
             }
             if serves_whole(&rated.candidates[at]) {
                 self.account_waits(rated, at, block);
             }
         }
         if rated.reusable_blocks > 0 {
-            self.hot_prefixes
-                .record(request.keys, rated.reusable_blocks, &rated.known_prefixes);
+            self.record(request.keys, rated.reusable_blocks, &rated.known_prefixes);
         }
     }
 
@@ -148,7 +106,7 @@ impl Routing {
                 if prefix > cached_at_idlest && prefix <= cached && !joins_copy {
                     let wait = wait_us(chosen) - wait_us(idlest);
                     let max = MAX_CREDITED_COPIES * price_us(&idlest.inputs, prefix, cached_at_idlest);
-                    self.hot_prefixes.add_wait(*known, wait, max);
+                    self.add_wait(*known, wait, max);
                 }
             }
         }
@@ -156,9 +114,45 @@ impl Routing {
             for known in rated.known_prefixes.iter().filter(|k| k.blocks * block > cached) {
                 let price = price_us(&chosen.inputs, known.blocks * block, cached);
                 if known.waited_us >= price {
-                    self.hot_prefixes.charge(*known, price);
+                    self.charge(*known, price);
                 }
             }
         }
     }
+}
+
+/// Sends a request to an idle worker if a few others serve the whole pool, and responses take much longer than a copy of
+/// the prefix. Nothing else would show that the holder of a hot prefix is slow.
+pub(crate) fn credit_comparison(now: Micros, fleet: &Fleet, ledger: &Ledger, pool: &str, candidates: &mut [Candidate]) {
+    let is_compared = |model: &crate::fleet::PoolModel| model.measured >= MEASURED_MIN;
+    if fleet.model(pool).is_none_or(is_compared) {
+        return;
+    }
+    let usable = |c: &Candidate| c.ineligible_reason.is_none() && serves_whole(c);
+    let best = candidates.iter().filter(|c| usable(c)).min_by_key(|c| c.terms.cost());
+    let Some(best) = best.filter(|best| best.inputs.in_flight > 0).copied() else {
+        return;
+    };
+    let pace = |c: &Candidate| fleet.by_id(c.worker).map(|state| &state.pace);
+    let response_time = pace(&best).map_or(Micros(0), |pace| pace.response_time);
+    let is_untried =
+        |c: &Candidate| usable(c) && c.inputs.in_flight == 0 && pace(c).is_some_and(|pace| pace.is_trial_due(now));
+    let untried = candidates.iter_mut().filter(|c| is_untried(c));
+    if let Some(idle) = untried.min_by_key(|c| c.terms.cost())
+        && response_time >= COMPARED_FROM
+        && idle.terms.cost().since(best.terms.cost()) < Micros(response_time.0 / 2)
+        && measured_or_tried(now, fleet, ledger, pool) < MEASURED_MIN
+    {
+        idle.inputs.replication_credit_us += idle.terms.cost().0;
+        idle.terms = idle.inputs.terms();
+    }
+}
+
+/// Workers that aren't slow, and that have been observed lately or will be once a request in flight is answered.
+fn measured_or_tried(now: Micros, fleet: &Fleet, ledger: &Ledger, pool: &str) -> usize {
+    let counts = |slot: &&Slot| {
+        let pace = fleet.get(**slot).map(|state| &state.pace);
+        pace.is_some_and(|pace| pace.slowdown == 1.0 && (pace.is_fresh(now) || ledger.own_requests(**slot) > 0))
+    };
+    fleet.pool(pool).iter().filter(counts).count()
 }

@@ -3,50 +3,57 @@
 //! Routers tell each other the turns that they send. Requests without a turn are known only here: those with a prompt of less than a
 //! block, and those that are refused or leave the queue. The other routers are assumed to have as many of them.
 
+use std::collections::BTreeMap;
+
 use cairn_index::{Role, WorkerId};
 
-use super::Routing;
 use crate::cache::conversations::Prompt as Previous;
-use crate::fleet::WorkerState;
-use crate::queue::line::Entry;
+use crate::fleet::{Fleet, WorkerState};
+use crate::load::ledger::Ledger;
+use crate::queue::{Queues, entry::Entry};
 use crate::scaling::arrivals::{Arrival, Arrivals, Prompt};
 use crate::scaling::sizing::{Worker, size};
-use crate::{MAX_FRAME_TURNS, Micros, Phase, RouterFrame, Sizing, Targets, Turn};
+use crate::{Micros, Sizing, Targets, Turn};
 
-impl Routing {
+/// What arrives for each pool if there are latency targets, and the state of the pools at one moment.
+pub(crate) struct Sizer<'a> {
+    pub(crate) now: Micros,
+    pub(crate) arrivals: &'a mut BTreeMap<String, Arrivals>,
+    pub(crate) fleet: &'a Fleet,
+    pub(crate) ledger: &'a Ledger,
+    pub(crate) queues: &'a Queues,
+}
+
+impl Sizer<'_> {
     /// `None` without any target.
     fn targets(&self) -> Option<Targets> {
-        Some(self.queue_limits?.targets).filter(|targets| *targets != Targets::default())
+        Some(self.queues.limits?.targets).filter(|targets| *targets != Targets::default())
     }
 
     /// The arrivals of a pool; `None` without any target.
-    fn arrivals(&mut self, now: Micros, pool: &str) -> Option<&mut Arrivals> {
+    fn arrivals(&mut self, pool: &str) -> Option<&mut Arrivals> {
         self.targets()?;
         if !self.arrivals.contains_key(pool) {
-            self.arrivals.insert(pool.to_owned(), Arrivals::new(now));
+            self.arrivals.insert(pool.to_owned(), Arrivals::new(self.now));
         }
-        let waiting = self.backlog(now, pool).all();
+        let waiting = self.queues.backlog(self.now, pool, self.ledger).all();
         let (fleet, ledger, arrivals) = (&self.fleet, &self.ledger, self.arrivals.get_mut(pool)?);
-        arrivals.sample(now, || {
+        arrivals.sample(self.now, || {
             // A split request is on its decode worker from the start.
             let answers = |slot: &&_| fleet.get(**slot).is_some_and(|state| state.facts.role != Role::Prefill);
-            let loads = fleet
-                .pool(pool)
-                .iter()
-                .filter(answers)
-                .map(|slot| ledger.load(now, *slot));
-            waiting
-                + loads
-                    .map(|load| u64::from(load.own.requests + load.others.requests))
-                    .sum::<u64>()
+            let slots = fleet.pool(pool).iter().filter(answers);
+            let loads = slots.map(|slot| ledger.load(self.now, *slot));
+            loads.fold(waiting, |sum, load| {
+                sum + u64::from(load.own.requests + load.others.requests)
+            })
         });
         Some(arrivals)
     }
 
-    fn arrivals_at(&mut self, now: Micros, worker: WorkerId) -> Option<&mut Arrivals> {
+    fn arrivals_at(&mut self, worker: WorkerId) -> Option<&mut Arrivals> {
         self.targets()?;
-        let pool = self.worker(worker)?.pool.clone();
-        self.arrivals(now, &pool)
+        let pool = &self.fleet.by_id(worker)?.facts.pool;
+        self.arrivals(pool)
     }
 
     fn routers(&self) -> f64 {
@@ -54,8 +61,8 @@ impl Routing {
     }
 
     /// The arrival of a turn that starts. A conversation that moves counts as if it had stayed, since engines come and go.
-    fn arrival_of(&self, now: Micros, turn: &Turn, previous: Option<Previous>) -> Option<Arrival> {
-        let (speeds, at) = (self.fleet.by_id(turn.worker)?.speeds, now.since(turn.waited));
+    fn arrival_of(&self, turn: &Turn, previous: Option<Previous>) -> Option<Arrival> {
+        let (speeds, at) = (self.fleet.by_id(turn.worker)?.speeds, self.now.since(turn.waited));
         let new = previous.map_or(turn.own_tokens, |previous| {
             let has_stayed = self.fleet.by_id(previous.worker).is_some_and(WorkerState::is_usable);
             let evicted = turn.lost_tokens.filter(|_| has_stayed).unwrap_or(0);
@@ -81,14 +88,12 @@ impl Routing {
     }
 
     /// Counts a request that this router sends.
-    pub(super) fn count_sent(&mut self, now: Micros, choice: &super::Decision, tokens: u32, turn: Option<&Turn>) {
-        if self.targets().is_none() || choice.is_copy {
-            return;
-        }
-        let arrival = match turn {
-            Some(turn) => self.arrival_of(now, turn, choice.rated.conversation.filter(|_| turn.previous.is_some())),
-            None => Some(Arrival {
-                at: choice.entry.map_or(now, |entry| entry.arrived),
+    pub(crate) fn count_sent(&mut self, choice: &crate::Decision, tokens: u32, turn: Option<&Turn>) {
+        if let Some(turn) = turn {
+            self.count_turn(turn, choice.rated.conversation.filter(|_| turn.previous.is_some()));
+        } else if !choice.is_copy {
+            let arrival = Arrival {
+                at: choice.pass.as_ref().map_or(self.now, |pass| pass.arrived),
                 count: self.routers(),
                 work: choice.terms.new_work,
                 prompt: Some(Prompt {
@@ -96,71 +101,59 @@ impl Routing {
                     own_tokens: tokens,
                     pause: None,
                 }),
-            }),
-        };
-        self.count(now, arrival.map(|arrival| (choice.prefill_worker(), arrival)));
+            };
+            self.count(choice.prefill_worker(), &arrival);
+        }
     }
 
-    /// The requests that another router has sent. Call before its frame is applied, which replaces their previous turns.
-    pub(super) fn arrivals_in(&self, now: Micros, frame: &RouterFrame) -> Vec<(WorkerId, Arrival)> {
-        let most = self.targets().map_or(0, |_| MAX_FRAME_TURNS);
-        let started = frame
-            .turns
-            .iter()
-            .take(most)
-            .filter(|turn| turn.phase == Phase::Started);
-        let arrivals = started.filter_map(|turn| {
-            let previous = turn.previous.and_then(|mark| self.conversations.find(&[mark]));
-            Some((turn.worker, self.arrival_of(now, turn, previous)?))
-        });
-        arrivals.collect()
+    /// Counts a turn of any router.
+    pub(crate) fn count_turn(&mut self, turn: &Turn, previous: Option<Previous>) {
+        if let Some(arrival) = self.targets().and_then(|_| self.arrival_of(turn, previous)) {
+            self.count(turn.worker, &arrival);
+        }
     }
 
-    /// Counts requests for the pools of their workers.
-    pub(super) fn count(&mut self, now: Micros, sent: impl IntoIterator<Item = (WorkerId, Arrival)>) {
-        for (worker, arrival) in sent {
-            if let Some(arrivals) = self.arrivals_at(now, worker) {
-                arrivals.add(now, &arrival);
-            }
+    fn count(&mut self, worker: WorkerId, arrival: &Arrival) {
+        if let (now, Some(arrivals)) = (self.now, self.arrivals_at(worker)) {
+            arrivals.add(now, arrival);
         }
     }
 
     /// Counts a request that is refused, or leaves the queue. More workers would have served it.
-    pub(super) fn count_unserved(&mut self, now: Micros, pool: &str, entry: &Entry) {
+    pub(crate) fn count_unserved(&mut self, pool: &str, entry: &Entry) {
         let arrival = unsent(entry, self.routers());
-        if let Some(arrivals) = self.arrivals(now, pool) {
+        if let (now, Some(arrivals)) = (self.now, self.arrivals(pool)) {
             arrivals.add(now, &arrival);
         }
     }
 
-    pub(super) fn count_response(&mut self, now: Micros, worker: WorkerId, tokens: u32) {
-        if let Some(arrivals) = self.arrivals_at(now, worker) {
+    pub(crate) fn count_response(&mut self, worker: WorkerId, tokens: u32) {
+        if let (now, Some(arrivals)) = (self.now, self.arrivals_at(worker)) {
             arrivals.add_response(now, tokens);
         }
     }
 
     /// `None` without any target, and until the router has seen some responses.
-    pub(super) fn size_for_targets(&mut self, now: Micros, pool: &str, splits: bool) -> Option<Sizing> {
-        self.arrivals(now, pool)?;
-        let (line, all) = (self.lines.get(pool), self.backlog(now, pool).all());
+    pub(crate) fn size_for_targets(&mut self, pool: &str, splits: bool) -> Option<Sizing> {
+        self.arrivals(pool)?;
+        let (line, all) = (
+            self.queues.line(pool),
+            self.queues.backlog(self.now, pool, self.ledger).all(),
+        );
         // Those that wait in other routers are assumed to be like these.
         let waiting = line.into_iter().flat_map(|line| {
-            let count = all as f64 / line.entries.len() as f64;
-            line.entries.values().map(move |entry| unsent(entry, count))
+            let count = all as f64 / line.backlog.all() as f64;
+            line.entries().map(move |entry| unsent(entry, count))
         });
-        let load = self.arrivals.get(pool)?.workload(now, waiting)?;
+        let load = self.arrivals.get(pool)?.workload(self.now, waiting)?;
         let prefill = if splits { self.mean_worker(pool, true) } else { None };
-        Some(size(
-            &load,
-            &self.mean_worker(pool, false)?,
-            prefill.as_ref(),
-            self.targets()?,
-        ))
+        let worker = self.mean_worker(pool, false)?;
+        Some(size(&load, &worker, prefill.as_ref(), self.targets()?))
     }
 
     /// The speeds of a pool, with the mean limits of its prefill workers or of its other ones.
     fn mean_worker(&self, pool: &str, is_prefill: bool) -> Option<Worker> {
-        let states = self.fleet.pool(pool).iter().filter_map(|slot| self.fleet.get(*slot));
+        let states = self.fleet.states(self.fleet.pool(pool));
         let of_role = states.filter(|state| (state.facts.role == Role::Prefill) == is_prefill);
         let mean = |of: fn(&WorkerState) -> u64| {
             let known = of_role.clone().map(of).filter(|limit| *limit > 0);

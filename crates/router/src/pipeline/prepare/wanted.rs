@@ -1,0 +1,87 @@
+//! Which workers a request may go to. The answer follows the fleet, also while the request waits.
+
+use std::sync::Arc;
+
+use super::gateway::Gateway;
+use super::routing_request::RoutingRequest;
+use super::stored_responses::StoredResponse;
+use super::{Parsed, Prepared, target_of};
+use crate::error::ApiError;
+use crate::fleet::Fleet;
+use crate::fleet::target::Target;
+
+/// What a waiting request says about its workers.
+pub(crate) struct Wanted {
+    model: Option<String>,
+    stored: Option<StoredResponse>,
+    gateway: Option<Arc<Gateway>>,
+}
+
+impl Wanted {
+    pub(crate) fn of(request: &Prepared) -> Self {
+        Self {
+            model: request.parsed.model.clone(),
+            stored: request.parsed.stored,
+            gateway: request.head.gateway.clone(),
+        }
+    }
+
+    /// Brings a waiting request up to date. If its model has lost all engines or moved to another pool, its decision names that.
+    pub(crate) fn refresh(&self, request: &mut RoutingRequest, fleet: &Fleet) {
+        let target = target(fleet, self.model.as_deref(), self.stored).ok();
+        if let Some(target) = target.filter(|target| target.pools().any(|pool| pool.name == request.pool.name)) {
+            restrict(request, &target, self.stored, self.gateway.as_deref());
+        }
+    }
+}
+
+impl Parsed {
+    /// The pools and the adapter that it is for.
+    pub(crate) fn target<'a>(&self, fleet: &'a Fleet) -> Result<Target<'a>, ApiError> {
+        target(fleet, self.model.as_deref(), self.stored)
+    }
+
+    /// Says which workers a request can go to.
+    pub(super) fn restrict(
+        &self,
+        request: &mut RoutingRequest,
+        target: &Target<'_>,
+        gateway: Option<&Gateway>,
+    ) -> Result<(), ApiError> {
+        restrict(request, target, self.stored, gateway);
+        gateway.map_or(Ok(()), |gateway| gateway.check(target))
+    }
+}
+
+fn target<'a>(fleet: &'a Fleet, model: Option<&str>, stored: Option<StoredResponse>) -> Result<Target<'a>, ApiError> {
+    match (model, stored, fleet.pools.split_first()) {
+        // A request for a stored response names no model.
+        (None, Some(_), Some((first, others))) => Ok(Target {
+            others,
+            ..Target::base(first)
+        }),
+        (model, ..) => target_of(fleet, model),
+    }
+}
+
+fn restrict(
+    request: &mut RoutingRequest,
+    target: &Target<'_>,
+    stored: Option<StoredResponse>,
+    gateway: Option<&Gateway>,
+) {
+    let others = target.pools().filter(|pool| pool.name != request.pool.name);
+    request.other_pools = others.map(|pool| pool.name.clone()).collect();
+    target.unsuitable.clone_into(&mut request.unsuitable);
+    let workers = || target.pools().flat_map(|pool| &pool.workers);
+    let tag = stored.and_then(|stored| stored.engine);
+    if let Some(tag) = tag.filter(|tag| workers().any(|worker| worker.engine.tag == *tag)) {
+        let others = workers().filter(|worker| worker.engine.tag != tag);
+        request.unsuitable.extend(others.map(|worker| worker.id));
+    }
+    if let Some(gateway) = gateway {
+        let others = workers().filter(|worker| !gateway.reaches(worker));
+        request.unsuitable.extend(others.map(|worker| worker.id));
+        request.streamed &= !gateway.buffers_response;
+    }
+}

@@ -1,0 +1,76 @@
+//! Keeps splits within one revision of engines.
+//!
+//! Other avoided pairs are a last resort, and these never are. So the rule takes roles away from the candidates, and a record of
+//! the decision can be verified without knowing revisions.
+
+use std::num::NonZeroU32;
+
+use cairn_index::WorkerId;
+
+use crate::choice::selection::Selection;
+use crate::{Candidate, ChoiceError, IneligibleReason, Plan, WorkerFacts};
+
+impl WorkerFacts {
+    /// The [`WorkerFacts::variant`] of workers with these hashes of their tokenizer and of their revision, which may be unknown.
+    #[must_use]
+    pub fn variant_of(tokenizer: u64, revision: Option<NonZeroU32>) -> u64 {
+        u64::from(revision.map_or(0, NonZeroU32::get)) << 32 | tokenizer & u64::from(u32::MAX)
+    }
+
+    pub(crate) fn tokenizer(&self) -> u32 {
+        self.variant as u32
+    }
+
+    /// 0 if it is unknown.
+    pub(crate) fn revision(&self) -> u32 {
+        (self.variant >> 32) as u32
+    }
+}
+
+/// Whether two values are equal, or one is 0 for unknown.
+pub(crate) fn may_be_equal(one: u32, other: u32) -> bool {
+    one == other || one == 0 || other == 0
+}
+
+/// Calls `select` so that it pairs no workers of different revisions.
+pub(crate) fn within_revisions(
+    revision: impl Fn(WorkerId) -> u32,
+    candidates: &mut [Candidate],
+    may_split: bool,
+    select: impl Fn(&[Candidate]) -> Result<Selection, ChoiceError>,
+) -> Result<Selection, ChoiceError> {
+    if !may_split {
+        return select(candidates);
+    }
+    let mut decoding = Vec::new();
+    for own in candidates.iter().filter(|c| c.decode_leg).map(|c| revision(c.worker)) {
+        if !decoding.contains(&own) {
+            decoding.push(own);
+        }
+    }
+    // Only the best few prefill workers are combined with decode workers, so those without a partner must not be among them.
+    let mut lacks_partner = false;
+    for prefill in candidates.iter_mut().filter(|c| c.prefill_leg && !decoding.is_empty()) {
+        let own = revision(prefill.worker);
+        prefill.prefill_leg = decoding.iter().any(|other| may_be_equal(own, *other));
+        lacks_partner |= !prefill.prefill_leg;
+    }
+    let selection = select(candidates).map_err(|error| match error {
+        ChoiceError::NoneEligible { workers, .. } if lacks_partner => ChoiceError::NoneEligible {
+            workers,
+            most: IneligibleReason::Role,
+        },
+        ChoiceError::NoneEligible { .. } | ChoiceError::EmptyPool => error,
+    })?;
+    match selection.plan {
+        // The last resort takes any pair. Its prefill worker has a partner of its own revision.
+        Plan::Split { prefill, decode } if !may_be_equal(revision(prefill), revision(decode)) => {
+            for candidate in candidates.iter_mut() {
+                candidate.prefill_leg &= candidate.worker == prefill;
+                candidate.decode_leg &= may_be_equal(revision(prefill), revision(candidate.worker));
+            }
+            select(candidates)
+        }
+        Plan::Split { .. } | Plan::Whole { .. } => Ok(selection),
+    }
+}

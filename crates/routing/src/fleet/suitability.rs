@@ -1,0 +1,61 @@
+//! Which workers can serve a request.
+
+use cairn_index::WorkerId;
+
+use super::{Fleet, WorkerState};
+use crate::ids::Slot;
+use crate::{BreakerState, IneligibleReason, Load, Micros, RequestFacts};
+
+/// What a worker needs to serve a request.
+pub(crate) struct Requirements<'a> {
+    pub(crate) adapter: &'a str,
+    pub(crate) excluded: &'a [WorkerId],
+    /// Its `max_model_len` must be at least this.
+    pub(crate) length: u32,
+    /// Whether progress counts in place of health checks.
+    pub(crate) doubts_checks: bool,
+    /// The draining worker that may serve it, because its conversation is there.
+    pub(crate) keeper: Option<WorkerId>,
+}
+
+impl<'a> Requirements<'a> {
+    pub(crate) fn of(fleet: &Fleet, slots: &[Slot], request: &RequestFacts<'a>) -> Self {
+        let prompt = match request.longest_prompt {
+            0 => request.prompt_tokens,
+            longest => longest,
+        };
+        let whole = prompt.saturating_add(request.max_output.max(1));
+        let mut states = fleet.states(slots);
+        // If no engine has room for the whole output, any that has room for the prompt may shorten it or name the error.
+        let fits = states.any(|state| !(1..whole).contains(&state.facts.max_model_len));
+        Self {
+            adapter: request.adapter,
+            excluded: request.excluded,
+            length: if fits { whole } else { prompt.saturating_add(1) },
+            doubts_checks: fleet.doubts_checks(slots),
+            keeper: None,
+        }
+    }
+
+    /// Why a worker can't serve the request in any role.
+    pub(crate) fn ineligible_reason(&self, now: Micros, state: &WorkerState, load: &Load) -> Option<IneligibleReason> {
+        let (facts, progress) = (&state.facts, &state.progress);
+        let has_adapter = || facts.adapters.binary_search_by(|a| (**a).cmp(self.adapter)).is_ok();
+        Some(match state.circuit_breaker.state(now) {
+            _ if !facts.healthy => IneligibleReason::Unhealthy,
+            _ if facts.asleep => IneligibleReason::Asleep,
+            _ if facts.draining && self.keeper != Some(facts.worker) => IneligibleReason::Draining,
+            _ if self.excluded.contains(&facts.worker) => IneligibleReason::Excluded,
+            _ if !self.adapter.is_empty() && !has_adapter() => IneligibleReason::AdapterMissing,
+            _ if (1..self.length).contains(&facts.max_model_len) => IneligibleReason::TooLong,
+            _ if state.is_stalled(now) && !progress.is_trial_due(now) => IneligibleReason::Stalled,
+            _ if facts.fails_checks && !(self.doubts_checks && progress.is_recent(now)) => {
+                IneligibleReason::FailsChecks
+            }
+            BreakerState::Open => IneligibleReason::BreakerOpen,
+            BreakerState::Paused => IneligibleReason::Backpressure,
+            _ if (1..=load.in_flight()).contains(&facts.max_in_flight) => IneligibleReason::AtLimit,
+            BreakerState::Closed | BreakerState::Trial => return None,
+        })
+    }
+}

@@ -1,0 +1,174 @@
+//! Draws the consequences of an attempt for its workers and its request.
+
+use std::collections::BTreeSet;
+
+use cairn_index::WorkerId;
+
+use super::outcome::{EndedBy, Outcome};
+use super::quarantine::{Incident, Kind, Quarantine};
+use crate::fleet::Fleet;
+use crate::{Ending, Failure, Micros, Plan, Ticket, TransferHealth};
+
+/// A worker that is stalled for this long counts as dead for the requests that it stalled with. A compilation takes less.
+const DEAD_AFTER_STALL: Micros = Micros::from_ms(60_000);
+
+/// The time limits that operators can set.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TimeLimits {
+    /// Time without progress after which an engine that has closed its port won't finish its requests; `None`: never.
+    pub silence: Option<Micros>,
+    /// Time for which a request is refused after engines have died with it; 0: none is.
+    pub quarantine: Micros,
+}
+
+impl Default for TimeLimits {
+    fn default() -> Self {
+        Self {
+            silence: Some(Micros::from_ms(15_000)),
+            quarantine: Micros::from_ms(600_000),
+        }
+    }
+}
+
+/// What is held against requests, workers and pairs of workers.
+#[derive(Debug, Default)]
+pub(crate) struct Health {
+    pub(crate) transfers: TransferHealth,
+    pub(crate) quarantine: Quarantine,
+    /// The workers that are still to be examined.
+    pub(crate) suspects: BTreeSet<WorkerId>,
+    pub(crate) limits: TimeLimits,
+}
+
+impl Health {
+    /// `blamed` is as for [`crate::Routing::finish`].
+    pub(crate) fn judge(&mut self, fleet: &mut Fleet, ticket: &Ticket, outcome: &Outcome, blamed: Option<WorkerId>) {
+        let (now, ending) = (outcome.at, outcome.ending);
+        let (worker, other) = match (ticket.plan(), blamed) {
+            (_, Some(worker)) | (Plan::Whole { worker }, None) => (worker, None),
+            (Plan::Split { prefill, decode }, None) => (decode, (ticket.awaited.worker == prefill).then_some(prefill)),
+        };
+        if let Ending::Done { .. } = ending {
+            return self.on_served(now, fleet, ticket, worker);
+        }
+        if let (Some(prefill), Ending::Failed(Failure::Errored), false) = (other, ending, ticket.fetches) {
+            self.transfers.suspect(now, prefill, worker);
+        }
+        for worker in [worker].into_iter().chain(other) {
+            self.on_unserved(fleet, ticket, outcome, worker, other.is_none());
+        }
+    }
+
+    fn on_served(&mut self, now: Micros, fleet: &mut Fleet, ticket: &Ticket, worker: WorkerId) {
+        if let Plan::Split { prefill, decode } = ticket.plan() {
+            self.transfers.acquit(prefill, decode);
+        }
+        for id in [ticket.prefill_worker(), worker] {
+            if let Some(state) = fleet.by_id_mut(id) {
+                state.suspicion.on_served(now);
+                state.circuit_breaker.on_success();
+            }
+        }
+        if let Some(state) = fleet.by_id_mut(worker) {
+            state.circuit_breaker.on_complete();
+        }
+        for (other, incident) in self.quarantine.acquit(ticket.fingerprint) {
+            let may_eject = fleet.may_eject(now, other);
+            if let Some(state) = fleet.by_id_mut(other).filter(|_| incident.kind == Kind::Witness) {
+                let is_on_trial = state.circuit_breaker.is_on_trial();
+                if state.suspicion.on_served_elsewhere(incident.at, is_on_trial) {
+                    state.circuit_breaker.on_proof(now, may_eject);
+                }
+            }
+        }
+    }
+
+    /// `is_alone`: the ending can't come from the other worker of a split.
+    fn on_unserved(&mut self, fleet: &mut Fleet, ticket: &Ticket, outcome: &Outcome, worker: WorkerId, is_alone: bool) {
+        let (now, ending) = (outcome.at, outcome.ending);
+        let may_eject = ending == Ending::Failed(Failure::Unreachable) && fleet.may_eject(now, worker);
+        let Some(state) = fleet.by_id_mut(worker) else {
+            return;
+        };
+        let (suspicion, breaker) = (&mut state.suspicion, &mut state.circuit_breaker);
+        let kind = match ending {
+            Ending::Done { .. } | Ending::Refused | Ending::Failed(Failure::NotFound | Failure::TooLong) => {
+                return breaker.on_success();
+            }
+            Ending::Failed(Failure::Unreachable) if is_alone => return breaker.on_fault(now, may_eject),
+            // A stalled worker is avoided until it shows progress, and no longer.
+            Ending::Failed(Failure::Stalled) => return breaker.on_neutral(),
+            _ if outcome.by == EndedBy::Client => return breaker.on_neutral(),
+            Ending::Cancelled | Ending::Interrupted => {
+                breaker.on_neutral();
+                suspicion.check();
+                Kind::Interrupted
+            }
+            Ending::Failed(Failure::Overloaded { after }) => {
+                // Engines also reject single requests, for example for their priority.
+                let is_believed = after.is_some() || suspicion.overload(now) != Some(false);
+                match is_alone && is_believed && !suspicion.is_dead {
+                    true => breaker.on_backpressure(now, after),
+                    false => breaker.on_neutral(),
+                }
+                suspicion.on_failure(true);
+                Kind::Ended
+            }
+            Ending::Failed(Failure::Unreachable | Failure::Broken | Failure::Errored | Failure::Empty) => {
+                breaker.on_failure();
+                suspicion.on_failure(false);
+                if is_alone && !ticket.fetches {
+                    Kind::Witness
+                } else {
+                    Kind::Ended
+                }
+            }
+        };
+        if suspicion.is_open() {
+            self.suspects.insert(worker);
+        }
+        if kind == Kind::Witness {
+            let earlier = self.quarantine.of(ticket.fingerprint);
+            for (other, _) in earlier.filter(|(other, found)| *other != worker && found.kind == Kind::Witness) {
+                if let Some(state) = fleet.by_id_mut(other) {
+                    state.suspicion.on_failed_elsewhere();
+                }
+            }
+        }
+        if !ticket.has_stalled {
+            self.add_incident(now, fleet, ticket, worker, kind);
+        }
+    }
+
+    pub(crate) fn add_incident(&mut self, now: Micros, fleet: &Fleet, ticket: &Ticket, worker: WorkerId, kind: Kind) {
+        let Some(state) = fleet.by_id(worker) else { return };
+        let incident = Incident {
+            engine: state.facts.engine,
+            sent: ticket.sent,
+            at: now,
+            may_have_killed: ticket.found_sound,
+            kind,
+        };
+        self.quarantine.add(ticket.fingerprint, worker, incident);
+    }
+
+    /// Looks at the workers of recent incidents: their engines may have died since.
+    pub(crate) fn review_incidents(&mut self, now: Micros, fleet: &mut Fleet) {
+        self.quarantine.expire(now, self.limits.quarantine);
+        let watched: BTreeSet<WorkerId> = self.quarantine.watched(now).collect();
+        for worker in watched {
+            let Some(state) = fleet.by_id_mut(worker) else {
+                continue;
+            };
+            let is_stalled = state.is_stalled(now);
+            if !state.facts.healthy || (is_stalled && state.progress.silence(now) >= DEAD_AFTER_STALL) {
+                self.quarantine.on_death(now, worker);
+            } else if is_stalled {
+                self.quarantine.on_stalled(now, worker);
+            } else if state.facts.fails_checks {
+                state.suspicion.check();
+                self.suspects.insert(worker);
+            }
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! A request as the queue knows it.
+
+use cairn_blocks::BlockKey;
+use cairn_index::WorkerId;
+
+use super::fit::LOOKAHEAD;
+use super::line::{FlowKey, LaneId};
+use crate::{Claim, Decision, Micros, QueueId};
+
+/// A little prefill time ranks like arriving this multiple of it later. That approaches [`OVERTAKEN_MAX`] for the longest prompts, so
+/// no request is overtaken for longer by those of its tenant and class.
+const WORK_WEIGHT: f64 = 10.0;
+const OVERTAKEN_MAX: Micros = Micros::from_ms(90_000);
+/// Limits estimates to far more than any request takes, so that no sum can overflow.
+pub(super) const TIME_MAX_US: u64 = 1 << 40;
+
+/// Whether a request needs room in the working set.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Hold {
+    None,
+    /// It begins a conversation.
+    Possible,
+    /// Its longest wait is over, so it may begin without room. It still can't pass one that is held.
+    Ended,
+}
+
+/// What the requests of a lane need.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Needs {
+    pub(super) adapter: String,
+    pub(super) other_pools: Vec<String>,
+    pub(super) excluded: Vec<WorkerId>,
+    /// The least `max_model_len`; 0 if every worker has enough.
+    pub(super) length: u32,
+    pub(super) may_split: bool,
+    /// The draining worker that may still serve them.
+    pub(super) keeper: Option<WorkerId>,
+    pub(super) hold: Hold,
+}
+
+/// What a request takes of its best worker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Size {
+    /// Its prefill as tokens, work and time.
+    pub(crate) new_tokens: u32,
+    pub(crate) work: u64,
+    pub(crate) prefill_us: u64,
+    /// KV memory and engine time until its response ends.
+    pub(crate) memory_tokens: u32,
+    pub(crate) engine_us: u64,
+}
+
+impl Size {
+    pub(super) fn of(choice: &Decision) -> Self {
+        let (terms, output) = (&choice.terms, choice.rated.output_tokens);
+        let prefill_us = terms.prefill_us.saturating_add(terms.fetch_us).min(TIME_MAX_US);
+        let inputs = choice.candidate(choice.answering_worker()).map(|c| &c.inputs);
+        let decode_us = inputs.map_or(0, |i| i.speeds.response_us(i.prompt_tokens, output, i.in_flight + 1));
+        Self {
+            new_tokens: terms.new_tokens,
+            work: terms.new_work,
+            prefill_us,
+            memory_tokens: inputs.map_or(0, |i| i.prompt_tokens.saturating_add(output)),
+            engine_us: prefill_us + decode_us.min(TIME_MAX_US),
+        }
+    }
+
+    pub(crate) fn is_long(self) -> bool {
+        self.prefill_us > LOOKAHEAD.0
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Entry {
+    pub(crate) id: QueueId,
+    pub(super) claim: Claim,
+    pub(crate) arrived: Micros,
+    /// It goes before the requests of its flow with a later rank.
+    pub(super) rank: Micros,
+    /// From this time it can't meet its target.
+    pub(super) late_from: Micros,
+    pub(crate) size: Size,
+    pub(crate) hold: Hold,
+    /// The worker that it waits for by its latest decision, and until when it takes no other.
+    pub(super) worker: WorkerId,
+    pub(super) pinned_until: Micros,
+    /// The mark and the worker of the turn that it continues.
+    pub(crate) previous: Option<(BlockKey, WorkerId)>,
+    /// It isn't examined again before this time.
+    pub(super) next_turn: Micros,
+    pub(super) flow: FlowKey,
+    pub(super) lane: LaneId,
+}
+
+impl Entry {
+    pub(super) fn new(now: Micros, id: QueueId, flow: FlowKey, choice: &Decision, claim: Claim) -> Self {
+        let (size, arrived) = (Size::of(choice), now.since(claim.waited));
+        let begins = choice.begins && !claim.is_unrecognised;
+        let previous = choice.rated.conversation;
+        let previous = previous.filter(|previous| !begins && !previous.is_continued && previous.ended.is_some());
+        // In crowded caches, a later turn would lose its prefix while others overtake it.
+        let is_overtaken = previous.is_none() || !choice.is_crowded;
+        let (weighted, most) = (WORK_WEIGHT * size.prefill_us as f64, OVERTAKEN_MAX.0 as f64);
+        let delay = Micros(u64::from(is_overtaken) * (most * weighted / (most + weighted)) as u64);
+        let needed = Micros(size.prefill_us).plus(LOOKAHEAD);
+        Self {
+            id,
+            claim,
+            arrived,
+            rank: arrived.plus(delay),
+            late_from: arrived.plus(claim.target.map_or(Micros::NEVER, |target| target.since(needed))),
+            size,
+            hold: if begins { Hold::Possible } else { Hold::None },
+            worker: choice.prefill_worker(),
+            pinned_until: now,
+            previous: previous.map(|previous| (previous.mark, previous.worker)),
+            next_turn: now,
+            flow,
+            lane: LaneId::default(),
+        }
+    }
+
+    /// From this time it can't meet its deadline.
+    pub(super) fn expires(&self) -> Micros {
+        let spare = self.claim.deadline.map(|time| time.since(Micros(self.size.prefill_us)));
+        self.arrived.plus(spare.unwrap_or(Micros::NEVER))
+    }
+
+    /// When its next time limit ends.
+    pub(super) fn due(&self) -> Micros {
+        let hold = (self.hold == Hold::Possible).then(|| self.arrived.plus(self.claim.max_wait));
+        let late = (!self.flow.is_late()).then_some(self.late_from);
+        hold.into_iter().chain(late).fold(self.expires(), Micros::min)
+    }
+}

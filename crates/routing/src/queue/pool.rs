@@ -1,0 +1,262 @@
+//! The queue of one pool. New and waiting requests all leave through [`Queue::admit`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cairn_index::WorkerId;
+
+use super::entry::{Entry, Hold, Size, TIME_MAX_US};
+use super::fit::{Ahead, Ask, Contest, Fit, Obstacle, Part, fit};
+use super::line::{FlowKey, Line};
+use super::look::{Look, Waiting};
+use super::view::{View, Worker};
+use crate::{Claim, DISPATCH_INTERVAL, Decision, Exit, Micros, QueueId, Refusal, RequestFacts};
+
+/// A request is overdue when it has waited for this long, or is late for its target.
+const PATIENCE: Micros = Micros::from_ms(30_000);
+/// Overdue requests go first with one of so many parts of the engines' time.
+const OVERDUE_PARTS: u64 = 10;
+/// Time after which a request that waits for one worker is compared with the others again.
+const PIN_TIME: Micros = Micros::from_ms(250);
+
+/// A request with the workers that are best for it now.
+type Proposal<'a> = (&'a RequestFacts<'a>, &'a Decision);
+
+/// A request has left for an engine, and its tenant was charged for its size.
+#[derive(Clone, Debug)]
+pub(crate) struct Pass {
+    pub(crate) pool: Arc<str>,
+    pub(crate) exit: Exit,
+    pub(crate) arrived: Micros,
+    pub(crate) size: Size,
+    /// See [`crate::Turn::is_admitted`].
+    pub(crate) is_admitted: bool,
+    flow: FlowKey,
+    weight: u32,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Queue {
+    pub(super) pool: Arc<str>,
+    /// Whether the router has more requests than its limits allow, and refuses none. Nothing is held for the working set then.
+    is_overfull: bool,
+    line: Line,
+    /// Engine time that requests get before the next overdue one goes first.
+    overdue_debt_us: u64,
+    /// One target after the last request that left in time for it. Until then, more of those are expected.
+    in_time_until: Micros,
+    /// The tenant of the last request that left, and until when the pool counts as shared by several.
+    last_tenant: Option<u64>,
+    shared_until: Micros,
+}
+
+impl Queue {
+    pub(crate) fn line(&self) -> &Line {
+        &self.line
+    }
+
+    pub(super) fn flow_of(&mut self, claim: &Claim) -> FlowKey {
+        self.line.flow_of(claim, false)
+    }
+
+    pub(crate) fn remove(&mut self, id: QueueId) -> Option<Entry> {
+        self.line.remove(id)
+    }
+
+    /// The request to examine next.
+    pub(super) fn next(&mut self, view: View<'_>, is_overfull: bool) -> Option<Waiting> {
+        self.is_overfull = is_overfull;
+        let expired = self.line.advance(view.now).map(|id| Waiting::new(id, None));
+        expired.or_else(|| (!self.line.is_empty()).then(|| Look::new(self, view).next())?)
+    }
+
+    /// Lets a request go to the workers of `choice`, or refuses it, or puts it into the line. `waiting` is `None` for a new one.
+    pub(crate) fn admit(
+        &mut self,
+        view: View<'_>,
+        mut entry: Entry,
+        (request, choice): Proposal<'_>,
+        waiting: Option<&Waiting>,
+    ) -> Result<Option<Pass>, Refusal> {
+        let now = view.now;
+        if entry.claim.is_retry {
+            return Ok(Some(self.pass(now, &entry, Exit::Turn, true)));
+        }
+        self.is_overfull &= waiting.is_some() || !self.line.is_empty();
+        entry.size = Size::of(choice);
+        let needs = |entry: &Entry| view.needs(request, choice.keeper(), entry.hold);
+        let room = match entry.hold != Hold::None && view.is_limited(&self.pool) {
+            true => self.room_to_begin(view, &entry, &view.workers(&self.pool, &needs(&entry))),
+            false => u64::MAX,
+        };
+        let mut exit = waiting.and_then(|waiting| waiting.exit);
+        let mut obstacle = self.obstacle(view, &entry, choice, waiting, room);
+        if exit.is_none() && obstacle.is_none() {
+            exit = Some(Exit::Turn);
+            if !self.line.is_empty() {
+                self.line.insert(entry, needs(&entry));
+                let turn = Look::new(self, view).next().filter(|turn| turn.id == entry.id);
+                self.line.remove(entry.id);
+                obstacle = self.obstacle(view, &entry, choice, turn.as_ref(), room);
+                exit = turn.and_then(|turn| turn.exit);
+            }
+        }
+        let (first_token, deadline) = (now.since(entry.arrived).plus(choice.terms.ttft()), entry.claim.deadline);
+        let misses_deadline = |wait| deadline.is_some_and(|deadline| first_token.plus(wait) > deadline);
+        let is_admitted = u64::from(entry.size.new_tokens) <= room;
+        let is_shed = || entry.claim.is_sheddable && now >= entry.late_from && !choice.has_idle_worker();
+        match (exit, obstacle) {
+            (Some(Exit::Shutdown), _) => return Ok(Some(self.pass(now, &entry, Exit::Shutdown, is_admitted))),
+            _ if waiting.is_some_and(|own| own.is_displaced) => return Err(Refusal::Full(self.time_to_empty(view))),
+            _ if misses_deadline(Micros(0)) => return Err(Refusal::Deadline(self.time_to_empty(view))),
+            (Some(Exit::Turn), None) if !is_admitted => {
+                return Ok(Some(self.pass(now, &entry, Exit::HoldEnded, false)));
+            }
+            (Some(exit), None) => return Ok(Some(self.pass(now, &entry, exit, is_admitted))),
+            _ if now >= entry.expires() => return Err(Refusal::Deadline(self.time_to_empty(view))),
+            _ if waiting.is_some() && is_shed() => return Err(Refusal::Shed(self.time_to_empty(view))),
+            _ => {}
+        }
+        if let Some(waiting) = waiting {
+            self.line.age(now, &mut entry);
+            let full = obstacle.filter(|(_, obstacle)| waiting.exit.is_some() && *obstacle != Obstacle::WorkingSet);
+            (entry.worker, entry.pinned_until) =
+                full.map_or((choice.prefill_worker(), now), |(id, _)| (id, now.plus(PIN_TIME)));
+            entry.next_turn = now.plus(DISPATCH_INTERVAL);
+        }
+        entry.lane = self.line.insert(entry, needs(&entry));
+        if waiting.is_none() && deadline.is_some() && misses_deadline(self.expected_wait(view, &entry)) {
+            self.line.remove(entry.id);
+            return Err(Refusal::Deadline(self.time_to_empty(view)));
+        }
+        Ok(None)
+    }
+
+    /// The worker of a decision that the request doesn't fit now, and why.
+    fn obstacle(
+        &self,
+        view: View<'_>,
+        entry: &Entry,
+        choice: &Decision,
+        turn: Option<&Waiting>,
+        room: u64,
+    ) -> Option<(WorkerId, Obstacle)> {
+        let (exit, ahead) = turn.map_or((None, Ahead::NONE), |turn| (turn.exit, &turn.ahead));
+        let mut prompt = self.ask(view.now, entry, exit.unwrap_or(Exit::Turn), room);
+        prompt.is_held &= entry.hold == Hold::Possible;
+        let (computing, answering, contest) = (choice.prefill_worker(), choice.answering_worker(), self.contest(view));
+        let at = |id, part| match fit(&Ask { part, ..prompt }, &view.worker(id)?, &contest, ahead) {
+            Fit::Later(obstacle) => Some((id, obstacle)),
+            Fit::Now | Fit::Never(_) => None,
+        };
+        at(computing, prompt.part).or_else(|| (answering != computing).then(|| at(answering, Part::Response))?)
+    }
+
+    /// How a new request would fit each worker, behind all that wait in its class or a higher one.
+    pub(crate) fn explain(
+        &self,
+        view: View<'_>,
+        entry: &Entry,
+        (request, choice): Proposal<'_>,
+    ) -> BTreeMap<WorkerId, Fit> {
+        let workers = view.workers(&self.pool, &view.needs(request, choice.keeper(), entry.hold));
+        let ask = self.ask(view.now, entry, Exit::Turn, self.room_to_begin(view, entry, &workers));
+        let (mut look, contest) = (Look::new(self, view), self.contest(view));
+        let ahead = look.next().map_or(look.ahead, |turn| turn.ahead);
+        let fit_of = |worker: &Worker<'_>| {
+            let part = if worker.parts.0 { ask.part } else { Part::Response };
+            (worker.id, fit(&Ask { part, ..ask }, worker, &contest, &ahead))
+        };
+        workers.iter().map(fit_of).collect()
+    }
+
+    /// How long a new request in the line will wait at least. Only lanes count that compete for all of its workers.
+    fn expected_wait(&self, view: View<'_>, entry: &Entry) -> Micros {
+        let (contest, is_limited) = (self.contest(view), view.is_limited(&self.pool));
+        if is_limited && entry.hold != Hold::None {
+            return self.line.wait_in_flow(view.now, entry);
+        }
+        let workers_of = |lane| -> Vec<WorkerId> {
+            let fits = |w: &Worker<'_>| !matches!(fit(&Ask::default(), w, &contest, Ahead::NONE), Fit::Never(_));
+            let workers = view.workers(&self.pool, self.line.needs(lane));
+            workers.into_iter().filter(fits).map(|worker| worker.id).collect()
+        };
+        let own = workers_of(entry.lane);
+        let wait_us = |first: &Entry| {
+            let (theirs, is_held) = (workers_of(first.lane), is_limited && first.hold != Hold::None);
+            let competes = !is_held && own.iter().all(|id| theirs.binary_search(id).is_ok());
+            competes.then(|| self.line.ahead_us(entry, first.lane) / theirs.len().max(1) as u64)
+        };
+        Micros(self.line.oldest().filter_map(wait_us).sum())
+    }
+
+    /// Charges the tenant of a request that goes to an engine.
+    fn pass(&mut self, now: Micros, entry: &Entry, exit: Exit, is_admitted: bool) -> Pass {
+        let (claim, flow, size) = (entry.claim, entry.flow, entry.size);
+        self.line.on_turn(flow, claim.weight, size.engine_us);
+        self.overdue_debt_us += u64::from(exit == Exit::Overdue) * OVERDUE_PARTS * size.engine_us;
+        self.overdue_debt_us = self.overdue_debt_us.saturating_sub(size.engine_us);
+        if *self.last_tenant.get_or_insert(claim.tenant) != claim.tenant {
+            (self.last_tenant, self.shared_until) = (Some(claim.tenant), now.plus(PATIENCE));
+        }
+        if let Some(target) = claim.target.filter(|_| now < entry.late_from) {
+            self.in_time_until = now.plus(target);
+        }
+        Pass {
+            pool: self.pool.clone(),
+            exit,
+            arrived: entry.arrived,
+            size,
+            is_admitted,
+            flow,
+            weight: claim.weight,
+        }
+    }
+
+    /// Replaces the estimate for a request that has ended by the engine time that it has used.
+    pub(crate) fn settle(&mut self, pass: &Pass, engine_us: u64) {
+        self.line.charge(pass.flow, pass.weight, pass.size.engine_us, engine_us);
+        let more_us = u64::from(pass.exit == Exit::Overdue) * engine_us.saturating_sub(pass.size.engine_us);
+        self.overdue_debt_us += (OVERDUE_PARTS - 1) * more_us.min(TIME_MAX_US);
+    }
+
+    /// `room` is that of the working set.
+    pub(super) fn ask(&self, now: Micros, entry: &Entry, exit: Exit, room: u64) -> Ask {
+        let (class, size) = (entry.claim.class, entry.size);
+        let part = match exit {
+            Exit::Overdue if self.line.highest_class() > Some(class) => Part::Outranked,
+            _ if (entry.late_from..self.in_time_until).contains(&now) => Part::Late,
+            _ => Part::Prompt,
+        };
+        let is_held = u64::from(size.new_tokens) > room && !self.is_overfull;
+        Ask {
+            part,
+            size,
+            class,
+            is_held,
+        }
+    }
+
+    pub(super) fn room_to_begin(&self, view: View<'_>, entry: &Entry, workers: &[Worker<'_>]) -> u64 {
+        if entry.hold == Hold::None {
+            return u64::MAX;
+        }
+        let longest = self.line.longest_wait(view.now, true);
+        view.room_to_begin(&self.pool, workers, longest.max(view.now.since(entry.arrived)))
+    }
+
+    pub(super) fn contest(&self, view: View<'_>) -> Contest {
+        view.contest(&self.pool, self.line.backlog.all(), view.now < self.shared_until)
+    }
+
+    /// The requests that may go before their turn now.
+    pub(super) fn overdue(&self, now: Micros) -> impl Iterator<Item = QueueId> {
+        let oldest = self.line.oldest().filter(|_| self.overdue_debt_us == 0);
+        oldest
+            .filter_map(move |first| (first.flow.is_late() || now.since(first.arrived) >= PATIENCE).then_some(first.id))
+    }
+
+    pub(crate) fn time_to_empty(&self, view: View<'_>) -> Micros {
+        Micros(self.line.prefill_us() / self.contest(view).workers.max(1)).max(self.line.longest_wait(view.now, false))
+    }
+}

@@ -1,0 +1,132 @@
+//! All that a queue sees of the fleet. It is read at each look, so the queue follows every change at once.
+
+use cairn_index::WorkerId;
+
+use super::entry::{Hold, Needs};
+use super::fit::Contest;
+use super::gate::Gate;
+use crate::choice::selection::is_last_resort;
+use crate::fleet::Fleet;
+use crate::fleet::suitability::Requirements;
+use crate::load::ledger::{Backlog, Ledger};
+use crate::{IneligibleReason, Load, Micros, RequestFacts, Speeds};
+
+#[derive(Clone, Copy)]
+pub(crate) struct View<'a> {
+    pub(super) now: Micros,
+    fleet: &'a Fleet,
+    ledger: &'a Ledger,
+}
+
+/// A worker at one moment.
+pub(super) struct Worker<'a> {
+    pub(super) id: WorkerId,
+    /// Why a decision wouldn't choose it.
+    pub(super) unsuitable: Option<IneligibleReason>,
+    /// Whether it would compute prompts, and whether it would generate responses.
+    pub(super) parts: (bool, bool),
+    pub(super) load: Load,
+    pub(super) speeds: &'a Speeds,
+    /// Both are 0 if they are unknown.
+    pub(super) slots: u32,
+    pub(super) capacity_tokens: u64,
+    pub(super) since_long_prefill: Micros,
+}
+
+impl Worker<'_> {
+    pub(super) fn used_tokens(&self) -> u64 {
+        self.load.running_tokens(self.capacity_tokens) + self.load.own.prefill_tokens
+    }
+}
+
+impl<'a> View<'a> {
+    pub(crate) fn new(now: Micros, fleet: &'a Fleet, ledger: &'a Ledger) -> Self {
+        Self { now, fleet, ledger }
+    }
+
+    /// A worker that a decision has chosen.
+    pub(super) fn worker(self, id: WorkerId) -> Option<Worker<'a>> {
+        let slot = self.fleet.slot(id)?;
+        self.fleet.get(slot).map(|state| Worker {
+            id,
+            unsuitable: None,
+            parts: (true, true),
+            load: self.ledger.load(self.now, slot),
+            speeds: &state.speeds,
+            slots: state.slots,
+            capacity_tokens: state.facts.capacity_tokens,
+            since_long_prefill: self.now.since(state.long_prefill_ended),
+        })
+    }
+
+    /// All workers, sorted by id. As in a decision, the last resorts are suitable if no others can serve a request.
+    pub(super) fn workers(self, pool: &str, needs: &Needs) -> Vec<Worker<'a>> {
+        let slots = self.fleet.slots_of(pool, &needs.other_pools);
+        let requirements = Requirements {
+            adapter: &needs.adapter,
+            excluded: &needs.excluded,
+            length: needs.length,
+            doubts_checks: self.fleet.doubts_checks(&slots),
+            keeper: needs.keeper,
+        };
+        let judge = |slot: &_| {
+            let state = self.fleet.get(*slot)?;
+            let mut worker = self.worker(state.facts.worker)?;
+            let reason = requirements.ineligible_reason(self.now, state, &worker.load);
+            worker.parts = state.facts.parts(needs.may_split && reason.is_none());
+            worker.unsuitable = reason.or((worker.parts == (false, false)).then_some(IneligibleReason::Role));
+            Some(worker)
+        };
+        let mut workers: Vec<_> = slots.iter().filter_map(judge).collect();
+        let eligible = || workers.iter().filter(|worker| worker.unsuitable.is_none());
+        if !eligible().any(|worker| worker.parts.0) || !eligible().any(|worker| worker.parts.1) {
+            for worker in &mut workers {
+                let reason = worker.unsuitable.unwrap_or(IneligibleReason::Role);
+                worker.unsuitable = (!is_last_resort(reason) || !worker.parts.0).then_some(reason);
+            }
+        }
+        workers
+    }
+
+    /// Requests that the same workers can serve have equal needs.
+    pub(super) fn needs(self, request: &RequestFacts<'_>, keeper: Option<WorkerId>, hold: Hold) -> Needs {
+        let slots = self.fleet.slots_of(request.pool, request.other_pools);
+        let too_short = 1..Requirements::of(self.fleet, &slots, request).length;
+        let limits = self.fleet.states(&slots).map(|state| state.facts.max_model_len);
+        let longest = limits.filter(|limit| too_short.contains(limit)).max();
+        Needs {
+            adapter: request.adapter.to_owned(),
+            other_pools: request.other_pools.to_vec(),
+            excluded: request.excluded.to_vec(),
+            length: longest.map_or(0, |limit| limit + 1),
+            may_split: request.may_split,
+            keeper,
+            hold,
+        }
+    }
+
+    /// `is_shared`: several tenants use the pool.
+    pub(super) fn contest(self, pool: &str, own_queue: u64, is_shared: bool) -> Contest {
+        let other_queues = self.ledger.backlog(self.now, pool, Backlog::default()).all();
+        Contest {
+            workers: self.fleet.pool(pool).len() as u64,
+            other_routers: self.ledger.other_routers(),
+            own_queue,
+            other_queues,
+            leaves_room: other_queues > 0 && is_shared && !self.is_limited(pool),
+        }
+    }
+
+    /// Whether a pool's new conversations may have to wait.
+    pub(super) fn is_limited(self, pool: &str) -> bool {
+        self.fleet.limit(pool).is_some()
+    }
+
+    /// Tokens of the largest conversation that may begin. Routers go first whose new conversations have `waited` longer.
+    pub(super) fn room_to_begin(self, pool: &str, workers: &[Worker<'_>], waited: Micros) -> u64 {
+        let suitable = workers.iter().filter(|worker| worker.unsuitable.is_none());
+        let facts = suitable.filter_map(|worker| Some(&self.fleet.by_id(worker.id)?.facts));
+        let room = |gate: &Gate| gate.room(self.now, self.ledger.routers_ahead(self.now, pool, waited), facts);
+        self.fleet.limit(pool).map_or(u64::MAX, room)
+    }
+}

@@ -1,0 +1,156 @@
+//! What is known of a request in flight, and its outcome.
+
+use cairn_index::WorkerId;
+
+use crate::cache::overlay::OverlayId;
+use crate::fleet::OVERDUE_FACTOR;
+use crate::health::outcome::{EndedBy, Outcome};
+use crate::load::adapter_slots::Adapter;
+use crate::load::ledger::ReservationId;
+use crate::queue::pool::Pass;
+use crate::{Ending, Fingerprint, Micros, Plan, Speeds, Times, Turn};
+
+/// A response that isn't streamed takes at most this time on an engine that has closed its port.
+const UNSEEN_RESPONSE_MAX: Micros = Micros::from_ms(900_000);
+
+/// A reserved request. It isn't `Clone`, so that it is given back to [`crate::Routing::finish`] exactly once (INV-13).
+#[derive(Debug)]
+#[must_use = "the request counts as load until its ticket is given back to `finish`"]
+pub struct Ticket {
+    pub(super) plan: Plan,
+    pub(super) prefill: ReservationId,
+    pub(super) decode: Option<ReservationId>,
+    pub(super) speculative: Option<OverlayId>,
+    pub(super) approximate: Option<OverlayId>,
+    pub(super) predicted: u32,
+    /// Tokens that a split request's decode worker gets from the prefill worker.
+    pub(super) transfer_tokens: u32,
+    pub(super) prefill_done: Option<Micros>,
+    /// Whether the engine's `cached_tokens` can be compared with `predicted`.
+    pub(super) comparable: bool,
+    /// Whether requests take most of the worker's KV memory. Blocks may then be evicted before the engine gets to this one, and
+    /// a miss says nothing about the index.
+    pub(super) may_be_evicted: bool,
+    /// When its first token was seen.
+    pub(super) first_token: Option<Micros>,
+    pub(super) is_streamed: bool,
+    pub(super) max_output: u32,
+    /// Whether the request has counted as late for its worker's pace.
+    pub(super) is_overdue: bool,
+    pub(crate) awaited: Awaited,
+    pub(super) adapter: Option<Adapter>,
+    pub(super) output_tokens: Option<u32>,
+    pub(super) events: u32,
+    pub(super) prompt_tokens: u32,
+    pub(super) turn: Option<Turn>,
+    /// Tokens of an earlier turn on the same worker, if the index couldn't know them.
+    pub(super) remembered: Option<u32>,
+    pub(super) pass: Option<Pass>,
+    pub(crate) fingerprint: Fingerprint,
+    /// See [`crate::RequestFacts::fetches`].
+    pub(crate) fetches: bool,
+    pub(crate) sent: Micros,
+    /// Whether nothing said that its engines were dead when it was sent.
+    pub(crate) found_sound: bool,
+    /// Whether its worker has stalled with it, and it has had no output since.
+    pub(crate) has_stalled: bool,
+    /// The estimates of its decision.
+    pub(super) ttft: Micros,
+    pub(super) fetch_us: u64,
+    pub(super) token_us: u32,
+}
+
+/// The worker that a request waits for: the prefill worker of a split request, and then its decode worker.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Awaited {
+    pub(crate) worker: WorkerId,
+    pub(super) since: Micros,
+    /// Estimated time from `since` to the first token.
+    pub(super) first_token_us: u64,
+}
+
+impl Ticket {
+    /// Records the length of the response, from the engine's usage report.
+    pub fn set_output(&mut self, tokens: u32) {
+        self.output_tokens = Some(tokens);
+    }
+
+    /// Records how many events with output its stream has had.
+    pub fn set_events(&mut self, events: u32) {
+        self.events = events;
+    }
+
+    /// The real times of a response that ends `now`.
+    #[must_use]
+    pub fn times(&self, now: Micros) -> Times {
+        let later = self.output_tokens.map_or(0, |tokens| tokens.saturating_sub(1));
+        Times {
+            first_token: self.first_token.map(|first| first.since(self.sent)),
+            output_token: self
+                .first_token
+                .and_then(|first| now.since(first).0.checked_div(later.into()).map(Micros)),
+            whole: now.since(self.sent),
+            output_tokens: self.output_tokens,
+        }
+    }
+
+    /// The workers that serve the request.
+    #[must_use]
+    pub fn plan(&self) -> Plan {
+        self.plan
+    }
+
+    /// The fingerprint of the request.
+    #[must_use]
+    pub fn fingerprint(&self) -> Fingerprint {
+        self.fingerprint
+    }
+
+    /// Tokens that the committed view predicted to be cached.
+    #[must_use]
+    pub fn predicted(&self) -> u32 {
+        self.predicted
+    }
+
+    pub(crate) fn prefill_worker(&self) -> WorkerId {
+        self.plan.workers().0
+    }
+
+    /// How it has ended, on a worker with these `speeds` and so many `running` requests.
+    pub(super) fn outcome(&self, at: Micros, ending: Ending, speeds: &Speeds, running: u32) -> Outcome {
+        let (by, cached) = match ending {
+            Ending::Done { cached_tokens } => (EndedBy::Engine, cached_tokens),
+            Ending::Refused | Ending::Failed(_) => (EndedBy::Engine, None),
+            Ending::Cancelled => (EndedBy::Client, None),
+            Ending::Interrupted => (EndedBy::Unknown, None),
+        };
+        let unseen = (!self.is_streamed).then(|| self.sent.plus(self.ttft));
+        let generating = at.since(self.first_token.or(unseen).unwrap_or(at));
+        let by_time = u32::try_from(generating.0 / u64::from(self.token_us.max(1))).unwrap_or(u32::MAX);
+        // An event is one token, unless the engine joins several. The time is the less exact of the two.
+        let estimated = self.events.max(by_time >> u8::from(self.events > 0));
+        let most = if self.max_output > 0 { self.max_output } else { u32::MAX };
+        let (prompt, output_tokens) = (self.prompt_tokens, self.output_tokens.unwrap_or(estimated.min(most)));
+        let computed = |cached| speeds.prefill_us(speeds.work(prompt.saturating_sub(cached), cached));
+        let prefill_us = cached.map_or(self.pass.as_ref().map_or(0, |pass| pass.size.prefill_us), computed);
+        let engine_us = prefill_us.saturating_add(speeds.response_us(prompt, output_tokens, running));
+        Outcome {
+            at,
+            ending,
+            by,
+            output_tokens,
+            engine_us,
+        }
+    }
+
+    /// When the first output is long overdue. That of a response that isn't streamed is the whole response.
+    pub(super) fn output_is_due(&self) -> Micros {
+        let steps = match (self.is_streamed, self.max_output) {
+            (true, _) => 0.0,
+            (false, 0) => return self.awaited.since.plus(UNSEEN_RESPONSE_MAX),
+            (false, tokens) => f64::from(tokens),
+        };
+        let time_us = OVERDUE_FACTOR * (self.awaited.first_token_us as f64 + steps * f64::from(self.token_us));
+        self.awaited.since.plus(Micros(time_us as u64).min(UNSEEN_RESPONSE_MAX))
+    }
+}
