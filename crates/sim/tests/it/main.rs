@@ -4,5 +4,7 @@
 mod determinism;
 mod injected_bugs;
 mod instructions;
+mod isolation;
 mod queue;
 mod seeds;
+mod world;

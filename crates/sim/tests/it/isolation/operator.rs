@@ -1,0 +1,123 @@
+//! Starts, drains and stops engines as a plan says.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_routing::Micros;
+
+use super::plan::{ADAPTER, Change, Plan, Stop};
+use crate::world::{World, seconds};
+
+/// An engine that has closed its port is killed after this time.
+const GRACE: Micros = seconds(30);
+
+pub struct Operator<'a> {
+    plan: &'a Plan,
+    /// The engines that are changing, and when their phases end at the latest.
+    phases: BTreeMap<usize, (Phase, Micros)>,
+    /// For each repeated request, the engines that had it when they stopped.
+    stopped_with: BTreeMap<u64, BTreeSet<usize>>,
+}
+
+#[derive(Clone, Copy)]
+enum Phase {
+    Stopping { how: Stop, down_s: u64 },
+    Recovering,
+}
+
+impl<'a> Operator<'a> {
+    pub fn new(plan: &'a Plan, world: &mut World) -> Self {
+        (0..plan.fleet.engines).for_each(|_| add_engine(plan, world));
+        Self {
+            plan,
+            phases: BTreeMap::new(),
+            stopped_with: BTreeMap::new(),
+        }
+    }
+
+    /// How many engines had a repeated request when they stopped.
+    pub fn stops_with(&self, body: u64) -> usize {
+        self.stopped_with.get(&body).map_or(0, BTreeSet::len)
+    }
+
+    pub fn act(&mut self, world: &mut World) {
+        if !world.is_due(seconds(1)) {
+            return;
+        }
+        let now = world.now;
+        for (_, change) in self.plan.changes.iter().filter(|(second, _)| seconds(*second) == now) {
+            self.begin(world, *change);
+        }
+        for (engine, (phase, until)) in self.phases.clone() {
+            match phase {
+                Phase::Stopping { how, down_s } => {
+                    let is_done = match how {
+                        Stop::Kill | Stop::Terminate => world.engines[engine].calls.is_empty(),
+                        Stop::Drain(_) => {
+                            world.routers[0].is_drained(now, world.engines[engine].facts.worker, until.since(now))
+                        }
+                    };
+                    if is_done || now >= until {
+                        self.note_stop(world, engine);
+                        world.kill(engine);
+                        self.phases
+                            .insert(engine, (Phase::Recovering, now.plus(seconds(down_s))));
+                    }
+                }
+                Phase::Recovering if now >= until => {
+                    world.engines[engine].errors = None;
+                    world.change(engine, |facts| (facts.healthy, facts.draining) = (true, false));
+                    self.phases.remove(&engine);
+                }
+                Phase::Recovering => {}
+            }
+        }
+    }
+
+    fn begin(&mut self, world: &mut World, change: Change) {
+        match change {
+            Change::Join => add_engine(self.plan, world),
+            Change::Stop { engine, .. } | Change::Errors { engine, .. } if self.phases.contains_key(&engine) => {}
+            Change::Errors { engine, for_s } => {
+                world.engines[engine].errors = Some((500, 1.0 / 3.0));
+                self.phases
+                    .insert(engine, (Phase::Recovering, world.now.plus(seconds(for_s))));
+            }
+            Change::Stop { engine, how, down_s } => {
+                let time = match how {
+                    Stop::Kill => Micros(0),
+                    Stop::Terminate => {
+                        self.note_stop(world, engine);
+                        world.change(engine, |facts| facts.healthy = false);
+                        GRACE
+                    }
+                    Stop::Drain(most_s) => {
+                        world.change(engine, |facts| facts.draining = true);
+                        seconds(most_s)
+                    }
+                };
+                self.phases
+                    .insert(engine, (Phase::Stopping { how, down_s }, world.now.plus(time)));
+            }
+        }
+    }
+
+    fn note_stop(&mut self, world: &World, engine: usize) {
+        for body in world.engines[engine]
+            .calls
+            .iter()
+            .filter_map(|id| world.calls[*id].request.body)
+        {
+            self.stopped_with.entry(body).or_default().insert(engine);
+        }
+    }
+}
+
+fn add_engine(plan: &Plan, world: &mut World) {
+    let fleet = &plan.fleet;
+    let has_adapter = world.engines.len() < fleet.with_adapter;
+    world.add_engine(fleet.model(), |facts| {
+        facts.adapters.extend(has_adapter.then(|| ADAPTER.to_owned()));
+        facts.max_num_seqs = if fleet.names_slots { fleet.slots } else { 0 };
+        (facts.capacity_tokens, facts.max_model_len) = (fleet.memory_tokens.into(), fleet.memory_tokens);
+    });
+}

@@ -1,0 +1,93 @@
+//! Checks that each refusal has its reason.
+
+use cairn_routing::{Micros, Refusal};
+
+use super::findings::{Findings, Rule};
+use super::operator::Operator;
+use super::order::meets;
+use super::plan::Plan;
+use super::waits::{Waits, is_eligible};
+use crate::world::{Call, Engine, Outcome, World};
+
+/// All routers know within this time that an engine is idle.
+const KNOWN_WITHIN: Micros = Micros::from_ms(500);
+
+/// Looks at a call that its router has just sent or refused.
+pub fn check(plan: &Plan, world: &World, waits: &Waits, operator: &Operator, call: &Call, findings: &mut Findings) {
+    let (now, claim) = (world.now, &call.request.claim);
+    let refusal = match call.outcome() {
+        Some(Outcome::Refused(refusal)) if call.sent.is_none() => Some(refusal),
+        _ => None,
+    };
+    let mut eligible = world.engines.iter().filter(|engine| is_eligible(world, engine, call));
+    match refusal {
+        Some(Refusal::Deadline(_)) => {
+            let limit = claim
+                .deadline
+                .into_iter()
+                .chain(claim.target.filter(|_| claim.is_sheddable))
+                .min();
+            let is_idle = |engine: &Engine| engine.idle_for(now) > KNOWN_WITHIN;
+            let has_reason = limit
+                .is_some_and(|limit| !meets(plan, now, call, limit) || waits.is_limited(now) || !eligible.any(is_idle));
+            findings.check(Rule::Deadline, now, has_reason, || {
+                format!("{call} is refused next to an idle engine")
+            });
+        }
+        Some(Refusal::Full(_)) => {
+            let objection = objection_to_full(plan, world, call);
+            findings.check(Rule::FullQueue, now, objection.is_none(), || {
+                format!("{call} is refused although {}", objection.unwrap())
+            });
+        }
+        Some(Refusal::NoWorker(error)) => {
+            findings.check(Rule::NoWorker, now, eligible.next().is_none(), || {
+                format!("{call} is refused: {error}")
+            });
+        }
+        Some(Refusal::Quarantined(_)) | None => {
+            let stops = call.request.body.map_or(0, |body| operator.stops_with(body));
+            findings.check(Rule::Quarantine, now, refusal.is_none() || stops >= 2, || {
+                format!("{call} is quarantined, but was on {stops} engines when they stopped")
+            });
+        }
+    }
+}
+
+/// Why a full queue shouldn't have refused a call.
+fn objection_to_full(plan: &Plan, world: &World, call: &Call) -> Option<String> {
+    let (limits, claim) = (plan.settings.queue.unwrap(), &call.request.claim);
+    if !limits.refuses {
+        return Some("the queue is set to refuse nothing".to_owned());
+    }
+    let earlier = || {
+        world
+            .waiting(call.router)
+            .filter(|other| Some(other.arrived) < call.ended)
+    };
+    // Requests and bytes, with the refused call.
+    let size = |counts: &dyn Fn(&Call) -> bool| {
+        let calls = earlier().chain([call]).filter(|other| counts(other));
+        calls.fold((0, 0), |sum, other| (sum.0 + 1, sum.1 + other.request.claim.bytes))
+    };
+    // An owner can also exceed its own part of the limits. Only its own requests can then make room.
+    let owned = size(&|other| other.request.claim.owner == claim.owner);
+    let is_large_owner = 2 * owned.0 > limits.requests || 2 * owned.1 > limits.bytes;
+    let of_tenant =
+        |tenant| size(&|other| (other.request.claim.tenant, other.request.claim.class) == (tenant, claim.class));
+    let own = of_tenant(claim.tenant);
+    let mut rivals = plan
+        .clients
+        .iter()
+        .enumerate()
+        .filter(|(_, client)| !is_large_owner || client.claim.owner == claim.owner);
+    rivals.find_map(|(at, client)| {
+        let (other, theirs) = (
+            earlier().find(|other| other.request.client == at)?,
+            of_tenant(client.claim.tenant),
+        );
+        let is_larger = client.claim.weight <= claim.weight && theirs.0 > 2 * own.0 + 1 && theirs.1 > 2 * own.1;
+        (client.claim.class < claim.class || is_larger)
+            .then(|| format!("{other} of a lower class or a larger tenant keeps its place"))
+    })
+}

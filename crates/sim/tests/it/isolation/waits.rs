@@ -1,0 +1,137 @@
+//! Checks that each waiting request has a reason to wait.
+
+use std::collections::BTreeMap;
+
+use cairn_routing::Micros;
+
+use super::findings::{Findings, Rule};
+use super::plan::{Plan, SHORT_PROMPT};
+use crate::world::{Call, Engine, World};
+
+const LOOK_INTERVAL: Micros = Micros::from_ms(100);
+/// Time in which the queue has to follow a change: a frame's lifetime, and one update.
+const AT_ONCE: Micros = Micros::from_ms(1_500);
+
+#[derive(Default)]
+pub struct Waits {
+    /// When each call was last held for the working set.
+    held: BTreeMap<usize, Micros>,
+    /// When a router last had a limit for the working set.
+    limited: Option<Micros>,
+    /// Since when calls have waited without a reason.
+    needless: BTreeMap<(Rule, usize), Micros>,
+}
+
+impl Waits {
+    pub fn look(&mut self, plan: &Plan, world: &mut World, findings: &mut Findings) {
+        if !world.is_due(LOOK_INTERVAL) {
+            return;
+        }
+        let (now, before) = (world.now, std::mem::take(&mut self.needless));
+        if world.is_due(Micros::from_ms(500))
+            && world
+                .routers
+                .iter_mut()
+                .any(|router| router.demand(now).working_set_limit.is_some())
+        {
+            self.limited = Some(now);
+        }
+        let with_room: Vec<&Engine> = world
+            .engines
+            .iter()
+            .filter(|engine| has_room(plan, world, engine))
+            .collect();
+        for call in (0..world.routers.len()).flat_map(|router| world.waiting(router)) {
+            if may_be_held(world, call) {
+                self.held.insert(call.id, now);
+                self.limited = Some(now);
+            } else if let Some((rule, engine)) = unused_engine(world, &with_room, call) {
+                let since = before.get(&(rule, call.id)).copied().unwrap_or(now);
+                self.needless.insert((rule, call.id), since);
+                findings.check(rule, now, now.since(since) <= AT_ONCE, || {
+                    format!(
+                        "{call} waits although {:?} has room, with {} requests",
+                        engine.facts.worker,
+                        engine.calls.len()
+                    )
+                });
+            }
+        }
+    }
+
+    /// Whether a call is held for the working set, or was a moment ago.
+    pub fn is_held(&self, world: &World, call: &Call) -> bool {
+        may_be_held(world, call)
+            || self
+                .held
+                .get(&call.id)
+                .is_some_and(|at| world.now.since(*at) <= LOOK_INTERVAL)
+    }
+
+    /// From when a call has waited only for engines.
+    pub fn free_from(&self, call: &Call) -> Micros {
+        self.held.get(&call.id).copied().unwrap_or(call.arrived)
+    }
+
+    /// Whether the working set has a limit, or had one a moment ago.
+    pub fn is_limited(&self, now: Micros) -> bool {
+        self.limited.is_some_and(|at| now.since(at) <= AT_ONCE)
+    }
+}
+
+/// Whether an engine suits a call, and no failure speaks against it.
+pub fn is_eligible(world: &World, engine: &Engine, call: &Call) -> bool {
+    engine.suits(&call.request)
+        && engine.errors.is_none()
+        && world.routers[call.router].trusts(world.now, engine.facts.worker)
+}
+
+/// Whether an engine is eligible for a call, and no other has more of its prompt or is computing that.
+pub fn is_as_good_as_any(world: &World, engine: &Engine, call: &Call) -> bool {
+    let request = &call.request;
+    is_eligible(world, engine, call) && {
+        let cached = engine.reuse(request).tokens();
+        let next = (cached / super::plan::BLOCK) as usize;
+        let computes =
+            |id: &usize| next < request.keys.len() && world.calls[*id].request.keys.get(next) == request.keys.get(next);
+        !world
+            .engines
+            .iter()
+            .any(|other| other.reuse(request).tokens() > cached || other.calls.iter().any(computes))
+    }
+}
+
+/// The longest wait ends a hold, whatever the router says.
+fn may_be_held(world: &World, call: &Call) -> bool {
+    world.now.since(call.arrived) <= call.request.claim.max_wait && world.is_held(call)
+}
+
+/// Whether an engine would begin a short prompt with its next step.
+fn has_room(plan: &Plan, world: &World, engine: &Engine) -> bool {
+    let gauges = engine.model.gauges();
+    gauges.waiting == 0
+        && gauges.running < plan.fleet.slots as usize
+        && gauges.kv_usage < 0.8
+        && engine.calls.iter().all(|id| world.calls[*id].generated > 0)
+}
+
+/// An engine that a waiting call should get, and the rule that says so.
+fn unused_engine<'a>(world: &World, with_room: &[&'a Engine], call: &Call) -> Option<(Rule, &'a Engine)> {
+    let is_short = call.request.tokens <= SHORT_PROMPT;
+    let usable = with_room
+        .iter()
+        .copied()
+        .filter(|engine| (is_short || engine.calls.is_empty()) && is_as_good_as_any(world, engine, call));
+    if let Some(idle) = usable.clone().find(|engine| engine.calls.is_empty()) {
+        return Some((Rule::IdleEngine, idle));
+    }
+    usable.clone().next()?;
+    let may_reserve =
+        |other: &&Call| other.request.tokens > SHORT_PROMPT && other.request.claim.class >= call.request.claim.class;
+    let reserved = world
+        .waiting(call.router)
+        .filter(may_reserve)
+        .take(with_room.len())
+        .count();
+    Some((Rule::Reservation, usable.clone().nth(reserved)?))
+}
