@@ -8,7 +8,6 @@ mod overload;
 mod replay;
 mod response_times;
 mod reuse;
-mod sick_fleets;
 mod slots_and_streams;
 mod splits;
 mod targets;

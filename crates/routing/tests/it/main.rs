@@ -13,5 +13,4 @@ mod prefix_replication;
 mod queue;
 mod record_format;
 mod revisions;
-mod simulated_engines;
 mod wrong_estimates;

@@ -3,6 +3,7 @@
 //! The checks see what clients, engines and operators see. `CAIRN_QUEUE_FIRST` and `CAIRN_QUEUE_SEEDS` select the seeds.
 
 mod clients;
+mod draw;
 mod findings;
 mod operator;
 mod order;

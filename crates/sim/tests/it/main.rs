@@ -2,9 +2,11 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod determinism;
+mod herd;
 mod injected_bugs;
 mod instructions;
 mod isolation;
 mod queue;
 mod seeds;
+mod sick_fleets;
 mod world;

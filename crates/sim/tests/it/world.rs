@@ -74,21 +74,25 @@ impl World {
         }
     }
 
-    /// Replaces an engine's process. It loses its cache and its requests.
-    pub fn restart(&mut self, engine: usize, config: ModelConfig) {
-        self.engines[engine].restart(config);
+    /// Replaces an engine's model. It loses its cache, and begins its requests again.
+    pub fn reset(&mut self, engine: usize, config: ModelConfig) {
+        self.engines[engine].reset(config);
         for router in &mut self.routers {
             router.forget_cache(WorkerId(engine as u32));
         }
         for id in self.engines[engine].calls.clone() {
-            self.fail(id, Observed::without_response(End::Cut));
+            self.calls[id].generated = 0;
+            self.engines[engine].submit(self.now, &self.calls[id]);
         }
     }
 
     /// Kills an engine. It is back when its facts say that it is healthy.
     pub fn kill(&mut self, engine: usize) {
         self.change(engine, |facts| facts.healthy = false);
-        self.restart(engine, *self.engines[engine].model.config());
+        for id in self.engines[engine].calls.clone() {
+            self.fail(id, Observed::without_response(End::Cut));
+        }
+        self.reset(engine, *self.engines[engine].model.config());
     }
 
     /// Kills the last router. Its calls fail, and the other routers hear no more of it.

@@ -47,7 +47,7 @@ impl Order {
             .filter_map(|other| Some((other.id, ranks_before(plan, sent, other, call)?)));
         self.passes.push(Pass {
             call: call.id,
-            may_be_overdue: sent.since(call.arrived) >= OVERDUE_AFTER || !is_surely_in_time(plan, sent, call),
+            may_be_overdue: may_be_overdue(plan, call),
             passed: before.find(|(other, _)| could_go(&world.calls[*other])),
         });
     }
@@ -106,6 +106,12 @@ fn ranks_before(plan: &Plan, now: Micros, waiting: &Call, sent: &Call) -> Option
         let has_less_work = is_unique && 4 * waiting.request.tokens < sent.request.tokens;
         (has_less_work && waiting.arrived < sent.arrived).then_some("came earlier with less work")
     }
+}
+
+/// Whether a call may have been overdue when it left the queue.
+pub fn may_be_overdue(plan: &Plan, call: &Call) -> bool {
+    let left = call.waited_until();
+    left.since(call.arrived) >= OVERDUE_AFTER || !is_surely_in_time(plan, left, call)
 }
 
 fn is_surely_in_time(plan: &Plan, now: Micros, call: &Call) -> bool {

@@ -5,7 +5,7 @@ use std::ops::Range;
 use cairn_routing::{Micros, Refusal};
 
 use super::findings::{Findings, Rule};
-use super::order::OVERDUE_SHARE_MAX;
+use super::order::{OVERDUE_SHARE_MAX, may_be_overdue};
 use super::plan::{Client, DURATION, Plan, Prompts, SHORT_PROMPT};
 use super::waits::Waits;
 use crate::world::{Call, Outcome, World, seconds};
@@ -65,7 +65,11 @@ pub fn check_tenants(plan: &Plan, world: &World, waits: &Waits, findings: &mut F
                 let weights = f64::from(rival.claim.weight) / f64::from(client.claim.weight);
                 // A request is charged in full only when it ends, so some at the window's edges count on the other side.
                 let fair_s = weights * (own.total_s + 2.0 * own.largest_s) + 2.0 * theirs.largest_s;
-                let most_s = UNFAIRNESS_MAX * fair_s + OVERDUE_SHARE_MAX * Usage::of(calls(), &window).total_s;
+                let overdue = Usage::of(of_client(other).filter(|call| may_be_overdue(plan, call)), &window);
+                let overdue_s = overdue
+                    .total_s
+                    .min(OVERDUE_SHARE_MAX * Usage::of(calls(), &window).total_s);
+                let most_s = UNFAIRNESS_MAX * fair_s + overdue_s;
                 findings.check(Rule::FairShare, window.start, theirs.total_s <= most_s, || {
                     format!(
                         "router {router} gives client {other} {:.1} s, and the tenant of client {at} {:.1} s",

@@ -41,6 +41,11 @@ impl Waits {
             .iter()
             .filter(|engine| has_room(plan, world, engine))
             .collect();
+        for rule in [Rule::IdleEngine, Rule::Reservation] {
+            if !with_room.is_empty() && world.waiting(0).next().is_some() {
+                findings.check(rule, now, true, String::new);
+            }
+        }
         for call in (0..world.routers.len()).flat_map(|router| world.waiting(router)) {
             if may_be_held(world, call) {
                 self.held.insert(call.id, now);

@@ -133,7 +133,7 @@ impl Engine {
         own_s + config.timing.step_base_s / self.model.gauges().running.max(1) as f64
     }
 
-    pub(super) fn restart(&mut self, config: ModelConfig) {
+    pub(super) fn reset(&mut self, config: ModelConfig) {
         (self.model, self.view) = (model(config), View::default());
     }
 

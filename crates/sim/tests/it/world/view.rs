@@ -2,6 +2,7 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasherDefault, Hasher};
 
 use cairn_blocks::BlockKey;
 use cairn_replay::engine_model::{CacheEvent, Medium};
@@ -13,7 +14,7 @@ const LAG: Micros = Micros::from_ms(30);
 pub struct View {
     coming: VecDeque<(Micros, CacheEvent)>,
     /// Copies by block hash, on the GPU and in the CPU tier. Nothing iterates over them.
-    copies: [HashMap<u64, u32>; 2],
+    copies: [Copies; 2],
 }
 
 impl View {
@@ -55,7 +56,23 @@ impl View {
         }
     }
 
-    fn tier(&mut self, medium: Medium) -> &mut HashMap<u64, u32> {
+    fn tier(&mut self, medium: Medium) -> &mut Copies {
         &mut self.copies[usize::from(medium == Medium::Cpu)]
+    }
+}
+
+type Copies = HashMap<u64, u32, BuildHasherDefault<Unhashed>>;
+
+/// Block hashes need no further hashing.
+#[derive(Default)]
+struct Unhashed(u64);
+
+impl Hasher for Unhashed {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = u64::from_ne_bytes(bytes.try_into().unwrap());
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
     }
 }

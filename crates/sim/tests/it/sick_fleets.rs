@@ -1,13 +1,12 @@
-//! Seeded fleets with hung, slow, rejecting, failing and flapping engines, and rolling changes. The engines are the engine
-//! model; the routers are the routing core, driven as the live router drives it. `CAIRN_SEEDS` sets the number of seeds.
+//! Seeded fleets with hung, slow, rejecting, failing and flapping engines, and rolling changes.
+//! `CAIRN_SEEDS` sets the number of seeds.
 
-mod world;
+mod scenario;
 
-use cairn_routing::PolicyConfig;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use world::{Fault, Outcome, Plan, run};
+use scenario::{Fault, Plan, run};
 
 fn plan(seed: u64, is_sick: bool) -> Plan {
     let mut random = SmallRng::seed_from_u64(seed);
@@ -46,16 +45,12 @@ fn seeds() -> std::ops::Range<u64> {
     0..std::env::var("CAIRN_SEEDS").map_or(30, |seeds| seeds.parse().unwrap())
 }
 
-fn under(policy: &str, plan: &Plan) -> Outcome {
-    run(plan, &PolicyConfig::by_name(policy).unwrap())
-}
-
 #[test]
 fn kv_is_never_much_worse_than_least_requests() {
     let (mut worst_p90, mut worst_failures, mut totals, mut bad) = ((0.0, 0), (0.0, 0), [0, 0], Vec::new());
     for seed in seeds() {
         let plan = plan(seed, true);
-        let (kv, least) = (under("kv", &plan), under("least-requests", &plan));
+        let (kv, least) = (run(&plan, "kv"), run(&plan, "least-requests"));
         let ratio = kv.p90_s / least.p90_s;
         let more_failures = (f64::from(kv.failed) - f64::from(least.failed)) / f64::from(kv.requests);
         if ratio > worst_p90.0 {
@@ -83,7 +78,7 @@ fn kv_is_never_much_worse_than_least_requests() {
 #[test]
 fn healthy_engines_are_never_avoided() {
     for seed in seeds() {
-        let outcome = under("kv", &plan(seed, false));
+        let outcome = run(&plan(seed, false), "kv");
         assert_eq!((outcome.failed, outcome.avoided), (0, 0), "{:?}", plan(seed, false));
     }
 }
@@ -91,7 +86,7 @@ fn healthy_engines_are_never_avoided() {
 #[test]
 fn long_prefills_and_responses_of_a_quarter_of_an_hour_are_never_cut() {
     for has_agents in [true, false] {
-        let outcome = world::run_long_request(has_agents);
+        let outcome = scenario::run_long_request(has_agents);
         assert_eq!((outcome.failed, outcome.avoided), (0, 0));
         assert!(outcome.p90_s > 900.0, "{outcome:?}");
     }
