@@ -1,6 +1,7 @@
 //! Random fleets, queue settings and clients: the queue keeps its order, and no client can starve another.
 //!
-//! The checks see what clients, engines and operators see. `CAIRN_QUEUE_FIRST` and `CAIRN_QUEUE_SEEDS` select the seeds.
+//! The checks see what clients, engines and operators see. `CAIRN_QUEUE_FIRST` and `CAIRN_QUEUE_SEEDS` select the seeds, and
+//! `CAIRN_QUEUE_TRACE=true` prints all calls.
 
 mod clients;
 mod draw;
@@ -64,6 +65,12 @@ fn check(plan: &Plan) -> Findings {
         world.spun.is_none(),
         || "a router examines its requests without end".to_owned(),
     );
+    if env_or("CAIRN_QUEUE_TRACE", false) {
+        world
+            .calls
+            .iter()
+            .for_each(|call| println!("{call}: {}", call.history()));
+    }
     order.check(&world, &mut findings);
     shares::check_tenants(plan, &world, &waits, &mut findings);
     findings

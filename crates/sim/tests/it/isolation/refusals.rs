@@ -21,7 +21,7 @@ pub fn check(plan: &Plan, world: &World, waits: &Waits, operator: &Operator, cal
     };
     let mut eligible = world.engines.iter().filter(|engine| is_eligible(world, engine, call));
     match refusal {
-        Some(Refusal::Deadline(_)) => {
+        Some(Refusal::Deadline(_) | Refusal::Shed(_)) => {
             let limit = claim
                 .deadline
                 .into_iter()

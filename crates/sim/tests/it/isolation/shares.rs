@@ -140,7 +140,9 @@ fn times_s(world: &World, client: usize) -> impl Iterator<Item = Option<f64>> {
         Some(Outcome::Failed | Outcome::Refused(Refusal::NoWorker(_) | Refusal::Quarantined(_))) => None,
         Some(Outcome::Refused(Refusal::Full(_))) => Some(f64::INFINITY),
         // The client prefers a refusal to any later answer.
-        Some(Outcome::Refused(Refusal::Deadline(_))) => call.request.claim.deadline.map(|time| time.ms() / 1e3),
+        Some(Outcome::Refused(Refusal::Deadline(_) | Refusal::Shed(_))) => {
+            call.request.claim.deadline.map(|time| time.ms() / 1e3)
+        }
         Some(Outcome::Served { .. } | Outcome::Left) | None => {
             Some(call.first_byte.unwrap_or(world.now).since(call.arrived).ms() / 1e3)
         }

@@ -100,6 +100,16 @@ impl Call {
         matches!(self.outcome(), Some(Outcome::Served { .. }))
     }
 
+    pub fn history(&self) -> String {
+        let [sent, first_byte, ended] = [self.sent.map(|(at, _)| at), self.first_byte, self.ended]
+            .map(|at| at.map_or("-".to_owned(), |at| format!("{:.2}", at.ms() / 1e3)));
+        let (engine, outcome) = (self.sent.map(|(_, engine)| engine), self.outcome());
+        format!(
+            "sent {sent} to {engine:?}, first byte {first_byte}, end {ended}, used {:.2} s, {outcome:?}",
+            self.engine_s
+        )
+    }
+
     /// When it stopped waiting in its router.
     pub fn waited_until(&self) -> Micros {
         self.sent.map(|(at, _)| at).or(self.ended).unwrap_or(Micros(u64::MAX))

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Admission, BreakerState, Counters, Demand, Ending, Examination, Fingerprint, FrameOutcome, Inquiry, Liveness,
-    LoadReport, Micros, Observed, PolicyConfig, Probed, QueueId, QueueLimits, Reach, Refusal, RequestFacts, Retry,
+    Admission, BreakerState, Claim, Counters, Demand, Ending, Examination, Fingerprint, FrameOutcome, Inquiry,
+    Liveness, LoadReport, Micros, Observed, PolicyConfig, Probed, QueueId, QueueLimits, Reach, RequestFacts, Retry,
     RetryBudget, Reuse, RouterName, Routing, RoutingConfig, Ticket, TimeLimits, Verdict, WaitReason, WorkerFacts,
 };
 
@@ -85,7 +85,7 @@ impl Router {
 
     /// Begins to shut down.
     pub fn flush_queue(&mut self) {
-        self.routing.flush_queue();
+        self.routing.set_queue(None);
     }
 
     pub fn is_empty(&self) -> bool {
@@ -134,8 +134,13 @@ impl Router {
         if !retry.is_granted() {
             return (retry != Retry::Later).then_some(Step::End(Outcome::Failed));
         }
-        let decision = self.routing.decide(now, &facts(call, engines), &reuse(call, engines));
-        let admission = decision.map_or_else(|error| Admission::Refuse(Refusal::NoWorker(error)), Admission::Send);
+        let claim = Claim {
+            is_retry: true,
+            ..call.request.claim
+        };
+        let admission = self
+            .routing
+            .offer(now, &facts(call, engines), &reuse(call, engines), claim);
         Some(self.admit(now, call, engines, admission))
     }
 
@@ -203,6 +208,9 @@ impl Router {
     }
 
     pub(super) fn finish(&mut self, now: Micros, call: &Call, mut ticket: Ticket, ending: Ending) {
+        if call.request.streamed {
+            ticket.set_events(call.generated);
+        }
         // Engines report the usage only at the end of a response.
         if matches!(ending, Ending::Done { .. }) && !call.is_copy {
             ticket.set_output(call.generated);
