@@ -2,6 +2,7 @@
 //!
 //! The checks see what clients, engines and operators see. `CAIRN_QUEUE_FIRST` and `CAIRN_QUEUE_SEEDS` select the seeds, and
 //! `CAIRN_QUEUE_TRACE=true` prints all calls.
+#![expect(clippy::print_stdout, reason = "the trace is for whoever repeats a seed")]
 
 mod clients;
 mod draw;
@@ -25,7 +26,7 @@ use waits::Waits;
 
 const SEEDS: u64 = 100;
 
-/// Runs a plan, and shows `look` the world after each tick.
+/// Runs a plan, and shows `look` the world after the arrivals and after each tick.
 fn run(plan: &Plan, policy: &'static str, mut look: impl FnMut(&mut World, &Operator)) -> World {
     let mut world = World::new(&Settings {
         policy,
@@ -35,6 +36,7 @@ fn run(plan: &Plan, policy: &'static str, mut look: impl FnMut(&mut World, &Oper
     while world.now < DURATION {
         operator.act(&mut world);
         clients.act(&mut world);
+        look(&mut world, &operator);
         world.tick();
         look(&mut world, &operator);
     }

@@ -14,8 +14,9 @@ pub struct Operator<'a> {
     plan: &'a Plan,
     /// The engines that are changing, and when their phases end at the latest.
     phases: BTreeMap<usize, (Phase, Micros)>,
-    /// For each repeated request, the engines that had it when they stopped.
-    stopped_with: BTreeMap<u64, BTreeSet<usize>>,
+    /// For each repeated request, the engines that had it when they stopped, each with the number of its earlier stops.
+    stopped_with: BTreeMap<u64, BTreeSet<(usize, u32)>>,
+    stops: BTreeMap<usize, u32>,
 }
 
 #[derive(Clone, Copy)]
@@ -31,10 +32,11 @@ impl<'a> Operator<'a> {
             plan,
             phases: BTreeMap::new(),
             stopped_with: BTreeMap::new(),
+            stops: BTreeMap::new(),
         }
     }
 
-    /// How many engines had a repeated request when they stopped.
+    /// How often an engine had a repeated request when it stopped.
     pub fn stops_with(&self, body: u64) -> usize {
         self.stopped_with.get(&body).map_or(0, BTreeSet::len)
     }
@@ -59,6 +61,7 @@ impl<'a> Operator<'a> {
                     if is_done || now >= until {
                         self.note_stop(world, engine);
                         world.kill(engine);
+                        *self.stops.entry(engine).or_default() += 1;
                         self.phases
                             .insert(engine, (Phase::Recovering, now.plus(seconds(down_s))));
                     }
@@ -107,7 +110,10 @@ impl<'a> Operator<'a> {
             .iter()
             .filter_map(|id| world.calls[*id].request.body)
         {
-            self.stopped_with.entry(body).or_default().insert(engine);
+            self.stopped_with
+                .entry(body)
+                .or_default()
+                .insert((engine, *self.stops.entry(engine).or_default()));
         }
     }
 }

@@ -86,7 +86,11 @@ fn objection_to_full(plan: &Plan, world: &World, call: &Call) -> Option<String> 
             earlier().find(|other| other.request.client == at)?,
             of_tenant(client.claim.tenant),
         );
-        let is_larger = client.claim.weight <= claim.weight && theirs.0 > 2 * own.0 + 1 && theirs.1 > 2 * own.1;
+        // Late requests rank last, whatever the size of their tenant.
+        let is_larger = claim.target.is_none()
+            && client.claim.weight <= claim.weight
+            && theirs.0 > 2 * own.0 + 1
+            && theirs.1 > 2 * own.1;
         (client.claim.class < claim.class || is_larger)
             .then(|| format!("{other} of a lower class or a larger tenant keeps its place"))
     })

@@ -55,6 +55,10 @@ pub fn check_tenants(plan: &Plan, world: &World, waits: &Waits, findings: &mut F
                 calls().filter(|call| call.request.claim.tenant == client.claim.tenant),
                 &window,
             );
+            // No router can know how much of a prompt was computed when its client left, so it may charge for all of it.
+            let cut = of_client(at)
+                .filter(|call| call.generated == 0 && call.sent.is_some_and(|(at, _)| window.contains(&at)));
+            let cut_s: f64 = cut.map(|call| plan.fleet.first_token(call.new_tokens).ms() / 1e3).sum();
             for (other, rival) in plan
                 .clients
                 .iter()
@@ -64,7 +68,7 @@ pub fn check_tenants(plan: &Plan, world: &World, waits: &Waits, findings: &mut F
                 let theirs = Usage::of(of_client(other), &window);
                 let weights = f64::from(rival.claim.weight) / f64::from(client.claim.weight);
                 // A request is charged in full only when it ends, so some at the window's edges count on the other side.
-                let fair_s = weights * (own.total_s + 2.0 * own.largest_s) + 2.0 * theirs.largest_s;
+                let fair_s = weights * (own.total_s + cut_s + 2.0 * own.largest_s) + 2.0 * theirs.largest_s;
                 let overdue = Usage::of(of_client(other).filter(|call| may_be_overdue(plan, call)), &window);
                 let overdue_s = overdue
                     .total_s

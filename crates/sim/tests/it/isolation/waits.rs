@@ -14,6 +14,7 @@ const AT_ONCE: Micros = Micros::from_ms(1_500);
 
 #[derive(Default)]
 pub struct Waits {
+    next_look: Micros,
     /// When each call was last held for the working set.
     held: BTreeMap<usize, Micros>,
     /// When a router last had a limit for the working set.
@@ -24,9 +25,10 @@ pub struct Waits {
 
 impl Waits {
     pub fn look(&mut self, plan: &Plan, world: &mut World, findings: &mut Findings) {
-        if !world.is_due(LOOK_INTERVAL) {
+        if world.now < self.next_look {
             return;
         }
+        self.next_look = world.now.plus(LOOK_INTERVAL);
         let (now, before) = (world.now, std::mem::take(&mut self.needless));
         if world.is_due(Micros::from_ms(500))
             && world
@@ -106,9 +108,15 @@ pub fn is_as_good_as_any(world: &World, engine: &Engine, call: &Call) -> bool {
     }
 }
 
-/// The longest wait ends a hold, whatever the router says.
+/// The longest wait ends a hold, whatever the router says. It doesn't let a call pass others that are still held.
 fn may_be_held(world: &World, call: &Call) -> bool {
-    world.now.since(call.arrived) <= call.request.claim.max_wait && world.is_held(call)
+    let is_held = |other: &Call| {
+        let claim = &other.request.claim;
+        claim.class >= call.request.claim.class
+            && world.now.since(other.arrived) <= claim.max_wait
+            && world.is_held(other)
+    };
+    is_held(call) || (world.is_held(call) && world.waiting(call.router).any(is_held))
 }
 
 /// Whether an engine would begin a short prompt with its next step.
