@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import time
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -27,6 +28,11 @@ def cairn_binary() -> Path:
     if not path.exists():
         pytest.fail(f"{path} is missing: run `cargo xtask verify build`, or set CAIRN_BIN")
     return path.resolve()
+
+
+def version(root: Path = ROOT) -> str:
+    """The version of the source."""
+    return str(tomllib.loads((root / "Cargo.toml").read_text())["workspace"]["package"]["version"])
 
 
 def tool(*names: str) -> str:

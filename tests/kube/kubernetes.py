@@ -16,7 +16,7 @@ import tempfile
 import time
 
 import pytest
-from testkit import HANG_SECONDS, cairn_binary, tool, wait_until
+from testkit import HANG_SECONDS, cairn_binary, tool, version, wait_until
 
 CLONE_NEWNET = 0x40000000
 # Addresses of the started cluster. They exist only in the network namespace that the test makes for itself.
@@ -32,7 +32,7 @@ class Cluster:
         if not self.starts and not (given["KUBECONFIG"] and given["CAIRN_IMAGE"]):
             pytest.skip("set KUBE_BIN, KUBE_UP and PODRUN, or KUBECONFIG and CAIRN_IMAGE (see tests/kube/kubernetes.py)")
         self.image = "cairn" if self.starts else given["CAIRN_IMAGE"].rsplit(":", 1)[0]
-        self.tag = "0.4.0" if self.starts else given["CAIRN_IMAGE"].rsplit(":", 1)[1]
+        self.tag = version() if self.starts else given["CAIRN_IMAGE"].rsplit(":", 1)[1]
         self.podrun, self.up = given["PODRUN"], given["KUBE_UP"]
         self.env = dict(os.environ)
         self.env["PATH"] = f"{given['KUBE_BIN'] or ''}:{self.env['PATH']}"

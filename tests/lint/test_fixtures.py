@@ -30,7 +30,7 @@ def test_every_trace_of_a_test_has_a_checksum():
 
 
 def test_every_release_of_a_test_is_built():
-    named = found(r'(?:cairn-|RELEASED = "|ends_with\(")([0-9a-f]{7})\b', "tests/*/*.py", "crates/cairn/tests/it/*.rs")
+    named = found(r'(?:cairn-|RELEASED = "|(?:ends_with|today_and)\(")([0-9a-f]{7})\b', "tests/*/*.py", "crates/cairn/tests/it/*.rs")
     assert named and named <= set(releases.RELEASES)
 
 
