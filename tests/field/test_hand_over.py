@@ -6,14 +6,20 @@ import signal
 import subprocess
 import time
 
+import pytest
 from client import connect, get, post
 from conversations import Conversations
+from predictions import tokens
+from slow_link import SlowLink
 
 CACHE = {"gpu_blocks": 8_000}
+# A miss takes 2 s, and a later turn 0.4 s. If a miss were free, routers would rightly prefer it to any wait for the old engine.
+FREE = "prefill_pair decode_sequence decode_context host_load_base host_load_token transfer_base transfer_token".split()
+TIMING = {"custom": {"step_base_s": 0.02, "prefill_token_s": 0.001} | {f"{cost}_s": 0.0 for cost in FREE}}
 
 
 def engine_with_agent(bed, index):
-    engine = bed.engine(cache=CACHE)
+    engine = bed.engine(cache=CACHE, timing=TIMING)
     bed.agent(index, [{"url": engine.url}])
     return engine
 
@@ -41,6 +47,7 @@ def test_conversations_move_to_an_empty_engine_without_a_miss(today):
 
     with Conversations(send, "m", users=4, tokens=2_000, turns=10_000, pause_s=0.4) as load:
         today.eventually("all have begun", 0, lambda: sum(not turn.is_later for turn in load.done) == 4)
+        today.eventually("routers know the speed", 0, lambda: len(load.done) >= 24)
         new = engine_with_agent(today, index)
         for router in routers:
             router.wait_for([new])
@@ -52,6 +59,32 @@ def test_conversations_move_to_an_empty_engine_without_a_miss(today):
         today.eventually("more turns", 0, lambda: len(load.done) > before + 12)
     assert load.since(start)[1:] == (0, [])
     assert 1 <= copies(routers) <= 12
+
+
+@pytest.mark.parametrize("when", ["before", "during"])
+def test_turns_stay_although_a_router_hears_late_that_somebody_waits(today, when):
+    """The drain comes through the index's log, and the wait for it from the router that is asked."""
+    index = today.index()
+    old, link = engine_with_agent(today, index), SlowLink(index)
+    asked, other = today.router_of(link.address, [old]), today.router_of(index, [old])
+    first = {"model": "m", "prompt": tokens(1, 1_000), "max_tokens": 1}
+    assert other.complete(first).status == 200
+    new = engine_with_agent(today, index)
+    other.wait_for([new])
+
+    def would_stay():
+        candidates = other.explain(first | {"prompt": first["prompt"] + [7] * 80})["candidates"]
+        return any(each["gpu_tokens"] and each["eligible"] for each in candidates)
+
+    today.eventually("the index has the prompt", 0, would_stay)
+    link.delay_s = 0.7 if when == "before" else 0
+    today.start("drain", ["drain", old.url, "--wait", "--index", index, "--router", asked.url])
+    today.eventually("the drain has begun", 0, lambda: not other.reaches([old]), pause=0.01)
+    if when == "during":
+        today.eventually("the other router knows of the wait", 0, would_stay)
+        link.delay_s = 2
+        time.sleep(1.5)
+    assert would_stay()
 
 
 def test_wait_fails_at_its_deadline_and_needs_a_router(today):
