@@ -1,4 +1,4 @@
-"""Scenarios of real fleets. Each is about a fault of release 4ebd320, so it must pass today and fail an assertion with that release."""
+"""Scenarios of real fleets. One that is about a fault of a release must pass today and fail an assertion with that release."""
 
 import os
 from pathlib import Path
@@ -8,14 +8,25 @@ from testbed import Testbed
 from testkit import cairn_binary
 
 RELEASES = os.environ.get("CAIRN_RELEASES")
-MUST_FAIL = [
-    pytest.mark.skipif(not RELEASES, reason="set CAIRN_RELEASES to a directory with the program cairn-4ebd320"),
-    pytest.mark.xfail(raises=AssertionError, strict=True, reason="release 4ebd320 has this fault"),
-]
 
 
-@pytest.fixture(params=[pytest.param(None, id="today"), pytest.param(f"{RELEASES}/cairn-4ebd320", id="4ebd320", marks=MUST_FAIL)])
+def today_and(release):
+    must_fail = [
+        pytest.mark.skipif(not RELEASES, reason=f"set CAIRN_RELEASES to a directory with the program cairn-{release}"),
+        pytest.mark.xfail(raises=AssertionError, strict=True, reason=f"release {release} has this fault"),
+    ]
+    return [pytest.param(None, id="today"), pytest.param(f"{RELEASES}/cairn-{release}", id=release, marks=must_fail)]
+
+
+@pytest.fixture(params=today_and("4ebd320"))
 def bed(request, tmp_path):
+    with Testbed(Path(request.param or cairn_binary()), cairn_binary(), tmp_path) as testbed:
+        yield testbed
+
+
+@pytest.fixture(params=today_and("01a935d"))
+def queue_bed(request, tmp_path):
+    """For faults of the queue, which the first release doesn't have."""
     with Testbed(Path(request.param or cairn_binary()), cairn_binary(), tmp_path) as testbed:
         yield testbed
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import pathlib
 import select
 import subprocess
@@ -54,6 +55,11 @@ class Process:
     def text(self) -> str:
         """What it has written to standard error."""
         return self.log.read_text(errors="replace")
+
+    def cpu_seconds(self) -> float:
+        """The processor time that it has used."""
+        fields = pathlib.Path(f"/proc/{self._process.pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def signal(self, number: int) -> None:
         self._process.send_signal(number)
