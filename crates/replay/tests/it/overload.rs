@@ -52,6 +52,22 @@ fn fleet_keeps_its_throughput_with_three_times_the_users() {
     }
 }
 
+/// Conversations that begin together also grow together, by more than the reserve that the mean of earlier ones suggests.
+#[test]
+fn conversations_that_outgrow_the_caches_do_not_evict_each_other() {
+    for (seed, users, routers) in [(1, 60, 1), (2, 60, 2), (3, 96, 1), (4, 96, 2)] {
+        let trace = synthetic("overload", seed).unwrap();
+        let fitting = kv(&trace, &agents(36, 1, false)).throughput_rps;
+        let run = kv(&trace, &agents(users, routers, true));
+        assert!(
+            run.throughput_rps > 0.9 * fitting && run.hit > 0.88,
+            "seed {seed}: {} of {fitting} requests per second, hit rate {}",
+            run.throughput_rps,
+            run.hit
+        );
+    }
+}
+
 #[test]
 fn fast_engines_hold_no_conversation_back_however_small_their_caches() {
     let options = Options {

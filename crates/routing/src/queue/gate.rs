@@ -48,7 +48,7 @@ pub(crate) struct Gate {
     /// The start of the first look, and whether it still lasts.
     first_look: Option<Micros>,
     is_looking: bool,
-    /// When a conversation has last begun without room, until the set fits again.
+    /// When the set was last larger than the caches or a conversation began without room, until the set is within its limit again.
     overrun: Option<Micros>,
 }
 
@@ -128,6 +128,9 @@ impl Gate {
         let look = Micros(FIRST_LOOK.0 * (1 + u64::from(self.plan.is_some())));
         self.is_looking = self.first_look.is_some_and(|since| now.since(since) < look);
         let (limit, tokens) = (self.limit(), self.set.tokens() as f64);
+        if limit.is_some_and(|plan| tokens > plan.retention * self.capacity_tokens as f64) {
+            self.overrun = Some(now);
+        }
         self.overrun
             .take_if(|at| limit.is_none_or(|plan| now.since(*at) > plan.pause && tokens <= plan.tokens_max));
     }
@@ -145,7 +148,7 @@ impl Gate {
         self.is_looking || self.limit().is_some()
     }
 
-    /// Whether conversations that couldn't wait any longer have begun without room, and evict others.
+    /// Whether conversations evict each other despite a limit: they have outgrown the caches, or some have begun without room.
     pub(crate) fn is_overrun(&self) -> bool {
         self.overrun.is_some()
     }

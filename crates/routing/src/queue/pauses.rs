@@ -49,7 +49,7 @@ pub(crate) struct Survival {
     /// For each bin, the share that hasn't gone on by its end. The last one never does.
     pub(crate) shares: [f64; BINS],
     /// The least share that never goes on. Pauses beyond the longest one so far may be as frequent as those from a
-    /// quarter of its length.
+    /// quarter of its length. It is 0 until that quarter is twice the mean, because ordinary pauses look like ends before that.
     pub(crate) least_ending: f64,
     /// Mean pause of what goes on, in seconds.
     pub(crate) mean_s: f64,
@@ -139,9 +139,12 @@ impl Pauses {
         let longest = (0..BINS)
             .rfind(|bin| paused[*bin] + self.returned[*bin] > 0.0)
             .unwrap_or(0);
+        let mean_s = (0..BINS).map(|bin| self.returned[bin] * bin_end_s(bin)).sum::<f64>() / returned;
+        let quarter = longest.saturating_sub(2 * BINS_PER_DOUBLING);
+        let shows_ends = bin_end_s(longest) / 4.0 > 2.0 * mean_s;
         Some(Survival {
-            mean_s: (0..BINS).map(|bin| self.returned[bin] * bin_end_s(bin)).sum::<f64>() / returned,
-            least_ending: (2.0 * share - shares[longest.saturating_sub(2 * BINS_PER_DOUBLING)]).max(0.0),
+            mean_s,
+            least_ending: (2.0 * share - shares[quarter]).max(0.0) * f64::from(shows_ends),
             shares,
             returning: (0..BINS).map(returning).sum(),
         })
@@ -175,6 +178,13 @@ mod tests {
         assert!((left_after(&survival, 2.0) - 1.0).abs() < 1e-9);
         assert!((0.05..0.25).contains(&left_after(&survival, 4.0)), "{survival:?}");
         assert!((90.0..130.0).contains(&survival.returning), "{survival:?}");
+    }
+
+    #[test]
+    fn first_pauses_are_not_taken_for_ends() {
+        let ending_after = |seconds| run(&mut Pauses::default(), 0..seconds, 1, 2).least_ending;
+        assert!(ending_after(3) < 1e-9);
+        assert!((ending_after(20) - 0.8).abs() < 0.05);
     }
 
     #[test]
