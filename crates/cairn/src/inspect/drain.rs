@@ -15,6 +15,8 @@ use super::IndexAccess;
 
 /// Time between two questions to the router. The hand-over goes on only while they come.
 const POLL: Duration = Duration::from_secs(1);
+/// All routers hear within this time that somebody waits.
+const HEARD_WITHIN: Duration = Duration::from_secs(2);
 /// A router may be away for this long, as during its restart.
 const ROUTER_AWAY_MAX: Duration = Duration::from_secs(30);
 
@@ -52,11 +54,9 @@ pub fn run(args: DrainArgs) -> anyhow::Result<()> {
 
 async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     let (url, rank) = worker(&args.engine, args.rank)?;
-    let waiter = args.wait.then(|| Waiter::new(&args, &url, rank)).transpose()?;
-    if let Some(waiter) = &waiter {
-        // Before the drain, so that no turn is sent away from its cache meanwhile.
-        let asked = waiter.ask(0).await;
-        asked.context(
+    let mut waiter = args.wait.then(|| Waiter::new(&args, &url, rank)).transpose()?;
+    if let Some(waiter) = &mut waiter {
+        waiter.announce().await.context(
             "the engine isn't drained, because --wait needs a router that knows it; name one with --router URL",
         )?;
     }
@@ -106,6 +106,17 @@ impl<'a> Waiter<'a> {
             started: Instant::now(),
             timeout: Duration::from_micros(args.timeout.0),
         })
+    }
+
+    /// Tells all routers of the wait. One that heard of the drain first would send turns away from their cache.
+    async fn announce(&mut self) -> anyhow::Result<()> {
+        if self.ask(0).await?["phase"] == "serving" {
+            tokio::time::sleep(HEARD_WITHIN).await;
+            self.started = Instant::now();
+            // The router dates the drain from the last question before it.
+            self.ask(0).await?;
+        }
+        Ok(())
     }
 
     /// After each failure, the next router is asked.

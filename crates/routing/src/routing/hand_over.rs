@@ -11,7 +11,7 @@ use cairn_index::WorkerId;
 use super::{Decision, Routing, Ticket};
 use crate::cache::conversations::Prompt;
 use crate::queue::fit::Ahead;
-use crate::{Candidate, FRAME_TTL, IneligibleReason, Micros, Plan, RequestFacts, ReuseByWorker};
+use crate::{Candidate, IneligibleReason, Micros, Plan, RequestFacts, ReuseByWorker};
 
 /// Maximum number of workers in a frame's list of hand-overs.
 pub const MAX_FRAME_HAND_OVERS: usize = 4_096;
@@ -103,7 +103,7 @@ pub(super) struct HandOvers {
 }
 
 impl HandOvers {
-    fn renew(&mut self, now: Micros, hand_over: HandOver, lasts: Micros) -> &mut Lease {
+    fn renew(&mut self, now: Micros, hand_over: HandOver) -> &mut Lease {
         let lease = self.leases.entry(hand_over.worker).or_insert(Lease {
             deadline: now,
             expires: Micros(0),
@@ -114,13 +114,13 @@ impl HandOvers {
             lease.since = now;
         }
         lease.deadline = now.plus(hand_over.time_left);
-        lease.expires = lease.expires.max(now.plus(lasts));
+        lease.expires = lease.expires.max(now.plus(ASKED_WITHIN));
         lease
     }
 
-    /// Applies an entry of another router's frame.
+    /// Applies an entry of another router's frame. It outlasts a gap between frames, in which turns would lose their cache.
     pub(super) fn on_frame(&mut self, now: Micros, hand_over: HandOver) {
-        self.renew(now, hand_over, FRAME_TTL);
+        self.renew(now, hand_over);
     }
 
     /// The entries of this router's frame.
@@ -178,7 +178,7 @@ impl Routing {
             Some(facts) => (facts.draining, facts.healthy && !facts.asleep),
             None => (true, false),
         };
-        let lease = self.hand_overs.renew(now, HandOver { worker, time_left }, ASKED_WITHIN);
+        let lease = self.hand_overs.renew(now, HandOver { worker, time_left });
         lease.announced_until = lease.expires;
         if !is_draining {
             lease.since = now;
