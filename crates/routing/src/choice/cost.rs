@@ -301,23 +301,19 @@ impl Inputs {
     /// Time until a new prefill starts: earlier prefills, a free sequence slot, free KV memory, and shared scheduler
     /// steps.
     fn queue_us(&self, new_tokens: u32) -> u64 {
-        let speeds = &self.speeds;
         let ahead = self.prefills_ahead_us();
         let steps = self.step_wait_us().saturating_add(self.steps_us(self.queued_tokens));
-        let slots = match self.max_num_seqs {
-            0 => 0,
-            max if self.in_flight < max => 0,
-            max => u64::from(self.in_flight - max + 1).saturating_mul(speeds.service_us) / u64::from(max),
-        };
+        let slots = self.slot_wait_us();
         let stale = if self.stale { STALE_REPORT_US } else { 0 };
-        sum([
-            ahead,
-            steps,
-            slots,
-            self.memory_us(new_tokens),
-            stale,
-            self.adapter_slot_us,
-        ])
+        let memory = self.memory_us(new_tokens);
+        sum([ahead, steps, slots, memory, stale, self.adapter_slot_us])
+    }
+
+    fn slot_wait_us(&self) -> u64 {
+        match self.max_num_seqs {
+            max if max == 0 || self.in_flight < max => 0,
+            max => u64::from(self.in_flight - max + 1).saturating_mul(self.speeds.service_us) / u64::from(max),
+        }
     }
 
     /// The part of the queue time that is for the running requests. A prompt waits for the end of their step, and they make its
@@ -376,19 +372,9 @@ impl Inputs {
             0 => u64::from(self.in_flight) * RECORDED_SEQUENCE_US,
             step_us => step_us.saturating_sub(self.speeds.step_us).into(),
         };
-        let slots = match self.max_num_seqs {
-            0 => 0,
-            max if self.in_flight < max => 0,
-            max => u64::from(self.in_flight - max + 1).saturating_mul(self.speeds.service_us) / u64::from(max),
-        };
-        let new_tokens = self.prompt_tokens.saturating_sub(self.gpu_tokens);
-        sum([
-            steps,
-            slots,
-            self.memory_us(new_tokens),
-            self.adapter_slot_us,
-            self.slowdown_us,
-        ])
+        let slots = self.slot_wait_us();
+        let memory = self.memory_us(self.prompt_tokens.saturating_sub(self.gpu_tokens));
+        sum([steps, slots, memory, self.adapter_slot_us, self.slowdown_us])
     }
 
     /// Time to transfer the part of the prompt's KV that this decode worker doesn't have.

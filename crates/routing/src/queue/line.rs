@@ -14,6 +14,8 @@ use crate::{Claim, Micros, Occupancy, QueueId};
 
 /// Maximum number of tenants with an account of their own in a pool. Further ones share one.
 const FLOWS_MAX: usize = 4_096;
+/// A flow that is passed over holds the clock back by at most this. New flows start at the clock, so they get the same credit.
+const CREDIT_MAX_US: u64 = 60_000_000;
 
 /// The requests of one tenant that are equally urgent. The smaller key is more urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -97,6 +99,12 @@ impl Line {
 
     pub(super) fn needs(&self, lane: LaneId) -> &Needs {
         &self.lanes[&lane].0
+    }
+
+    /// Whether the pool has had several tenants or classes.
+    pub(super) fn has_rivals(&self) -> bool {
+        let mut clients = self.flows.keys().map(|key| (key.level.0, key.tenant));
+        clients.next().is_some_and(|first| clients.any(|other| other != first))
     }
 
     pub(super) fn highest_class(&self) -> Option<i32> {
@@ -233,6 +241,9 @@ impl Line {
     /// A flow has its turn, and is charged for `engine_us`.
     pub(super) fn on_turn(&mut self, key: FlowKey, weight: u32, engine_us: u64) {
         let used_us = self.flows.get(&key).map_or(0, |flow| flow.used_us);
+        let place = |used_us| (key.level, used_us, QueueId(0), 0);
+        let passed = self.turns.range(place(0)..place(used_us)).next();
+        let used_us = passed.map_or(used_us, |first| first.1.max(used_us.saturating_sub(CREDIT_MAX_US)));
         let clock = self.clocks.entry(key.level).or_default();
         *clock = used_us.max(*clock);
         self.charge(key, weight, 0, engine_us);

@@ -22,6 +22,8 @@ pub struct Waiting {
     /// Whether a more urgent request has taken its place in a full queue.
     pub(super) is_displaced: bool,
     pub(crate) ahead: Ahead,
+    /// The workers that it fits, and that another tenant or class could take instead. Sorted.
+    pub(crate) contested: Vec<cairn_index::WorkerId>,
 }
 
 impl Waiting {
@@ -74,18 +76,22 @@ impl<'a> Look<'a> {
         let overdue: BTreeSet<QueueId> = self.queue.overdue(self.view.now).collect();
         let mut oldest = overdue.iter().filter_map(|id| line.get(*id));
         let first = oldest.find(|entry| self.has_turn(entry, Exit::Overdue, &mut closed));
-        let exit = Some(first.map_or(Exit::Turn, |_| Exit::Overdue));
+        let exit = first.map_or(Exit::Turn, |_| Exit::Overdue);
         let has_turn = |entry: &Entry, closed: &mut Closed| {
             !overdue.contains(&entry.id) && self.has_turn(entry, Exit::Turn, closed)
         };
-        let &Entry { id, claim, .. } = first.or_else(|| line.find(&mut closed, has_turn))?;
+        let entry = first.or_else(|| line.find(&mut closed, has_turn))?;
         let mut ahead = std::mem::take(&mut self.ahead);
         for waiting in ahead.0.values_mut() {
-            waiting.retain(|(ask, _)| ask.class >= claim.class);
+            waiting.retain(|(ask, _)| ask.class >= entry.claim.class);
         }
+        let (ask, has_rivals) = (self.queue.ask(self.view.now, entry, exit, u64::MAX), line.has_rivals());
+        let free = self.rooms[&entry.lane].free.iter().take_while(|_| has_rivals);
+        let fitting = free.filter(|worker| fit(&ask, worker, &self.contest, &ahead) == Fit::Now);
         Some(Waiting {
+            contested: fitting.map(|worker| worker.id).collect(),
             ahead,
-            ..Waiting::new(id, exit)
+            ..Waiting::new(entry.id, Some(exit))
         })
     }
 

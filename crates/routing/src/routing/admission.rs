@@ -105,6 +105,12 @@ impl Routing {
         };
         let proposed = self.propose(now, request, reuse, &waiting.ahead);
         let admission = proposed.and_then(|mut choice| {
+            if let Some(excluded) = choice.all_but_equals(&waiting.contested).filter(|_| !request.may_split) {
+                // Only its cache is a reason to leave a worker to those behind it.
+                let mut narrowed = request.clone();
+                narrowed.excluded = &excluded;
+                choice = self.consider(now, &narrowed, reuse, &waiting.ahead).unwrap_or(choice);
+            }
             if entry.previous.is_some() && choice.begins {
                 // It has lost its place in the working set meanwhile.
                 self.report_wait(now, &entry, Phase::Ended);

@@ -4,8 +4,7 @@ use std::ops::Deref;
 
 use cairn_index::WorkerId;
 
-use super::Routing;
-use super::candidates::Rated;
+use super::{Rated, Routing, hand_over::reused};
 use crate::choice::decision_record::{AvoidedPair, RECORD_VERSION};
 use crate::choice::revisions::{may_be_equal, within_revisions};
 use crate::choice::seeded_random;
@@ -91,7 +90,7 @@ impl Decision {
         self.rated.keeper.filter(|keeper| *keeper == self.prefill_worker())
     }
 
-    /// A conversation that has begun goes on, unless others have taken its place. If it took one in turn, all would lose their cache.
+    /// A conversation that has begun goes on, unless the caches are overrun. If it took one in turn, all would lose their cache.
     fn has_to_pass(&self, gate: &Gate, request: &RequestFacts<'_>) -> bool {
         match self.rated.conversation {
             // A first turn that another request has continued is a shared prefix.
@@ -100,6 +99,15 @@ impl Decision {
             }
             Some(_) | None => !request.keys.is_empty() && gate.concerns(self.terms.new_tokens),
         }
+    }
+
+    /// The candidates other than those `free` ones that have as much cached as the chosen one. `None` if that is free, or has no equal.
+    pub(super) fn all_but_equals(&self, free: &[WorkerId]) -> Option<Vec<WorkerId>> {
+        let is_free = |c: &Candidate| free.binary_search(&c.worker).is_ok() && c.ineligible_reason.is_none();
+        let chosen = self.candidate(self.prefill_worker()).filter(|c| !is_free(c))?;
+        let is_equal = |c: &Candidate| is_free(c) && reused(c) >= reused(chosen);
+        let others = self.candidates().iter().filter(|c| !is_equal(c)).map(|c| c.worker);
+        self.candidates().iter().any(is_equal).then(|| others.collect())
     }
 
     /// Whether a worker without any request could serve it.

@@ -153,7 +153,7 @@ fn is_running(now: Micros, prompt: &Prompt, time_left: Micros) -> bool {
 }
 
 /// Leading tokens of a prompt that a candidate wouldn't compute.
-fn reused(candidate: &Candidate) -> u32 {
+pub(super) fn reused(candidate: &Candidate) -> u32 {
     let inputs = &candidate.inputs;
     inputs.cached_tokens().max(inputs.speculative_tokens)
 }

@@ -133,6 +133,8 @@ impl Ticket {
         let (prompt, output_tokens) = (self.prompt_tokens, self.output_tokens.unwrap_or(estimated.min(most)));
         let computed = |cached| speeds.prefill_us(speeds.work(prompt.saturating_sub(cached), cached));
         let prefill_us = cached.map_or(self.pass.as_ref().map_or(0, |pass| pass.size.prefill_us), computed);
+        // The way to the engine and a shared step take nothing from others.
+        let prefill_us = prefill_us.saturating_sub(speeds.prefill_start_us.into());
         let engine_us = prefill_us.saturating_add(speeds.response_us(prompt, output_tokens, running));
         Outcome {
             at,
