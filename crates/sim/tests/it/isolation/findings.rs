@@ -66,6 +66,10 @@ impl Findings {
         self.0.keys().copied()
     }
 
+    pub fn broken(&self) -> impl Iterator<Item = Rule> {
+        self.applied().filter(|rule| self.0[rule].0 > 0)
+    }
+
     pub fn violations(&self) -> impl Iterator<Item = String> {
         let broken = self.0.iter().filter(|(_, (count, _))| *count > 0);
         broken.map(|(rule, (count, first))| format!("{rule:?} broken {count} times, first at {first}"))
