@@ -227,7 +227,8 @@ fn tenants_share_engine_time_by_weight() {
         bench.offer(2_000, of_tenant(1, 1));
         bench.offer(4_000, of_tenant(2, 3));
     }
-    (0..1_000).for_each(|_| bench.tick());
+    // Until just before the first ones are overdue.
+    (0..1_490).for_each(|_| bench.tick());
     let tokens = |size: u32| {
         bench
             .left
