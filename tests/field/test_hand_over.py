@@ -89,14 +89,14 @@ def test_turns_stay_although_a_router_hears_late_that_somebody_waits(today, when
 
 def test_wait_fails_at_its_deadline_and_needs_a_router(today):
     index = today.index()
-    engine = today.engine(timing={"speed": 0.001})
+    engine = today.engine(timing=TIMING)
     today.agent(index, [{"url": engine.url}])
     router = today.router_of(index, [engine])
     refused = drain(today, index, engine.url, engine, "--wait")
     assert refused.returncode != 0 and "--router" in refused.stderr
     assert not today.workers(index)[0]["draining"]
     running = connect(router.url)
-    running.request("POST", "/v1/completions", json.dumps({"model": "m", "prompt": [7] * 2_000}))
+    running.request("POST", "/v1/completions", json.dumps({"model": "m", "prompt": [7] * 200, "max_tokens": 7_000, "ignore_eos": True}))
     today.eventually("it runs", 0, lambda: post(f"{router.url}/cairn/drain?seconds=0", b"").json()["requests"] == 1)
     late = drain(today, index, router.url, engine, "--wait", "--timeout", "3s")
     assert late.returncode != 0 and "requests to finish: 1" in late.stderr, late
