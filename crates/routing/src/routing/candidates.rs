@@ -15,7 +15,7 @@ use crate::fleet::suitability::Requirements;
 use crate::ids::Slot;
 use crate::load::adapter_slots::Adapter;
 use crate::queue::fit::Ahead;
-use crate::{IneligibleReason, KeySource, Load, Micros, RequestFacts, Reuse, ReuseByWorker, ViewState, WorkerFacts};
+use crate::{IneligibleReason, KeySource, Load, Micros, RequestFacts, Reuse, ViewState, WorkerFacts};
 
 /// What was found for one request.
 #[derive(Clone, Debug, Default)]
@@ -40,7 +40,7 @@ impl Routing {
         &mut self,
         now: Micros,
         request: &RequestFacts<'_>,
-        reuse: &(impl ReuseByWorker + ?Sized),
+        reuse: &dyn Fn(WorkerId) -> Reuse,
         ahead: &Ahead,
     ) -> Rated {
         let block = request.block_tokens.max(1);
@@ -62,7 +62,7 @@ impl Routing {
         };
         let reuse_of = |slot: Slot| {
             let state = fleet.get(slot).filter(|_| !text);
-            state.map_or_else(Reuse::default, |state| reuse.reuse(state.facts.worker))
+            state.map_or_else(Reuse::default, |state| reuse(state.facts.worker))
         };
         let ([speculative, approximate], cached) = (&mut self.caches.found, |slot| reuse_of(slot).gpu / block);
         self.caches.speculative.look_up(request.keys, cached, speculative);

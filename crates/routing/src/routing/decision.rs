@@ -154,7 +154,7 @@ impl Routing {
         self.fleet.observe_utilization(now, request.pool, &self.ledger);
         self.fleet.update_speeds(now, request.pool, &self.ledger);
         self.update_gate(now, request.pool);
-        let mut rated = self.rate(now, request, reuse, ahead);
+        let mut rated = self.rate(now, request, &|worker| reuse.reuse(worker), ahead);
         let (ordinal, draw) = (self.ordinal, seeded_random::hash_pair(self.config.seed, self.ordinal));
         let revision = |worker| self.worker(worker).map_or(0, WorkerFacts::revision);
         let selection = within_revisions(revision, &mut rated.candidates, request.may_split, |candidates| {
