@@ -12,7 +12,7 @@ pub struct LogIndex(pub u64);
 pub struct SourceId(pub u32);
 
 /// Id of a worker: one data-parallel rank of an engine, which requests can be sent to. Never reused.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
 pub struct WorkerId(pub u32);
 
 /// A map with worker ids as keys. Routers read such maps many times per request. Their iteration order must not affect

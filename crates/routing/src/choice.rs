@@ -5,6 +5,7 @@ pub(crate) mod cost;
 pub(crate) mod decision_record;
 pub mod policy;
 pub(crate) mod ranking;
+pub(crate) mod rating;
 pub(crate) mod revisions;
 pub(crate) mod seeded_random;
 pub(crate) mod selection;

@@ -113,18 +113,13 @@ impl ReuseByWorker for Vec<(WorkerId, Reuse)> {
 /// The result of the index, which is sorted by worker.
 impl ReuseByWorker for [WorkerOverlap] {
     fn reuse(&self, worker: WorkerId) -> Reuse {
-        self.binary_search_by_key(&worker, |w| w.worker).map_or_else(
-            |_| Reuse::default(),
-            |at| {
-                let overlap = self[at].overlap;
-                Reuse {
-                    gpu: overlap.gpu,
-                    cpu: overlap.cpu,
-                    shared: overlap.shared,
-                    peer: 0,
-                }
-            },
-        )
+        let found = self.binary_search_by_key(&worker, |w| w.worker);
+        found.map_or(Reuse::default(), |at| Reuse {
+            gpu: self[at].overlap.gpu,
+            cpu: self[at].overlap.cpu,
+            shared: self[at].overlap.shared,
+            peer: 0,
+        })
     }
 }
 
@@ -230,8 +225,9 @@ impl WorkerFacts {
 }
 
 /// Why a worker can't be chosen, or only as a last resort.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum IneligibleReason {
     /// The engine accepts no connections, or answers nothing.
     Unhealthy,
@@ -265,20 +261,6 @@ impl IneligibleReason {
     /// The name in logs, metrics and JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Unhealthy => "unhealthy",
-            Self::Asleep => "asleep",
-            Self::Draining => "draining",
-            Self::AdapterMissing => "adapter_missing",
-            Self::TooLong => "too_long",
-            Self::Excluded => "excluded",
-            Self::Role => "role",
-            Self::BreakerOpen => "breaker_open",
-            Self::Backpressure => "backpressure",
-            Self::AtLimit => "at_limit",
-            Self::TransfersFail => "transfers_fail",
-            Self::Stalled => "stalled",
-            Self::FailsChecks => "fails_checks",
-        }
+        self.into()
     }
 }

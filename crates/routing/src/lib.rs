@@ -32,6 +32,7 @@ mod time;
 
 pub use cache::ViewState;
 pub use cache::conversations::{MAX_FRAME_TURNS, Phase, Turn};
+pub use cache::hand_over::{DrainPhase, DrainProgress, HandOver, MAX_FRAME_HAND_OVERS};
 pub use cache::hot_prefixes::ReusedPrefix;
 pub use cache::no_hit::{NoHitFacts, NoHitReason, no_hit_reasons};
 pub use cache::overlay::STRIDE;
@@ -50,6 +51,7 @@ pub use health::quarantine::{Death, Fingerprint, MAX_FRAME_DEATHS};
 pub use health::retry_budget::{RETRY_FLOOR, RETRY_PERCENT, RetryBudget};
 pub use health::suspicion::{Examination, Liveness};
 pub use health::transfer_health::TransferHealth;
+pub use health::watch::{Condition, Reach, Verdict, WATCH_INTERVAL};
 pub use ids::RouterName;
 pub use load::ledger::{
     FRAME_TTL, FrameOutcome, Load, LoadReport, MAX_FRAME_QUEUES, MAX_REMOTE_ROUTERS, MAX_RESERVATIONS,
@@ -61,8 +63,7 @@ pub use queue::claim::{Claim, Exit, QueueId, Refusal, WaitReason};
 pub use queue::limits::{Occupancy, QueueLimits};
 pub use queue::{DISPATCH_INTERVAL, fit::Fit, fit::Obstacle, look::Waiting};
 pub use routing::{
-    Admission, CONFIRMATION_TTL, Condition, Decision, DrainPhase, DrainProgress, HandOver, MAX_FRAME_HAND_OVERS,
-    MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Reach, Routing, RoutingConfig, Ticket, Verdict, WATCH_INTERVAL,
+    Admission, CONFIRMATION_TTL, Decision, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Routing, RoutingConfig, Ticket,
 };
 pub use scaling::demand::{Demand, IN_USE_FOR};
 pub use scaling::sizing::{Sizing, Targets};

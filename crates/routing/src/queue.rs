@@ -28,7 +28,7 @@ mod working_set;
 use std::collections::BTreeMap;
 
 use crate::load::ledger::{Backlog, Ledger};
-use crate::{Claim, Decision, Exit, Micros, QueueId, QueueLimits, Waiting};
+use crate::{Claim, Decision, Exit, Micros, PoolQueue, QueueId, QueueLimits, Waiting};
 use entry::Entry;
 use line::Line;
 use pool::Queue;
@@ -64,6 +64,11 @@ impl Queues {
     pub(crate) fn lines(&self) -> impl Iterator<Item = (&str, &Line)> {
         let all = self.by_pool.values().map(|queue| (&*queue.pool, queue.line()));
         all.filter(|(_, line)| !line.is_empty())
+    }
+
+    /// What the other routers are told.
+    pub(crate) fn summaries(&self, now: Micros) -> impl Iterator<Item = PoolQueue> {
+        self.lines().map(move |(pool, _)| self.by_pool[pool].summary(now))
     }
 
     /// The requests that wait for a pool in all routers.

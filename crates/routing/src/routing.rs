@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cairn_index::WorkerId;
 
-use crate::cache::Caches;
+use crate::cache::{Caches, hand_over::HandOvers};
 use crate::fleet::Fleet;
 use crate::health::blame::Health;
 use crate::load::ledger::Ledger;
@@ -17,27 +17,18 @@ use crate::{
 };
 
 mod admission;
-mod blame;
-mod candidates;
 mod decision;
 mod frames;
-mod hand_over;
 mod request_lifecycle;
 mod ticket;
 mod turns;
 mod watch;
 
 pub use admission::Admission;
-pub(crate) use candidates::Rated;
 pub use decision::Decision;
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
-pub use hand_over::{DrainPhase, DrainProgress, HandOver, MAX_FRAME_HAND_OVERS};
 pub use request_lifecycle::CONFIRMATION_TTL;
 pub use ticket::Ticket;
-pub use watch::{Condition, Reach, Verdict, WATCH_INTERVAL};
-
-/// Initial estimate of the prefill work, in tokens, of a waiting request that no router has reserved.
-const INITIAL_TYPICAL_WORK: u64 = 512;
 
 /// Configuration of [`Routing`].
 #[derive(Clone, Debug)]
@@ -64,10 +55,9 @@ pub struct Routing {
     policies: Policies,
     queues: Queues,
     arrivals: BTreeMap<String, Arrivals>,
-    hand_overs: hand_over::HandOvers,
+    hand_overs: HandOvers,
     ordinal: u64,
     frame_n: u64,
-    typical_work: u64,
 }
 
 impl Routing {
@@ -85,10 +75,9 @@ impl Routing {
             policies: Policies { named, by_pool },
             queues,
             arrivals: BTreeMap::new(),
-            hand_overs: hand_over::HandOvers::default(),
+            hand_overs: HandOvers::default(),
             ordinal: 0,
             frame_n: 0,
-            typical_work: INITIAL_TYPICAL_WORK,
         })
     }
 

@@ -80,6 +80,8 @@ fn check_router(router: &v1::RouterFrame) -> Result<(), WireError> {
     for queue in router.queues.iter().filter(|queue| !queue.pool.is_empty()) {
         check_name("router.queues.pool", &queue.pool)?;
     }
+    let awaited = router.queues.iter().map(|queue| queue.awaited.len()).sum();
+    count("router.queues.awaited", awaited, limits::RESERVATIONS_MAX)?;
     count("router.hand_overs", router.hand_overs.len(), limits::HAND_OVERS_MAX)?;
     count("router.deaths", router.deaths.len(), limits::DEATHS_MAX)?;
     let notes = router.notes.as_ref().map_or(0, prost::Message::encoded_len);

@@ -233,7 +233,9 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
             (true, true) => Phase::Returned,
         },
     };
+    let awaited = |w: v1::AwaitedWorker| (WorkerId(w.worker), (w.class, Micros(w.waited_us)));
     let queue = |queue: v1::PoolQueue| PoolQueue {
+        awaited: queue.awaited.into_iter().map(awaited).collect(),
         pool: queue.pool,
         beginning: queue.beginning,
         continuing: queue.continuing,
@@ -303,7 +305,13 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
         lost_tokens: turn.lost_tokens,
         is_unadmitted: !turn.is_admitted,
     };
+    let awaited = |(WorkerId(worker), (class, Micros(waited_us)))| v1::AwaitedWorker {
+        worker,
+        class,
+        waited_us,
+    };
     let queue = |queue: PoolQueue| v1::PoolQueue {
+        awaited: queue.awaited.into_iter().map(awaited).collect(),
         pool: queue.pool,
         beginning: queue.beginning,
         continuing: queue.continuing,

@@ -4,9 +4,9 @@
 //! reaches the price of computing the prefix once more, idle workers get that price as a credit on their cost.
 
 use super::hot_prefixes::{HotPrefixes, REPLICATION_PRICE_PERCENT};
+use crate::choice::rating::Rated;
 use crate::fleet::Fleet;
 use crate::load::ledger::Ledger;
-use crate::routing::Rated;
 use crate::{Candidate, Decision, Inputs, Micros, RequestFacts, Slot};
 
 /// A pool needs so many workers with recent responses to tell which of them is slow.

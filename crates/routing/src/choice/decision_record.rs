@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::choice::policy::{Candidate, PolicyConfig, PolicyError, Reason};
 use crate::choice::selection::{ChoiceError, PairRule, Plan, choose};
-use crate::ids::{maybe_worker_id, worker_id};
 use crate::{IneligibleReason, KeySource, Micros, Reuse, Terms, Times};
 
 /// The outcome of a decision, without its candidates.
@@ -47,10 +46,8 @@ impl Choice {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AvoidedPair {
     /// The prefill worker.
-    #[serde(with = "worker_id")]
     pub prefill: WorkerId,
     /// The decode worker.
-    #[serde(with = "worker_id")]
     pub decode: WorkerId,
 }
 
@@ -87,13 +84,10 @@ pub struct DecisionRecord {
     /// All workers of the pool, sorted by id.
     pub candidates: Vec<Candidate>,
     /// The chosen worker; the prefill worker if the request is split.
-    #[serde(with = "worker_id")]
     pub chosen: WorkerId,
     /// The decode worker if the request is split.
-    #[serde(with = "maybe_worker_id")]
     pub decode: Option<WorkerId>,
     /// The second best worker.
-    #[serde(with = "maybe_worker_id")]
     pub runner_up: Option<WorkerId>,
     /// Why the worker was chosen.
     pub reason: Reason,
@@ -187,23 +181,14 @@ impl DecisionRecord {
         )
         .map_err(VerifyError::NoWorker)?;
         let (chosen, decode) = selection.plan.workers();
-        let repeated = (chosen, decode, selection.runner_up, selection.reason);
-        let recorded = (self.chosen, self.decode, self.runner_up, self.reason);
+        let describe = |WorkerId(chosen), others: [Option<WorkerId>; 2], reason: Reason| {
+            let ([decode, runner_up], reason) = (others.map(|worker| worker.map(|id| id.0)), reason.as_str());
+            format!("worker {chosen} (decode worker {decode:?}, runner-up {runner_up:?}, reason {reason})")
+        };
+        let repeated = describe(chosen, [decode, selection.runner_up], selection.reason);
+        let recorded = describe(self.chosen, [self.decode, self.runner_up], self.reason);
         if repeated != recorded {
-            let describe =
-                |(chosen, decode, runner_up, reason): (WorkerId, Option<WorkerId>, Option<WorkerId>, Reason)| {
-                    format!(
-                        "worker {} (decode worker {:?}, runner-up {:?}, reason {})",
-                        chosen.0,
-                        decode.map(|w| w.0),
-                        runner_up.map(|w| w.0),
-                        reason.as_str()
-                    )
-                };
-            return Err(VerifyError::Choice {
-                recorded: describe(recorded),
-                repeated: describe(repeated),
-            });
+            return Err(VerifyError::Choice { recorded, repeated });
         }
         Ok(())
     }

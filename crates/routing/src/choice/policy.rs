@@ -28,7 +28,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::choice::cost::{Inputs, Terms};
-use crate::ids::worker_id;
 use crate::{IneligibleReason, RequestFacts};
 
 /// Defines [`PolicyConfig`] from a list of `"name" => module::Struct`, each with a description for users.
@@ -239,7 +238,6 @@ pub struct PolicyInput<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Candidate {
     /// The worker.
-    #[serde(with = "worker_id")]
     pub worker: WorkerId,
     /// Why the worker can't serve the whole request, or only as a last resort; `None` if it can.
     #[serde(rename = "why_not")]
@@ -255,8 +253,9 @@ pub struct Candidate {
 }
 
 /// Why a worker was chosen.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum Reason {
     /// It has the lowest cost and reuses cached tokens.
     LeastCostWithReuse,
@@ -264,12 +263,15 @@ pub enum Reason {
     LeastCost,
     /// A request in flight to the same worker is computing the same prefix.
     #[serde(rename = "joins_prefix_on_its_way")]
+    #[strum(serialize = "joins_prefix_on_its_way")]
     PrefixInFlight,
     /// Random choice.
     #[serde(rename = "chance")]
+    #[strum(serialize = "chance")]
     Random,
     /// It is next in the rotation.
     #[serde(rename = "turn")]
+    #[strum(serialize = "turn")]
     RoundRobin,
     /// It has the least load.
     LeastLoad,
@@ -291,20 +293,7 @@ impl Reason {
     /// The name in logs, metrics and JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::LeastCostWithReuse => "least_cost_with_reuse",
-            Self::LeastCost => "least_cost",
-            Self::PrefixInFlight => "joins_prefix_on_its_way",
-            Self::Random => "chance",
-            Self::RoundRobin => "turn",
-            Self::LeastLoad => "least_load",
-            Self::Affinity => "affinity",
-            Self::Overflow => "overflow",
-            Self::LongestMatch => "longest_match",
-            Self::Only => "only",
-            Self::LastResort => "last_resort",
-            Self::Split => "split",
-        }
+        self.into()
     }
 }
 

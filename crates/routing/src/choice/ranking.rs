@@ -44,45 +44,22 @@ pub(crate) fn pick(policy: &dyn Policy, input: &PolicyInput<'_>, scores: &mut Ve
     let tie_limit = best.saturating_add(policy.tolerance(best));
     let rank = |at: usize| {
         let c = &candidates[at];
-        let tied = scores[at] <= tie_limit;
-        let score = if tied { 0 } else { scores[at] };
-        let (new_tokens, recent_work, in_flight, recency) = if tied {
-            (
-                log_step(c.terms.new_tokens.into(), NEW_TOKENS_BITS),
-                log_step(c.inputs.recent_work, RECENT_WORK_BITS),
-                c.inputs.in_flight,
-                u32::MAX - c.inputs.since_chosen,
-            )
-        } else {
-            (0, 0, 0, 0)
-        };
-        (
-            score,
-            new_tokens,
-            recent_work,
-            in_flight,
-            recency,
-            seeded_random::hash_pair(input.draw, u64::from(c.worker.0)),
-        )
+        let tie = (scores[at] <= tie_limit).then(|| {
+            let new_tokens = log_step(c.terms.new_tokens.into(), NEW_TOKENS_BITS);
+            let recent_work = log_step(c.inputs.recent_work, RECENT_WORK_BITS);
+            (new_tokens, recent_work, c.inputs.in_flight, !c.inputs.since_chosen)
+        });
+        let chance = seeded_random::hash_pair(input.draw, u64::from(c.worker.0));
+        (scores[at].max(tie_limit), tie, chance, at)
     };
-    let mut first: Option<(usize, _)> = None;
-    let mut second: Option<(usize, _)> = None;
-    for at in 0..candidates.len() {
-        let r = rank(at);
-        match &first {
-            Some((_, best)) if r >= *best => {
-                if second.as_ref().is_none_or(|(_, s)| r < *s) {
-                    second = Some((at, r));
-                }
-            }
-            Some(_) | None => {
-                second = first.take();
-                first = Some((at, r));
-            }
+    let (mut first, mut second) = (rank(0), None);
+    for next in (1..candidates.len()).map(rank) {
+        if second.is_none_or(|second| next < second) {
+            (first, second) = (first.min(next), Some(first.max(next)));
         }
     }
     Pick {
-        chosen: first.map_or(0, |(at, _)| at),
-        runner_up: second.map(|(at, _)| at),
+        chosen: first.3,
+        runner_up: second.map(|second| second.3),
     }
 }

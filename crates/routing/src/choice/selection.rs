@@ -82,21 +82,8 @@ impl Selection {
 
 /// Whether a worker with this reason may still be used if no other worker is eligible.
 pub(crate) fn is_last_resort(reason: IneligibleReason) -> bool {
-    match reason {
-        IneligibleReason::BreakerOpen
-        | IneligibleReason::Backpressure
-        | IneligibleReason::AtLimit
-        | IneligibleReason::TransfersFail
-        | IneligibleReason::Stalled
-        | IneligibleReason::FailsChecks => true,
-        IneligibleReason::Unhealthy
-        | IneligibleReason::Asleep
-        | IneligibleReason::Draining
-        | IneligibleReason::AdapterMissing
-        | IneligibleReason::TooLong
-        | IneligibleReason::Excluded
-        | IneligibleReason::Role => false,
-    }
+    use IneligibleReason::{AtLimit, Backpressure, BreakerOpen, FailsChecks, Stalled, TransfersFail};
+    [BreakerOpen, Backpressure, AtLimit, TransfersFail, Stalled, FailsChecks].contains(&reason)
 }
 
 /// Number of best prefill workers to combine with decode workers. The cost of a pair is a sum, so others hardly ever

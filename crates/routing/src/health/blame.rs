@@ -6,7 +6,7 @@ use cairn_index::WorkerId;
 
 use super::outcome::{EndedBy, Outcome};
 use super::quarantine::{Incident, Kind, Quarantine};
-use crate::fleet::Fleet;
+use crate::fleet::{Fleet, WorkerState};
 use crate::{Ending, Failure, Micros, Plan, Ticket, TransferHealth};
 
 /// A worker that is stalled for this long counts as dead for the requests that it stalled with. A compilation takes less.
@@ -38,6 +38,42 @@ pub(crate) struct Health {
     /// The workers that are still to be examined.
     pub(crate) suspects: BTreeSet<WorkerId>,
     pub(crate) limits: TimeLimits,
+}
+
+impl WorkerState {
+    pub(crate) fn on_tested(&mut self, now: Micros, ending: Ending, may_eject: bool) {
+        let (suspicion, breaker) = (&mut self.suspicion, &mut self.circuit_breaker);
+        suspicion.on_tested(matches!(ending, Ending::Done { .. }));
+        match ending {
+            // The health checks decide when it is back.
+            _ if !self.facts.healthy => breaker.on_neutral(),
+            Ending::Failed(Failure::Broken | Failure::Errored | Failure::Empty) => {
+                breaker.on_failure();
+                breaker.on_proof(now, may_eject);
+            }
+            // Its proxy says that, and the check has opened the breaker.
+            Ending::Failed(Failure::Overloaded { .. }) if suspicion.is_dead => {}
+            Ending::Failed(Failure::Overloaded { after }) => {
+                suspicion.on_overload_tested(now, true);
+                breaker.on_backpressure(now, after);
+            }
+            Ending::Done { .. } => {
+                breaker.on_neutral();
+                if breaker.has_rejected(now) || suspicion.overload(now).is_some() {
+                    suspicion.on_overload_tested(now, false);
+                }
+                if suspicion.overload(now) == Some(false) {
+                    breaker.on_no_overload();
+                }
+            }
+            Ending::Cancelled
+            | Ending::Interrupted
+            | Ending::Refused
+            | Ending::Failed(Failure::Unreachable | Failure::NotFound | Failure::TooLong | Failure::Stalled) => {
+                breaker.on_neutral();
+            }
+        }
+    }
 }
 
 impl Health {

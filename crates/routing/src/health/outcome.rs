@@ -88,17 +88,22 @@ pub enum Ending {
 }
 
 /// How an attempt failed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Failure {
     /// The engine accepted no connection.
+    #[strum(serialize = "connect")]
     Unreachable,
     /// The connection broke before the end of the response.
+    #[strum(serialize = "cut")]
     Broken,
     /// The engine reported an error of its own, as a status or inside the response, or it aborted the request.
+    #[strum(serialize = "error")]
     Errored,
     /// The engine reported success and generated no token.
     Empty,
     /// The engine says that it is overloaded. A proxy before a dead engine says the same.
+    #[strum(serialize = "back_pressure")]
     Overloaded {
         /// The time from its `Retry-After` header.
         after: Option<Micros>,
@@ -180,16 +185,7 @@ impl Failure {
     /// Its name in metrics, traces and logs.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Unreachable => "connect",
-            Self::Broken => "cut",
-            Self::Errored => "error",
-            Self::Empty => "empty",
-            Self::Overloaded { .. } => "back_pressure",
-            Self::NotFound => "not_found",
-            Self::TooLong => "too_long",
-            Self::Stalled => "stalled",
-        }
+        self.into()
     }
 }
 

@@ -61,7 +61,7 @@ pub struct Demand {
 const REQUESTS_MAX: u32 = 1 << 20;
 
 /// Sums over reservations.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, derive_more::AddAssign, derive_more::SubAssign)]
 pub struct Reserved {
     /// Number of requests.
     pub requests: u32,
@@ -208,9 +208,15 @@ pub struct Ledger {
     /// Releases of reservations that were released before.
     pub(crate) released_twice: u64,
     hidden: HiddenPrefills,
+    typical_work: Option<u64>,
 }
 
 impl Ledger {
+    /// Mean prefill work of about the last 16 requests. It stands for that of a request that no router has reserved.
+    pub(crate) fn typical_work(&self) -> u64 {
+        self.typical_work.unwrap_or(512)
+    }
+
     /// Number of reservations that haven't been released.
     #[must_use]
     pub fn live(&self) -> usize {
@@ -242,6 +248,7 @@ impl Ledger {
     /// Adds a reservation that begins with a prefill. Returns `None` if there are [`MAX_RESERVATIONS`] already.
     pub(crate) fn reserve(&mut self, now: Micros, slot: Slot, demand: Demand) -> Option<ReservationId> {
         let id = self.add(now, slot, demand, Stage::Prefill)?;
+        self.typical_work = Some((self.typical_work() * 15 + demand.new_work) / 16);
         self.extend_period(now, slot, &demand);
         let worker = self.worker_mut(slot);
         worker.untold_work = worker.untold_work.saturating_add(demand.new_work);

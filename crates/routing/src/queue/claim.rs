@@ -83,9 +83,11 @@ pub enum Exit {
 }
 
 /// Why a request waits.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum WaitReason {
     /// The engines have enough to do.
+    #[strum(serialize = "engines_busy")]
     Busy,
     /// Its prompt would evict those of conversations that are about to be continued.
     WorkingSet,
@@ -100,10 +102,6 @@ impl WaitReason {
     /// The name in logs, metrics and JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Busy => "engines_busy",
-            Self::WorkingSet => "working_set",
-            Self::NoEngine => "no_engine",
-        }
+        self.into()
     }
 }

@@ -48,6 +48,8 @@ pub(crate) struct Size {
     /// KV memory and engine time until its response ends.
     pub(crate) memory_tokens: u32,
     pub(crate) engine_us: u64,
+    /// Whether its prompt is long, or takes an eighth of the memory.
+    pub(crate) is_bulky: bool,
 }
 
 impl Size {
@@ -62,6 +64,8 @@ impl Size {
             prefill_us,
             memory_tokens: inputs.map_or(0, |i| i.prompt_tokens.saturating_add(output)),
             engine_us: prefill_us + decode_us.min(TIME_MAX_US),
+            is_bulky: prefill_us > LOOKAHEAD.0
+                || inputs.is_some_and(|i| (1..8 * u64::from(terms.new_tokens)).contains(&i.capacity_tokens)),
         }
     }
 
@@ -88,6 +92,8 @@ pub(crate) struct Entry {
     pub(crate) previous: Option<(BlockKey, WorkerId)>,
     /// It isn't examined again before this time.
     pub(super) next_turn: Micros,
+    /// The worker at which it has given other routers a head start.
+    pub(super) yielded: Option<WorkerId>,
     pub(super) flow: FlowKey,
     pub(super) lane: LaneId,
 }
@@ -115,6 +121,7 @@ impl Entry {
             pinned_until: now,
             previous: previous.map(|previous| (previous.mark, previous.worker)),
             next_turn: now,
+            yielded: None,
             flow,
             lane: LaneId::default(),
         }

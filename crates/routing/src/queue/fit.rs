@@ -13,7 +13,7 @@ use crate::{IneligibleReason, Micros};
 /// run out of work. A prompt that takes longer is a long one.
 pub(super) const LOOKAHEAD: Micros = Micros::from_ms(300);
 const LOOKAHEAD_STEPS: u64 = 4;
-/// A request's best worker takes it so much earlier for each worker of the pool, up to twice the lookahead. In a large pool, the
+/// In a large pool, a request's best worker takes it so much earlier for each worker, up to twice the lookahead. There, the
 /// best worker is rarely the one that has just got room, and to choose again is expensive.
 const SLACK_US_PER_WORKER: u64 = 1_000;
 /// Between tenants, a router sends a long prompt without room only after it has waited for so many like it of other routers.
@@ -79,9 +79,13 @@ pub(super) struct Ask {
     pub(super) is_held: bool,
 }
 
+/// The workers for whose memory a request of this router waits, with its class, and since when one has.
+pub(super) type Awaited = BTreeMap<WorkerId, (i32, Micros)>;
+
 /// Who competes for the workers of a pool.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Contest {
+pub(super) struct Contest<'a> {
+    pub(super) awaited: &'a Awaited,
     pub(super) workers: u64,
     pub(super) other_routers: u64,
     /// Requests that wait in this router, and in the others.
@@ -105,6 +109,13 @@ impl Ahead {
         all.filter(move |(first, _)| first.class >= class)
     }
 
+    /// The workers for whose memory a request waits, with the highest such class.
+    pub(super) fn for_memory(&self) -> impl Iterator<Item = (WorkerId, i32)> {
+        let class =
+            |(ask, awaited): &(Ask, _)| (ask.size.is_bulky && *awaited == Obstacle::Memory).then_some(ask.class);
+        (self.0.iter()).filter_map(move |(id, all)| Some((*id, all.iter().filter_map(class).max()?)))
+    }
+
     /// The number of requests that reserve a worker, and their prefill work.
     pub(crate) fn work_for(&self, worker: WorkerId) -> (u32, u64) {
         let all = self.against(worker, i32::MIN);
@@ -113,16 +124,12 @@ impl Ahead {
 }
 
 /// Whether a request fits a worker now, later or never, and why.
-pub(super) fn fit(ask: &Ask, worker: &Worker<'_>, contest: &Contest, ahead: &Ahead) -> Fit {
+pub(super) fn fit(ask: &Ask, worker: &Worker<'_>, contest: &Contest<'_>, ahead: &Ahead) -> Fit {
     if let Some(reason) = worker.unsuitable {
         return Fit::Never(reason);
     }
-    let is_delayed = |(_, awaited): &(Ask, Obstacle)| match awaited {
-        // Memory is freed by whole requests, so half of one is left over on average.
-        Obstacle::Memory => {
-            let left_over = worker.used_tokens() / u64::from(2 * worker.load.in_flight().max(1));
-            ask.size.is_long() || u64::from(ask.size.memory_tokens) > left_over
-        }
+    let is_delayed = |(first, awaited): &(Ask, Obstacle)| match awaited {
+        Obstacle::Memory => takes_memory(ask, worker) || ask.size.new_tokens > first.size.new_tokens / 2,
         Obstacle::Slots | Obstacle::Prefills | Obstacle::Responses => true,
         Obstacle::Reserved | Obstacle::WorkingSet => false,
     };
@@ -134,13 +141,30 @@ pub(super) fn fit(ask: &Ask, worker: &Worker<'_>, contest: &Contest, ahead: &Ahe
     }
 }
 
+/// Whether a request would delay one that waits for memory. That is freed by whole requests, so half of one is left over on average.
+fn takes_memory(ask: &Ask, worker: &Worker<'_>) -> bool {
+    let left_over = worker.used_tokens() / u64::from(2 * worker.load.in_flight().max(1));
+    ask.size.is_bulky || u64::from(ask.size.memory_tokens) > left_over
+}
+
 /// What the worker itself lacks for a request.
-fn lack(ask: &Ask, worker: &Worker<'_>, contest: &Contest) -> Option<Obstacle> {
+fn lack(ask: &Ask, worker: &Worker<'_>, contest: &Contest<'_>) -> Option<Obstacle> {
     let (load, speeds) = (&worker.load, worker.speeds);
     let is_long = ask.size.is_long() && ask.part != Part::Response;
     let pauses = load.own.requests > 0 && worker.since_long_prefill < PAUSE_BEFORE_LATE;
     if ask.part == Part::Late && is_long && (load.own.waiting > 0 || pauses) {
         return Some(Obstacle::Responses);
+    }
+    // A bulky prompt would wait there for memory, and no request could pass it. So routers wait in line for that, by class.
+    let is_bulky = ask.size.is_bulky && ask.part != Part::Response;
+    let own_since = contest.awaited.get(&worker.id).map_or(Micros::NEVER, |own| own.1);
+    let is_awaited = worker
+        .awaited
+        .is_some_and(|(class, since)| (class, own_since) > (ask.class, since));
+    let is_full =
+        is_bulky && load.own.requests + load.others.requests > 0 && worker.lacks_memory(ask.size.new_tokens.into());
+    if is_full || (is_awaited && ask.part != Part::Response && takes_memory(ask, worker)) {
+        return Some(Obstacle::Memory);
     }
     // Each router may always have one request waiting there, so that others can't crowd it out. If its queue has grown beyond theirs,
     // it may have as many as they. Nothing else would even out the waits of routers.
@@ -150,19 +174,12 @@ fn lack(ask: &Ask, worker: &Worker<'_>, contest: &Contest) -> Option<Obstacle> {
     if (has_none && !is_long) || (is_behind && theirs > (u64::from(load.own.waiting) * routers).max(1)) {
         return None;
     }
-    let lacks_memory = |tokens: u32| (1..=worker.used_tokens() + u64::from(tokens)).contains(&worker.capacity_tokens);
     let whole_us = speeds.prefill_us(load.own.prefill_work + load.others.prefill_work);
     let rest_us = whole_us.saturating_sub(load.head_done_us(speeds) + u64::from(speeds.prefill_start_us));
     let mut lookahead_us = LOOKAHEAD.0.max(LOOKAHEAD_STEPS * u64::from(speeds.prefill_start_us));
-    if is_long {
-        let patience = if contest.leaves_room { CONTESTED_PROMPTS } else { 1 };
-        if has_none && load.waiting() > 0 && load.own_idle.0 / patience >= ask.size.prefill_us {
-            return None;
-        }
-        // It would wait there for memory, and no request could pass it.
-        if load.own.requests > 0 && lacks_memory(ask.size.new_tokens) {
-            return Some(Obstacle::Memory);
-        }
+    let patience = if contest.leaves_room { CONTESTED_PROMPTS } else { 1 };
+    if has_none && load.waiting() > 0 && load.own_idle.0 / patience >= ask.size.prefill_us {
+        return None;
     }
     if is_long && ask.part != Part::Outranked {
         // The engine would compute it in one step with a request that waits there, and answer neither before its end.
@@ -176,12 +193,12 @@ fn lack(ask: &Ask, worker: &Worker<'_>, contest: &Contest) -> Option<Obstacle> {
     if has_none {
         return (rest_us >= lookahead_us && ask.part != Part::Outranked).then_some(Obstacle::Prefills);
     }
-    if ask.part != Part::Any {
+    if ask.part != Part::Any && contest.workers > SMALL_POOL {
         lookahead_us += (contest.workers * SLACK_US_PER_WORKER).min(LOOKAHEAD.0);
     }
     if worker.slots > 0 && load.in_flight() > worker.slots.saturating_add(worker.slots / 16) {
         Some(Obstacle::Slots)
-    } else if lacks_memory(0) {
+    } else if worker.lacks_memory(0) {
         Some(Obstacle::Memory)
     } else {
         (ask.part != Part::Response && load.own.waiting > 0 && rest_us >= lookahead_us).then_some(Obstacle::Prefills)

@@ -33,8 +33,8 @@ impl QueueLimits {
     pub fn are_exceeded<'a>(&self, parts: impl IntoIterator<Item = &'a Occupancy>, owner: u64) -> (bool, bool) {
         let (mut all, mut own) = (Amount::default(), Amount::default());
         for part in parts {
-            all.add(part.all);
-            own.add(part.by_owner.get(&owner).copied().unwrap_or_default());
+            all += part.all;
+            own += part.by_owner.get(&owner).copied().unwrap_or_default();
         }
         let exceeds = |used: Amount, quarters: u64| {
             used.requests > quarters.saturating_mul(self.requests as u64).div_ceil(4)
@@ -44,16 +44,15 @@ impl QueueLimits {
     }
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, derive_more::AddAssign, derive_more::SubAssign)]
 struct Amount {
     requests: u64,
     bytes: u64,
 }
 
 impl Amount {
-    fn add(&mut self, other: Self) {
-        self.requests += other.requests;
-        self.bytes += other.bytes;
+    fn of(&Claim { bytes, .. }: &Claim) -> Self {
+        Self { requests: 1, bytes }
     }
 }
 
@@ -67,12 +66,8 @@ pub struct Occupancy {
 impl Occupancy {
     /// Counts a request.
     pub fn add(&mut self, claim: &Claim) {
-        let one = Amount {
-            requests: 1,
-            bytes: claim.bytes,
-        };
-        self.all.add(one);
-        self.by_owner.entry(claim.owner).or_default().add(one);
+        self.all += Amount::of(claim);
+        *self.by_owner.entry(claim.owner).or_default() += Amount::of(claim);
     }
 
     /// Stops counting a request that was added.
@@ -80,10 +75,8 @@ impl Occupancy {
         let Some(own) = self.by_owner.get_mut(&claim.owner) else {
             return;
         };
-        for amount in [&mut self.all, &mut *own] {
-            amount.requests -= 1;
-            amount.bytes -= claim.bytes;
-        }
+        self.all -= Amount::of(claim);
+        *own -= Amount::of(claim);
         if own.requests == 0 {
             self.by_owner.remove(&claim.owner);
         }

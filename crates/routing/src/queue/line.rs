@@ -50,6 +50,8 @@ struct Ranks {
 struct Flow {
     /// Engine time that it has used, divided by its weight.
     used_us: u64,
+    /// The part of that which is an estimate for running requests. It doesn't move the clock, which can't go back.
+    running_us: u64,
     /// The request with which it began to wait. It decides between flows that have used the same.
     since: Option<QueueId>,
     by_lane: BTreeMap<LaneId, Ranks>,
@@ -105,6 +107,17 @@ impl Line {
     pub(super) fn has_rivals(&self) -> bool {
         let mut clients = self.flows.keys().map(|key| (key.level.0, key.tenant));
         clients.next().is_some_and(|first| clients.any(|other| other != first))
+    }
+
+    /// Whether a request is short, and others than its flow have three quarters of those that wait.
+    pub(super) fn is_light(&self, entry: &Entry) -> bool {
+        let lanes = self
+            .flows
+            .get(&entry.flow)
+            .into_iter()
+            .flat_map(|flow| flow.by_lane.values());
+        let own: usize = lanes.map(|ranks| ranks.waiting.len()).sum();
+        !entry.size.is_bulky && 4 * own <= self.entries.len() && self.has_rivals()
     }
 
     pub(super) fn highest_class(&self) -> Option<i32> {
@@ -240,13 +253,19 @@ impl Line {
 
     /// A flow has its turn, and is charged for `engine_us`.
     pub(super) fn on_turn(&mut self, key: FlowKey, weight: u32, engine_us: u64) {
-        let used_us = self.flows.get(&key).map_or(0, |flow| flow.used_us);
+        let flow = self.flows.entry(key).or_default();
+        let settled_us = flow.used_us.saturating_sub(flow.running_us);
+        flow.running_us += engine_us / u64::from(weight.max(1));
         let place = |used_us| (key.level, used_us, QueueId(0), 0);
-        let passed = self.turns.range(place(0)..place(used_us)).next();
-        let used_us = passed.map_or(used_us, |first| first.1.max(used_us.saturating_sub(CREDIT_MAX_US)));
+        let passed = self.turns.range(place(0)..place(settled_us)).next();
+        let used_us = passed.map_or(settled_us, |first| {
+            first.1.max(settled_us.saturating_sub(CREDIT_MAX_US))
+        });
         let clock = self.clocks.entry(key.level).or_default();
         *clock = used_us.max(*clock);
-        self.charge(key, weight, 0, engine_us);
+        // A flow that has fallen behind the clock would otherwise keep going before all new ones.
+        let behind_us = clock.saturating_sub(self.flows[&key].used_us);
+        self.charge(key, 1, 0, behind_us + engine_us / u64::from(weight.max(1)));
     }
 
     /// Changes what a request of a flow has used from `before_us` to `after_us`.
@@ -256,10 +275,8 @@ impl Line {
             self.turns.remove(&place);
         }
         let weight = u64::from(weight.max(1));
-        flow.used_us = flow
-            .used_us
-            .saturating_add(after_us / weight)
-            .saturating_sub(before_us / weight);
+        flow.running_us = flow.running_us.saturating_sub(before_us / weight);
+        flow.used_us = (flow.used_us.saturating_sub(before_us / weight)).saturating_add(after_us / weight);
         self.turns.extend(flow.place(key));
     }
 

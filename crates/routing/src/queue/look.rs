@@ -52,7 +52,7 @@ struct Room<'a> {
 pub(super) struct Look<'a> {
     queue: &'a Queue,
     view: View<'a>,
-    contest: Contest,
+    contest: Contest<'a>,
     rooms: BTreeMap<LaneId, Room<'a>>,
     pub(super) ahead: Ahead,
     /// The highest class in which a request is held for the working set.
@@ -117,7 +117,9 @@ impl<'a> Look<'a> {
         let fit_of = |worker: &Worker<'_>| fit(&ask, worker, contest, &self.ahead);
         let own = view.worker(entry.worker);
         let awaited = if view.now < entry.pinned_until && own.is_some() {
-            own.as_ref()
+            let equals = queue.equals.get(&entry.id).map_or(&[][..], Vec::as_slice);
+            let mut free = room.free.iter().take_while(|_| !equals.is_empty());
+            (free.find(|w| equals.binary_search(&w.id).is_ok() && fit_of(w) == Fit::Now)).or(own.as_ref())
         } else {
             let may_fit = !room.misfit.is_some_and(|misfit| is_harder(&ask, &misfit));
             let fitting = may_fit.then(|| room.free.iter().find(|worker| fit_of(worker) == Fit::Now));
@@ -149,7 +151,7 @@ fn is_harder(ask: &Ask, other: &Ask) -> bool {
 }
 
 impl<'a> Room<'a> {
-    fn of(queue: &Queue, view: View<'a>, contest: &Contest, entry: &Entry) -> Self {
+    fn of(queue: &Queue, view: View<'a>, contest: &Contest<'_>, entry: &Entry) -> Self {
         let mut free = view.workers(&queue.pool, queue.line().needs(entry.lane));
         let fit_of = |part, worker: &Worker<'_>| fit(&Ask { part, ..Ask::default() }, worker, contest, Ahead::NONE);
         let is_served = free.iter().any(|worker| worker.unsuitable.is_none());

@@ -6,16 +6,20 @@ use std::sync::Arc;
 use cairn_index::WorkerId;
 
 use super::entry::{Entry, Hold, Size, TIME_MAX_US};
-use super::fit::{Ahead, Ask, Contest, Fit, Obstacle, Part, fit};
+use super::fit::{Ahead, Ask, Awaited, Contest, Fit, Obstacle, Part, fit};
 use super::line::{FlowKey, Line};
 use super::look::{Look, Waiting};
 use super::view::{View, Worker};
-use crate::{Claim, DISPATCH_INTERVAL, Decision, Exit, Micros, QueueId, Refusal, RequestFacts};
+use crate::{Claim, DISPATCH_INTERVAL, Decision, Exit, Micros, PoolQueue, QueueId, Refusal, RequestFacts};
 
 /// A request is overdue when it has waited for this long, or is late for its target.
 const PATIENCE: Micros = Micros::from_ms(30_000);
 /// Overdue requests go first with one of so many parts of the engines' time.
 const OVERDUE_PARTS: u64 = 10;
+/// The prompts of light tenants need no room in the working set, for one of so many parts of the engines' time.
+const LIGHT_PARTS: u64 = 32;
+/// Other routers hear of a request within this time.
+const HEAD_START: Micros = Micros::from_ms(100);
 /// Time after which a request that waits for one worker is compared with the others again.
 const PIN_TIME: Micros = Micros::from_ms(250);
 
@@ -48,6 +52,11 @@ pub(crate) struct Queue {
     /// The tenant of the last request that left, and until when the pool counts as shared by several.
     last_tenant: Option<u64>,
     shared_until: Micros,
+    /// Until when light tenants have used up their share.
+    light_until: Micros,
+    awaited: Awaited,
+    /// Further workers that a pinned request takes before a rival does.
+    pub(super) equals: BTreeMap<QueueId, Vec<WorkerId>>,
 }
 
 impl Queue {
@@ -60,6 +69,7 @@ impl Queue {
     }
 
     pub(crate) fn remove(&mut self, id: QueueId) -> Option<Entry> {
+        self.equals.remove(&id);
         self.line.remove(id)
     }
 
@@ -67,7 +77,31 @@ impl Queue {
     pub(super) fn next(&mut self, view: View<'_>, is_overfull: bool) -> Option<Waiting> {
         self.is_overfull = is_overfull;
         let expired = self.line.advance(view.now).map(|id| Waiting::new(id, None));
-        expired.or_else(|| (!self.line.is_empty()).then(|| Look::new(self, view).next())?)
+        if expired.is_some() || self.line.is_empty() {
+            self.awaited.retain(|_, _| expired.is_some());
+            return expired;
+        }
+        let mut look = Look::new(self, view);
+        let (turn, ahead) = (look.next(), look.ahead);
+        if turn.is_none() {
+            let since = |worker| self.awaited.get(&worker).map_or(view.now, |(_, since)| *since);
+            self.awaited = ahead.for_memory().map(|(id, class)| (id, (class, since(id)))).collect();
+        }
+        turn
+    }
+
+    pub(super) fn summary(&self, now: Micros) -> PoolQueue {
+        let awaited = self
+            .awaited
+            .iter()
+            .map(|(id, (class, at))| (*id, (*class, now.since(*at))));
+        PoolQueue {
+            pool: self.pool.to_string(),
+            beginning: self.line.backlog.beginning as u32,
+            continuing: self.line.backlog.continuing as u32,
+            longest_wait: self.line.longest_wait(now, true),
+            awaited: awaited.collect(),
+        }
     }
 
     /// Lets a request go to the workers of `choice`, or refuses it, or puts it into the line. `waiting` is `None` for a new one.
@@ -89,6 +123,15 @@ impl Queue {
             true => self.room_to_begin(view, &entry, &view.workers(&self.pool, &needs(&entry))),
             false => u64::MAX,
         };
+        if entry.hold == Hold::Possible && u64::from(entry.size.new_tokens) > room && self.line.is_light(&entry) {
+            let Contest {
+                workers, other_routers, ..
+            } = self.contest(view);
+            let share = Micros(LIGHT_PARTS * (1 + other_routers) * entry.size.prefill_us / workers.max(1));
+            if self.light_until < now.plus(PATIENCE) {
+                (entry.hold, self.light_until) = (Hold::Ended, self.light_until.max(now).plus(share));
+            }
+        }
         let mut exit = waiting.and_then(|waiting| waiting.exit);
         let mut obstacle = self.obstacle(view, &entry, choice, waiting, room);
         if exit.is_none() && obstacle.is_none() {
@@ -105,6 +148,14 @@ impl Queue {
         let misses_deadline = |wait| deadline.is_some_and(|deadline| first_token.plus(wait) > deadline);
         let is_admitted = u64::from(entry.size.new_tokens) <= room;
         let is_shed = || entry.claim.is_sheddable && now >= entry.late_from && !choice.has_idle_worker();
+        if exit.is_some() && obstacle.is_none() && entry.size.is_bulky {
+            let id = choice.prefill_worker();
+            let racing = view.racing(&self.pool, id, entry.size.new_tokens, &self.awaited);
+            if racing > 0 && entry.yielded.replace(id) != Some(id) {
+                (obstacle, entry.next_turn) = (Some((id, Obstacle::Memory)), now.plus(Micros(racing * HEAD_START.0)));
+            }
+            self.awaited.remove(&id);
+        }
         match (exit, obstacle) {
             (Some(Exit::Shutdown), _) => return Ok(Some(self.pass(now, &entry, Exit::Shutdown, is_admitted))),
             _ if waiting.is_some_and(|own| own.is_displaced) => return Err(Refusal::Full(self.time_to_empty(view))),
@@ -122,7 +173,10 @@ impl Queue {
             let full = obstacle.filter(|(_, obstacle)| waiting.exit.is_some() && *obstacle != Obstacle::WorkingSet);
             (entry.worker, entry.pinned_until) =
                 full.map_or((choice.prefill_worker(), now), |(id, _)| (id, now.plus(PIN_TIME)));
-            entry.next_turn = now.plus(DISPATCH_INTERVAL);
+            entry.next_turn = entry.next_turn.max(now.plus(DISPATCH_INTERVAL));
+            if self.line.has_rivals() && !request.may_split {
+                self.equals.insert(entry.id, choice.equals().collect());
+            }
         }
         entry.lane = self.line.insert(entry, needs(&entry));
         if waiting.is_none() && deadline.is_some() && misses_deadline(self.expected_wait(view, &entry)) {
@@ -216,8 +270,11 @@ impl Queue {
     /// Replaces the estimate for a request that has ended by the engine time that it has used.
     pub(crate) fn settle(&mut self, pass: &Pass, engine_us: u64) {
         self.line.charge(pass.flow, pass.weight, pass.size.engine_us, engine_us);
-        let more_us = u64::from(pass.exit == Exit::Overdue) * engine_us.saturating_sub(pass.size.engine_us);
-        self.overdue_debt_us += (OVERDUE_PARTS - 1) * more_us.min(TIME_MAX_US);
+        let (before_us, after_us) = (pass.size.engine_us, engine_us.min(TIME_MAX_US));
+        self.overdue_debt_us += match pass.exit {
+            Exit::Overdue => (OVERDUE_PARTS - 1) * after_us.saturating_sub(before_us),
+            _ => u64::from(self.overdue_debt_us > 0) * before_us.saturating_sub(after_us),
+        };
     }
 
     /// `room` is that of the working set.
@@ -245,8 +302,13 @@ impl Queue {
         view.room_to_begin(&self.pool, workers, longest.max(view.now.since(entry.arrived)))
     }
 
-    pub(super) fn contest(&self, view: View<'_>) -> Contest {
-        view.contest(&self.pool, self.line.backlog.all(), view.now < self.shared_until)
+    pub(super) fn contest(&self, view: View<'_>) -> Contest<'_> {
+        view.contest(
+            &self.pool,
+            self.line.backlog.all(),
+            view.now < self.shared_until,
+            &self.awaited,
+        )
     }
 
     /// The requests that may go before their turn now.

@@ -3,7 +3,7 @@
 use cairn_index::WorkerId;
 
 use super::entry::{Hold, Needs};
-use super::fit::Contest;
+use super::fit::{Awaited, Contest};
 use super::gate::Gate;
 use crate::choice::selection::is_last_resort;
 use crate::fleet::Fleet;
@@ -31,11 +31,17 @@ pub(super) struct Worker<'a> {
     pub(super) slots: u32,
     pub(super) capacity_tokens: u64,
     pub(super) since_long_prefill: Micros,
+    /// The class with which another router waits for its memory, and since when.
+    pub(super) awaited: Option<(i32, Micros)>,
 }
 
 impl Worker<'_> {
+    pub(super) fn lacks_memory(&self, tokens: u64) -> bool {
+        (1..=self.used_tokens() + tokens).contains(&self.capacity_tokens)
+    }
+
     pub(super) fn used_tokens(&self) -> u64 {
-        self.load.running_tokens(self.capacity_tokens) + self.load.own.prefill_tokens
+        self.load.running_tokens(self.capacity_tokens) + self.load.own.prefill_tokens + self.load.others.prefill_tokens
     }
 }
 
@@ -56,6 +62,7 @@ impl<'a> View<'a> {
             slots: state.slots,
             capacity_tokens: state.facts.capacity_tokens,
             since_long_prefill: self.now.since(state.long_prefill_ended),
+            awaited: self.ledger.awaited(self.now, &state.facts.pool, id),
         })
     }
 
@@ -106,15 +113,25 @@ impl<'a> View<'a> {
     }
 
     /// `is_shared`: several tenants use the pool.
-    pub(super) fn contest(self, pool: &str, own_queue: u64, is_shared: bool) -> Contest {
+    pub(super) fn contest<'q>(self, pool: &str, own_queue: u64, is_shared: bool, awaited: &'q Awaited) -> Contest<'q> {
         let other_queues = self.ledger.backlog(self.now, pool, Backlog::default()).all();
         Contest {
             workers: self.fleet.pool(pool).len() as u64,
             other_routers: self.ledger.other_routers(),
             own_queue,
+            awaited,
             other_queues,
             leaves_room: other_queues > 0 && is_shared && !self.is_limited(pool),
         }
+    }
+
+    /// The number of routers that may send so many `tokens` to a worker at this moment, if it can't hold them all. Those count that
+    /// have waited longer for any worker.
+    pub(super) fn racing(self, pool: &str, id: WorkerId, tokens: u32, own: &Awaited) -> u64 {
+        let since = own.values().map(|(_, since)| *since).min().unwrap_or(self.now);
+        let routers = self.ledger.routers_awaiting(self.now, pool, self.now.since(since));
+        let is_tight = |worker: Worker<'_>| worker.lacks_memory((1 + routers) * u64::from(tokens));
+        routers * u64::from(!own.contains_key(&id) && self.worker(id).is_some_and(is_tight))
     }
 
     /// Whether a pool's new conversations may have to wait.

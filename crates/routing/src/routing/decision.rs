@@ -1,11 +1,11 @@
 //! A decision with everything that was found for it. Nothing of it stays in [`Routing`].
 
-use std::ops::Deref;
-
 use cairn_index::WorkerId;
 
-use super::{Rated, Routing, hand_over::reused};
+use super::Routing;
+use crate::cache::hand_over::reused;
 use crate::choice::decision_record::{AvoidedPair, RECORD_VERSION};
+use crate::choice::rating::{Rated, Rater};
 use crate::choice::revisions::{may_be_equal, within_revisions};
 use crate::choice::seeded_random;
 use crate::choice::selection::{PairRule, Selection, choose};
@@ -16,9 +16,10 @@ use crate::{
 };
 
 /// A [`Choice`] with its candidates.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::Deref)]
 pub struct Decision {
     /// The outcome.
+    #[deref]
     pub choice: Choice,
     pub(crate) rated: Rated,
     /// Whether the request needs room in the working set, and whether its pool has more conversations than it serves best.
@@ -28,14 +29,6 @@ pub struct Decision {
     pub(crate) pass: Option<Pass>,
     /// Whether it is for a copy of a turn, which is no turn itself.
     pub(crate) is_copy: bool,
-}
-
-impl Deref for Decision {
-    type Target = Choice;
-
-    fn deref(&self) -> &Choice {
-        &self.choice
-    }
 }
 
 impl Decision {
@@ -101,13 +94,19 @@ impl Decision {
         }
     }
 
-    /// The candidates other than those `free` ones that have as much cached as the chosen one. `None` if that is free, or has no equal.
+    /// The eligible workers that have as much cached as the chosen one.
+    pub(crate) fn equals(&self) -> impl Iterator<Item = WorkerId> {
+        let least = self.candidate(self.prefill_worker()).map_or(0, reused);
+        let eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
+        eligible.filter(move |c| reused(c) >= least).map(|c| c.worker)
+    }
+
+    /// The candidates other than the `free` equals. `None` if the chosen one is free, or no equal is.
     pub(super) fn all_but_equals(&self, free: &[WorkerId]) -> Option<Vec<WorkerId>> {
-        let is_free = |c: &Candidate| free.binary_search(&c.worker).is_ok() && c.ineligible_reason.is_none();
-        let chosen = self.candidate(self.prefill_worker()).filter(|c| !is_free(c))?;
-        let is_equal = |c: &Candidate| is_free(c) && reused(c) >= reused(chosen);
-        let others = self.candidates().iter().filter(|c| !is_equal(c)).map(|c| c.worker);
-        self.candidates().iter().any(is_equal).then(|| others.collect())
+        let equals: Vec<_> = self.equals().filter(|id| free.binary_search(id).is_ok()).collect();
+        let workers = self.candidates().iter().map(|c| c.worker);
+        let others = workers.filter(|id| equals.binary_search(id).is_err());
+        (!equals.is_empty() && !equals.contains(&self.prefill_worker())).then(|| others.collect())
     }
 
     /// Whether a worker without any request could serve it.
@@ -154,7 +153,15 @@ impl Routing {
         self.fleet.observe_utilization(now, request.pool, &self.ledger);
         self.fleet.update_speeds(now, request.pool, &self.ledger);
         self.update_gate(now, request.pool);
-        let mut rated = self.rate(now, request, &|worker| reuse.reuse(worker), ahead);
+        let rater = Rater {
+            fleet: &self.fleet,
+            ledger: &self.ledger,
+            caches: &mut self.caches,
+            hand_overs: &self.hand_overs,
+            ordinal: self.ordinal,
+            ahead,
+        };
+        let mut rated = rater.rate(now, request, &|worker| reuse.reuse(worker));
         let (ordinal, draw) = (self.ordinal, seeded_random::hash_pair(self.config.seed, self.ordinal));
         let revision = |worker| self.worker(worker).map_or(0, WorkerFacts::revision);
         let selection = within_revisions(revision, &mut rated.candidates, request.may_split, |candidates| {
@@ -242,17 +249,10 @@ impl Routing {
     ) -> DecisionRecord {
         let policy = self.policies.of(request);
         let (chosen, decode) = decision.plan.workers();
-        let mut avoided = Vec::new();
-        for p in candidates.iter().filter(|c| request.may_split && c.prefill_leg) {
-            for d in candidates.iter().filter(|c| c.decode_leg) {
-                if self.avoids_pair(now, p.worker, d.worker) {
-                    avoided.push(AvoidedPair {
-                        prefill: p.worker,
-                        decode: d.worker,
-                    });
-                }
-            }
-        }
+        let legs = |is_leg: fn(&&Candidate) -> bool| candidates.iter().filter(is_leg).map(|c| c.worker);
+        let pairs_of = |prefill| legs(|c| c.decode_leg).map(move |decode| AvoidedPair { prefill, decode });
+        let pairs = legs(|c| c.prefill_leg).filter(|_| request.may_split).flat_map(pairs_of);
+        let avoided = pairs.filter(|p| self.avoids_pair(now, p.prefill, p.decode)).collect();
         DecisionRecord {
             version: RECORD_VERSION,
             at_us: now,

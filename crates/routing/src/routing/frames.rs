@@ -2,7 +2,7 @@
 
 use super::Routing;
 use crate::cache::overlay::STRIDE;
-use crate::{FrameOutcome, MAX_FRAME_QUEUES, Micros, PoolQueue, RemoteReservation, RouterFrame, SpeculativePrefix};
+use crate::{FrameOutcome, MAX_FRAME_QUEUES, Micros, RemoteReservation, RouterFrame, SpeculativePrefix};
 
 /// Maximum number of prefixes in a frame, the newest first: more than a router sends during their lifetime of one or
 /// two seconds, in bursts.
@@ -20,10 +20,8 @@ pub(super) fn apply(routing: &mut Routing, now: Micros, frame: &RouterFrame) -> 
     if outcome == FrameOutcome::Applied {
         let prefixes = frame.prefixes.iter().take(MAX_FRAME_PREFIXES);
         let with_slots = prefixes.filter_map(|p| fleet.slot(p.worker).map(|slot| (slot, p)));
-        routing
-            .caches
-            .speculative
-            .replace_router(now, &frame.router, with_slots);
+        let speculative = &mut routing.caches.speculative;
+        speculative.replace_router(now, &frame.router, with_slots);
         let hand_overs = frame.hand_overs.iter().take(crate::MAX_FRAME_HAND_OVERS);
         for hand_over in hand_overs.filter(|hand_over| fleet.slot(hand_over.worker).is_some()) {
             routing.hand_overs.on_frame(now, *hand_over);
@@ -33,9 +31,7 @@ pub(super) fn apply(routing: &mut Routing, now: Micros, frame: &RouterFrame) -> 
         }
         for turn in frame.turns.iter().take(crate::MAX_FRAME_TURNS) {
             if turn.phase == crate::Phase::Started {
-                let previous = turn
-                    .previous
-                    .and_then(|mark| routing.caches.conversations.find(&[mark]));
+                let previous = routing.caches.conversations.find(turn.previous.as_slice());
                 routing.sizer(now).count_turn(turn, previous);
             }
             routing.apply_turn(now, turn);
@@ -59,7 +55,7 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
             prefill_work: own.prefill_work.saturating_sub(done).max(u64::from(own.waiting)),
             decode_tokens: own.decode_tokens,
             waiting: own.waiting + own.transferring,
-            prefill_tokens: own.prefill_tokens.min(own.prefill_work.saturating_sub(done)),
+            prefill_tokens: own.prefill_tokens,
             sent_work,
             context_tokens: own.context_tokens,
             coming_tokens: own.coming_tokens,
@@ -78,16 +74,8 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
             ready: own.ready,
         })
     });
-    let count = |requests: u64| u32::try_from(requests).unwrap_or(u32::MAX);
-    let lines = routing.queues.lines();
-    let queues = lines.take(MAX_FRAME_QUEUES).map(|(pool, line)| PoolQueue {
-        pool: pool.to_owned(),
-        beginning: count(line.backlog.beginning),
-        continuing: count(line.backlog.continuing),
-        longest_wait: line.longest_wait(now, true),
-    });
     RouterFrame {
-        queues: queues.collect(),
+        queues: routing.queues.summaries(now).take(MAX_FRAME_QUEUES).collect(),
         router: routing.config.router.clone(),
         boot: routing.config.boot,
         n: routing.frame_n,

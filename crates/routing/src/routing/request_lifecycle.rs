@@ -48,21 +48,14 @@ impl Routing {
             is_opaque: request.fetches || self.fleet.get(slot)?.adapter_slots.may_delay(request.adapter),
         };
         let prefill = self.ledger.reserve(now, slot, demand)?;
-        let decode = match split {
-            None => None,
-            Some(to) => {
-                let Some(id) = self.ledger.reserve_transfer(now, to, context_tokens) else {
-                    self.ledger.release(now, prefill);
-                    return None;
-                };
-                Some(id)
-            }
-        };
+        let decode = split.and_then(|to| self.ledger.reserve_transfer(now, to, context_tokens));
+        if split.is_some() && decode.is_none() {
+            self.ledger.release(now, prefill);
+            return None;
+        }
         if let Some(model) = self.fleet.model_of(choice.prefill_worker()) {
             model.lengths.on_sent(choice.rated.output_tokens);
         }
-        // Decaying mean over about 16 requests.
-        self.typical_work = (self.typical_work * 15 + terms.new_work) / 16;
         let adapter = Adapter::named(request.adapter);
         let mut found_sound = true;
         for to in [Some(slot), split].into_iter().flatten() {
@@ -94,20 +87,11 @@ impl Routing {
         let twice_ttft = choice.terms.ttft().0.saturating_mul(2);
         let expires = now.plus(Micros(twice_ttft.clamp(SPECULATIVE_TTL_MIN.0, SPECULATIVE_TTL_MAX.0)));
         let cached_blocks = choice.predicted.gpu.max(choice.speculative_tokens) / block;
-        let speculative = if text {
-            None
-        } else {
-            self.caches
-                .speculative
-                .insert(slot, request.keys, cached_blocks, expires)
-        };
-        let approximate = (text || worker_is_approximate || self.caches.view != ViewState::Current)
-            .then(|| {
-                self.caches
-                    .approximate
-                    .insert(slot, request.keys, 0, now.plus(APPROXIMATE_TTL))
-            })
-            .flatten();
+        let (caches, keys) = (&mut self.caches, request.keys);
+        let speculative = (!text).then(|| caches.speculative.insert(slot, keys, cached_blocks, expires));
+        let is_unseen = text || worker_is_approximate || caches.view != ViewState::Current;
+        let approximate = is_unseen.then(|| caches.approximate.insert(slot, keys, 0, now.plus(APPROXIMATE_TTL)));
+        let (speculative, approximate) = (speculative.flatten(), approximate.flatten());
         let predicted = choice.predicted.tokens();
         if !request.streamed && split.is_none() {
             let computed_us = sum([inputs.prefills_ahead_us(), terms.fetch_us, terms.prefill_us]);
@@ -296,10 +280,8 @@ impl Routing {
             return;
         };
         let usual = model.lengths.usual().map_or(0, |tokens| tokens as u32);
-        let (is_done, is_left) = (
-            matches!(outcome.ending, Ending::Done { .. }),
-            outcome.by != EndedBy::Engine,
-        );
+        let is_done = matches!(outcome.ending, Ending::Done { .. });
+        let is_left = outcome.by != EndedBy::Engine;
         if (is_done || is_left) && (ticket.output_tokens.is_some() || ticket.events > 0) {
             model.lengths.on_ended(output, ticket.max_output);
             self.sizer(now).count_response(worker, output);
@@ -353,15 +335,10 @@ impl Routing {
     /// Releases a request. `blamed` is the worker that the ending comes from. With `None`, that is the worker that sends the
     /// response, or either worker of a split whose prefill wasn't seen to end.
     pub fn finish(&mut self, now: Micros, mut ticket: Ticket, ending: Ending, blamed: Option<WorkerId>) {
-        let (prefill_worker, response_worker) = (
-            ticket.prefill_worker(),
-            ticket.plan.workers().1.unwrap_or(ticket.prefill_worker()),
-        );
+        let (prefill_worker, decode_worker) = ticket.plan.workers();
         self.catch_up(now);
-        let (slot, was_waiting) = (
-            self.ledger.slot_of(ticket.prefill),
-            self.ledger.is_waiting(ticket.prefill),
-        );
+        let slot = self.ledger.slot_of(ticket.prefill);
+        let was_waiting = self.ledger.is_waiting(ticket.prefill);
         let awaited = ticket.awaited.worker;
         let speeds = self.speeds(awaited).unwrap_or(crate::DEFAULT_SPEEDS);
         let outcome = ticket.outcome(now, ending, &speeds, self.load(now, awaited).in_flight());
@@ -374,7 +351,7 @@ impl Routing {
         if let Some(turn) = ticket.turn {
             self.report_turn(now, Turn::later(turn.mark, turn.worker, Phase::Ended));
         }
-        let workers = [Some(prefill_worker), ticket.decode.map(|_| response_worker)];
+        let workers = [Some(prefill_worker), decode_worker];
         for (worker, adapter) in workers.into_iter().filter_map(|worker| worker.zip(ticket.adapter)) {
             if let Some(state) = self.fleet.by_id_mut(worker) {
                 state.adapter_slots.on_ended(adapter);
@@ -400,7 +377,7 @@ impl Routing {
         }
         self.health.judge(&mut self.fleet, &ticket, &outcome, blamed);
         if let Ending::Done { cached_tokens } = ending {
-            self.on_progress(now, response_worker);
+            self.on_progress(now, decode_worker.unwrap_or(prefill_worker));
             self.compare_prediction(slot, prefill_worker, &ticket, cached_tokens);
         }
     }

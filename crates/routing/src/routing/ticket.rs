@@ -32,7 +32,7 @@ pub struct Ticket {
     /// a miss says nothing about the index.
     pub(super) may_be_evicted: bool,
     /// When its first token was seen.
-    pub(super) first_token: Option<Micros>,
+    pub(crate) first_token: Option<Micros>,
     pub(super) is_streamed: bool,
     pub(super) max_output: u32,
     /// Whether the request has counted as late for its worker's pace.
@@ -64,7 +64,7 @@ pub struct Ticket {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Awaited {
     pub(crate) worker: WorkerId,
-    pub(super) since: Micros,
+    pub(crate) since: Micros,
     /// Estimated time from `since` to the first token.
     pub(super) first_token_us: u64,
 }
@@ -146,7 +146,7 @@ impl Ticket {
     }
 
     /// When the first output is long overdue. That of a response that isn't streamed is the whole response.
-    pub(super) fn output_is_due(&self) -> Micros {
+    pub(crate) fn output_is_due(&self) -> Micros {
         let steps = match (self.is_streamed, self.max_output) {
             (true, _) => 0.0,
             (false, 0) => return self.awaited.since.plus(UNSEEN_RESPONSE_MAX),

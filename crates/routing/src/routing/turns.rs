@@ -1,8 +1,11 @@
-//! Follows the turns of conversations.
+//! Follows the turns of conversations, also from a draining worker to its successor.
 
-use super::{Decision, Routing};
+use cairn_index::WorkerId;
+
+use super::{Decision, Routing, Ticket};
 use crate::cache::conversations::{Phase, Turn, mark_of, marked_tokens};
-use crate::{KeySource, Micros, RequestFacts, ViewState};
+use crate::queue::fit::Ahead;
+use crate::{DrainProgress, HandOver, KeySource, Micros, Plan, RequestFacts, ReuseByWorker, ViewState};
 
 impl Routing {
     /// Records that a request is sent. Returns its turn, if its prompt is long enough to be recognised.
@@ -76,6 +79,47 @@ impl Routing {
         if let Some(state) = self.fleet.by_id_mut(turn.worker) {
             state.recent_tokens.add(now, turn.own_tokens.into());
         }
+    }
+
+    /// How far the drain of a worker has come. While this is called at least every few seconds, turns that can't move stay on the
+    /// worker, for `time_left` at most.
+    pub fn drain_progress(&mut self, now: Micros, worker: WorkerId, time_left: Micros) -> DrainProgress {
+        let (facts, asked) = (
+            self.fleet.by_id(worker).map(|w| &w.facts),
+            HandOver { worker, time_left },
+        );
+        self.hand_overs.on_asked(now, asked, facts.is_none_or(|f| f.draining));
+        self.hand_overs.take_census(now, &self.caches.conversations);
+        self.hand_overs.progress(now, worker, facts, self.load(now, worker))
+    }
+
+    /// Reserves a worker for a copy of a request with one output token, if the request stays on a draining worker. The conversation
+    /// then moves there with its next turn.
+    pub fn reserve_copy(
+        &mut self,
+        now: Micros,
+        decision: &Decision,
+        request: &RequestFacts<'_>,
+        reuse: &(impl ReuseByWorker + ?Sized),
+    ) -> Option<Ticket> {
+        if decision.keeper().is_none() || !matches!(decision.plan, Plan::Whole { .. }) {
+            return None;
+        }
+        self.hand_overs.take_census(now, &self.caches.conversations);
+        let successor = self.hand_overs.take_successor(decision)?;
+        let workers = decision.candidates().iter().map(|c| c.worker);
+        let excluded: Vec<WorkerId> = workers.filter(|worker| *worker != successor).collect();
+        let copy = RequestFacts {
+            excluded: &excluded,
+            expected_output: 1,
+            max_output: 1,
+            streamed: false,
+            may_split: false,
+            ..request.clone()
+        };
+        let mut decision = self.consider(now, &copy, reuse, Ahead::NONE).ok()?;
+        decision.is_copy = true;
+        self.reserve(now, &decision, &copy)
     }
 
     pub(super) fn update_gate(&mut self, now: Micros, pool: &str) {

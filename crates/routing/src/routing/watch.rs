@@ -1,54 +1,82 @@
-//! Watches workers and their open requests: who makes progress, who is slow, and which requests shouldn't wait any longer.
+//! Connects what the caller sees of workers and open requests with their health.
 
 use cairn_index::WorkerId;
 
 use super::{Routing, Ticket};
-use crate::health::quarantine::Kind;
-use crate::{BreakerState, Counters, Inquiry, Micros, Plan, Probed};
-
-/// How often the caller asks [`Routing::watch`] about each open request, and [`Routing::inquiries`] about the workers.
-pub const WATCH_INTERVAL: Micros = Micros::from_ms(500);
-
-/// What the health checks say about an engine.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reach {
-    /// It answers, perhaps late.
-    Answers,
-    /// It refuses connections or answers with an error. An engine that shuts down does that while it finishes its requests.
-    Closed,
-    /// It has long answered nothing at all.
-    Frozen,
-}
-
-/// What to do with an open request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
-    /// Keep waiting.
-    Wait,
-    /// The request waits behind a stall of this worker. Send it to another one if that is possible, else keep waiting.
-    Move(WorkerId),
-    /// This worker won't answer.
-    GiveUp(WorkerId),
-}
-
-/// What the outcomes of requests say about a worker.
-#[derive(Clone, Copy, PartialEq, Debug, Default)]
-pub struct Condition {
-    /// Whether it has made progress in the last seconds.
-    pub serves: bool,
-    /// For how long it has been stalled; `None` if it isn't.
-    pub stalled: Option<Micros>,
-    /// By which factor it is slower than its pool; `None` if it isn't slow.
-    pub slowdown: Option<f64>,
-    /// How many of its last 16 requests failed, if that is too many.
-    pub failures: Option<u32>,
-    /// Whether it has rejected a request as overloaded in the last seconds.
-    pub rejects: bool,
-    /// Adapters that wait for one of its slots.
-    pub waiting_adapters: usize,
-}
+use crate::{
+    Attempts, BreakerState, Condition, Counters, Ending, Examination, Failure, Fingerprint, Inquiry, Liveness, Micros,
+    Probed, Reach, RequestFacts, Retry, RetryBudget, TimeLimits, Verdict,
+};
 
 impl Routing {
+    /// Sets the time limits.
+    pub fn set_time_limits(&mut self, limits: TimeLimits) {
+        self.health.limits = limits;
+    }
+
+    /// For how much longer a request is refused because engines died with it; `None` if it isn't.
+    #[must_use]
+    pub fn quarantined(&self, now: Micros, request: Fingerprint) -> Option<Micros> {
+        let until = self.health.quarantine.refused_since(request)?;
+        let until = until.plus(self.health.limits.quarantine);
+        (now < until).then(|| until.since(now))
+    }
+
+    /// Whether a request has lately failed, or was on an engine that died.
+    #[must_use]
+    pub fn suspects_request(&self, request: Fingerprint) -> bool {
+        self.health.quarantine.knows(request)
+    }
+
+    /// Whether [`Routing::examinations`] will have more.
+    #[must_use]
+    pub fn has_suspects(&self) -> bool {
+        !self.health.suspects.is_empty()
+    }
+
+    /// The requests of its own that the router should send now. Call it after each failure, and regularly while there are
+    /// suspects.
+    pub fn examinations(&mut self, now: Micros) -> Vec<(WorkerId, Examination)> {
+        let mut due = Vec::new();
+        self.health.suspects.retain(|worker| {
+            self.fleet.by_id_mut(*worker).is_some_and(|state| {
+                due.extend(state.suspicion.due(now).map(|examination| (*worker, examination)));
+                state.suspicion.is_open()
+            })
+        });
+        due
+    }
+
+    /// Call at the end of a check.
+    pub fn on_checked(&mut self, now: Micros, worker: WorkerId, liveness: Liveness) {
+        if let Some(state) = self.fleet.by_id_mut(worker) {
+            if liveness == Liveness::Alive {
+                self.health.quarantine.on_alive(state.suspicion.checked(), worker);
+            }
+            // Health checks take a moment to notice, and a sidecar may pass them for a dead engine.
+            state
+                .suspicion
+                .on_checked(liveness == Liveness::Dead && !state.fails_checks());
+            if state.suspicion.is_dead {
+                state.circuit_breaker.on_proof(now, true);
+            }
+        }
+        if liveness == Liveness::Dead {
+            self.health.quarantine.on_death(now, worker);
+        }
+    }
+
+    /// Call at the end of a test. One that got no answer in time is [`Ending::Cancelled`].
+    pub fn on_tested(&mut self, now: Micros, worker: WorkerId, ending: Ending) {
+        let may_eject = self.fleet.may_eject(now, worker);
+        if let Some(state) = self.fleet.by_id_mut(worker) {
+            state.on_tested(now, ending, may_eject);
+            if state.facts.healthy && matches!(ending, Ending::Done { .. }) {
+                self.on_progress(now, worker);
+            }
+        }
+    }
+
     /// Call when a worker shows progress that no request of this router shows, such as a KV event.
     pub fn on_progress(&mut self, now: Micros, worker: WorkerId) {
         let has_prefills = self.load(now, worker).own.waiting > 0;
@@ -72,37 +100,6 @@ impl Routing {
         }
     }
 
-    /// What the caller should find out about silent workers. It reports the end of each probe to [`Routing::on_probed`].
-    pub fn inquiries(&mut self, now: Micros) -> Vec<(WorkerId, Inquiry)> {
-        self.health.review_incidents(now, &mut self.fleet);
-        let mut due = Vec::new();
-        for (slots, doubts_checks) in self.fleet.pools().map(|slots| (slots, self.fleet.doubts_checks(slots))) {
-            for state in self.fleet.states(slots).filter(|state| !state.facts.asleep) {
-                if state.progress.silence(now) >= WATCH_INTERVAL {
-                    due.push((state.facts.worker, Inquiry::Events));
-                }
-                if !state.facts.healthy {
-                    continue;
-                }
-                if state.progress.needs_counters(now) {
-                    due.push((state.facts.worker, Inquiry::Counters));
-                }
-                if state
-                    .progress
-                    .needs_probe(now, doubts_checks && state.facts.fails_checks)
-                {
-                    due.push((state.facts.worker, Inquiry::Probe));
-                }
-            }
-        }
-        for (worker, _) in due.iter().filter(|(_, inquiry)| *inquiry == Inquiry::Probe) {
-            if let Some(state) = self.fleet.by_id_mut(*worker) {
-                state.progress.on_probe_sent(now);
-            }
-        }
-        due
-    }
-
     /// Call at the end of a probe.
     pub fn on_probed(&mut self, now: Micros, worker: WorkerId, probed: Probed) {
         if let Some(state) = self.fleet.by_id_mut(worker) {
@@ -110,68 +107,6 @@ impl Routing {
         }
         if probed == Probed::Served {
             self.on_progress(now, worker);
-        }
-    }
-
-    /// Judges an open request. `has_output`: it has had output since the last call.
-    pub fn watch(
-        &mut self,
-        now: Micros,
-        ticket: &mut Ticket,
-        has_output: bool,
-        reach: impl Fn(WorkerId) -> Reach,
-    ) -> Verdict {
-        let (worker, since) = (ticket.awaited.worker, ticket.awaited.since);
-        if has_output {
-            ticket.has_stalled = false;
-            self.on_progress(now, worker);
-            return Verdict::Wait;
-        }
-        self.catch_up(now);
-        self.observe_overdue(now, ticket, ticket.max_output);
-        // SGLang's prefill engine waits for the decode engine.
-        let (Plan::Whole { worker: last } | Plan::Split { decode: last, .. }) = ticket.plan();
-        for awaited in [worker, last] {
-            if reach(awaited) == Reach::Frozen && !self.fleet.progress(awaited).is_some_and(|own| own.is_recent(now)) {
-                self.note_stall(now, ticket, awaited);
-                return Verdict::GiveUp(awaited);
-            }
-        }
-        let state = self.fleet.by_id(worker);
-        let (is_asleep, is_stalled) = state.map_or((false, false), |state| (state.facts.asleep, state.is_stalled(now)));
-        let engine = state.map_or(0, |state| state.facts.engine);
-        let limit = self.health.limits.silence.filter(|_| reach(worker) == Reach::Closed);
-        let Some(progress) = self.fleet.progress(worker) else {
-            return Verdict::Wait;
-        };
-        let has_stopped = limit.is_some_and(|limit| progress.is_silent_for(now, limit));
-        progress.is_gone |= has_stopped && ticket.first_token.is_some();
-        let is_lost = match has_stopped {
-            true => progress.is_gone || now >= ticket.output_is_due(),
-            false => !is_asleep && progress.is_hopeless(now, ticket.first_token.is_some()),
-        };
-        if !is_lost && !has_stopped && (is_asleep || !is_stalled) {
-            ticket.has_stalled = false;
-            return Verdict::Wait;
-        }
-        let (came_later, is_worth_it) = (progress.was_silent_at(since), progress.outweighs_work_since(now, since));
-        if !came_later {
-            self.note_stall(now, ticket, worker);
-        }
-        // A request that was there first may be the cause, for example of a compilation. So it moves only once.
-        if is_lost {
-            Verdict::GiveUp(worker)
-        } else if came_later || (is_worth_it && !self.health.quarantine.has_harmed_another(ticket.fingerprint, engine))
-        {
-            Verdict::Move(worker)
-        } else {
-            Verdict::Wait
-        }
-    }
-
-    fn note_stall(&mut self, now: Micros, ticket: &mut Ticket, worker: WorkerId) {
-        if !std::mem::replace(&mut ticket.has_stalled, true) {
-            self.health.add_incident(now, &self.fleet, ticket, worker, Kind::Stall);
         }
     }
 
@@ -217,6 +152,72 @@ impl Routing {
             && let Some(progressed) = self.progressed(now, ticket)
         {
             ticket.is_overdue = self.fleet.observe_overdue(now, slot, &progressed, output);
+        }
+    }
+
+    /// What the caller should find out about silent workers. It reports the end of each probe to [`Routing::on_probed`].
+    pub fn inquiries(&mut self, now: Micros) -> Vec<(WorkerId, Inquiry)> {
+        self.health.inquiries(now, &mut self.fleet)
+    }
+
+    /// Judges an open request. `has_output`: it has had output since the last call.
+    pub fn watch(
+        &mut self,
+        now: Micros,
+        ticket: &mut Ticket,
+        has_output: bool,
+        reach: impl Fn(WorkerId) -> Reach,
+    ) -> Verdict {
+        if has_output {
+            ticket.has_stalled = false;
+            self.on_progress(now, ticket.awaited.worker);
+            return Verdict::Wait;
+        }
+        self.catch_up(now);
+        self.observe_overdue(now, ticket, ticket.max_output);
+        self.health.verdict(now, &mut self.fleet, ticket, &reach)
+    }
+
+    /// Decides whether a request gets another attempt after it has failed at `worker`, and [`Routing::finish`] was called.
+    /// `request` excludes the workers of its earlier attempts. After [`Retry::Later`], call again in a moment.
+    pub fn retry(
+        &mut self,
+        now: Micros,
+        request: &RequestFacts<'_>,
+        (worker, failure): (WorkerId, Failure),
+        attempts: &mut Attempts,
+        budget: &mut RetryBudget,
+    ) -> Retry {
+        if self.quarantined(now, request.fingerprint).is_some() {
+            return Retry::Quarantined;
+        }
+        let awaits_check = |worker| self.fleet.by_id(worker).is_some_and(|w| w.suspicion.awaits_check());
+        let is_at_risk = self.health.limits.quarantine > Micros(0)
+            && self
+                .health
+                .quarantine
+                .is_at_risk(now, request.fingerprint, awaits_check);
+        let is_error = matches!(failure, Failure::Errored | Failure::Empty);
+        if is_at_risk || (is_error && awaits_check(worker)) {
+            if attempts.may_wait(now) {
+                return Retry::Later;
+            } else if is_at_risk {
+                return Retry::LimitReached;
+            }
+        }
+        // The error of a worker that is dead or at fault is no request's doing.
+        let is_at_fault = self
+            .fleet
+            .by_id(worker)
+            .is_none_or(|state| state.suspicion.is_dead || state.fails_checks() || state.circuit_breaker.is_on_trial());
+        let failure = if is_error && is_at_fault {
+            Failure::Broken
+        } else {
+            failure
+        };
+        match self.spare(now, request) {
+            Some(spare) => attempts.retry(now, failure, spare, budget),
+            None => Retry::NoWorker,
         }
     }
 }

@@ -61,6 +61,7 @@ fn largest_numbers_of_all_reports_allow_decisions() {
                     beginning: u32::MAX,
                     continuing: u32::MAX,
                     longest_wait: Micros(u64::MAX),
+                    awaited: [(cairn_index::WorkerId(1), (i32::MAX, Micros(u64::MAX)))].into(),
                 }],
                 turns: [Phase::Started, Phase::Ended, Phase::Returned]
                     .map(|phase| turn(router, phase))

@@ -25,9 +25,6 @@ use plan::{DURATION, Plan};
 use waits::Waits;
 
 const SEEDS: u64 = 100;
-/// An open fault: with two routers and scarce memory, this seed's light client waits behind long prompts. It must break that rule
-/// and no other, so the test says when the fault is mended.
-const OPEN_FAULT: (u64, Rule) = (50, Rule::LightClient);
 
 /// Runs a plan, and shows `look` the world after the arrivals and after each tick.
 fn run(plan: &Plan, policy: &'static str, mut look: impl FnMut(&mut World, &Operator)) -> World {
@@ -104,7 +101,7 @@ fn no_seed_breaks_a_rule_of_the_queue() {
         for violation in findings.violations() {
             println!("seed {seed}: {violation}");
         }
-        if !findings.broken().eq((seed == OPEN_FAULT.0).then_some(OPEN_FAULT.1)) {
+        if findings.broken().next().is_some() {
             println!("{plan}");
             failed.push(seed);
         }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::prefix::PREFIX_LENGTH_MAX;
 use super::{Policy, PolicyError, PolicyInput, Reason, Score, check_range, prefix};
 use crate::RequestFacts;
 use crate::choice::seeded_random;
@@ -40,12 +41,7 @@ impl Chwbl {
 impl Policy for Chwbl {
     fn check_options(&self) -> Result<(), PolicyError> {
         check_range("chwbl", "load_percent", self.load_percent, 101..=1_000)?;
-        check_range(
-            "chwbl",
-            "prefix_length",
-            self.prefix_length,
-            1..=prefix::PREFIX_LENGTH_MAX,
-        )
+        check_range("chwbl", "prefix_length", self.prefix_length, 1..=PREFIX_LENGTH_MAX)
     }
 
     fn text_bytes(&self) -> u32 {
@@ -71,11 +67,10 @@ impl Policy for Chwbl {
     }
 
     fn reason(&self, input: &PolicyInput<'_>, chosen: usize) -> Reason {
-        if input.identity == 0 {
-            return Reason::Random;
+        match prefix::affine(input) {
+            None => Reason::Random,
+            Some(at) if at == chosen => Reason::Affinity,
+            Some(_) => Reason::Overflow,
         }
-        let rank = |at: usize| seeded_random::hash_pair(input.identity, u64::from(input.candidates[at].worker.0));
-        let first = (0..input.candidates.len()).all(|at| rank(chosen) <= rank(at));
-        if first { Reason::Affinity } else { Reason::Overflow }
     }
 }

@@ -58,7 +58,7 @@ pub(super) fn identity(request: &RequestFacts<'_>, prefix_length: u32, seed: u64
 }
 
 /// Position of the candidate that the request's prefix maps to.
-fn affine(input: &PolicyInput<'_>) -> Option<usize> {
+pub(super) fn affine(input: &PolicyInput<'_>) -> Option<usize> {
     if input.identity == 0 {
         return None;
     }

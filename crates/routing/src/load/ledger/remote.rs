@@ -75,6 +75,8 @@ pub struct PoolQueue {
     pub continuing: u32,
     /// Age of the oldest request that would begin a conversation.
     pub longest_wait: Micros,
+    /// The workers for whose memory a request waits, with its class and the time for which this router has waited there.
+    pub awaited: BTreeMap<WorkerId, (i32, Micros)>,
 }
 
 /// Numbers of waiting requests, as in [`PoolQueue`].
@@ -179,6 +181,20 @@ impl Ledger {
         self.queues(now, pool).filter(is_older).count() as u64
     }
 
+    /// The highest class with which another router waits for the memory of a worker, and since when the first such router does.
+    pub(crate) fn awaited(&self, now: Micros, pool: &str, worker: WorkerId) -> Option<(i32, Micros)> {
+        let aged =
+            |(age, q): (Micros, &PoolQueue)| q.awaited.get(&worker).map(|(class, time)| (*class, time.plus(age)));
+        let (class, time) = self.queues(now, pool).filter_map(aged).max()?;
+        Some((class, now.since(time)))
+    }
+
+    /// Number of routers that have waited for memory for longer than `waited`.
+    pub(crate) fn routers_awaiting(&self, now: Micros, pool: &str, waited: Micros) -> u64 {
+        let is_older = |(age, q): &(Micros, &PoolQueue)| q.awaited.values().any(|(_, time)| time.plus(*age) > waited);
+        self.queues(now, pool).filter(is_older).count() as u64
+    }
+
     /// Removes routers that stopped sending frames.
     pub(crate) fn expire(&mut self, now: Micros) {
         let RemoteRouters { routers, sums } = &mut self.remote_routers;
@@ -237,7 +253,7 @@ impl RemoteRouters {
             if self.sums.len() <= slot.at() {
                 self.sums.resize(slot.at() + 1, Reserved::default());
             }
-            add(&mut self.sums[slot.at()], load);
+            self.sums[slot.at()] += load;
         }
         let remote = RemoteRouter {
             boot: frame.boot,
@@ -251,27 +267,8 @@ impl RemoteRouters {
     }
 }
 
-fn add(sum: &mut Reserved, load: Reserved) {
-    sum.requests += load.requests;
-    sum.waiting += load.waiting;
-    sum.prefill_tokens += load.prefill_tokens;
-    sum.prefill_work += load.prefill_work;
-    sum.decode_tokens += load.decode_tokens;
-    sum.transferring += load.transferring;
-    sum.context_tokens += load.context_tokens;
-    sum.coming_tokens += load.coming_tokens;
-}
-
 fn subtract(sums: &mut [Reserved], loads: &[(Slot, Reserved)]) {
     for (slot, load) in loads {
-        let sum = &mut sums[slot.at()];
-        sum.requests -= load.requests;
-        sum.waiting -= load.waiting;
-        sum.prefill_tokens -= load.prefill_tokens;
-        sum.prefill_work -= load.prefill_work;
-        sum.decode_tokens -= load.decode_tokens;
-        sum.transferring -= load.transferring;
-        sum.context_tokens -= load.context_tokens;
-        sum.coming_tokens -= load.coming_tokens;
+        sums[slot.at()] -= *load;
     }
 }

@@ -2,9 +2,8 @@
 
 use cairn_index::{Role, WorkerId};
 
-use super::Routing;
-use super::hand_over::move_if_cached;
 use crate::cache::conversations::Prompt;
+use crate::cache::hand_over::{HandOvers, move_if_cached};
 use crate::cache::hot_prefixes::KnownPrefix;
 use crate::cache::replication::credit_comparison;
 use crate::choice::batch::{Costs, Response};
@@ -16,6 +15,7 @@ use crate::ids::Slot;
 use crate::load::adapter_slots::Adapter;
 use crate::queue::fit::Ahead;
 use crate::{IneligibleReason, KeySource, Load, Micros, RequestFacts, Reuse, ViewState, WorkerFacts};
+use crate::{cache::Caches, fleet::Fleet, load::ledger::Ledger};
 
 /// What was found for one request.
 #[derive(Clone, Debug, Default)]
@@ -34,19 +34,23 @@ pub(crate) struct Rated {
     pub(crate) output_tokens: u32,
 }
 
-impl Routing {
+/// What a rating reads.
+pub(crate) struct Rater<'a> {
+    pub(crate) fleet: &'a Fleet,
+    pub(crate) ledger: &'a Ledger,
+    pub(crate) caches: &'a mut Caches,
+    pub(crate) hand_overs: &'a HandOvers,
+    pub(crate) ordinal: u64,
+    pub(crate) ahead: &'a Ahead,
+}
+
+impl Rater<'_> {
     /// Rates each worker of the request's pool.
-    pub(super) fn rate(
-        &mut self,
-        now: Micros,
-        request: &RequestFacts<'_>,
-        reuse: &dyn Fn(WorkerId) -> Reuse,
-        ahead: &Ahead,
-    ) -> Rated {
+    pub(crate) fn rate(self, now: Micros, request: &RequestFacts<'_>, reuse: &dyn Fn(WorkerId) -> Reuse) -> Rated {
         let block = request.block_tokens.max(1);
         let text = request.key_source == KeySource::Text;
         let (conversation, ordinal) = (self.caches.conversations.find(request.keys), self.ordinal);
-        let fleet = &self.fleet;
+        let (fleet, typical_work) = (self.fleet, self.ledger.typical_work());
         let slots = &*fleet.slots_of(request.pool, request.other_pools);
         let mut needs = Requirements::of(fleet, slots, request);
         let keeper = conversation.and_then(|previous| self.hand_overs.keeper_of(now, &previous));
@@ -98,7 +102,7 @@ impl Routing {
                     u64::from(tokens) * u64::from(state.conversation_error.trust()) / u64::from(cost::TRUST_FULL);
                 cached.gpu = cached.gpu.max(trusted as u32);
             }
-            let (passed, ahead) = ahead.work_for(state.facts.worker);
+            let (passed, ahead) = self.ahead.work_for(state.facts.worker);
             let is_trial = state.pace.factor > 1.0 && load.in_flight() == 0 && state.pace.is_trial_due(now);
             let (mut speeds, slowdown) = match is_trial {
                 true => (state.speeds.times(1.0 / state.pace.factor), 1.0),
@@ -124,9 +128,7 @@ impl Routing {
             let freed_tokens = freed_tokens(&state.facts, &load);
             let duplicates = u64::from(self.caches.speculative.duplicate_blocks(slot)) * u64::from(block);
             let queued = |own: u64, others: u64| {
-                (own + others).saturating_sub(duplicates)
-                    + u64::from(load.unexplained_waiting) * self.typical_work
-                    + ahead
+                (own + others).saturating_sub(duplicates) + u64::from(load.unexplained_waiting) * typical_work + ahead
             };
             let inputs = Inputs {
                 prompt_tokens: request.prompt_tokens,
@@ -148,14 +150,13 @@ impl Routing {
                 kv_usage: load.kv_usage,
                 freed_tokens,
                 // Beyond the work that `queued_tokens` contains for them.
-                unexplained_tokens: u64::from(load.unexplained_waiting)
-                    * freed_tokens.saturating_sub(self.typical_work),
+                unexplained_tokens: u64::from(load.unexplained_waiting) * freed_tokens.saturating_sub(typical_work),
                 stale: any_fresh && load.report_age.is_none(),
                 since_chosen: state.last_chosen.map_or(NEVER_CHOSEN, |last| {
                     ordinal.saturating_sub(last).min(u64::from(NEVER_CHOSEN - 1)) as u32
                 }),
                 // Other clients' requests were prefills not long ago.
-                recent_work: state.recent_work.work(now) + u64::from(load.unexplained_running) * self.typical_work,
+                recent_work: state.recent_work.work(now) + u64::from(load.unexplained_running) * typical_work,
                 load_penalty_percent: load_penalty_percent
                     + arrivals_percent
                     + gate.map_or(0, |gate| gate.eviction_percent(&state.facts)),
@@ -189,7 +190,7 @@ impl Routing {
         // While a prefix is being computed for the first time, requests wait for that, not for another copy.
         if !cold {
             self.caches.hot_prefixes.credit_replication(request, &mut rated);
-            credit_comparison(now, fleet, &self.ledger, request.pool, &mut rated.candidates);
+            credit_comparison(now, fleet, self.ledger, request.pool, &mut rated.candidates);
         }
         rated
     }

@@ -8,10 +8,8 @@ use std::collections::BTreeMap;
 
 use cairn_index::WorkerId;
 
-use super::{Decision, Routing, Ticket};
-use crate::cache::conversations::Prompt;
-use crate::queue::fit::Ahead;
-use crate::{Candidate, IneligibleReason, Micros, Plan, RequestFacts, ReuseByWorker};
+use super::conversations::{Conversations, Prompt};
+use crate::{Candidate, Decision, IneligibleReason, Load, Micros, WorkerFacts};
 
 /// Maximum number of workers in a frame's list of hand-overs.
 pub const MAX_FRAME_HAND_OVERS: usize = 4_096;
@@ -34,7 +32,8 @@ pub struct HandOver {
 }
 
 /// The phases of a drain, in their order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum DrainPhase {
     /// The worker isn't draining.
     Serving,
@@ -50,12 +49,7 @@ impl DrainPhase {
     /// The name in JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Serving => "serving",
-            Self::Moving => "moving",
-            Self::Finishing => "finishing",
-            Self::Done => "done",
-        }
+        self.into()
     }
 }
 
@@ -96,7 +90,7 @@ struct Held {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct HandOvers {
+pub(crate) struct HandOvers {
     leases: BTreeMap<WorkerId, Lease>,
     census: BTreeMap<WorkerId, Held>,
     next_census: Micros,
@@ -119,12 +113,12 @@ impl HandOvers {
     }
 
     /// Applies an entry of another router's frame. It outlasts a gap between frames, in which turns would lose their cache.
-    pub(super) fn on_frame(&mut self, now: Micros, hand_over: HandOver) {
+    pub(crate) fn on_frame(&mut self, now: Micros, hand_over: HandOver) {
         self.renew(now, hand_over);
     }
 
     /// The entries of this router's frame.
-    pub(super) fn announced(&mut self, now: Micros) -> Vec<HandOver> {
+    pub(crate) fn announced(&mut self, now: Micros) -> Vec<HandOver> {
         self.leases.retain(|_, lease| now <= lease.expires);
         let own = self.leases.iter().filter(|(_, lease)| now < lease.announced_until);
         let entries = own.map(|(worker, lease)| HandOver {
@@ -140,53 +134,26 @@ impl HandOvers {
     }
 
     /// The worker that may serve the next turn after `previous` although it drains. This ends a little before
-    /// [`Routing::drain_progress`] stops counting the conversation, so no request follows the phase `Done`.
-    pub(super) fn keeper_of(&self, now: Micros, previous: &Prompt) -> Option<WorkerId> {
+    /// [`crate::Routing::drain_progress`] stops counting the conversation, so no request follows the phase `Done`.
+    pub(crate) fn keeper_of(&self, now: Micros, previous: &Prompt) -> Option<WorkerId> {
         let time_left = self.time_left(now, previous.worker)?.since(KNOWN_WITHIN);
         is_running(now, previous, time_left).then_some(previous.worker)
     }
-}
 
-fn is_running(now: Micros, prompt: &Prompt, time_left: Micros) -> bool {
-    let paused_since = prompt.ended.filter(|_| prompt.returned.is_none());
-    !prompt.is_continued && paused_since.map_or(0, |ended| now.since(ended).0) < time_left.0 / PARTS_OF_PAUSE
-}
-
-/// Leading tokens of a prompt that a candidate wouldn't compute.
-pub(super) fn reused(candidate: &Candidate) -> u32 {
-    let inputs = &candidate.inputs;
-    inputs.cached_tokens().max(inputs.speculative_tokens)
-}
-
-/// Makes `keeper` ineligible again if the conversation can move: another worker has at least half of its own tokens.
-pub(super) fn move_if_cached(keeper: WorkerId, previous: &Prompt, candidates: &mut [Candidate]) {
-    let computes = |c: &&Candidate| c.worker != keeper && (c.ineligible_reason.is_none() || c.prefill_leg);
-    let elsewhere = candidates.iter().filter(computes).map(reused).max().unwrap_or(0);
-    if let Some(kept) = candidates.iter_mut().find(|c| c.worker == keeper)
-        && reused(kept).min(previous.tokens).saturating_sub(elsewhere) <= previous.own_tokens / 2
-    {
-        kept.ineligible_reason = Some(IneligibleReason::Draining);
-        (kept.prefill_leg, kept.decode_leg) = (false, false);
-    }
-}
-
-impl Routing {
-    /// How far the drain of a worker has come. While this is called at least every few seconds, turns that can't move stay on the
-    /// worker, for `time_left` at most.
-    pub fn drain_progress(&mut self, now: Micros, worker: WorkerId, time_left: Micros) -> DrainProgress {
-        let (is_draining, is_running) = match self.worker(worker) {
-            Some(facts) => (facts.draining, facts.healthy && !facts.asleep),
-            None => (true, false),
-        };
-        let lease = self.hand_overs.renew(now, HandOver { worker, time_left });
+    /// Somebody waits at this router for the drain of a worker.
+    pub(crate) fn on_asked(&mut self, now: Micros, hand_over: HandOver, is_draining: bool) {
+        let lease = self.renew(now, hand_over);
         lease.announced_until = lease.expires;
         if !is_draining {
             lease.since = now;
         }
-        let is_known = now.since(lease.since) >= KNOWN_WITHIN;
-        self.take_census(now);
-        let conversations = self.hand_overs.census.get(&worker).map_or(0, |held| held.conversations);
-        let requests = self.load(now, worker).in_flight();
+    }
+
+    /// `facts` are `None` if the worker has left.
+    pub(crate) fn progress(&self, now: Micros, id: WorkerId, facts: Option<&WorkerFacts>, load: Load) -> DrainProgress {
+        let (is_draining, is_running) = facts.map_or((true, false), |f| (f.draining, f.healthy && !f.asleep));
+        let is_known = now.since(self.leases[&id].since) >= KNOWN_WITHIN;
+        let (conversations, requests) = (self.held(id).conversations, load.in_flight());
         let phase = match (is_draining, is_running, conversations, requests) {
             (false, ..) => DrainPhase::Serving,
             (true, false, ..) => DrainPhase::Done,
@@ -201,67 +168,65 @@ impl Routing {
         }
     }
 
-    /// Reserves a worker for a copy of a request with one output token, if the request stays on a draining worker. The conversation
-    /// then moves there with its next turn. Copies go only to a worker that has no prefill waiting, and a cache with room for
-    /// it besides all running conversations: elsewhere they would delay requests or evict what is needed.
-    pub fn reserve_copy(
-        &mut self,
-        now: Micros,
-        decision: &Decision,
-        request: &RequestFacts<'_>,
-        reuse: &(impl ReuseByWorker + ?Sized),
-    ) -> Option<Ticket> {
-        if decision.keeper().is_none() || !matches!(decision.plan, Plan::Whole { .. }) {
-            return None;
-        }
-        self.take_census(now);
+    fn held(&self, worker: WorkerId) -> Held {
+        self.census.get(&worker).copied().unwrap_or_default()
+    }
+
+    /// The worker for a copy of a turn. It has no prefill waiting, and a cache with room for it besides all running conversations:
+    /// elsewhere a copy would delay requests or evict what is needed.
+    pub(crate) fn take_successor(&mut self, decision: &Decision) -> Option<WorkerId> {
         let free_tokens = |c: &Candidate| {
-            let held = self.hand_overs.census.get(&c.worker).map_or(0, |held| held.tokens);
+            let (held, needed) = (self.held(c.worker).tokens, u64::from(c.inputs.prompt_tokens));
             // A cache of unknown size has room while no conversation runs there.
-            let needed = u64::from(request.prompt_tokens);
-            (c.inputs.capacity_tokens / 8 * 7)
-                .max(needed)
-                .checked_sub(held + needed)
+            let room = (c.inputs.capacity_tokens / 8 * 7).max(needed);
+            room.checked_sub(held + needed)
         };
-        let others = decision
-            .candidates()
-            .iter()
-            .filter(|c| c.worker != decision.prefill_worker());
+        let others = (decision.candidates().iter()).filter(|c| c.worker != decision.prefill_worker());
         let idle = others.filter(|c| c.ineligible_reason.is_none() && c.inputs.waiting == 0);
         let (_, successor) = idle.filter_map(|c| Some((free_tokens(c)?, c.worker))).max()?;
-        let workers = decision.candidates().iter().map(|c| c.worker);
-        let excluded: Vec<WorkerId> = workers.filter(|worker| *worker != successor).collect();
-        let copy = RequestFacts {
-            excluded: &excluded,
-            expected_output: 1,
-            max_output: 1,
-            streamed: false,
-            may_split: false,
-            ..request.clone()
-        };
-        let mut decision = self.consider(now, &copy, reuse, Ahead::NONE).ok()?;
-        decision.is_copy = true;
-        self.hand_overs.census.entry(successor).or_default().tokens += u64::from(decision.terms.new_tokens);
-        self.reserve(now, &decision, &copy)
+        self.census.entry(successor).or_default().tokens += u64::from(decision.candidate(successor)?.terms.new_tokens);
+        Some(successor)
     }
 
     /// Counts the running conversations of each worker, unless that was done a moment ago.
-    fn take_census(&mut self, now: Micros) {
-        let hand_overs = &mut self.hand_overs;
-        if now < hand_overs.next_census {
+    pub(crate) fn take_census(&mut self, now: Micros, conversations: &Conversations) {
+        if now < self.next_census {
             return;
         }
-        hand_overs.next_census = now.plus(CENSUS_INTERVAL);
-        hand_overs.leases.retain(|_, lease| now <= lease.expires);
-        let longest = hand_overs.leases.values().map(|lease| lease.deadline.since(now)).max();
-        hand_overs.census.clear();
-        for prompt in self.caches.conversations.prompts() {
-            let time_left = hand_overs.time_left(now, prompt.worker).or(longest);
+        self.next_census = now.plus(CENSUS_INTERVAL);
+        self.leases.retain(|_, lease| now <= lease.expires);
+        let longest = self.leases.values().map(|lease| lease.deadline.since(now)).max();
+        self.census.clear();
+        for prompt in conversations.prompts() {
+            let time_left = self.time_left(now, prompt.worker).or(longest);
             if is_running(now, prompt, time_left.unwrap_or_default()) {
-                let held = hand_overs.census.entry(prompt.worker).or_default();
+                let held = self.census.entry(prompt.worker).or_default();
                 held.conversations += 1;
                 held.tokens += u64::from(prompt.own_tokens);
             }
         }
+    }
+}
+
+fn is_running(now: Micros, prompt: &Prompt, time_left: Micros) -> bool {
+    let paused_since = prompt.ended.filter(|_| prompt.returned.is_none());
+    !prompt.is_continued && paused_since.map_or(0, |ended| now.since(ended).0) < time_left.0 / PARTS_OF_PAUSE
+}
+
+/// Leading tokens of a prompt that a candidate wouldn't compute.
+pub(crate) fn reused(candidate: &Candidate) -> u32 {
+    let inputs = &candidate.inputs;
+    inputs.cached_tokens().max(inputs.speculative_tokens)
+}
+
+/// Makes `keeper` ineligible again if the conversation can move: another worker has at least half of its own tokens.
+pub(crate) fn move_if_cached(keeper: WorkerId, previous: &Prompt, candidates: &mut [Candidate]) {
+    let computes = |c: &&Candidate| c.worker != keeper && (c.ineligible_reason.is_none() || c.prefill_leg);
+    let elsewhere = candidates.iter().filter(computes).map(reused).max().unwrap_or(0);
+    if let Some(kept) = candidates.iter_mut().find(|c| c.worker == keeper)
+        && reused(kept).min(previous.tokens).saturating_sub(elsewhere) <= previous.own_tokens / 2
+    {
+        kept.ineligible_reason = Some(IneligibleReason::Draining);
+        (kept.prefill_leg, kept.decode_leg) = (false, false);
     }
 }

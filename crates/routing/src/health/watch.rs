@@ -1,0 +1,134 @@
+//! Watches workers and their open requests: who makes progress, who is slow, and which requests shouldn't wait any longer.
+
+use cairn_index::WorkerId;
+
+use super::{blame::Health, quarantine::Kind};
+use crate::{Inquiry, Micros, Plan, Ticket, fleet::Fleet};
+
+/// How often the caller asks [`crate::Routing::watch`] about each open request, and [`crate::Routing::inquiries`] about the workers.
+pub const WATCH_INTERVAL: Micros = Micros::from_ms(500);
+
+/// What the health checks say about an engine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reach {
+    /// It answers, perhaps late.
+    Answers,
+    /// It refuses connections or answers with an error. An engine that shuts down does that while it finishes its requests.
+    Closed,
+    /// It has long answered nothing at all.
+    Frozen,
+}
+
+type Reaches<'a> = &'a dyn Fn(WorkerId) -> Reach;
+
+/// What to do with an open request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// Keep waiting.
+    Wait,
+    /// The request waits behind a stall of this worker. Send it to another one if that is possible, else keep waiting.
+    Move(WorkerId),
+    /// This worker won't answer.
+    GiveUp(WorkerId),
+}
+
+/// What the outcomes of requests say about a worker.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub struct Condition {
+    /// Whether it has made progress in the last seconds.
+    pub serves: bool,
+    /// For how long it has been stalled; `None` if it isn't.
+    pub stalled: Option<Micros>,
+    /// By which factor it is slower than its pool; `None` if it isn't slow.
+    pub slowdown: Option<f64>,
+    /// How many of its last 16 requests failed, if that is too many.
+    pub failures: Option<u32>,
+    /// Whether it has rejected a request as overloaded in the last seconds.
+    pub rejects: bool,
+    /// Adapters that wait for one of its slots.
+    pub waiting_adapters: usize,
+}
+
+impl Health {
+    pub(crate) fn inquiries(&mut self, now: Micros, fleet: &mut Fleet) -> Vec<(WorkerId, Inquiry)> {
+        self.review_incidents(now, fleet);
+        let mut due = Vec::new();
+        for (slots, doubts_checks) in fleet.pools().map(|slots| (slots, fleet.doubts_checks(slots))) {
+            for state in fleet.states(slots).filter(|state| !state.facts.asleep) {
+                if state.progress.silence(now) >= WATCH_INTERVAL {
+                    due.push((state.facts.worker, Inquiry::Events));
+                }
+                if !state.facts.healthy {
+                    continue;
+                }
+                if state.progress.needs_counters(now) {
+                    due.push((state.facts.worker, Inquiry::Counters));
+                }
+                let is_doubted = doubts_checks && state.facts.fails_checks;
+                if state.progress.needs_probe(now, is_doubted) {
+                    due.push((state.facts.worker, Inquiry::Probe));
+                }
+            }
+        }
+        for (worker, _) in due.iter().filter(|(_, inquiry)| *inquiry == Inquiry::Probe) {
+            if let Some(state) = fleet.by_id_mut(*worker) {
+                state.progress.on_probe_sent(now);
+            }
+        }
+        due
+    }
+
+    /// Judges an open request that has had no output since the last look.
+    pub(crate) fn verdict(
+        &mut self,
+        now: Micros,
+        fleet: &mut Fleet,
+        ticket: &mut Ticket,
+        reach: Reaches<'_>,
+    ) -> Verdict {
+        let (worker, since) = (ticket.awaited.worker, ticket.awaited.since);
+        // SGLang's prefill engine waits for the decode engine.
+        let (Plan::Whole { worker: last } | Plan::Split { decode: last, .. }) = ticket.plan();
+        for awaited in [worker, last] {
+            if reach(awaited) == Reach::Frozen && !fleet.progress(awaited).is_some_and(|own| own.is_recent(now)) {
+                self.note_stall(now, fleet, ticket, awaited);
+                return Verdict::GiveUp(awaited);
+            }
+        }
+        let state = fleet.by_id(worker);
+        let (is_asleep, is_stalled) = state.map_or((false, false), |state| (state.facts.asleep, state.is_stalled(now)));
+        let engine = state.map_or(0, |state| state.facts.engine);
+        let limit = self.limits.silence.filter(|_| reach(worker) == Reach::Closed);
+        let Some(progress) = fleet.progress(worker) else {
+            return Verdict::Wait;
+        };
+        let has_stopped = limit.is_some_and(|limit| progress.is_silent_for(now, limit));
+        progress.is_gone |= has_stopped && ticket.first_token.is_some();
+        let is_lost = match has_stopped {
+            true => progress.is_gone || now >= ticket.output_is_due(),
+            false => !is_asleep && progress.is_hopeless(now, ticket.first_token.is_some()),
+        };
+        if !is_lost && !has_stopped && (is_asleep || !is_stalled) {
+            ticket.has_stalled = false;
+            return Verdict::Wait;
+        }
+        let (came_later, is_worth_it) = (progress.was_silent_at(since), progress.outweighs_work_since(now, since));
+        if !came_later {
+            self.note_stall(now, fleet, ticket, worker);
+        }
+        // A request that was there first may be the cause, for example of a compilation. So it moves only once.
+        if is_lost {
+            Verdict::GiveUp(worker)
+        } else if came_later || (is_worth_it && !self.quarantine.has_harmed_another(ticket.fingerprint, engine)) {
+            Verdict::Move(worker)
+        } else {
+            Verdict::Wait
+        }
+    }
+
+    fn note_stall(&mut self, now: Micros, fleet: &Fleet, ticket: &mut Ticket, worker: WorkerId) {
+        if !std::mem::replace(&mut ticket.has_stalled, true) {
+            self.add_incident(now, fleet, ticket, worker, Kind::Stall);
+        }
+    }
+}
