@@ -163,7 +163,8 @@ fn lack(ask: &Ask, worker: &Worker<'_>, contest: &Contest<'_>) -> Option<Obstacl
         .is_some_and(|(class, since)| (class, own_since) > (ask.class, since));
     let is_full =
         is_bulky && load.own.requests + load.others.requests > 0 && worker.lacks_memory(ask.size.new_tokens.into());
-    if is_full || (is_awaited && ask.part != Part::Response && takes_memory(ask, worker)) {
+    let is_further = load.own.requests > 0 && ask.part != Part::Response && takes_memory(ask, worker);
+    if is_full || (is_awaited && (is_bulky || is_further)) {
         return Some(Obstacle::Memory);
     }
     // Each router may always have one request waiting there, so that others can't crowd it out. If its queue has grown beyond theirs,

@@ -14,7 +14,7 @@ use crate::{Claim, Micros, Occupancy, QueueId};
 
 /// Maximum number of tenants with an account of their own in a pool. Further ones share one.
 const FLOWS_MAX: usize = 4_096;
-/// A flow that is passed over holds the clock back by at most this. New flows start at the clock, so they get the same credit.
+/// A flow that is passed over holds the clock back, and others get at most this far ahead. New flows start at the clock.
 const CREDIT_MAX_US: u64 = 60_000_000;
 
 /// The requests of one tenant that are equally urgent. The smaller key is more urgent.
@@ -258,14 +258,16 @@ impl Line {
         flow.running_us += engine_us / u64::from(weight.max(1));
         let place = |used_us| (key.level, used_us, QueueId(0), 0);
         let passed = self.turns.range(place(0)..place(settled_us)).next();
-        let used_us = passed.map_or(settled_us, |first| {
-            first.1.max(settled_us.saturating_sub(CREDIT_MAX_US))
-        });
         let clock = self.clocks.entry(key.level).or_default();
-        *clock = used_us.max(*clock);
-        // A flow that has fallen behind the clock would otherwise keep going before all new ones.
-        let behind_us = clock.saturating_sub(self.flows[&key].used_us);
-        self.charge(key, 1, 0, behind_us + engine_us / u64::from(weight.max(1)));
+        *clock = passed.map_or(settled_us, |first| first.1).max(*clock);
+        let middle_us = *clock + CREDIT_MAX_US / 2;
+        if settled_us > middle_us + CREDIT_MAX_US / 2 {
+            // All that are far ahead go back together, which keeps the order among them and among the others.
+            let leads = |(other, flow): &(&FlowKey, &mut Flow)| other.level == key.level && flow.used_us > middle_us;
+            (self.flows.iter_mut().filter(leads)).for_each(|(_, flow)| flow.used_us -= CREDIT_MAX_US / 4);
+            self.turns = self.flows.iter().filter_map(|(key, flow)| flow.place(*key)).collect();
+        }
+        self.charge(key, weight, 0, engine_us);
     }
 
     /// Changes what a request of a flow has used from `before_us` to `after_us`.

@@ -198,7 +198,9 @@ impl Queue {
         let (exit, ahead) = turn.map_or((None, Ahead::NONE), |turn| (turn.exit, &turn.ahead));
         let mut prompt = self.ask(view.now, entry, exit.unwrap_or(Exit::Turn), room);
         prompt.is_held &= entry.hold == Hold::Possible;
-        let (computing, answering, contest) = (choice.prefill_worker(), choice.answering_worker(), self.contest(view));
+        let (computing, answering) = (choice.prefill_worker(), choice.answering_worker());
+        let mut contest = self.contest(view);
+        contest.own_queue += 1;
         let at = |id, part| match fit(&Ask { part, ..prompt }, &view.worker(id)?, &contest, ahead) {
             Fit::Later(obstacle) => Some((id, obstacle)),
             Fit::Now | Fit::Never(_) => None,
@@ -270,11 +272,8 @@ impl Queue {
     /// Replaces the estimate for a request that has ended by the engine time that it has used.
     pub(crate) fn settle(&mut self, pass: &Pass, engine_us: u64) {
         self.line.charge(pass.flow, pass.weight, pass.size.engine_us, engine_us);
-        let (before_us, after_us) = (pass.size.engine_us, engine_us.min(TIME_MAX_US));
-        self.overdue_debt_us += match pass.exit {
-            Exit::Overdue => (OVERDUE_PARTS - 1) * after_us.saturating_sub(before_us),
-            _ => u64::from(self.overdue_debt_us > 0) * before_us.saturating_sub(after_us),
-        };
+        let more_us = u64::from(pass.exit == Exit::Overdue) * engine_us.saturating_sub(pass.size.engine_us);
+        self.overdue_debt_us += (OVERDUE_PARTS - 1) * more_us.min(TIME_MAX_US);
     }
 
     /// `room` is that of the working set.

@@ -94,11 +94,11 @@ impl Decision {
         }
     }
 
-    /// The eligible workers that have as much cached as the chosen one.
+    /// The workers that have as much cached as the chosen one, but for a few tokens.
     pub(crate) fn equals(&self) -> impl Iterator<Item = WorkerId> {
         let least = self.candidate(self.prefill_worker()).map_or(0, reused);
-        let eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
-        eligible.filter(move |c| reused(c) >= least).map(|c| c.worker)
+        let is_equal = move |c: &&Candidate| reused(c) >= least.saturating_sub(256);
+        self.candidates().iter().filter(is_equal).map(|c| c.worker)
     }
 
     /// The candidates other than the `free` equals. `None` if the chosen one is free, or no equal is.
