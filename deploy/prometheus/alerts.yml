@@ -28,6 +28,19 @@ groups:
           description: >-
             Start the process again; its log says why it ended. If it runs, check that Prometheus reaches its metrics port with a valid token
             and certificate. Requests succeed meanwhile: other routers and index nodes take over, and engines don't need their agent.
+      - alert: CairnTargetsMissed
+        # Pools are sized for nine requests in ten.
+        expr: |
+          sum by (namespace, pool) (rate(cairn_router_target_requests_total{outcome!="in_time"}[10m]))
+            / sum by (namespace, pool) (rate(cairn_router_target_requests_total[10m])) > 0.1
+            and sum by (namespace, pool) (increase(cairn_router_target_requests_total{outcome!="in_time"}[10m])) > 10
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests for {{ $labels.pool }} miss their latency targets."
+          description: >-
+            `cairn doctor` says how many engines are missing. The metric's label `outcome` says which target is missed, and
+            `targets_out_of_reach` in /cairn/status names one that no fleet would meet.
       - alert: CairnRequestsFailing
         # With few requests, a single failure is no outage.
         expr: |

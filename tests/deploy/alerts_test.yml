@@ -9,6 +9,8 @@ tests:
   - name: healthy
     interval: 1m
     input_series:
+      - {series: 'cairn_router_target_requests_total{instance="r1", pool="m", outcome="in_time"}', values: "0+100x40"}
+      - {series: 'cairn_router_target_requests_total{instance="r1", pool="m", outcome="slow_response"}', values: "0+8x40"}
       - {series: 'up{job="cairn-router", instance="r1"}', values: "1x40"}
       - {series: 'cairn_router_in_flight{instance="r1"}', values: "3x40"}
       - {series: 'cairn_router_ready{instance="r1"}', values: "1x40"}
@@ -63,6 +65,8 @@ tests:
   - name: broken
     interval: 1m
     input_series:
+      - {series: 'cairn_router_target_requests_total{instance="r1", pool="m", outcome="in_time"}', values: "0+100x40"}
+      - {series: 'cairn_router_target_requests_total{instance="r1", pool="m", outcome="slow_response"}', values: "0+20x40"}
       - {series: 'up{job="prod/cairn-router", instance="r2"}', values: "0x40"}
       - {series: 'cairn_router_in_flight{instance="r1"}', values: "3x40"}
       - {series: 'cairn_router_ready{instance="r1"}', values: "0x40"}
@@ -110,6 +114,7 @@ tests:
           - {labels: '{alertname="CairnNoRouterReady", severity="critical"}', value: 1}
           - {labels: '{alertname="CairnTargetDown", severity="warning"}', value: 1}
           - {labels: '{alertname="CairnRequestsFailing", severity="critical"}', value: 1}
+          - {labels: '{alertname="CairnTargetsMissed", severity="warning"}', value: 1}
           - {labels: '{alertname="CairnEnginesSick", severity="warning"}', value: 1}
           - {labels: '{alertname="CairnStreamsCut", severity="warning"}', value: 1}
           - {labels: '{alertname="CairnCertificateExpiring", severity="warning"}', value: 2}

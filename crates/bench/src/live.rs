@@ -70,6 +70,7 @@ pub struct LiveBenchArgs {
     /// Routing policies to measure [default: kv,prefix,random; with --compare kv,round-robin; for capacity kv]. For capacity, each
     /// may have options, as in kv:routers=2 or kv:no-queue:gate=28. With a gate, the client keeps only so many conversations going.
     /// With kv:envoy, requests go through the program envoy and the routers' endpoint pickers; with kv:envoy=metadata, in Istio's style.
+    /// kv:target=MS:tpot=MS tells the routers their targets, as the default does with --slo-tpot. With kv:program=FILE, they are another build.
     #[arg(long, value_name = "A,B,...")]
     policies: Option<String>,
     /// Number of engine processes.
@@ -85,12 +86,13 @@ pub struct LiveBenchArgs {
     #[arg(long, value_name = "TOKENS")]
     block_size: Option<u32>,
     /// Speed of the trace and of the engines relative to real time. With --compare or for capacity, engines compute in real time, and outputs are as many times shorter.
-    /// With --paced, the default is 1.
+    /// With --paced or --slo-tpot, the default is 1.
     #[arg(
         long,
         value_name = "X",
         default_value_t = 10.0,
-        default_value_if("paced", ArgPredicate::IsPresent, "1")
+        default_value_if("paced", ArgPredicate::IsPresent, "1"),
+        default_value_if("slo_tpot", ArgPredicate::IsPresent, "1")
     )]
     speed: f64,
     /// Unit of the times of traces, as for `cairn replay`: d, s, ms, us or ns.

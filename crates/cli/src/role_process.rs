@@ -62,6 +62,14 @@ impl RoleProcess {
     /// If the role exits or isn't ready in time; the error contains the end of its log.
     pub async fn start(spec: RoleSpec) -> anyhow::Result<Self> {
         let binary = std::env::current_exe().context("cannot find this program's own file")?;
+        Self::start_from(&binary, spec).await
+    }
+
+    /// Like [`RoleProcess::start`], with another build of Cairn.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn start_from(binary: &Path, spec: RoleSpec) -> anyhow::Result<Self> {
         let log = std::fs::OpenOptions::new()
             .create(true)
             .append(true)

@@ -305,6 +305,12 @@ impl EngineModel {
         counters
     }
 
+    /// The running requests, with the number of tokens that each has generated.
+    pub fn generated(&self) -> impl Iterator<Item = (RequestId, u32)> {
+        let running = self.running.iter().filter_map(|id| self.sequences.get(&id.0));
+        running.map(|sequence| (sequence.id, (sequence.len - sequence.prompt_len) as u32))
+    }
+
     /// Current state.
     #[must_use]
     pub fn gauges(&self) -> Gauges {

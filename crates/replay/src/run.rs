@@ -17,7 +17,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::ControlFlow;
 
-use cairn_routing::{DISPATCH_INTERVAL, End, Observed, PolicyConfig, PolicyError, Waiting};
+use cairn_routing::{DISPATCH_INTERVAL, End, Observed, PolicyConfig, PolicyError, WATCH_INTERVAL, Waiting};
 
 use crate::engine_model::hash::LookupMap;
 use crate::engine_model::{CacheEvent, EngineHash, HashedPrompt, InvalidModel, Micros, Output, StepOutcome};
@@ -132,6 +132,8 @@ enum Event {
     LoadReports,
     /// Routers exchange their reservations.
     RouterSync,
+    /// Routers count the events of their streams.
+    Watch,
     /// Routers look at their queues.
     Dispatch,
 }
@@ -215,6 +217,9 @@ impl Simulation<'_> {
         if let Some(autoscaler) = self.options.autoscaler {
             self.schedule(autoscaler.period, Event::Autoscale);
         }
+        if self.options.streamed && self.options.target_tpot.is_some() {
+            self.schedule(Micros(0), Event::Watch);
+        }
         if self.options.routers > 1 {
             self.schedule(ROUTER_SYNC_PERIOD, Event::RouterSync);
         }
@@ -297,6 +302,12 @@ impl Simulation<'_> {
             Event::RouterSync => {
                 self.routers.exchange_reservations(self.now);
                 self.schedule(self.now.plus(ROUTER_SYNC_PERIOD), Event::RouterSync);
+            }
+            Event::Watch => {
+                for (id, tokens) in self.fleet.generated() {
+                    self.routers.on_events(self.now, id.0, tokens);
+                }
+                self.schedule(self.now.plus(Micros(WATCH_INTERVAL.0)), Event::Watch);
             }
             Event::FleetChange => self.change_fleet(),
             Event::Autoscale => self.autoscale(),

@@ -344,6 +344,12 @@ function Summary({ fleet, samples, stepMs, range, colours }) {
     ["Tokens reused", percent(hits), `of ${short(sum(minute, "prompt_tokens"))} a minute`],
     ["Failed requests", count(sum(minute, "failures")), "in the last minute"],
   ];
+  // With targets, the failed requests are among the missed ones.
+  if (sum(samples, "target_requests")) {
+    const [all, met] = [sum(minute, "target_requests"), sum(minute, "requests_in_time")];
+    tiles.pop();
+    tiles.unshift(["Within targets", percent(met / all), `${count(all - met)} missed, ${count(sum(minute, "failures"))} failed`]);
+  }
   return html`<section class="summary" aria-label="Summary">
     <dl class="tiles">
       ${tiles.map(([name, value, more]) => html`<div><dt>${name}</dt><dd>${value}</dd><dd class="more">${more}</dd></div>`)}

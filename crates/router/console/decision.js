@@ -11,6 +11,7 @@ const PARTS = [
   ["others_ms", "Delay for others", "e"],
   ["batch_ms", "Slower steps", "e"],
   ["memory_ms", "KV memory", "e"],
+  ["risk_ms", "Targets at risk", "e"],
   ["slowdown_ms", "Slow worker", "e"],
 ];
 const words = (name) => String(name).replaceAll("_", " ");
@@ -112,6 +113,7 @@ export function Decision({ decision }) {
     ["Prompt", `${count(decision.tokens)} tokens, ${percent(chosen && 1 - chosen.new_tokens / Math.max(decision.tokens, 1))} reused`],
     ["Policy", `${decision.policy}: ${words(decision.reason)}`],
     decision.wait_reason && ["Waited", `${count(decision.wait_ms)} ms: ${words(decision.wait_reason)}`],
+    chosen?.risk_ms > 0 && ["At risk", `${chosen.others_at_risk.toFixed(2)} other responses; itself ${percent(chosen.own_risk)}`],
     decision.predicted && ["Predicted", times(decision.predicted)],
     decision.real && ["Real", times(decision.real)],
     ["Decided in", `${decision.took_us} µs`],

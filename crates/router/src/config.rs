@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::runtime::io_threads::{self, IO_THREADS_MAX};
 pub use picker::{PickerConfig, PickerTls};
-pub use queue::QueueConfig;
+pub use queue::{QueueConfig, TargetsConfig};
 
 /// The configuration of a router.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -176,6 +176,12 @@ pub struct PoolConfig {
     pub tokenizer: String,
     /// Routing policy; empty for that of the cluster or the router.
     pub policy: String,
+    /// Replaces `queue.target_ttft_ms` for this pool. 0: no target.
+    #[schemars(example = 10_000)]
+    pub target_ttft_ms: Option<u64>,
+    /// Replaces `queue.target_tpot_ms` for this pool. 0: no target.
+    #[schemars(example = 50)]
+    pub target_tpot_ms: Option<u64>,
     /// File with the chat template of its engines (vLLM's `--chat-template`); empty for the model's own.
     pub chat_template: String,
     /// In which form its engines pass message content to the template (vLLM's `--chat-template-content-format`). `auto`,

@@ -6,6 +6,7 @@ mod latency;
 pub(crate) mod queue;
 pub(crate) mod queue_history;
 pub(crate) mod savings;
+pub(crate) mod targets;
 
 use std::hash::Hash;
 use std::sync::atomic::AtomicU64;

@@ -357,6 +357,9 @@ fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError>
         quarantine: cairn_routing::Micros::from_ms(config.quarantine_ms),
     });
     routing.set_queue(config.queue.enabled.then(|| queue::settings::limits(&config)));
+    for pool in &config.pool {
+        routing.set_pool_targets(&pool.name, config.targets_of(&pool.name));
+    }
     for warning in queue::settings::warnings(&config) {
         warning.report();
     }

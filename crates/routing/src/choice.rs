@@ -7,5 +7,6 @@ pub mod policy;
 pub(crate) mod ranking;
 pub(crate) mod rating;
 pub(crate) mod revisions;
+pub(crate) mod risk;
 pub(crate) mod seeded_random;
 pub(crate) mod selection;

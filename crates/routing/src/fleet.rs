@@ -41,8 +41,6 @@ pub(crate) struct WorkerState {
     pub(crate) recent_work: RecentWork,
     /// Number of prefills, each counted as [`crate::load::utilization::RECENT_PREFILL`].
     pub(crate) recent_prefills: RecentWork,
-    /// When it last finished a long prompt of this router.
-    pub(crate) long_prefill_ended: Micros,
     /// Ordinal of the last decision that chose the worker.
     pub(crate) last_chosen: Option<u64>,
     pub(crate) progress: Progress,
@@ -295,7 +293,6 @@ impl Fleet {
             prediction_error: PredictionError::default(),
             recent_work: RecentWork::default(),
             recent_prefills: RecentWork::default(),
-            long_prefill_ended: Micros(0),
             last_chosen: None,
             progress: self.departed.remove(&worker).unwrap_or_default(),
             pace: Pace::default(),

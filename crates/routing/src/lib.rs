@@ -40,6 +40,7 @@ pub use cache::prediction_error::PredictionError;
 pub use choice::cost::{Inputs, NEVER_CHOSEN, TRUST_FULL, Terms};
 pub use choice::decision_record::{AvoidedPair, CandidateTerms, Choice, DecisionRecord, RECORD_VERSION, VerifyError};
 pub use choice::policy::{self, Candidate, Policy, PolicyConfig, PolicyError, Reason};
+pub use choice::risk::Risk;
 pub use choice::selection::{ChoiceError, Plan};
 pub use facts::{IneligibleReason, KeySource, RequestFacts, Reuse, ReuseByWorker, WorkerFacts};
 pub use health::attempts::{Attempts, Retry, Spare};
@@ -58,6 +59,7 @@ pub use load::ledger::{
     MAX_WORKERS_PER_FRAME, PoolQueue, REPORT_TTL, RemoteReservation, Reserved, RouterFrame, SpeculativePrefix,
 };
 pub use model::accuracy::{Accuracy, Errors, Times};
+pub use model::slack::{Harm, ONE_MISS};
 pub use model::speeds::{DEFAULT_SPEEDS, Speeds};
 pub use queue::claim::{Claim, Exit, QueueId, Refusal, WaitReason};
 pub use queue::limits::{Occupancy, QueueLimits};

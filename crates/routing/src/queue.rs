@@ -4,12 +4,13 @@
 //! |---|---|
 //! | `claim`, `entry`, `limits` | what a request may wait for, what it needs, and how many may wait |
 //! | `line` | their order |
-//! | `view`, `fit` | what a queue sees of the fleet, and whether a request fits a worker |
+//! | `view`, `fit`, `allowance` | what a queue sees of the fleet, and whether a request fits a worker |
 //! | `look`, `pool` | who has the turn, and how it leaves |
 //! | `working_set`, `traffic`, `pauses`, `retention` | estimators: conversations in use, their turns and pauses, what caches keep |
 //! | `controller` | how many conversations serve the most, as a function of those estimates |
 //! | `gate` | connects them, and lets new conversations begin |
 
+mod allowance;
 pub(crate) mod claim;
 pub(crate) mod controller;
 pub(crate) mod entry;
@@ -42,6 +43,8 @@ pub const DISPATCH_INTERVAL: Micros = Micros::from_ms(20);
 pub(crate) struct Queues {
     /// `None` while nothing is to wait.
     pub(crate) limits: Option<QueueLimits>,
+    /// The pools that have other targets than those of `limits`.
+    pub(crate) targets: BTreeMap<String, crate::Targets>,
     by_pool: BTreeMap<String, Queue>,
     entered: u64,
     /// The last request that has taken a place beyond the limits.

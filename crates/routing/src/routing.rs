@@ -159,6 +159,7 @@ impl Routing {
             fleet: &self.fleet,
             ledger: &self.ledger,
             queues: &self.queues,
+            policies: &self.policies,
         }
     }
 

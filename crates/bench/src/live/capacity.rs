@@ -1,10 +1,11 @@
-//! `cairn bench live --users` and `--slo-ttft`: how many requests each router serves within a target for the first token.
+//! `cairn bench live --users` and `--slo-ttft`: how many requests each router serves within latency targets, and with how many engines.
 
 mod chart;
 mod client;
 mod measurement;
 mod report;
 mod results;
+mod sizing;
 mod traffic;
 
 use std::path::PathBuf;
@@ -22,6 +23,7 @@ use self::client::Plan;
 use self::measurement::{Conditions, Measurement};
 use self::report::Report;
 use self::results::Results;
+use self::sizing::Need;
 use self::traffic::Traffic;
 use super::LiveBenchArgs;
 use super::cluster::{Front, Shape};
@@ -31,6 +33,8 @@ use super::targets::{self, Target};
 
 /// Default of `--slo-ttft`.
 const SLO_TTFT: Micros = Micros(2_000_000);
+/// With `--slo-tpot`, the last requests have this long to end.
+const GRACE: Duration = Duration::from_secs(120);
 /// Most users; each has a connection.
 const USERS_MAX: i64 = 10_000;
 
@@ -45,6 +49,16 @@ pub struct CapacityArgs {
     /// Measure capacity: report how much is served within this time to the first token, such as 5s [default with --users: 2s].
     #[arg(long, value_name = "TIME", value_parser = time)]
     slo_ttft: Option<Micros>,
+    /// A good request also keeps this mean time for each later token, such as 50ms. Without --users, find the engines with which
+    /// each router has 95 % of good requests, beginning at --engines.
+    #[arg(long, value_name = "TIME", value_parser = time, requires = "slo_ttft")]
+    slo_tpot: Option<Micros>,
+    /// With --slo-tpot, measure only the given number of engines.
+    #[arg(long, requires = "slo_tpot")]
+    no_sizing: bool,
+    /// With --slo-tpot, don't stream. A response then has the time of both targets together.
+    #[arg(long, requires = "slo_tpot")]
+    no_stream: bool,
     /// Time after which a measurement of capacity ends.
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "150s", requires = "capacity")]
     duration: Micros,
@@ -72,11 +86,19 @@ impl CapacityArgs {
     }
 }
 
+type Point = (Arc<Traffic>, Conditions);
+/// A router with its number of engines.
+type Entrant<'a> = (&'a Target<'a>, u32);
+
 /// Runs the measurements and prints their results.
 pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
     let (capacity, compare) = (&args.capacity, &args.compare);
     let fleet = side_by_side::fleet(args, engines)?;
-    let own = args.policies.as_deref().unwrap_or("kv").split(',');
+    let told = |(first, later): (Micros, Micros)| {
+        format!("kv:target={}:tpot={}", first.0.div_ceil(1_000), later.0.div_ceil(1_000))
+    };
+    let usual = capacity.slo_ttft.zip(capacity.slo_tpot).map_or("kv".to_owned(), told);
+    let own = args.policies.as_deref().unwrap_or(&usual).split(',');
     let own = own.map(str::parse).collect::<Result<_, _>>()?;
     let targets = targets::all(
         own,
@@ -89,28 +111,56 @@ pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
     let together = if compare.one_by_one { 1 } else { targets.len() };
     let rounds = targets::rounds(&targets);
     let (runtime, interrupt) = (super::runtime()?, Interrupt::watch()?);
-    'runs: for run in 1..=args.runs {
-        for (traffic, conditions) in &points {
-            for group in rounds.iter().flat_map(|round| round.chunks(together)) {
-                let mut group: Vec<&Target<'_>> = group.iter().map(|at| &targets[*at]).collect();
-                group.retain(|target| results.of(conditions, target).count() < run as usize);
-                if group.is_empty() {
-                    continue;
-                }
-                let names: Vec<&str> = group.iter().map(|target| target.name.as_str()).collect();
+    // Measures each target with its number of engines, unless the results have that run.
+    let complete = |results: &mut Results, run: u32, (traffic, first): &Point, round: &[Entrant<'_>]| {
+        let is_missing =
+            |(target, count): &Entrant<'_>| results.of(&first.with_engines(*count), target).count() < run as usize;
+        let missing: Vec<_> = round.iter().copied().filter(is_missing).collect();
+        for group in missing.chunks(together).take_while(|_| !interrupt.is_requested()) {
+            for (target, count) in group {
                 output::note(format!(
-                    "{conditions}, run {run} of {}: {}",
+                    "{}, run {run} of {}: {}",
+                    first.with_engines(*count),
                     args.runs,
-                    names.join(", ")
+                    target.name
                 ));
-                match runtime.block_on(interrupt.or(measure(&fleet, engines, traffic, conditions, &group))) {
-                    Some(measured) => results.add(measured?)?,
-                    None => break 'runs,
-                }
             }
+            let measured = runtime.block_on(interrupt.or(measure(&fleet, engines, traffic, first, group)));
+            results.add(measured.transpose()?.unwrap_or_default())?;
+        }
+        anyhow::Ok(())
+    };
+    for (run, point) in (1..=args.runs).flat_map(|run| points.iter().map(move |point| (run, point))) {
+        for round in &rounds {
+            let round: Vec<_> = round.iter().map(|at| (&targets[*at], fleet.engines)).collect();
+            complete(&mut results, run, point, &round)?;
         }
     }
-    let report = Report::new(points.iter().map(|(_, conditions)| conditions), &targets, &results);
+    let searches = capacity.slo_tpot.is_some() && capacity.users.is_empty() && !capacity.no_sizing;
+    let mut needs = Vec::new();
+    for point in points.iter().filter(|_| searches) {
+        loop {
+            let best = Need::of_best(&point.1, &targets, &results);
+            let round: Vec<_> = best
+                .iter()
+                .filter_map(|(target, need)| Some((*target, need.next()?)))
+                .collect();
+            if round.is_empty() || interrupt.is_requested() {
+                break needs.extend(best.into_iter().map(|(_, need)| need));
+            }
+            (1..=args.runs).try_for_each(|run| complete(&mut results, run, point, &round))?;
+        }
+    }
+    let sizes = if searches {
+        1..=super::ENGINES_MAX as u32
+    } else {
+        fleet.engines..=fleet.engines
+    };
+    let shown = points
+        .iter()
+        .flat_map(|(_, first)| sizes.clone().map(|count| first.with_engines(count)));
+    let mut report = Report::new(Vec::from_iter(shown).iter(), &targets, &results);
+    report.engines_needed = needs;
     if args.json {
         crate::version::print_json(&report)?;
     } else {
@@ -125,7 +175,7 @@ pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
 }
 
 /// Every load with every number of users.
-fn points(args: &LiveBenchArgs, fleet: &Options) -> anyhow::Result<Vec<(Arc<Traffic>, Conditions)>> {
+fn points(args: &LiveBenchArgs, fleet: &Options) -> anyhow::Result<Vec<Point>> {
     let capacity = &args.capacity;
     let sources = args.trace.as_ref().map_or(&args.compare.load[..], std::slice::from_ref);
     if capacity.warmup.is_some_and(|warmup| warmup >= capacity.duration) {
@@ -137,12 +187,9 @@ fn points(args: &LiveBenchArgs, fleet: &Options) -> anyhow::Result<Vec<(Arc<Traf
     let mut points = Vec::new();
     for source in sources {
         let trace = args.open(source, args.requests, 1.0)?;
-        let traffic = Arc::new(Traffic::new(
-            trace,
-            args.speed,
-            capacity.prompt_tokens,
-            capacity.tenants,
-        )?);
+        let mut traffic = Traffic::new(trace, args.speed, capacity.prompt_tokens, capacity.tenants)?;
+        traffic.is_streamed = !capacity.no_stream;
+        let traffic = Arc::new(traffic);
         if u64::from(traffic.longest()) > fleet.capacity_tokens {
             bail!(
                 "a request of {source} has {} tokens, more than an engine's cache; lower --prompt-tokens or raise --capacity-tokens",
@@ -165,6 +212,8 @@ fn points(args: &LiveBenchArgs, fleet: &Options) -> anyhow::Result<Vec<(Arc<Traf
                 duration_ms: capacity.duration.0 / 1_000,
                 warmup_ms: capacity.warmup.map_or(0, |warmup| warmup.0 / 1_000),
                 slo_ttft_ms: capacity.slo_ttft.unwrap_or(SLO_TTFT).0 / 1_000,
+                slo_tpot_us: capacity.slo_tpot.map_or(0, |time| time.0),
+                no_stream: capacity.no_stream,
             };
             points.push((Arc::clone(&traffic), conditions));
         }
@@ -177,11 +226,16 @@ async fn measure(
     engines: &Arc<Engines>,
     traffic: &Arc<Traffic>,
     conditions: &Conditions,
-    targets: &[&Target<'_>],
+    group: &[Entrant<'_>],
 ) -> anyhow::Result<Vec<Measurement>> {
     let mut shape = Shape::for_longest(traffic.longest().max(FIRST_REQUEST_TOKENS), fleet, engines);
     shape.tenants = conditions.tenants;
-    let (logs, cpu) = side_by_side::measure(&shape, targets, |target, routers, start| {
+    let sized = group.iter().map(|(target, count)| {
+        shape.engines = *count;
+        (*target, shape.clone())
+    });
+    let (targets, shapes): (Vec<_>, Vec<_>) = sized.unzip();
+    let (logs, cpu) = side_by_side::measure(&shapes, &targets, |target, routers, start| {
         let (gate, names_sessions) = match &target.front {
             Front::Cairn(setting) => (setting.gate, false),
             Front::Other { .. } => (None, true),
@@ -192,14 +246,15 @@ async fn measure(
             users: conditions.users,
             start,
             duration: Duration::from_millis(conditions.duration_ms),
+            grace: GRACE * u32::from(conditions.slo_tpot_us > 0 && conditions.users == 0),
             gate,
             names_sessions,
         };
         client::run(plan)
     })
     .await?;
-    let measured = targets.iter().zip(logs);
+    let measured = group.iter().zip(logs);
     Ok(measured
-        .map(|(target, log)| Measurement::new(conditions, target, &log, &cpu))
+        .map(|((target, count), log)| Measurement::new(&conditions.with_engines(*count), target, &log, &cpu))
         .collect())
 }

@@ -49,8 +49,9 @@ pub enum Front<'a> {
 }
 
 /// Number and configuration of the processes.
+#[derive(Clone)]
 pub struct Shape {
-    engines: u32,
+    pub engines: u32,
     kind: Arc<Engines>,
     routers: u32,
     model: ModelConfig,
@@ -187,7 +188,9 @@ impl Cluster {
         }
         self.spawn("agent", "agent", &agent).await?;
         let (policy, has_queue, tenants) = (setting.policy, setting.has_queue, self.tenants(shape)?);
-        let target_ms = setting.target_ms;
+        let mut targets = format!("target_ttft_ms = {}\n", setting.target_ms);
+        // Earlier releases don't know this one.
+        targets.extend((setting.tpot_ms > 0).then(|| format!("target_tpot_ms = {}\n", setting.tpot_ms)));
         for number in 1..=setting.routers.unwrap_or(shape.routers) {
             let picker_port = setting.envoy.map(|_| free_port()).transpose()?;
             let picker =
@@ -195,9 +198,15 @@ impl Cluster {
             let picker = picker.unwrap_or_default();
             let router = format!(
                 "listen = \"127.0.0.1:0\"\nname = \"router-{number}\"\nindex = [\"http://127.0.0.1:{port}\"]\npolicy = \"{policy}\"\n\n\
-                 [queue]\nenabled = {has_queue}\ntarget_ttft_ms = {target_ms}\n\n[telemetry]\nlog = \"warn\"\n{picker}{tenants}",
+                 [queue]\nenabled = {has_queue}\n{targets}\n[telemetry]\nlog = \"warn\"\n{picker}{tenants}",
             );
-            let url = self.spawn("router", &format!("router-{number}"), &router).await?;
+            let spec = RoleSpec::write(self.dir.path(), &format!("router-{number}"), "router", &router)?;
+            let process = match &setting.program {
+                Some(program) => RoleProcess::start_from(program, spec).await?,
+                None => RoleProcess::start(spec).await?,
+            };
+            let url = process.ready["http"].as_str().unwrap_or_default().to_owned();
+            self.processes.push(process);
             self.wait_until_serving(&url, engines).await?;
             if let Some((style, port)) = setting.envoy.zip(picker_port) {
                 self.envoys

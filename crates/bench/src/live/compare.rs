@@ -140,7 +140,7 @@ async fn measure(
     targets: &[&Target<'_>],
     progress: &Arc<Progress>,
 ) -> anyhow::Result<(Vec<load::Outcome>, CpuUse)> {
-    let (outcomes, cpu) = side_by_side::measure(shape, targets, |_, routers, start| {
+    let (outcomes, cpu) = side_by_side::measure(std::slice::from_ref(shape), targets, |_, routers, start| {
         let (requests, progress) = (Arc::clone(&load.requests), Arc::clone(progress));
         async move {
             load::run(

@@ -40,6 +40,7 @@ pub struct Response {
     pub cached_tokens: u64,
     /// Time per output token; `None` if it reports less than two.
     pub tpot_ms: Option<f64>,
+    pub output_tokens: u64,
     first_token: Duration,
     end: Duration,
 }
@@ -145,6 +146,12 @@ pub async fn send(
         }));
     }
     let (mut events, mut first) = (Events::default(), None);
+    // A response that isn't streamed is read like one event.
+    let is_whole = response
+        .headers
+        .get("content-type")
+        .is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"));
+    events.push(if is_whole { b"data:" } else { b"" });
     while let Some(data) = response.chunk().await? {
         if events.push(&data) {
             first = Some(sent.elapsed());
@@ -152,6 +159,10 @@ pub async fn send(
         }
     }
     let end = sent.elapsed();
+    if is_whole && first.is_none() {
+        first = Some(end);
+        on_first_token();
+    }
     let usage = events.usage().context("the response contains no usage")?;
     let first_token = first.context("the response contains no token")?;
     let decode_ms = end.saturating_sub(first_token).as_secs_f64() * 1e3;
@@ -160,7 +171,9 @@ pub async fn send(
         cached_tokens: usage.cached_tokens,
         tpot_ms: usage
             .output_tokens
+            .filter(|_| !is_whole)
             .and_then(|tokens| time_per_output_token(decode_ms, tokens)),
+        output_tokens: usage.output_tokens.unwrap_or(1),
         first_token,
         end,
     })

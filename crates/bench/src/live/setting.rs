@@ -1,5 +1,6 @@
 //! How Cairn is set up for a measurement.
 
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use anyhow::{Context, bail};
@@ -14,7 +15,7 @@ const GATE_MAX: u32 = 1_000_000;
 /// Longest target: an hour.
 const TARGET_MS_MAX: u32 = 3_600_000;
 
-/// A policy and options, given as `POLICY[:no-queue][:envoy[=metadata]][:routers=N][:gate=N][:target=MS]`.
+/// A policy and options, given as `POLICY[:no-queue][:envoy[=metadata]][:routers=N][:gate=N][:target=MS][:tpot=MS][:program=FILE]`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Setting {
     /// As it was given.
@@ -29,6 +30,10 @@ pub struct Setting {
     pub gate: Option<u32>,
     /// The queue's target for the time to first token; 0 for none.
     pub target_ms: u32,
+    /// The same for each later token.
+    pub tpot_ms: u32,
+    /// Another build of Cairn for the routers, such as an earlier release.
+    pub program: Option<PathBuf>,
 }
 
 impl Setting {
@@ -42,6 +47,8 @@ impl Setting {
             routers: None,
             gate: None,
             target_ms: 0,
+            tpot_ms: 0,
+            program: None,
         }
     }
 }
@@ -65,9 +72,11 @@ impl FromStr for Setting {
                 Some(("routers", value)) => setting.routers = Some(number(value, ROUTERS_MAX)?),
                 Some(("gate", value)) => setting.gate = Some(number(value, GATE_MAX)?),
                 Some(("target", value)) => setting.target_ms = number(value, TARGET_MS_MAX)?,
+                Some(("tpot", value)) => setting.tpot_ms = number(value, TARGET_MS_MAX)?,
+                Some(("program", path)) => setting.program = Some(path.into()),
                 Some(_) | None => {
                     bail!(
-                        "unknown option {option:?} in --policies; use no-queue, envoy, envoy=metadata, routers=N, gate=N or target=MS"
+                        "unknown option {option:?} in --policies; use no-queue, envoy, envoy=metadata, routers=N, gate=N, target=MS, tpot=MS or program=FILE"
                     )
                 }
             }
@@ -87,7 +96,15 @@ mod tests {
     #[test]
     fn any_options_are_read_or_the_wrong_one_is_named() {
         let (good, bad) = (
-            ["no-queue", "routers=2", "gate=28", "envoy", "target=900"],
+            [
+                "no-queue",
+                "routers=2",
+                "gate=28",
+                "envoy",
+                "target=900",
+                "tpot=40",
+                "program=a/b",
+            ],
             ["", "gate", "gate=0", "routers=17", "routers=x", "no-queue=1", "envoy=x"],
         );
         let all = [&good[..], &good, &bad].concat();
@@ -108,6 +125,8 @@ mod tests {
                 routers: options.contains(&good[1]).then_some(2),
                 gate: options.contains(&good[2]).then_some(28),
                 target_ms: 900 * u32::from(options.contains(&good[4])),
+                tpot_ms: 40 * u32::from(options.contains(&good[5])),
+                program: options.contains(&good[6]).then(|| "a/b".into()),
             };
             assert_eq!(read.unwrap(), expected);
         }

@@ -48,13 +48,14 @@ pub fn fleet(args: &LiveBenchArgs, engines: &Engines) -> anyhow::Result<Options>
 }
 
 /// Runs a client for each target, and returns their results in the same order. `client` gets the routers' URLs and its start.
+/// There is one shape for all targets, or one for each.
 pub async fn measure<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
-    shape: &Shape,
+    shapes: &[Shape],
     targets: &[&Target<'_>],
     client: impl Fn(&Target<'_>, Vec<String>, Instant) -> F,
 ) -> anyhow::Result<(Vec<T>, CpuUse)> {
     let mut clusters = Vec::new();
-    for target in targets {
+    for (target, shape) in targets.iter().zip(shapes.iter().cycle()) {
         let cluster = Cluster::start(shape, &target.front).await;
         clusters.push(cluster.with_context(|| format!("cannot start {}", target.name))?);
     }

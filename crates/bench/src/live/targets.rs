@@ -56,7 +56,10 @@ pub fn all<'a>(
         targets.push(Target {
             name: format!("cairn/{}", setting.name),
             row: format!("cairn/{}", setting.name),
-            version: version::own()?,
+            version: match &setting.program {
+                Some(program) => version::reported(program, &["--version"])?,
+                None => version::own()?,
+            },
             front: Front::Cairn(setting),
         });
     }

@@ -31,14 +31,16 @@ impl Words {
     }
 
     /// The request `index` as a streamed chat. Its prompt is `factor` times as long as recorded, its output `speed` times shorter.
-    pub fn chat(&self, trace: &Trace, index: usize, factor: f64, speed: f64) -> Bytes {
-        let body = json!({
+    pub fn chat(&self, trace: &Trace, index: usize, factor: f64, speed: f64, is_streamed: bool) -> Bytes {
+        let mut body = json!({
             "model": MODEL,
             "messages": [{"role": "user", "content": self.prompt(trace, index, factor)}],
             "max_tokens": scaled(trace.rows[index].output, 1.0 / speed),
-            "stream": true,
-            "stream_options": {"include_usage": true},
+            "stream": is_streamed,
         });
+        if is_streamed {
+            body["stream_options"] = json!({"include_usage": true});
+        }
         body.to_string().into()
     }
 

@@ -159,7 +159,7 @@ const SHOWN_MAX: usize = 16;
 const WIDTH: usize = 120;
 
 /// The JSON key and the two lines of the head of each column, and whether it is shown even if it is 0 for all candidates.
-const COLUMNS: [(&str, &str, &str, bool); 18] = [
+const COLUMNS: [(&str, &str, &str, bool); 21] = [
     ("worker", "WORKER", "", true),
     ("gpu_tokens", "GPU", "TOKENS", true),
     ("cpu_tokens", "CPU", "TOKENS", false),
@@ -173,6 +173,9 @@ const COLUMNS: [(&str, &str, &str, bool); 18] = [
     ("batch_ms", "BATCH", "ms", false),
     ("memory_ms", "MEMORY", "ms", false),
     ("slowdown_ms", "SLOW", "ms", false),
+    ("others_at_risk", "OTHERS", "AT RISK", false),
+    ("own_risk", "OWN", "RISK", false),
+    ("risk_ms", "RISK", "ms", false),
     ("paid_ms", "CREDIT", "ms", false),
     ("cost_ms", "COST", "ms", true),
     ("fits", "WAITS", "FOR", false),

@@ -143,8 +143,8 @@ pub struct ReplayArgs {
     /// aims at it.
     #[arg(long, value_name = "TIME", value_parser = time)]
     target_ttft: Option<Micros>,
-    /// Time for each output token that --autoscale aims at, such as 40ms.
-    #[arg(long, value_name = "TIME", value_parser = time, requires = "autoscale")]
+    /// Let `kv` choose engines so that responses keep this mean time for each later token, such as 40ms. --autoscale aims at it.
+    #[arg(long, value_name = "TIME", value_parser = time)]
     target_tpot: Option<Micros>,
     #[command(flatten)]
     autoscale: AutoscaleArgs,

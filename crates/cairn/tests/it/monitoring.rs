@@ -16,7 +16,12 @@ const ALERTS: &str = include_str!("../../../../deploy/prometheus/alerts.yml");
 const PROMETHEUS_CONFIG: &str = include_str!("../../../../deploy/prometheus/prometheus.yml");
 
 /// Metrics that only exist after their first event, or with TLS: name, where it is registered, and under which name.
-const NOT_ALWAYS: [(&str, &str, &str); 4] = [
+const NOT_ALWAYS: [(&str, &str, &str); 5] = [
+    (
+        "cairn_router_target_requests_total",
+        include_str!("../../../router/src/metrics/targets.rs"),
+        "\"target_requests\"",
+    ),
     (
         "cairn_router_findings",
         include_str!("../../../router/src/metrics.rs"),
@@ -40,7 +45,8 @@ const NOT_ALWAYS: [(&str, &str, &str); 4] = [
 ];
 
 /// The sources that register metrics, with the prefix that their names get.
-const REGISTERED: [(&str, &str); 7] = [
+const REGISTERED: [(&str, &str); 8] = [
+    ("cairn_router_", include_str!("../../../router/src/metrics/targets.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics/queue.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics/savings.rs")),

@@ -73,6 +73,9 @@ fn check_load(load: &v1::LoadReport) -> Result<(), WireError> {
 fn check_router(router: &v1::RouterFrame) -> Result<(), WireError> {
     check_name("router.router", &router.router)?;
     count("router.workers", router.workers.len(), limits::RESERVATIONS_MAX)?;
+    for worker in &router.workers {
+        count("router.workers.harm", worker.harm.len(), limits::HARMS_MAX)?;
+    }
     count("router.prefixes", router.prefixes.len(), limits::PREFIXES_MAX)?;
     count("router.turns", router.turns.len(), limits::TURNS_MAX)?;
     count("router.queues", router.queues.len(), limits::QUEUES_MAX)?;

@@ -33,6 +33,8 @@ pub const HAND_OVERS_MAX: usize = 4096;
 pub const QUEUES_MAX: usize = 1024;
 /// Turns in one router frame.
 pub const TURNS_MAX: usize = 4096;
+/// Numbers in the harm of one reservation.
+pub const HARMS_MAX: usize = 32;
 /// Deaths in one router frame.
 pub const DEATHS_MAX: usize = 4096;
 /// Adapters in one load report.

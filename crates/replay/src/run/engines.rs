@@ -77,6 +77,11 @@ impl Fleet {
         self.engines[engine].model.counters()
     }
 
+    /// The tokens that each running request has generated.
+    pub(super) fn generated(&self) -> impl Iterator<Item = (RequestId, u32)> {
+        self.engines.iter().flat_map(|engine| engine.model.generated())
+    }
+
     pub(super) fn preemptions(&self) -> u64 {
         let present = self.engines.iter().map(|engine| engine.model.counters().preemptions);
         self.past_preemptions + present.sum::<u64>()

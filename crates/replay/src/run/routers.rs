@@ -130,6 +130,7 @@ impl Routers {
             last_dispatched: 0,
             claim: Claim {
                 target: options.target.map(time),
+                token_target: options.target_tpot.map(time),
                 deadline: options.deadline.map(time),
                 max_wait: if options.streamed {
                     Claim::default().max_wait
@@ -307,13 +308,14 @@ impl Routers {
         };
         let at = index % self.routers.len();
         let router = &mut self.routers[at];
+        let at_once = Claim {
+            is_retry: true,
+            ..self.claim
+        };
         let admission = match place {
             Some(waiting) => router.examine(time(now), &waiting, &facts, &self.reuse),
             None if facts.excluded.is_empty() => router.offer(time(now), &facts, &self.reuse, self.claim),
-            None => match router.decide(time(now), &facts, &self.reuse) {
-                Ok(choice) => Admission::Send(choice),
-                Err(_) => return Routed::Refused,
-            },
+            None => router.offer(time(now), &facts, &self.reuse, at_once),
         };
         let mut choice = match admission {
             Admission::Send(choice) => choice,
@@ -331,9 +333,10 @@ impl Routers {
                 }
             };
             serve_whole(router, false);
-            let split = router.decide(time(now), &facts, &self.reuse);
+            if let Admission::Send(split) = router.offer(time(now), &facts, &self.reuse, at_once) {
+                choice = split;
+            }
             serve_whole(router, true);
-            choice = split.unwrap_or(choice);
         }
         let Some(ticket) = router.reserve(time(now), &choice, &facts) else {
             return Routed::Refused;
@@ -439,6 +442,13 @@ impl Routers {
         }
     }
 
+    /// Records how many tokens a stream has had.
+    pub(super) fn on_events(&mut self, now: Micros, id: u64, tokens: u32) {
+        if let Some((router, ticket)) = self.tickets.get(&id) {
+            self.routers[*router].on_events(time(now), ticket, tokens);
+        }
+    }
+
     /// Records the end of a request.
     pub(super) fn finish(&mut self, now: Micros, index: usize, cached: CachedTokens, output: u32) {
         // A response of one token has no earlier output.
@@ -448,6 +458,7 @@ impl Routers {
         };
         let router = &mut self.routers[router];
         ticket.set_output(output);
+        ticket.set_events(if self.streamed { output } else { 0 });
         self.has_news = true;
         let ending = Ending::Done {
             cached_tokens: Some(cached.total()),

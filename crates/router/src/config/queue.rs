@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cairn_routing::{Micros, Targets};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -21,8 +22,12 @@ pub struct QueueConfig {
     /// tenth of the engines' time. It refuses nothing. `cairn_router_engines_needed` then counts the engines with which nine requests
     /// in ten meet it. 0: no target.
     pub target_ttft_ms: u64,
-    /// Mean time in ms that a response should take for each output token. It changes only `cairn_router_engines_needed`. 0: no target.
+    /// Mean time in ms that a response should take for each token after its first. Requests then go where they make the fewest responses
+    /// miss it, and long prompts may wait for that. `cairn_router_engines_needed` counts it too. 0: no target.
     pub target_tpot_ms: u64,
+    /// Targets by the name of a class, such as `{ batch = { target_ttft_ms = 0, target_tpot_ms = 0 } }`. They replace those of the pool.
+    #[schemars(with = "serde_json::Value")]
+    pub class_targets: BTreeMap<String, TargetsConfig>,
     /// Time in ms within which a request needs its first token. One that can't have it gets status 429. 0: no deadline.
     pub deadline_ms: u64,
     /// Longest wait in ms of a streamed request for room in the working set. After that, it waits only for its turn. Comments keep its
@@ -38,9 +43,56 @@ pub struct QueueConfig {
     pub classes: BTreeMap<String, i32>,
     /// Whether engines get each request's class as its priority. Start them with priority scheduling first.
     pub engine_priorities: bool,
-    /// Whether to follow llm-d's headers for objective, fairness id and target, and to let clients that aren't tenants name
+    /// Whether to follow llm-d's headers for objective, fairness id and targets, and to let clients that aren't tenants name
     /// classes above 0. Set it if a gateway before the router controls these headers.
     pub trust_headers: bool,
+}
+
+/// Targets in ms that replace more general ones. 0: no target.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TargetsConfig {
+    /// For the first token.
+    pub target_ttft_ms: Option<u64>,
+    /// For each later one.
+    pub target_tpot_ms: Option<u64>,
+}
+
+impl TargetsConfig {
+    /// These targets, and the `general` ones where there are none.
+    pub(crate) fn over(self, general: Targets) -> Targets {
+        let time = |ms| (ms > 0).then(|| Micros::from_ms(ms));
+        Targets {
+            first_token: self.target_ttft_ms.map_or(general.first_token, time),
+            output_token: self.target_tpot_ms.map_or(general.output_token, time),
+        }
+    }
+}
+
+impl QueueConfig {
+    pub(crate) fn targets(&self) -> Targets {
+        let (target_ttft_ms, target_tpot_ms) = (Some(self.target_ttft_ms), Some(self.target_tpot_ms));
+        TargetsConfig {
+            target_ttft_ms,
+            target_tpot_ms,
+        }
+        .over(Targets::default())
+    }
+}
+
+impl super::Config {
+    /// The targets that a pool has of its own.
+    pub(crate) fn own_targets(&self, pool: &str) -> TargetsConfig {
+        let own = self.pool.iter().find(|own| own.name == pool);
+        TargetsConfig {
+            target_ttft_ms: own.and_then(|own| own.target_ttft_ms),
+            target_tpot_ms: own.and_then(|own| own.target_tpot_ms),
+        }
+    }
+
+    pub(crate) fn targets_of(&self, pool: &str) -> Targets {
+        self.own_targets(pool).over(self.queue.targets())
+    }
 }
 
 impl Default for QueueConfig {
@@ -51,6 +103,7 @@ impl Default for QueueConfig {
             refuse_when_full: false,
             target_ttft_ms: 0,
             target_tpot_ms: 0,
+            class_targets: BTreeMap::new(),
             deadline_ms: 0,
             max_wait_ms: 3_600_000,
             max_silent_wait_ms: 45_000,

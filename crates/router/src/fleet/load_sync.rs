@@ -13,8 +13,8 @@ use cairn_proto::limits::MESSAGE_BYTES_MAX;
 use cairn_proto::v1;
 use cairn_proto::v1::soft_client::SoftClient;
 use cairn_routing::{
-    Counters, Death, Fingerprint, LoadReport, Micros, Phase, PoolQueue, RemoteReservation, RouterFrame, RouterName,
-    SpeculativePrefix, ViewState,
+    Counters, Death, Fingerprint, Harm, LoadReport, Micros, Phase, PoolQueue, RemoteReservation, RouterFrame,
+    RouterName, SpeculativePrefix, ViewState,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -265,6 +265,7 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
                 worker: WorkerId(w.worker),
                 requests: w.requests,
                 prefill_work: w.prefill_tokens,
+                harm: w.harm.try_into().map(Harm).unwrap_or_default(),
                 waiting: w.waiting,
                 prefill_tokens: w.waiting_tokens,
                 sent_work: w.sent_work,
@@ -342,6 +343,11 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
                 worker: w.worker.0,
                 requests: w.requests,
                 prefill_tokens: w.prefill_work,
+                harm: if w.harm == Harm::default() {
+                    Vec::new()
+                } else {
+                    w.harm.0.into()
+                },
                 waiting: w.waiting,
                 waiting_tokens: w.prefill_tokens,
                 sent_work: w.sent_work,

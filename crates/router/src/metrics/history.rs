@@ -14,7 +14,7 @@ use crate::metrics::Metrics;
 
 /// Time between two samples.
 pub(crate) const STEP: Duration = Duration::from_secs(5);
-/// Number of samples kept: an hour, in 70 kB.
+/// Number of samples kept: an hour, in 80 kB.
 pub(crate) const SAMPLES_MAX: usize = 720;
 
 /// The samples, and what happened since the last one.
@@ -30,12 +30,12 @@ pub(crate) struct History {
 struct Kept {
     samples: VecDeque<Sample>,
     /// The counters at the last sample.
-    before: Tokens,
+    before: Counts,
 }
 
-/// Counters of prompt tokens.
+/// Counters of prompt tokens and requests.
 #[derive(Clone, Copy, Default, Serialize)]
-struct Tokens {
+struct Counts {
     /// Prompt tokens of all decisions.
     prompt_tokens: u64,
     /// Those of them that the chosen worker had cached, by the router's view.
@@ -44,6 +44,9 @@ struct Tokens {
     reported_prompt_tokens: u64,
     /// Those of them that were cached.
     reported_cached_tokens: u64,
+    /// Requests with a latency target, and those that have met all of theirs.
+    target_requests: u64,
+    requests_in_time: u64,
 }
 
 /// What happened in one [`STEP`].
@@ -55,7 +58,7 @@ struct Sample {
     failures: u32,
     in_flight: usize,
     #[serde(flatten)]
-    tokens: Tokens,
+    tokens: Counts,
     ttft_p50_ms: Option<f64>,
     ttft_p95_ms: Option<f64>,
 }
@@ -76,16 +79,18 @@ impl History {
 
     /// Ends a step.
     pub(crate) fn sample(&self, at_ms: u64, metrics: &Metrics, in_flight: usize) {
-        let now = Tokens {
+        let now = Counts {
             prompt_tokens: metrics.prompt_tokens.get(),
             predicted_tokens: metrics.overlap_tokens.get(),
             reported_prompt_tokens: metrics.audited_prompt_tokens.get(),
             reported_cached_tokens: metrics.cached_tokens.get(),
+            requests_in_time: metrics.queue.targets.in_time.get(),
+            target_requests: metrics.queue.targets.all.get(),
         };
         self.push(at_ms, in_flight, now);
     }
 
-    fn push(&self, at_ms: u64, in_flight: usize, now: Tokens) {
+    fn push(&self, at_ms: u64, in_flight: usize, now: Counts) {
         let ttft = self
             .ttft
             .take([50.0, 95.0])
@@ -100,11 +105,13 @@ impl History {
             requests: self.responses.swap(0, Ordering::Relaxed),
             failures: self.failures.swap(0, Ordering::Relaxed),
             in_flight,
-            tokens: Tokens {
+            tokens: Counts {
                 prompt_tokens: now.prompt_tokens - before.prompt_tokens,
                 predicted_tokens: now.predicted_tokens - before.predicted_tokens,
                 reported_prompt_tokens: now.reported_prompt_tokens - before.reported_prompt_tokens,
                 reported_cached_tokens: now.reported_cached_tokens - before.reported_cached_tokens,
+                target_requests: now.target_requests - before.target_requests,
+                requests_in_time: now.requests_in_time - before.requests_in_time,
             },
             ttft_p50_ms: ttft.map(|[p50, _]| p50),
             ttft_p95_ms: ttft.map(|[_, p95]| p95),
@@ -123,10 +130,10 @@ impl History {
 mod tests {
     use super::*;
 
-    fn tokens(prompt_tokens: u64) -> Tokens {
-        Tokens {
+    fn tokens(prompt_tokens: u64) -> Counts {
+        Counts {
             prompt_tokens,
-            ..Tokens::default()
+            ..Counts::default()
         }
     }
 

@@ -7,7 +7,7 @@ use cairn_proto::v1::PoolEngine;
 use cairn_routing::{Demand, ViewState, WaitReason};
 use serde_json::{Value, json};
 
-use crate::config::QueueConfig;
+use crate::config::Config;
 use crate::fleet::pool::Pool;
 use crate::metrics::PoolLabel;
 use crate::metrics::queue::{PoolReason, PoolRole, PoolTime};
@@ -51,19 +51,23 @@ pub(crate) fn engines(demand: &Demand, pool: &Pool) -> (usize, usize) {
 }
 
 /// For each target that more engines wouldn't meet, the problem in words.
-pub(crate) fn targets_out_of_reach(demand: &Demand, config: &QueueConfig) -> Vec<String> {
+pub(crate) fn targets_out_of_reach(demand: &Demand, config: &Config, pool: &str) -> Vec<String> {
+    let own = config.own_targets(pool);
+    let setting = |key: &str, own: Option<u64>, general: u64| {
+        format!("{}.{key} = {}", own.map_or("queue", |_| "pool"), own.unwrap_or(general))
+    };
     let sizing = demand.for_targets.unwrap_or_default();
     let first_token = sizing.least_first_token.map(|least| {
         format!(
-            "queue.target_ttft_ms = {} is out of reach: on idle engines, one prompt in ten takes {:.0} ms or more",
-            config.target_ttft_ms,
+            "{} is out of reach: on idle engines, one prompt in ten takes {:.0} ms or more",
+            setting("target_ttft_ms", own.target_ttft_ms, config.queue.target_ttft_ms),
             least.ms()
         )
     });
     let output_token = sizing.least_output_token.map(|least| {
         format!(
-            "queue.target_tpot_ms = {} is out of reach: on an idle engine, a token takes {:.1} ms, and other requests add to that",
-            config.target_tpot_ms,
+            "{} is out of reach: on an idle engine, a token takes {:.1} ms, and other requests add to that",
+            setting("target_tpot_ms", own.target_tpot_ms, config.queue.target_tpot_ms),
             least.ms()
         )
     });
@@ -85,7 +89,7 @@ pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
         "engines_needed": {"compute": compute, "working_set": working_set},
         "engines_needed_by_role": engines_by_role(&demand, pool).map(|[prefill, decode]| json!({"prefill": prefill, "decode": decode})),
         "is_sized_for_targets": demand.for_targets.is_some(),
-        "targets_out_of_reach": targets_out_of_reach(&demand, &operator.config.queue),
+        "targets_out_of_reach": targets_out_of_reach(&demand, &operator.config, &pool.name),
         "working_set_tokens": demand.working_set_tokens,
         "working_set_limit": demand.working_set_limit,
     })

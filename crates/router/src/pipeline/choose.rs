@@ -82,6 +82,8 @@ pub(crate) fn decision_span() -> tracing::Span {
         reason = tracing::field::Empty,
         worker = tracing::field::Empty,
         predicted_tokens = tracing::field::Empty,
+        others_at_risk = tracing::field::Empty,
+        own_risk = tracing::field::Empty,
         view_age_ms = tracing::field::Empty
     )
 }
@@ -277,6 +279,9 @@ impl Chooser {
             span.record("worker", chosen_worker(fleet, choice).as_str());
             span.record("predicted_tokens", choice.predicted.tokens());
             span.record("view_age_ms", view.age_ms());
+            let [others, own] = choice.risk.misses(choice.terms.ttft());
+            span.record("others_at_risk", others);
+            span.record("own_risk", own);
         }
         metrics.overlap_tokens.inc_by(u64::from(choice.predicted.tokens()));
         let reuse = choice.predicted;
@@ -357,6 +362,7 @@ fn record_candidates(fleet: &Fleet, record: &DecisionRecord) {
             queue_ms = row.queue_ms,
             fetch_ms = row.fetch_ms,
             prefill_ms = row.prefill_ms,
+            risk_ms = row.risk_ms,
             cost_ms = row.cost_ms,
             "candidate"
         );

@@ -138,6 +138,8 @@ pub(crate) struct Parsed {
     pub tenant: Option<Arc<TenantConfig>>,
     /// What it may wait for in the queue.
     pub claim: cairn_routing::Claim,
+    /// The targets that replace those of its pool.
+    own_targets: crate::config::TargetsConfig,
     /// Whether the router owns the engines' priority, and the class that engines get as that.
     pub priority: Option<Option<i32>>,
     /// Counts what the cache saves; `None` if the request is only explained.
@@ -203,9 +205,10 @@ impl Preparer {
             .gateway
             .as_ref()
             .map_or(&self.config.queue, |gateway| &gateway.queue);
-        let claim = claim_of(queue, &head.headers, tenant.as_deref(), fields.stream, body.byte_len())?;
+        let (claim, own_targets) = claim_of(queue, &head.headers, tenant.as_deref(), fields.stream, body.byte_len())?;
         let parsed = Parsed {
             claim,
+            own_targets,
             priority: (!queue.classes.is_empty()).then(|| queue.engine_priorities.then_some(claim.class)),
             endpoint,
             model,
@@ -235,6 +238,7 @@ impl Preparer {
         let target = parsed.target(fleet)?;
         let mut variants = target.variants();
         let pool = variants.next().unwrap_or(target.pool);
+        parsed.set_targets(&self.config, &pool.name);
         parsed.account = journal.map(|journal| {
             let account = self
                 .metrics

@@ -11,6 +11,7 @@ pub(crate) mod recorder;
 pub(crate) mod response;
 pub(crate) mod slow_requests;
 pub(crate) mod sse;
+pub(crate) mod timeliness;
 pub(crate) mod usage;
 pub(crate) mod watch;
 
@@ -31,6 +32,7 @@ use crate::metrics::{Metrics, PoolLabel, Reason, RequestLabels, status_class};
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::track::journal::{Arrival, Ended, Journal, Slow, Wanted};
+use crate::pipeline::track::timeliness::Timeliness;
 use crate::runtime::timers::CoarseTimers;
 
 /// The stage that tracks requests.
@@ -57,6 +59,8 @@ pub(crate) struct Exchange {
     pub debug: bool,
     /// Its journal, until the response takes it.
     pub journal: Journal,
+    /// Its targets, until the response takes them.
+    pub timeliness: Timeliness,
     /// Counts it as in flight, until the response takes it.
     pub admitted: Option<Admitted>,
     /// Whether the router requests token ids, so that another one can continue the stream.
@@ -70,6 +74,7 @@ impl Exchange {
             request_id: self.request_id.clone(),
             journal: Journal::default(),
             admitted: None,
+            timeliness: Timeliness::default(),
             ..*self
         }
     }
@@ -104,6 +109,7 @@ impl Tracker {
             is_recorded: known_trace.is_some(),
             debug,
             admitted: None,
+            timeliness: Timeliness::default(),
             wants_ids: false,
         };
         (exchange, span)
@@ -116,6 +122,7 @@ impl Tracker {
             error: Some(error.code),
             ..Ended::default()
         });
+        exchange.timeliness.failed(error.status);
         if let Some(pool) = error.pool.as_deref() {
             self.metrics.no_engine.get_or_create(&PoolLabel::of(pool)).inc();
         }

@@ -121,7 +121,9 @@ impl WaitingRoom {
                 }
                 Offered::Failed(request, error) => {
                     let Some(pool) = &error.pool else { return Err(error) };
-                    let (parsed, _) = self.preparer.parse(&request.head, &request.body)?;
+                    let (mut parsed, _) = self.preparer.parse(&request.head, &request.body)?;
+                    parsed.set_targets(&self.chooser.config, pool);
+                    self.time(exchange, pool, &request.head, &parsed);
                     self.register.note_demand(pool);
                     let until = self.engine_due(parsed.claim, Duration::ZERO, error.clone())?;
                     let mut about = waiting(&request.head, &parsed, pool);
@@ -274,6 +276,16 @@ impl WaitingRoom {
         Ok(self.chooser.routing.lock().has_usable_worker(pool))
     }
 
+    /// Has a request counted for its targets.
+    fn time(&self, exchange: &mut Exchange, pool: &str, head: &RequestHead, parsed: &Parsed) {
+        if parsed.endpoint != Endpoint::Other {
+            let metrics = &self.metrics.queue.targets;
+            exchange
+                .timeliness
+                .begin(metrics, pool, &parsed.claim, head.received, parsed.streamed);
+        }
+    }
+
     /// Offers a request to the routing core. It has `waited` for an engine.
     async fn offer(&self, request: Received, waited: Option<Waited>, exchange: &mut Exchange) -> Offered {
         let (options, journal) = (ExplainOptions::default(), Some(&mut exchange.journal));
@@ -290,6 +302,7 @@ impl WaitingRoom {
             Err(error) => return Offered::Failed(request.into(), error),
         };
         let (head, routing, parsed, span) = (&request.head, &request.routing, &request.parsed, decision_span());
+        self.time(exchange, &routing.pool.name, head, parsed);
         let step = match parsed.endpoint == Endpoint::Other && !claim::needs_gpu(&head.method, head.uri.path()) {
             true => Step::AtOnce,
             false => Step::Offer(Claim {

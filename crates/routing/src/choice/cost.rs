@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::load::utilization::{FULL_UTILIZATION, RECENT_PREFILL};
 use crate::model::speeds::{STEP_TOKENS, time_us};
-use crate::{Micros, Speeds};
+use crate::{Micros, Risk, Speeds};
 
 /// Time that each running sequence adds to a step in records before version 7, which have no [`Inputs::step_us`].
 const RECORDED_SEQUENCE_US: u64 = 200;
@@ -23,6 +23,9 @@ pub const LOAD_PENALTY_BASE_PERCENT: u64 = 10;
 /// the penalty is proportional to utilization. The factor was chosen from values between 250 and 400, whose latency
 /// percentiles on public traces of conversations and agents and on synthetic mixes hardly differ.
 pub const LOAD_PENALTY_BUSY_PERCENT: u64 = 350;
+
+/// The same while responses have a target for each token. A prefill then also uses up slack that later ones need.
+const LOAD_PENALTY_SLACK_PERCENT: u64 = 3_500;
 
 /// Minimum load penalty while a request in flight computes the same prefix. Otherwise, all idle workers would compute
 /// the prefix in a burst of requests. At 100, a second worker does so only if waiting for the first takes longer than
@@ -63,6 +66,9 @@ pub struct Inputs {
     /// The prompt tokens of that work.
     #[serde(default)]
     pub queued_tokens: u64,
+    /// Those of them that are computed already.
+    #[serde(default)]
+    pub done_tokens: u32,
     /// Time already spent on the prefill at the head of the queue.
     pub head_done_us: u64,
     /// KV memory of running requests, by their reservations.
@@ -112,19 +118,30 @@ pub struct Inputs {
     /// Cost of each token that the request adds to the KV cache, until its response ends (see `batch.rs`).
     #[serde(default)]
     pub memory_ns_per_token: u32,
+    /// Whether tokens from another worker have the load penalty of computed ones: their copy evicts as much. False before version 8.
+    #[serde(default)]
+    pub copies_cost: bool,
+    /// The targets that it would put at risk.
+    #[serde(default, skip_serializing_if = "Risk::is_none")]
+    pub risk: Risk,
     /// The worker's speeds.
     pub speeds: Speeds,
 }
 
 /// Load penalty of a pool with this `utilization` (a fraction of [`FULL_UTILIZATION`]). `prefix_in_flight` is
-/// whether requests in flight are computing the prompt's prefix for the first time.
-pub(crate) fn load_penalty_percent(utilization: u64, prefix_in_flight: bool) -> u32 {
+/// whether requests in flight are computing the prompt's prefix. `has_goals`: responses have a target for each token.
+pub(crate) fn load_penalty_percent(utilization: u64, prefix_in_flight: bool, has_goals: bool) -> u32 {
     let min = if prefix_in_flight {
         LOAD_PENALTY_IN_FLIGHT_PERCENT
     } else {
         0
     };
-    let busy = LOAD_PENALTY_BUSY_PERCENT * utilization.min(FULL_UTILIZATION) / FULL_UTILIZATION;
+    let busy = if has_goals {
+        LOAD_PENALTY_SLACK_PERCENT
+    } else {
+        LOAD_PENALTY_BUSY_PERCENT
+    };
+    let busy = busy * utilization.min(FULL_UTILIZATION) / FULL_UTILIZATION;
     (LOAD_PENALTY_BASE_PERCENT + busy).max(min) as u32
 }
 
@@ -181,6 +198,9 @@ pub struct Terms {
     /// Cost of the KV memory that the request takes until its response ends.
     #[serde(default)]
     pub memory_us: u64,
+    /// Cost of the targets that it is expected to break.
+    #[serde(default)]
+    pub risk_us: u64,
     /// Estimated time for each output token. It isn't a part of the cost.
     #[serde(default)]
     pub token_us: u32,
@@ -197,7 +217,7 @@ impl Terms {
     #[must_use]
     pub fn cost(&self) -> Micros {
         let later_us = sum([self.load_penalty_us, self.slowdown_us, self.batch_us, self.memory_us]);
-        Micros(sum([self.ttft().0, later_us]).saturating_sub(self.replication_credit_us))
+        Micros(sum([self.ttft().0, later_us, self.risk_us]).saturating_sub(self.replication_credit_us))
     }
 }
 
@@ -259,7 +279,15 @@ impl Inputs {
         // Fetched blocks take GPU memory like computed ones.
         let queue_us = self.queue_us(self.prompt_tokens - gpu);
         let fetch_us = if fetches { fetch + start } else { 0 };
-        let load_penalty_us = penalty(new_work);
+        let copied = u32::from(fetches && self.copies_cost) * (peer - local);
+        let load_penalty_us = sum([
+            penalty(new_work),
+            if copied > 0 {
+                penalty(speeds.work(copied, local))
+            } else {
+                0
+            },
+        ]);
         Terms {
             new_tokens: self.prompt_tokens - reused,
             new_work,
@@ -272,6 +300,10 @@ impl Inputs {
             slowdown_us: self.slowdown_us,
             batch_us: self.batch_us,
             memory_us: time_us(u64::from(self.prompt_tokens - gpu), self.memory_ns_per_token),
+            risk_us: match self.risk.is_none() {
+                true => 0,
+                false => self.risk.cost_us(Micros(sum([queue_us, fetch_us, prefill_us]))),
+            },
             token_us: self.token_us,
         }
     }

@@ -22,6 +22,8 @@ pub struct Choice {
     pub speculative_tokens: u32,
     /// Cost on the worker that computes the prompt, including the transfer if the request is split.
     pub terms: Terms,
+    /// The targets that it puts at risk.
+    pub risk: crate::Risk,
     /// Number of this decision, counted per router.
     pub ordinal: u64,
     /// Random number of this decision.
@@ -94,7 +96,7 @@ pub struct DecisionRecord {
 }
 
 /// Version of the records that this release writes.
-pub const RECORD_VERSION: u32 = 7;
+pub const RECORD_VERSION: u32 = 8;
 /// Oldest version that this release reads.
 const RECORD_VERSION_MIN: u32 = 4;
 
@@ -158,7 +160,8 @@ impl DecisionRecord {
     pub fn verify(&self) -> Result<(), VerifyError> {
         let pair_rule = match self.version {
             RECORD_VERSION_MIN => PairRule::Cheapest,
-            5..=RECORD_VERSION => PairRule::BothQueues,
+            5..=7 => PairRule::BothQueues,
+            RECORD_VERSION => PairRule::OneCost,
             other => return Err(VerifyError::Version(other)),
         };
         if !self.candidates.is_sorted_by(|a, b| a.worker < b.worker) {
@@ -238,6 +241,12 @@ pub struct CandidateTerms {
     pub batch_ms: f64,
     /// Cost of the KV memory that the request takes until its response ends.
     pub memory_ms: f64,
+    /// Cost of the targets that it is expected to break.
+    pub risk_ms: f64,
+    /// The expected number of other responses that would miss their targets.
+    pub others_at_risk: f64,
+    /// The chance that the request would miss a target of its own.
+    pub own_risk: f64,
     /// The sum of these times, less the replication credit.
     pub cost_ms: f64,
     /// Estimated time for each output token.
@@ -247,6 +256,7 @@ pub struct CandidateTerms {
 impl From<&Candidate> for CandidateTerms {
     fn from(c: &Candidate) -> Self {
         let ms = |us: u64| Micros(us).ms();
+        let [others_at_risk, own_risk] = c.inputs.risk.misses(c.terms.ttft());
         Self {
             worker: c.worker.0,
             eligible: c.ineligible_reason.is_none() || c.prefill_leg || c.decode_leg,
@@ -267,6 +277,9 @@ impl From<&Candidate> for CandidateTerms {
             slowdown_ms: ms(c.terms.slowdown_us),
             batch_ms: ms(c.terms.batch_us),
             memory_ms: ms(c.terms.memory_us),
+            risk_ms: ms(c.terms.risk_us),
+            others_at_risk,
+            own_risk,
             cost_ms: c.terms.cost().ms(),
             tpot_ms: ms(c.terms.token_us.into()),
         }

@@ -9,12 +9,14 @@ use crate::cache::replication::credit_comparison;
 use crate::choice::batch::{Costs, Response};
 use crate::choice::cost::{self, Inputs, NEVER_CHOSEN};
 use crate::choice::policy::Candidate;
+use crate::choice::risk::{Aim, Risk};
 use crate::choice::selection::is_last_resort;
 use crate::fleet::suitability::Requirements;
 use crate::ids::Slot;
 use crate::load::adapter_slots::Adapter;
+use crate::model::speeds::time_us;
 use crate::queue::fit::Ahead;
-use crate::{IneligibleReason, KeySource, Load, Micros, RequestFacts, Reuse, ViewState, WorkerFacts};
+use crate::{IneligibleReason, KeySource, Load, Micros, ONE_MISS, RequestFacts, Reuse, ViewState, WorkerFacts};
 use crate::{cache::Caches, fleet::Fleet, load::ledger::Ledger};
 
 /// What was found for one request.
@@ -32,6 +34,7 @@ pub(crate) struct Rated {
     pub(crate) reusable_blocks: u32,
     /// Expected length of its response.
     pub(crate) output_tokens: u32,
+    pub(crate) aim: Aim,
 }
 
 /// What a rating reads.
@@ -42,6 +45,7 @@ pub(crate) struct Rater<'a> {
     pub(crate) hand_overs: &'a HandOvers,
     pub(crate) ordinal: u64,
     pub(crate) ahead: &'a Ahead,
+    pub(crate) aim: Aim,
 }
 
 impl Rater<'_> {
@@ -82,7 +86,14 @@ impl Rater<'_> {
             in_flight_tokens >= cached + half || in_flight_tokens >= before() + half
         };
         let cold = in_flight_tokens > half && slots.iter().all(lacked_half);
-        let load_penalty_percent = cost::load_penalty_percent(fleet.utilization(request.pool), cold);
+        // One copy is made at a time.
+        let computes_half = |slot: &Slot| {
+            let blocks = speculative.blocks(*slot);
+            (blocks - speculative.cached_before(*slot, blocks)) * block > half
+        };
+        let is_copied = cold || (in_flight_tokens > half && slots.iter().any(computes_half));
+        let has_goals = self.aim.goal.is_some() || self.ledger.has_goals();
+        let load_penalty_percent = cost::load_penalty_percent(fleet.utilization(request.pool), is_copied, has_goals);
         let gate = fleet.gate(request.pool);
         let mut candidates = Vec::with_capacity(slots.len());
         for &slot in slots {
@@ -130,7 +141,7 @@ impl Rater<'_> {
             let queued = |own: u64, others: u64| {
                 (own + others).saturating_sub(duplicates) + u64::from(load.unexplained_waiting) * typical_work + ahead
             };
-            let inputs = Inputs {
+            let mut inputs = Inputs {
                 prompt_tokens: request.prompt_tokens,
                 expected_output: output_tokens,
                 gpu_tokens: cached.gpu,
@@ -143,6 +154,7 @@ impl Rater<'_> {
                 waiting: load.waiting() + passed,
                 queued_work: queued(load.own.prefill_work, load.others.prefill_work),
                 queued_tokens: queued(load.own.prefill_tokens, load.others.prefill_tokens),
+                done_tokens: load.done_tokens(&state.speeds),
                 head_done_us: load.head_done_us(&state.speeds),
                 context_tokens: load.own.decode_tokens + load.others.decode_tokens,
                 max_num_seqs: state.slots,
@@ -172,8 +184,23 @@ impl Rater<'_> {
                 batch_us: if cold { 0 } else { costs.batch_us },
                 pause_percent: costs.pause_percent,
                 memory_ns_per_token: costs.memory_ns_per_token,
+                copies_cost: true,
+                risk: Risk {
+                    left_us: u32::try_from(self.aim.left.0).unwrap_or(0),
+                    ..Risk::default()
+                },
                 speeds,
             };
+            if has_goals {
+                let (harm, step_us) = (self.ledger.harm(slot), batch.later_step_us);
+                let of_pause = |work| harm.of_pause(time_us(work, speeds.prefill_ns_per_token));
+                inputs.risk.paused = of_pause(ahead + inputs.terms().new_work).saturating_sub(of_pause(ahead));
+                let added_us = speeds.batch_us(1.0, response.context.into());
+                inputs.risk.slowed = harm.of_slower_steps(added_us / step_us.max(1.0));
+                let goal = self.aim.goal.filter(|_| state.facts.role != Role::Prefill);
+                inputs.risk.own =
+                    ONE_MISS * u32::from(goal.is_some_and(|goal| step_us + added_us > goal.token.0 as f64));
+            }
             let reason = needs.ineligible_reason(now, state, &load);
             candidates.push(candidate(&state.facts, reason, inputs));
         }
@@ -185,6 +212,7 @@ impl Rater<'_> {
             conversation,
             keeper: needs.keeper,
             output_tokens,
+            aim: self.aim,
             ..Rated::default()
         };
         // While a prefix is being computed for the first time, requests wait for that, not for another copy.

@@ -9,6 +9,7 @@ use crate::load::meter::Span;
 use crate::model::accuracy::ErrorLog;
 use crate::model::lengths::Lengths;
 use crate::model::pace::SLOW_FROM;
+use crate::model::slack::Survival;
 use crate::model::speeds::STEP_TOKENS;
 use crate::model::step::{Amounts, Sample, StepModel};
 use crate::{DEFAULT_SPEEDS, LoadReport, Micros, Speeds};
@@ -33,6 +34,7 @@ pub(crate) struct PoolModel {
     /// The smallest factor of a worker.
     pub(crate) least_factor: f64,
     pub(crate) lengths: Lengths,
+    pub(crate) survival: Survival,
     /// The sequence slots that a worker has shown last; 0 if none has.
     slots: u32,
     /// Workers with a recent observation that aren't slow.
@@ -52,6 +54,7 @@ impl Default for PoolModel {
             speeds: DEFAULT_SPEEDS,
             least_factor: 1.0,
             lengths: Lengths::default(),
+            survival: Survival::default(),
             slots: 0,
             measured: 0,
             first_token_errors: ErrorLog::default(),
@@ -243,6 +246,21 @@ impl Fleet {
         let known = [state.facts.max_num_seqs, learns * state.counters.slots, learns * shared];
         state.slots = known.into_iter().find(|slots| *slots > 0).unwrap_or(0);
         ledger.set_slots(slot, state.slots);
+    }
+
+    /// Brings the harm to each worker's responses up to date.
+    pub(crate) fn sum_up_responses(&self, now: Micros, ledger: &mut Ledger) {
+        let has_goals = ledger.has_goals();
+        for pool in self.pools.values().take_while(|_| has_goals) {
+            for &slot in &pool.slots {
+                if let Some(load) = ledger.load_to_sum_up(now, slot)
+                    && let Some(state) = self.get(slot)
+                {
+                    let step_us = state.batch(&state.speeds, &load, 0.0).later_step_us;
+                    ledger.sum_up(now, slot, &load, (&state.speeds, step_us), &pool.model.survival);
+                }
+            }
+        }
     }
 
     /// Notes that a time on a worker says nothing about its pace.

@@ -7,6 +7,7 @@
 mod hidden;
 mod remote;
 mod report;
+mod responses;
 mod timing;
 
 use cairn_index::WorkerId;
@@ -129,6 +130,12 @@ impl Load {
         (done_ns / u64::from(speeds.prefill_ns_per_token.max(1))).min(self.head_work)
     }
 
+    /// The tokens of waiting requests that are computed already. Other routers report only the work that is left.
+    pub(crate) fn done_tokens(&self, speeds: &Speeds) -> u32 {
+        let own = self.own.prefill_tokens.saturating_mul(self.head_done_work(speeds)) / self.own.prefill_work.max(1);
+        u32::try_from(own + self.others.prefill_tokens.saturating_sub(self.others.prefill_work)).unwrap_or(u32::MAX)
+    }
+
     /// Requests on the worker, from all sources.
     #[must_use]
     pub fn in_flight(&self) -> u32 {
@@ -190,6 +197,7 @@ struct WorkerLoad {
     /// Prefill work that no frame has told the other routers of.
     untold_work: u64,
     hidden: hidden::OfWorker,
+    responses: responses::Responses,
 }
 
 impl WorkerLoad {
@@ -209,6 +217,8 @@ pub struct Ledger {
     pub(crate) released_twice: u64,
     hidden: HiddenPrefills,
     typical_work: Option<u64>,
+    /// Number of reservations with a goal.
+    followed: usize,
 }
 
 impl Ledger {
@@ -349,12 +359,13 @@ impl Ledger {
     fn start_decode(&mut self, now: Micros, id: ReservationId) {
         let found = self.entries[id];
         self.leave_stage(&found);
-        self.enter_decode(now, id);
+        self.update_meter(now, found.slot);
         let (worker, demand) = (&mut self.workers[found.slot.at()], found.demand);
         worker.last_first_token = worker.last_first_token.max(Some(now));
         worker
             .meter
             .add_prefills(demand.new_tokens.into(), demand.new_pairs, demand.new_work);
+        self.enter_decode(now, id);
     }
 
     fn enter_decode(&mut self, now: Micros, id: ReservationId) {
@@ -365,6 +376,8 @@ impl Ledger {
         own.decode_tokens += u64::from(demand.memory_tokens);
         own.context_tokens += u64::from(demand.context_tokens);
         self.update_meter(now, slot);
+        let worker = &mut self.workers[slot.at()];
+        worker.responses.on_tokens(id, || (worker.meter.read(now), 1.0));
     }
 
     /// Takes a reservation out of the sums of its stage.
@@ -404,6 +417,7 @@ impl Ledger {
         worker.reported.on_in_flight(now, worker.own.requests);
         worker.period.take_if(|_| found.stage == Stage::Prefill);
         self.entries.remove(id);
+        self.unfollow(found.slot, id);
         self.update_meter(now, found.slot);
         self.advance_worker(now, found.slot);
         true

@@ -25,6 +25,8 @@ pub(crate) struct Lengths {
     at_limit: Mean,
     /// What was expected of the latest requests.
     sent: Mean,
+    /// Tokens for each event of a stream. Engines join several, for example with speculative decoding.
+    per_event: Mean,
 }
 
 impl Lengths {
@@ -34,6 +36,17 @@ impl Lengths {
         if limit > 0 {
             self.at_limit.add((tokens >= limit).into());
         }
+    }
+
+    pub(crate) fn on_streamed(&mut self, tokens: u32, events: u32) {
+        // A stream also has a few events without tokens.
+        if events >= 16 {
+            self.per_event.add(f64::from(tokens) / f64::from(events));
+        }
+    }
+
+    pub(crate) fn tokens_of(&self, events: u32) -> f64 {
+        f64::from(events) * self.per_event.get().unwrap_or(1.0).max(1.0)
     }
 
     pub(crate) fn on_sent(&mut self, expected: u32) {

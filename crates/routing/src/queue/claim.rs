@@ -19,6 +19,8 @@ pub struct Claim {
     pub class: i32,
     /// Time within which it should have its first token. Requests that can still meet it go first.
     pub target: Option<Micros>,
+    /// Mean time that its response should take for each later token.
+    pub token_target: Option<Micros>,
     /// Whether it is refused instead of waiting beyond its target.
     pub is_sheddable: bool,
     /// Whether its keys are incomplete only this time, so that it may belong to a conversation without showing that.
@@ -43,6 +45,7 @@ impl Default for Claim {
             weight: 1,
             class: 0,
             target: None,
+            token_target: None,
             is_sheddable: false,
             is_unrecognised: false,
             is_retry: false,

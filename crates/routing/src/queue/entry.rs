@@ -77,7 +77,7 @@ impl Size {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
     pub(crate) id: QueueId,
-    pub(super) claim: Claim,
+    pub(crate) claim: Claim,
     pub(crate) arrived: Micros,
     /// It goes before the requests of its flow with a later rank.
     pub(super) rank: Micros,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use cairn_index::WorkerId;
 
+use super::allowance::Allowance;
 use super::entry::Size;
 use super::view::Worker;
 use crate::{IneligibleReason, Micros};
@@ -20,9 +21,6 @@ const SLACK_US_PER_WORKER: u64 = 1_000;
 const CONTESTED_PROMPTS: u64 = 3;
 /// In larger pools, long prompts don't wait for a step of their own. Each would need several choices among all workers.
 const SMALL_POOL: u64 = 64;
-/// A worker's responses go on for this long between a long prompt and the next late one. Long prompts in a row would slow them all,
-/// and no request that can still meet its target would find the worker free.
-const PAUSE_BEFORE_LATE: Micros = Micros(2 * LOOKAHEAD.0);
 
 /// Whether a request fits a worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize)]
@@ -48,7 +46,7 @@ pub enum Obstacle {
     Slots,
     /// The prompts that it has.
     Prefills,
-    /// Its responses, which a long prompt has just paused.
+    /// Its responses, which would miss their targets.
     Responses,
     /// A request that ranks before this one and waits for the worker.
     Reserved,
@@ -61,8 +59,6 @@ pub(super) enum Part {
     #[default]
     Any,
     Prompt,
-    /// A prompt that can't meet its target while others can.
-    Late,
     /// An overdue prompt that higher classes keep passing. It can't reserve a step of its own against them.
     Outranked,
     /// Only the response, after a transfer.
@@ -77,6 +73,8 @@ pub(super) struct Ask {
     pub(super) class: i32,
     /// Whether it has to wait for room in the working set.
     pub(super) is_held: bool,
+    /// The harm that it may do to the targets of running responses; `None` for any.
+    pub(super) allowance: Option<Allowance>,
 }
 
 /// The workers for whose memory a request of this router waits, with its class, and since when one has.
@@ -130,11 +128,13 @@ pub(super) fn fit(ask: &Ask, worker: &Worker<'_>, contest: &Contest<'_>, ahead: 
     }
     let is_delayed = |(first, awaited): &(Ask, Obstacle)| match awaited {
         Obstacle::Memory => takes_memory(ask, worker) || ask.size.new_tokens > first.size.new_tokens / 2,
-        Obstacle::Slots | Obstacle::Prefills | Obstacle::Responses => true,
+        Obstacle::Slots | Obstacle::Prefills => true,
+        Obstacle::Responses => ask.size.work > first.size.work / 2,
         Obstacle::Reserved | Obstacle::WorkingSet => false,
     };
     match lack(ask, worker, contest) {
         _ if ask.is_held => Fit::Later(Obstacle::WorkingSet),
+        _ if ask.allowance.is_some_and(|own| own.is_exceeded(ask, worker)) => Fit::Later(Obstacle::Responses),
         Some(obstacle) => Fit::Later(obstacle),
         None if ahead.against(worker.id, ask.class).any(is_delayed) => Fit::Later(Obstacle::Reserved),
         None => Fit::Now,
@@ -151,10 +151,6 @@ fn takes_memory(ask: &Ask, worker: &Worker<'_>) -> bool {
 fn lack(ask: &Ask, worker: &Worker<'_>, contest: &Contest<'_>) -> Option<Obstacle> {
     let (load, speeds) = (&worker.load, worker.speeds);
     let is_long = ask.size.is_long() && ask.part != Part::Response;
-    let pauses = load.own.requests > 0 && worker.since_long_prefill < PAUSE_BEFORE_LATE;
-    if ask.part == Part::Late && is_long && (load.own.waiting > 0 || pauses) {
-        return Some(Obstacle::Responses);
-    }
     // A bulky prompt would wait there for memory, and no request could pass it. So routers wait in line for that, by class.
     let is_bulky = ask.size.is_bulky && ask.part != Part::Response;
     let own_since = contest.awaited.get(&worker.id).map_or(Micros::NEVER, |own| own.1);

@@ -147,7 +147,14 @@ impl<'a> Look<'a> {
 fn is_harder(ask: &Ask, other: &Ask) -> bool {
     let (own, theirs) = (ask.size, other.size);
     let has_more_tokens = own.new_tokens >= theirs.new_tokens && own.memory_tokens >= theirs.memory_tokens;
-    ask.part == other.part && ask.class <= other.class && has_more_tokens && own.prefill_us >= theirs.prefill_us
+    let may_do_less = other
+        .allowance
+        .is_none_or(|theirs| ask.allowance.is_some_and(|own| own <= theirs));
+    may_do_less
+        && ask.part == other.part
+        && ask.class <= other.class
+        && has_more_tokens
+        && own.prefill_us >= theirs.prefill_us
 }
 
 impl<'a> Room<'a> {

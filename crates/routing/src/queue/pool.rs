@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use cairn_index::WorkerId;
 
+use super::allowance::{Allowance, Protected};
 use super::entry::{Entry, Hold, Size, TIME_MAX_US};
 use super::fit::{Ahead, Ask, Awaited, Contest, Fit, Obstacle, Part, fit};
 use super::line::{FlowKey, Line};
@@ -16,8 +17,8 @@ use crate::{Claim, DISPATCH_INTERVAL, Decision, Exit, Micros, PoolQueue, QueueId
 const PATIENCE: Micros = Micros::from_ms(30_000);
 /// Overdue requests go first with one of so many parts of the engines' time.
 const OVERDUE_PARTS: u64 = 10;
-/// The prompts of light tenants need no room in the working set, for one of so many parts of the engines' time.
-const LIGHT_PARTS: u64 = 32;
+/// Some prompts need no room in the working set, for one of so many parts of the engines' time.
+const SPARED_PARTS: u64 = 32;
 /// Other routers hear of a request within this time.
 const HEAD_START: Micros = Micros::from_ms(100);
 /// Time after which a request that waits for one worker is compared with the others again.
@@ -47,13 +48,12 @@ pub(crate) struct Queue {
     line: Line,
     /// Engine time that requests get before the next overdue one goes first.
     overdue_debt_us: u64,
-    /// One target after the last request that left in time for it. Until then, more of those are expected.
-    in_time_until: Micros,
+    protected: Protected,
     /// The tenant of the last request that left, and until when the pool counts as shared by several.
     last_tenant: Option<u64>,
     shared_until: Micros,
-    /// Until when light tenants have used up their share.
-    light_until: Micros,
+    /// Until when the spared requests have used up their share.
+    spared_until: Micros,
     awaited: Awaited,
     /// Further workers that a pinned request takes before a rival does.
     pub(super) equals: BTreeMap<QueueId, Vec<WorkerId>>,
@@ -123,14 +123,8 @@ impl Queue {
             true => self.room_to_begin(view, &entry, &view.workers(&self.pool, &needs(&entry))),
             false => u64::MAX,
         };
-        if entry.hold == Hold::Possible && u64::from(entry.size.new_tokens) > room && self.line.is_light(&entry) {
-            let Contest {
-                workers, other_routers, ..
-            } = self.contest(view);
-            let share = Micros(LIGHT_PARTS * (1 + other_routers) * entry.size.prefill_us / workers.max(1));
-            if self.light_until < now.plus(PATIENCE) {
-                (entry.hold, self.light_until) = (Hold::Ended, self.light_until.max(now).plus(share));
-            }
+        if entry.hold == Hold::Possible && u64::from(entry.size.new_tokens) > room && self.spares(view, &entry) {
+            entry.hold = Hold::Ended;
         }
         let mut exit = waiting.and_then(|waiting| waiting.exit);
         let mut obstacle = self.obstacle(view, &entry, choice, waiting, room);
@@ -184,6 +178,18 @@ impl Queue {
             return Err(Refusal::Deadline(self.time_to_empty(view)));
         }
         Ok(None)
+    }
+
+    /// Whether a request is spared its hold: its tenant is light, or it has a target and the pool is barely at its limit.
+    fn spares(&mut self, view: View<'_>, entry: &Entry) -> bool {
+        let contest = self.contest(view);
+        let is_rare = entry.claim.target.is_some() && contest.own_queue + contest.other_queues < contest.workers;
+        let share_us = SPARED_PARTS * (1 + contest.other_routers) * entry.size.prefill_us / contest.workers.max(1);
+        let is_spared = (is_rare || self.line.is_light(entry)) && self.spared_until < view.now.plus(PATIENCE);
+        if is_spared {
+            self.spared_until = self.spared_until.max(view.now).plus(Micros(share_us));
+        }
+        is_spared
     }
 
     /// The worker of a decision that the request doesn't fit now, and why.
@@ -255,9 +261,7 @@ impl Queue {
         if *self.last_tenant.get_or_insert(claim.tenant) != claim.tenant {
             (self.last_tenant, self.shared_until) = (Some(claim.tenant), now.plus(PATIENCE));
         }
-        if let Some(target) = claim.target.filter(|_| now < entry.late_from) {
-            self.in_time_until = now.plus(target);
-        }
+        self.protected.on_sent(now, &claim);
         Pass {
             pool: self.pool.clone(),
             exit,
@@ -281,7 +285,6 @@ impl Queue {
         let (class, size) = (entry.claim.class, entry.size);
         let part = match exit {
             Exit::Overdue if self.line.highest_class() > Some(class) => Part::Outranked,
-            _ if (entry.late_from..self.in_time_until).contains(&now) => Part::Late,
             _ => Part::Prompt,
         };
         let is_held = u64::from(size.new_tokens) > room && !self.is_overfull;
@@ -290,6 +293,7 @@ impl Queue {
             size,
             class,
             is_held,
+            allowance: Allowance::of(now, entry, self.protected).filter(|_| exit != Exit::Overdue),
         }
     }
 

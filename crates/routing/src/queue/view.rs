@@ -9,7 +9,7 @@ use crate::choice::selection::is_last_resort;
 use crate::fleet::Fleet;
 use crate::fleet::suitability::Requirements;
 use crate::load::ledger::{Backlog, Ledger};
-use crate::{IneligibleReason, Load, Micros, RequestFacts, Speeds};
+use crate::{Harm, IneligibleReason, Load, Micros, RequestFacts, Speeds};
 
 #[derive(Clone, Copy)]
 pub(crate) struct View<'a> {
@@ -30,7 +30,7 @@ pub(super) struct Worker<'a> {
     /// Both are 0 if they are unknown.
     pub(super) slots: u32,
     pub(super) capacity_tokens: u64,
-    pub(super) since_long_prefill: Micros,
+    pub(super) harm: Harm,
     /// The class with which another router waits for its memory, and since when.
     pub(super) awaited: Option<(i32, Micros)>,
 }
@@ -61,7 +61,7 @@ impl<'a> View<'a> {
             speeds: &state.speeds,
             slots: state.slots,
             capacity_tokens: state.facts.capacity_tokens,
-            since_long_prefill: self.now.since(state.long_prefill_ended),
+            harm: self.ledger.harm(slot),
             awaited: self.ledger.awaited(self.now, &state.facts.pool, id),
         })
     }

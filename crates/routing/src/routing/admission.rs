@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use cairn_index::WorkerId;
 
 use super::{Decision, Routing};
+use crate::choice::risk::Aim;
 use crate::queue::entry::{Entry, Hold};
 use crate::queue::fit::Ahead;
 use crate::queue::view::View;
@@ -34,6 +35,11 @@ impl Routing {
         self.queues.limits = limits;
     }
 
+    /// Sizes a pool for other targets than those of [`Routing::set_queue`].
+    pub fn set_pool_targets(&mut self, pool: &str, targets: crate::Targets) {
+        self.queues.targets.insert(pool.to_owned(), targets);
+    }
+
     /// Number of requests that wait, in all pools.
     #[must_use]
     pub fn waiting(&self) -> usize {
@@ -57,7 +63,7 @@ impl Routing {
         reuse: &(impl ReuseByWorker + ?Sized),
         claim: Claim,
     ) -> Admission {
-        let mut choice = match self.propose(now, request, reuse, Ahead::NONE) {
+        let mut choice = match self.propose(now, request, reuse, Ahead::NONE, Aim::of(request, &claim, claim.waited)) {
             Ok(choice) => choice,
             Err(refusal) => return Admission::Refuse(refusal),
         };
@@ -89,6 +95,7 @@ impl Routing {
             self.fleet
                 .update_gate(now, pool, || self.queues.backlog(now, pool, &self.ledger));
         }
+        self.fleet.sum_up_responses(now, &mut self.ledger);
         self.queues.next(View::new(now, &self.fleet, &self.ledger))
     }
 
@@ -103,13 +110,16 @@ impl Routing {
         let Some(mut entry) = self.queues.of(request.pool).remove(waiting.id) else {
             return Admission::Refuse(Refusal::NoWorker(ChoiceError::EmptyPool));
         };
-        let proposed = self.propose(now, request, reuse, &waiting.ahead);
+        let aim = Aim::of(request, &entry.claim, now.since(entry.arrived));
+        let proposed = self.propose(now, request, reuse, &waiting.ahead, aim);
         let admission = proposed.and_then(|mut choice| {
             if let Some(excluded) = choice.all_but_equals(&waiting.contested).filter(|_| !request.may_split) {
                 // Only its cache is a reason to leave a worker to those behind it.
                 let mut narrowed = request.clone();
                 narrowed.excluded = &excluded;
-                choice = self.consider(now, &narrowed, reuse, &waiting.ahead).unwrap_or(choice);
+                choice = self
+                    .consider(now, &narrowed, reuse, &waiting.ahead, aim)
+                    .unwrap_or(choice);
             }
             if entry.previous.is_some() && choice.begins {
                 // It has lost its place in the working set meanwhile.
@@ -143,7 +153,7 @@ impl Routing {
         reuse: &(impl ReuseByWorker + ?Sized),
         claim: Claim,
     ) -> Result<(Decision, BTreeMap<WorkerId, Fit>), ChoiceError> {
-        let choice = self.consider(now, request, reuse, Ahead::NONE)?;
+        let choice = self.consider(now, request, reuse, Ahead::NONE, Aim::of(request, &claim, claim.waited))?;
         let fits = self.is_queued(request).then(|| {
             let entry = self.queues.entry(now, request.pool, &choice, claim);
             let view = View::new(now, &self.fleet, &self.ledger);
@@ -163,10 +173,13 @@ impl Routing {
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
         ahead: &Ahead,
+        aim: Aim,
     ) -> Result<Decision, Refusal> {
         match self.quarantined(now, request.fingerprint) {
             Some(rest) => Err(Refusal::Quarantined(rest)),
-            None => self.consider(now, request, reuse, ahead).map_err(Refusal::NoWorker),
+            None => self
+                .consider(now, request, reuse, ahead, aim)
+                .map_err(Refusal::NoWorker),
         }
     }
 

@@ -7,6 +7,7 @@ use crate::cache::hand_over::reused;
 use crate::choice::decision_record::{AvoidedPair, RECORD_VERSION};
 use crate::choice::rating::{Rated, Rater};
 use crate::choice::revisions::{may_be_equal, within_revisions};
+use crate::choice::risk::Aim;
 use crate::choice::seeded_random;
 use crate::choice::selection::{PairRule, Selection, choose};
 use crate::queue::{fit::Ahead, gate::Gate, pool::Pass};
@@ -134,7 +135,7 @@ impl Routing {
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
     ) -> Result<Decision, ChoiceError> {
-        let decision = self.consider(now, request, reuse, Ahead::NONE)?;
+        let decision = self.consider(now, request, reuse, Ahead::NONE, Aim::default())?;
         Ok(self.commit(decision, request))
     }
 
@@ -145,6 +146,7 @@ impl Routing {
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
         ahead: &Ahead,
+        aim: Aim,
     ) -> Result<Decision, ChoiceError> {
         self.catch_up(now);
         self.ledger.expire(now);
@@ -153,6 +155,7 @@ impl Routing {
         self.fleet.observe_utilization(now, request.pool, &self.ledger);
         self.fleet.update_speeds(now, request.pool, &self.ledger);
         self.update_gate(now, request.pool);
+        self.fleet.sum_up_responses(now, &mut self.ledger);
         let rater = Rater {
             fleet: &self.fleet,
             ledger: &self.ledger,
@@ -160,6 +163,7 @@ impl Routing {
             hand_overs: &self.hand_overs,
             ordinal: self.ordinal,
             ahead,
+            aim,
         };
         let mut rated = rater.rate(now, request, &|worker| reuse.reuse(worker));
         let (ordinal, draw) = (self.ordinal, seeded_random::hash_pair(self.config.seed, self.ordinal));
@@ -168,8 +172,11 @@ impl Routing {
             self.select(now, request, self.policies.of(request), candidates, ordinal)
         })?;
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = selection.plan;
-        let at = rated.candidates.binary_search_by_key(&worker, |c| c.worker);
-        let inputs = at.map(|at| &rated.candidates[at].inputs).ok();
+        let inputs_of = |id| {
+            let at = rated.candidates.binary_search_by_key(&id, |c| c.worker);
+            at.map(|at| &rated.candidates[at].inputs).ok()
+        };
+        let (inputs, last) = (inputs_of(worker), selection.plan.workers().1.and_then(inputs_of));
         let choice = Choice {
             plan: selection.plan,
             runner_up: selection.runner_up,
@@ -186,6 +193,9 @@ impl Routing {
             }),
             speculative_tokens: inputs.map_or(0, |i| i.speculative_tokens),
             terms: selection.terms,
+            risk: inputs
+                .map(|i| i.risk.with_decode(last.unwrap_or(i).risk))
+                .unwrap_or_default(),
             ordinal,
             draw,
         };
@@ -227,7 +237,7 @@ impl Routing {
             ordinal,
             seeded_random::hash_pair(self.config.seed, ordinal),
             policy.policy().identity(request, self.config.identity_seed),
-            request.may_split.then_some(PairRule::BothQueues),
+            request.may_split.then_some(PairRule::OneCost),
             |prefill, decode| self.avoids_pair(now, prefill, decode),
         )
     }

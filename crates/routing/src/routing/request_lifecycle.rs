@@ -4,7 +4,7 @@ use cairn_index::{WorkerId, WorkerOverlap};
 
 use super::ticket::{Awaited, Ticket};
 use super::{Decision, Routing};
-use crate::choice::cost::sum;
+use crate::choice::{cost::sum, risk::Aim};
 use crate::health::outcome::{EndedBy, Outcome};
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{Demand, Progressed};
@@ -52,6 +52,9 @@ impl Routing {
         if split.is_some() && decode.is_none() {
             self.ledger.release(now, prefill);
             return None;
+        }
+        if let Some(goal) = choice.rated.aim.goal {
+            self.ledger.follow(decode.unwrap_or(prefill), goal);
         }
         if let Some(model) = self.fleet.model_of(choice.prefill_worker()) {
             model.lengths.on_sent(choice.rated.output_tokens);
@@ -144,7 +147,9 @@ impl Routing {
     /// The best worker that can take a request; `None` if there is none.
     pub fn spare(&mut self, now: Micros, request: &RequestFacts<'_>) -> Option<Spare> {
         let no_overlaps: &[WorkerOverlap] = &[];
-        let choice = self.consider(now, request, no_overlaps, Ahead::NONE).ok()?;
+        let choice = self
+            .consider(now, request, no_overlaps, Ahead::NONE, Aim::default())
+            .ok()?;
         Some(match choice.reason {
             Reason::LastResort => Spare::LastResort,
             _ => Spare::Eligible,
@@ -227,6 +232,20 @@ impl Routing {
         }
     }
 
+    /// Call every [`crate::WATCH_INTERVAL`] with the number of a stream's events that had output.
+    pub fn on_events(&mut self, now: Micros, ticket: &Ticket, events: u32) {
+        if events > 0
+            && ticket.is_streamed
+            && self.ledger.has_goals()
+            && let Some(state) = self.fleet.by_id(ticket.awaited.worker)
+            && let Some(model) = self.fleet.model(&state.facts.pool)
+        {
+            let id = ticket.decode.unwrap_or(ticket.prefill);
+            self.ledger
+                .on_tokens(now, id, model.lengths.tokens_of(events), &state.speeds);
+        }
+    }
+
     /// Call when the first token must exist although it wasn't seen. The request then no longer counts as a waiting prefill. A
     /// request that one worker serves without a stream needs no such call.
     pub fn assume_first_token(&mut self, now: Micros, ticket: &mut Ticket) {
@@ -248,11 +267,6 @@ impl Routing {
     }
 
     fn on_prefill(&mut self, now: Micros, ticket: &Ticket) {
-        if ticket.pass.as_ref().is_some_and(|pass| pass.size.is_long())
-            && let Some(state) = self.fleet.by_id_mut(ticket.prefill_worker())
-        {
-            state.long_prefill_ended = now;
-        }
         let slot = self.fleet.slot(ticket.prefill_worker());
         if let Some((prefills, slot)) = self.ledger.first_token(now, ticket.prefill).zip(slot) {
             self.fleet
@@ -284,6 +298,10 @@ impl Routing {
         let is_left = outcome.by != EndedBy::Engine;
         if (is_done || is_left) && (ticket.output_tokens.is_some() || ticket.events > 0) {
             model.lengths.on_ended(output, ticket.max_output);
+            model.survival.add(output);
+            model
+                .lengths
+                .on_streamed(output, ticket.output_tokens.map_or(0, |_| ticket.events));
             self.sizer(now).count_response(worker, output);
         }
         if is_left {

@@ -4,6 +4,7 @@ use cairn_index::WorkerId;
 
 use super::{Decision, Routing, Ticket};
 use crate::cache::conversations::{Phase, Turn, mark_of, marked_tokens};
+use crate::choice::risk::Aim;
 use crate::queue::fit::Ahead;
 use crate::{DrainProgress, HandOver, KeySource, Micros, Plan, RequestFacts, ReuseByWorker, ViewState};
 
@@ -117,7 +118,7 @@ impl Routing {
             may_split: false,
             ..request.clone()
         };
-        let mut decision = self.consider(now, &copy, reuse, Ahead::NONE).ok()?;
+        let mut decision = self.consider(now, &copy, reuse, Ahead::NONE, Aim::default()).ok()?;
         decision.is_copy = true;
         self.reserve(now, &decision, &copy)
     }

@@ -10,6 +10,7 @@ use cairn_index::{Role, WorkerId};
 use crate::cache::conversations::Prompt as Previous;
 use crate::fleet::{Fleet, WorkerState};
 use crate::load::ledger::Ledger;
+use crate::policy::{Policies, PolicyConfig};
 use crate::queue::{Queues, entry::Entry};
 use crate::scaling::arrivals::{Arrival, Arrivals, Prompt};
 use crate::scaling::sizing::{Worker, size};
@@ -22,17 +23,19 @@ pub(crate) struct Sizer<'a> {
     pub(crate) fleet: &'a Fleet,
     pub(crate) ledger: &'a Ledger,
     pub(crate) queues: &'a Queues,
+    pub(crate) policies: &'a Policies,
 }
 
 impl Sizer<'_> {
     /// `None` without any target.
-    fn targets(&self) -> Option<Targets> {
-        Some(self.queues.limits?.targets).filter(|targets| *targets != Targets::default())
+    fn targets(&self, pool: &str) -> Option<Targets> {
+        Some(*self.queues.targets.get(pool).unwrap_or(&self.queues.limits?.targets))
+            .filter(|targets| *targets != Targets::default())
     }
 
     /// The arrivals of a pool; `None` without any target.
     fn arrivals(&mut self, pool: &str) -> Option<&mut Arrivals> {
-        self.targets()?;
+        self.targets(pool)?;
         if !self.arrivals.contains_key(pool) {
             self.arrivals.insert(pool.to_owned(), Arrivals::new(self.now));
         }
@@ -51,7 +54,6 @@ impl Sizer<'_> {
     }
 
     fn arrivals_at(&mut self, worker: WorkerId) -> Option<&mut Arrivals> {
-        self.targets()?;
         let pool = &self.fleet.by_id(worker)?.facts.pool;
         self.arrivals(pool)
     }
@@ -62,7 +64,9 @@ impl Sizer<'_> {
 
     /// The arrival of a turn that starts. A conversation that moves counts as if it had stayed, since engines come and go.
     fn arrival_of(&self, turn: &Turn, previous: Option<Previous>) -> Option<Arrival> {
-        let (speeds, at) = (self.fleet.by_id(turn.worker)?.speeds, self.now.since(turn.waited));
+        let state = self.fleet.by_id(turn.worker)?;
+        self.targets(&state.facts.pool)?;
+        let (speeds, at) = (state.speeds, self.now.since(turn.waited));
         let new = previous.map_or(turn.own_tokens, |previous| {
             let has_stayed = self.fleet.by_id(previous.worker).is_some_and(WorkerState::is_usable);
             let evicted = turn.lost_tokens.filter(|_| has_stayed).unwrap_or(0);
@@ -108,7 +112,7 @@ impl Sizer<'_> {
 
     /// Counts a turn of any router.
     pub(crate) fn count_turn(&mut self, turn: &Turn, previous: Option<Previous>) {
-        if let Some(arrival) = self.targets().and_then(|_| self.arrival_of(turn, previous)) {
+        if let Some(arrival) = self.arrival_of(turn, previous) {
             self.count(turn.worker, &arrival);
         }
     }
@@ -148,7 +152,7 @@ impl Sizer<'_> {
         let load = self.arrivals.get(pool)?.workload(self.now, waiting)?;
         let prefill = if splits { self.mean_worker(pool, true) } else { None };
         let worker = self.mean_worker(pool, false)?;
-        Some(size(&load, &worker, prefill.as_ref(), self.targets()?))
+        Some(size(&load, &worker, prefill.as_ref(), self.targets(pool)?))
     }
 
     /// The speeds of a pool, with the mean limits of its prefill workers or of its other ones.
@@ -164,9 +168,7 @@ impl Sizer<'_> {
             speeds: self.fleet.model(pool)?.speeds,
             slots: mean(|state| state.slots.into()),
             capacity_tokens: mean(|state| state.facts.capacity_tokens),
-            serves_whole: of_role
-                .clone()
-                .any(|state| state.facts.role == Role::Both || state.facts.decode_serves_whole),
+            spends_slack: matches!(self.policies.by_pool.get(pool), None | Some(PolicyConfig::Kv(_))),
         })
     }
 }

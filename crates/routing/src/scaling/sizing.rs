@@ -15,8 +15,8 @@ const SLOWDOWN_MIN: f64 = 1.25;
 /// Workers get uneven shares of the load. This is the standard deviation of what it adds to each output token, as a share of that.
 /// With 0, fleets for a time per token were up to a tenth too small in replays.
 const LOAD_SPREAD: f64 = 0.2;
-/// Routers let a decode worker compute prompts of up to so much work whenever it is free, if its engine can.
-const WHOLE_WORK_MAX: f64 = 2.0 * STEP_TOKENS as f64;
+/// Routing by slack leaves about this share of the misses that pauses would cause, and more in small pools. Found in replays.
+const MISSES_LEFT: f64 = 0.25;
 /// Requests that have piled up should be served within this many seconds. Engines for a shorter time would start too late for them.
 const CATCH_UP_S: f64 = 120.0;
 
@@ -48,23 +48,19 @@ pub(crate) struct Worker {
     pub(crate) speeds: Speeds,
     pub(crate) slots: f64,
     pub(crate) capacity_tokens: f64,
-    /// Whether it can serve whole requests in a pool that splits them.
-    pub(crate) serves_whole: bool,
+    /// Whether routers send it prompts by the slack of its responses.
+    pub(crate) spends_slack: bool,
 }
 
 /// `prefill` is the worker that computes prompts, if the pool splits requests.
 pub(crate) fn size(load: &Workload, worker: &Worker, prefill: Option<&Worker>, targets: Targets) -> Sizing {
     let stages = match prefill {
         None => vec![Stage::new(load, worker, targets, f64::INFINITY)],
-        Some(prefill) => {
-            // The share of the short prompts that decode workers take depends on the fleet, so each role is sized for all of them.
-            let are_in_the_way = worker.serves_whole && targets.output_token.is_some();
-            let work_max = if are_in_the_way { WHOLE_WORK_MAX } else { 0.0 };
-            vec![
-                Stage::new(load, prefill, targets, f64::INFINITY).only_prefill(),
-                Stage::new(load, worker, targets, work_max),
-            ]
-        }
+        // Decode workers compute only the prompts for which their responses have slack.
+        Some(prefill) => vec![
+            Stage::new(load, prefill, targets, f64::INFINITY).only_prefill(),
+            Stage::new(load, worker, targets, 0.0),
+        ],
     };
     let response_s = stages.iter().map(|stage| stage.fit(load.per_s).response_s).sum();
     let per_s = rate_with_enough_workers(load, response_s);
@@ -110,6 +106,7 @@ struct Stage {
     places: f64,
     /// Share of the requests that stay with the worker that has their conversation.
     bound_share: f64,
+    spends_slack: bool,
     /// Infinite without a target.
     first_token_max_s: f64,
     output_token_max_s: f64,
@@ -149,6 +146,7 @@ impl Stage {
             sequence_s: speeds.batch_us(1.0, load.prompt_tokens + steps / 2.0) / 1e6,
             places: worker.slots.min(fitting).max(1.0),
             bound_share: load.later_share,
+            spends_slack: worker.spends_slack,
             first_token_max_s: seconds(targets.first_token),
             output_token_max_s: seconds(targets.output_token.filter(|_| steps > 0.0)),
         }
@@ -180,7 +178,7 @@ impl Stage {
             let state = self.state(rate);
             [
                 self.late_first_tokens(&state, per_s / rate),
-                self.slow_responses(&state),
+                self.slow_responses(&state, per_s / rate),
             ]
         };
         let rate = highest(most_per_s, |rate| late(rate).iter().sum::<f64>() <= allowed).max(most_per_s / GROWTH_MAX);
@@ -251,7 +249,7 @@ impl Stage {
     }
 
     /// Share of the responses that the prefills of other requests hold up for too long: a single long one, or the sum of the others.
-    fn slow_responses(&self, state: &State) -> f64 {
+    fn slow_responses(&self, state: &State, workers: f64) -> f64 {
         if self.output_token_max_s.is_infinite() {
             return 0.0;
         }
@@ -261,7 +259,14 @@ impl Stage {
         let added_s = self.steps * (state.step_s / (1.0 - state.prefill_use) - self.step_s);
         let variance = prefills * self.moment(2, spare_s) + (LOAD_SPREAD * added_s).powi(2);
         let by_sum = libm::erfc((spare_s - prefills * self.moment(1, spare_s)) / (2.0 * variance).sqrt()) / 2.0;
-        by_one + (1.0 - by_one) * by_sum
+        let by_chance = by_one + (1.0 - by_one) * by_sum;
+        let left = if self.spends_slack {
+            (1.0 / workers).clamp(MISSES_LEFT, 1.0)
+        } else {
+            1.0
+        };
+        // No choice helps once nearly all responses are too slow.
+        by_chance * (left + (1.0 - left) * by_chance * by_chance)
     }
 }
 

@@ -8,7 +8,7 @@ const WORKER: Worker = Worker {
     speeds: DEFAULT_SPEEDS,
     slots: f64::INFINITY,
     capacity_tokens: f64::INFINITY,
-    serves_whole: false,
+    spends_slack: false,
 };
 
 /// Single requests whose prefill takes 140 ms. An idle worker takes 16.1 ms for each later token.
@@ -168,8 +168,8 @@ fn slots_and_memory_limit_the_batch() {
 
 #[test]
 fn each_role_follows_its_own_part_of_the_load() {
-    let roles = |load: &Workload, serves_whole| {
-        let decode = Worker { serves_whole, ..WORKER };
+    let roles = |load: &Workload, spends_slack| {
+        let decode = Worker { spends_slack, ..WORKER };
         size(load, &decode, Some(&WORKER), targets(10_000, 40)).by_role.unwrap()
     };
     let with = |work, output_tokens| Workload {

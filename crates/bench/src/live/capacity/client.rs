@@ -34,6 +34,8 @@ pub struct Plan {
     pub users: u32,
     pub start: Instant,
     pub duration: Duration,
+    /// Further time for the requests that were sent at their recorded times.
+    pub grace: Duration,
     /// Most conversations that go on at the same time.
     pub gate: Option<u32>,
     /// Whether requests name their conversation in headers.
@@ -52,6 +54,7 @@ pub struct Record {
     /// When the response was complete, and its time per output token.
     pub end: Option<Duration>,
     pub tpot_ms: Option<f64>,
+    pub output_tokens: u64,
 }
 
 /// What became of all requests.
@@ -97,7 +100,7 @@ pub async fn run(plan: Plan) -> Log {
         }
     };
     // Requests that are cut off stay in the log.
-    let _ = timeout_at(plan.start + plan.duration, all).await;
+    let _ = timeout_at(plan.start + plan.duration + plan.grace, all).await;
     let end = plan.start.elapsed();
     Log {
         end,
@@ -171,7 +174,7 @@ impl Run {
                 &self.http,
                 request,
                 body.clone(),
-                self.plan.duration * 2,
+                self.plan.duration * 2 + self.plan.grace,
                 on_first_token,
             )
             .await
@@ -179,6 +182,7 @@ impl Run {
                 Ok(response) => {
                     let record = &mut self.log.lock().records[record];
                     record.usage = Some((response.prompt_tokens, response.cached_tokens));
+                    record.output_tokens = response.output_tokens;
                     (record.end, record.tpot_ms) = (Some(self.plan.start.elapsed()), response.tpot_ms);
                     return;
                 }
@@ -270,6 +274,7 @@ mod tests {
             users,
             start: Instant::now() - duration / 10,
             duration,
+            grace: Duration::ZERO,
             gate: None,
             names_sessions: true,
         }

@@ -33,11 +33,34 @@ pub struct Conditions {
     #[serde(default)]
     pub warmup_ms: u64,
     pub slo_ttft_ms: u64,
+    /// 0: only first tokens have a target.
+    #[serde(default)]
+    pub slo_tpot_us: u64,
+    #[serde(default)]
+    pub no_stream: bool,
+}
+
+impl Conditions {
+    pub fn with_engines(&self, engines: u32) -> Self {
+        Self {
+            engines,
+            ..self.clone()
+        }
+    }
+
+    /// Whether a complete response has met the targets. One that isn't streamed has the time of both together.
+    fn are_met(&self, record: &Record, wait: Duration) -> bool {
+        let later_us =
+            u64::from(self.no_stream) * self.slo_tpot_us.saturating_mul(record.output_tokens.saturating_sub(1));
+        let keeps_pace = self.slo_tpot_us == 0 || record.tpot_ms.is_none_or(|ms| ms * 1e3 <= self.slo_tpot_us as f64);
+        keeps_pace && wait <= Duration::from_millis(self.slo_ttft_ms) + Duration::from_micros(later_us)
+    }
 }
 
 impl fmt::Display for Conditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.users {
+            0 if self.slo_tpot_us > 0 => write!(f, "{}, {} engines", self.load, self.engines),
             0 => write!(f, "{}", self.load),
             users => write!(f, "{}, {users} users", self.load),
         }
@@ -65,11 +88,7 @@ impl Measurement {
             conditions: conditions.clone(),
             router: target.name.clone(),
             version: target.version.clone(),
-            figures: Figures::new(
-                log,
-                Duration::from_millis(conditions.slo_ttft_ms),
-                Duration::from_millis(conditions.warmup_ms),
-            ),
+            figures: Figures::new(log, conditions),
             cpu_busy_mean: cpu.mean(),
             cpu_too_busy: cpu.is_too_high(),
         }
@@ -104,7 +123,7 @@ pub struct Figures {
     pub ran_out: bool,
 }
 
-/// The served requests whose first token came within the target.
+/// The served requests within the targets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Goodput {
     /// Per second.
@@ -129,7 +148,8 @@ impl Figures {
         (first - second).abs() <= 2.0 + 0.15 * first.max(second)
     }
 
-    fn new(log: &Log, target: Duration, warmup: Duration) -> Self {
+    fn new(log: &Log, conditions: &Conditions) -> Self {
+        let warmup = Duration::from_millis(conditions.warmup_ms);
         let counts = |record: &&Record| record.first_token.is_none_or(|first| first >= warmup);
         let records: Vec<&Record> = log.records.iter().filter(counts).collect();
         let (records, measured) = (records.iter().copied(), log.end.saturating_sub(warmup));
@@ -146,7 +166,7 @@ impl Figures {
         let good = || {
             records
                 .clone()
-                .filter(|record| wait(record) <= target)
+                .filter(|record| conditions.are_met(record, wait(record)))
                 .filter_map(|record| record.usage)
         };
         let (prompt, cached) = served().fold((0, 0), |sum, usage| (sum.0 + usage.0, sum.1 + usage.1));
@@ -203,6 +223,7 @@ mod tests {
             usage,
             end: usage.and(first_token).map(|first| Duration::from_secs(first + 2)),
             tpot_ms: usage.map(|_| 20.0),
+            output_tokens: 101,
         };
         let log = Log {
             records: vec![
@@ -216,8 +237,21 @@ mod tests {
             end: Duration::from_secs(10),
             ..Log::default()
         };
-        let figures = Figures::new(&log, Duration::from_secs(2), Duration::ZERO);
-        let later = Figures::new(&log, Duration::from_secs(2), Duration::from_secs(6));
+        let of = |warmup_ms, slo_tpot_us, no_stream| {
+            Figures::new(
+                &log,
+                &Conditions {
+                    slo_ttft_ms: 2_000,
+                    warmup_ms,
+                    slo_tpot_us,
+                    no_stream,
+                    ..Conditions::default()
+                },
+            )
+        };
+        let (figures, later) = (of(0, 0, false), of(6_000, 0, false));
+        let with_both = [of(0, 20_000, false), of(0, 19_000, false), of(0, 20_000, true)];
+        assert_eq!(with_both.map(|figures| figures.goodput.request_share), [0.2, 0.0, 0.4]);
         assert_eq!(
             (later.requests, later.served, later.waiting_by_half),
             (3, 0, [1.0, 2.0])

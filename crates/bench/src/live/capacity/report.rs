@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::measurement::{Conditions, Measurement};
 use super::results::Results;
+use super::sizing::{self, Need, SHARE};
 use crate::live::markdown;
 use crate::live::targets::Target;
 
@@ -14,6 +15,8 @@ use crate::live::targets::Target;
 #[derive(Serialize)]
 pub struct Report {
     pub measurements: Vec<Entry>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub engines_needed: Vec<Need>,
 }
 
 /// The run with the median goodput of a router with one setting.
@@ -54,7 +57,10 @@ impl Report {
             }
             measurements.append(&mut entries);
         }
-        Self { measurements }
+        Self {
+            measurements,
+            engines_needed: Vec::new(),
+        }
     }
 
     /// One table for each load and number of users.
@@ -63,16 +69,30 @@ impl Report {
             return "Nothing was measured.".to_owned();
         };
         let conditions = &first.run.conditions;
+        let later = match (conditions.slo_tpot_us as f64 / 1e3, conditions.no_stream) {
+            (0.0, _) => String::new(),
+            (ms, false) => format!(", and each later one within {ms} ms on average"),
+            (ms, true) => format!(", plus {ms} ms for each later one: without a stream, all arrive together"),
+        };
+        let engines = if self.engines_needed.is_empty() {
+            conditions.engines.to_string()
+        } else {
+            "There are".to_owned()
+        };
         let mut text = format!(
-            "{} {} with caches of {} tokens behind each router. A request is good if it is served and has its first \
-             token within {} ms. Times to the first token are in s, as p50 / p90 / longest. They include all waiting and repeating; \
+            "{engines} {} with caches of {} tokens behind each router. A request is good if it is served and has its first \
+             token within {} ms{later}. Times to the first token are in s, as p50 / p90 / longest. They include all waiting and repeating; \
              an unanswered request counts with its wait until the end. Times per output token (TPOT) and of whole responses \
              (E2E) are p50 / p90.\n",
-            conditions.engines,
             conditions.engine.label(),
             conditions.capacity_tokens,
             conditions.slo_ttft_ms,
         );
+        if !self.engines_needed.is_empty() {
+            let (percent, table) = (SHARE * 100.0, sizing::table(&self.engines_needed));
+            // Writing to a string does not fail.
+            let _ = write!(text, "\n### Engines for {percent} % of good requests\n\n{table}");
+        }
         for entries in self.measurements.chunk_by(|a, b| a.run.conditions == b.run.conditions) {
             // Writing to a string does not fail.
             let _ = write!(

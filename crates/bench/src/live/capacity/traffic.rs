@@ -25,6 +25,7 @@ pub struct Traffic {
     factor: f64,
     /// Whether each session is a tenant.
     has_tenants: bool,
+    pub is_streamed: bool,
 }
 
 impl Traffic {
@@ -43,6 +44,7 @@ impl Traffic {
             trace,
             speed,
             has_tenants,
+            is_streamed: true,
         })
     }
 
@@ -65,7 +67,8 @@ impl Traffic {
     }
 
     pub fn body(&self, row: usize) -> Bytes {
-        self.words.chat(&self.trace, row, self.factor, self.speed)
+        self.words
+            .chat(&self.trace, row, self.factor, self.speed, self.is_streamed)
     }
 
     /// How long a recorded time takes.

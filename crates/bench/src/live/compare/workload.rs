@@ -51,7 +51,7 @@ impl Workload {
         let bodies = rows.map(|(index, row)| {
             (
                 Duration::from_micros(row.at.0),
-                words.chat(&trace, index, factor, speed),
+                words.chat(&trace, index, factor, speed, true),
             )
         });
         Self {

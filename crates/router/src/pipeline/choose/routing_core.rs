@@ -388,15 +388,14 @@ impl Reservation {
         }
     }
 
-    /// Whether to wait further. `has_output`: there was output since the last call.
-    pub(crate) fn watch(&self, has_output: bool, reach: impl Fn(WorkerId) -> Reach) -> Verdict {
+    /// Whether to wait further. `has_output`: there was output since the last call. A stream has had so many `events`.
+    pub(crate) fn watch(&self, has_output: bool, events: u64, reach: impl Fn(WorkerId) -> Reach) -> Verdict {
         let Some(ticket) = &mut *self.ticket.lock() else {
             return Verdict::Wait;
         };
-        self.core
-            .routing
-            .lock()
-            .watch(self.core.now(), ticket, has_output, reach)
+        let (mut routing, now) = (self.core.routing.lock(), self.core.now());
+        routing.on_events(now, ticket, u32::try_from(events).unwrap_or(u32::MAX));
+        routing.watch(now, ticket, has_output, reach)
     }
 
     /// Whether the awaited worker shows no progress at the moment.

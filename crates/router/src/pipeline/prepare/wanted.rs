@@ -36,6 +36,12 @@ impl Wanted {
 }
 
 impl Parsed {
+    /// Call once its pool is known.
+    pub(crate) fn set_targets(&mut self, config: &crate::config::Config, pool: &str) {
+        let targets = self.own_targets.over(config.targets_of(pool));
+        (self.claim.target, self.claim.token_target) = (targets.first_token, targets.output_token);
+    }
+
     /// The pools and the adapter that it is for.
     pub(crate) fn target<'a>(&self, fleet: &'a Fleet) -> Result<Target<'a>, ApiError> {
         target(fleet, self.model.as_deref(), self.stored)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cairn_routing::{Claim, Micros};
 use http::{HeaderMap, Method};
 
-use crate::config::{QueueConfig, TenantConfig};
+use crate::config::{QueueConfig, TargetsConfig, TenantConfig};
 use crate::error::ApiError;
 
 const CLASS: &str = "x-cairn-class";
@@ -14,6 +14,7 @@ const CLASS: &str = "x-cairn-class";
 const OBJECTIVE: [&str; 2] = ["x-llm-d-inference-objective", "x-gateway-inference-objective"];
 const FAIRNESS_ID: [&str; 2] = ["x-llm-d-inference-fairness-id", "x-gateway-inference-fairness-id"];
 const TARGET: [&str; 2] = ["x-llm-d-slo-ttft-ms", "x-slo-ttft-ms"];
+const TOKEN_TARGET: [&str; 2] = ["x-llm-d-slo-tpot-ms", "x-slo-tpot-ms"];
 /// Headers in which the SDKs of OpenAI and Anthropic name their timeout, in seconds.
 const TIMEOUT: [&str; 2] = ["x-stainless-read-timeout", "x-stainless-timeout"];
 /// Last parts of the paths that an engine answers without its scheduler.
@@ -42,14 +43,14 @@ pub(crate) fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds).ok()
 }
 
-/// The claim of a request whose body has `bytes`.
+/// The claim of a request whose body has `bytes`, and the targets of its headers or its class.
 pub(crate) fn claim_of(
     config: &QueueConfig,
     headers: &HeaderMap,
     tenant: Option<&TenantConfig>,
     is_streamed: bool,
     bytes: usize,
-) -> Result<Claim, ApiError> {
+) -> Result<(Claim, TargetsConfig), ApiError> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default().trim());
     let trusted = |names: [&str; 2]| names.into_iter().filter(|_| config.trust_headers).find_map(text);
     let named = (!config.classes.is_empty()).then(|| text(CLASS)).flatten();
@@ -70,27 +71,36 @@ pub(crate) fn claim_of(
     let highest = tenant.map_or(if config.trust_headers { i32::MAX } else { 0 }, |tenant| {
         tenant.highest_class
     });
-    let target_ms = match trusted(TARGET).map(str::parse::<f64>) {
-        None => config.target_ttft_ms,
-        Some(Ok(ms)) if ms >= 0.0 => ms.ceil() as u64,
-        Some(_) => {
-            return Err(ApiError::invalid(
-                "invalid_value",
-                format!("{} must be a number of milliseconds", TARGET[0]),
-            ));
-        }
+    let of_header = |names: [&str; 2]| match trusted(names).map(str::parse::<f64>) {
+        None => Ok(None),
+        Some(Ok(ms)) if ms >= 0.0 => Ok(Some(ms.ceil() as u64)),
+        Some(_) => Err(ApiError::invalid(
+            "invalid_value",
+            format!("{} must be a number of milliseconds", names[0]),
+        )),
     };
+    // Whoever may not have a class doesn't get its targets either.
+    let name = named.or_else(|| trusted(OBJECTIVE)).filter(|_| class <= highest);
+    let of_class = name
+        .and_then(|name| config.class_targets.get(name).copied())
+        .unwrap_or_default();
+    let own = TargetsConfig {
+        target_ttft_ms: of_header(TARGET)?.or(of_class.target_ttft_ms),
+        target_tpot_ms: of_header(TOKEN_TARGET)?.or(of_class.target_tpot_ms),
+    };
+    let targets = own.over(config.targets());
     let number = |fairness_id: Option<&str>| {
         let mut hasher = DefaultHasher::new();
         (tenant.map(|tenant| &tenant.name), fairness_id).hash(&mut hasher);
         hasher.finish()
     };
-    Ok(Claim {
+    let claim = Claim {
         tenant: number(trusted(FAIRNESS_ID)),
         owner: number(trusted(FAIRNESS_ID).filter(|_| tenant.is_none())),
         weight: tenant.map_or(1, |tenant| tenant.weight),
         class: class.min(highest),
-        target: (target_ms > 0).then(|| Micros::from_ms(target_ms)),
+        target: targets.first_token,
+        token_target: targets.output_token,
         // As in llm-d, only these classes are refused for a target.
         is_sheddable: class.min(highest) < 0 && trusted(TARGET).is_some(),
         deadline: (config.deadline_ms > 0).then(|| Micros::from_ms(config.deadline_ms)),
@@ -103,7 +113,8 @@ pub(crate) fn claim_of(
             config.max_silent_wait_ms
         }),
         bytes: bytes as u64,
-    })
+    };
+    Ok((claim, own))
 }
 
 #[cfg(test)]
@@ -137,7 +148,7 @@ mod tests {
             let headers = sent
                 .iter()
                 .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-            claim_of(config, &headers.collect(), tenant, true, 0)
+            claim_of(config, &headers.collect(), tenant, true, 0).map(|(claim, _)| claim)
         };
         let of_gateway = [(OBJECTIVE[1], "high"), (FAIRNESS_ID[0], "a"), (TARGET[0], "1500")];
         let plain = claim(&config, None, &[]).unwrap();

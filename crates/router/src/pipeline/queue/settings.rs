@@ -1,22 +1,18 @@
 //! What the queue's settings mean together with the others.
 
-use cairn_routing::{Micros, QueueLimits, Targets};
+use cairn_routing::QueueLimits;
 use cairn_telemetry::ConfigWarning;
 
 use crate::config::Config;
 
 pub(crate) fn limits(config: &Config) -> QueueLimits {
-    let target = |ms: u64| (ms > 0).then(|| Micros::from_ms(ms));
     QueueLimits {
         requests: config.queue.max_requests,
         // The rest stays free for reading bodies.
         bytes: (config.body_memory_bytes / 2).min(config.body_memory_bytes.saturating_sub(config.max_body_bytes))
             as u64,
         refuses: config.queue.refuse_when_full,
-        targets: Targets {
-            first_token: target(config.queue.target_ttft_ms),
-            output_token: target(config.queue.target_tpot_ms),
-        },
+        targets: config.queue.targets(),
     }
 }
 
@@ -55,6 +51,11 @@ pub(crate) fn warnings(config: &Config) -> impl Iterator<Item = ConfigWarning> {
                 "has a class with an empty name",
                 "write the name that requests send in x-cairn-class",
             ),
+        ),
+        (
+            config.picker.listen.is_empty() && queue.class_targets.keys().any(|name| !queue.classes.contains_key(name)),
+            "queue.class_targets",
+            ("names a class that doesn't exist", "add it to queue.classes"),
         ),
         (
             queue.engine_priorities && no_classes,

@@ -66,7 +66,7 @@ impl Watch {
                 }
             }
             let has_output = std::mem::replace(&mut self.progress, progress) != progress;
-            match reservation.watch(has_output, |worker| self.reach(worker)) {
+            match reservation.watch(has_output, progress, |worker| self.reach(worker)) {
                 Verdict::Wait => {}
                 verdict @ (Verdict::Move(_) | Verdict::GiveUp(_)) => return Poll::Ready(verdict),
             }

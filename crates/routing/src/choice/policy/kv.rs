@@ -16,8 +16,10 @@ pub struct Kv {}
 
 impl Policy for Kv {
     fn score(&self, input: &PolicyInput<'_>, scores: &mut [Score]) {
+        // A risk that no choice avoids would only widen the tolerance.
+        let unavoidable_us = input.candidates.iter().map(|c| c.terms.risk_us).min().unwrap_or(0);
         for (score, candidate) in scores.iter_mut().zip(input.candidates) {
-            *score = candidate.terms.cost().0;
+            *score = candidate.terms.cost().0.saturating_sub(unavoidable_us);
         }
     }
 

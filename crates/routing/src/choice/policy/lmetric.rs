@@ -1,4 +1,4 @@
-//! `lmetric`: outstanding prefill tokens times batch size, both including the new request.
+//! `lmetric`: the prefill tokens that are left, times the batch size, both including the new request.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,8 +12,10 @@ pub struct Lmetric {}
 impl Policy for Lmetric {
     fn score(&self, input: &PolicyInput<'_>, scores: &mut [Score]) {
         for (score, candidate) in scores.iter_mut().zip(input.candidates) {
-            let tokens = sum([candidate.inputs.backlog_tokens(), candidate.terms.new_tokens.into()]);
-            *score = tokens.saturating_mul(u64::from(candidate.inputs.in_flight) + 1);
+            let inputs = &candidate.inputs;
+            let left = inputs.backlog_tokens().saturating_sub(inputs.done_tokens.into());
+            let tokens = sum([left, candidate.terms.new_tokens.into()]);
+            *score = tokens.saturating_mul(u64::from(inputs.in_flight) + 1);
         }
     }
 

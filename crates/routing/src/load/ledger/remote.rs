@@ -6,8 +6,8 @@ use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 
 use super::{Ledger, REQUESTS_MAX, Reserved};
-use crate::Micros;
 use crate::ids::{RouterName, Slot};
+use crate::{Harm, Micros};
 
 /// Lifetime of a frame. Routers send one every 50 ms.
 pub const FRAME_TTL: Micros = Micros::from_ms(1_000);
@@ -23,6 +23,7 @@ pub const MAX_FRAME_QUEUES: usize = 1_024;
 
 /// Limits numbers of tokens to far more than an engine can have, so that no frame can overflow the sums.
 pub(super) const TOKENS_MAX: u64 = 1 << 36;
+const HARM_MAX: u32 = u32::MAX / MAX_REMOTE_ROUTERS as u32;
 
 /// Another router's reservations on one worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,6 +46,8 @@ pub struct RemoteReservation {
     pub context_tokens: u64,
     /// The same for the others, once they run.
     pub coming_tokens: u64,
+    /// What a further request would do to the targets of these.
+    pub harm: Harm,
 }
 
 /// A prefix of a request in flight.
@@ -139,14 +142,15 @@ struct RemoteRouter {
     boot: u64,
     n: u64,
     received_at: Micros,
-    loads: Vec<(Slot, Reserved)>,
+    has_harms: bool,
+    loads: Vec<(Slot, Reserved, Harm)>,
     queues: Vec<PoolQueue>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct RemoteRouters {
     routers: BTreeMap<RouterName, RemoteRouter>,
-    sums: Vec<Reserved>,
+    sums: Vec<(Reserved, Harm)>,
 }
 
 impl Ledger {
@@ -156,7 +160,11 @@ impl Ledger {
     }
 
     pub(super) fn others(&self, slot: Slot) -> Reserved {
-        self.remote_routers.sums.get(slot.at()).copied().unwrap_or_default()
+        self.remote_routers
+            .sums
+            .get(slot.at())
+            .map(|sum| sum.0)
+            .unwrap_or_default()
     }
 
     /// The queues of the other routers, with the ages of their frames.
@@ -207,6 +215,14 @@ impl Ledger {
 }
 
 impl RemoteRouters {
+    pub(super) fn has_harms(&self) -> bool {
+        self.routers.values().any(|router| router.has_harms)
+    }
+
+    pub(super) fn harm(&self, slot: Slot) -> Harm {
+        self.sums.get(slot.at()).map(|sum| sum.1).unwrap_or_default()
+    }
+
     pub(super) fn apply(
         &mut self,
         now: Micros,
@@ -219,7 +235,7 @@ impl RemoteRouters {
             Some(known) => subtract(&mut self.sums, &known.loads),
             None => {}
         }
-        let mut loads: Vec<(Slot, Reserved)> = Vec::with_capacity(frame.workers.len().min(MAX_WORKERS_PER_FRAME));
+        let mut loads: Vec<(Slot, Reserved, Harm)> = Vec::with_capacity(frame.workers.len().min(MAX_WORKERS_PER_FRAME));
         for entry in frame.workers.iter().take(MAX_WORKERS_PER_FRAME) {
             let Some(slot) = slot_of(entry.worker) else { continue };
             let has_prefills = entry.prefill_work > 0;
@@ -244,21 +260,24 @@ impl RemoteRouters {
                 },
                 coming_tokens: entry.coming_tokens.min(TOKENS_MAX),
             };
-            loads.push((slot, load));
+            loads.push((slot, load, Harm(entry.harm.0.map(|misses| misses.min(HARM_MAX)))));
         }
         // A frame has one entry for each worker. More could overflow the sums.
-        loads.sort_by_key(|(slot, _)| slot.at());
-        loads.dedup_by_key(|(slot, _)| slot.at());
-        for &(slot, load) in &loads {
+        loads.sort_by_key(|(slot, ..)| slot.at());
+        loads.dedup_by_key(|(slot, ..)| slot.at());
+        for &(slot, load, harm) in &loads {
             if self.sums.len() <= slot.at() {
-                self.sums.resize(slot.at() + 1, Reserved::default());
+                self.sums.resize(slot.at() + 1, Default::default());
             }
-            self.sums[slot.at()] += load;
+            let sum = &mut self.sums[slot.at()];
+            sum.0 += load;
+            sum.1 = sum.1.combine(&harm, u32::saturating_add);
         }
         let remote = RemoteRouter {
             boot: frame.boot,
             n: frame.n,
             received_at: now,
+            has_harms: loads.iter().any(|(.., harm)| *harm != Harm::default()),
             loads,
             queues: frame.queues.iter().take(MAX_FRAME_QUEUES).cloned().collect(),
         };
@@ -267,8 +286,10 @@ impl RemoteRouters {
     }
 }
 
-fn subtract(sums: &mut [Reserved], loads: &[(Slot, Reserved)]) {
-    for (slot, load) in loads {
-        sums[slot.at()] -= *load;
+fn subtract(sums: &mut [(Reserved, Harm)], loads: &[(Slot, Reserved, Harm)]) {
+    for (slot, load, harm) in loads {
+        let sum = &mut sums[slot.at()];
+        sum.0 -= *load;
+        sum.1 = sum.1.combine(harm, u32::saturating_sub);
     }
 }

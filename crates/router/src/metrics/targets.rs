@@ -1,0 +1,62 @@
+//! The metric of requests with latency targets.
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+
+use super::PoolLabel;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Outcome {
+    InTime,
+    LateFirstToken,
+    SlowResponse,
+    Unserved,
+}
+
+const NAMES: [(Outcome, &str); 4] = [
+    (Outcome::InTime, "in_time"),
+    (Outcome::LateFirstToken, "late_first_token"),
+    (Outcome::SlowResponse, "slow_response"),
+    (Outcome::Unserved, "unserved"),
+];
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Labels {
+    outcome: &'static str,
+    #[prometheus(flatten)]
+    pool: PoolLabel,
+}
+
+/// Clones share their values.
+#[derive(Clone, Default)]
+pub(crate) struct TargetMetrics {
+    by_pool: Family<Labels, Counter>,
+    /// The sums of all pools, for the console.
+    pub all: Counter,
+    pub in_time: Counter,
+}
+
+impl TargetMetrics {
+    pub(crate) fn new(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        let help = "Requests with a latency target: in_time, late_first_token, slow_response, unserved";
+        registry.register("target_requests", help, metrics.by_pool.clone());
+        metrics
+    }
+
+    pub(crate) fn count(&self, pool: &str, outcome: Outcome) {
+        // All series of a pool exist together. Otherwise a share of 0 would be no value at all.
+        let mut labels = Labels {
+            outcome: "",
+            pool: PoolLabel::of(pool),
+        };
+        for (other, name) in NAMES {
+            labels.outcome = name;
+            self.by_pool.get_or_create(&labels).inc_by((other == outcome).into());
+        }
+        self.all.inc();
+        self.in_time.inc_by((outcome == Outcome::InTime).into());
+    }
+}

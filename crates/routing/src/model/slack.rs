@@ -1,0 +1,127 @@
+//! The chance that a response misses its target for each token, and what a further request adds to that (ADR 26).
+
+use crate::Micros;
+
+/// One missed target, in the unit of [`Harm`] and [`crate::Risk`].
+pub const ONE_MISS: u32 = 10_000;
+/// Number of pauses for which the harm is known. Each is twice as long as the one before.
+const PAUSES: usize = 10;
+const SHORTEST_PAUSE_US: u64 = 62_500;
+/// The harm of slower steps is known for this share of a step.
+const SLOWER_SHARE: f64 = 1.0 / 16.0;
+/// A response may count on this share of the time that it gains with each step. The rest is left for later prefills.
+const OWN_GAIN: f64 = 0.7;
+/// Lengths are counted in four bins for each doubling, up to 65,536 tokens.
+const BINS: usize = 64;
+/// About so many of the latest responses count.
+const REMEMBERED: f32 = 1_000.0;
+
+/// The distribution of the lengths of a pool's responses.
+#[derive(Clone, Debug)]
+pub(crate) struct Survival([f32; BINS + 1]);
+
+impl Default for Survival {
+    /// Like four responses, of 16 to 4,096 tokens.
+    fn default() -> Self {
+        Self(std::array::from_fn(|bin| ((48.0 - bin as f32) / 8.0).clamp(0.0, 4.0)))
+    }
+}
+
+/// The bin of a length, with a fraction. The bits of a float are linear between two powers of two.
+fn bin_of(tokens: f64) -> f32 {
+    ((tokens as f32).clamp(1.0, 65_535.0).to_bits() - 1f32.to_bits()) as f32 / (1 << 21) as f32
+}
+
+impl Survival {
+    pub(crate) fn add(&mut self, tokens: u32) {
+        let own = bin_of(tokens.into()) as usize;
+        for (bin, longer) in self.0.iter_mut().enumerate() {
+            *longer += f32::from(bin <= own) - *longer / REMEMBERED;
+        }
+    }
+
+    /// How many responses were longer. One more is always possible.
+    fn longer_than(&self, tokens: f64) -> f64 {
+        let at = bin_of(tokens);
+        let (from, to) = (self.0[at as usize], self.0[at as usize + 1]);
+        f64::from(from + (to - from) * (at - at as usize as f32)) + 0.5
+    }
+}
+
+/// What a response should keep to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Goal {
+    /// Mean time for each token after the first.
+    pub(crate) token: Micros,
+    /// The client's limit in tokens; 0 if there is none.
+    pub(crate) limit: u32,
+}
+
+/// How far a response has come.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Standing {
+    pub(crate) goal: Goal,
+    /// At least 1.
+    pub(crate) tokens: f64,
+    /// Time since its first token, and the pauses that are certain to come.
+    pub(crate) spent_us: f64,
+}
+
+impl Standing {
+    /// The chance that it ends behind its target, after a pause and with further steps of `step_us`.
+    pub(crate) fn risk(&self, lengths: &Survival, pause_us: f64, step_us: f64) -> f64 {
+        let target_us = self.goal.token.0 as f64;
+        let debt_us = self.spent_us + pause_us - target_us * (self.tokens - 1.0);
+        let gain_us = (target_us - step_us) * OWN_GAIN;
+        if debt_us * gain_us <= 0.0 {
+            return f64::from(debt_us > 0.0 || gain_us < 0.0);
+        }
+        // At this length, it has caught up with its target or has fallen behind it.
+        let even = self.tokens + debt_us / gain_us;
+        let outlasts = match self.goal.limit {
+            limit if limit > 0 && even > limit.into() => 0.0,
+            _ => lengths.longer_than(even) / lengths.longer_than(self.tokens),
+        };
+        if gain_us > 0.0 { 1.0 - outlasts } else { outlasts }
+    }
+}
+
+/// How many responses of a worker would miss their targets because of slower steps, and then because of each of ten pauses. Its
+/// size doesn't depend on their number, and the harms that several routers know add up.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Harm(pub [u32; 1 + PAUSES]);
+
+impl Harm {
+    /// Adds `count` responses like this one.
+    pub(crate) fn add(&mut self, count: f64, standing: &Standing, lengths: &Survival, step_us: f64) {
+        let before = standing.risk(lengths, 0.0, step_us);
+        for (at, sum) in self.0.iter_mut().enumerate() {
+            let after = match at {
+                0 => standing.risk(lengths, 0.0, step_us * (1.0 + SLOWER_SHARE)),
+                _ => standing.risk(lengths, (SHORTEST_PAUSE_US << (at - 1)) as f64, step_us),
+            };
+            *sum = sum.saturating_add((count * (after - before) * f64::from(ONE_MISS)) as u32);
+        }
+    }
+
+    pub(crate) fn combine(self, other: &Self, with: impl Fn(u32, u32) -> u32) -> Self {
+        Self(std::array::from_fn(|at| with(self.0[at], other.0[at])))
+    }
+
+    pub(crate) fn of_pause(&self, pause_us: u64) -> u32 {
+        let at = (pause_us / SHORTEST_PAUSE_US)
+            .checked_ilog2()
+            .map_or(0, |log| log as usize + 1);
+        if at >= PAUSES {
+            return self.0[PAUSES];
+        }
+        let to_us = SHORTEST_PAUSE_US << at;
+        let (from_us, from) = if at == 0 { (0, 0) } else { (to_us / 2, self.0[at]) };
+        from + (u64::from(self.0[at + 1].saturating_sub(from)) * (pause_us - from_us) / (to_us - from_us)) as u32
+    }
+
+    /// The harm of steps that take this `share` longer.
+    pub(crate) fn of_slower_steps(&self, share: f64) -> u32 {
+        (f64::from(self.0[0]) * share / SLOWER_SHARE) as u32
+    }
+}
