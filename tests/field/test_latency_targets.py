@@ -1,7 +1,8 @@
-"""The number of engines for latency targets, in a router and in `cairn replay`."""
+"""Latency targets and the number of engines for them, in a router and in `cairn replay`."""
 
 import json
 
+from client import post
 from test_model import SLOW_STEPS, request, series, users
 
 
@@ -29,3 +30,41 @@ def test_replay_reports_engine_hours_and_the_share_within_the_targets(today):
     assert role["steps"][0]["serving"] == 1 and role["steps"][-1]["serving"] == 3
     assert 2 < run["scaling"]["engine_hours"] * 3_600 / role["steps"][-1]["at_s"] < 3.2
     assert 0 < run["goodput"]["request_share"] < 1
+
+
+def test_header_replaces_the_targets_of_a_class_and_those_the_ones_of_a_pool(today):
+    # No response of 20 steps of 40 ms meets 1 ms, and all meet a minute.
+    classes = {"easy": {"target_tpot_ms": 60_000}, "batch": {"target_ttft_ms": 0, "target_tpot_ms": 0}}
+    queue = {"target_ttft_ms": 60_000, "classes": {"easy": 0, "batch": -10}, "class_targets": classes, "trust_headers": True}
+    router = today.cluster([today.engine(timing=SLOW_STEPS)], queue=queue, pool=[{"name": "m", "target_tpot_ms": 1}])
+    expected = dict.fromkeys(["in_time", "late_first_token", "slow_response", "unserved"], 0)
+
+    def counted():
+        return {name.split('"')[1]: count for name, count in series(router, "cairn_router_target_requests_total").items()}
+
+    for headers, stream, outcome in [
+        ({}, True, "slow_response"),
+        ({"x-cairn-class": "batch"}, True, None),
+        ({"x-cairn-class": "easy"}, True, "in_time"),
+        ({"x-cairn-class": "easy", "x-llm-d-slo-tpot-ms": "1"}, True, "slow_response"),
+        ({"x-llm-d-slo-ttft-ms": "1"}, True, "late_first_token"),
+        ({}, False, "in_time"),
+    ]:
+        router.complete(request(50, 20, stream), headers)
+        if outcome:
+            expected[outcome] += 1
+        today.eventually(f"{expected} are counted", 0, lambda: counted() == expected)
+    refused = post(f"{router.url}/v1/completions", request(50, 20), {"x-llm-d-slo-tpot-ms": "soon"})
+    assert refused.status == 400 and b"x-llm-d-slo-tpot-ms must be a number" in refused.body
+
+
+def test_explain_names_the_responses_that_a_prompt_would_put_at_risk(today):
+    router = today.cluster([today.engine(timing=SLOW_STEPS)], queue={"target_tpot_ms": 100}, drain_grace_ms=0)
+
+    def would_wait():
+        [worker] = post(f"{router.url}/cairn/explain", request(20_000, 5)).json()["candidates"]
+        return worker["others_at_risk"] > 0 and worker["risk_ms"] > 0 and "responses" in json.dumps(worker["fits"])
+
+    assert not would_wait()
+    with users(router, 4, lambda: request(50, 10)):
+        today.eventually("the prompt would wait for the young responses", 0, would_wait)

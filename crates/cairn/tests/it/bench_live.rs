@@ -238,6 +238,25 @@ fn tenants_are_served_and_reported_apart() {
 }
 
 #[test]
+fn engines_are_searched_for_both_targets() {
+    let command =
+        "bench live --trace synthetic:unique --requests 4 --speed 100 --prompt-tokens 100 --slo-ttft 60s --json";
+    let run = |options: &str| run_json(&command.split(' ').chain(options.split(' ')).collect::<Vec<_>>());
+    let report = run("--slo-tpot 10s --engines 2 --no-stream");
+    let need = &report["engines_needed"][0];
+    assert!(
+        need["router"] == "cairn/kv:target=60000:tpot=10000" && need["engines"] == 1.0,
+        "{report}"
+    );
+    assert_eq!(need["shares"], serde_json::json!({"1": 1.0, "2": 1.0}));
+    let report = run("--slo-tpot 10s --engines 2 --no-sizing");
+    assert!(
+        report["engines_needed"].is_null() && report["measurements"][0]["served"] == 4,
+        "{report}"
+    );
+}
+
+#[test]
 fn capacity_rejects_what_it_cannot_measure() {
     let other = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(other.path(), trace()).unwrap();

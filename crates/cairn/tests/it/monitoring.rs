@@ -246,8 +246,8 @@ fn prometheus_answers_all_queries_and_a_lost_engine_fires_its_alert_needs_promet
         (targets.len() == 3 && targets.iter().all(|t| t["health"] == "up")).then_some(())
     });
 
-    // Panels of faults are empty in a healthy cluster.
-    let faults = ["refused", "increase(", "tokenize_degraded", "== 0"];
+    // Panels of faults are empty in a healthy cluster, and this one has no targets.
+    let faults = ["target_requests", "refused", "increase(", "tokenize_degraded", "== 0"];
     eventually_blocking("all other panels have data", || {
         post(&chat_url, &chat(&prose(1, 500), "Hello", true));
         let mut empty = dashboard_queries();

@@ -60,7 +60,7 @@ fn signal_is_near_the_smallest_fleet_that_meets_the_targets() {
     for (name, speed, profile, targets, smallest) in [
         ("unique", 5.0, LLAMA, [1_000, 30], 5),
         ("unique", 5.0, LLAMA, [5_000, 100], 3),
-        ("unique", 12.0, "llama-8b-bf16-1xh100", [400, 20], 7),
+        ("unique", 12.0, "llama-8b-bf16-1xh100", [400, 20], 6),
     ] {
         let trace = first(name, speed, seconds(180));
         let [short, enough] = [smallest - 1, smallest].map(|engines| kv(&trace, &fixed(engines, profile, targets)));

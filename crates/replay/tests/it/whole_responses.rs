@@ -96,3 +96,64 @@ fn agents_that_nearly_fill_the_caches_are_served_as_by_simple_policies() {
         );
     }
 }
+
+/// Unrelated prompts of 500 to 40,000 tokens, and responses of 30 to 900.
+fn mixed_lengths() -> Trace {
+    let mut draw = SmallRng::seed_from_u64(3);
+    let row = |_| {
+        let (input, output) = (500.0 * 80f64.powf(draw.random()), 30.0 * 30f64.powf(draw.random()));
+        json!({"timestamp": draw.random_range(0..600_000), "input_length": input as u32, "output_length": output as u32})
+    };
+    trace((0..2_000).map(row).collect())
+}
+
+#[test]
+fn targets_halve_the_misses_and_hardly_lengthen_responses() {
+    let (trace, first, later) = (mixed_lengths(), Some(Micros(10_000_000)), Some(Micros(25_000)));
+    for (routers, streamed, prefill) in [(1, true, 0), (3, true, 0), (1, false, 0), (1, true, 2)] {
+        let without = Options {
+            routers,
+            streamed,
+            prefill,
+            slo_ttft: first,
+            slo_tpot: later,
+            ..engines("qwen3-32b-bf16-2xh100", 7)
+        };
+        let before = run(&trace, "kv", &without);
+        let after = run(
+            &trace,
+            "kv",
+            &Options {
+                target: first,
+                target_tpot: later,
+                ..without
+            },
+        );
+        let [old, new] = [before, after].map(|run| (1.0 - run.goodput.unwrap().request_share, run.e2e_ms.p50));
+        assert!(
+            old.0 > 0.03 && new.0 < old.0 / 2.0 && new.1 < 1.2 * old.1,
+            "{routers} {streamed} {prefill}: {old:?} {new:?}"
+        );
+    }
+}
+
+#[test]
+fn equal_cold_prompts_are_computed_twice_at_most() {
+    let row = |at| json!({"timestamp": 20 * at, "input_length": 16_000, "output_length": 100, "hash_ids": Vec::from_iter(0..125)});
+    let trace = trace((0..64).map(row).collect());
+    for profile in ["llama-70b-fp8-4xh100", "qwen3-32b-bf16-2xh100", "gpt-oss-120b-2xh100"] {
+        let shares = run(
+            &trace,
+            "kv",
+            &Options {
+                block_size: 16,
+                ..engines(profile, 8)
+            },
+        )
+        .request_share;
+        assert!(
+            shares.iter().filter(|share| **share > 0.0).count() <= 2,
+            "{profile}: {shares:?}"
+        );
+    }
+}

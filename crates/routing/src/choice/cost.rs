@@ -270,7 +270,13 @@ impl Inputs {
                 .saturating_mul(u64::from(self.load_penalty_percent) + u64::from(self.pause_percent))
                 / 100
         };
-        let fetches = with_us + fetch + start + penalty(with_work) <= without_us + penalty(without_work);
+        let copies = self.copies_cost && peer > local;
+        let copy_us = if copies {
+            penalty(speeds.work(peer - local, local))
+        } else {
+            0
+        };
+        let fetches = with_us + fetch + start + copy_us + penalty(with_work) <= without_us + penalty(without_work);
         let (reused, new_work, prefill_us) = if fetches {
             (shared, with_work, with_us)
         } else {
@@ -279,15 +285,7 @@ impl Inputs {
         // Fetched blocks take GPU memory like computed ones.
         let queue_us = self.queue_us(self.prompt_tokens - gpu);
         let fetch_us = if fetches { fetch + start } else { 0 };
-        let copied = u32::from(fetches && self.copies_cost) * (peer - local);
-        let load_penalty_us = sum([
-            penalty(new_work),
-            if copied > 0 {
-                penalty(speeds.work(copied, local))
-            } else {
-                0
-            },
-        ]);
+        let load_penalty_us = penalty(new_work).saturating_add(u64::from(fetches) * copy_us);
         Terms {
             new_tokens: self.prompt_tokens - reused,
             new_work,

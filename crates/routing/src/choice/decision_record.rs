@@ -160,8 +160,7 @@ impl DecisionRecord {
     pub fn verify(&self) -> Result<(), VerifyError> {
         let pair_rule = match self.version {
             RECORD_VERSION_MIN => PairRule::Cheapest,
-            5..=7 => PairRule::BothQueues,
-            RECORD_VERSION => PairRule::OneCost,
+            5..=RECORD_VERSION => PairRule::BothQueues,
             other => return Err(VerifyError::Version(other)),
         };
         if !self.candidates.is_sorted_by(|a, b| a.worker < b.worker) {

@@ -184,7 +184,8 @@ impl Rater<'_> {
                 batch_us: if cold { 0 } else { costs.batch_us },
                 pause_percent: costs.pause_percent,
                 memory_ns_per_token: costs.memory_ns_per_token,
-                copies_cost: true,
+                // A store keeps what a copy evicts.
+                copies_cost: cached.shared == 0,
                 risk: Risk {
                     left_us: u32::try_from(self.aim.left.0).unwrap_or(0),
                     ..Risk::default()
@@ -215,9 +216,11 @@ impl Rater<'_> {
             aim: self.aim,
             ..Rated::default()
         };
-        // While a prefix is being computed for the first time, requests wait for that, not for another copy.
-        if !cold {
+        // While a prefix is being computed, requests wait for that, not for another copy.
+        if !is_copied {
             self.caches.hot_prefixes.credit_replication(request, &mut rated);
+        }
+        if !cold {
             credit_comparison(now, fleet, self.ledger, request.pool, &mut rated.candidates);
         }
         rated

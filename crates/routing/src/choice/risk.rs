@@ -6,7 +6,7 @@ use crate::model::slack::{Goal, ONE_MISS};
 use crate::{Claim, Micros, RequestFacts};
 
 /// A missed target costs as much as this wait for a first token.
-const MISS_US: u64 = 80_000_000;
+const MISS_US: u64 = 60_000_000;
 
 /// The targets of a request at the moment of a decision.
 #[derive(Clone, Copy, Debug, Default)]

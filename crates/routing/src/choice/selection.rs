@@ -90,6 +90,11 @@ pub(crate) fn is_last_resort(reason: IneligibleReason) -> bool {
 /// win.
 const PAIR_WIDTH: usize = 8;
 
+/// Number of delayed responses that count as much as one wait for a first token, because their clients have text to read
+/// meanwhile. Workers run dozens of responses, so a lower number would make long prompts queue at the prefill workers for many
+/// seconds. It matters only without a target for each token: the risk of a miss outweighs it.
+const DELAYS_PER_WAIT: u64 = 128;
+
 /// How a pair of a prefill and a decode worker is chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum PairRule {
@@ -98,8 +103,6 @@ pub(crate) enum PairRule {
     /// The decode worker's own prefills count too, and pairs whose costs differ by less than the policy's tolerance are
     /// equal.
     BothQueues,
-    /// From version 8, a pair is also compared with a whole request by the same cost.
-    OneCost,
 }
 
 /// The arguments are the fields of a record, so `DecisionRecord::verify` repeats the decision from nothing else.
@@ -145,13 +148,20 @@ pub(crate) fn choose(
     if let Some(rule) = split {
         let tolerance = |cost| match rule {
             PairRule::Cheapest => 0,
-            PairRule::BothQueues | PairRule::OneCost => policy.tolerance(cost),
+            PairRule::BothQueues => policy.tolerance(cost),
         };
         let split = best_pair(candidates, rule, &avoided, &tolerance, &mut pick_among);
         match (split, &aggregated) {
             (Some(split), None) => return Ok(split),
-            (Some(split), Some((_, c))) if split.terms.cost().0 < rule.whole_cost(c) => return Ok(split),
-            _ => {}
+            (Some(split), Some((_, c))) => {
+                // Against a split, the pause of other responses has a weight of its own.
+                let own_cost = c.terms.cost().0.saturating_sub(c.inputs.pause_us(c.terms.new_work));
+                let whole_cost = sum([own_cost, decode_delay_us(c, rule)]);
+                if split.terms.cost().0 < whole_cost {
+                    return Ok(split);
+                }
+            }
+            (None, _) => {}
         }
     }
     if let Some((selection, _)) = aggregated {
@@ -160,16 +170,17 @@ pub(crate) fn choose(
     choose_last_resort(candidates, split, &mut pick_among)
 }
 
-impl PairRule {
-    /// What a whole request costs against a pair. Earlier records gave the pause of other responses a weight of its own.
-    fn whole_cost(self, c: &Candidate) -> u64 {
-        let (cost, delay_us) = (c.terms.cost().0, c.inputs.decode_delay_us(c.terms.prefill_us));
-        let recorded_us = match self {
-            Self::OneCost => return cost,
-            Self::BothQueues => delay_us / 128,
-            Self::Cheapest => delay_us.max(u64::from(c.decode_leg && !c.prefill_leg) * c.terms.load_penalty_us) / 4,
-        };
-        sum([cost.saturating_sub(c.inputs.pause_us(c.terms.new_work)), recorded_us])
+/// What the delay of a worker's running responses by this prefill counts.
+fn decode_delay_us(c: &Candidate, rule: PairRule) -> u64 {
+    let delay_us = c.inputs.decode_delay_us(c.terms.prefill_us);
+    match rule {
+        // Decode workers usually stream responses: assumes that this prefill will delay some, even if none is running.
+        PairRule::Cheapest => {
+            let decode_only = c.decode_leg && !c.prefill_leg;
+            let expected_us = if decode_only { c.terms.load_penalty_us / 4 } else { 0 };
+            (delay_us / 4).max(expected_us)
+        }
+        PairRule::BothQueues => delay_us / DELAYS_PER_WAIT,
     }
 }
 
@@ -199,7 +210,7 @@ fn best_pair(
         let added_us = |d: &Candidate| {
             let busy_us = match rule {
                 PairRule::Cheapest => 0,
-                PairRule::BothQueues | PairRule::OneCost => d.inputs.prefills_ahead_us().saturating_sub(prefilled_us),
+                PairRule::BothQueues => d.inputs.prefills_ahead_us().saturating_sub(prefilled_us),
             };
             sum([d.inputs.transfer_us(), d.inputs.decode_us(), busy_us])
         };

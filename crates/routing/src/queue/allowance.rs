@@ -47,7 +47,7 @@ pub(super) struct Allowance {
 }
 
 impl Allowance {
-    /// `None` once the request can't wait any longer.
+    /// `None` once the request can't wait any longer. Short prompts don't wait: that would multiply their time for little gain.
     pub(super) fn of(now: Micros, entry: &Entry, protected: Protected) -> Option<Self> {
         let (claim, prefill_us) = (&entry.claim, entry.size.prefill_us);
         let protected = Some(protected).filter(|protected| now < protected.until);
@@ -62,7 +62,7 @@ impl Allowance {
             .min(PREFILLS_MAX * prefill_us);
         let waited_us = now.since(entry.arrived).0;
         let misses = AT_FIRST + (AT_LAST - AT_FIRST) * waited_us as f64 / spare_us.max(1) as f64;
-        (waited_us < spare_us).then_some(Self {
+        (waited_us < spare_us && entry.size.is_long()).then_some(Self {
             misses: (misses * f64::from(ONE_MISS)) as u32,
             token: None,
         })

@@ -237,7 +237,7 @@ impl Routing {
             ordinal,
             seeded_random::hash_pair(self.config.seed, ordinal),
             policy.policy().identity(request, self.config.identity_seed),
-            request.may_split.then_some(PairRule::OneCost),
+            request.may_split.then_some(PairRule::BothQueues),
             |prefill, decode| self.avoids_pair(now, prefill, decode),
         )
     }

@@ -15,7 +15,8 @@ const SLOWDOWN_MIN: f64 = 1.25;
 /// Workers get uneven shares of the load. This is the standard deviation of what it adds to each output token, as a share of that.
 /// With 0, fleets for a time per token were up to a tenth too small in replays.
 const LOAD_SPREAD: f64 = 0.2;
-/// Routing by slack leaves about this share of the misses that pauses would cause, and more in small pools. Found in replays.
+/// Routing by slack leaves about this share of the misses that pauses would cause, and more in small pools or with
+/// conversations that stay where they are. Found in replays.
 const MISSES_LEFT: f64 = 0.25;
 /// Requests that have piled up should be served within this many seconds. Engines for a shorter time would start too late for them.
 const CATCH_UP_S: f64 = 120.0;
@@ -261,7 +262,7 @@ impl Stage {
         let by_sum = libm::erfc((spare_s - prefills * self.moment(1, spare_s)) / (2.0 * variance).sqrt()) / 2.0;
         let by_chance = by_one + (1.0 - by_one) * by_sum;
         let left = if self.spends_slack {
-            (1.0 / workers).clamp(MISSES_LEFT, 1.0)
+            (1.0 / workers).max(self.bound_share.powi(2)).clamp(MISSES_LEFT, 1.0)
         } else {
             1.0
         };

@@ -168,26 +168,19 @@ fn slots_and_memory_limit_the_batch() {
 
 #[test]
 fn each_role_follows_its_own_part_of_the_load() {
-    let roles = |load: &Workload, spends_slack| {
-        let decode = Worker { spends_slack, ..WORKER };
-        size(load, &decode, Some(&WORKER), targets(10_000, 40)).by_role.unwrap()
-    };
+    let roles = |load: &Workload| size(load, &WORKER, Some(&WORKER), targets(10_000, 40)).by_role.unwrap();
     let with = |work, output_tokens| Workload {
         prefills: vec![(1.0, work)],
         output_tokens,
         ..load(100.0)
     };
-    let [prefill, decode] = roles(&load(100.0), false);
+    let [prefill, decode] = roles(&load(100.0));
     assert_near(prefill, 100.0 * 0.14 / 0.85);
-    let [longer_prompts, longer_responses] =
-        [with(4_000.0, 200.0), with(2_000.0, 400.0)].map(|load| roles(&load, false));
+    let [longer_prompts, longer_responses] = [with(4_000.0, 200.0), with(2_000.0, 400.0)].map(|load| roles(&load));
     assert_near(longer_prompts[0], 2.0 * prefill);
     assert_near(longer_prompts[1], decode);
     assert_near(longer_responses[0], prefill);
     assert_near(longer_responses[1], 2.0 * decode);
-    // Decode workers that can serve whole requests also get the short prompts.
-    assert_near(roles(&load(100.0), true)[1], sized(&load(100.0), 10_000, 40).workers);
-    assert_near(roles(&with(30_000.0, 200.0), true)[1], decode);
 }
 
 #[test]

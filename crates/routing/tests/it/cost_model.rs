@@ -18,6 +18,9 @@ fn inputs() -> impl Strategy<Value = Inputs> {
     );
     (1..40_000u32, reuse, load, limits, speeds).prop_map(|(prompt, r, l, m, s)| Inputs {
         adapter_slot_us: 0,
+        done_tokens: 0,
+        copies_cost: r.2 % 4 == 0,
+        risk: cairn_routing::Risk::default(),
         slowdown_us: 0,
         queued_tokens: l.2 / 2,
         step_us: 16_000 + 100 * l.0,
@@ -29,7 +32,7 @@ fn inputs() -> impl Strategy<Value = Inputs> {
         expected_output: 128,
         gpu_tokens: r.0,
         cpu_tokens: r.1,
-        shared_tokens: r.2,
+        shared_tokens: if r.2 % 4 == 0 { 0 } else { r.2 },
         peer_tokens: r.3,
         speculative_tokens: if r.4 % 3 == 0 { r.4 } else { 0 },
         trust: m.4,
@@ -171,6 +174,9 @@ fn fetch_slower_than_computing_is_not_planned() {
     };
     let base = Inputs {
         adapter_slot_us: 0,
+        done_tokens: 0,
+        copies_cost: true,
+        risk: cairn_routing::Risk::default(),
         slowdown_us: 0,
         queued_tokens: 0,
         step_us: 16_000,

@@ -35,6 +35,7 @@ fn largest_numbers_of_all_reports_allow_decisions() {
             sent_work: u64::MAX,
             context_tokens: u64::MAX,
             coming_tokens: u64::MAX,
+            harm: cairn_routing::Harm(std::array::from_fn(|at| u32::MAX >> (at % 2 * 20))),
         };
         let turn = |number: u64, phase| Turn {
             mark: BlockKey(number),

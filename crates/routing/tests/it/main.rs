@@ -13,4 +13,5 @@ mod prefix_replication;
 mod queue;
 mod record_format;
 mod revisions;
+mod slack;
 mod wrong_estimates;

@@ -285,35 +285,6 @@ fn overtake_long_prompts(claim: Claim) {
     }
 }
 
-/// Time from the first token of a long prompt until a late one leaves for the same engine, which still writes a response.
-fn pause_before_late_prompt_ms(are_others_in_time: bool) -> u64 {
-    let mut bench = Bench::new(1, QueueLimits::default());
-    let claim = |target_ms| Claim {
-        target: Some(Micros::from_ms(target_ms)),
-        ..of_tenant(1, 1)
-    };
-    // The router learns that these prompts are long.
-    for _ in 0..10 {
-        bench.offer(8_000, of_tenant(1, 1));
-        (0..50).for_each(|_| bench.tick());
-    }
-    bench.offer(50, of_tenant(1, 1));
-    let (_, mut answering) = bench.engines.values_mut().find_map(VecDeque::pop_front).unwrap();
-    bench.routing.first_token(bench.now, &mut answering);
-    bench.offer(8_000, claim(if are_others_in_time { 10_000 } else { 1 }));
-    let first_token = bench.engines[&WorkerId(0)][0].0;
-    let late = bench.offer(8_000, claim(1));
-    bench.run_until_empty();
-
-    bench.left[&late].1.since(first_token).0 / 1_000
-}
-
-#[test]
-fn responses_go_on_before_a_late_long_prompt_only_while_others_are_in_time() {
-    assert!((600..700).contains(&pause_before_late_prompt_ms(true)));
-    assert_eq!(pause_before_late_prompt_ms(false), 0);
-}
-
 #[test]
 fn short_requests_do_not_hold_a_long_prompt_back_from_an_engine_with_room() {
     for claim in [of_tenant(1, 1), of_tenant(2, 1)] {

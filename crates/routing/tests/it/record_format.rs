@@ -153,6 +153,12 @@ fn records() -> Vec<Value> {
     };
     fail_transfers(&mut routing, &facts);
     all.push(entry(&mut routing, ms(10), &facts));
+    let mut routing = core(9, &workers(2));
+    crate::slack::start(&mut routing, 0, 0, true)
+        .into_iter()
+        .for_each(fixtures::keep);
+    all.push(entry(&mut routing, ms(100), &request(30_000)));
+    assert!(all.last().unwrap()["candidates"][0]["others_at_risk"].as_f64() > Some(0.1));
     all
 }
 
@@ -160,10 +166,10 @@ fn records() -> Vec<Value> {
 fn records_keep_their_json_form() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let written: String = records().iter().map(|record| format!("{record}\n")).collect();
-    golden(folder.join("decision_records_v7.jsonl"), &written);
+    golden(folder.join("decision_records_v8.jsonl"), &written);
     // Written by earlier releases.
     let read = |version| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
-    let older = read(4) + &read(5) + &read(6);
+    let older = read(4) + &read(5) + &read(6) + &read(7);
     for line in written.lines().chain(older.lines()) {
         let entry: Value = serde_json::from_str(line).unwrap();
         let record: DecisionRecord = serde_json::from_value(entry["record"].clone()).unwrap();

@@ -167,6 +167,8 @@ fn draw_claims(dice: &mut Dice, settings: &Settings, clients: &mut [Client]) {
             weight: weights[tenant],
             class,
             target: own_target.or(settings.queue.unwrap().targets.first_token),
+            // The lowest class uses the slack that is left.
+            token_target: settings.queue.unwrap().targets.output_token.filter(|_| class >= 0),
             is_sheddable: class < 0 && own_target.is_some(),
             deadline,
             max_wait: seconds(if client.streams { max_wait_s } else { max_silent_wait_s }),

@@ -182,6 +182,7 @@ impl Router {
         let State::Running(engine, ticket) = &mut call.state else {
             return false;
         };
+        self.routing.on_events(now, ticket, call.generated);
         let reach = match (engines[*engine].facts.healthy, engines[*engine].is_frozen) {
             (true, _) => Reach::Answers,
             (false, true) => Reach::Frozen,

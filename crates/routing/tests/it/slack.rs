@@ -1,0 +1,136 @@
+//! Requests go where running responses have slack, and wait for it within their own targets.
+
+use cairn_index::WorkerId;
+use cairn_routing::{
+    Admission, Claim, Ending, Fit, Micros, Obstacle, RequestFacts, Reuse, RouterName, Routing, Ticket,
+};
+
+use crate::fixtures::{core, request, workers};
+
+const LONG: u32 = 30_000;
+
+fn ms(ms: u64) -> Micros {
+    Micros::from_ms(ms)
+}
+
+fn cold(_: WorkerId) -> Reuse {
+    Reuse::default()
+}
+
+fn with_targets() -> Claim {
+    Claim {
+        target: Some(ms(10_000)),
+        token_target: Some(ms(40)),
+        ..Claim::default()
+    }
+}
+
+/// Starts three responses on worker 0 or 1. Their steps take 16 ms.
+pub fn start(routing: &mut Routing, at_ms: u64, worker: u32, streamed: bool) -> Vec<Ticket> {
+    let facts = RequestFacts {
+        excluded: &[WorkerId(1 - worker)],
+        streamed,
+        ..request(10)
+    };
+    let one = |_| {
+        let Admission::Send(choice) = routing.offer(ms(at_ms), &facts, &cold, with_targets()) else {
+            panic!("a short prompt waits")
+        };
+        let mut ticket = routing.reserve(ms(at_ms), &choice, &facts).unwrap();
+        if streamed {
+            routing.assume_first_token(ms(at_ms), &mut ticket);
+        }
+        ticket
+    };
+    (0..3).map(one).collect()
+}
+
+fn chosen(routing: &mut Routing, at_ms: u64) -> u32 {
+    let (decision, _) = routing
+        .explain(ms(at_ms), &request(LONG), &cold, with_targets())
+        .unwrap();
+    decision.prefill_worker().0
+}
+
+#[test]
+fn long_prompt_pauses_many_old_responses_rather_than_few_young_ones() {
+    for streamed in [true, false] {
+        let (mut routing, mut other) = (core(1, &workers(2)), core(2, &workers(2)));
+        let _old = [0, 200, 400].map(|at| start(&mut routing, at, 0, streamed));
+        let _young = start(&mut routing, 9_800, 1, streamed);
+        assert_eq!(chosen(&mut routing, 10_000), 0);
+
+        let mut frame = routing.frame(ms(10_000));
+        frame.router = RouterName("first".to_owned());
+        other.on_router_frame(ms(10_000), &frame);
+        assert_eq!(chosen(&mut other, 10_000), 0);
+        // An earlier release sends only the load.
+        frame
+            .workers
+            .iter_mut()
+            .for_each(|load| load.harm = cairn_routing::Harm::default());
+        frame.n += 1;
+        other.on_router_frame(ms(10_000), &frame);
+        assert_eq!(chosen(&mut other, 10_000), 1);
+    }
+}
+
+#[test]
+fn events_of_a_stream_correct_the_model() {
+    for behind in [0, 1] {
+        let mut routing = core(1, &workers(2));
+        let tickets = [0, 1].map(|worker| start(&mut routing, 0, worker, true));
+        for ticket in &tickets[behind] {
+            routing.on_events(ms(10_000), ticket, 250);
+        }
+        assert_eq!(chosen(&mut routing, 10_000), 1 - behind as u32);
+    }
+}
+
+#[test]
+fn harmful_prompt_waits_only_within_its_own_target() {
+    let mut routing = core(1, &workers(1));
+    let tickets = start(&mut routing, 60_000, 0, true);
+    let waits = |routing: &mut Routing, at_ms, tokens, claim| {
+        let (_, fits) = routing.explain(ms(at_ms), &request(tokens), &cold, claim).unwrap();
+        fits[&WorkerId(0)] == Fit::Later(Obstacle::Responses)
+    };
+    let background = Claim {
+        class: -10,
+        waited: ms(20_000),
+        ..Claim::default()
+    };
+    for (tokens, claim, expected) in [
+        (LONG, with_targets(), true),
+        (1_000, with_targets(), false),
+        (
+            LONG,
+            Claim {
+                waited: ms(6_000),
+                ..with_targets()
+            },
+            false,
+        ),
+        (
+            LONG,
+            Claim {
+                deadline: Some(ms(3_000)),
+                ..with_targets()
+            },
+            false,
+        ),
+        (LONG, background, true),
+        (LONG, Claim { class: 0, ..background }, false),
+    ] {
+        assert_eq!(
+            waits(&mut routing, 60_000, tokens, claim),
+            expected,
+            "{tokens} tokens, {claim:?}"
+        );
+    }
+    assert!(!waits(&mut routing, 65_000, LONG, background), "they have gained slack");
+    for ticket in tickets.into_iter().chain(start(&mut routing, 65_000, 0, true)) {
+        routing.finish(ms(65_000), ticket, Ending::Cancelled, None);
+    }
+    assert!(!waits(&mut routing, 65_000, LONG, with_targets()), "they have ended");
+}
