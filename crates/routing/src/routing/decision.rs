@@ -163,7 +163,7 @@ impl Routing {
             hand_overs: &self.hand_overs,
             ordinal: self.ordinal,
             ahead,
-            aim,
+            aim: self.queues.limits.map(|_| aim).unwrap_or_default(),
         };
         let mut rated = rater.rate(now, request, &|worker| reuse.reuse(worker));
         let (ordinal, draw) = (self.ordinal, seeded_random::hash_pair(self.config.seed, self.ordinal));

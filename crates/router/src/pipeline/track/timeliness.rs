@@ -64,6 +64,8 @@ impl Timeliness {
     fn end(&mut self, outcome: impl FnOnce(&Timed) -> Option<Outcome>) {
         if let Some(timed) = self.0.take()
             && let Some(outcome) = outcome(&timed)
+            // If it couldn't have counted as in time, its failure doesn't count either.
+            && (outcome != Outcome::Unserved || timed.is_streamed || !timed.targets.contains(&None))
         {
             timed.metrics.count(&timed.pool, outcome);
         }
