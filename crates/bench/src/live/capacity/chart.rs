@@ -142,6 +142,7 @@ mod tests {
             }
         });
         let svg = svg(&Report {
+            engines_needed: Vec::new(),
             measurements: measurements.into(),
         });
         assert!(svg.contains("points=\"222.0,258.0 396.0,108.0\""), "{svg}");
