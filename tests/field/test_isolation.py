@@ -179,10 +179,11 @@ def test_longest_wait_ends_a_hold_for_the_working_set(today, send, limit, stream
         send(router, request(length=100, max_tokens=ENDLESS, ignore_eos=True))
         wait_until("the engine is full", lambda: state(engine)["waiting"] == 1)
         # The limit doesn't apply to this one.
-        send(router, request(length=100, stream=not streams), LOW)
+        send(router, request(length=1_200, stream=not streams), LOW)
         wait_until("the hold begins", lambda: reasons(router) == ["working_set"])
         first.close()
-        send(router, request(length=100, stream=streams))
+        # A shorter prompt of this class would be spared the hold.
+        send(router, request(length=1_200, stream=streams))
         found = wait_until("one leaves the queue", lambda: exits(router))
         return found if reasons(router) == ["working_set"] else None
 

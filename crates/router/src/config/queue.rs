@@ -80,21 +80,6 @@ impl QueueConfig {
     }
 }
 
-impl super::Config {
-    /// The targets that a pool has of its own.
-    pub(crate) fn own_targets(&self, pool: &str) -> TargetsConfig {
-        let own = self.pool.iter().find(|own| own.name == pool);
-        TargetsConfig {
-            target_ttft_ms: own.and_then(|own| own.target_ttft_ms),
-            target_tpot_ms: own.and_then(|own| own.target_tpot_ms),
-        }
-    }
-
-    pub(crate) fn targets_of(&self, pool: &str) -> Targets {
-        self.own_targets(pool).over(self.queue.targets())
-    }
-}
-
 impl Default for QueueConfig {
     fn default() -> Self {
         Self {

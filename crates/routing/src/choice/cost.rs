@@ -129,7 +129,7 @@ pub struct Inputs {
 }
 
 /// Load penalty of a pool with this `utilization` (a fraction of [`FULL_UTILIZATION`]). `prefix_in_flight` is
-/// whether requests in flight are computing the prompt's prefix. `has_goals`: responses have a target for each token.
+/// whether requests in flight are computing the prompt's prefix for the first time. `has_goals`: responses have a target for each token.
 pub(crate) fn load_penalty_percent(utilization: u64, prefix_in_flight: bool, has_goals: bool) -> u32 {
     let min = if prefix_in_flight {
         LOAD_PENALTY_IN_FLIGHT_PERCENT

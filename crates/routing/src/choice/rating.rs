@@ -15,7 +15,7 @@ use crate::fleet::suitability::Requirements;
 use crate::ids::Slot;
 use crate::load::adapter_slots::Adapter;
 use crate::model::speeds::time_us;
-use crate::queue::fit::Ahead;
+use crate::queue::{fit::Ahead, gate::Gate};
 use crate::{IneligibleReason, KeySource, Load, Micros, ONE_MISS, RequestFacts, Reuse, ViewState, WorkerFacts};
 use crate::{cache::Caches, fleet::Fleet, load::ledger::Ledger};
 
@@ -86,14 +86,16 @@ impl Rater<'_> {
             in_flight_tokens >= cached + half || in_flight_tokens >= before() + half
         };
         let cold = in_flight_tokens > half && slots.iter().all(lacked_half);
-        // One copy is made at a time.
+        // A prefix that has only just been computed may be that of one burst. It gets one copy at a time.
         let computes_half = |slot: &Slot| {
             let blocks = speculative.blocks(*slot);
             (blocks - speculative.cached_before(*slot, blocks)) * block > half
         };
-        let is_copied = cold || (in_flight_tokens > half && slots.iter().any(computes_half));
+        let is_new = |slot: &Slot| reuse_of(*slot).gpu <= half || speculative.blocks(*slot) * block > half;
+        let is_copied =
+            cold || (in_flight_tokens > half && slots.iter().any(computes_half) && slots.iter().all(is_new));
         let has_goals = self.aim.goal.is_some() || self.ledger.has_goals();
-        let load_penalty_percent = cost::load_penalty_percent(fleet.utilization(request.pool), is_copied, has_goals);
+        let load_penalty_percent = cost::load_penalty_percent(fleet.utilization(request.pool), cold, has_goals);
         let gate = fleet.gate(request.pool);
         let mut candidates = Vec::with_capacity(slots.len());
         for &slot in slots {
@@ -184,8 +186,8 @@ impl Rater<'_> {
                 batch_us: if cold { 0 } else { costs.batch_us },
                 pause_percent: costs.pause_percent,
                 memory_ns_per_token: costs.memory_ns_per_token,
-                // A store keeps what a copy evicts.
-                copies_cost: cached.shared == 0,
+                // Evictions matter if conversations depend on the caches, and no store keeps their blocks.
+                copies_cost: cached.peer > 0 && cached.shared == 0 && gate.is_some_and(Gate::has_valuable_caches),
                 risk: Risk {
                     left_us: u32::try_from(self.aim.left.0).unwrap_or(0),
                     ..Risk::default()
@@ -216,7 +218,7 @@ impl Rater<'_> {
             aim: self.aim,
             ..Rated::default()
         };
-        // While a prefix is being computed, requests wait for that, not for another copy.
+        // While a new prefix is being computed, requests wait for that, not for another copy.
         if !is_copied {
             self.caches.hot_prefixes.credit_replication(request, &mut rated);
         }

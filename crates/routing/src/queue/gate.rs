@@ -42,6 +42,7 @@ pub(crate) struct Gate {
     capacity_tokens: u64,
     /// `None` if the caches hardly matter for throughput, or nothing is known.
     plan: Option<Plan>,
+    is_repeated: bool,
     next_update: Micros,
     /// No conversation begins before this time.
     next_begin: Micros,
@@ -113,6 +114,7 @@ impl Gate {
             }
         }
         let (shape, running) = (self.traffic.shape(now), self.set.running_tokens());
+        self.is_repeated = shape.is_some_and(|shape| shape.unrepeated.last() < Some(&0.5));
         let was_limited = self.limit().is_some();
         if was_limited && waiting > 0 && self.useful_share() > LOSSLESS_FROM {
             self.retention.probe();
@@ -137,6 +139,11 @@ impl Gate {
 
     pub(crate) fn plan(&self) -> Option<Plan> {
         self.plan
+    }
+
+    /// Whether most prompt tokens are repeated by a later turn, or the caches decide how much the pool serves.
+    pub(crate) fn has_valuable_caches(&self) -> bool {
+        self.is_repeated || self.plan.is_some()
     }
 
     fn limit(&self) -> Option<Plan> {

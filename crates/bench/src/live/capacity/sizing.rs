@@ -58,8 +58,9 @@ impl Shares {
         };
         match self.bounds() {
             [Some((few, _)), Some((many, _))] => (many - few > (many / 5).max(1)).then_some(few.midpoint(many)),
-            [Some(few), None] => Some((guess(few) as u32 + 1).min(ENGINES_MAX as u32)).filter(|next| *next > few.0),
-            [None, Some(many)] => (many.0 > 1).then(|| (guess(many) as u32).clamp(1, many.0 - 1)),
+            [Some(few), None] => Some(((guess(few) as u32).max(few.0 + few.0 / 6) + 1).min(ENGINES_MAX as u32))
+                .filter(|next| *next > few.0),
+            [None, Some(many)] => (many.0 > 1).then(|| (guess(many) as u32).clamp(1, many.0 - 1 - many.0 / 8)),
             [None, None] => None,
         }
     }
