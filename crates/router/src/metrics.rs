@@ -152,6 +152,7 @@ pub(crate) struct Metrics {
     pub bounded: Family<Reason, Counter>,
     pub samples: Family<Reason, Counter>,
     pub queue: queue::QueueMetrics,
+    pub targets: targets::TargetMetrics,
     pub savings: Arc<Savings>,
 }
 
@@ -330,6 +331,7 @@ impl Metrics {
                      different",
                 ),
                 queue: queue::QueueMetrics::new(r),
+                targets: targets::TargetMetrics::new(r),
                 savings: Arc::new(Savings::new(r)),
             }
         });

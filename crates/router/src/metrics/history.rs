@@ -84,8 +84,8 @@ impl History {
             predicted_tokens: metrics.overlap_tokens.get(),
             reported_prompt_tokens: metrics.audited_prompt_tokens.get(),
             reported_cached_tokens: metrics.cached_tokens.get(),
-            requests_in_time: metrics.queue.targets.in_time.get(),
-            target_requests: metrics.queue.targets.all.get(),
+            requests_in_time: metrics.targets.in_time.get(),
+            target_requests: metrics.targets.all.get(),
         };
         self.push(at_ms, in_flight, now);
     }

@@ -10,7 +10,6 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry};
 
 use super::exits::Left;
-use super::targets::TargetMetrics;
 
 /// Label of metrics by pool.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -56,7 +55,6 @@ pub(crate) struct PoolTime {
 pub(crate) struct QueueMetrics {
     pub requests: Family<PoolReason, Gauge>,
     pub bytes: Family<PoolLabel, Gauge>,
-    pub targets: TargetMetrics,
     pub wait_seconds: Histogram,
     exits: Family<PoolReason, Counter>,
     pub saturation: Family<PoolLabel, Gauge<f64, AtomicU64>>,
@@ -90,7 +88,6 @@ impl QueueMetrics {
                 "Bodies of the requests that wait in this router",
                 Family::default(),
             ),
-            targets: TargetMetrics::new(r),
             wait_seconds: add(
                 r,
                 "queue_wait_seconds",

@@ -279,7 +279,7 @@ impl WaitingRoom {
     /// Has a request counted for its targets.
     fn time(&self, exchange: &mut Exchange, pool: &str, head: &RequestHead, parsed: &Parsed) {
         if parsed.endpoint != Endpoint::Other {
-            let metrics = &self.metrics.queue.targets;
+            let metrics = &self.metrics.targets;
             exchange
                 .timeliness
                 .begin(metrics, pool, &parsed.claim, head.received, parsed.streamed);
