@@ -51,7 +51,7 @@ def test_second_turns_hit_on_engines_with_either_template(today):
         rounds = iter(range(step * 1_000, step * 1_000 + 1_000))
         today.eventually("status names the difference", 0, lambda: router.reaches(engines) and router.status()["pools"][0]["tokens_differ"])
         today.eventually("all second turns hit", 0, lambda rounds=rounds: hits(next(rounds)) == 12)
-        today.eventually("the finding follows", 0, lambda step=step: ("mixed_tokens" in json.dumps(router.status()["findings"])) == (step < 2))
+        today.eventually("findings follow", 0, lambda step=step: ("mixed_tokens" in json.dumps(router.status()["findings"])) == (step < 2))
 
 
 def test_name_is_served_by_all_pools_that_have_it(today):
