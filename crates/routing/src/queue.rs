@@ -69,7 +69,7 @@ impl Queues {
         all.filter(|(_, line)| !line.is_empty())
     }
 
-    /// What the other routers are told.
+    /// The summaries that are sent to the other routers.
     pub(crate) fn summaries(&self, now: Micros) -> impl Iterator<Item = PoolQueue> {
         self.lines().map(move |(pool, _)| self.by_pool[pool].summary(now))
     }
