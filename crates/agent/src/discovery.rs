@@ -230,11 +230,16 @@ pub async fn discover(http: &EngineHttp, config: &EngineConfig) -> Result<Engine
     Ok(facts)
 }
 
-/// Joins the settings that are given, except those that say that the engine's default holds.
-pub(crate) fn chosen_settings<'a>(settings: impl IntoIterator<Item = Option<&'a str>>) -> String {
-    let given = settings.into_iter().flatten();
-    let chosen = given.filter(|value| !matches!(*value, "" | "auto" | "default" | "None"));
-    chosen.collect::<Vec<_>>().join(" ")
+/// The reply of a route that not every engine has.
+async fn optional(http: &EngineHttp, path: &str) -> Result<Value, DiscoveryError> {
+    match http.json_within(crate::engine_http::SCHEDULER_TIMEOUT, path).await {
+        // The engine may be busy. Without the reply, it would be taken for another revision.
+        Err(source @ EngineHttpError::Failed { .. }) => Err(DiscoveryError::Http {
+            engine: http.base().to_owned(),
+            source,
+        }),
+        reply => Ok(reply.unwrap_or_default()),
+    }
 }
 
 /// The engine type, from the owner of the models and the names on the metrics page. Engines of unknown types often

@@ -82,7 +82,9 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
     outcomes::check(&fleet, &mut findings);
     pods::check(&fleet, &mut findings);
     engines::check(&fleet, &mut findings);
-    events::check(&fleet, &mut findings);
+    if !fleet.is_training {
+        events::check(&fleet, &mut findings);
+    }
     caches::check(&fleet, &mut findings);
     stores::check(&fleet, &mut findings);
     tokens::check(&fleet, &mut findings);

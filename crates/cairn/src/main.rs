@@ -6,6 +6,7 @@ mod doctor;
 mod index;
 mod inspect;
 mod manual;
+mod open_files;
 mod replay;
 mod role;
 mod signals;

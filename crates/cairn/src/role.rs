@@ -2,6 +2,7 @@
 
 pub mod lenient;
 mod roles;
+mod router_args;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,6 +18,7 @@ use serde_json::Value;
 use crate::signals::{ShutdownSignals, survive_hangup};
 
 pub use roles::{AgentRole, EngineRole, IndexRole, RouterRole, TierRole};
+pub use router_args::{RouterArgs, run_router};
 
 /// Arguments of every role.
 #[derive(Args, Debug)]
@@ -41,16 +43,6 @@ pub struct RoleArgs {
     /// Exit when standard input closes, so that the role never outlives the `cairn up` that started it.
     #[arg(long, hide = true)]
     end_with_stdin: bool,
-}
-
-/// Arguments of `cairn router`.
-#[derive(Args, Debug)]
-pub struct RouterArgs {
-    #[command(flatten)]
-    role: RoleArgs,
-    /// Log a line for each request; same as `access_log = true` in the configuration.
-    #[arg(long)]
-    access_log: bool,
 }
 
 /// A role of this binary.
@@ -98,29 +90,26 @@ pub trait RunningRole {
 /// Time for a graceful shutdown after the first signal; a second signal skips the rest of it.
 const STOP_GRACE: Duration = Duration::from_secs(30);
 
-/// Runs a router until a shutdown request or a fatal error.
-pub fn run_router(args: RouterArgs) -> anyhow::Result<()> {
-    run_with::<RouterRole>(args.role, |config| {
-        config.access_log |= args.access_log;
-        crate::allocator::choose_for_router(config.io_thread_count());
-    })
-}
-
 /// Runs a role until a shutdown request or a fatal error.
 pub fn run<R: Role>(args: RoleArgs) -> anyhow::Result<()> {
-    run_with::<R>(args, |_| {})
+    run_with::<R>(args, None, |_| {})
 }
 
-/// Runs a role whose arguments change its configuration.
-fn run_with<R: Role>(args: RoleArgs, change: impl FnOnce(&mut R::Config)) -> anyhow::Result<()> {
+/// Runs a role whose arguments change its configuration. With a `default`, it needs no file.
+fn run_with<R: Role>(
+    args: RoleArgs,
+    default: Option<R::Config>,
+    change: impl FnOnce(&mut R::Config),
+) -> anyhow::Result<()> {
     if args.print_config {
         output::line(settings::commented::<R::Config>().trim_end());
         return Ok(());
     }
-    let Some(path) = args.check_config.iter().flatten().chain(&args.config).next() else {
-        bail!("--config FILE is missing; --print-config prints a configuration to start from")
+    let path = args.check_config.iter().flatten().chain(&args.config).next();
+    let mut config = match path {
+        Some(path) => read_config::<R>(path)?,
+        None => default.context("--config FILE is missing; --print-config prints a configuration to start from")?,
     };
-    let mut config: R::Config = read_config::<R>(path)?;
     R::apply_environment(&mut config)?;
     change(&mut config);
     if let Some(file) = &args.cluster_token_file {
@@ -135,7 +124,11 @@ fn run_with<R: Role>(args: RoleArgs, change: impl FnOnce(&mut R::Config)) -> any
     let runtime = runtime.enable_all().build().context("cannot start the async runtime")?;
     if args.check_config.is_some() {
         let _inside = runtime.enter();
-        return check::<R>(config, path, args.json);
+        return check::<R>(
+            config,
+            path.map_or(Path::new("the configuration"), |path| path),
+            args.json,
+        );
     }
     let outcome = runtime.block_on(serve::<R>(config, &args));
     runtime.shutdown_timeout(Duration::from_millis(500));

@@ -10,7 +10,7 @@ use cairn_agent::observer::observe;
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::output;
 use cairn_survey::{Observation, Part, Report, Survey};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -32,14 +32,7 @@ pub fn run(args: &SurveyArgs) -> anyhow::Result<()> {
         output_file::check("--html", file)?;
     }
     // Each worker needs two sockets. If this fails, the report names the engines that got none.
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    );
+    crate::open_files::raise_limit();
     let interrupt = Interrupt::watch()?;
     let report = block_on(collect(args, &interrupt))?;
     if args.json {

@@ -28,6 +28,30 @@ pub struct Revision {
 }
 
 impl Revision {
+    /// Joins the settings that are given, except those that say that the engine's default holds.
+    pub fn chosen<'a>(settings: impl IntoIterator<Item = Option<&'a str>>) -> String {
+        let given = settings.into_iter().flatten();
+        let chosen = given.filter(|value| !matches!(*value, "" | "auto" | "default" | "None"));
+        chosen.collect::<Vec<_>>().join(" ")
+    }
+
+    /// The text of a revision after its engine has loaded other weights. One that is only a name stays as it is.
+    #[must_use]
+    pub fn with_weights(text: &str, model: &str, weights: String) -> String {
+        let model = model.trim_end_matches('/').to_owned();
+        let new = Self {
+            model,
+            weights,
+            ..Self::default()
+        }
+        .to_string();
+        let parts = text.split(", ").filter(|part| !part.starts_with("weights "));
+        parts
+            .map(|part| if part.starts_with("model ") { &*new } else { part })
+            .collect::<Vec<_>>()
+            .join(", ")
+    }
+
     /// Whether the text of a revision changes with new weights under the same path. Hugging Face's cache has the commit in its
     /// paths.
     #[must_use]

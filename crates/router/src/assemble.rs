@@ -36,7 +36,8 @@ pub(crate) fn assemble(
     tenants: Tenants,
     credentials: &Credentials,
 ) -> Front {
-    let (config, cluster) = (Arc::new(config), Arc::new(Cluster::new(engine_keys)));
+    let cluster = Arc::new(Cluster::new(&config, engine_keys));
+    let config = Arc::new(config);
     cluster.memory.open(&config.data_dir);
     let proxy = proxy(&config, &cluster, Arc::new(routing), tenants, credentials);
     let admission = Arc::new(Admission::new(proxy.metrics.in_flight.clone()));

@@ -1,21 +1,24 @@
 //! The router's configuration: fields, defaults and validation.
 
 mod picker;
+mod pool;
 mod queue;
+mod training;
+mod validate;
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use cairn_index::Role;
 use cairn_routing::PolicyConfig;
 use cairn_telemetry::{ConfigWarning, TelemetryConfig};
-use cairn_tokens::ContentFormatOption;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::runtime::io_threads::{self, IO_THREADS_MAX};
+use crate::runtime::io_threads;
 pub use picker::{PickerConfig, PickerTls};
+pub use pool::PoolConfig;
 pub use queue::{QueueConfig, TargetsConfig};
+pub use training::TrainingConfig;
 
 /// The configuration of a router.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -113,6 +116,8 @@ pub struct Config {
     pub queue: QueueConfig,
     /// The endpoint picker for gateways.
     pub picker: PickerConfig,
+    /// The routes and defaults for a training job.
+    pub training: TrainingConfig,
     /// Tokens and TLS. Required if `listen`, `metrics_listen` or an index node isn't on a loopback address.
     pub security: cairn_net::security::Security,
     /// Logs and traces.
@@ -152,6 +157,19 @@ fn one() -> u32 {
 }
 
 impl EngineConfig {
+    /// The engine at a URL, with default settings.
+    #[must_use]
+    pub fn at(url: &str) -> Self {
+        Self {
+            url: url.into(),
+            role: both(),
+            ranks: 1,
+            pool: String::new(),
+            allow_link_local: false,
+            api_key_file: String::new(),
+        }
+    }
+
     /// The role; `None` if the text isn't a valid one.
     #[must_use]
     pub fn parsed_role(&self) -> Option<Role> {
@@ -160,84 +178,6 @@ impl EngineConfig {
             "prefill" => Some(Role::Prefill),
             "decode" => Some(Role::Decode),
             _ => None,
-        }
-    }
-}
-
-/// Settings of one pool under `[[pool]]`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, default)]
-pub struct PoolConfig {
-    /// The pool's name.
-    #[schemars(example = "my-model")]
-    pub name: String,
-    /// Directory with `tokenizer.json` and `tokenizer_config.json`, or `hf://owner/name` with an optional `@revision`; empty to
-    /// search for it.
-    pub tokenizer: String,
-    /// Routing policy; empty for that of the cluster or the router.
-    pub policy: String,
-    /// Replaces `queue.target_ttft_ms` for this pool. 0: no target.
-    #[schemars(example = 10_000)]
-    pub target_ttft_ms: Option<u64>,
-    /// Replaces `queue.target_tpot_ms` for this pool. 0: no target.
-    #[schemars(example = 50)]
-    pub target_tpot_ms: Option<u64>,
-    /// File with the chat template of its engines (vLLM's `--chat-template`); empty for the model's own.
-    pub chat_template: String,
-    /// In which form its engines pass message content to the template (vLLM's `--chat-template-content-format`). `auto`,
-    /// `string` or `openai`.
-    #[schemars(with = "String")]
-    pub chat_template_content_format: ContentFormatOption,
-    /// Whether its engines accept a chat template in a request (vLLM's `--trust-request-chat-template`).
-    pub trust_request_chat_template: bool,
-    /// Template variables that its engines use for every request (vLLM's `--default-chat-template-kwargs`).
-    pub default_chat_template_kwargs: serde_json::Map<String, serde_json::Value>,
-    /// Whether its engines hide tools from the model if `tool_choice` is `none` (vLLM's
-    /// `--exclude-tools-when-tool-choice-none`).
-    pub exclude_tools_when_tool_choice_none: bool,
-    /// Parameters of the policy, such as `{ prefix_length = 8192 }` for `prefix`.
-    #[schemars(with = "serde_json::Value")]
-    pub options: std::collections::BTreeMap<String, toml::Value>,
-}
-
-impl PoolConfig {
-    /// The policy called `name` with the options of this pool. A policy without options ignores them, so that they don't
-    /// prevent the cluster from changing to it.
-    ///
-    /// # Errors
-    /// The name or an option is unknown or invalid.
-    pub(crate) fn with_options(&self, name: &str) -> Result<PolicyConfig, String> {
-        if self.options.is_empty() {
-            return PolicyConfig::by_name(name).map_err(|e| e.to_string());
-        }
-        let mut table: toml::Table = self.options.clone().into_iter().collect();
-        table.insert("name".into(), toml::Value::String(name.into()));
-        let policy: PolicyConfig = table.try_into().map_err(|e: toml::de::Error| e.to_string())?;
-        policy.build().map_err(|e| e.to_string())?;
-        Ok(policy)
-    }
-
-    /// Why `options` have no effect, if they have none. `default` is the router's policy.
-    fn options_problem(&self, default: &str) -> Option<String> {
-        let uses_all = |name: &str| {
-            let parameters = self
-                .with_options(name)
-                .ok()
-                .and_then(|policy| toml::Table::try_from(policy).ok());
-            parameters.is_some_and(|parameters| self.options.keys().all(|key| parameters.contains_key(key)))
-        };
-        // Without a policy of its own, the pool has that of the cluster, which may be any.
-        let (name, are_used) = match self.policy.as_str() {
-            "" => (default, PolicyConfig::NAMES.into_iter().any(uses_all)),
-            own => (own, uses_all(own)),
-        };
-        match self.with_options(name) {
-            Err(error) => Some(format!(
-                "the policy {name} rejects them ({}), so the pool uses kv instead",
-                error.trim().replace('\n', " ")
-            )),
-            Ok(_) if are_used => None,
-            Ok(_) => Some(format!("the policy {name} has no such options, so they are ignored")),
         }
     }
 }
@@ -295,6 +235,7 @@ impl Default for Config {
             tenants_file: String::new(),
             queue: QueueConfig::default(),
             picker: PickerConfig::default(),
+            training: TrainingConfig::default(),
             tokenizer: String::new(),
             download_tokenizers: true,
             session_header: String::new(),
@@ -384,176 +325,6 @@ impl Config {
             }
         }
     }
-
-    /// Two settings whose addresses can't both be bound.
-    fn shared_port(&self) -> Option<(&'static str, &'static str)> {
-        let all = [
-            ("listen", &self.listen),
-            ("metrics_listen", &self.metrics_listen),
-            ("picker.listen", &self.picker.listen),
-            ("picker.health_listen", &self.picker.health_listen),
-        ];
-        let all = all.map(|(field, text)| (field, text.parse::<SocketAddr>().ok().filter(|at| at.port() != 0)));
-        let overlap = |(a, b): (SocketAddr, SocketAddr)| {
-            let is_any = a.is_ipv4() == b.is_ipv4() && (a.ip().is_unspecified() || b.ip().is_unspecified());
-            a.port() == b.port() && (a.ip() == b.ip() || is_any)
-        };
-        all.iter().enumerate().find_map(|(at, (field, address))| {
-            let (other, _) = all[..at]
-                .iter()
-                .find(|(_, other)| address.zip(*other).is_some_and(overlap))?;
-            Some((*field, *other))
-        })
-    }
-
-    /// Checks all fields without using the network or reading files.
-    ///
-    /// # Errors
-    /// The first invalid field.
-    pub fn validate(&self) -> Result<(), ConfigError> {
-        let wrong = |field: &str, problem: String| {
-            Err(ConfigError {
-                field: field.into(),
-                problem,
-            })
-        };
-        if self.listen.parse::<SocketAddr>().is_err() {
-            return wrong(
-                "listen",
-                format!(
-                    "{:?} is not an IP address with a port; write one such as \"127.0.0.1:8080\"",
-                    self.listen
-                ),
-            );
-        }
-        if !self.metrics_listen.is_empty() && self.metrics_listen.parse::<SocketAddr>().is_err() {
-            return wrong(
-                "metrics_listen",
-                format!(
-                    "{:?} is not an IP address with a port; write one such as \"127.0.0.1:9090\", or \"\" for none",
-                    self.metrics_listen
-                ),
-            );
-        }
-        if let Some((field, problem)) = self.picker.problem(self.security.tls_cert_file.is_some()) {
-            return wrong(field, problem);
-        }
-        if let Some((field, other)) = self.shared_port() {
-            return wrong(field, format!("has the same port as {other}; choose another one"));
-        }
-        if let Err(error) = PolicyConfig::by_name(&self.policy) {
-            return wrong("policy", error.to_string());
-        }
-        if let Err(error) = PolicyConfig::from_label(&self.shadow_policy) {
-            return wrong("shadow_policy", error.to_string());
-        }
-        if !self.session_header.is_empty() && http::HeaderName::try_from(&self.session_header).is_err() {
-            return wrong(
-                "session_header",
-                "is not the name of a header; write one such as \"x-thread-id\"".into(),
-            );
-        }
-        for (i, index) in self.index.iter().enumerate() {
-            let with_scheme = if index.contains("://") {
-                index.clone()
-            } else {
-                format!("http://{index}")
-            };
-            check_url(&format!("index[{i}]"), &with_scheme)?;
-        }
-        for (i, engine) in self.engine.iter().enumerate() {
-            check_url(&format!("engine[{i}].url"), &engine.url)?;
-            let host = url::Url::parse(&engine.url).ok();
-            let host = host.as_ref().and_then(url::Url::host_str);
-            if !engine.allow_link_local && host.is_some_and(cairn_net::security::names_link_local) {
-                let problem =
-                    "is a link-local or metadata address; if an engine has this address, set allow_link_local = true";
-                return wrong(&format!("engine[{i}].url"), problem.into());
-            }
-            if engine.parsed_role().is_none() {
-                return wrong(
-                    &format!("engine[{i}].role"),
-                    format!(
-                        "{:?} is not a role; write \"both\", \"prefill\" or \"decode\"",
-                        engine.role
-                    ),
-                );
-            }
-            if engine.ranks == 0 || engine.ranks > RANKS_MAX {
-                return wrong(&format!("engine[{i}].ranks"), format!("must be 1 to {RANKS_MAX}"));
-            }
-            if self.engine[..i].iter().any(|other| other.url == engine.url) {
-                return wrong(
-                    &format!("engine[{i}].url"),
-                    format!("{} is listed twice; remove one", engine.url),
-                );
-            }
-        }
-        for (i, origin) in self.cors_origins.iter().enumerate() {
-            let parsed = url::Url::parse(origin);
-            if origin != "*" && !parsed.is_ok_and(|url| url.origin().ascii_serialization() == *origin) {
-                return wrong(
-                    &format!("cors_origins[{i}]"),
-                    format!(
-                        "{origin:?} is not an origin; write scheme and host such as \"https://chat.example\", or \"*\""
-                    ),
-                );
-            }
-        }
-        for (i, pool) in self.pool.iter().enumerate() {
-            if pool.name.is_empty() {
-                return wrong(
-                    &format!("pool[{i}].name"),
-                    "is missing; write the name of the pool to configure".into(),
-                );
-            }
-            if let Err(error) = PolicyConfig::by_name(&pool.policy) {
-                return wrong(&format!("pool[{i}].policy"), error.to_string());
-            }
-        }
-        for (field, value, min) in [
-            ("max_body_bytes", self.max_body_bytes as u64, 1_024),
-            (
-                "body_memory_bytes",
-                self.body_memory_bytes as u64,
-                self.max_body_bytes as u64,
-            ),
-            ("body_timeout_ms", self.body_timeout_ms, 1),
-            ("max_connections", self.max_connections as u64, 1),
-            ("idle_timeout_ms", self.idle_timeout_ms, 1_000),
-            ("connect_timeout_ms", self.connect_timeout_ms, 1),
-            ("health_check_interval_ms", self.health_check_interval_ms, 50),
-        ] {
-            if value < min {
-                return wrong(field, format!("{value} is too small; write at least {min}"));
-            }
-        }
-        if self.io_threads > IO_THREADS_MAX {
-            return wrong(
-                "io_threads",
-                format!(
-                    "{} is too large; write at most {IO_THREADS_MAX}, or 0 for one thread per core",
-                    self.io_threads
-                ),
-            );
-        }
-        Ok(())
-    }
-}
-
-/// Maximum number of ranks of an engine; more than any has.
-const RANKS_MAX: u32 = 1_024;
-
-fn check_url(field: &str, text: &str) -> Result<(), ConfigError> {
-    let valid = url::Url::parse(text)
-        .is_ok_and(|url| matches!(url.scheme(), "http" | "https") && url.host().is_some() && url.username().is_empty());
-    if valid {
-        return Ok(());
-    }
-    Err(ConfigError {
-        field: field.into(),
-        problem: format!("{text:?} is not a base URL; write one such as \"http://127.0.0.1:8000\""),
-    })
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ pub(crate) struct ApiError {
     pub code: &'static str,
     /// OpenAI's `param`: the field at fault.
     pub param: Option<&'static str>,
-    /// What is wrong and what to do.
+    /// What is wrong and what to do. With status 200, it is the whole body of an aborted response.
     pub message: String,
     /// Value of the `retry-after` header in seconds.
     pub retry_after: Option<u32>,

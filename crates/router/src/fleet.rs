@@ -4,19 +4,23 @@
 //! A fleet is immutable, so that requests read it without a lock. It is rebuilt when the registry, an engine's health
 //! or an engine's models change.
 
+pub(crate) mod adapter_versions;
 pub(crate) mod cluster;
 pub(crate) mod edit_tests;
 pub(crate) mod edits;
 pub(crate) mod engines;
 pub(crate) mod examine;
 pub(crate) mod health_checks;
+pub(crate) mod listed;
 pub(crate) mod load_sync;
 pub(crate) mod memory;
 pub(crate) mod own_requests;
+pub(crate) mod pause;
 pub(crate) mod pool;
 pub(crate) mod properties;
 pub(crate) mod registry;
 pub(crate) mod revision;
+pub(crate) mod settings;
 pub(crate) mod store_check;
 pub(crate) mod target;
 pub(crate) mod trial;
@@ -26,19 +30,15 @@ pub(crate) mod watch;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use cairn_blocks::{BlockSize, ClusterSeed};
-use cairn_index::{ByWorker, DegradedReason, Registry, Role, Source, SyncState, WorkerId, WorkerSpec};
+use cairn_blocks::ClusterSeed;
+use cairn_index::{ByWorker, DegradedReason, Registry, Source, SyncState, WorkerId};
 
-use crate::config::{Config, EngineConfig};
 use crate::fleet::engines::{Engine, Engines};
-use crate::fleet::pool::{Pool, UNKNOWN_POOL, Worker};
+use crate::fleet::pool::{Pool, Worker};
 use crate::fleet::revision::Revision;
 use crate::fleet::target::Target;
-
-/// First worker id of configured engines that aren't in the registry. The registry's own ids count up from 0.
-const STATIC_IDS_FROM: u32 = 1 << 31;
-/// Number of ids reserved for the ranks of each configured engine.
-const STATIC_IDS_PER_ENGINE: u32 = 1_024;
+use adapter_versions::Kept;
+use listed::Listed;
 
 /// All pools and workers.
 pub(crate) struct Fleet {
@@ -48,6 +48,8 @@ pub(crate) struct Fleet {
     pub pools: Vec<Arc<Pool>>,
     /// Names that engines have served or that are configured, each with its pool. They may have no engine now.
     pub known: HashMap<String, String>,
+    /// It has all that was known at this time.
+    built: Option<std::time::Instant>,
     by_model: HashMap<String, ModelRef>,
     by_source: HashMap<String, WorkerId>,
     by_worker: ByWorker<(usize, usize)>,
@@ -71,6 +73,7 @@ impl Default for Fleet {
             seed: ClusterSeed(0),
             pools: Vec::new(),
             known: HashMap::new(),
+            built: None,
             by_model: HashMap::new(),
             by_source: HashMap::new(),
             by_worker: ByWorker::default(),
@@ -114,6 +117,10 @@ impl Fleet {
         Some((pool, &pool.workers[worker]))
     }
 
+    pub(crate) fn pool(&self, name: &str) -> Option<&Arc<Pool>> {
+        self.pools.iter().find(|pool| pool.name == name)
+    }
+
     /// Whether an engine's model isn't known yet.
     pub(crate) fn has_unknown(&self) -> bool {
         self.pools.iter().any(|pool| !pool.is_known())
@@ -141,9 +148,14 @@ impl Fleet {
             .flat_map(|pool| pool.workers.iter().map(move |worker| (pool, worker)))
     }
 
-    /// Builds a fleet from the registry, the configured engines and what the engines serve. Adds new engines to
+    /// Builds a fleet from the registry, the listed engines and what the engines serve. Adds new engines to
     /// `engines`, and returns them too.
-    pub(crate) fn build(registry: &Registry, config: &Config, engines: &Engines) -> (Self, Vec<Arc<Engine>>) {
+    pub(crate) fn build(
+        registry: &Registry,
+        listed: &[Listed],
+        kept: &Kept,
+        engines: &Engines,
+    ) -> (Self, Vec<Arc<Engine>>) {
         let mut pools = registered_pools(registry);
         let mut added = Vec::new();
         let mut engine_of = |url: &str| {
@@ -165,9 +177,9 @@ impl Fleet {
             pool.workers.push(Worker {
                 id,
                 adapters: adapters_of(&worker.spec.adapters, &engine),
+                revision: worker.spec.revision().map(|text| Revision::present(text, &engine)),
                 engine,
                 spec: Arc::new(worker.spec.without_revision()),
-                revision: worker.spec.revision().map(Revision::new),
                 draining: worker.draining,
                 sync_state: source.map_or(
                     SyncState::Degraded(DegradedReason::NoEvents),
@@ -177,8 +189,8 @@ impl Fleet {
                 incarnation: source.map_or(0, |s| s.incarnation.0),
             });
         }
-        for (position, configured) in (0u32..).zip(&config.engine) {
-            let Some(engine) = engine_of(&configured.url) else {
+        for listed in listed {
+            let Some(engine) = engine_of(&listed.config.url) else {
                 continue;
             };
             if pools
@@ -187,16 +199,13 @@ impl Fleet {
             {
                 continue;
             }
-            add_static(
-                &mut pools,
-                configured,
-                &engine,
-                STATIC_IDS_FROM + position * STATIC_IDS_PER_ENGINE,
-            );
+            listed.add_to(&mut pools, &engine);
         }
         // A store alone serves no model.
         pools.retain(|pool| pool.chunk_rules.is_empty() || !pool.workers.is_empty() || !pool.policy.is_empty());
         for pool in &mut pools {
+            kept.hide_outdated(pool);
+            pool.name_revisions();
             pool.complete();
         }
         pools.sort_by(|a, b| a.name.cmp(&b.name));
@@ -279,64 +288,12 @@ fn registered_pools(registry: &Registry) -> Vec<Pool> {
     registry.pools.iter().map(pool).collect()
 }
 
-/// Adds the ranks of a configured engine to the pool of its model. The first rank gets the id `first_id`.
-fn add_static(pools: &mut Vec<Pool>, configured: &EngineConfig, engine: &Arc<Engine>, first_id: u32) {
-    let served = engine.served().unwrap_or_default();
-    let name = match (configured.pool.as_str(), served.models.first()) {
-        ("", Some(model)) => model.clone(),
-        ("", None) => UNKNOWN_POOL.to_string(),
-        (pool, _) => pool.to_string(),
-    };
-    let at = pools
-        .iter()
-        .position(|pool| pool.name == name || (configured.pool.is_empty() && pool.models.contains(&name)));
-    let at = at.unwrap_or_else(|| {
-        pools.push(Pool::new(name));
-        pools.len() - 1
-    });
-    let pool = &mut pools[at];
-    for model in &served.models {
-        if !pool.models.contains(model) {
-            pool.models.push(model.clone());
-        }
-    }
-    for rank in 0..configured.ranks {
-        pool.workers.push(Worker {
-            id: WorkerId(first_id + rank),
-            engine: Arc::clone(engine),
-            spec: Arc::new(static_spec(configured, engine, rank)),
-            revision: None,
-            draining: false,
-            sync_state: SyncState::Degraded(DegradedReason::NoEvents),
-            source: String::new(),
-            incarnation: 0,
-            adapters: adapters_of(&[], engine),
-        });
-    }
-}
-
-fn static_spec(configured: &EngineConfig, engine: &Engine, rank: u32) -> WorkerSpec {
-    WorkerSpec {
-        engine_url: engine.url.clone(),
-        rank,
-        ranks: configured.ranks,
-        host: String::new(),
-        role: configured.parsed_role().unwrap_or(Role::Both),
-        engine_kind: engine.engine_type().as_str().into(),
-        engine_block_size: BlockSize::DEFAULT.tokens(),
-        capacity_blocks: 0,
-        max_num_seqs: 0,
-        max_batched_tokens: 0,
-        adapters: Vec::new(),
-        bootstrap: None,
-    }
-}
-
 /// The adapters that the engine lists. The registration may be that of an earlier run, so it counts only without that list.
 fn adapters_of(registered: &[String], engine: &Engine) -> Vec<String> {
-    let mut all = engine
-        .served()
-        .map_or_else(|| registered.to_vec(), |served| served.adapters.clone());
+    let mut all = engine.served().map_or_else(
+        || registered.to_vec(),
+        |served| served.adapters.keys().cloned().collect(),
+    );
     all.sort_unstable();
     all.dedup();
     all

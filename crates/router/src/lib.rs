@@ -25,5 +25,7 @@ mod start;
 pub mod testing;
 mod tokenize;
 
-pub use config::{Config, ConfigError, EngineConfig, PickerConfig, PickerTls, PoolConfig, QueueConfig, TenantConfig};
+pub use config::{
+    Config, ConfigError, EngineConfig, PickerConfig, PickerTls, PoolConfig, QueueConfig, TenantConfig, TrainingConfig,
+};
 pub use start::{Running, StartError, check, start};

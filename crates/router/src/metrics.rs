@@ -1,6 +1,7 @@
 //! The router's metrics: names, units, label values and bucket borders. All label sets are closed.
 
 pub(crate) mod exits;
+pub(crate) mod features;
 pub(crate) mod history;
 mod latency;
 pub(crate) mod queue;
@@ -125,6 +126,7 @@ pub(crate) struct Metrics {
     pub interrupted: Family<Reason, Counter>,
     pub kept_bytes: Gauge,
     pub decisions: CachedFamily<PolicyLabel>,
+    pub features: features::Features,
     pub hand_over_copies: Family<Reason, Counter>,
     pub shadow: Family<Reason, Counter>,
     pub shadow_new_tokens: Counter,
@@ -178,13 +180,13 @@ impl Metrics {
                     r,
                     "streams_ended",
                     "Engine responses by outcome: done, client_gone (client disconnected), upstream_cut \
-                     (engine's connection broke, or it was given up), failed (error or abort after status 200), empty (status \
+                     (engine's connection broke, or it was given up), aborted, failed (error after status 200), empty (status \
                      200 without a token)",
                 )),
                 retries: add(
                     r,
                     "retries",
-                    "Retries by cause: cut (engine's connection broke), error (status 5xx, or an error or abort before any \
+                    "Retries by cause: cut (engine's connection broke), error (status 5xx, or an error before any \
                      output), empty (status 200 without a token), edit (engine refused what the router added), back_pressure (status 429 or 503), stalled (engine \
                      makes no progress), gateway (a gateway used another endpoint than the picked one). \
                      no_budget: retries that the retry budget prevented. Retries after refused connections \
@@ -204,6 +206,7 @@ impl Metrics {
                     "Routing decisions by policy and by what was known of the prompt: tokens, partial_tokens, \
                      text",
                 )),
+                features: features::Features::default(),
                 hand_over_copies: add(
                     r,
                     "hand_over_copies",

@@ -3,6 +3,7 @@
 //!
 //! They take and return values, and know nothing of hyper. A front end moves the bytes.
 
+pub(crate) mod aborts;
 pub(crate) mod admit;
 pub(crate) mod choose;
 pub(crate) mod prepare;

@@ -15,12 +15,15 @@ use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Instant;
 
+use cairn_index::WorkerId;
 use cairn_routing::{Attempts, Ending, Failure, Plan, Refusal, Retry, Verdict};
 use http::{HeaderValue, Response, StatusCode, header};
 use tracing::Instrument;
 
 use crate::error::ApiError;
+use crate::fleet::Fleet;
 use crate::fleet::edit_tests::is_refusal;
+use crate::fleet::examine::survives;
 use crate::front::routes::{Route, route};
 use crate::metrics::Reason;
 use crate::pipeline::choose::Chosen;
@@ -76,8 +79,15 @@ impl Proxy {
             };
             let can_repeat = !upload.as_ref().is_some_and(Upload::has_begun);
             let ending = ending_of(&outcome.sent);
-            let failure = ending.and_then(Ending::failure);
-            if matches!(ending, Some(Ending::Refused | Ending::Failed(_))) {
+            let mut failure = ending.and_then(Ending::failure);
+            if ending == Some(Ending::Interrupted) {
+                exchange
+                    .rollout
+                    .iter()
+                    .for_each(|rollout| rollout.on_aborted(outcome.worker));
+                failure = Box::pin(self.cause_of_abort(&chosen.fleet, outcome.worker)).await;
+            }
+            if ending == Some(Ending::Refused) || failure.is_some() {
                 let unserved = Unserved {
                     outcome: &outcome,
                     failure,
@@ -134,6 +144,14 @@ impl Proxy {
         }
     }
 
+    /// `None` if a worker has aborted a request because somebody wanted that. The client then gets the response as it is.
+    async fn cause_of_abort(&self, fleet: &Fleet, worker: WorkerId) -> Option<Failure> {
+        let Some((_, worker)) = fleet.worker(worker) else {
+            return Some(Failure::Broken);
+        };
+        (!survives(&worker.engine, &self.upstream).await).then_some(Failure::Broken)
+    }
+
     /// The workers of the next attempt after one that didn't serve the request; `None` if the client gets that one's result.
     async fn next(
         &self,
@@ -159,8 +177,15 @@ impl Proxy {
         if !unserved.can_repeat || (administers && failure == Some(Failure::Errored)) {
             return Ok(None);
         }
-        // No engine has seen it, so it waits for one like a new request.
-        if failure == Some(Failure::Unreachable) && self.waiting_room.await_engine(request).await {
+        if failure == Some(Failure::Paused) {
+            // The other engines are probably paused too. From here on, their states say where the request can go.
+            self.preparer.cluster.read_again().await;
+            attempts.excluded.retain(|other| *other != worker);
+        }
+        // No engine has begun it, so it waits for one like a new request.
+        if matches!(failure, Some(Failure::Unreachable | Failure::Paused))
+            && self.waiting_room.await_engine(request).await
+        {
             attempts.excluded.clear();
         }
         let Ok(fleet) = self.preparer.refresh(request, &mut exchange.journal).await else {
@@ -261,10 +286,7 @@ impl Proxy {
         chosen: &Chosen,
         attempts: Option<&Attempts>,
     ) -> Result<Outcome, ApiError> {
-        let may_leave = |worker| {
-            let spare = |attempts| self.chooser.spare(request, attempts, Some(worker));
-            attempts.is_some_and(|attempts| spare(attempts).is_some_and(|spare| attempts.may_move(spare)))
-        };
+        let may_leave = |worker| attempts.is_some_and(|attempts| self.chooser.may_move(request, worker, attempts));
         poll_fn(|cx| {
             if let Poll::Ready(outcome) = sending.as_mut().poll(cx) {
                 return Poll::Ready(outcome);

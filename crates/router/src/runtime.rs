@@ -1,5 +1,6 @@
 //! Threads, timers and wakers.
 
+pub(crate) mod fresh;
 pub(crate) mod io_threads;
 pub(crate) mod ready_flag;
 pub(crate) mod timers;

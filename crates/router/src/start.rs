@@ -104,8 +104,7 @@ pub fn start(config: Config) -> Pin<Box<dyn Future<Output = Result<Running, Star
 
 async fn open(config: Config) -> Result<Running, StartError> {
     config.validate()?;
-    let address = parse_address("listen", &config.listen)?;
-    config.security.check_bind(address)?;
+    check_listen(&config)?;
     let credentials = load_credentials(&config)?;
     warn_of_unusable_nodes(&config, &credentials);
     let (listener, addr) = bind("listen", &config.listen).await?;
@@ -197,10 +196,8 @@ async fn open_picker(
 /// As [`start`].
 pub fn check(config: &Config) -> Result<(), StartError> {
     config.validate()?;
-    for address in [&config.listen, &config.metrics_listen]
-        .into_iter()
-        .flat_map(|text| text.parse())
-    {
+    check_listen(config)?;
+    if let Ok(address) = config.metrics_listen.parse() {
         config.security.check_bind(address)?;
     }
     let credentials = load_credentials(config)?;
@@ -210,6 +207,14 @@ pub fn check(config: &Config) -> Result<(), StartError> {
     warn_of_unusable_nodes(config, &credentials);
     check_sources(config)?;
     build(config.clone(), &credentials).map(drop)
+}
+
+/// The port of a trainer's router is guarded by networks instead of credentials.
+fn check_listen(config: &Config) -> Result<(), StartError> {
+    if !config.training.enabled {
+        config.security.check_bind(parse_address("listen", &config.listen)?)?;
+    }
+    Ok(())
 }
 
 /// The router works with the other index nodes, or with the engines that it knows.
@@ -290,7 +295,7 @@ fn spawn_background(
 /// Rejects a configuration that names no engines, or files that don't exist: such a router would start but never serve
 /// a request.
 fn check_sources(config: &Config) -> Result<(), ConfigError> {
-    if config.index.is_empty() && config.engine.is_empty() {
+    if config.index.is_empty() && config.engine.is_empty() && !config.training.enabled {
         let problem = "no index node and no engine is configured; write for example index = \
                        [\"http://127.0.0.1:7400\"], or list engines under [[engine]]";
         return Err(ConfigError::new("index", problem.to_string()));
@@ -330,6 +335,7 @@ fn load_credentials(config: &Config) -> Result<Credentials, SecurityError> {
 
 /// Reads the keys and makes the parts.
 fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError> {
+    let config = config.with_training_defaults();
     let name = if config.name.is_empty() {
         format!("router-{}", uuid::Uuid::new_v4().simple())
     } else {

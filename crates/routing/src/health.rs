@@ -7,6 +7,7 @@ pub(crate) mod attempts;
 pub(crate) mod blame;
 pub(crate) mod circuit_breaker;
 pub(crate) mod outcome;
+mod pauses;
 pub(crate) mod progress;
 pub(crate) mod quarantine;
 pub(crate) mod retry_budget;

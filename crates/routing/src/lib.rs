@@ -43,7 +43,7 @@ pub use choice::policy::{self, Candidate, Policy, PolicyConfig, PolicyError, Rea
 pub use choice::risk::Risk;
 pub use choice::selection::{ChoiceError, Plan};
 pub use facts::{IneligibleReason, KeySource, RequestFacts, Reuse, ReuseByWorker, WorkerFacts};
-pub use health::attempts::{Attempts, Retry, Spare};
+pub use health::attempts::{Attempts, Retry};
 pub use health::blame::TimeLimits;
 pub use health::circuit_breaker::{BreakerState, CircuitBreaker};
 pub use health::outcome::{Cause, End, Ending, Failure, Observed};

@@ -204,13 +204,13 @@ impl World {
             Verdict::Move(worker) => {
                 let facts = RequestFacts {
                     pool: POOL,
-                    excluded: &[&entry.attempts.excluded[..], &[worker]].concat(),
+                    excluded: &entry.attempts.excluded,
                     ..RequestFacts::default()
                 };
-                let spare = process.routing.spare(now, &facts);
+
                 !process.is_picker
                     && entry.stage == Stage::Sent
-                    && spare.is_some_and(|spare| entry.attempts.may_move(spare))
+                    && process.routing.may_move(now, &facts, worker, &entry.attempts)
             }
         };
         let limit_us = ENDS_WITHIN_US + 3 * entry.expected_us;

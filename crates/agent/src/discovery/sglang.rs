@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use cairn_index::Revision;
 use serde_json::Value;
 
 use super::{
-    Completion, Discovery, DiscoveryError, EngineFacts, EventSources, chosen_settings, configured_sources,
-    sources_by_rank, without_events,
+    Completion, Discovery, DiscoveryError, EngineFacts, EventSources, configured_sources, sources_by_rank,
+    without_events,
 };
 use crate::config::{EngineConfig, EventsAt};
 use crate::engine_http::{EngineHttp, EngineHttpError, SCHEDULER_TIMEOUT};
@@ -68,15 +69,18 @@ async fn complete(
     facts.max_batched_tokens = number("chunked_prefill_size")
         .and_then(|n| n.try_into().ok())
         .unwrap_or(0);
+    // After an update of the weights, `/server_info` still has the values of the start.
+    let model = super::optional(http, "/model_info").await?;
+    let present = |field: &str| model[field].as_str().or(text(field));
     // In SGLang's `/v1/models`, the root is the served name.
-    if let Some(path) = text("model_path") {
+    if let Some(path) = present("model_path") {
         facts.model_root = Some(path.to_owned());
     }
-    facts.revision.engine = chosen_settings([Some("sglang"), text("version")]);
-    facts.revision.weights = chosen_settings([text("revision"), text("weight_version")]);
+    facts.revision.engine = Revision::chosen([Some("sglang"), text("version")]);
+    facts.revision.weights = Revision::chosen([text("revision"), present("weight_version")]);
     // A decode engine refuses a prefill engine that differs in one of these.
     let page = number("page_size").map(|size| format!("page {size}"));
-    facts.revision.kv = chosen_settings([text("kv_cache_dtype"), page.as_deref()]);
+    facts.revision.kv = Revision::chosen([text("kv_cache_dtype"), page.as_deref()]);
     if facts.max_model_len.is_none() {
         facts.max_model_len = number("context_length").and_then(|n| n.try_into().ok());
     }

@@ -3,14 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_index::Revision;
 use serde_json::Value;
 
 use super::{
-    Completion, Discovery, DiscoveryError, EngineFacts, EventSource, EventSources, chosen_settings, configured_sources,
-    event_hosts, without_events,
+    Completion, Discovery, DiscoveryError, EngineFacts, EventSource, EventSources, configured_sources, event_hosts,
+    without_events,
 };
 use crate::config::EngineConfig;
-use crate::engine_http::{EngineHttp, EngineHttpError};
+use crate::engine_http::{EngineHttp};
 use crate::engine_metrics::MAX_RANKS;
 use crate::zmtp::Endpoint;
 
@@ -38,17 +39,10 @@ async fn complete(
     ranks_seen: &BTreeSet<u32>,
     facts: &mut EngineFacts,
 ) -> Result<(), DiscoveryError> {
-    let version = match http.json("/version").await {
-        Ok(reply) => reply,
-        // The engine may be busy. Without its version, it would be taken for another revision.
-        Err(source @ EngineHttpError::Failed { .. }) => {
-            let engine = http.base().to_owned();
-            return Err(DiscoveryError::Http { engine, source });
-        }
-        // Other engines with vLLM's API lack the route.
-        Err(_) => Value::Null,
-    };
-    facts.revision.engine = chosen_settings([Some("vllm"), version["version"].as_str()]);
+    let version = super::optional(http, "/version").await?;
+    let present = super::optional(http, "/weight_info").await?;
+    facts.revision.weights = Revision::chosen([present["weight_version"].as_str()]);
+    facts.revision.engine = Revision::chosen([Some("vllm"), version["version"].as_str()]);
     let ranks = config
         .ranks
         .map_or_else(|| ranks_seen.clone(), |ranks| (0..ranks).collect());

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::Update::{Engine as OfEngine, Process as OfProcess};
+use cairn_index::Revision;
 use cairn_proto::limits::{NAME_BYTES_MAX, RUNNING_ADAPTERS_MAX};
 
 use super::{AdapterSlots, CpuReaders, MetricNames, Process, RankMetrics, Update, rank_label, ratio, to_u32, to_u64};
-use crate::discovery::chosen_settings;
 use crate::prometheus_text::Sample;
 
 pub(super) struct Vllm;
@@ -125,7 +125,7 @@ fn read_cache_config(rank: &mut RankMetrics, sample: &Sample) {
     let number = |label: &str| sample.label(label).and_then(|value| value.parse::<u64>().ok());
     let block_size = number("effective_attention_block_size").or_else(|| number("block_size"));
     rank.block_size = block_size.and_then(|size| u32::try_from(size).ok());
-    let layout = chosen_settings([sample.label("cache_dtype"), sample.label("kv_cache_layout")]);
+    let layout = Revision::chosen([sample.label("cache_dtype"), sample.label("kv_cache_layout")]);
     rank.kv_layout = Some(layout).filter(|layout| !layout.is_empty());
     rank.blocks = number("num_gpu_blocks");
     rank.capacity_tokens = number("kv_cache_size_tokens");

@@ -73,6 +73,8 @@ pub struct Skipped {
 /// The state of everything that can be reached.
 #[derive(Default)]
 pub struct Fleet {
+    /// Whether it is a training job, which has no index, no KV events and no prompts of text.
+    pub is_training: bool,
     pub index: Option<StatusReply>,
     pub routers: Vec<Service>,
     /// URLs of the routers whose view is no state of this index.
@@ -120,6 +122,11 @@ impl Fleet {
         let services = routers.iter().chain(&agents).chain(&tiers).map(|(url, _)| url.as_str());
         let members = index.as_ref().map_or(&[][..], |index| &index.members);
         fleet.certificates = read_certificates(&args.index, members, services).await;
+        fleet.is_training = index.is_err()
+            && routers.iter().any(|(_, read)| {
+                read.as_ref()
+                    .is_ok_and(|(status, _)| status["training"] == true && status["view"]["applied"] == 0)
+            });
         match index {
             Ok(index) => {
                 fleet
@@ -127,6 +134,7 @@ impl Fleet {
                     .extend(read_index_clocks(&args.index, &index.members).await);
                 fleet.index = Some(index);
             }
+            Err(_) if fleet.is_training => {}
             Err(error) => fleet.skip(
                 "the index",
                 &error.to_string(),

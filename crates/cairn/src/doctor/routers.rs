@@ -12,7 +12,12 @@ const VIEW_AGE_MAX: u64 = 10_000;
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
     for router in &fleet.routers {
         check_view(fleet, &router.url, &router.status["view"], findings);
-        for pool in router.status["pools"].as_array().into_iter().flatten() {
+        for pool in router.status["pools"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|_| !fleet.is_training)
+        {
             check_pool(&router.url, pool, findings);
         }
         let workers = router.status["workers"].as_array().into_iter().flatten();

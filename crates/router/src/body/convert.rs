@@ -47,6 +47,12 @@ pub(super) fn from_messages(body: &Map<String, Value>) -> Option<Value> {
                     ("input_schema", "parameters"),
                 ],
             )
+            .map(|mut tool| {
+                if let Some(schema) = tool.pointer_mut("/function/parameters").and_then(Value::as_object_mut) {
+                    schema.entry("type").or_insert("object".into());
+                }
+                tool
+            })
         })
         .collect();
     let none = body.get("tool_choice").is_some_and(|choice| choice["type"] == "none");

@@ -21,9 +21,12 @@ pub(crate) fn earlier_turn(endpoint: Endpoint, body: &mut Map<String, Value>) ->
     let first_unknown = items.iter().position(|item| match endpoint {
         Endpoint::Messages => convert::push_message(&mut Vec::new(), item).is_none(),
         Endpoint::Responses => responses::push_item(&mut Vec::new(), item).is_none(),
-        Endpoint::Chat | Endpoint::Completions | Endpoint::Generate | Endpoint::Embeddings | Endpoint::Other => {
-            has_item(item)
-        }
+        Endpoint::Chat
+        | Endpoint::Completions
+        | Endpoint::Generate
+        | Endpoint::Tokens
+        | Endpoint::Embeddings
+        | Endpoint::Other => has_item(item),
     })?;
     let is_input =
         |item: &Value| item["role"] == "user" || item["role"] == "tool" || item["type"] == "function_call_output";
@@ -32,7 +35,12 @@ pub(crate) fn earlier_turn(endpoint: Endpoint, body: &mut Map<String, Value>) ->
     match endpoint {
         Endpoint::Messages => convert::from_messages(body),
         Endpoint::Responses => responses::from_responses(body),
-        Endpoint::Chat | Endpoint::Completions | Endpoint::Generate | Endpoint::Embeddings | Endpoint::Other => {
+        Endpoint::Chat
+        | Endpoint::Completions
+        | Endpoint::Generate
+        | Endpoint::Tokens
+        | Endpoint::Embeddings
+        | Endpoint::Other => {
             body.retain(|key, value| !value.is_null() && (key == "messages" || CHAT_OPTIONS.contains(&key.as_str())));
             body.remove("continue_final_message");
             Some(Value::Object(std::mem::take(body)))

@@ -21,19 +21,22 @@ pub(crate) enum Endpoint {
     Generate,
     /// `/v1/embeddings`.
     Embeddings,
+    /// `/inference/v1/generate`, vLLM's format for token ids, and SkyRL's variant of it.
+    Tokens,
     /// Any other path. Its body stays unread, except for the model's name.
     Other,
 }
 
 impl Endpoint {
     /// Endpoints with a path of their own.
-    const NAMED: [Self; 6] = [
+    const NAMED: [Self; 7] = [
         Self::Chat,
         Self::Completions,
         Self::Responses,
         Self::Messages,
         Self::Generate,
         Self::Embeddings,
+        Self::Tokens,
     ];
 
     /// Its path, the same on the router and on engines.
@@ -45,13 +48,17 @@ impl Endpoint {
             Self::Messages => "/v1/messages",
             Self::Generate => "/generate",
             Self::Embeddings => "/v1/embeddings",
+            Self::Tokens => "/inference/v1/generate",
             Self::Other => "/",
         }
     }
 
     /// The endpoint with this path.
     pub(crate) fn of_path(path: &str) -> Option<Self> {
-        Self::NAMED.into_iter().find(|endpoint| endpoint.path() == path)
+        Self::NAMED
+            .into_iter()
+            .find(|endpoint| endpoint.path() == path)
+            .or((path == "/skyrl/v1/generate").then_some(Self::Tokens))
     }
 
     /// The endpoint with this label.
@@ -61,7 +68,7 @@ impl Endpoint {
 
     /// Its path as a URI; `None` if it has several.
     pub(crate) fn uri(self) -> Option<Uri> {
-        static URIS: LazyLock<[Uri; 6]> = LazyLock::new(|| Endpoint::NAMED.map(|of| Uri::from_static(of.path())));
+        static URIS: LazyLock<[Uri; 7]> = LazyLock::new(|| Endpoint::NAMED.map(|of| Uri::from_static(of.path())));
         URIS.get(self as usize).cloned()
     }
 
@@ -74,6 +81,7 @@ impl Endpoint {
             Self::Messages => "messages",
             Self::Generate => "generate",
             Self::Embeddings => "embeddings",
+            Self::Tokens => "tokens",
             Self::Other => "other",
         }
     }

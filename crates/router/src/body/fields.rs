@@ -44,7 +44,7 @@ pub(crate) struct Fields<'a> {
     pub prompt_cache_key: Option<String>,
     /// `add_special_tokens`.
     pub add_special_tokens: Option<bool>,
-    /// Whether `truncate_prompt_tokens` is set.
+    /// Whether the engine shortens a prompt that is too long.
     pub truncates: bool,
     /// How the engine truncates the prompts of a text completion.
     pub truncate: Option<Truncate>,
@@ -59,6 +59,12 @@ pub(crate) struct Fields<'a> {
     pub computes_whole_prompt: bool,
     /// The adapter in a field of its own (SGLang).
     pub adapter: Option<String>,
+    /// The token ids that take the place of a chat's messages, as JSON text (SGLang).
+    pub chat_ids: Option<&'a str>,
+    /// `extra_key`, which separates caches like a salt (SGLang).
+    pub extra_key: Option<String>,
+    /// The engine computes the prompt from this token on, for its log probabilities (SGLang).
+    pub computes_from: Option<usize>,
 }
 
 /// A field that is missing or has the wrong type.
@@ -96,14 +102,18 @@ impl<'a> Fields<'a> {
             Endpoint::Completions => (None, get.prompt("prompt", &["prompt_embeds"])?),
             Endpoint::Generate if get.raw("input_ids").is_some() => (None, get.prompt("input_ids", &[])?),
             Endpoint::Generate => (None, get.prompt("text", &["input_embeds"])?),
+            Endpoint::Tokens => (None, get.ids("token_ids")),
             Endpoint::Embeddings | Endpoint::Other => (None, None),
         };
         let stream = get.flag("stream")?.unwrap_or(false);
         if stream && get.raw("stream_options").is_some_and(|raw| !raw.starts_with(b"{")) {
             return Err(get.wrong("stream_options", "an object"));
         }
-        let sampling = (endpoint == Endpoint::Generate).then(|| get.object(&["sampling_params"]));
-        let truncates = get.raw("truncate_prompt_tokens").is_some();
+        let sampling =
+            matches!(endpoint, Endpoint::Generate | Endpoint::Tokens).then(|| get.object(&["sampling_params"]));
+        let truncates = get.raw("truncate_prompt_tokens").is_some()
+            || (endpoint == Endpoint::Responses && get.raw("truncation") == Some(b"\"auto\""));
+        let computes_from = get.computes_from(sampling.as_ref());
         Ok(Self {
             model: get.text("model")?,
             stream,
@@ -120,7 +130,10 @@ impl<'a> Fields<'a> {
             chat,
             prompt,
             several_sequences: get.several_sequences(sampling.as_ref()),
-            computes_whole_prompt: get.computes_whole_prompt(),
+            computes_whole_prompt: computes_from == Some(0),
+            computes_from,
+            chat_ids: get.ids("input_ids").filter(|_| endpoint == Endpoint::Chat),
+            extra_key: get.raw("extra_key").and_then(|raw| serde_json::from_slice(raw).ok()),
             adapter: get.raw("lora_path").and_then(|raw| serde_json::from_slice(raw).ok()),
         })
     }
@@ -233,9 +246,19 @@ impl<'a> Getter<'a, '_> {
         prompt.map(Some).ok_or_else(|| self.wrong(param, PROMPT_TYPES))
     }
 
+    /// The JSON text of a list of token ids. The engine reports any other value.
+    fn ids(&self, key: &str) -> Option<&'a str> {
+        let text = std::str::from_utf8(self.raw(key)?).ok()?;
+        text.strip_prefix('[')?
+            .trim_start()
+            .starts_with(|c: char| c.is_ascii_digit())
+            .then_some(text)
+    }
+
     fn max_tokens(&self, endpoint: Endpoint, sampling: Option<&Value>) -> Result<Option<u32>, FieldsError> {
         let number = match endpoint {
             Endpoint::Generate => sampling.and_then(|object| object["sampling_params"]["max_new_tokens"].as_i64()),
+            Endpoint::Tokens => sampling.and_then(|object| object["sampling_params"]["max_tokens"].as_i64()),
             Endpoint::Responses => self.number("max_output_tokens")?,
             Endpoint::Chat | Endpoint::Completions | Endpoint::Messages | Endpoint::Embeddings | Endpoint::Other => {
                 match self.number("max_completion_tokens")? {
@@ -259,12 +282,16 @@ impl<'a> Getter<'a, '_> {
             || sampled.is_some_and(|params| params.is_array() || params["n"].as_u64().is_some_and(|n| n != 1))
     }
 
-    fn computes_whole_prompt(&self) -> bool {
+    fn computes_from(&self, sampling: Option<&Value>) -> Option<usize> {
         let is_on = |key| self.raw(key).is_some_and(|raw| lax::flag(raw) != Some(false));
-        self.raw("prompt_logprobs").is_some()
+        let is_whole = self.raw("prompt_logprobs").is_some()
             || self.raw("prompt_logprob_token_ids").is_some()
             || (is_on("echo") && self.raw("logprobs").is_some())
-            || (is_on("return_logprob") && self.raw("logprob_start_len").is_some_and(|raw| raw != b"-1"))
+            || sampling.is_some_and(|object| !object["sampling_params"]["prompt_logprobs"].is_null());
+        match self.raw("logprob_start_len").filter(|_| is_on("return_logprob")) {
+            _ if is_whole => Some(0),
+            start => usize::try_from(lax::integer(start?).unwrap_or(0)).ok(),
+        }
     }
 
     fn wrong(&self, param: &'static str, expected: &'static str) -> FieldsError {

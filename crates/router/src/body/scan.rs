@@ -178,6 +178,14 @@ impl ScannedBody {
         Some(Turns::new(self.strict().clone(), Arc::clone(&messages.turns)))
     }
 
+    /// The last top-level member with this key; null if there is none.
+    pub(crate) fn value(&self, key: &str) -> serde_json::Value {
+        let member = self.members().into_iter().rfind(|member| member.key == key);
+        member
+            .and_then(|member| serde_json::from_slice(&self.strict()[member.value]).ok())
+            .unwrap_or_default()
+    }
+
     /// The top-level members in order.
     pub(crate) fn members(&self) -> Vec<Member<'_>> {
         self.spans

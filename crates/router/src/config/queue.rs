@@ -37,6 +37,8 @@ pub struct QueueConfig {
     pub max_silent_wait_ms: u64,
     /// Time in ms for which a request waits while its pool has no engine, before it gets status 503. The two limits above apply.
     pub wait_for_engine_ms: u64,
+    /// Time in ms for which requests wait after all engines of their pool were paused. Later ones get status 503.
+    pub wait_for_pause_ms: u64,
     /// Priority classes by name, such as `{ interactive = 10, batch = -10 }`. Higher numbers go first; requests without a class
     /// have 0. If there are classes, the router removes the engines' priority field and headers from requests.
     #[schemars(with = "serde_json::Value")]
@@ -93,6 +95,7 @@ impl Default for QueueConfig {
             max_wait_ms: 3_600_000,
             max_silent_wait_ms: 45_000,
             wait_for_engine_ms: 0,
+            wait_for_pause_ms: 120_000,
             classes: BTreeMap::new(),
             engine_priorities: false,
             trust_headers: false,

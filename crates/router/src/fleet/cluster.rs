@@ -2,6 +2,7 @@
 //! both.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use cairn_index::Registry;
@@ -10,12 +11,23 @@ use tokio::sync::Notify;
 use crate::access::engine_keys::EngineKeys;
 use crate::config::Config;
 use crate::fleet::Fleet;
+use crate::fleet::adapter_versions::Kept;
 use crate::fleet::engines::{Engine, Engines};
 use crate::fleet::health_checks::{self, CheckTimes};
+use crate::fleet::listed::List;
 use crate::fleet::memory::Memory;
 use crate::fleet::store_check::StoreCheck;
 use crate::fleet::view::View;
 use crate::proxy::upstream::Upstream;
+use crate::runtime::fresh::Fresh;
+
+/// Shortest time between two readings that requests cause, and what each engine adds in a large fleet.
+const READ_INTERVAL: Duration = Duration::from_millis(250);
+const READ_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(2);
+
+/// Longest wait for such a reading, or for the next fleet.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The view, the engines and the fleet.
 pub(crate) struct Cluster {
@@ -24,6 +36,8 @@ pub(crate) struct Cluster {
     fleet: ArcSwap<Fleet>,
     store_check: StoreCheck,
     pub memory: Memory,
+    pub listed: List,
+    reading: Fresh<()>,
     /// Whether the router has been able to use an engine, or has known that there is none.
     pub has_started: std::sync::OnceLock<()>,
     /// Notified when the fleet has to be rebuilt.
@@ -32,7 +46,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// An empty view and fleet.
-    pub(crate) fn new(keys: EngineKeys) -> Self {
+    pub(crate) fn new(config: &Config, keys: EngineKeys) -> Self {
         let changed = Arc::new(Notify::new());
         Self {
             view: Arc::new(View::new(Arc::clone(&changed))),
@@ -40,6 +54,8 @@ impl Cluster {
             fleet: ArcSwap::from_pointee(Fleet::default()),
             store_check: StoreCheck::default(),
             memory: Memory::default(),
+            listed: List::of(config),
+            reading: Fresh::default(),
             has_started: std::sync::OnceLock::new(),
             changed,
         }
@@ -63,7 +79,9 @@ impl Cluster {
     /// Builds a new fleet, and forgets engines that aren't part of it. Returns the fleet and the engines that are new
     /// in it. Requests use the fleet after [`Cluster::set_fleet`].
     pub(crate) fn build_fleet(&self, registry: &Registry, config: &Config) -> (Fleet, Vec<Arc<Engine>>) {
-        let (mut fleet, added) = Fleet::build(registry, config, &self.engines);
+        let (began, kept) = (Instant::now(), Kept::of(&self.memory.adapters()));
+        let (mut fleet, added) = Fleet::build(registry, &self.listed.all(), &kept, &self.engines);
+        fleet.built = Some(began);
         let served = fleet
             .pools
             .iter()
@@ -92,6 +110,26 @@ impl Cluster {
         self.changed.notify_one();
     }
 
+    /// Has the fleet rebuilt, and waits for that.
+    pub(crate) async fn rebuilt(&self) {
+        let asked = Some(Instant::now());
+        self.rebuild();
+        wait_until(|| self.fleet.load().built >= asked).await;
+    }
+
+    /// Checks all engines, and waits until the fleet has their present state. Any number of callers cause a bounded load.
+    pub(crate) async fn read_again(&self) {
+        let interval = READ_INTERVAL.max(READ_INTERVAL_PER_ENGINE * self.engines.count() as u32);
+        let reading = async {
+            let (asked, engines) = (Some(Instant::now()), self.engines.all());
+            let is_read = |engine: &Engine| *engine.read.lock() >= asked || engine.is_late();
+            engines.iter().for_each(|engine| engine.check_now());
+            wait_until(|| engines.iter().all(|engine| is_read(engine))).await;
+            self.rebuilt().await;
+        };
+        self.reading.get(interval, reading).await;
+    }
+
     /// Waits until the fleet has to be rebuilt.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
@@ -106,5 +144,12 @@ impl Cluster {
     ) -> impl Future<Output = ()> + Send + use<> {
         let (engines, changed) = (Arc::clone(&self.engines), Arc::clone(&self.changed));
         health_checks::check_loop(engines, engine, upstream, times, changed)
+    }
+}
+
+async fn wait_until(is_done: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !is_done() && began.elapsed() < WAIT_MAX {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

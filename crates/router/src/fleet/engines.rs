@@ -4,6 +4,7 @@
 //! agent is down, and the reverse. Circuit breakers and back-pressure belong to `cairn-routing`. A refused connection
 //! counts as a failed check.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -17,8 +18,12 @@ use tokio::sync::Notify;
 
 use crate::access::engine_keys::{EngineKey, EngineKeys};
 use crate::body::Endpoint;
+use crate::fleet::adapter_versions::Loaded;
 use crate::fleet::edits::Edits;
+use crate::fleet::pause::Pause;
+use crate::fleet::settings::Settings;
 use crate::proxy::upstream::Origin;
+use crate::runtime::fresh::Fresh;
 
 /// Number of consecutive failed checks that make an engine unhealthy.
 const FAILED_CHECKS_MAX: u32 = 2;
@@ -79,15 +84,18 @@ pub(crate) struct Engine {
     /// See [`Engine::fingerprint`].
     fingerprint: AtomicU64,
     run_outdated: AtomicBool,
-    default_usage: AtomicBool,
+    settings: Mutex<Option<Arc<Settings>>>,
     /// Its limit by its agent's load reports; 0 if it is unknown.
     reported_max_len: AtomicU32,
     agent_counts_tokens: AtomicBool,
     failed_checks: AtomicU32,
-    /// The engine is paused or asleep, by the router's own checks.
-    paused: AtomicBool,
-    /// The same by its agent's load reports.
-    reported_asleep: AtomicBool,
+    pub pause: Pause,
+    /// Whether KV blocks move between it and other engines. Its weights are then read with each check.
+    pub exchanges_kv: AtomicBool,
+    /// Whether it was alive after its latest abort.
+    pub survival: Fresh<bool>,
+    /// When the last complete check began that has read everything.
+    pub(super) read: Mutex<Option<Instant>>,
     /// The scheduler doesn't respond, although the HTTP server does.
     stuck: AtomicBool,
     /// Position of its type in [`EngineType::ALL`].
@@ -100,13 +108,15 @@ pub(crate) struct Engine {
     models: Mutex<Option<Arc<Served>>>,
 }
 
-/// What an engine serves, from its `/v1/models`.
+/// What an engine serves. All of it can change while the engine runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Served {
     /// Names of the base model; the first is the engine's own.
     pub models: Vec<String>,
-    /// Names of loaded adapters.
-    pub adapters: Vec<String>,
+    /// The loaded adapters by name.
+    pub adapters: BTreeMap<String, Loaded>,
+    /// The version of the weights, if the engine reports one.
+    pub weights: Option<String>,
     /// Directory or repository of the model.
     pub root: Option<String>,
     /// Longest prompt plus output in tokens.
@@ -116,7 +126,7 @@ pub(crate) struct Served {
 impl Served {
     /// Whether requests may use this name, of the base model or of an adapter.
     pub(crate) fn has(&self, name: &str) -> bool {
-        self.models.iter().chain(&self.adapters).any(|served| served == name)
+        self.adapters.contains_key(name) || self.models.iter().any(|served| served == name)
     }
 }
 
@@ -141,14 +151,16 @@ impl Engine {
             awaited: Mutex::new(None),
             fingerprint: AtomicU64::new(0),
             run_outdated: AtomicBool::new(true),
-            default_usage: AtomicBool::new(false),
+            settings: Mutex::new(None),
             reported_max_len: AtomicU32::new(0),
             agent_counts_tokens: AtomicBool::new(false),
             key,
             health: AtomicU8::new(Health::Unknown as u8),
             failed_checks: AtomicU32::new(0),
-            paused: AtomicBool::new(false),
-            reported_asleep: AtomicBool::new(false),
+            pause: Pause::default(),
+            exchanges_kv: AtomicBool::new(false),
+            survival: Fresh::default(),
+            read: Mutex::new(None),
             stuck: AtomicBool::new(false),
             engine_type: AtomicUsize::new(EngineType::Vllm as usize),
             refuses_key: AtomicBool::new(false),
@@ -217,6 +229,14 @@ impl Engine {
         )
     }
 
+    /// Whether its checks take long.
+    pub(crate) fn is_late(&self) -> bool {
+        matches!(
+            *self.failure.lock(),
+            Some(CheckFailure::Late(_) | CheckFailure::Frozen(_))
+        )
+    }
+
     /// Whether its open requests are given up.
     pub(crate) fn is_frozen(&self) -> bool {
         matches!(*self.failure.lock(), Some(CheckFailure::Frozen(_)))
@@ -277,12 +297,21 @@ impl Engine {
 
     /// Whether its streams have a usage event unless the client declines it.
     pub(crate) fn has_default_usage(&self) -> bool {
-        self.default_usage.load(Ordering::Relaxed)
+        self.settings
+            .lock()
+            .as_ref()
+            .is_some_and(|settings| settings.has_default_usage)
     }
 
-    /// See [`Engine::has_default_usage`].
-    pub(crate) fn set_default_usage(&self, has: bool) {
-        self.default_usage.store(has, Ordering::Relaxed);
+    /// `None` until they were read.
+    pub(crate) fn settings(&self) -> Option<Arc<Settings>> {
+        self.settings.lock().clone()
+    }
+
+    /// Returns whether they changed.
+    pub(crate) fn set_settings(&self, settings: Settings) -> bool {
+        let settings = Arc::new(settings);
+        self.settings.lock().replace(settings.clone()) != Some(settings)
     }
 
     /// Longest prompt plus output in tokens. A router without the engine's key knows it from the agent.
@@ -314,19 +343,7 @@ impl Engine {
 
     /// Whether the engine is paused or asleep. It accepts requests then, and doesn't respond before it is woken.
     pub(crate) fn is_asleep(&self) -> bool {
-        self.paused.load(Ordering::Relaxed) || self.reported_asleep.load(Ordering::Relaxed)
-    }
-
-    /// Records what the engine's agent reports.
-    pub(crate) fn report_asleep(&self, asleep: bool) {
-        self.reported_asleep.store(asleep, Ordering::Relaxed);
-    }
-
-    /// Records the result of the router's own check. Returns whether [`Engine::is_asleep`] changed.
-    pub(crate) fn set_paused(&self, paused: bool) -> bool {
-        let before = self.is_asleep();
-        self.paused.store(paused, Ordering::Relaxed);
-        before != self.is_asleep()
+        self.pause.is_on()
     }
 
     /// Records whether the scheduler responds. Returns whether the engine's health changed.
@@ -361,15 +378,25 @@ impl Engine {
         self.models.lock().clone()
     }
 
-    /// Whether the models have to be read again.
-    pub(crate) fn models_are_outdated(&self) -> bool {
-        self.models_outdated.load(Ordering::Acquire)
+    /// Whether the models have to be read again. The caller does that.
+    pub(crate) fn take_models_outdated(&self) -> bool {
+        self.models_outdated.swap(false, Ordering::AcqRel)
+    }
+
+    /// Has the models read with the next check.
+    pub(crate) fn set_models_outdated(&self) {
+        self.models_outdated.store(true, Ordering::Release);
     }
 
     /// Records what the engine serves. Returns whether that changed.
-    pub(crate) fn set_served(&self, served: Served) -> bool {
-        self.models_outdated.store(false, Ordering::Release);
+    pub(crate) fn set_served(&self, mut served: Served) -> bool {
         let mut known = self.models.lock();
+        if let Some(before) = known.as_ref().filter(|_| !self.run_outdated.load(Ordering::Acquire)) {
+            for (name, adapter) in &mut served.adapters {
+                let same = before.adapters.get(name).filter(|old| old.path == adapter.path);
+                adapter.since_ms = same.map_or_else(crate::runtime::now_ms, |old| old.since_ms);
+            }
+        }
         let has_changed = known.as_deref() != Some(&served);
         if has_changed {
             *known = Some(Arc::new(served));
@@ -439,6 +466,14 @@ impl Engines {
             }
             is_kept
         });
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.by_url.len()
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<Engine>> {
+        self.by_url.iter().map(|engine| Arc::clone(&engine)).collect()
     }
 
     /// Whether this engine is still known.

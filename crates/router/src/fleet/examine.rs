@@ -24,6 +24,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time for a test, which waits in the engine's queue.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Time after its aborts within which an engine that shuts down closes its port.
+const SHUTDOWN_SHOWS_WITHIN: Duration = Duration::from_millis(250);
+
 /// Makes the examinations that the routing core wants, for as long as the router runs.
 pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstream: Upstream) {
     let mut tasks = JoinSet::new();
@@ -57,6 +60,13 @@ pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstre
             false => routing.suspects_changed().await,
         }
     }
+}
+
+/// Whether an engine that has just aborted a request lives on. vLLM's response is the same when it shuts down.
+pub(crate) async fn survives(engine: &Engine, upstream: &Upstream) -> bool {
+    tokio::time::sleep(SHUTDOWN_SHOWS_WITHIN).await;
+    let is_alive = async { check(engine, upstream).await != Liveness::Dead };
+    engine.survival.get(5 * INTERVAL, is_alive).await
 }
 
 /// Two paths, because llm-d's sidecar answers the health check itself, and a dead vLLM still lists its models.

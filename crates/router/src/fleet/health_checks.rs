@@ -14,6 +14,7 @@ use crate::config::Config;
 use crate::fleet::edit_tests::find_first_rank;
 use crate::fleet::engines::{CheckFailure, Engine, Engines, Health};
 use crate::fleet::own_requests::{NoResponse, get};
+use crate::fleet::pause::Activity;
 use crate::fleet::properties::{read_models, read_run};
 use crate::proxy::upstream::Upstream;
 
@@ -30,18 +31,25 @@ const GENERATION_TIMEOUT: Duration = Duration::from_secs(25);
 /// Pause between two such checks.
 const GENERATION_INTERVAL: Duration = Duration::from_secs(10);
 
+/// An engine is checked so many times as often while requests may wait for the end of its pause.
+const PAUSE_SPEEDUP: u32 = 5;
+const SHORT_PAUSE: Duration = Duration::from_secs(600);
+
 /// The times of the checks.
 #[derive(Clone, Copy)]
 pub(crate) struct CheckTimes {
     interval: Duration,
     /// An engine that answers nothing for this long is frozen; `None`: never.
     frozen_after: Option<Duration>,
+    /// Whether a trainer owns the engines.
+    is_training: bool,
 }
 
 impl CheckTimes {
     pub(crate) fn of(config: &Config) -> Self {
         Self {
             interval: Duration::from_millis(config.health_check_interval_ms),
+            is_training: config.training.enabled,
             frozen_after: Some(Duration::from_millis(config.frozen_after_ms)).filter(|after| !after.is_zero()),
         }
     }
@@ -56,6 +64,10 @@ pub(crate) async fn check_loop(
     times: CheckTimes,
     changed: Arc<Notify>,
 ) {
+    if times.is_training {
+        // Trainers release the memory of idle engines without a pause. Such an engine must not generate.
+        return check_server(&engines, &engine, &upstream, times, &changed).await;
+    }
     tokio::join!(
         check_server(&engines, &engine, &upstream, times, &changed),
         check_scheduler(&engines, &engine, &upstream, &changed),
@@ -76,13 +88,23 @@ async fn check_server(
     let mut shows_pause = true;
     let (mut silent_since, mut knows_ranks) = (None, false);
     while engines.contains(engine) || engine.is_awaited() {
+        let (began, is_asked) = (Instant::now(), engine.take_models_outdated());
         // The list of models also has the type, which determines the check.
         let mut has_changed = engine.served().is_none() && read_models(engine, upstream).await;
         let result = check(engine, upstream, times, &mut silent_since, changed).await;
         let passed = result.is_ok();
-        let models_due = round.is_multiple_of(MODELS_EVERY_CHECKS);
-        // Read before the engine is healthy again: it may have restarted with other properties.
-        if passed && !has_changed && (models_due || engine.models_are_outdated()) {
+        let models_due = is_asked || round.is_multiple_of(MODELS_EVERY_CHECKS);
+        let mut seen = None;
+        if passed && (models_due || shows_pause) {
+            seen = activity(engine, upstream).await;
+            shows_pause = seen.is_some();
+        }
+        let seen = seen.unwrap_or_default();
+        let has_resumed = engine.is_asleep() && seen == Activity::Running;
+        let has_weights = engine.served().is_some_and(|served| served.weights.is_some());
+        let weights_due = has_weights && engine.exchanges_kv.load(Ordering::Relaxed);
+        // Read before the engine gets requests again: it may have restarted, or have got new weights in its pause.
+        if passed && !has_changed && (models_due || has_resumed || weights_due) {
             has_changed |= read_models(engine, upstream).await;
         }
         let may_have_restarted = passed && engine.take_run_outdated();
@@ -94,13 +116,9 @@ async fn check_server(
             find_first_rank(engine, upstream).await;
         }
         if may_have_restarted || (passed && round.is_multiple_of(RUN_EVERY_CHECKS)) {
-            has_changed |= read_run(engine, upstream).await;
+            has_changed |= read_run(engine, upstream, times.is_training).await;
         }
-        if passed && (models_due || shows_pause) {
-            let paused = is_paused(engine, upstream).await;
-            shows_pause = paused.is_some();
-            has_changed |= engine.set_paused(paused.unwrap_or(false));
-        }
+        has_changed |= passed && engine.pause.set(seen);
         has_changed |= engine.record_check(result);
         match engine.health() {
             Health::Unhealthy if !is_reported => {
@@ -118,13 +136,19 @@ async fn check_server(
             Health::Unknown | Health::Healthy | Health::Unhealthy => {}
         }
         round += u64::from(passed);
+        if is_asked {
+            *engine.read.lock() = Some(began);
+        }
         if has_changed {
             changed.notify_one();
         }
         // Failed requests cause further checks, but not one each.
         tokio::time::sleep(RECHECK_PAUSE.min(interval / 10)).await;
         // Jitter, so that the checks of several routers don't synchronise.
-        let pause = interval.mul_f64(rand::rng().random_range(0.75..1.05));
+        let mut pause = interval.mul_f64(rand::rng().random_range(0.75..1.05));
+        if engine.pause.age().is_some_and(|age| age < SHORT_PAUSE) {
+            pause /= PAUSE_SPEEDUP;
+        }
         let _ = tokio::time::timeout(pause, engine.wait_for_recheck()).await;
     }
 }
@@ -200,25 +224,27 @@ async fn check(
 }
 
 /// Whether the engine is paused or asleep; `None` if it has no endpoint for that.
-async fn is_paused(engine: &Engine, upstream: &Upstream) -> Option<bool> {
+async fn activity(engine: &Engine, upstream: &Upstream) -> Option<Activity> {
     match engine.engine_type() {
         EngineType::Vllm => {
-            let mut paused = None;
-            for (path, key) in [("/is_sleeping", "is_sleeping"), ("/is_paused", "is_paused")] {
+            let mut seen = None;
+            for (path, meaning) in [("/is_paused", Activity::Paused), ("/is_sleeping", Activity::Sleeping)] {
                 let Ok((StatusCode::OK, body)) = get(engine, upstream, path, CHECK_TIMEOUT).await else {
                     continue;
                 };
                 let state: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-                if let Some(is) = state[key].as_bool() {
-                    paused = Some(is || paused == Some(true));
+                match state[&path[1..]].as_bool() {
+                    Some(true) => return Some(meaning),
+                    Some(false) => seen = Some(Activity::Running),
+                    None => {}
                 }
             }
-            paused
+            seen
         }
         // The engine is healthy here, so it isn't ready only while it is paused.
         EngineType::Sglang => match get(engine, upstream, "/ready", CHECK_TIMEOUT).await {
-            Ok((StatusCode::OK, _)) => Some(false),
-            Ok((StatusCode::SERVICE_UNAVAILABLE, _)) => Some(true),
+            Ok((StatusCode::OK, _)) => Some(Activity::Running),
+            Ok((StatusCode::SERVICE_UNAVAILABLE, _)) => Some(Activity::Paused),
             Ok(_) | Err(_) => None,
         },
     }

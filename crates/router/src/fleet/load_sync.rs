@@ -170,7 +170,7 @@ impl LoadSink for LoadSync {
                     let Some((worker, (pool, rank))) = known else { continue };
                     let engine = &rank.engine;
                     self.metrics.savings.on_load_report(worker, &pool.name, &load);
-                    engine.report_asleep(load.asleep);
+                    engine.pause.report_asleep(load.asleep);
                     if load.asleep {
                         routing.forget_cache(worker);
                     }

@@ -39,6 +39,8 @@ pub(crate) struct Pool {
     pub chunk_rules: Vec<ChunkRule>,
     /// Whether some of its engines can read cached blocks of others.
     pub shares_blocks: bool,
+    /// Whether one of its engines shortens every prompt that is too long.
+    pub truncates: bool,
     /// Names its tokenizer: equal for all engines of a pool that make the same tokens of prompts.
     pub variant: u64,
     /// If its engines differ in that, a pool for each group of equal ones, the largest first. See [`variants_of`].
@@ -131,6 +133,7 @@ impl Pool {
             prefill_type: None,
             chunk_rules: Vec::new(),
             shares_blocks: false,
+            truncates: false,
             variant: 0,
             variants: Vec::new(),
         }
@@ -166,6 +169,40 @@ impl Pool {
             Arc::new(variant)
         };
         self.variants = groups.into_iter().map(variant).collect();
+    }
+
+    /// Without any agent, the versions of the weights are the revisions, once one of them is set.
+    pub(crate) fn name_revisions(&mut self) {
+        let weights = |worker: &Worker| worker.engine.served()?.weights.clone();
+        if self.workers.iter().all(|worker| worker.revision.is_none())
+            && self
+                .workers
+                .iter()
+                .filter_map(weights)
+                .any(|version| version != "default")
+        {
+            for worker in &mut self.workers {
+                let revision = weights(worker).map(|weights| cairn_index::Revision {
+                    weights,
+                    ..Default::default()
+                });
+                worker.revision = revision.map(|revision| Revision::new(&revision.to_string()));
+            }
+        }
+    }
+
+    /// Whether KV blocks move between its engines.
+    pub(crate) fn exchanges_kv(&self) -> bool {
+        self.prefill_type.is_some() || self.shares_blocks
+    }
+
+    /// The age of the latest pause among its engines.
+    pub(crate) fn paused_for(&self) -> Option<std::time::Duration> {
+        let present = self
+            .workers
+            .iter()
+            .filter(|worker| !worker.draining && !worker.engine.is_down());
+        present.filter_map(|worker| worker.engine.pause.age()).min()
     }
 
     /// Whether a worker belongs to it.
@@ -205,6 +242,11 @@ impl Pool {
         self.engine_types = self.workers.iter().map(|worker| worker.spec.engine_type()).collect();
         self.engine_types.sort_unstable();
         self.engine_types.dedup();
+        self.truncates = self
+            .workers
+            .iter()
+            .filter_map(|worker| worker.engine.settings())
+            .any(|settings| settings.truncates);
         let mut prefill = self.workers.iter().filter(|worker| worker.spec.role == Role::Prefill);
         self.prefill_type = prefill.next().map(|worker| worker.spec.engine_type());
         self.shares_blocks = self.workers.iter().filter(|worker| worker.is_readable()).count() > 1;

@@ -1,5 +1,6 @@
 //! Reads the properties of an engine's current run: names, adapters, limits, and how it makes tokens of prompts.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cairn_index::EngineType;
@@ -8,8 +9,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use crate::fleet::adapter_versions::Loaded;
 use crate::fleet::engines::{Engine, Served};
 use crate::fleet::own_requests::{get, send};
+use crate::fleet::settings::Settings;
 use crate::pipeline::send::engine_request::EngineRequest;
 use crate::proxy::upstream::Upstream;
 
@@ -38,17 +41,24 @@ struct ModelCard {
     max_model_len: Option<u32>,
 }
 
-/// SGLang's `/model_info`, which older versions lack.
-#[derive(Deserialize)]
-struct ModelInfo {
-    model_path: String,
+/// SGLang's `/model_info`, or vLLM's `/weight_info`. Older versions lack them, and vLLM has it only in its development mode.
+#[derive(Default, Deserialize)]
+struct Weights {
+    model_path: Option<String>,
+    weight_version: Option<String>,
 }
 
-/// Reads `/v1/models`. Returns whether the models changed.
+/// Reads all that can change while an engine runs. Returns whether it has. What is known stays until the engine responds again.
 pub(crate) async fn read_models(engine: &Engine, upstream: &Upstream) -> bool {
-    let Ok((status, body)) = get(engine, upstream, "/v1/models", TIMEOUT).await else {
+    let Some(served) = served(engine, upstream).await else {
+        engine.set_models_outdated();
         return false;
     };
+    engine.set_served(served)
+}
+
+async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
+    let (status, body) = get(engine, upstream, "/v1/models", TIMEOUT).await.ok()?;
     let refused = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
     if engine.set_refuses_key(refused) {
         tracing::warn!(
@@ -57,19 +67,23 @@ pub(crate) async fn read_models(engine: &Engine, upstream: &Upstream) -> bool {
         );
     }
     if status != StatusCode::OK {
-        return false;
+        return None;
     }
     let Ok(list) = serde_json::from_slice::<ModelList>(&body) else {
         tracing::debug!(
             engine = engine.url,
             "the engine's /v1/models isn't a valid list of models"
         );
-        return false;
+        return None;
     };
     let mut served = Served::default();
     for card in list.data {
         if card.parent.is_some() {
-            served.adapters.push(card.id);
+            let path = card
+                .root
+                .filter(|root| *root != card.id)
+                .map(|root| root.trim_end_matches('/').to_owned());
+            served.adapters.insert(card.id, Loaded { path, since_ms: 0 });
         } else {
             let owner = card.owned_by.unwrap_or_default();
             if let Some(known) = EngineType::ALL.into_iter().find(|known| known.as_str() == owner) {
@@ -80,38 +94,43 @@ pub(crate) async fn read_models(engine: &Engine, upstream: &Upstream) -> bool {
             served.models.push(card.id);
         }
     }
-    if engine.engine_type() == EngineType::Sglang {
-        // In SGLang's list, the root is the served name.
-        match get(engine, upstream, "/model_info", TIMEOUT).await {
-            Ok((StatusCode::OK, body)) => {
-                if let Ok(ModelInfo { model_path }) = serde_json::from_slice(&body) {
-                    served.root = Some(model_path);
-                }
-            }
-            Ok((status, _)) if status.is_client_error() => {}
-            // What is known stays until the engine responds again.
-            Ok(_) | Err(_) if engine.served().is_some() => return false,
-            Ok(_) | Err(_) => {}
-        }
-    }
-    engine.set_served(served)
+    let path = match engine.engine_type() {
+        EngineType::Sglang => "/model_info",
+        EngineType::Vllm if engine.exchanges_kv.load(Ordering::Relaxed) => "/weight_info",
+        EngineType::Vllm => return Some(served),
+    };
+    let weights = match get(engine, upstream, path, TIMEOUT).await {
+        Ok((StatusCode::OK, body)) => serde_json::from_slice(&body).unwrap_or_default(),
+        Ok((status, _)) if status.is_client_error() => Weights::default(),
+        Ok(_) | Err(_) => engine.served().map_or_else(Weights::default, |known| Weights {
+            model_path: known.root.clone(),
+            weight_version: known.weights.clone(),
+        }),
+    };
+    // In SGLang's list, the root is the served name.
+    served.root = weights.model_path.or(served.root);
+    served.weights = weights.weight_version;
+    Some(served)
 }
 
-/// Reads what only changes with a restart. Returns whether the engine makes other tokens than before. What the engine
-/// doesn't answer stays as it is.
-pub(crate) async fn read_run(engine: &Engine, upstream: &Upstream) -> bool {
-    let (fingerprint, ()) = tokio::join!(fingerprint(engine, upstream), read_default_usage(engine, upstream));
+/// Reads what only changes with a restart. Returns whether it has. What the engine doesn't answer stays as it is.
+/// `needs_sizes`: no agent reads the engine's metrics.
+pub(crate) async fn read_run(engine: &Engine, upstream: &Upstream, needs_sizes: bool) -> bool {
+    let (fingerprint, settings) = tokio::join!(fingerprint(engine, upstream), settings(engine, upstream, needs_sizes));
     fingerprint.is_some_and(|fingerprint| engine.set_fingerprint(fingerprint))
+        | settings.is_some_and(|settings| engine.set_settings(settings))
 }
 
-/// Reads SGLang's `--stream-response-default-include-usage`.
-async fn read_default_usage(engine: &Engine, upstream: &Upstream) {
-    if engine.engine_type() == EngineType::Sglang
-        && let Ok((StatusCode::OK, body)) = get(engine, upstream, "/server_info", TIMEOUT).await
-    {
-        let info: Value = serde_json::from_slice(&body).unwrap_or_default();
-        engine.set_default_usage(info["stream_response_default_include_usage"] == true);
-    }
+async fn settings(engine: &Engine, upstream: &Upstream, needs_sizes: bool) -> Option<Settings> {
+    let page = async |path| {
+        let (status, body) = get(engine, upstream, path, TIMEOUT).await.ok()?;
+        status.is_success().then_some(body)
+    };
+    Some(match engine.engine_type() {
+        EngineType::Sglang => Settings::of_sglang(&serde_json::from_slice(&page("/server_info").await?).ok()?),
+        EngineType::Vllm if needs_sizes => Settings::of_vllm(&String::from_utf8_lossy(&page("/metrics").await?)),
+        EngineType::Vllm => Settings::default(),
+    })
 }
 
 /// A hash of the token ids that the engine makes of a text, a chat and a chat with tools. 0 if it tokenizes none of them.

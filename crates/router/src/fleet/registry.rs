@@ -129,8 +129,8 @@ fn update_routing(
         incarnations.remove(&id);
     }
     for (pool, worker) in fleet.workers() {
-        if worker.engine.is_asleep() {
-            // Engines clear their caches when they are paused or put to sleep.
+        // Sleep clears an engine's cache, and a pause may. Without events, nothing would show that it hasn't.
+        if worker.engine.is_asleep() && (worker.engine.pause.age().is_none() || !worker.source.is_empty()) {
             routing.forget_cache(worker.id);
         }
         if !worker
@@ -139,6 +139,9 @@ fn update_routing(
             .fetch_or(worker.spec.ranks > 1, Ordering::AcqRel)
             && worker.spec.ranks > 1
         {
+            worker.engine.check_now();
+        }
+        if !worker.engine.exchanges_kv.swap(pool.exchanges_kv(), Ordering::Relaxed) && pool.exchanges_kv() {
             worker.engine.check_now();
         }
         routing.set_worker(now, facts(pool, worker, with_tiers.contains(&pool.name)));

@@ -1,8 +1,10 @@
-//! The revision of a worker, as its agent has registered it.
+//! The revision of a worker, as its agent has registered it, with the weights that its engine has now.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::num::NonZeroU32;
 use std::sync::Arc;
+
+use super::engines::Engine;
 
 /// Everything that must be equal for one engine to use the KV blocks of another.
 #[derive(Clone)]
@@ -14,6 +16,19 @@ pub(crate) struct Revision {
 }
 
 impl Revision {
+    /// Agents notice new weights seconds later than routers, and each at another time.
+    pub(super) fn present(registered: &str, engine: &Engine) -> Self {
+        let updated = engine.served().zip(engine.settings()).and_then(|(served, settings)| {
+            let weights = cairn_index::Revision::chosen([Some(&*settings.revision), Some(served.weights.as_deref()?)]);
+            Some(cairn_index::Revision::with_weights(
+                registered,
+                served.root.as_deref()?,
+                weights,
+            ))
+        });
+        Self::new(updated.as_deref().unwrap_or(registered))
+    }
+
     pub(crate) fn new(text: &str) -> Self {
         let mut hasher = DefaultHasher::new();
         text.hash(&mut hasher);

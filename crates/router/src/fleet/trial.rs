@@ -69,7 +69,7 @@ impl Trial {
                 "/v1/chat/completions",
                 r#""messages":[{"role":"user","content":"1"}],"max_tokens":1"#,
             ),
-            Some(Endpoint::Completions | Endpoint::Generate | Endpoint::Other) => (
+            Some(Endpoint::Completions | Endpoint::Generate | Endpoint::Tokens | Endpoint::Other) => (
                 Endpoint::Completions,
                 "/v1/completions",
                 r#""prompt":"1","max_tokens":1"#,

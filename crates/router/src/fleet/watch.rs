@@ -1,6 +1,6 @@
 //! Finds out whether silent workers make progress: by their KV events, their counters, or a request for one token.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use crate::fleet::cluster::Cluster;
 use crate::fleet::engines::Health;
 use crate::fleet::own_requests::get;
 use crate::fleet::pool::Worker;
+use crate::fleet::settings::label;
 use crate::fleet::trial::Trial;
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::proxy::upstream::Upstream;
@@ -91,15 +92,27 @@ fn event_seq(cluster: &Cluster, worker: WorkerId) -> Option<u64> {
 
 async fn read_counters(worker: &Worker, upstream: &Upstream) -> Option<Counters> {
     let (_, page) = get(&worker.engine, upstream, "/metrics", METRICS_TIMEOUT).await.ok()?;
-    counters_in(&String::from_utf8_lossy(&page))
+    counters_in(&String::from_utf8_lossy(&page), worker.spec.rank, worker.spec.ranks)
 }
 
-/// The sums over all ranks of an engine; `None` if it counts no tokens.
-fn counters_in(page: &str) -> Option<Counters> {
+/// The counters of one rank, or their sums if the page doesn't distinguish so many `ranks`. `None` if it counts no tokens.
+fn counters_in(page: &str, rank: u32, ranks: u32) -> Option<Counters> {
+    let rank_of = |series| {
+        ["dp_rank", "engine"]
+            .iter()
+            .find_map(|name| label(series, name)?.parse::<u32>().ok())
+    };
+    let numbers: BTreeSet<u32> = page.lines().filter(|_| ranks > 1).filter_map(rank_of).collect();
+    let own = numbers
+        .iter()
+        .nth(rank as usize)
+        .copied()
+        .filter(|_| numbers.len() == ranks as usize);
     let sum = |names: &[&str]| {
         let samples = page.lines().filter_map(|line| line.rsplit_once(' '));
         let wanted = samples.filter(|(series, _)| names.contains(&series.split('{').next().unwrap_or_default()));
         wanted
+            .filter(|(series, _)| own.is_none() || rank_of(series) == own)
             .filter_map(|(_, value)| value.parse::<f64>().ok())
             .reduce(|a, b| a + b)
     };
@@ -112,8 +125,10 @@ fn counters_in(page: &str) -> Option<Counters> {
 /// Lets a worker generate one token.
 async fn probe(worker: &Worker, upstream: &Upstream) -> Probed {
     let mut trial = Trial::like(worker, Endpoint::Completions, false);
-    if worker.engine.engine_type() == EngineType::Sglang {
-        // It passes on any output of the scheduler, so it doesn't wait in the queue.
+    // SGLang's own check doesn't wait in the queue, but passes on the output of any rank. A busy rank shows progress by its counters.
+    if worker.engine.engine_type() == EngineType::Sglang
+        && (trial.rank.is_none() || read_counters(worker, upstream).await.is_none())
+    {
         trial.endpoint = None;
     }
     match trial.send(&worker.engine, upstream, PROBE_TIMEOUT).await.0.ending() {
@@ -132,8 +147,11 @@ mod tests {
         let page = "# HELP vllm:prompt_tokens_total 5\nvllm:prompt_tokens_total{model_name=\"a b\"} 10.0\n\
                     vllm:generation_tokens_total{engine=\"1\"} 2e1\nvllm:generation_tokens_total_x 1\n\
                     vllm:kv_cache_usage_perc 0.5\nvllm:generation_tokens_total oops\n";
-        let counters = counters_in(page).unwrap();
+        let counters = counters_in(page, 0, 1).unwrap();
         assert_eq!((counters.tokens, counters.kv_usage), (30, 0.5));
-        assert_eq!(counters_in("vllm:kv_cache_usage_perc 0.5\n"), None);
+        assert_eq!(counters_in("vllm:kv_cache_usage_perc 0.5\n", 0, 1), None);
+        let ranks = "vllm:prompt_tokens_total{engine=\"4\"} 1\nvllm:prompt_tokens_total{engine=\"5\"} 2\n";
+        let tokens = |(rank, count)| counters_in(ranks, rank, count).unwrap().tokens;
+        assert_eq!([(0, 2), (1, 2), (1, 3)].map(tokens), [1, 2, 3]);
     }
 }

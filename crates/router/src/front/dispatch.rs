@@ -78,6 +78,11 @@ async fn dispatch(
     received: Instant,
 ) -> Response<ResponseBody> {
     let (front, peer) = (&*client.front, client.peer);
+    if let Some(aborts) = &front.waiting_room.aborts
+        && let Some(answer) = Box::pin(super::trainer::serve(front, aborts, &parts, body, peer)).await
+    {
+        return answer;
+    }
     let route = route(&parts.method, parts.uri.path());
     let Some(endpoint) = forwarded_to(front, route) else {
         return serve_other(front, route, &parts, body, peer).await;
@@ -191,6 +196,11 @@ async fn serve_other(
     } else if path == "/metrics" && (method == Method::GET || method == Method::HEAD) {
         endpoints::metrics(&front.operator, parts, peer)
     } else {
+        let first = answer(front, route, method, &parts.uri);
+        if route != Route::Own || first.status() != StatusCode::NOT_FOUND {
+            return first;
+        }
+        front.cluster.read_again().await;
         answer(front, route, method, &parts.uri)
     }
 }
@@ -249,6 +259,12 @@ pub(crate) fn answer(front: &Front, route: Route, method: &Method, uri: &http::U
                 Err(reason) => response::own(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
             }
         }
+        _ if super::trainer::has_path(path) => response::error(&ApiError::new(
+            StatusCode::NOT_FOUND,
+            "invalid_request_error",
+            "unknown_path",
+            format!("no such path: {path}; for a training job, start the router with --training"),
+        )),
         _ => response::error(&ApiError::new(
             StatusCode::NOT_FOUND,
             "invalid_request_error",

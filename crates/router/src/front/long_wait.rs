@@ -61,6 +61,9 @@ async fn serve(proxy: Arc<Proxy>, waiting: Box<Waiting>, mut exchange: Exchange)
         Ok(response) => (response.status(), start_of(*response.into_body()).await),
         Err(error) => {
             proxy.tracker.reject(&mut exchange, Some(endpoint), &error);
+            if error.status.is_success() {
+                return once(error.message.into());
+            }
             (error.status, error.json().into())
         }
     };

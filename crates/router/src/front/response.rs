@@ -75,6 +75,14 @@ pub(crate) fn error(error: &ApiError) -> Response<ResponseBody> {
 
 /// An error response in the format that clients of `path` expect.
 pub(crate) fn error_at(path: &str, error: &ApiError) -> Response<ResponseBody> {
+    if error.status.is_success() {
+        let kind = if error.message.starts_with("data:") {
+            "text/event-stream"
+        } else {
+            "application/json"
+        };
+        return own(error.status, kind, error.message.clone());
+    }
     let body = match path.starts_with("/v1/messages") {
         true => error.anthropic_json(),
         false => error.json(),

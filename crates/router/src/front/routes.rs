@@ -24,7 +24,7 @@ pub(crate) enum Route {
 }
 
 /// Paths outside of `/v1/` that engines serve by load, all with `POST`.
-const BY_LOAD: [&str; 14] = [
+const BY_LOAD: [&str; 13] = [
     "/tokenize",
     "/detokenize",
     "/pooling",
@@ -35,7 +35,6 @@ const BY_LOAD: [&str; 14] = [
     "/v2/rerank",
     "/v2/embed",
     "/generative_scoring",
-    "/inference/v1/generate",
     "/cohere/v2/chat",
     "/parse_function_call",
     "/separate_reasoning",

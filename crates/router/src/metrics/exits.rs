@@ -14,6 +14,8 @@ pub(crate) enum Left {
     /// The timeout that its client names has ended.
     TimedOut,
     ClientGone,
+    /// A trainer has aborted it.
+    Aborted,
 }
 
 impl Left {
@@ -40,6 +42,7 @@ impl Left {
             Self::Quarantined => "quarantined",
             Self::TimedOut => "client_timeout",
             Self::ClientGone => "client_left",
+            Self::Aborted => "aborted",
         }
     }
 }

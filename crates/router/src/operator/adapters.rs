@@ -18,6 +18,7 @@ use serde_json::json;
 use crate::body::{ScannedBody, parse_object};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
+use crate::fleet::adapter_versions::{Kept, Version};
 use crate::fleet::engines::{Engine, Health};
 use crate::fleet::own_requests::{self, NoResponse};
 use crate::fleet::pool::Pool;
@@ -133,52 +134,83 @@ fn engines_of(pool: &Pool) -> BTreeMap<&str, &Arc<Engine>> {
         .collect()
 }
 
-/// Loads the operators' adapters on engines that lack them, for as long as the router runs.
+/// Loads the operators' adapters on engines that lack them or have an older version, for as long as the router runs.
 pub(crate) async fn keep_loaded(operator: Arc<Operator>) {
     let failures = &operator.recent.adapter_failures;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let (fleet, mut missing) = (operator.cluster.fleet(), BTreeMap::new());
-        for adapter in operator
-            .cluster
-            .memory
-            .adapters()
-            .into_iter()
-            .filter(|kept| !kept.request.is_empty())
-        {
-            let pool = fleet.pools.iter().find(|pool| pool.name == adapter.pool);
-            for (url, engine) in pool.map(|pool| engines_of(pool)).unwrap_or_default() {
-                let is_listed = engine.served().is_none_or(|served| served.has(&adapter.name));
-                if !is_listed && engine.health() == Health::Healthy && !engine.is_asleep() {
-                    let request = Bytes::from(adapter.request.clone());
-                    missing.insert((url.to_owned(), adapter.name.clone()), (Arc::clone(engine), request));
-                }
-            }
+        let due = || {
+            let (mut found, mut failures) = (differences(&operator), failures.lock());
+            failures.retain(|key, _| found.contains_key(key));
+            found.retain(|key, _| failures.get(key).is_none_or(|(at, _)| at.elapsed() > RETRY_INTERVAL));
+            found
+        };
+        if due().is_empty() {
+            continue;
         }
-        failures.lock().retain(|key, _| missing.contains_key(key));
-        missing.retain(|key, (engine, _)| {
-            !engine.models_are_outdated()
-                && failures
-                    .lock()
-                    .get(key)
-                    .is_none_or(|(at, _)| at.elapsed() > RETRY_INTERVAL)
-        });
-        let upstream = &operator.upstream;
-        let load = |(key, (engine, request)): (_, (Arc<Engine>, Bytes))| async move {
-            if let Err(why) = send(upstream, &engine, false, request).await {
+        // Another router may have corrected them.
+        operator.cluster.read_again().await;
+        let operator = &operator;
+        let correct = |(key, difference)| async move {
+            if let Err(why) = correct(operator, difference).await {
                 failures.lock().insert(key, (Instant::now(), why));
             }
         };
-        futures::stream::iter(missing)
-            .for_each_concurrent(ENGINES_AT_ONCE, load)
+        futures::stream::iter(due())
+            .for_each_concurrent(ENGINES_AT_ONCE, correct)
             .await;
     }
+}
+
+/// What an engine has in place of a kept adapter.
+type Difference = (Arc<Engine>, Version, KeptAdapter);
+
+/// By the engine's URL and the adapter's name.
+fn differences(operator: &Operator) -> BTreeMap<(String, String), Difference> {
+    let (fleet, adapters) = (operator.cluster.fleet(), operator.cluster.memory.adapters());
+    let (kept, mut found) = (Kept::of(&adapters), BTreeMap::new());
+    for adapter in adapters.iter().filter(|kept| !kept.request.is_empty()) {
+        for (url, engine) in fleet
+            .pool(&adapter.pool)
+            .map(|pool| engines_of(pool))
+            .unwrap_or_default()
+        {
+            let version = kept.version(&adapter.pool, &adapter.name, engine);
+            if version != Version::Same && engine.health() == Health::Healthy && !engine.is_asleep() {
+                found.insert(
+                    (url.to_owned(), adapter.name.clone()),
+                    (Arc::clone(engine), version, adapter.clone()),
+                );
+            }
+        }
+    }
+    found
+}
+
+async fn correct(operator: &Operator, (engine, version, mut adapter): Difference) -> Result<(), String> {
+    let request = std::mem::take(&mut adapter.request);
+    if version == Version::Newer {
+        tracing::info!(
+            engine = engine.url,
+            adapter = adapter.name,
+            "an adapter was replaced on an engine; routers no longer keep it loaded"
+        );
+        // With the old time, so that it can't undo an operator's later call.
+        adapter.at_ms = adapter.at_ms.saturating_add(1);
+        operator.cluster.memory.merge(vec![adapter]);
+        return Ok(());
+    }
+    if version == Version::Older {
+        let name = json!({"lora_name": adapter.name}).to_string();
+        send(&operator.upstream, &engine, true, name.into()).await?;
+    }
+    send(&operator.upstream, &engine, false, request.into()).await
 }
 
 /// The pool in the query, the only one, or the one that has the adapter to unload.
 fn pool_of<'a>(fleet: &'a Fleet, query: &str, unloaded: Option<&String>) -> Result<&'a Arc<Pool>, ApiError> {
     if let Some((_, name)) = url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == "pool") {
-        return fleet.pools.iter().find(|pool| pool.name == *name).ok_or_else(|| {
+        return fleet.pool(&name).ok_or_else(|| {
             ApiError::invalid("unknown_pool", "there is no such pool; `cairn status` lists them").at("pool")
         });
     }

@@ -354,6 +354,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
             "age_ms": view.age_ms(),
         },
         "findings": findings::to_json(operator),
+        "training": operator.config.training.enabled,
         "pools": pools,
         "workers": workers,
         "stores": stores(&view.index(), operator.cluster.store_check()),

@@ -1,5 +1,7 @@
 //! What is wrong with workers, pools and responses at the moment. Status, console, metrics and `cairn doctor` all show this list.
 
+mod adapters;
+mod features;
 mod list;
 mod revisions;
 
@@ -13,6 +15,7 @@ use cairn_routing::TRUST_FULL;
 use cairn_routing::{Condition, PredictionError};
 use serde_json::{Value, json};
 
+use crate::config::Config;
 use crate::fleet::Fleet;
 use crate::fleet::edits::Edit;
 use crate::fleet::pool::{Pool, Worker};
@@ -91,6 +94,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
     let (fleet, mut findings) = (operator.cluster.fleet(), Findings::default());
     of_responses(operator, &mut findings);
     of_quarantine(operator, &mut findings);
+    features::check(&operator.metrics.features, &mut findings);
     findings
         .all
         .extend(credentials::findings(&operator.name, operator.auth.credentials()));
@@ -98,10 +102,13 @@ fn find(operator: &Operator) -> Vec<Finding> {
     for pool in &fleet.pools {
         findings.pool.clone_from(&pool.name);
         findings.worker.clear();
-        of_pool(pool, &mut findings);
+        of_pool(pool, &operator.config, &mut findings);
+        adapters::check(pool, &mut findings);
         revisions::check(pool, &mut findings);
         let demand = crate::operator::demand::of(operator, &pool.name);
-        if demand.longest_wait >= cairn_routing::Micros::from_ms(5_000) {
+        // A trainer sends all rollouts of a step at once.
+        let is_training = operator.config.training.enabled;
+        if demand.longest_wait >= cairn_routing::Micros::from_ms(5_000) && !is_training {
             let problem = format!(
                 "{} requests wait for busy engines and {} for room in the caches, for up to {} s",
                 demand.waiting_for_engines,
@@ -123,7 +130,19 @@ fn find(operator: &Operator) -> Vec<Finding> {
         let of = |worker: &Worker| (routing.condition(now, worker.id), routing.prediction_error(worker.id));
         let states: Vec<_> = pool.workers.iter().map(of).collect();
         drop(routing);
-        for (worker, (condition, predictions)) in pool.workers.iter().zip(states) {
+        let is_paused = is_training
+            && states.iter().any(|(own, _)| own.stalled.is_some())
+            && !states.iter().any(|(own, _)| own.serves && own.stalled.is_none());
+        if is_paused {
+            findings.add(
+                NOTE,
+                "paused",
+                "none of its engines makes progress, so requests stay where they are",
+                "nothing during an update of the weights; else read the engines' logs",
+            );
+        }
+        for (worker, (mut condition, predictions)) in pool.workers.iter().zip(states) {
+            condition.stalled.take_if(|_| is_paused);
             findings.worker = worker.name();
             of_worker(worker, condition, &mut findings);
             of_edits(worker, &mut findings);
@@ -236,11 +255,22 @@ fn of_absent_pools(fleet: &Fleet, findings: &mut Findings) {
     }
 }
 
-fn of_pool(pool: &Pool, findings: &mut Findings) {
+fn of_pool(pool: &Pool, config: &Config, findings: &mut Findings) {
     let can_serve = |worker: &Worker| !worker.draining && !worker.engine.is_down() && !worker.engine.is_asleep();
     if !pool.workers.is_empty() && !pool.workers.iter().any(can_serve) {
-        let problem = "all its engines are down, asleep or draining, so its requests get status 503";
-        findings.add(ERROR, "no_engine", problem, "start or wake an engine, or end a drain");
+        let is_awaited = |age: Duration| age.as_millis() < config.queue.wait_for_pause_ms.into();
+        let sleeps = |worker: &Worker| worker.engine.is_asleep() && !worker.engine.is_down();
+        if pool.paused_for().is_some_and(is_awaited) || (config.training.enabled && pool.workers.iter().any(sleeps)) {
+            findings.add(
+                NOTE,
+                "paused",
+                "its engines are paused, so its requests wait",
+                "nothing, or resume them",
+            );
+        } else {
+            let problem = "all its engines are down, asleep or draining, so its requests get status 503";
+            findings.add(ERROR, "no_engine", problem, "start or wake an engine, or end a drain");
+        }
     }
     let limits: BTreeSet<u32> = pool
         .workers

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use cairn_index::{WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Attempts, CandidateTerms, Choice, Claim, DecisionRecord, Ending, Failure, KeySource, PolicyConfig, Retry, Spare,
+    Attempts, CandidateTerms, Choice, Claim, DecisionRecord, Ending, Failure, KeySource, PolicyConfig, Retry,
     WaitReason,
 };
 
@@ -214,17 +214,16 @@ impl Chooser {
                     .excluded
                     .extend(workers.filter(|other| is_short(other)).map(|other| other.id));
             }
-            Failure::Errored | Failure::Empty | Failure::Overloaded { .. } | Failure::Stalled => {}
+            Failure::Errored | Failure::Empty | Failure::Overloaded { .. } | Failure::Stalled | Failure::Paused => {}
         }
     }
 
-    /// The best worker that is left for a request, apart from `except`.
-    pub(crate) fn spare(&self, request: &Prepared, attempts: &Attempts, except: Option<WorkerId>) -> Option<Spare> {
-        let mut excluded = excluded(request, attempts);
-        excluded.extend(except);
+    /// Whether a request has a better worker than a stalled one.
+    pub(crate) fn may_move(&self, request: &Prepared, from: WorkerId, attempts: &Attempts) -> bool {
+        let excluded = excluded(request, attempts);
         self.routing
             .lock()
-            .spare(self.routing.now(), &request.routing.facts(&excluded))
+            .may_move(self.routing.now(), &request.routing.facts(&excluded), from, attempts)
     }
 
     /// Whether a request gets another attempt after [`Chooser::failed`]. That may take a check of its engines.

@@ -44,7 +44,12 @@ use crate::tokenize::{Degraded, too_long};
 static AFFINITY_HEADER: HeaderName = HeaderName::from_static("x-amzn-sagemaker-prefix-aware-id");
 const AFFINITY_BYTES_MAX: usize = 64;
 /// Headers in which agents name their session.
-const SESSION_HEADERS: [&str; 3] = ["x-session-id", "x-claude-code-session-id", "x-dynamo-session-id"];
+const SESSION_HEADERS: [&str; 4] = [
+    "x-session-id",
+    "x-claude-code-session-id",
+    "x-dynamo-session-id",
+    "x-smg-routing-key",
+];
 /// SageMaker's header with the name of an adapter. On `/invocations`, engines use it as the model's name.
 static ADAPTER_HEADER: HeaderName = HeaderName::from_static("x-amzn-sagemaker-adapter-identifier");
 /// Selects the policy of a request, if the configuration allows it.
@@ -302,10 +307,15 @@ impl Preparer {
             body: reading.body,
         };
         let max = target.max_model_len();
-        let Prompts { tokens, text, count } = reader.tokenize(fields, max, needs_text).await?;
+        let is_sglang = pool.engine_types == [EngineType::Sglang];
+        if let Some(ids) = fields.chat_ids.filter(|_| is_sglang) {
+            (fields.chat, fields.prompt) = (None, Some(ids));
+        }
+        let truncates = fields.truncates || pool.truncates;
+        let Prompts { tokens, text, count } = reader.tokenize(fields, max.filter(|_| !truncates), needs_text).await?;
         let is_doubtful = tokens.degraded == Some(Degraded::Doubtful);
         if let Some(max) = max
-            && !fields.truncates
+            && !truncates
             && !is_doubtful
             && let Some(longest) = tokens.prompts.iter().map(Vec::len).max()
             && longest >= max as usize
@@ -320,11 +330,14 @@ impl Preparer {
                 .offer(&pool.name, &parsed.salt, &tokens.prompts);
         }
         let mut request = RoutingRequest::new(reading.fleet, pool, adapter.unwrap_or_default(), &parsed.salt, tokens);
-        if fields.computes_whole_prompt {
-            // Nothing is reused, wherever the request goes.
-            request.keys.clear();
-            request.more_prompts.clear();
-            request.chunks.clear();
+        if let Some(first) = fields.computes_from {
+            request.reuse_at_most(first);
+        }
+        if let Some(max) = max.filter(|_| truncates) {
+            request.shorten_to(max.saturating_sub(1));
+        }
+        if let Some(key) = fields.extra_key.as_ref().filter(|key| is_sglang && !key.is_empty()) {
+            request.separate_by(key);
         }
         if let Some(text) = text {
             request.text = text.into_bytes();

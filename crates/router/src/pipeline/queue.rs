@@ -13,6 +13,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::body::Endpoint;
 use crate::error::ApiError;
+use crate::pipeline::aborts::Rollout;
 use crate::pipeline::choose::Chooser;
 use crate::pipeline::choose::routing_core::{Decided, Decision, Step};
 use crate::pipeline::prepare::Prepared;
@@ -32,6 +33,7 @@ pub(crate) struct Queue {
 struct Waiter {
     request: Arc<RoutingRequest>,
     wanted: Wanted,
+    rollout: Option<Arc<Rollout>>,
     endpoint: Endpoint,
     reason: WaitReason,
     reply: oneshot::Sender<(Result<Decision, ApiError>, WaitReason)>,
@@ -55,11 +57,18 @@ impl Queue {
     }
 
     /// Keeps a request that the routing core has given the place `id`.
-    pub(crate) fn join(self: &Arc<Self>, id: QueueId, reason: WaitReason, request: &Prepared) -> Place {
+    pub(crate) fn join(
+        self: &Arc<Self>,
+        id: QueueId,
+        reason: WaitReason,
+        request: &Prepared,
+        rollout: Option<Arc<Rollout>>,
+    ) -> Place {
         let (sender, reply) = oneshot::channel();
         let waiter = Waiter {
             request: Arc::new(request.routing.clone()),
             wanted: Wanted::of(request),
+            rollout,
             endpoint: request.parsed.endpoint,
             reason,
             reply: sender,
@@ -99,11 +108,14 @@ impl Queue {
         let routing = &self.chooser.routing;
         let waiting = routing.lock().next_waiting(routing.now())?;
         let id = waiting.id;
-        let (request, endpoint) = self.waiters.lock().get_mut(&id).map(|waiter| {
+        let (request, endpoint, rollout) = self.waiters.lock().get_mut(&id).map(|waiter| {
             let fleet = self.chooser.cluster.fleet();
             waiter.wanted.refresh(Arc::make_mut(&mut waiter.request), &fleet);
-            (waiter.request.clone(), waiter.endpoint)
+            (waiter.request.clone(), waiter.endpoint, waiter.rollout.clone())
         })?;
+        if rollout.is_some_and(|rollout| rollout.is_held(&request.pool.name)) {
+            return None;
+        }
         let decided = self
             .chooser
             .decide(&request, endpoint, &request.unsuitable, Step::Examine(&waiting));

@@ -9,6 +9,7 @@ pub(crate) mod journal;
 pub(crate) mod reader;
 pub(crate) mod recorder;
 pub(crate) mod response;
+mod skim;
 pub(crate) mod slow_requests;
 pub(crate) mod sse;
 pub(crate) mod timeliness;
@@ -29,6 +30,7 @@ use crate::fleet::pool::Worker;
 use crate::fleet::view::View;
 use crate::metrics::history::History;
 use crate::metrics::{Metrics, PoolLabel, Reason, RequestLabels, status_class};
+use crate::pipeline::aborts::Rollout;
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::track::journal::{Arrival, Ended, Journal, Slow, Wanted};
@@ -65,6 +67,8 @@ pub(crate) struct Exchange {
     pub admitted: Option<Admitted>,
     /// Whether the router requests token ids, so that another one can continue the stream.
     pub wants_ids: bool,
+    /// `None` unless the router is a trainer's.
+    pub rollout: Option<Arc<Rollout>>,
 }
 
 impl Exchange {
@@ -75,6 +79,7 @@ impl Exchange {
             journal: Journal::default(),
             admitted: None,
             timeliness: Timeliness::default(),
+            rollout: None,
             ..*self
         }
     }
@@ -111,6 +116,7 @@ impl Tracker {
             admitted: None,
             timeliness: Timeliness::default(),
             wants_ids: false,
+            rollout: None,
         };
         (exchange, span)
     }

@@ -14,6 +14,8 @@ use crate::body::Endpoint;
 use crate::error::ApiError;
 use crate::metrics::Metrics;
 use crate::metrics::exits::Left;
+use crate::pipeline::aborts::Aborts;
+use crate::pipeline::aborts::answer::aborted;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::choose::routing_core::{Decided, Step, refused};
 use crate::pipeline::choose::{Chooser, Chosen, Waited, decision_span};
@@ -25,6 +27,9 @@ use register::{Register, Seat};
 /// Time between two looks for an engine.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Errors that follow from what the router remembers of its engines.
+const MAY_BE_OUTDATED: [&str; 4] = ["model_not_found", "model_missing", "no_engine", "starting"];
+
 /// The stage in which requests wait.
 pub(crate) struct WaitingRoom {
     preparer: Arc<Preparer>,
@@ -32,6 +37,8 @@ pub(crate) struct WaitingRoom {
     metrics: Metrics,
     pub queue: Arc<Queue>,
     pub register: Arc<Register>,
+    /// `None` unless the router is a trainer's.
+    pub aborts: Option<Arc<Aborts>>,
     is_stopping: AtomicBool,
 }
 
@@ -84,6 +91,11 @@ impl WaitingRoom {
             metrics: chooser.metrics.clone(),
             register: Arc::new(Register::new(settings::limits(&chooser.config), &chooser.metrics)),
             queue: Arc::new(Queue::new(chooser.clone())),
+            aborts: chooser
+                .config
+                .training
+                .enabled
+                .then(|| Arc::new(Aborts::new(chooser.cluster.clone(), chooser.routing.clone()))),
             preparer,
             chooser,
             is_stopping: AtomicBool::new(false),
@@ -111,26 +123,41 @@ impl WaitingRoom {
                 self.register.seat(pool, parsed),
             )
         };
-        let (((endpoint, is_streamed, class), timeout, seat), stage) =
-            match self.offer(Received::new(head, held)?, None, exchange).await {
-                Offered::Chosen(request, chosen) => return Ok(Entered::Chosen(request, chosen)),
-                Offered::Queued(request, place) => {
-                    let about = waiting(&request.head, &request.parsed, &request.routing.pool.name);
-                    about.2.queued(place.id());
-                    (about, Stage::Queued(request, place))
-                }
-                Offered::Failed(request, error) => {
-                    let Some(pool) = &error.pool else { return Err(error) };
-                    let (mut parsed, _) = self.preparer.parse(&request.head, &request.body)?;
-                    parsed.set_targets(&self.chooser.config, pool);
-                    self.time(exchange, pool, &request.head, &parsed);
-                    self.register.note_demand(pool);
-                    let until = self.engine_due(parsed.claim, Duration::ZERO, error.clone())?;
-                    let mut about = waiting(&request.head, &parsed, pool);
-                    about.2.without_engine(error)?;
-                    (about, Stage::NoEngine(request, until))
-                }
-            };
+        let request = Received::new(head, held)?;
+        exchange.rollout = self
+            .aborts
+            .as_ref()
+            .map(|aborts| aborts.follow(&request.body, request.head.received));
+        let offered = match self.offer(request, None, exchange).await {
+            Offered::Failed(request, error) if MAY_BE_OUTDATED.contains(&error.code) => {
+                // Boxed, because few requests need it and every request's future would have to hold it.
+                Box::pin(async {
+                    self.chooser.cluster.read_again().await;
+                    self.offer(request, None, exchange).await
+                })
+                .await
+            }
+            offered => offered,
+        };
+        let (((endpoint, is_streamed, class), timeout, seat), stage) = match offered {
+            Offered::Chosen(request, chosen) => return Ok(Entered::Chosen(request, chosen)),
+            Offered::Queued(request, place) => {
+                let about = waiting(&request.head, &request.parsed, &request.routing.pool.name);
+                about.2.queued(place.id());
+                (about, Stage::Queued(request, place))
+            }
+            Offered::Failed(request, error) => {
+                let Some(pool) = &error.pool else { return Err(error) };
+                let (mut parsed, _) = self.preparer.parse(&request.head, &request.body)?;
+                parsed.set_targets(&self.chooser.config, pool);
+                self.time(exchange, pool, &request.head, &parsed);
+                self.register.note_demand(pool);
+                let until = self.engine_due(parsed.claim, Duration::ZERO, error.clone())?;
+                let mut about = waiting(&request.head, &parsed, pool);
+                about.2.without_engine(error)?;
+                (about, Stage::NoEngine(request, until))
+            }
+        };
         Ok(Entered::Waiting(Box::new(Waiting {
             endpoint,
             is_streamed,
@@ -169,7 +196,9 @@ impl WaitingRoom {
             let (seat, mut exit) = (&mut waiting.seat, None);
             let (offered, engine_due) = match waiting.stage {
                 Stage::NoEngine(request, due) => {
-                    let has_engine = self.look_for_engine(seat.pool(), due).await;
+                    let looking = self.look_for_engine(seat.pool(), due);
+                    let has_engine = unless_aborted(exchange, seat.pool(), looking).await;
+                    let has_engine = has_engine.unwrap_or_else(|| Err(aborted(waiting.endpoint, &request.body)));
                     let waited = seat.note(WaitReason::NoEngine, &mut exchange.journal);
                     if !has_engine.map_err(|error| seat.fail(error))? {
                         waiting.stage = Stage::NoEngine(request, due);
@@ -178,7 +207,9 @@ impl WaitingRoom {
                     (self.offer(request, Some(waited), exchange).await, Some(due))
                 }
                 Stage::Queued(request, mut place) => {
-                    let left = tokio::time::timeout_at(until.into(), place.leave()).await;
+                    let leaving = tokio::time::timeout_at(until.into(), place.leave());
+                    let left = unless_aborted(exchange, seat.pool(), leaving).await;
+                    let left = left.unwrap_or_else(|| Ok(Err(aborted(waiting.endpoint, &request.body))));
                     let waited = seat.note(place.reason(), &mut exchange.journal);
                     let offered = match left {
                         Err(_) => Offered::Queued(request, place),
@@ -252,11 +283,23 @@ impl WaitingRoom {
         let start = Micros::from_ms(self.chooser.config.queue.wait_for_engine_ms);
         let rest = Duration::from_micros(claim.max_wait.0).saturating_sub(waited);
         let wait = Duration::from_micros(start.0).min(rest);
-        let due = Instant::now().checked_add(wait).filter(|_| !wait.is_zero());
         let limits = [claim.deadline, claim.target.filter(|_| claim.is_sheddable)];
+        let fleet = self.chooser.cluster.fleet();
+        let paused = error.pool.as_ref().and_then(|pool| fleet.pool(pool)?.paused_for());
+        // The engines would hold the request too, so only its own deadline shortens this wait.
+        let for_pause = paused.map_or(Duration::ZERO, |age| {
+            let rest = Duration::from_millis(self.chooser.config.queue.wait_for_pause_ms).saturating_sub(age);
+            let own = limits
+                .into_iter()
+                .flatten()
+                .map(|limit| Duration::from_micros(limit.0).saturating_sub(waited));
+            own.fold(rest, Duration::min)
+        });
+        let wait = if for_pause.is_zero() { wait } else { for_pause };
+        let due = Instant::now().checked_add(wait).filter(|_| !wait.is_zero());
         match due {
             None => Err(error),
-            Some(_) if limits.into_iter().flatten().any(|limit| limit < start) => {
+            Some(_) if for_pause.is_zero() && limits.into_iter().flatten().any(|limit| limit < start) => {
                 Err(refused(Refusal::Deadline(start)))
             }
             Some(due) => Ok(due),
@@ -318,7 +361,7 @@ impl WaitingRoom {
                 Offered::Chosen(request, chosen)
             }
             Ok(Decided::Waits(id, reason)) => {
-                let place = self.queue.join(id, reason, &request);
+                let place = self.queue.join(id, reason, &request, exchange.rollout.clone());
                 Offered::Queued(request, place)
             }
             Err(error) => {
@@ -334,6 +377,18 @@ impl WaitingRoom {
             .saturating_sub(waited.map_or(Duration::ZERO, |waited| waited.time));
         self.metrics.router_seconds.observe(time.as_secs_f64());
         offered
+    }
+}
+
+/// `None` if a trainer aborts the request during the `wait`.
+async fn unless_aborted<T>(exchange: &Exchange, pool: &str, wait: impl Future<Output = T>) -> Option<T> {
+    let Some(rollout) = &exchange.rollout else {
+        return Some(wait.await);
+    };
+    tokio::select! {
+        biased;
+        () = rollout.aborted(pool) => None,
+        ended = wait => Some(ended),
     }
 }
 

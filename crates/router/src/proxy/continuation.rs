@@ -108,7 +108,10 @@ impl Stream<'_> {
 
     /// Takes over if the first engine has failed. Returns the bytes that the client gets instead of `last`.
     fn interrupt(&mut self, standby: Box<Standby>, last: &Bytes) -> Option<Bytes> {
-        let failure = self.tracked.failure()?;
+        let failure = self.tracked.failure();
+        if failure.is_none() && !self.tracked.note_abort() {
+            return None;
+        }
         let recording = self.tracked.recorder()?.take(Interruption::Attempts);
         let recording = recording
             .inspect_err(|reason| self.tracked.set_interruption(*reason))

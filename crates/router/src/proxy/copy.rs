@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use cairn_index::EngineType;
 use cairn_routing::{Ending, Plan};
 
 use super::forward::{self, Recipient};
 use super::state::Proxy;
 use crate::body::Endpoint;
 use crate::metrics::Reason;
+use crate::metrics::features::Feature;
 use crate::pipeline::choose::Chosen;
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::send::Attempt;
@@ -36,7 +38,15 @@ impl Proxy {
         let mut edits = attempt.edits(worker);
         (edits.request_usage, edits.prefill_only, edits.removes_ids) = (false, true, true);
         match request.parsed.endpoint {
+            // vLLM refuses a budget that isn't below `max_tokens`. There, it doesn't change the prompt.
+            Endpoint::Messages
+                if worker.engine.engine_type() == EngineType::Vllm
+                    && request.body.value("thinking")["type"] == "enabled" =>
+            {
+                edits.replaced.push(("thinking", "null".into()))
+            }
             Endpoint::Chat | Endpoint::Completions | Endpoint::Messages => {}
+            Endpoint::Tokens => edits.replaced.push(("sampling_params", r#"{"max_tokens":1}"#.into())),
             Endpoint::Responses => {
                 let members = [("max_output_tokens", "1"), ("store", "false"), ("background", "false")];
                 edits.extra.extend(members.map(|(key, json)| (key, json.to_owned())));
@@ -52,7 +62,7 @@ impl Proxy {
         // Engines refuse two requests with one id, and a retry of the turn may go there too.
         copy.remove.push(REQUEST_ID);
         let (upstream, headers) = (self.upstream.clone(), request.head.headers.clone());
-        let copies = self.metrics.hand_over_copies.clone();
+        let (copies, features) = (self.metrics.hand_over_copies.clone(), self.metrics.features.clone());
         tokio::spawn(async move {
             let computed = async {
                 let response = forward::send(&upstream, copy, Recipient::router(&headers)).await.ok();
@@ -66,6 +76,7 @@ impl Proxy {
             };
             reservation.finish(ending, None);
             copies.get_or_create(&Reason { reason }).inc();
+            features.count(Feature::HandOver, ending != Ending::Refused);
             drop(span);
         });
     }

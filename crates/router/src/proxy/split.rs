@@ -12,6 +12,7 @@ mod vllm;
 use cairn_index::{EngineType, WorkerId};
 
 use crate::error::ApiError;
+use crate::metrics::features::Feature;
 use crate::metrics::{Metrics, Reason};
 use crate::pipeline::choose::routing_core::Reservation;
 use crate::pipeline::send::Attempt;
@@ -47,6 +48,9 @@ pub(crate) async fn run(
         EngineType::Vllm => Vllm::run(upstream, pair, attempt, reservation).await?,
         EngineType::Sglang => Sglang::run(upstream, pair, attempt, reservation).await?,
     };
+    if matches!(reason, "done" | "no_transfer") {
+        metrics.features.count(Feature::Transfer, reason == "done");
+    }
     metrics.splits.get_or_create(&Reason { reason }).inc();
     Ok(outcome)
 }

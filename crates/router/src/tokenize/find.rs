@@ -68,7 +68,9 @@ pub(super) fn locate(
         return Ok(Place::at("local model cache", &dir));
     }
     // A name without an owner is rarely one of the hub.
-    repositories.retain(|repository| repository.has_owner() || !configured.is_empty());
+    repositories.retain(|repository| {
+        repository.has_owner() || !configured.is_empty() || hub.snapshots(repository).next().is_some()
+    });
     repositories.truncate(REPOSITORIES_MAX);
     Err(repositories)
 }
@@ -82,6 +84,14 @@ pub(super) async fn download(repositories: &[Repository], hub: &Hub) -> Result<P
             Err(reason) if problem.is_empty() => problem = format!(" ({repository}: {reason})"),
             Err(_) => {}
         }
+    }
+    if let Some(dir) = repositories
+        .iter()
+        .find_map(|repository| hub.snapshots(repository).next())
+    {
+        let mut place = Place::at("local model cache", &dir);
+        place.description += &format!(", which may lack files{problem}");
+        return Ok(place);
     }
     Err(format!(
         "no tokenizer was found for this pool{problem}; set `tokenizer` under [[pool]] to its directory"

@@ -20,7 +20,7 @@ use crate::config::Config;
 /// Start of a `tokenizer` setting that names a repository.
 pub(crate) const SCHEME: &str = "hf://";
 const ENDPOINT: &str = "https://huggingface.co";
-/// The file that every tokenizer has. It is stored last, so a snapshot with it is complete.
+/// The file that every tokenizer has.  It is stored last.
 const TOKENIZER: &str = "tokenizer.json";
 const OPTIONAL: [&str; 5] = [
     "tokenizer_config.json",
@@ -147,7 +147,12 @@ impl Hub {
 
     /// The directory in a local cache that has the repository's tokenizer.
     pub(crate) fn cached(&self, repository: &Repository) -> Option<PathBuf> {
-        self.caches.iter().find_map(|cache| {
+        self.snapshots(repository).find(|dir| is_complete(dir))
+    }
+
+    /// The same, but other files than the tokenizer's own may be missing.
+    pub(crate) fn snapshots(&self, repository: &Repository) -> impl Iterator<Item = PathBuf> {
+        self.caches.iter().filter_map(|cache| {
             let dir = repository
                 .directory(cache)
                 .join("snapshots")
@@ -283,6 +288,24 @@ impl Hub {
     }
 }
 
+/// Whether a snapshot has the tokenizer's settings and a chat template, or the repository is known to lack them. Other programs
+/// download only the files that they need.
+fn is_complete(dir: &Path) -> bool {
+    let is_known = |name| dir.join(name).is_file() || mark_of_absence(dir, name).is_file();
+    let has_template = || {
+        std::fs::read_to_string(dir.join("tokenizer_config.json")).is_ok_and(|text| text.contains("\"chat_template\""))
+    };
+    is_known("tokenizer_config.json") && (is_known("chat_template.jinja") || has_template())
+}
+
+/// The empty file with which the hub's clients remember that a commit has no file of this name.
+fn mark_of_absence(dir: &Path, name: &str) -> PathBuf {
+    let root = dir.ancestors().nth(2).unwrap_or(dir);
+    root.join(".no_exist")
+        .join(dir.file_name().unwrap_or_default())
+        .join(name)
+}
+
 /// The target of a redirect, unless it drops TLS or is a link-local or metadata address.
 fn redirected(from: &Url, location: &str) -> Option<Url> {
     let to = from.join(location).ok()?;
@@ -317,6 +340,12 @@ fn store(cache: &Path, repository: &Repository, commit: &str, files: &[(String, 
             .inspect_err(|_| drop(std::fs::remove_file(&temporary)))
     };
     let dir = root.join("snapshots").join(commit);
+    for absent in OPTIONAL
+        .into_iter()
+        .filter(|name| files.iter().all(|(found, _)| found != name))
+    {
+        add(mark_of_absence(&dir, absent), b"")?;
+    }
     for (name, bytes) in files {
         add(dir.join(name), bytes)?;
     }

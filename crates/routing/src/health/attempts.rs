@@ -42,7 +42,7 @@ impl Retry {
 
 /// The best worker that is left for a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Spare {
+pub(crate) enum Spare {
     /// One that is only used if there is no other.
     LastResort,
     /// One against which nothing is known.
@@ -64,7 +64,7 @@ impl Attempts {
     /// Whether the request may leave an overloaded or stalled engine for `spare` at no cost. Such an engine gets no further
     /// requests for a while, so these retries can't multiply the load.
     #[must_use]
-    pub fn may_move(&self, spare: Spare) -> bool {
+    pub(crate) fn may_move(&self, spare: Spare) -> bool {
         spare == Spare::Eligible && self.moves < MOVES_MAX && self.without_work < FREE_RETRIES_MAX
     }
 
@@ -79,7 +79,7 @@ impl Attempts {
         // One client can cause any number of these. The requests of a dead engine must still find a budget.
         let may_be_own_fault = matches!(failure, Failure::Errored | Failure::Empty);
         let is_free = match failure {
-            Failure::Unreachable | Failure::NotFound | Failure::TooLong => true,
+            Failure::Unreachable | Failure::NotFound | Failure::TooLong | Failure::Paused => true,
             Failure::Overloaded { .. } | Failure::Stalled if self.may_move(spare) => {
                 self.moves += 1;
                 true

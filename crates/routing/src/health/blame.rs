@@ -69,7 +69,9 @@ impl WorkerState {
             Ending::Cancelled
             | Ending::Interrupted
             | Ending::Refused
-            | Ending::Failed(Failure::Unreachable | Failure::NotFound | Failure::TooLong | Failure::Stalled) => {
+            | Ending::Failed(
+                Failure::Unreachable | Failure::NotFound | Failure::TooLong | Failure::Stalled | Failure::Paused,
+            ) => {
                 breaker.on_neutral();
             }
         }
@@ -133,7 +135,7 @@ impl Health {
             }
             Ending::Failed(Failure::Unreachable) if is_alone => return breaker.on_fault(now, may_eject),
             // A stalled worker is avoided until it shows progress, and no longer.
-            Ending::Failed(Failure::Stalled) => return breaker.on_neutral(),
+            Ending::Failed(Failure::Stalled | Failure::Paused) => return breaker.on_neutral(),
             _ if outcome.by == EndedBy::Client => return breaker.on_neutral(),
             Ending::Cancelled | Ending::Interrupted => {
                 breaker.on_neutral();

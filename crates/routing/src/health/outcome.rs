@@ -27,8 +27,10 @@ pub struct Observed {
     pub status: Option<u16>,
     /// The time from its `Retry-After` header.
     pub retry_after: Option<Micros>,
-    /// The status of an error inside a response that began as a success. An abort counts as 500.
+    /// The status of an error inside a response that began as a success.
     pub error: Option<u16>,
+    /// Whether the engine says that it has aborted the request, without an error.
+    pub is_aborted: bool,
     /// What the message of an error says beyond its status.
     pub cause: Option<Cause>,
     /// Whether the request asks for at least one token.
@@ -52,6 +54,8 @@ pub enum Cause {
     NoConnection,
     /// The engine is overloaded.
     Overload,
+    /// The engine is paused.
+    Pause,
 }
 
 /// How the exchange with an engine ended.
@@ -79,7 +83,8 @@ pub enum Ending {
     },
     /// The client disconnected, or the router cancelled the request.
     Cancelled,
-    /// A gateway ended the exchange. It does that when the client leaves, and also when the engine dies.
+    /// A gateway ended the exchange, or the engine aborted the request. Both happen at a client's wish, and also when the engine
+    /// stops.
     Interrupted,
     /// The request is invalid, so no other engine would serve it.
     Refused,
@@ -97,7 +102,7 @@ pub enum Failure {
     /// The connection broke before the end of the response.
     #[strum(serialize = "cut")]
     Broken,
-    /// The engine reported an error of its own, as a status or inside the response, or it aborted the request.
+    /// The engine reported an error of its own, as a status or inside the response.
     #[strum(serialize = "error")]
     Errored,
     /// The engine reported success and generated no token.
@@ -114,6 +119,8 @@ pub enum Failure {
     TooLong,
     /// The engine makes no progress.
     Stalled,
+    /// The engine is paused, and doesn't hold new requests.
+    Paused,
 }
 
 impl Observed {
@@ -142,6 +149,7 @@ impl Observed {
         let status = self.status.filter(|status| !(200..300).contains(status));
         let failure = match (status.or(self.error), self.cause) {
             (Some(502 | 503), Some(Cause::NoConnection)) => Failure::Unreachable,
+            (Some(503), Some(Cause::Pause)) => Failure::Paused,
             (Some(429 | 503), _) | (Some(_), Some(Cause::Overload)) => Failure::Overloaded {
                 after: self.retry_after,
             },
@@ -149,6 +157,7 @@ impl Observed {
             (Some(404), _) => Failure::NotFound,
             (Some(400..500), _) => return Some(Ending::Refused),
             (Some(_), _) => Failure::Errored,
+            (None, _) if self.is_aborted => return Some(Ending::Interrupted),
             (None, _) => match self.end? {
                 End::Unreachable => Failure::Unreachable,
                 End::Cut => Failure::Broken,

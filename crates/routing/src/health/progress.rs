@@ -77,6 +77,12 @@ pub(crate) struct Progress {
     is_probed: bool,
     /// When a request or a probe last had the chance to show progress.
     tried: Micros,
+    /// When it last refused a probe. Nothing more can be known of such a worker while it is idle.
+    refused: Option<Micros>,
+    /// When it last went on after a stall or a pause.
+    resumed: Option<Micros>,
+    /// When it was last seen in a pause.
+    paused: Option<Micros>,
     /// A stream has stayed silent after the engine closed its port. Its other requests won't end either.
     pub(crate) is_gone: bool,
 }
@@ -110,12 +116,44 @@ impl Progress {
 
     /// The worker has made progress. `has_prefills`: further long steps may follow.
     pub(crate) fn on_progress(&mut self, now: Micros, has_prefills: bool) {
+        if self.is_stalled(now, u64::MAX) || (!self.is_awaited() && self.has_late_probe(now)) {
+            self.resumed = Some(now);
+        }
         (self.last, self.is_gone) = (Some(now), false);
         self.silent_since = (self.open > 0).then_some(now);
         self.earlier_silence = Micros(0);
         self.probed_since = None;
         self.next_step_us *= u64::from(has_prefills);
         self.step_us = self.next_step_us;
+    }
+
+    /// The worker is paused. If it says so itself, its silence is expected.
+    pub(crate) fn on_pause(&mut self, now: Micros, is_reported: bool) {
+        (self.paused, self.resumed) = (Some(now), Some(now));
+        if is_reported {
+            self.silent_since = self.is_awaited().then_some(now);
+            (self.earlier_silence, self.probed_since) = (Micros(0), None);
+        }
+    }
+
+    /// Whether the time of a request that was `sent` then includes a pause.
+    pub(crate) fn has_paused_since(&self, sent: Micros) -> bool {
+        self.paused.is_some_and(|paused| paused >= sent)
+    }
+
+    /// Whether the worker has got on while another one was `silent`. Pauses of a whole pool begin at slightly different times.
+    pub(crate) fn outlasts(&self, now: Micros, silent: &Self) -> bool {
+        let sign = self.last.max(self.refused.filter(|_| !self.is_awaited()));
+        sign.is_some_and(|sign| now.since(sign) < RECENT && silent.silence(sign) >= PROBE_TIME)
+    }
+
+    /// Whether a pause has just ended, so that it may soon end for the other workers too.
+    pub(crate) fn has_just_resumed(&self, now: Micros) -> bool {
+        self.resumed.is_some_and(|resumed| now.since(resumed) < SILENCE_MAX)
+    }
+
+    fn has_late_probe(&self, now: Micros) -> bool {
+        self.probed_since.is_some_and(|since| now.since(since) >= PROBE_TIME)
     }
 
     /// Records counters. Returns whether they show progress.
@@ -136,7 +174,8 @@ impl Progress {
         self.is_probed = false;
         match probed {
             Probed::Silent => self.tried = now,
-            Probed::Served | Probed::Refused => self.probed_since = None,
+            Probed::Refused => (self.probed_since, self.refused) = (None, Some(now)),
+            Probed::Served => {}
         }
     }
 
@@ -168,7 +207,7 @@ impl Progress {
         let (silence, limit) = (self.silence(now), self.limit());
         silence >= limit
             && (self.counted_silence() >= limit
-                || self.probed_since.is_some_and(|since| now.since(since) >= PROBE_TIME)
+                || self.has_late_probe(now)
                 || silence.since(limit).0 >= service_us.saturating_mul(RESPONSES_ALLOWED))
     }
 
@@ -211,10 +250,16 @@ impl Progress {
         self.silence(now) >= COUNTERS_AFTER && self.counters.is_none_or(are_old)
     }
 
-    /// Whether a probe should be sent. `is_doubted`: the worker gets requests only while it shows progress.
-    pub(crate) fn needs_probe(&self, now: Micros, is_doubted: bool) -> bool {
+    /// Whether the worker will be stalled unless a probe is answered in time.
+    pub(crate) fn is_nearly_stalled(&self, now: Micros) -> bool {
+        self.silent_since.is_some() && self.silence(now.plus(PROBE_TIME)) >= self.limit()
+    }
+
+    /// Whether a probe should be sent. `is_doubted`: the worker gets requests only while it shows progress. The requests of a
+    /// `silent` peer may have to move here.
+    pub(crate) fn needs_probe(&self, now: Micros, is_doubted: bool, silent: Option<&Self>) -> bool {
         let soon = now.plus(PROBE_TIME);
-        let is_nearly_stalled = self.silent_since.is_some() && self.silence(soon) >= self.limit();
-        !self.is_probed && (is_nearly_stalled || (is_doubted && !self.is_recent(soon)))
+        let is_wanted = !self.is_awaited() && silent.is_some_and(|silent| !self.outlasts(soon, silent));
+        !self.is_probed && (self.is_nearly_stalled(now) || is_wanted || (is_doubted && !self.is_recent(soon)))
     }
 }

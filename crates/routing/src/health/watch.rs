@@ -52,8 +52,16 @@ pub struct Condition {
 impl Health {
     pub(crate) fn inquiries(&mut self, now: Micros, fleet: &mut Fleet) -> Vec<(WorkerId, Inquiry)> {
         self.review_incidents(now, fleet);
+        fleet.note_pauses(now);
         let mut due = Vec::new();
         for (slots, doubts_checks) in fleet.pools().map(|slots| (slots, fleet.doubts_checks(slots))) {
+            let awaited = fleet
+                .states(slots)
+                .map(|state| &state.progress)
+                .filter(|own| own.is_awaited());
+            let silent = awaited
+                .filter(|own| own.is_nearly_stalled(now))
+                .min_by_key(|own| own.silence(now));
             for state in fleet.states(slots).filter(|state| !state.facts.asleep) {
                 if state.progress.silence(now) >= WATCH_INTERVAL {
                     due.push((state.facts.worker, Inquiry::Events));
@@ -65,7 +73,10 @@ impl Health {
                     due.push((state.facts.worker, Inquiry::Counters));
                 }
                 let is_doubted = doubts_checks && state.facts.fails_checks;
-                if state.progress.needs_probe(now, is_doubted) {
+                if state
+                    .progress
+                    .needs_probe(now, is_doubted, silent.filter(|_| state.is_usable()))
+                {
                     due.push((state.facts.worker, Inquiry::Probe));
                 }
             }

@@ -5,13 +5,14 @@ use cairn_index::{WorkerId, WorkerOverlap};
 use super::ticket::{Awaited, Ticket};
 use super::{Decision, Routing};
 use crate::choice::{cost::sum, risk::Aim};
+use crate::health::attempts::Spare;
 use crate::health::outcome::{EndedBy, Outcome};
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{Demand, Progressed};
 use crate::load::utilization::RECENT_PREFILL;
 use crate::model::speeds::pairs;
 use crate::queue::fit::Ahead;
-use crate::{Ending, Failure, KeySource, Micros, Phase, Plan, Reason, RequestFacts, Slot, Spare, Turn, ViewState};
+use crate::{Ending, Failure, KeySource, Micros, Phase, Plan, Reason, RequestFacts, Slot, Turn, ViewState};
 
 /// Lifetime of a speculative prefix after its request's first token. The blocks exist by then, and the view shows them
 /// within a few hundred milliseconds.
@@ -145,7 +146,7 @@ impl Routing {
     }
 
     /// The best worker that can take a request; `None` if there is none.
-    pub fn spare(&mut self, now: Micros, request: &RequestFacts<'_>) -> Option<Spare> {
+    pub(super) fn spare(&mut self, now: Micros, request: &RequestFacts<'_>) -> Option<Spare> {
         let no_overlaps: &[WorkerOverlap] = &[];
         let choice = self
             .consider(now, request, no_overlaps, Ahead::NONE, Aim::default())
@@ -225,7 +226,8 @@ impl Routing {
                 self.await_confirmation(now, ticket);
             }
         }
-        if let Some(model) = self.fleet.model_of(ticket.awaited.worker).filter(|_| !ticket.fetches) {
+        let is_telling = !ticket.fetches && !self.was_paused(ticket);
+        if let Some(model) = self.fleet.model_of(ticket.awaited.worker).filter(|_| is_telling) {
             model
                 .first_token_errors
                 .observe(ticket.ttft.0 as f64, now.since(ticket.sent).0 as f64);
@@ -268,10 +270,18 @@ impl Routing {
 
     fn on_prefill(&mut self, now: Micros, ticket: &Ticket) {
         let slot = self.fleet.slot(ticket.prefill_worker());
-        if let Some((prefills, slot)) = self.ledger.first_token(now, ticket.prefill).zip(slot) {
+        if let Some((prefills, slot)) = self.ledger.first_token(now, ticket.prefill).zip(slot)
+            && !self.was_paused(ticket)
+        {
             self.fleet
                 .observe_prefills(now, slot, &prefills, ticket.fetch_us, &self.ledger);
         }
+    }
+
+    /// Whether a request's time includes a pause, and so says nothing about speeds.
+    fn was_paused(&self, ticket: &Ticket) -> bool {
+        let state = self.fleet.by_id(ticket.awaited.worker);
+        state.is_some_and(|state| state.progress.has_paused_since(ticket.sent))
     }
 
     /// What explains the time of a request on the worker that it waits for; `None` if that says nothing about the worker.
@@ -309,7 +319,7 @@ impl Routing {
             let limit = Some(ticket.max_output).filter(|limit| *limit > 0);
             self.observe_overdue(now, ticket, limit.unwrap_or(usual.max(ticket.events)));
         }
-        if !is_done || ticket.output_tokens.is_none() {
+        if !is_done || ticket.output_tokens.is_none() || self.was_paused(ticket) {
             return;
         }
         if let Some(state) = self.fleet.get_mut(slot) {

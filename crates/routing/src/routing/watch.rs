@@ -140,6 +140,9 @@ impl Routing {
             return;
         };
         if let Some(state) = self.fleet.get_mut(slot) {
+            if state.progress.has_paused_since(ticket.sent) {
+                return;
+            }
             state.pace.response_time = state.pace.response_time.max(now.since(ticket.awaited.since));
         }
         let output = if ticket.is_streamed && ticket.first_token.is_none() {
@@ -176,6 +179,19 @@ impl Routing {
         self.catch_up(now);
         self.observe_overdue(now, ticket, ticket.max_output);
         self.health.verdict(now, &mut self.fleet, ticket, &reach)
+    }
+
+    /// Whether a request has a better worker than the one that [`Verdict::Move`] names.
+    pub fn may_move(&mut self, now: Micros, request: &RequestFacts<'_>, from: WorkerId, attempts: &Attempts) -> bool {
+        let excluded = &self.fleet.no_better_than(now, request, from);
+        let spare = self.spare(
+            now,
+            &RequestFacts {
+                excluded,
+                ..request.clone()
+            },
+        );
+        spare.is_some_and(|spare| attempts.may_move(spare))
     }
 
     /// Decides whether a request gets another attempt after it has failed at `worker`, and [`Routing::finish`] was called.
@@ -215,6 +231,9 @@ impl Routing {
         } else {
             failure
         };
+        if failure == Failure::Stalled && self.may_move(now, request, worker, attempts) {
+            attempts.excluded = self.fleet.no_better_than(now, request, worker);
+        }
         match self.spare(now, request) {
             Some(spare) => attempts.retry(now, failure, spare, budget),
             None => Retry::NoWorker,

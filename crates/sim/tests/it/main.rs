@@ -10,4 +10,5 @@ mod isolation;
 mod queue;
 mod seeds;
 mod sick_fleets;
+mod training;
 mod world;

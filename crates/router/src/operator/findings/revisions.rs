@@ -7,7 +7,7 @@ use crate::fleet::pool::{Pool, Worker};
 
 /// Finds nothing in a pool whose engines keep their blocks to themselves.
 pub(super) fn check(pool: &Pool, findings: &mut Findings) {
-    if pool.prefill_type.is_none() && !pool.shares_blocks {
+    if !pool.exchanges_kv() {
         return;
     }
     let with_role = |role| {

@@ -24,7 +24,7 @@ impl<'a> KvSource<'a> {
     pub(crate) fn find(pool: &'a Pool, endpoint: Endpoint, overlaps: &[WorkerOverlap]) -> Option<Self> {
         let takes_params = match endpoint {
             Endpoint::Chat | Endpoint::Completions | Endpoint::Messages | Endpoint::Responses => true,
-            Endpoint::Generate | Endpoint::Embeddings | Endpoint::Other => false,
+            Endpoint::Generate | Endpoint::Tokens | Endpoint::Embeddings | Endpoint::Other => false,
         };
         if !pool.shares_blocks || !takes_params {
             return None;

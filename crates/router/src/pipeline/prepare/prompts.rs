@@ -87,8 +87,10 @@ impl Reader<'_> {
         let mut tokens = Tokens::unknown(Degraded::Unsupported);
         if let Some(input) = input.map(Arc::new) {
             text = needs_text.then(|| input.text());
-            let max = max_model_len.filter(|_| !fields.truncates);
-            let encoding = self.tokenizers.encode(self.pool, &input, original.as_ref(), max);
+
+            let encoding = self
+                .tokenizers
+                .encode(self.pool, &input, original.as_ref(), max_model_len);
             tokens = encoding.instrument(span.clone()).await?;
         }
         if tokens.degraded.is_some_and(|reason| reason != Degraded::Doubtful) {

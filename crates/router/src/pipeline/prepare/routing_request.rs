@@ -160,6 +160,33 @@ impl RoutingRequest {
         }
     }
 
+    /// No worker reuses more than so many `tokens`.
+    pub(super) fn reuse_at_most(&mut self, tokens: usize) {
+        self.keys.truncate(tokens / self.pool.block_size.tokens() as usize);
+        self.blocks = self.blocks.min(self.keys.len());
+        self.more_prompts.clear();
+        self.chunks.clear();
+    }
+
+    /// The engine shortens longer prompts. Only it knows by how much.
+    pub(super) fn shorten_to(&mut self, tokens: u32) {
+        if self.first_prompt_tokens.max(self.longest_prompt) > tokens {
+            let prompts = 1 + self.more_prompts.len() as u32;
+            self.prompt_tokens = self.prompt_tokens.min(tokens.saturating_mul(prompts));
+            self.first_prompt_tokens = self.first_prompt_tokens.min(tokens);
+            self.longest_prompt = self.longest_prompt.min(tokens);
+            self.reuse_at_most(tokens as usize);
+            (self.key_source, self.check) = (KeySource::Text, None);
+        }
+    }
+
+    /// Only requests with the same `key` share blocks. KV events don't name it, so only earlier requests show where those are.
+    pub(super) fn separate_by(&mut self, key: &str) {
+        let hash = xxh3_64_with_seed(key.as_bytes(), self.root.0);
+        self.keys.iter_mut().for_each(|block| block.0 ^= hash);
+        (self.key_source, self.blocks) = (KeySource::Text, 0);
+    }
+
     /// The keys of the first prompt that the index may have.
     pub(crate) fn block_keys(&self) -> &[BlockKey] {
         self.keys.get(..self.blocks).unwrap_or_default()

@@ -30,7 +30,12 @@ pub(crate) fn named(endpoint: Endpoint, path: &str, body: &ScannedBody) -> Optio
             let member = members.iter().rfind(|member| member.key == "previous_response_id")?;
             serde_json::from_slice(&body.strict()[member.value.clone()]).ok()?
         }
-        Endpoint::Chat | Endpoint::Completions | Endpoint::Messages | Endpoint::Generate | Endpoint::Embeddings => {
+        Endpoint::Chat
+        | Endpoint::Completions
+        | Endpoint::Messages
+        | Endpoint::Generate
+        | Endpoint::Tokens
+        | Endpoint::Embeddings => {
             return None;
         }
     };

@@ -24,11 +24,17 @@ static MARKS: LazyLock<[memmem::Finder<'static>; 3]> =
 pub(crate) struct Fault {
     /// The status that it would have had before the head was sent.
     pub status: u16,
-    /// The body that it would have had; `None` for an abort without an error.
+    /// The body that it would have had; `None` if only the reason for its end shows it.
     pub body: Option<Bytes>,
 }
 
 impl Fault {
+    /// An abort, which has the status of a success.
+    pub(crate) const ABORT: Self = Self {
+        status: 200,
+        body: None,
+    };
+
     /// The fault in an event or in a whole response.
     pub(crate) fn find(json: &[u8]) -> Option<Self> {
         let is_null = |rest: &[u8]| rest.starts_with(b":null") || rest.starts_with(b": null");
@@ -38,10 +44,7 @@ impl Fault {
         };
         let value: Value = MARKS.iter().any(is_in).then(|| serde_json::from_slice(json).ok())??;
         let Some(error) = error_in(&value) else {
-            return is_aborted(&value).then_some(Self {
-                status: 500,
-                body: None,
-            });
+            return early_end(&value);
         };
         let code = error["code"].as_u64().or(error["status_code"].as_u64());
         let message = error["message"].as_str().unwrap_or_default();
@@ -62,14 +65,6 @@ impl Fault {
             body: Some(body),
         })
     }
-
-    /// The abort in the last bytes of a long response.
-    pub(super) fn find_in_tail(tail: &[u8]) -> Option<Self> {
-        memmem::find(tail, b"\"finish_reason\":\"abort\"").map(|_| Self {
-            status: 500,
-            body: None,
-        })
-    }
 }
 
 /// The error in a body or an event of any API: an object, or its message alone.
@@ -81,7 +76,11 @@ pub(super) fn error_in(value: &Value) -> Option<&Value> {
     nested.or(flat).or(abort["status_code"].is_number().then_some(abort))
 }
 
-fn is_aborted(value: &Value) -> bool {
+fn early_end(value: &Value) -> Option<Fault> {
+    // SGLang answers a batch with a list.
+    if let Some(batch) = value.as_array() {
+        return batch.iter().find_map(early_end);
+    }
     let choices = value["choices"].as_array().into_iter().flatten();
     let others = [
         &value["meta_info"]["finish_reason"]["type"],
@@ -91,7 +90,14 @@ fn is_aborted(value: &Value) -> bool {
         &value["status"],
     ];
     let mut reasons = choices.map(|choice| &choice["finish_reason"]).chain(others);
-    reasons.any(|reason| matches!(reason.as_str(), Some("abort" | "error" | "cancelled")))
+    reasons.find_map(|reason| match reason.as_str()? {
+        "abort" | "cancelled" => Some(Fault::ABORT),
+        "error" => Some(Fault {
+            status: 500,
+            body: None,
+        }),
+        _ => None,
+    })
 }
 
 /// What the body of an error says beyond its status.
@@ -101,6 +107,8 @@ pub(super) fn cause_in(body: &[u8]) -> Option<Cause> {
     let is_of_envoy = body.starts_with(b"upstream connect error") || body.starts_with(b"no healthy upstream");
     if is_of_envoy && NOT_CONNECTED.iter().any(says) {
         Some(Cause::NoConnection)
+    } else if says(&"Generation is paused") {
+        Some(Cause::Pause)
     } else if says(&"\"message\":\"503: ") {
         // SGLang's `/v1/responses` turns every error into status 400.
         Some(Cause::Overload)

@@ -35,11 +35,13 @@ pub(crate) enum Interruption {
     IdsIgnored,
     /// The next engine failed too.
     FailedAgain,
+    /// The engine has aborted the request, and lives on.
+    Aborted,
 }
 
 impl Interruption {
     /// All of them, with their label values.
-    pub(crate) const ALL: [(Self, &'static str); 16] = [
+    pub(crate) const ALL: [(Self, &'static str); 17] = [
         (Self::Continued, "continued"),
         (Self::Api, "api"),
         (Self::Several, "several"),
@@ -56,6 +58,7 @@ impl Interruption {
         (Self::Attempts, "attempts"),
         (Self::IdsIgnored, "ids_ignored"),
         (Self::FailedAgain, "failed_again"),
+        (Self::Aborted, "aborted"),
     ];
 
     /// Label value in metrics.

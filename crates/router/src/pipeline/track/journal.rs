@@ -370,7 +370,7 @@ impl Entries {
 fn operation(endpoint: Endpoint) -> Option<&'static str> {
     match endpoint {
         Endpoint::Chat | Endpoint::Responses | Endpoint::Messages => Some("chat"),
-        Endpoint::Completions | Endpoint::Generate => Some("text_completion"),
+        Endpoint::Completions | Endpoint::Generate | Endpoint::Tokens => Some("text_completion"),
         Endpoint::Embeddings => Some("embeddings"),
         Endpoint::Other => None,
     }

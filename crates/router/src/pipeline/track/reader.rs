@@ -9,6 +9,7 @@ use http::{HeaderMap, StatusCode, header};
 use super::error_event::error_event;
 use super::fault::{Fault, cause_in};
 use super::recorder::Recorder;
+use super::skim::Skim;
 use super::sse::{Pieces, SseReader, Stage, StreamFormat};
 use super::usage::{Usage, usage_in_tail};
 use crate::body::Endpoint;
@@ -53,6 +54,8 @@ struct Tail {
     count: u64,
     usage: Option<Usage>,
     fault: Option<Fault>,
+    /// Has read the frames that are no longer kept.
+    skim: Option<Box<Skim>>,
 }
 
 impl Expected {
@@ -153,7 +156,8 @@ impl ResponseReader {
         Observed {
             status: Some(self.status.as_u16()),
             retry_after: self.retry_after,
-            error: fault.map(|fault| fault.status),
+            error: fault.filter(|fault| **fault != Fault::ABORT).map(|fault| fault.status),
+            is_aborted: fault == Some(&Fault::ABORT),
             cause: message.and_then(|message| cause_in(message)),
             expects_output: self.expected.has_output,
             has_output,
@@ -225,6 +229,7 @@ impl Tail {
             && self.bytes - first.len() >= TAIL_BYTES
         {
             self.bytes -= first.len();
+            self.skim.get_or_insert_default().push(first);
             self.frames.pop_front();
         }
     }
@@ -234,10 +239,14 @@ impl Tail {
         self.frames.iter().for_each(|frame| all.add(frame.clone()));
         let all = Bytes::from(all);
         self.usage = usage_in_tail(&all);
-        self.fault = match self.count == self.frames.len() as u64 {
+        self.fault = match &mut self.skim {
             _ if !is_generated => None,
-            true => Fault::find(&all),
-            false => Fault::find_in_tail(&all),
+            None => Fault::find(&all),
+            Some(skim) => {
+                skim.push(&all);
+                self.usage = self.usage.or(skim.usage);
+                skim.is_aborted.then_some(Fault::ABORT)
+            }
         };
     }
 }

@@ -18,13 +18,16 @@ use super::sse::{Stage, TOKEN_FOLLOWS_WITHIN};
 use super::timeliness::Timeliness;
 use super::watch::Watch;
 use super::{Exchange, Tracker, add_debug_headers};
+use crate::metrics::features::Feature;
 use crate::metrics::savings::{Account, CacheUse};
 use crate::metrics::{Metrics, Reason};
+use crate::pipeline::aborts::Rollout;
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::choose::Chosen;
 use crate::pipeline::choose::routing_core::Reservation;
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::send::headers::REQUEST_ID;
+use crate::pipeline::track::fault::Fault;
 use crate::tokenize::Check;
 
 /// Weight of one request in the running mean of the prediction error.
@@ -74,6 +77,7 @@ pub(crate) struct TrackedResponse {
     interruption: Option<Interruption>,
     /// Number of tokens that an earlier engine has generated; `None` unless there was one.
     carried: Option<u32>,
+    rollout: Option<Arc<Rollout>>,
 }
 
 impl TrackedResponse {
@@ -127,6 +131,7 @@ impl TrackedResponse {
             check: routing.check.clone(),
             interruption: None,
             carried: None,
+            rollout: exchange.rollout.take(),
         };
         tracked.follow_stage();
         tracked
@@ -203,11 +208,20 @@ impl TrackedResponse {
         failure.filter(|failure| *failure != Failure::Empty)
     }
 
-    /// Ends the attempt that has failed. The response stays open.
-    pub(crate) fn release(&self, failure: Failure) {
+    /// Whether the engine has aborted the request. A trainer's queue hears of that.
+    pub(crate) fn note_abort(&self) -> bool {
+        let is_aborted = self.reader.fault() == Some(&Fault::ABORT);
+        if let Some((rollout, worker)) = self.rollout.as_ref().zip(self.worker).filter(|_| is_aborted) {
+            rollout.on_aborted(worker);
+        }
+        is_aborted
+    }
+
+    /// Ends the attempt that has failed, or else was aborted. The response stays open.
+    pub(crate) fn release(&self, failure: Option<Failure>) {
         if let Some(reservation) = &self.reservation {
             reservation.set_events(self.reader.events());
-            reservation.finish(Ending::Failed(failure), self.worker);
+            reservation.finish(failure.map_or(Ending::Interrupted, Ending::Failed), self.worker);
         }
     }
 
@@ -263,6 +277,7 @@ impl TrackedResponse {
         // An error status has been counted with the head.
         let (reason, has_failed) = match (ending.failure(), observed.end) {
             _ if observed.error.is_some() => ("failed", true),
+            _ if self.note_abort() => ("aborted", false),
             (Some(Failure::Empty), _) => ("empty", true),
             (_, Some(End::Cut | End::GivenUp | End::Unreachable)) => ("upstream_cut", true),
             _ if is_given_up => ("failed", true),
@@ -271,7 +286,15 @@ impl TrackedResponse {
         };
         metrics.responses_ended.inc(&Reason { reason });
         metrics.failed.inc_by(u64::from(has_failed));
-        if let Some(interruption) = self.interruption.filter(|_| has_failed || self.carried.is_some()) {
+        if let Some(interruption) = self
+            .interruption
+            .filter(|_| has_failed || observed.is_aborted || self.carried.is_some())
+        {
+            if matches!(interruption, Interruption::Continued | Interruption::IdsIgnored) {
+                metrics
+                    .features
+                    .count(Feature::Continuation, interruption == Interruption::Continued);
+            }
             let reason = interruption.as_str();
             metrics.interrupted.get_or_create(&Reason { reason }).inc();
         }

@@ -12,10 +12,11 @@ use serde::Deserialize;
 
 use super::event::{Event, Kind};
 use super::fault::Fault;
+use super::skim::Skim;
 use super::usage::{USAGE_KEY, Usage, usage_in_tail};
 use crate::body::Endpoint;
 
-/// Longest event that is held back, in bytes. Of a longer one, only the name and the usage are read.
+/// Longest event that is held back, in bytes. Of a longer one, only the name, the usage and an abort are read.
 const EVENT_BYTES_MAX: usize = 256 * 1024;
 
 /// Longest event that is rewritten, in bytes: the ids of a prompt of two million tokens.
@@ -45,7 +46,7 @@ impl StreamFormat {
             Endpoint::Chat | Endpoint::Completions => Self::Chunks,
             Endpoint::Responses => Self::Responses,
             Endpoint::Messages => Self::Messages,
-            Endpoint::Generate | Endpoint::Embeddings | Endpoint::Other => Self::Unknown,
+            Endpoint::Generate | Endpoint::Tokens | Endpoint::Embeddings | Endpoint::Other => Self::Unknown,
         }
     }
 }
@@ -80,6 +81,7 @@ pub(crate) struct SseReader {
     before: [u8; 2],
     /// The current event is longer than [`EVENT_BYTES_MAX`].
     pub in_long_event: bool,
+    skim: Option<Box<Skim>>,
     /// Whether an event had a name. Such streams have a last event.
     has_names: bool,
     has_last_event: bool,
@@ -124,7 +126,7 @@ impl SseReader {
         let (mut start, mut kept) = (0, 0);
         while let Some(end) = event_end(&mut self.before, &data[start..]).map(|length| start + length) {
             if std::mem::take(&mut self.in_long_event) {
-                self.read_usage(&data[start..end]);
+                self.read_long(&data[start..end]);
             } else if !self.partial.is_empty() {
                 self.partial.extend_from_slice(&data[..end]);
                 out.add(self.read_partial());
@@ -136,7 +138,7 @@ impl SseReader {
             start = end;
         }
         if self.in_long_event {
-            self.read_usage(&data);
+            self.read_long(&data);
             return data;
         }
         self.partial.extend_from_slice(&data[start..]);
@@ -146,6 +148,7 @@ impl SseReader {
             data.slice(kept..start)
         });
         if self.partial.len() > EVENT_BYTES_MAX {
+            self.skim.insert(Box::default()).push(&self.partial);
             out.add(self.read_partial());
             self.in_long_event = true;
         }
@@ -204,6 +207,17 @@ impl SseReader {
         let is_usage_event = choices.is_some_and(|raw| raw.get().trim() == "[]");
         self.usage_in_chunks |= !is_usage_event;
         !(self.strip_usage && is_usage_event && !self.usage_in_chunks)
+    }
+
+    /// Reads a later part of a long event.
+    fn read_long(&mut self, text: &[u8]) {
+        // The last event of `/v1/responses` repeats objects of the client.
+        if let Some(skim) = self.skim.as_mut().filter(|_| !self.has_names) {
+            skim.push(text);
+            self.usage = skim.usage.or(self.usage);
+            self.fault = self.fault.take().or(skim.is_aborted.then_some(Fault::ABORT));
+        }
+        self.read_usage(text);
     }
 
     fn read_usage(&mut self, text: &[u8]) {

@@ -57,7 +57,13 @@ impl Options {
                 "stop" if set.len() > STOP_BYTES_MAX => Interruption::Sampling,
                 "logprobs" if !is_chat || is_on() => Interruption::Details,
                 "prompt_logprobs" | "logprob_token_ids" => Interruption::Details,
-                "echo" | "return_token_ids" | "return_prompt_text" | "return_token_offsets" if is_on() => {
+                "echo"
+                | "return_token_ids"
+                | "return_prompt_text"
+                | "return_token_offsets"
+                | "return_weight_versions"
+                    if is_on() =>
+                {
                     Interruption::Details
                 }
                 "include_reasoning" if !is_on() => Interruption::Details,

@@ -160,8 +160,12 @@ impl Standby {
         self.share.grow(self.body.len() + recording)
     }
 
-    /// Continues the stream on another engine, after its own has failed.
-    pub(crate) async fn resume(self: Box<Self>, recording: Recording, failure: Failure) -> Result<Moved, Interruption> {
+    /// Continues the stream on another engine, after its own has failed. Without a `failure`, that one has aborted it.
+    pub(crate) async fn resume(
+        self: Box<Self>,
+        recording: Recording,
+        failure: Option<Failure>,
+    ) -> Result<Moved, Interruption> {
         let Self {
             proxy,
             options,
@@ -175,6 +179,13 @@ impl Standby {
             variant,
         } = *self;
         let fleet = proxy.preparer.cluster.fleet();
+        let failure = match failure {
+            Some(failure) => failure,
+            None => proxy
+                .cause_of_abort(&fleet, worker)
+                .await
+                .ok_or(Interruption::Aborted)?,
+        };
         proxy.chooser.exclude(&fleet, worker, failure, &mut attempts);
         // All streams of an engine end at once, and a long one takes many milliseconds.
         let finding = (body.clone(), options.clone(), Arc::clone(&tokens));

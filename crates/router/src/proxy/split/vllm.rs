@@ -9,9 +9,12 @@ use tracing::Instrument;
 use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body, recipient};
 use super::release::release_if_unused;
 use crate::error::ApiError;
+use crate::fleet::examine::survives;
 use crate::fleet::pool::Worker;
+use crate::pipeline::aborts::answer::aborted;
 use crate::pipeline::choose::routing_core::Reservation;
 use crate::pipeline::send::Attempt;
+use crate::pipeline::track::fault::Fault;
 use crate::pipeline::track::reader::Expected;
 use crate::pipeline::track::usage::{Usage, usage_in_tail};
 use crate::proxy::forward::{self, Outcome, Sent, has_broken, outcome, status_of};
@@ -40,6 +43,8 @@ enum Prefill {
     },
     /// The engine rejected the request, or failed.
     Unserved(Box<Sent>),
+    /// The engine has aborted the request.
+    Aborted,
 }
 
 /// See the module.
@@ -56,6 +61,18 @@ impl SplitProtocol for Vllm {
     ) -> Result<(Outcome, &'static str), ApiError> {
         let (params, cached) = match run_prefill(upstream, prefill, attempt, reservation).await? {
             Prefill::Done { params, cached } => (params, cached),
+            Prefill::Aborted => {
+                attempt
+                    .exchange
+                    .rollout
+                    .iter()
+                    .for_each(|rollout| rollout.on_aborted(prefill.id));
+                if survives(&prefill.engine, upstream).await {
+                    return Err(aborted(attempt.request.parsed.endpoint, &attempt.request.body));
+                }
+                let stopped = UpstreamError::Broken("the prefill engine has shut down".into());
+                return Ok((outcome(prefill, Err(stopped)), "prefill_failed"));
+            }
             Prefill::Unserved(sent) => {
                 let reason = if sent.is_err() || has_broken(&sent) {
                     "prefill_failed"
@@ -120,6 +137,7 @@ async fn run_prefill(
                 params: Some(params.get().to_string()),
                 cached: usage_in_tail(&body).as_ref().and_then(Usage::cached),
             },
+            Ok(_) if Fault::find(&body) == Some(Fault::ABORT) => Prefill::Aborted,
             Ok(_) => Prefill::Done {
                 params: None,
                 cached: None,

@@ -46,7 +46,12 @@ impl Original {
         let kind = match endpoint {
             Endpoint::Messages => Kind::Messages,
             Endpoint::Responses => Kind::Responses,
-            Endpoint::Chat | Endpoint::Completions | Endpoint::Generate | Endpoint::Embeddings | Endpoint::Other => {
+            Endpoint::Chat
+            | Endpoint::Completions
+            | Endpoint::Generate
+            | Endpoint::Tokens
+            | Endpoint::Embeddings
+            | Endpoint::Other => {
                 return None;
             }
         };
@@ -164,6 +169,16 @@ fn vllm_tokenize(chat: &Map<String, Value>) -> Option<Map<String, Value>> {
         .iter()
         .filter_map(|name| Some(((*name).to_string(), set(name)?.clone())));
     let mut body: Map<String, Value> = same.collect();
+    // Only a completion knows the older name.
+    let messages = body
+        .get_mut("messages")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten();
+    for message in messages.filter(|message| message["reasoning"].is_null() && !message["reasoning_content"].is_null())
+    {
+        message["reasoning"] = message["reasoning_content"].clone();
+    }
     let mut arguments = set("chat_template_kwargs")
         .and_then(Value::as_object)
         .cloned()

@@ -141,7 +141,9 @@ fn times_s(world: &World, client: usize) -> impl Iterator<Item = Option<f64>> {
         .iter()
         .filter(move |call| call.request.client == client && !call.is_copy);
     calls.map(|call| match call.outcome() {
-        Some(Outcome::Failed | Outcome::Refused(Refusal::NoWorker(_) | Refusal::Quarantined(_))) => None,
+        Some(Outcome::Failed | Outcome::Aborted | Outcome::Refused(Refusal::NoWorker(_) | Refusal::Quarantined(_))) => {
+            None
+        }
         Some(Outcome::Refused(Refusal::Full(_))) => Some(f64::INFINITY),
         // The client prefers a refusal to any later answer.
         Some(Outcome::Refused(Refusal::Deadline(_) | Refusal::Shed(_))) => {

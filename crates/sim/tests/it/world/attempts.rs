@@ -85,6 +85,19 @@ impl World {
         self.retry(id);
     }
 
+    /// An engine aborts all its calls, and lives on.
+    pub fn abort(&mut self, engine: usize) {
+        let observed = Observed {
+            is_aborted: true,
+            expects_output: true,
+            ..Observed::with_status(200)
+        };
+        for id in self.engines[engine].calls.clone() {
+            self.release(id, observed.ending().unwrap());
+            self.end(id, Outcome::Aborted);
+        }
+    }
+
     /// The connection between client and router closes.
     pub(super) fn cancel(&mut self, id: usize, outcome: Outcome) {
         self.release(id, Ending::Cancelled);

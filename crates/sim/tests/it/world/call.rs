@@ -37,6 +37,7 @@ pub struct Request {
 pub enum Outcome {
     Served { cached_tokens: u32 },
     Left,
+    Aborted,
     Refused(Refusal),
     Failed,
 }

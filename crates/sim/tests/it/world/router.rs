@@ -195,15 +195,10 @@ impl Router {
             Verdict::Wait => false,
             Verdict::GiveUp(_) => true,
             Verdict::Move(worker) => {
-                let excluded = &[&call.attempts.excluded[..], &[worker]].concat();
-                let spare = self.routing.spare(
-                    now,
-                    &RequestFacts {
-                        excluded,
-                        ..facts(call, engines)
-                    },
-                );
-                call.first_byte.is_none() && spare.is_some_and(|spare| call.attempts.may_move(spare))
+                call.first_byte.is_none()
+                    && self
+                        .routing
+                        .may_move(now, &facts(call, engines), worker, &call.attempts)
             }
         }
     }

@@ -1,0 +1,84 @@
+//! The settings of single pools.
+
+use cairn_routing::PolicyConfig;
+use cairn_tokens::ContentFormatOption;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Settings of one pool under `[[pool]]`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct PoolConfig {
+    /// The pool's name.
+    #[schemars(example = "my-model")]
+    pub name: String,
+    /// Directory with `tokenizer.json` and `tokenizer_config.json`, or `hf://owner/name` with an optional `@revision`; empty to
+    /// search for it.
+    pub tokenizer: String,
+    /// Routing policy; empty for that of the cluster or the router.
+    pub policy: String,
+    /// Replaces `queue.target_ttft_ms` for this pool. 0: no target.
+    #[schemars(example = 10_000)]
+    pub target_ttft_ms: Option<u64>,
+    /// Replaces `queue.target_tpot_ms` for this pool. 0: no target.
+    #[schemars(example = 50)]
+    pub target_tpot_ms: Option<u64>,
+    /// File with the chat template of its engines (vLLM's `--chat-template`); empty for the model's own.
+    pub chat_template: String,
+    /// In which form its engines pass message content to the template (vLLM's `--chat-template-content-format`). `auto`,
+    /// `string` or `openai`.
+    #[schemars(with = "String")]
+    pub chat_template_content_format: ContentFormatOption,
+    /// Whether its engines accept a chat template in a request (vLLM's `--trust-request-chat-template`).
+    pub trust_request_chat_template: bool,
+    /// Template variables that its engines use for every request (vLLM's `--default-chat-template-kwargs`).
+    pub default_chat_template_kwargs: serde_json::Map<String, serde_json::Value>,
+    /// Whether its engines hide tools from the model if `tool_choice` is `none` (vLLM's
+    /// `--exclude-tools-when-tool-choice-none`).
+    pub exclude_tools_when_tool_choice_none: bool,
+    /// Parameters of the policy, such as `{ prefix_length = 8192 }` for `prefix`.
+    #[schemars(with = "serde_json::Value")]
+    pub options: std::collections::BTreeMap<String, toml::Value>,
+}
+
+impl PoolConfig {
+    /// The policy called `name` with the options of this pool. A policy without options ignores them, so that they don't
+    /// prevent the cluster from changing to it.
+    ///
+    /// # Errors
+    /// The name or an option is unknown or invalid.
+    pub(crate) fn with_options(&self, name: &str) -> Result<PolicyConfig, String> {
+        if self.options.is_empty() {
+            return PolicyConfig::by_name(name).map_err(|e| e.to_string());
+        }
+        let mut table: toml::Table = self.options.clone().into_iter().collect();
+        table.insert("name".into(), toml::Value::String(name.into()));
+        let policy: PolicyConfig = table.try_into().map_err(|e: toml::de::Error| e.to_string())?;
+        policy.build().map_err(|e| e.to_string())?;
+        Ok(policy)
+    }
+
+    /// Why `options` have no effect, if they have none. `default` is the router's policy.
+    pub(super) fn options_problem(&self, default: &str) -> Option<String> {
+        let uses_all = |name: &str| {
+            let parameters = self
+                .with_options(name)
+                .ok()
+                .and_then(|policy| toml::Table::try_from(policy).ok());
+            parameters.is_some_and(|parameters| self.options.keys().all(|key| parameters.contains_key(key)))
+        };
+        // Without a policy of its own, the pool has that of the cluster, which may be any.
+        let (name, are_used) = match self.policy.as_str() {
+            "" => (default, PolicyConfig::NAMES.into_iter().any(uses_all)),
+            own => (own, uses_all(own)),
+        };
+        match self.with_options(name) {
+            Err(error) => Some(format!(
+                "the policy {name} rejects them ({}), so the pool uses kv instead",
+                error.trim().replace('\n', " ")
+            )),
+            Ok(_) if are_used => None,
+            Ok(_) => Some(format!("the policy {name} has no such options, so they are ignored")),
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Finds the settings with which a router can't run.
+
+use std::net::SocketAddr;
+
+use cairn_routing::PolicyConfig;
+
+use super::{Config, ConfigError};
+use crate::runtime::io_threads::IO_THREADS_MAX;
+
+impl Config {
+    /// Two settings whose addresses can't both be bound.
+    fn shared_port(&self) -> Option<(&'static str, &'static str)> {
+        let all = [
+            ("listen", &self.listen),
+            ("metrics_listen", &self.metrics_listen),
+            ("picker.listen", &self.picker.listen),
+            ("picker.health_listen", &self.picker.health_listen),
+        ];
+        let all = all.map(|(field, text)| (field, text.parse::<SocketAddr>().ok().filter(|at| at.port() != 0)));
+        let overlap = |(a, b): (SocketAddr, SocketAddr)| {
+            let is_any = a.is_ipv4() == b.is_ipv4() && (a.ip().is_unspecified() || b.ip().is_unspecified());
+            a.port() == b.port() && (a.ip() == b.ip() || is_any)
+        };
+        all.iter().enumerate().find_map(|(at, (field, address))| {
+            let (other, _) = all[..at]
+                .iter()
+                .find(|(_, other)| address.zip(*other).is_some_and(overlap))?;
+            Some((*field, *other))
+        })
+    }
+
+    /// Checks all fields without using the network or reading files.
+    ///
+    /// # Errors
+    /// The first invalid field.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        let wrong = |field: &str, problem: String| {
+            Err(ConfigError {
+                field: field.into(),
+                problem,
+            })
+        };
+        if self.listen.parse::<SocketAddr>().is_err() {
+            return wrong(
+                "listen",
+                format!(
+                    "{:?} is not an IP address with a port; write one such as \"127.0.0.1:8080\"",
+                    self.listen
+                ),
+            );
+        }
+        if !self.metrics_listen.is_empty() && self.metrics_listen.parse::<SocketAddr>().is_err() {
+            return wrong(
+                "metrics_listen",
+                format!(
+                    "{:?} is not an IP address with a port; write one such as \"127.0.0.1:9090\", or \"\" for none",
+                    self.metrics_listen
+                ),
+            );
+        }
+        if let Some((field, problem)) = self.picker.problem(self.security.tls_cert_file.is_some()) {
+            return wrong(field, problem);
+        }
+        self.validate_training()?;
+        if let Some((field, other)) = self.shared_port() {
+            return wrong(field, format!("has the same port as {other}; choose another one"));
+        }
+        if let Err(error) = PolicyConfig::by_name(&self.policy) {
+            return wrong("policy", error.to_string());
+        }
+        if let Err(error) = PolicyConfig::from_label(&self.shadow_policy) {
+            return wrong("shadow_policy", error.to_string());
+        }
+        if !self.session_header.is_empty() && http::HeaderName::try_from(&self.session_header).is_err() {
+            return wrong(
+                "session_header",
+                "is not the name of a header; write one such as \"x-thread-id\"".into(),
+            );
+        }
+        for (i, index) in self.index.iter().enumerate() {
+            let with_scheme = if index.contains("://") {
+                index.clone()
+            } else {
+                format!("http://{index}")
+            };
+            check_url(&format!("index[{i}]"), &with_scheme)?;
+        }
+        for (i, engine) in self.engine.iter().enumerate() {
+            check_url(&format!("engine[{i}].url"), &engine.url)?;
+            let host = url::Url::parse(&engine.url).ok();
+            let host = host.as_ref().and_then(url::Url::host_str);
+            if !engine.allow_link_local && host.is_some_and(cairn_net::security::names_link_local) {
+                let problem =
+                    "is a link-local or metadata address; if an engine has this address, set allow_link_local = true";
+                return wrong(&format!("engine[{i}].url"), problem.into());
+            }
+            if engine.parsed_role().is_none() {
+                return wrong(
+                    &format!("engine[{i}].role"),
+                    format!(
+                        "{:?} is not a role; write \"both\", \"prefill\" or \"decode\"",
+                        engine.role
+                    ),
+                );
+            }
+            if engine.ranks == 0 || engine.ranks > RANKS_MAX {
+                return wrong(&format!("engine[{i}].ranks"), format!("must be 1 to {RANKS_MAX}"));
+            }
+            if self.engine[..i].iter().any(|other| other.url == engine.url) {
+                return wrong(
+                    &format!("engine[{i}].url"),
+                    format!("{} is listed twice; remove one", engine.url),
+                );
+            }
+        }
+        for (i, origin) in self.cors_origins.iter().enumerate() {
+            let parsed = url::Url::parse(origin);
+            if origin != "*" && !parsed.is_ok_and(|url| url.origin().ascii_serialization() == *origin) {
+                return wrong(
+                    &format!("cors_origins[{i}]"),
+                    format!(
+                        "{origin:?} is not an origin; write scheme and host such as \"https://chat.example\", or \"*\""
+                    ),
+                );
+            }
+        }
+        for (i, pool) in self.pool.iter().enumerate() {
+            if pool.name.is_empty() {
+                return wrong(
+                    &format!("pool[{i}].name"),
+                    "is missing; write the name of the pool to configure".into(),
+                );
+            }
+            if let Err(error) = PolicyConfig::by_name(&pool.policy) {
+                return wrong(&format!("pool[{i}].policy"), error.to_string());
+            }
+        }
+        for (field, value, min) in [
+            ("max_body_bytes", self.max_body_bytes as u64, 1_024),
+            (
+                "body_memory_bytes",
+                self.body_memory_bytes as u64,
+                self.max_body_bytes as u64,
+            ),
+            ("body_timeout_ms", self.body_timeout_ms, 1),
+            ("max_connections", self.max_connections as u64, 1),
+            ("idle_timeout_ms", self.idle_timeout_ms, 1_000),
+            ("connect_timeout_ms", self.connect_timeout_ms, 1),
+            ("health_check_interval_ms", self.health_check_interval_ms, 50),
+        ] {
+            if value < min {
+                return wrong(field, format!("{value} is too small; write at least {min}"));
+            }
+        }
+        if self.io_threads > IO_THREADS_MAX {
+            return wrong(
+                "io_threads",
+                format!(
+                    "{} is too large; write at most {IO_THREADS_MAX}, or 0 for one thread per core",
+                    self.io_threads
+                ),
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Maximum number of ranks of an engine; more than any has.
+const RANKS_MAX: u32 = 1_024;
+
+fn check_url(field: &str, text: &str) -> Result<(), ConfigError> {
+    let valid = url::Url::parse(text)
+        .is_ok_and(|url| matches!(url.scheme(), "http" | "https") && url.host().is_some() && url.username().is_empty());
+    if valid {
+        return Ok(());
+    }
+    Err(ConfigError {
+        field: field.into(),
+        problem: format!("{text:?} is not a base URL; write one such as \"http://127.0.0.1:8000\""),
+    })
+}

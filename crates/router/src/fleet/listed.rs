@@ -1,0 +1,137 @@
+//! The engines that a router knows without the index: those of its configuration, and those that a trainer has registered.
+
+use std::sync::Arc;
+
+use cairn_blocks::BlockSize;
+use cairn_index::{DegradedReason, Role, SyncState, WorkerId, WorkerSpec};
+use parking_lot::Mutex;
+
+use super::engines::Engine;
+use super::pool::{Pool, UNKNOWN_POOL, Worker};
+use crate::config::{Config, EngineConfig};
+
+/// Their first worker id. The registry's own ids count up from 0.
+const IDS_FROM: u32 = 1 << 31;
+
+/// Number of ids for the ranks of each engine.
+const IDS_PER_ENGINE: u32 = 1_024;
+
+/// Number of engines from which no further one is registered.
+pub(crate) const ENGINES_MAX: usize = 8_192;
+
+/// One such engine.
+#[derive(Clone)]
+pub(crate) struct Listed {
+    /// No other engine gets it while the router runs.
+    pub number: u32,
+    pub config: EngineConfig,
+    /// Host and port of a prefill engine's bootstrap server.
+    bootstrap: Option<String>,
+    /// Whether its own settings give its ranks and sizes. A training job has no agent for that.
+    describes_itself: bool,
+}
+
+/// All of them, and the next number.
+pub(crate) struct List(Mutex<(Vec<Listed>, u32)>);
+
+impl List {
+    pub(super) fn of(config: &Config) -> Self {
+        let listed = |(number, engine): (u32, &EngineConfig)| Listed {
+            number,
+            config: engine.clone(),
+            bootstrap: None,
+            describes_itself: config.training.enabled,
+        };
+        Self(Mutex::new((
+            (0..).zip(&config.engine).map(listed).collect(),
+            config.engine.len() as u32,
+        )))
+    }
+
+    pub(crate) fn all(&self) -> Vec<Listed> {
+        self.0.lock().0.clone()
+    }
+
+    /// Adds an engine, or changes the role of a known one. Returns `false` if there are too many.
+    pub(crate) fn register(&self, config: EngineConfig, bootstrap: Option<String>) -> bool {
+        let (all, next) = &mut *self.0.lock();
+        if let Some(known) = all.iter_mut().find(|known| known.is_at(&config.url)) {
+            (known.config.role, known.bootstrap) = (config.role, bootstrap);
+        } else if all.len() < ENGINES_MAX && *next < IDS_FROM / IDS_PER_ENGINE {
+            all.push(Listed {
+                number: *next,
+                config,
+                bootstrap,
+                describes_itself: true,
+            });
+            *next += 1;
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Returns whether the engine was listed.
+    pub(crate) fn remove(&self, url: &str) -> bool {
+        self.0.lock().0.extract_if(.., |known| known.is_at(url)).count() > 0
+    }
+}
+
+impl Listed {
+    fn is_at(&self, url: &str) -> bool {
+        self.config.url.trim_end_matches('/') == url
+    }
+
+    /// Adds its ranks to the pool of its model.
+    pub(super) fn add_to(&self, pools: &mut Vec<Pool>, engine: &Arc<Engine>) {
+        let (configured, served) = (&self.config, engine.served().unwrap_or_default());
+        let name = match (configured.pool.as_str(), served.models.first()) {
+            ("", Some(model)) => model.clone(),
+            ("", None) => UNKNOWN_POOL.to_string(),
+            (pool, _) => pool.to_string(),
+        };
+        let at = pools
+            .iter()
+            .position(|pool| pool.name == name || (configured.pool.is_empty() && pool.models.contains(&name)));
+        let at = at.unwrap_or_else(|| {
+            pools.push(Pool::new(name));
+            pools.len() - 1
+        });
+        let pool = &mut pools[at];
+        for model in &served.models {
+            if !pool.models.contains(model) {
+                pool.models.push(model.clone());
+            }
+        }
+        let first = self.spec(engine);
+        pool.workers.extend((0..first.ranks).map(|rank| Worker {
+            id: WorkerId(IDS_FROM + self.number * IDS_PER_ENGINE + rank),
+            engine: Arc::clone(engine),
+            spec: Arc::new(WorkerSpec { rank, ..first.clone() }),
+            revision: None,
+            draining: false,
+            sync_state: SyncState::Degraded(DegradedReason::NoEvents),
+            source: String::new(),
+            incarnation: 0,
+            adapters: served.adapters.keys().cloned().collect(),
+        }));
+    }
+
+    fn spec(&self, engine: &Engine) -> WorkerSpec {
+        let settings = engine.settings().filter(|_| self.describes_itself).unwrap_or_default();
+        WorkerSpec {
+            engine_url: engine.url.clone(),
+            rank: 0,
+            ranks: self.config.ranks.max(settings.ranks).min(IDS_PER_ENGINE),
+            host: String::new(),
+            role: self.config.parsed_role().unwrap_or(Role::Both),
+            engine_kind: engine.engine_type().as_str().into(),
+            engine_block_size: BlockSize::DEFAULT.tokens(),
+            capacity_blocks: settings.capacity_tokens / u64::from(BlockSize::DEFAULT.tokens()),
+            max_num_seqs: settings.slots,
+            max_batched_tokens: 0,
+            adapters: Vec::new(),
+            bootstrap: self.bootstrap.clone(),
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! The routes that trainers call: those of sglang-router for workers and aborts, and that of vllm-router for sessions.
+
+mod workers;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use http::{Method, Response, StatusCode, header, request::Parts};
+use hyper::body::Incoming;
+use serde_json::{Value, json};
+
+use super::Front;
+use super::response::{self, ResponseBody};
+use crate::access::operator_auth::is_proxied;
+use crate::body::ScannedBody;
+use crate::error::ApiError;
+use crate::fleet::engines::Engine;
+use crate::fleet::own_requests::{self, NoResponse};
+use crate::pipeline::aborts::Aborts;
+use crate::pipeline::send::engine_request::EngineRequest;
+
+/// Time for an engine to accept an abort.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Largest body of these routes.
+const BODY_BYTES_MAX: usize = 64 << 10;
+
+pub(super) fn has_path(path: &str) -> bool {
+    matches!(path, "/workers" | "/abort_request" | "/finish_session") || path.starts_with("/workers/")
+}
+
+/// Answers these routes, and rejects hosts that aren't the trainer's. `None` for all other requests.
+pub(super) async fn serve(
+    front: &Front,
+    aborts: &Aborts,
+    parts: &Parts,
+    body: &mut Incoming,
+    peer: SocketAddr,
+) -> Option<Response<ResponseBody>> {
+    let (address, forbidden) = (peer.ip().to_canonical(), |message| {
+        Err(forbidden("not_a_caller", message))
+    });
+    let is_caller = front.config.training.is_caller(address);
+    let answer = if !has_path(parts.uri.path()) && (is_caller || address.is_loopback()) {
+        return None;
+    } else if !is_caller {
+        forbidden(format!(
+            "{address} isn't in a network of the trainer; add it with --caller-network"
+        ))
+    } else if is_proxied(&parts.headers) || parts.headers.contains_key(header::ORIGIN) {
+        forbidden("anybody may be behind a proxy or a web page; call this path directly".into())
+    } else {
+        answer(front, aborts, parts, body).await
+    };
+    Some(match answer {
+        Ok(value) => response::json(StatusCode::OK, value.to_string()),
+        Err(error) => response::error(&error),
+    })
+}
+
+fn forbidden(code: &'static str, message: String) -> ApiError {
+    ApiError::new(StatusCode::FORBIDDEN, "permission_error", code, message)
+}
+
+async fn answer(front: &Front, aborts: &Aborts, parts: &Parts, body: &mut Incoming) -> Result<Value, ApiError> {
+    let held = front.bodies.read(body, false).await?;
+    if held.bytes.len() > BODY_BYTES_MAX {
+        return Err(ApiError::invalid(
+            "body_too_large",
+            format!("the body of this path may have {BODY_BYTES_MAX} bytes"),
+        ));
+    }
+    let (body, path) = (|| ScannedBody::new(held.bytes.clone()), parts.uri.path());
+    match (&parts.method, path, path.strip_prefix("/workers/")) {
+        (&Method::GET, "/workers", _) => Ok(workers::list(front)),
+        (&Method::POST, "/workers", _) => workers::register(front, &body()?).await,
+        (&Method::GET, _, Some(id)) => workers::get(front, id),
+        (&Method::DELETE, _, Some(id)) => workers::remove(front, id).await,
+        (&Method::POST, "/abort_request", _) => abort(front, aborts, &body()?).await,
+        // Conversations are followed by their tokens, so a session holds nothing that could be freed.
+        (&Method::POST, "/finish_session", _) => Ok(json!({"status": "ok"})),
+        (method, ..) => Err(ApiError::new(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "invalid_request_error",
+            "method_not_allowed",
+            format!("{method} isn't allowed on {path}"),
+        )),
+    }
+}
+
+/// Aborts one request or all, in the queue and on the engines.
+async fn abort(front: &Front, aborts: &Aborts, body: &ScannedBody) -> Result<Value, ApiError> {
+    let id = body.value("rid");
+    let id = match id.as_str().filter(|id| !id.is_empty()) {
+        _ if body.value("abort_all") == true => None,
+        None => {
+            return Err(
+                ApiError::invalid("invalid_value", "send a request's id as `rid`, or `abort_all`: true").at("rid"),
+            );
+        }
+        id => id,
+    };
+    aborts.abort(id);
+    let fleet = front.cluster.fleet();
+    let engines = workers::engines(&fleet)
+        .map(|worker| &worker.engine)
+        .filter(|engine| !engine.is_down());
+    let sent: Vec<_> = engines.map(|engine| abort_at(front, engine, id)).collect();
+    let results = futures::future::join_all(sent).await;
+    results
+        .into_iter()
+        .collect::<Result<(), _>>()
+        .map(|()| json!({"status": "ok"}))
+}
+
+async fn abort_at(front: &Front, engine: &Engine, id: Option<&str>) -> Result<(), ApiError> {
+    let (path, body, key) = match engine.engine_type() {
+        cairn_index::EngineType::Sglang => (
+            "/abort_request",
+            json!({"rid": id.unwrap_or_default(), "abort_all": id.is_none()}),
+            &engine.admin_key,
+        ),
+        cairn_index::EngineType::Vllm => ("/abort_requests", json!({"request_ids": id.as_slice()}), &engine.key),
+    };
+    let mut request = EngineRequest::own(engine, path, body.to_string().into());
+    request.set.extend(key.header().map(|key| (header::AUTHORIZATION, key)));
+    let problem = match own_requests::send(&front.proxy.upstream, request, ABORT_TIMEOUT).await {
+        Ok((status, _)) if status.is_success() => return Ok(()),
+        Ok((status, _)) => format!("status {}", status.as_u16()),
+        Err(NoResponse::Silence(why) | NoResponse::Refusal(why)) => why,
+    };
+    Err(ApiError::bad_gateway(
+        "engine_failed",
+        format!(
+            "{}{path} failed ({problem}); all other engines have got the abort",
+            engine.url
+        ),
+    ))
+}

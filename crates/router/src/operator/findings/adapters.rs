@@ -1,0 +1,34 @@
+//! Finds adapters whose versions differ between engines.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::list::{Findings, WARNING};
+use crate::fleet::pool::Pool;
+
+/// Time in ms within which a new version reaches all engines, and the router has read them.
+const UPDATE_MS: u64 = 15_000;
+
+pub(super) fn check(pool: &Pool, findings: &mut Findings) {
+    let present = pool.workers.iter().filter(|worker| !worker.engine.is_down());
+    let served: Vec<_> = present.filter_map(|worker| worker.engine.served()).collect();
+    let mut versions: BTreeMap<&str, (BTreeSet<&str>, u64)> = BTreeMap::new();
+    for (name, adapter) in served.iter().flat_map(|served| &served.adapters) {
+        let (paths, changed_ms) = versions.entry(name).or_default();
+        paths.extend(adapter.path.as_deref());
+        *changed_ms = adapter.since_ms.max(*changed_ms);
+    }
+    for (name, (paths, changed_ms)) in versions {
+        if paths.len() > 1 && changed_ms + UPDATE_MS < crate::runtime::now_ms() {
+            let problem = format!(
+                "its engines have the adapter {name} from different paths: {}",
+                Vec::from_iter(paths).join(", ")
+            );
+            findings.add(
+                WARNING,
+                "adapter_versions",
+                problem,
+                "load the right version through a router, which then keeps it on all engines",
+            );
+        }
+    }
+}
