@@ -51,7 +51,7 @@ services:
 
   vllm:
     profiles: [vllm]
-    image: ${VLLM_IMAGE:-vllm/vllm-openai:latest}
+    image: ${VLLM_IMAGE:-vllm/vllm-openai:v0.36.0}
     network_mode: host
     ipc: host
     restart: unless-stopped

@@ -147,7 +147,7 @@ def test_engine_whose_fault_no_test_shows_is_found_by_retries(today):
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_errors_and_aborts_after_the_first_token_are_failures(today, path):
+def test_errors_after_the_first_token_are_failures(today, path):
     problem = {"message": "the core has died", "type": "InternalServerError", "param": None, "code": 500}
     errors = {
         CHAT: [{"error": problem}, "[DONE]"],
@@ -158,8 +158,8 @@ def test_errors_and_aborts_after_the_first_token_are_failures(today, path):
     engine = FaultyEngine(lambda _, request: (end := request.json().get("user")) and stream(answer_events(path, 1)[:3] + ends[end]))
     router = today.router([engine])
     texts = {end: ask(router, "a", path, stream=True, user=end).body.decode() for end in ends}
-    ended = {reason: count(router, f'streams_ended_total{{reason="{reason}"}}') for reason in ("failed", "upstream_cut", "done")}
-    assert ended == {"failed": 2, "upstream_cut": 1, "done": 1}
+    ended = {reason: count(router, f'streams_ended_total{{reason="{reason}"}}') for reason in ("failed", "aborted", "upstream_cut", "done")}
+    assert ended == {"failed": 1, "aborted": 1, "upstream_cut": 1, "done": 1}
     assert "the core has died" in texts["error"] and [end for end in ends if "upstream_cut" in texts[end]] == ["nothing"]
     assert path != RESPONSES or json.loads(texts["nothing"].split("data: ")[-1])["sequence_number"] == 3
 

@@ -117,13 +117,13 @@ class Pool:
 
 
 def die(engine: FaultyEngine, way: str) -> Iterator[Event | str]:
-    if way in ("killed", "silent"):
+    if way in ("killed", "silent", "abort"):
         engine.close_port()
     if way == "silent":
         engine.released.wait(HANG_SECONDS)
     if way == "error":
         yield {"error": {"message": "EngineCore encountered an issue", "code": 500}}
-    elif way == "abort":
+    elif way in ("abort", "wanted abort"):
         yield {"choices": [{"index": 0, "delta": {}, "finish_reason": "abort", "token_ids": []}]}
     else:
         raise ConnectionAbortedError
@@ -169,6 +169,28 @@ def test_stream_goes_on_however_its_engine_dies(today: Testbed, way: str) -> Non
     assert pool.counted() == {"continued": 1} and pool.counted("streams_ended_total") == {"done": 1}
     assert pool.requests[0][0] is not pool.requests[1][0]
     pool.requests[0][0].released.set()
+
+
+def test_stream_that_a_healthy_engine_aborts_ends_there(today: Testbed) -> None:
+    pool = Pool(today).start()
+    pool.deaths = [(5, "wanted abort")]
+    assert summary(pool.ask())[1] == ["abort", "[DONE]"]
+    assert len(pool.requests) == 1 and pool.counted() == pool.counted("streams_ended_total") == {"aborted": 1}
+
+
+def test_stream_with_versions_of_weights_is_not_continued(today: Testbed) -> None:
+    pool = Pool(today).start()
+    pool.deaths = [(5, "cut")]
+    pool.ask(return_weight_versions=True)
+    assert pool.counted() == {"details": 1}
+
+
+def test_engines_that_always_ignore_ids_are_a_finding(today: Testbed) -> None:
+    pool = Pool(today).start()
+    for pool.flaw, is_found in [("ignores ids", False), ("ignores ids", False), ("ignores ids", True), ("", False)]:
+        pool.deaths = [(5, "cut")]
+        pool.ask()
+        assert ("--enable-prompt-token-ids" in str(pool.router.status()["findings"])) == is_found
 
 
 def test_more_streams_go_on_than_the_retry_budget_has(today: Testbed) -> None:

@@ -9,6 +9,7 @@ import time
 import pytest
 from client import connect, get, post
 from conversations import Conversations
+from faulty_engine import MESSAGES, FaultyEngine, body, error
 from predictions import tokens
 from slow_link import SlowLink
 
@@ -85,6 +86,30 @@ def test_turns_stay_although_a_router_hears_late_that_somebody_waits(today, when
         link.delay_s = 2
         time.sleep(1.5)
     assert would_stay()
+
+
+def test_copies_drop_the_thinking_budget_and_their_failures_are_a_finding(today):
+    index, old, new = today.index(), FaultyEngine(), FaultyEngine(lambda _, request: error(400))
+    today.agent(index, [{"url": old.url}])
+    router = today.router_of(index, [old], tokenizer="cairn:embedded", tokenize_budget_ms=60_000)
+    thinking = {"type": "enabled", "budget_tokens": 2_048}
+    talks = [body(MESSAGES, f"{number} " + "stone " * 2_000, max_tokens=4_096, thinking=thinking) for number in range(4)]
+    today.eventually("the tokenizer", 0, lambda: router.status()["pools"][0]["tokenizer_loaded"])
+
+    def is_found_after_a_turn():
+        for talk in talks:
+            post(router.url + MESSAGES, talk)
+            talk["messages"] += [{"role": "assistant", "content": "a"}, {"role": "user", "content": "more " * 20}]
+        return "hand_over_fails" in str(router.status()["findings"])
+
+    assert not is_found_after_a_turn() and not is_found_after_a_turn()
+    today.agent(index, [{"url": new.url}])
+    router.wait_for([new])
+    today.start("drain", ["drain", old.url, "--wait", "--index", index, "--router", router.url])
+    today.eventually("the drain has begun", 0, lambda: not router.reaches([old]))
+    today.eventually("the finding", 0, is_found_after_a_turn, pause=0.5)
+    sent = [request.json() for request in new.seen if request.path == MESSAGES]
+    assert {each["thinking"] for each in sent if each["max_tokens"] == 1} == {None}
 
 
 def test_wait_fails_at_its_deadline_and_needs_a_router(today):

@@ -49,6 +49,18 @@ def test_tokenizer_is_downloaded_once_and_delays_no_request(today, hub, tmp_path
     assert len(files.seen) == 1
 
 
+@pytest.mark.parametrize("names", [["tokenizer.json"], ["tokenizer.json", "tokenizer_config.json"]])
+def test_files_that_the_cache_lacks_are_downloaded(today, hub, tmp_path, names):
+    snapshot = tmp_path / "hub" / "models--owner--model" / "snapshots" / COMMIT
+    snapshot.mkdir(parents=True)
+    for name in names:
+        (snapshot / name).write_bytes((ASSETS / name).read_bytes())
+    settings = {"tokenizer": f"hf://{NAME}@{COMMIT}", "tokenize_budget_ms": 5_000}
+    wait_for_tokenizer(today.router([MockEngine()], download_tokenizers=False, **settings), "which may lack files")
+    wait_for_tokenizer(router := today.router([MockEngine()], **settings), "downloaded to")
+    assert router.explain({"messages": [{"role": "user", "content": "a"}]})["key_source"] == "exact"
+
+
 @pytest.mark.parametrize("has_listing", [True, False])
 def test_named_templates_are_downloaded(today, hub, tmp_path, has_listing):
     server, path = hub[0], "additional_chat_templates/tool_use.jinja"

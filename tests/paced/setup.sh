@@ -22,6 +22,8 @@ if [ ! -f "$dir/ready" ] || [ "$(cat "$dir/ready")" != "$wanted" ]; then
     "$uv" pip install -q --python "$dir/venv/bin/python" --no-deps "sglang==$version" cffi==2.1.1 easydict==1.15 gguf==0.19.0 \
         interegular==0.3.3 meteorjson==3.13.0 nvidia-ml-py==13.620.70 pycparser==3.12 python-dateutil==4.0.0 scipy==1.17.1 six==1.17.0 \
         soundfile==0.14.0 torchvision==0.28.0 triton==3.9.0 xxhash==4.1.0 zstandard==0.26.0
+    # Tests of training use SkyRL's client, which needs none of the trainer's dependencies.
+    "$uv" pip install -q --python "$dir/venv/bin/python" --no-deps --target "$dir/trainer" skyrl==0.3.0
     echo "$wanted" > "$dir/ready"
 fi
 echo "SGLang $version is installed in $dir"

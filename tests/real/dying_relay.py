@@ -6,12 +6,13 @@ import contextlib
 import json
 import socket
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import BinaryIO
 
 # killed: the connection breaks. torn: the same, inside an event. error: SIGTERM, or a dead engine core.
-# abort: an operator aborts the request. silent: the engine closes its port, and leaves its streams open.
+# abort: the engine shuts down. silent: it closes its port, and leaves its streams open.
 WAYS = ("killed", "torn", "error", "abort", "silent")
 ERROR = {"error": {"message": "EngineCore encountered an issue.", "type": "InternalServerError", "param": None, "code": 500}}
 
@@ -89,7 +90,10 @@ class DyingRelay:
             client.sendall(chunk(next_event[: len(next_event) // 2]))
         elif way in ("error", "abort"):
             aborted = {"choices": [{"index": 0, "delta": {}, "finish_reason": "abort", "token_ids": []}]}
+            self.is_closed = way == "abort"
             client.sendall(event(ERROR if way == "error" else aborted) + event(b"[DONE]") + chunk(b""))
+            time.sleep(2 if self.is_closed else 0)
+            self.is_closed = False
         elif way == "silent":
             self.is_closed = True
             try:

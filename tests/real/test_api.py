@@ -6,6 +6,7 @@
 """
 
 import json
+import threading
 
 from events import Events
 from processes import MODEL, Cluster, Engine, call, call_json, wait_until
@@ -56,10 +57,8 @@ def test_paths_and_pause(start, tmp_path):
     call(engine.url + "/pause", b"")
     state = lambda: call_json(router + "/cairn/status")["workers"][0]  # noqa: E731
     wait_until("the router to notice the pause", lambda: state()["why_not"] == "asleep")
-    # A request that waited for the engine would hang, because the pause ends only after it.
+    threading.Timer(2, call, (engine.url + "/resume", b"")).start()
     status, _, response = call(router + "/v1/completions", {"model": MODEL, "prompt": "hi", "max_tokens": 1}, headers)
-    assert status == 503, (status, response)
-    assert json.loads(response)["error"]["code"], response
-    call(engine.url + "/resume", b"")
+    assert status == 200, (status, response)
     wait_until("the router to notice the end of the pause", lambda: state()["eligible"])
     assert call(router + "/v1/completions", {"model": MODEL, "prompt": "hi", "max_tokens": 1}, headers)[0] == 200

@@ -155,6 +155,8 @@ def pool(start: Callable[[Any], Any], tmp_path_factory: pytest.TempPathFactory) 
     # In bfloat16, a token's logits depend on whether the tokens before it were computed together.
     arguments = ["--model", folder / "model", "--dtype", "float32", "--max-model-len", 512]
     arguments += ["--reasoning-parser", "qwen3", "--enable-auto-tool-choice", "--tool-call-parser", "hermes"]
+    if any("enable_prompt_token_ids" in file.read_text() for file in VLLM_DIR.glob("venv/lib/*/*/vllm/entrypoints/**/cli_args.py")):
+        arguments.append("--enable-prompt-token-ids")
     engines = [start(Engine(f"engine-{i}", folder, kv_mib=256, seqs=CLIENTS, arguments=arguments)) for i in range(2)]
     deaths: list[Death] = []
     relays = [start(DyingRelay(engine.wait().port, deaths)) for engine in engines]
@@ -181,8 +183,9 @@ def test_answers_go_on_after_deaths_at_random_points(pool: Pool) -> None:
     # With token ids, an engine sends its role, each token, the usage and `[DONE]`. Before the first output, the request is retried.
     cases = rng.choices(list(CASES), k=POINTS)
     points = [(case, rng.randrange(1, pool.whole[case].usage[1] + 3), rng.choices(WAYS, (8, 8, 8, 6, 1))[0]) for case in cases]
-    # A silent engine serves no other request.
-    alone, together = [point for point in points if point[2] == "silent"], [point for point in points if point[2] != "silent"]
+    # An engine that has closed its port serves no other request.
+    alone = [point for point in points if point[2] in ("silent", "abort")]
+    together = [point for point in points if point not in alone]
     with ThreadPoolExecutor(CLIENTS) as clients:
         answers = list(clients.map(lambda point: pool.interrupted(*point), together))
     answers += [pool.interrupted(*point) for point in alone]

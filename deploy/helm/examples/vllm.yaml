@@ -20,7 +20,7 @@ spec:
       terminationGracePeriodSeconds: 600
       containers:
         - name: vllm
-          image: vllm/vllm-openai:latest # 0.31 or later reports its event sockets itself
+          image: vllm/vllm-openai:v0.36.0 # 0.31 or later reports its event sockets itself
           command: [vllm, serve, Qwen/Qwen3-8B]
           args:
             - --enable-prefix-caching

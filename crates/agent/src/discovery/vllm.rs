@@ -11,7 +11,7 @@ use super::{
     without_events,
 };
 use crate::config::EngineConfig;
-use crate::engine_http::{EngineHttp};
+use crate::engine_http::EngineHttp;
 use crate::engine_metrics::MAX_RANKS;
 use crate::zmtp::Endpoint;
 

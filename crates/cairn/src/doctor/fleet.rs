@@ -125,7 +125,7 @@ impl Fleet {
         fleet.is_training = index.is_err()
             && routers.iter().any(|(_, read)| {
                 read.as_ref()
-                    .is_ok_and(|(status, _)| status["training"] == true && status["view"]["applied"] == 0)
+                    .is_ok_and(|(status, _)| status["training"] == true && status["view"]["applied_index"] == 0)
             });
         match index {
             Ok(index) => {

@@ -38,7 +38,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
 
 fn check_view(fleet: &Fleet, router: &str, view: &Value, findings: &mut Findings) {
     let age = view["age_ms"].as_u64().unwrap_or(0);
-    if age > VIEW_AGE_MAX {
+    if age > VIEW_AGE_MAX && !fleet.is_training {
         findings.add(
             Severity::Warning,
             "router_view",

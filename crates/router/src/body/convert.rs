@@ -262,6 +262,16 @@ mod tests {
     }
 
     #[test]
+    fn schema_without_a_type_is_an_object() {
+        let body = json!({"messages": [], "tools": [{"name": "f", "input_schema": {"title": "t"}}]});
+        let chat = from_messages(body.as_object().unwrap()).unwrap();
+        assert_eq!(
+            chat["tools"][0]["function"]["parameters"].to_string(),
+            r#"{"title":"t","type":"object"}"#
+        );
+    }
+
+    #[test]
     fn system_messages_in_a_conversation_can_be_merged() {
         let user = json!({"role": "user", "content": "hi"});
         let later = json!({"role": "system", "content": [{"type": "text", "text": "x-anthropic-billing-header: 1"},

@@ -24,7 +24,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time for a test, which waits in the engine's queue.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time after its aborts within which an engine that shuts down closes its port.
+/// Time after its aborts within which an engine that shuts down stops its scheduler.
 const SHUTDOWN_SHOWS_WITHIN: Duration = Duration::from_millis(250);
 
 /// Makes the examinations that the routing core wants, for as long as the router runs.
@@ -65,7 +65,21 @@ pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstre
 /// Whether an engine that has just aborted a request lives on. vLLM's response is the same when it shuts down.
 pub(crate) async fn survives(engine: &Engine, upstream: &Upstream) -> bool {
     tokio::time::sleep(SHUTDOWN_SHOWS_WITHIN).await;
-    let is_alive = async { check(engine, upstream).await != Liveness::Dead };
+    let is_alive = async {
+        // vLLM passes its health checks until its scheduler's process has exited. A call to that process waits for this.
+        if engine.engine_type() == EngineType::Vllm
+            && let Ok((StatusCode::NOT_FOUND, _)) = get(engine, upstream, "/is_paused", TEST_TIMEOUT).await
+        {
+            let trial = Trial {
+                endpoint: Some(crate::body::Endpoint::Completions),
+                is_streamed: false,
+                rank: None,
+                member: None,
+            };
+            trial.send(engine, upstream, TEST_TIMEOUT).await;
+        }
+        check(engine, upstream).await != Liveness::Dead
+    };
     engine.survival.get(5 * INTERVAL, is_alive).await
 }
 

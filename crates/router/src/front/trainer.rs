@@ -107,20 +107,30 @@ async fn abort(front: &Front, aborts: &Aborts, body: &ScannedBody) -> Result<Val
         .filter(|engine| !engine.is_down());
     let sent: Vec<_> = engines.map(|engine| abort_at(front, engine, id)).collect();
     let results = futures::future::join_all(sent).await;
-    results
-        .into_iter()
-        .collect::<Result<(), _>>()
-        .map(|()| json!({"status": "ok"}))
+    let problems: Vec<_> = results.into_iter().filter_map(Result::err).collect();
+    // Only one engine has a single request, so the failure of another one doesn't matter.
+    match problems.first().filter(|_| id.is_none()) {
+        Some(first) => Err(ApiError::bad_gateway(
+            "engine_failed",
+            format!(
+                "{} engines didn't take the abort ({first}); correct that and repeat it",
+                problems.len()
+            ),
+        )),
+        None => Ok(json!({"problems": problems})),
+    }
 }
 
-async fn abort_at(front: &Front, engine: &Engine, id: Option<&str>) -> Result<(), ApiError> {
+async fn abort_at(front: &Front, engine: &Engine, id: Option<&str>) -> Result<(), String> {
     let (path, body, key) = match engine.engine_type() {
         cairn_index::EngineType::Sglang => (
             "/abort_request",
             json!({"rid": id.unwrap_or_default(), "abort_all": id.is_none()}),
             &engine.admin_key,
         ),
-        cairn_index::EngineType::Vllm => ("/abort_requests", json!({"request_ids": id.as_slice()}), &engine.key),
+        // Its requests have no `rid`.
+        cairn_index::EngineType::Vllm if id.is_some() => return Ok(()),
+        cairn_index::EngineType::Vllm => ("/abort_requests", json!({}), &engine.key),
     };
     let mut request = EngineRequest::own(engine, path, body.to_string().into());
     request.set.extend(key.header().map(|key| (header::AUTHORIZATION, key)));
@@ -129,11 +139,5 @@ async fn abort_at(front: &Front, engine: &Engine, id: Option<&str>) -> Result<()
         Ok((status, _)) => format!("status {}", status.as_u16()),
         Err(NoResponse::Silence(why) | NoResponse::Refusal(why)) => why,
     };
-    Err(ApiError::bad_gateway(
-        "engine_failed",
-        format!(
-            "{}{path} failed ({problem}); all other engines have got the abort",
-            engine.url
-        ),
-    ))
+    Err(format!("{}{path}: {problem}", engine.url))
 }

@@ -61,10 +61,9 @@ impl Aborts {
     }
 
     pub(crate) fn follow(self: &Arc<Self>, body: &ScannedBody, received: Instant) -> Arc<Rollout> {
-        let hash = |key| Some(xxh3_64(body.value(key).as_str()?.as_bytes()));
         Arc::new(Rollout {
             aborts: Arc::clone(self),
-            id: hash("rid").or_else(|| hash("request_id")),
+            id: body.value("rid").as_str().map(|id| xxh3_64(id.as_bytes())),
             received,
             is_counted: AtomicBool::new(false),
         })

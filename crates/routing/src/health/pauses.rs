@@ -6,16 +6,16 @@ use crate::fleet::{Fleet, WorkerState};
 use crate::{Micros, RequestFacts};
 
 impl Fleet {
-    /// Records which workers are paused: those that say so, and all of a pool in which several stall and none gets on.
+    /// Records which workers are paused: those that say so, and all of a pool in which one stalls and no other gets on.
     pub(super) fn note_pauses(&mut self, now: Micros) {
         let mut paused = Vec::new();
         for slots in self.pools() {
             let usable = self.states(slots).filter(|state| state.is_usable());
             let stalled = usable.clone().filter(|state| state.is_stalled(now));
-            let latest = stalled.clone().min_by_key(|state| state.progress.silence(now));
+            let latest = stalled.min_by_key(|state| state.progress.silence(now));
             let gets_on =
                 |state: &WorkerState| latest.is_none_or(|other| state.progress.outlasts(now, &other.progress));
-            let stands_still = stalled.count() > 1 && !usable.clone().any(gets_on);
+            let stands_still = usable.clone().count() > 1 && !usable.clone().any(gets_on);
             let found = self.states(slots).filter(|state| stands_still || state.facts.asleep);
             paused.extend(found.map(|state| state.facts.worker));
         }

@@ -77,6 +77,8 @@ pub(crate) struct Progress {
     is_probed: bool,
     /// When a request or a probe last had the chance to show progress.
     tried: Micros,
+    /// The earliest time of its last progress. Counters only show that it was after their previous reading.
+    proved: Option<Micros>,
     /// When it last refused a probe. Nothing more can be known of such a worker while it is idle.
     refused: Option<Micros>,
     /// When it last went on after a stall or a pause.
@@ -114,12 +116,13 @@ impl Progress {
         self.open > 0
     }
 
-    /// The worker has made progress. `has_prefills`: further long steps may follow.
-    pub(crate) fn on_progress(&mut self, now: Micros, has_prefills: bool) {
+    /// The worker has made progress `since` a time. `has_prefills`: further long steps may follow.
+    pub(crate) fn on_progress(&mut self, now: Micros, since: Micros, has_prefills: bool) {
         if self.is_stalled(now, u64::MAX) || (!self.is_awaited() && self.has_late_probe(now)) {
             self.resumed = Some(now);
         }
         (self.last, self.is_gone) = (Some(now), false);
+        self.proved = self.proved.max(Some(since));
         self.silent_since = (self.open > 0).then_some(now);
         self.earlier_silence = Micros(0);
         self.probed_since = None;
@@ -143,8 +146,8 @@ impl Progress {
 
     /// Whether the worker has got on while another one was `silent`. Pauses of a whole pool begin at slightly different times.
     pub(crate) fn outlasts(&self, now: Micros, silent: &Self) -> bool {
-        let sign = self.last.max(self.refused.filter(|_| !self.is_awaited()));
-        sign.is_some_and(|sign| now.since(sign) < RECENT && silent.silence(sign) >= PROBE_TIME)
+        let sign = self.proved.max(self.refused.filter(|_| !self.is_awaited()));
+        sign.is_some_and(|sign| now.since(sign) < RECENT && silent.is_nearly_stalled(sign))
     }
 
     /// Whether a pause has just ended, so that it may soon end for the other workers too.
@@ -156,11 +159,13 @@ impl Progress {
         self.probed_since.is_some_and(|since| now.since(since) >= PROBE_TIME)
     }
 
-    /// Records counters. Returns whether they show progress.
-    pub(crate) fn on_counters(&mut self, read_at: Micros, counters: Counters) -> bool {
+    /// Records counters. If they show progress, it returns the time of the previous ones.
+    pub(crate) fn on_counters(&mut self, read_at: Micros, counters: Counters) -> Option<Micros> {
         let before = self.counters.replace((counters, read_at));
         // Usage also falls when a client gives up, which needs no step.
-        before.is_some_and(|(before, _)| before.tokens != counters.tokens || before.kv_usage < counters.kv_usage)
+        before
+            .filter(|(before, _)| before.tokens != counters.tokens || before.kv_usage < counters.kv_usage)
+            .map(|(_, read_at)| read_at)
     }
 
     /// A probe is sent.

@@ -79,17 +79,21 @@ impl Routing {
 
     /// Call when a worker shows progress that no request of this router shows, such as a KV event.
     pub fn on_progress(&mut self, now: Micros, worker: WorkerId) {
+        self.on_progress_since(now, worker, now);
+    }
+
+    fn on_progress_since(&mut self, now: Micros, worker: WorkerId, since: Micros) {
         let has_prefills = self.load(now, worker).own.waiting > 0;
         if let Some(progress) = self.fleet.progress(worker) {
-            progress.on_progress(now, has_prefills);
+            progress.on_progress(now, since, has_prefills);
         }
     }
 
     /// Applies a worker's counters, which were read `age` ago.
     pub fn on_counters(&mut self, now: Micros, worker: WorkerId, counters: Counters, age: Micros) {
         let state = self.fleet.by_id_mut(worker);
-        if state.is_some_and(|state| state.progress.on_counters(now.since(age), counters)) {
-            self.on_progress(now, worker);
+        if let Some(since) = state.and_then(|state| state.progress.on_counters(now.since(age), counters)) {
+            self.on_progress_since(now, worker, since);
         }
     }
 

@@ -119,7 +119,7 @@ impl Chats {
             };
             match self.world.calls[id].outcome().unwrap() {
                 Outcome::Refused(refusal) => panic!("a request that an engine can serve is refused: {refusal:?}"),
-                Outcome::Failed | Outcome::Left => continue,
+                Outcome::Failed | Outcome::Left | Outcome::Aborted => continue,
                 Outcome::Served { .. } => {}
             }
             (user.turns_left, user.tokens) = (

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use cairn_replay::engine_model::{ModelConfig, Timing};
 use cairn_routing::{Micros, Refusal, WorkerFacts};
 use rand::rngs::SmallRng;
-use rand::{RngExt, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 use crate::world::{Outcome, Request, Settings, World, keys, seconds};
 

@@ -20,8 +20,9 @@ import vllm.envs
 import vllm.v1.engine.core
 from pacing import Ports, Settings, TimingFile, Work, words
 from vllm.platforms.cpu import CpuPlatform
+from vllm.v1 import kv_cache_interface as kv
+from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 from vllm.v1.executor.abstract import Executor
-from vllm.v1.kv_cache_interface import FullAttentionSpec
 from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.worker.worker_base import CompilationTimes
 
@@ -56,9 +57,14 @@ class PacedExecutor(Executor):  # type: ignore[misc]
 
     def collective_rpc(self, method: str, *_: Any, **__: Any) -> list[Any]:
         """Replies as one worker. All other calls prepare or release a device, and have no result."""
+        layer = {"block_size": self.cache_config.block_size, "num_kv_heads": 1, "head_size": 8, "dtype": torch.bfloat16}
         replies: dict[str, Callable[[], Any]] = {
-            "get_kv_cache_spec": lambda: {
-                "layer": FullAttentionSpec(block_size=self.cache_config.block_size, num_kv_heads=1, head_size=8, dtype=torch.bfloat16)
+            # vLLM 0.32 makes the first call, and 0.36 the second.
+            "get_kv_cache_spec": lambda: {"layer": kv.FullAttentionSpec(**layer)},
+            "get_kv_cache_layer_configs": lambda: {
+                "layer": kv.KVCacheLayerConfig(
+                    kv.ManagerConfig(FullAttentionManager, FullAttentionManager.Params()), kv.AttentionSpec(**layer)
+                )
             },
             "determine_available_memory": lambda: 1 << 40,
             "get_supported_tasks": lambda: ("generate",),
@@ -85,7 +91,10 @@ class PacedExecutor(Executor):  # type: ignore[misc]
         seconds = self.timing.current().step_seconds(step) if step else 0
         self._busy_until = max(time.monotonic(), self._busy_until) + seconds
         requests = list(plan.num_scheduled_tokens)
-        self._step = Step(ModelRunnerOutput(requests, {request: at for at, request in enumerate(requests)}, sampled), self._busy_until)
+        fields: dict[str, Any] = {"req_ids": requests, "sampled_token_ids": sampled}
+        if "req_id_to_index" in ModelRunnerOutput.__dataclass_fields__:
+            fields["req_id_to_index"] = {request: at for at, request in enumerate(requests)}
+        self._step = Step(ModelRunnerOutput(**fields), self._busy_until)
         return self.sample_tokens(None, non_block)
 
     def sample_tokens(self, grammar_output: Any, non_block: bool = False) -> Any:

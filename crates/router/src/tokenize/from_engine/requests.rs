@@ -215,6 +215,13 @@ mod tests {
     }
 
     #[test]
+    fn reasoning_gets_its_newer_name() {
+        let chat = json!({"messages": [{"reasoning_content": "a"}, {"reasoning_content": "a", "reasoning": "b"}, 7]});
+        let messages = &vllm_tokenize(&object(chat)).unwrap()["messages"];
+        assert!(messages[0]["reasoning"] == "a" && messages[1]["reasoning"] == "b");
+    }
+
+    #[test]
     fn options_become_arguments_of_the_template() {
         let chat = json!({"messages": [], "documents": [{"text": "d"}], "reasoning_effort": "none",
             "chat_template_kwargs": {"a": 1}, "tool_choice": "auto"});

@@ -1,0 +1,103 @@
+"""Aborts and pauses are no faults, and a rank that hangs is one."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from client import get, post
+from faulty_engine import CHAT, FaultyEngine, answer, body, error
+from mock_engine import Reply, sglang
+from testkit import HANG_SECONDS
+
+
+def ask(router, number=0, **more):
+    return post(router.url + CHAT, body(CHAT, f"rollout {number}", **more))
+
+
+def starts(engines):
+    return sum(b"rollout" in request.body and request.path == CHAT for engine in engines for request in list(engine.seen))
+
+
+def checks(router):
+    return {finding["check"] for finding in router.status()["findings"]}
+
+
+@pytest.mark.parametrize(("length", "is_streamed"), [(5, False), (0, False), (0, True)])
+def test_abort_of_a_healthy_engine_reaches_the_client(queue_bed, length, is_streamed):
+    engines = [FaultyEngine(lambda _, request: answer(request, length, "abort")) for _ in range(2)]
+    router = queue_bed.router(engines)
+    with ThreadPoolExecutor(8) as clients:
+        assert all(b'"abort"' in each.body for each in clients.map(lambda number: ask(router, number, stream=is_streamed), range(8)))
+    assert starts(engines) == 8 and not checks(router)
+
+
+def test_abort_of_an_engine_that_shuts_down_is_retried(today):
+    def shut_down(engine, request):
+        engine.close_port()
+        return answer(request, 5, "abort")
+
+    engines = [FaultyEngine(shut_down), FaultyEngine()]
+    router = today.router(engines, policy="round-robin")
+    assert [ask(router, number).json()["choices"][0]["finish_reason"] for number in range(2)] == ["stop"] * 2 and starts(engines) == 3
+
+
+def test_requests_wait_for_the_end_of_a_pause(queue_bed):
+    engine = queue_bed.engine()
+    router = queue_bed.router([engine])
+    engine.control("/pause")
+    queue_bed.eventually("the router notices", 10, lambda: not router.reaches([engine]))
+    with ThreadPoolExecutor() as clients:
+        responses = [clients.submit(ask, router, stream=is_streamed) for is_streamed in (True, False)]
+        time.sleep(1.5)
+        found = checks(router)
+        engine.control("/resume")
+        assert [each.result().status for each in responses] == [200] * 2 and found == {"paused"}
+
+
+@pytest.mark.parametrize(("path", "queue"), [("/pause", {"wait_for_pause_ms": 500}), ("/pause", {"deadline_ms": 500}), ("/sleep", {})])
+def test_long_pause_and_sleep_are_reported_to_clients(today, path, queue):
+    engine = today.engine()
+    router = today.router([engine], queue={"wait_for_pause_ms": 600_000} | queue)
+    engine.control(path)
+    today.eventually("the router notices", 0, lambda: not router.reaches([engine]))
+    assert ask(router).status == 503
+
+
+def test_request_that_a_paused_engine_rejects_waits(queue_bed):
+    engine = FaultyEngine(lambda own, _: None if own.released.is_set() else error(503, "Generation is paused. Please retry"))
+    engine.routes["/is_paused"] = lambda _: Reply(200, {"is_paused": starts([engine]) > 0 and not engine.released.is_set()})
+    router = queue_bed.router([engine])
+    with ThreadPoolExecutor() as clients:
+        response = clients.submit(ask, router)
+        queue_bed.eventually("the router notices", 10, lambda: not router.reaches([engine]))
+        engine.released.set()
+        assert response.result().status == 200
+
+
+def test_requests_stay_in_a_pause_that_nobody_reports(queue_bed):
+    engines = [FaultyEngine(lambda own, request: own.released.wait(HANG_SECONDS) and answer(request)) for _ in range(3)]
+    router = queue_bed.router(engines, policy="round-robin")
+    with ThreadPoolExecutor() as clients:
+        responses = [clients.submit(ask, router, number) for number in range(2)]
+        time.sleep(7)
+        for engine in engines:
+            engine.released.set()
+        assert [each.result().status for each in responses] == [200] * 2 and starts(engines) == 2
+
+
+def test_requests_leave_a_rank_that_hangs(today):
+    def generate(request):
+        time.sleep(2 * HANG_SECONDS if request.headers["x-data-parallel-rank"] == "0" else 0)
+        return answer(request)
+
+    def counters(_):
+        counts = enumerate([0, len(engine.seen)])
+        return Reply(200, "".join(f'sglang:realtime_tokens_total{{dp_rank="{rank}"}} {count}\n' for rank, count in counts))
+
+    engine = sglang()
+    engine.routes |= {CHAT: generate, "/v1/completions": generate, "/health_generate": lambda _: Reply(), "/metrics": counters}
+    router = today.router([], engine=[{"url": engine.url, "ranks": 2}], policy="round-robin")
+    router.wait_for([engine])
+    assert [ask(router, number).status for number in range(2)] == [200] * 2
+    assert [each["worker"] for each in router.status()["findings"] if each["check"] == "stalled"] == [f"{engine.url}#0"]
+    assert b'retries_total{reason="stalled"} 1' in get(f"{router.url}/metrics").body

@@ -1,0 +1,92 @@
+"""Engines whose weights and adapters change while they run, and prompts that only they can judge."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from client import get, post
+from faulty_engine import CHAT, RESPONSES, FaultyEngine, body
+from mock_engine import MockEngine, Reply, sglang
+from predictions import tokens
+from testkit import Port
+
+# Only a request can cause a check within a test.
+NEVER = {"check_interval_ms": 600_000}
+
+
+def load(place, name, path):
+    post(f"{place.url}/v1/unload_lora_adapter", {"lora_name": name})
+    assert post(f"{place.url}/v1/load_lora_adapter", {"lora_name": name, "lora_path": path}).status == 200
+
+
+def paths(engines):
+    return [card["root"] for engine in engines for card in get(f"{engine.url}/v1/models").json()["data"] if card["id"] == "policy"]
+
+
+@pytest.mark.parametrize("has_agent", [True, False])
+def test_splits_follow_the_present_weights(today, has_agent):
+    def half(role, started):
+        engine = sglang(disaggregation_mode=role, weight_version=started)
+        engine.weights = "2"
+        engine.routes["/model_info"] = lambda _: Reply(200, {"model_path": "/models/m", "weight_version": engine.weights})
+        return engine
+
+    engines, request = [half("prefill", "1"), half("decode", "2")], {"model": "m", "prompt": tokens(1, 600)}
+    if has_agent:
+        today.agent(index := today.index(), [{"url": engine.url} for engine in engines], poll={"discovery_interval_ms": 600_000})
+    router = today.router_of(index, engines) if has_agent else today.router(engines, ["prefill", "decode"])
+    assert router.complete(request).status == 200
+    engines[0].weights = "3"
+    today.eventually("no KV moves between versions", 0, lambda: router.complete(request).status == 503)
+    engines[1].weights = "3"
+    assert router.complete(request).status == 200
+
+
+def test_new_adapter_is_found_with_its_first_request(queue_bed):
+    engines = [queue_bed.engine(), queue_bed.engine()]
+    router = queue_bed.router(engines, **NEVER)
+    for number, engine in enumerate(engines):
+        load(engine, f"step-{number}", "/adapters/a")
+        assert router.complete({"model": f"step-{number}", "prompt": "a"}).status == 200
+    load(engines[0], "listed", "/adapters/a")
+    assert get(f"{router.url}/v1/models/listed").status == 200
+
+
+def test_flood_of_unknown_models_causes_few_readings(today):
+    engine = MockEngine()
+    router, began = today.router([engine], **NEVER), time.monotonic()
+    with ThreadPoolExecutor(50) as clients:
+        assert set(clients.map(lambda number: router.complete({"model": f"x{number}", "prompt": "a"}).status, range(300))) == {404}
+    assert sum(request.path == "/v1/models" for request in engine.seen) <= 4 * (time.monotonic() - began) + 3
+
+
+def test_restarted_engine_gets_the_later_adapter(queue_bed):
+    ports, first = [Port(), Port()], [{"name": "policy", "path": "/adapters/v1"}]
+    engines = [queue_bed.engine(listen=str(port), adapters=first) for port in ports]
+    router = queue_bed.router(engines)
+    load(router, "policy", "/adapters/v2")
+    engines[1].role.kill()
+    queue_bed.eventually("the router notices", 10, lambda: not router.reaches(engines))
+    queue_bed.engine(listen=str(ports[1]), adapters=first)
+    queue_bed.eventually("both have the second version", 4, lambda: paths(engines) == ["/adapters/v2"] * 2)
+
+
+def test_adapter_that_is_replaced_on_an_engine_stays(today):
+    engines = [today.engine(), today.engine()]
+    router = today.router(engines)
+    load(router, "policy", "/adapters/v2")
+    assert router.complete({"model": "policy", "prompt": "a"}).status == 200
+    load(engines[0], "policy", "/adapters/v3")
+    today.eventually("the finding", 0, lambda: "adapter_versions" in str(router.status()["findings"]), pause=1)
+    assert paths(engines) == ["/adapters/v3", "/adapters/v2"]
+
+
+def test_prompts_that_the_engine_shortens_reach_it(queue_bed):
+    text, ids = "stone " * 40_000, tokens(1, 40_000)
+    router = queue_bed.router([FaultyEngine()], tokenizer="cairn:embedded", tokenize_budget_ms=60_000)
+    for keep in (512, -1):
+        for path, request in [("/v1/completions", {"prompt": text}), ("/v1/completions", {"prompt": [ids, ids]}), (CHAT, body(CHAT, text))]:
+            assert post(router.url + path, request | {"truncate_prompt_tokens": keep}).status == 200
+    assert post(router.url + RESPONSES, body(RESPONSES, text, truncation="auto")).status == 200
+    assert router.complete({"prompt": ids}).status == 400
+    assert queue_bed.router([sglang(allow_auto_truncate=True)]).complete({"prompt": ids}).status == 200
