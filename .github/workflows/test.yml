@@ -60,6 +60,19 @@ jobs:
           target/peers-venv/sglang-router/bin/pip install --only-binary :all: sglang-router==0.3.2 aiohttp
           cargo xtask soak
 
+  newest-vllm:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: Swatinem/rust-cache@v2
+      - run: sudo apt-get update && sudo apt-get install -y libnuma1
+      - run: tests/real/newest.sh
+
   minimum-rust:
     runs-on: ubuntu-24.04
     timeout-minutes: 30

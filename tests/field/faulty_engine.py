@@ -73,6 +73,8 @@ class FaultyEngine(MockEngine):
     def __init__(self, fault: Fault | None = None) -> None:
         super().__init__(routes=dict.fromkeys(PATHS, answer))
         self.fault = fault
+        # All generations, also those that a fault has answered.
+        self.generations: list[Request] = []
         self.corpse: Callable[[Request], Reply | None] | None = None
         # Ends streams that a test keeps silent.
         self.released = threading.Event()
@@ -81,6 +83,7 @@ class FaultyEngine(MockEngine):
         if self.corpse and (reply := self.corpse(request)):
             return reply
         generates = request.path in (*PATHS, "/v1/completions")
+        self.generations += [request] if generates else []
         return self.fault(self, request) if self.fault and generates else None
 
     def close_port(self) -> None:

@@ -12,6 +12,7 @@ from conversations import Conversations
 from faulty_engine import MESSAGES, FaultyEngine, body, error
 from predictions import tokens
 from slow_link import SlowLink
+from testkit import ROOT
 
 CACHE = {"gpu_blocks": 8_000}
 # A miss takes 2 s, and a later turn 0.4 s. If a miss were free, routers would rightly prefer it to any wait for the old engine.
@@ -91,7 +92,7 @@ def test_turns_stay_although_a_router_hears_late_that_somebody_waits(today, when
 def test_copies_drop_the_thinking_budget_and_their_failures_are_a_finding(today):
     index, old, new = today.index(), FaultyEngine(), FaultyEngine(lambda _, request: error(400))
     today.agent(index, [{"url": old.url}])
-    router = today.router_of(index, [old], tokenizer="cairn:embedded", tokenize_budget_ms=60_000)
+    router = today.router_of(index, [old], tokenizer=str(ROOT / "crates/tokens/assets"), tokenize_budget_ms=60_000)
     thinking = {"type": "enabled", "budget_tokens": 2_048}
     talks = [body(MESSAGES, f"{number} " + "stone " * 2_000, max_tokens=4_096, thinking=thinking) for number in range(4)]
     today.eventually("the tokenizer", 0, lambda: router.status()["pools"][0]["tokenizer_loaded"])
@@ -108,7 +109,7 @@ def test_copies_drop_the_thinking_budget_and_their_failures_are_a_finding(today)
     today.start("drain", ["drain", old.url, "--wait", "--index", index, "--router", router.url])
     today.eventually("the drain has begun", 0, lambda: not router.reaches([old]))
     today.eventually("the finding", 0, is_found_after_a_turn, pause=0.5)
-    sent = [request.json() for request in new.seen if request.path == MESSAGES]
+    sent = [request.json() for request in new.generations if request.path == MESSAGES]
     assert {each["thinking"] for each in sent if each["max_tokens"] == 1} == {None}
 
 

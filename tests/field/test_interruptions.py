@@ -15,7 +15,7 @@ def ask(router, number=0, **more):
 
 
 def starts(engines):
-    return sum(b"rollout" in request.body and request.path == CHAT for engine in engines for request in list(engine.seen))
+    return sum(b"rollout" in request.body for engine in engines for request in engine.generations)
 
 
 def checks(router):
@@ -86,16 +86,16 @@ def test_requests_stay_in_a_pause_that_nobody_reports(queue_bed):
 
 
 def test_requests_leave_a_rank_that_hangs(today):
-    def generate(request):
+    def hang(request):
         time.sleep(2 * HANG_SECONDS if request.headers["x-data-parallel-rank"] == "0" else 0)
-        return answer(request)
 
     def counters(_):
         counts = enumerate([0, len(engine.seen)])
         return Reply(200, "".join(f'sglang:realtime_tokens_total{{dp_rank="{rank}"}} {count}\n' for rank, count in counts))
 
     engine = sglang()
-    engine.routes |= {CHAT: generate, "/v1/completions": generate, "/health_generate": lambda _: Reply(), "/metrics": counters}
+    engine.intercept = hang
+    engine.routes |= {CHAT: answer, "/health_generate": lambda _: Reply(), "/metrics": counters}
     router = today.router([], engine=[{"url": engine.url, "ranks": 2}], policy="round-robin")
     router.wait_for([engine])
     assert [ask(router, number).status for number in range(2)] == [200] * 2

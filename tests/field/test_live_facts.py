@@ -8,7 +8,7 @@ from client import get, post
 from faulty_engine import CHAT, RESPONSES, FaultyEngine, body
 from mock_engine import MockEngine, Reply, sglang
 from predictions import tokens
-from testkit import Port
+from testkit import ROOT, Port
 
 # Only a request can cause a check within a test.
 NEVER = {"check_interval_ms": 600_000}
@@ -83,7 +83,7 @@ def test_adapter_that_is_replaced_on_an_engine_stays(today):
 
 def test_prompts_that_the_engine_shortens_reach_it(queue_bed):
     text, ids = "stone " * 40_000, tokens(1, 40_000)
-    router = queue_bed.router([FaultyEngine()], tokenizer="cairn:embedded", tokenize_budget_ms=60_000)
+    router = queue_bed.router([FaultyEngine()], tokenizer=str(ROOT / "crates/tokens/assets"), tokenize_budget_ms=60_000)
     for keep in (512, -1):
         for path, request in [("/v1/completions", {"prompt": text}), ("/v1/completions", {"prompt": [ids, ids]}), (CHAT, body(CHAT, text))]:
             assert post(router.url + path, request | {"truncate_prompt_tokens": keep}).status == 200

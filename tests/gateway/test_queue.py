@@ -1,7 +1,9 @@
 """Requests wait in the picker, by the priorities of InferenceObjectives."""
 
+import contextlib
 import http.client
 import itertools
+import json
 import random
 
 import client
@@ -58,6 +60,23 @@ def test_requests_wait_until_they_leave_or_have_their_turn(site):
     busy.leave()
     assert status(waiting) == 200
     await_idle(busy.router)
+
+
+def test_responses_behind_a_gateway_have_slack_and_are_counted(site):
+    engine = site.engine(timing={"speed": 0.2})
+    router = site.router([engine], picker=PICKER)
+    url, short = site.envoy([router], [engine]).urls["metadata"], request(0, prompt=[7] * 50, ignore_eos=True)
+    for target, outcome in [("1", "slow_response"), ("60000", "in_time")]:
+        client.post(f"{url}/v1/completions", short | {"max_tokens": 20}, {"x-llm-d-slo-tpot-ms": target})
+        await_metric(router, f'target_requests_total{{outcome="{outcome}",pool="m"}}', 1)
+
+    def is_at_risk():
+        with contextlib.closing(client.connect(url)) as running:
+            running.request("POST", "/v1/completions", json.dumps(short | {"max_tokens": 40}), {"x-llm-d-slo-tpot-ms": "100"})
+            response = running.getresponse()
+            return any(router.explain(request(1))["candidates"][0]["risk_ms"] > 0 for _ in response)
+
+    wait_until("a long prompt would put the response at risk", is_at_risk)
 
 
 def test_requests_are_shed(site):
