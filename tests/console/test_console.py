@@ -20,6 +20,7 @@ from typing import Any
 import pyte
 import pytest
 from axe_playwright_python.sync_playwright import Axe
+from client import post
 from cluster import LOG, chat, engine
 from made_up import fleet, history, queue
 from playwright.sync_api import Browser, Locator, Page, Route, expect, sync_playwright
@@ -179,6 +180,15 @@ def test_sign_in(browser: Browser, start, tmp_path: Path, engines: list[Role]) -
     page.get_by_role("button", name="Sign out").click()
     expect(token).to_be_visible()
     assert page.evaluate("sessionStorage.length") == 0
+
+
+def test_share_within_targets_is_the_first_figure(browser: Browser, start, tmp_path: Path, engines: list[Role]) -> None:
+    (tmp_path / "router.toml").write_text('listen = "127.0.0.1:0"\nqueue = { target_ttft_ms = 600000, target_tpot_ms = 60000 }')
+    url = start(Role("router", "--config", tmp_path / "router.toml", "--engine", engines[1].ready["http"])).ready["http"]
+    assert post(f"{url}/v1/completions", {"prompt": "a", "max_tokens": 2}).status == 200
+    watched = Watched(browser, url)
+    expect(watched.open().locator(".tiles > div").first).to_contain_text(re.compile(r"Within targets\s*100"))
+    watched.check()
 
 
 def test_thousand_workers(browser: Browser, up: Role, pytestconfig) -> None:

@@ -1,5 +1,6 @@
 """Aborts and pauses are no faults, and a rank that hangs is one."""
 
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -101,3 +102,19 @@ def test_requests_leave_a_rank_that_hangs(today):
     assert [ask(router, number).status for number in range(2)] == [200] * 2
     assert [each["worker"] for each in router.status()["findings"] if each["check"] == "stalled"] == [f"{engine.url}#0"]
     assert b'retries_total{reason="stalled"} 1' in get(f"{router.url}/metrics").body
+
+
+def test_sglang_returns_after_a_probe_has_failed_in_its_pause(today):
+    def own_check(_):
+        engine.is_healthy = resumed.is_set()
+        return Reply(200 if engine.is_healthy else 503)
+
+    engine, resumed = sglang(), threading.Event()
+    engine.is_healthy = True
+    engine.routes[CHAT] = lambda request: resumed.wait(HANG_SECONDS) and answer(request)
+    engine.routes |= {"/health_generate": own_check, "/ready": lambda _: Reply(200 if engine.is_healthy else 503)}
+    router = today.router([engine], training={"enabled": True})
+    threading.Thread(target=ask, args=(router,)).start()
+    today.eventually("it looks paused", 0, lambda: router.status()["workers"][0]["why_not"] == "asleep")
+    resumed.set()
+    router.wait_for([engine])

@@ -12,7 +12,7 @@ from faulty_engine import CHAT, answer, body
 from mock_engine import MockEngine, Reply, events, sglang
 from predictions import tokens
 from processes import metric
-from testkit import HANG_SECONDS, cairn_binary
+from testkit import HANG_SECONDS, Port, cairn_binary
 
 ON = {"enabled": True}
 TOKENS = "/inference/v1/generate"
@@ -31,6 +31,16 @@ def test_trainer_registers_lists_and_removes_engines(today):
     assert post(f"{router.url}/finish_session?session_id=x", {}).status == 200
     one = f"{router.url}/workers/{listed(router)[prefill.url]}"
     assert [send("DELETE", one).status for _ in range(2)] == [200, 404] and list(listed(router)) == [decode.url]
+
+
+def test_requests_without_a_model_survive_changes_of_the_engines(today):
+    router, engines, absent = today.router([], training=ON), [sglang(), sglang()], Port()
+    assert router.complete({"prompt": [7]}).status == 503
+    for url in (engines[0].url, engines[1].url, f"http://{absent}"):
+        assert post(f"{router.url}/workers", {"url": url}).status == 200
+    engines[0].models = {"/weights/2": None, "m": None}
+    assert router.complete({"model": "/weights/2", "prompt": [7]}).status == router.complete({"prompt": [7]}).status == 200
+    assert [worker["pool"] for worker in router.status()["workers"]] == ["", "m", "m"]
 
 
 def test_only_named_networks_register_and_are_contacted(today):

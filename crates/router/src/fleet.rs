@@ -50,6 +50,7 @@ pub(crate) struct Fleet {
     pub known: HashMap<String, String>,
     /// It has all that was known at this time.
     built: Option<std::time::Instant>,
+    pub is_training: bool,
     by_model: HashMap<String, ModelRef>,
     by_source: HashMap<String, WorkerId>,
     by_worker: ByWorker<(usize, usize)>,
@@ -74,6 +75,7 @@ impl Default for Fleet {
             pools: Vec::new(),
             known: HashMap::new(),
             built: None,
+            is_training: false,
             by_model: HashMap::new(),
             by_source: HashMap::new(),
             by_worker: ByWorker::default(),
@@ -130,6 +132,8 @@ impl Fleet {
     pub(crate) fn only_pool(&self) -> Option<&Arc<Pool>> {
         match self.pools.as_slice() {
             [pool] => Some(pool),
+            // A trainer's requests name no model, also while one of its engines starts.
+            [unknown, pool] if self.is_training && !unknown.is_known() => Some(pool),
             _ => None,
         }
     }

@@ -81,7 +81,7 @@ impl Cluster {
     pub(crate) fn build_fleet(&self, registry: &Registry, config: &Config) -> (Fleet, Vec<Arc<Engine>>) {
         let (began, kept) = (Instant::now(), Kept::of(&self.memory.adapters()));
         let (mut fleet, added) = Fleet::build(registry, &self.listed.all(), &kept, &self.engines);
-        fleet.built = Some(began);
+        (fleet.built, fleet.is_training) = (Some(began), config.training.enabled);
         let served = fleet
             .pools
             .iter()

@@ -512,9 +512,9 @@ mod tests {
     fn failed_check_makes_the_models_outdated() {
         let engine = Engine::new("http://127.0.0.1:1", EngineKey::default()).unwrap();
         assert!(engine.set_served(Served::default()));
-        assert!(!engine.models_are_outdated());
+        assert!(engine.take_models_outdated() && !engine.take_models_outdated());
         engine.record_check(Err(CheckFailure::Status(String::new())));
-        assert!(engine.models_are_outdated());
+        assert!(engine.take_models_outdated());
         assert!(!engine.set_served(Served::default()), "nothing changed");
     }
 }

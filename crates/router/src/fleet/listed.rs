@@ -1,6 +1,6 @@
 //! The engines that a router knows without the index: those of its configuration, and those that a trainer has registered.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use cairn_blocks::BlockSize;
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId, WorkerSpec};
@@ -29,6 +29,8 @@ pub(crate) struct Listed {
     bootstrap: Option<String>,
     /// Whether its own settings give its ranks and sizes. A training job has no agent for that.
     describes_itself: bool,
+    /// The pool of such an engine. It stays, although SGLang renames its model when it loads weights from another path.
+    pool: Arc<OnceLock<String>>,
 }
 
 /// All of them, and the next number.
@@ -41,6 +43,7 @@ impl List {
             config: engine.clone(),
             bootstrap: None,
             describes_itself: config.training.enabled,
+            pool: Arc::default(),
         };
         Self(Mutex::new((
             (0..).zip(&config.engine).map(listed).collect(),
@@ -63,6 +66,7 @@ impl List {
                 config,
                 bootstrap,
                 describes_itself: true,
+                pool: Arc::default(),
             });
             *next += 1;
         } else {
@@ -85,7 +89,10 @@ impl Listed {
     /// Adds its ranks to the pool of its model.
     pub(super) fn add_to(&self, pools: &mut Vec<Pool>, engine: &Arc<Engine>) {
         let (configured, served) = (&self.config, engine.served().unwrap_or_default());
-        let name = match (configured.pool.as_str(), served.models.first()) {
+        let name = match (
+            self.pool.get().unwrap_or(&configured.pool).as_str(),
+            served.models.first(),
+        ) {
             ("", Some(model)) => model.clone(),
             ("", None) => UNKNOWN_POOL.to_string(),
             (pool, _) => pool.to_string(),
@@ -98,6 +105,9 @@ impl Listed {
             pools.len() - 1
         });
         let pool = &mut pools[at];
+        if self.describes_itself && pool.is_known() {
+            self.pool.get_or_init(|| pool.name.clone());
+        }
         for model in &served.models {
             if !pool.models.contains(model) {
                 pool.models.push(model.clone());

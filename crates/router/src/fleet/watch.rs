@@ -131,10 +131,23 @@ async fn probe(worker: &Worker, upstream: &Upstream) -> Probed {
     {
         trial.endpoint = None;
     }
-    match trial.send(&worker.engine, upstream, PROBE_TIMEOUT).await.0.ending() {
-        Some(Ending::Done { .. }) => Probed::Served,
-        Some(Ending::Failed(Failure::Stalled)) => Probed::Silent,
-        Some(_) | None => Probed::Refused,
+    loop {
+        match trial.send(&worker.engine, upstream, PROBE_TIMEOUT).await.0.ending() {
+            Some(Ending::Done { .. }) => return Probed::Served,
+            Some(Ending::Failed(Failure::Stalled)) => {}
+            Some(_) | None => return Probed::Refused,
+        }
+        // After its own check has failed, SGLang looks paused until one passes. A paused engine gets no new probe.
+        let is_unready = async || {
+            matches!(
+                get(&worker.engine, upstream, "/ready", METRICS_TIMEOUT).await,
+                Ok((http::StatusCode::SERVICE_UNAVAILABLE, _))
+            )
+        };
+        if trial.endpoint.is_some() || !is_unready().await {
+            return Probed::Silent;
+        }
+        tokio::time::sleep(Duration::from_micros(WATCH_INTERVAL.0)).await;
     }
 }
 

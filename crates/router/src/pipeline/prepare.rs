@@ -412,6 +412,15 @@ fn parse<'a>(head: &RequestHead, scanned: &'a ScannedBody) -> Result<(Endpoint, 
 
 /// The pool and adapter that a request's `model` refers to.
 pub(crate) fn target_of<'a>(fleet: &'a Fleet, model: Option<&str>) -> Result<Target<'a>, ApiError> {
+    if fleet.is_training && fleet.pools.is_empty() {
+        let error = ApiError::unavailable("no_engine", "no engine is registered; use POST /workers, or --engine");
+        // Requests wait for the engines of a job that has had some.
+        return Err(fleet
+            .known
+            .values()
+            .take(1)
+            .fold(error, |error, pool| error.of_pool(pool)));
+    }
     let Some(name) = model else {
         return fleet.only_pool().map(Target::base).ok_or_else(|| {
             ApiError::invalid(

@@ -99,13 +99,16 @@ impl Job {
             });
         });
         assert!(self.world.settles_within(seconds(300)), "seed {}", self.seed);
-        self.world.run(seconds(4));
+        // A wait that is too short for a stall looks like a slow engine, until that has had further requests.
+        for _ in 0..10 {
+            self.send(4, 20);
+            self.world.run(seconds(3));
+        }
     }
 
     fn problem(&self) -> Option<String> {
         let world = &self.world;
-        let attempts: u32 = world.engines.iter().map(|engine| engine.received).sum();
-        let repeated = attempts as usize - world.calls.iter().filter(|call| call.sent.is_some()).count();
+        let repeated = world.wasted;
         // While all engines are paused, requests wait outside of the routing core.
         let lost = world
             .calls

@@ -40,6 +40,8 @@ pub struct World {
     pub decided: Vec<usize>,
     /// When a router first didn't stop examining its waiting requests.
     pub spun: Option<Micros>,
+    /// Number of further attempts that threw output away, or went to an engine that hangs.
+    pub wasted: usize,
     seed: u64,
 }
 
@@ -53,6 +55,7 @@ impl World {
             open: BTreeSet::new(),
             decided: Vec::new(),
             spun: None,
+            wasted: 0,
             seed: settings.seed,
         }
     }

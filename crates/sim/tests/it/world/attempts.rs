@@ -110,6 +110,7 @@ impl World {
         };
         let at = worker.0 as usize;
         let (call, engine) = (&mut self.calls[id], &mut self.engines[at]);
+        self.wasted += usize::from(call.sent.is_some() && (call.generated > 0 || engine.hangs));
         call.sent.get_or_insert((self.now, at));
         call.new_tokens = call.request.tokens - engine.reuse(&call.request).tokens();
         (call.state, call.generated) = (State::Running(at, ticket), 0);
