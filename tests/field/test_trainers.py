@@ -152,6 +152,20 @@ def test_token_ids_are_routed_by_their_cache(queue_bed, path, field, salt):
         assert turn(ids, "v1") == (worker, "2048") and turn(ids, "v2")[1] == "0"
 
 
+def test_misses_within_a_batch_do_not_lower_later_predictions(today):
+    together = threading.Barrier(8)
+
+    def generate(_):
+        together.wait(HANG_SECONDS)
+        return Reply(200, {"text": "a", "meta_info": {"prompt_tokens": 0, "completion_tokens": 1, "cached_tokens": 0}})
+
+    router = today.router([MockEngine(routes={"/v1/completions": generate})], queue={"enabled": False})
+    request = {"prompt": tokens(1, 2_049), "stream": True}
+    router.complete_all([request] * 8, 0)
+    time.sleep(2.5)
+    assert router.explain(request)["candidates"][0]["new_tokens"] == 1
+
+
 @pytest.mark.parametrize("is_streamed", [False, True])
 def test_long_answers_keep_their_usage_and_their_abort(queue_bed, is_streamed):
     def generate(request):

@@ -62,11 +62,15 @@ async def step_seconds(kind: str, router: str, engines: Sequence[str], rollouts:
 def measure(arguments: argparse.Namespace, engines: Sequence[str], load: float) -> None:
     count = int(load * len(engines) * CAPACITY / (PROMPT + GROUP * TURNS * (OUTPUT + RESULT)))
     times: dict[str, list[float]] = defaultdict(list)
-    for name in arguments.router or ["cairn", *OTHERS[arguments.engine][1]]:
-        with started(name, arguments, engines) as router:
-            for step in range(arguments.steps):
+    with ExitStack() as stack:
+        names = arguments.router or ["cairn", *OTHERS[arguments.engine][1]]
+        routers = {name: stack.enter_context(started(name, arguments, engines)) for name in names}
+        # The routers take turns, because paced engines follow the machine's speed.
+        for step in range(arguments.steps):
+            for name, router in routers.items():
                 rollouts = groups(str(step), count, size=GROUP, prompt=PROMPT, turns=TURNS, output=OUTPUT, result=RESULT, tool_s=TOOL_S)
                 times[name].append(round(asyncio.run(step_seconds(arguments.engine, router, engines, rollouts)), 1))
+    for name in names:
         ratio = statistics.mean(times[name]) / statistics.mean(next(iter(times.values())))
         print(f"{arguments.engine}, {count * GROUP} rollouts, {name}: {times[name]} s, {ratio:.2f} times the first", flush=True)
 

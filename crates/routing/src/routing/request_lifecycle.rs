@@ -97,6 +97,8 @@ impl Routing {
         let approximate = is_unseen.then(|| caches.approximate.insert(slot, keys, 0, now.plus(APPROXIMATE_TTL)));
         let (speculative, approximate) = (speculative.flatten(), approximate.flatten());
         let predicted = choice.predicted.tokens();
+        // Without events, a prediction knows of no eviction, and includes the prompts in flight. SGLang shares nothing within a batch.
+        let is_guess = is_unseen && (choice.is_crowded || (inputs.waiting > 0 && choice.speculative_tokens > 0));
         if !request.streamed && split.is_none() {
             let computed_us = sum([inputs.prefills_ahead_us(), terms.fetch_us, terms.prefill_us]);
             self.ledger.hide(prefill, now.plus(Micros(computed_us)), speculative);
@@ -123,7 +125,7 @@ impl Routing {
             transfer_tokens: transfer_tokens(choice, request),
             prefill_done: None,
             comparable: is_exact && choice.speculative_tokens <= predicted,
-            may_be_evicted: {
+            may_miss: is_guess || {
                 let used = inputs.capacity_tokens * u64::from(inputs.kv_usage) / 1024;
                 inputs.capacity_tokens > 0 && used + inputs.queued_tokens > inputs.capacity_tokens / 2
             },
@@ -419,7 +421,7 @@ impl Routing {
         if let Some(remembered) = ticket.remembered {
             state.conversation_error.observe(remembered, cached);
         }
-        if is_comparable && ticket.may_be_evicted && cached < ticket.predicted {
+        if is_comparable && ticket.may_miss && cached < ticket.predicted {
             state.prediction_error.count(ticket.predicted, cached);
         } else if is_comparable {
             state.prediction_error.observe(ticket.predicted, cached);

@@ -28,9 +28,8 @@ pub struct Ticket {
     pub(super) prefill_done: Option<Micros>,
     /// Whether the engine's `cached_tokens` can be compared with `predicted`.
     pub(super) comparable: bool,
-    /// Whether requests take most of the worker's KV memory. Blocks may then be evicted before the engine gets to this one, and
-    /// a miss says nothing about the index.
-    pub(super) may_be_evicted: bool,
+    /// Whether a miss would say nothing about later predictions, for example because requests take most of the worker's KV memory.
+    pub(super) may_miss: bool,
     /// When its first token was seen.
     pub(crate) first_token: Option<Micros>,
     pub(super) is_streamed: bool,
