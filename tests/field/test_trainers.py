@@ -178,3 +178,13 @@ def test_long_answers_keep_their_usage_and_their_abort(queue_bed, is_streamed):
         assert post(f"{router.url}/generate", {"input_ids": tokens(1, 300), "rid": reason, "stream": is_streamed}).status == 200
     assert metric(router.url, "cairn_router_cached_tokens_total") == 256
     assert b'streams_ended_total{reason="aborted"} 1' in get(f"{router.url}/metrics").body
+
+
+def test_paused_engine_still_detokenizes(today):
+    engine = MockEngine()
+    router = today.router([engine], training=ON, queue={"wait_for_pause_ms": 500})
+    engine.routes["/detokenize"] = lambda _: Reply(200, {"prompt": "a"})
+    engine.routes["/is_paused"] = lambda _: Reply(200, {"is_paused": True})
+    today.eventually("the router notices", 10, lambda: not router.reaches([engine]))
+    assert post(f"{router.url}/detokenize", {"model": "m", "tokens": [7]}).json() == {"prompt": "a"}
+    assert router.complete({"prompt": [7]}).status == 503

@@ -99,7 +99,7 @@ def test_steps_lose_no_rollout_and_repeat_none(kind, engines, router):
             await step
 
     rollouts, before = groups("job", 6, size=4, prompt=2_000, turns=1, output=ENDLESS, result=0, tool_s=0), generated()
-    asyncio.run(train())
+    asyncio.run(asyncio.wait_for(train(), 300))
     assert all(each.responses[2:] == [(100, "length"), (10, "length"), (10, "length")] for each in rollouts)
     # Probes generate single tokens, and an abort can drop those of the last steps.
     assert generated() - before < sum(length for each in rollouts for length, _ in each.responses) + 100

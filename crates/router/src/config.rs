@@ -1,10 +1,11 @@
 //! The router's configuration: fields, defaults and validation.
 
+pub(crate) mod for_training;
 mod picker;
 mod pool;
 mod queue;
 mod training;
-mod validate;
+pub(crate) mod validate;
 
 use std::path::PathBuf;
 

@@ -10,7 +10,7 @@ pub(crate) mod origin_form;
 pub(crate) mod read_body;
 pub(crate) mod response;
 pub(crate) mod routes;
-mod trainer;
+pub(crate) mod trainer;
 
 use std::sync::Arc;
 

@@ -149,7 +149,14 @@ impl Proxy {
         let Some((_, worker)) = fleet.worker(worker) else {
             return Some(Failure::Broken);
         };
-        (!survives(&worker.engine, &self.upstream).await).then_some(Failure::Broken)
+        if !survives(&worker.engine, &self.upstream).await {
+            return Some(Failure::Broken);
+        }
+        if self.chooser.config.training.enabled {
+            // A pause often comes with the abort, and the trainer's next requests must not get into it.
+            self.preparer.cluster.read_again().await;
+        }
+        None
     }
 
     /// The workers of the next attempt after one that didn't serve the request; `None` if the client gets that one's result.

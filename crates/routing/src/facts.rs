@@ -64,6 +64,8 @@ pub struct RequestFacts<'a> {
     /// Whether the engine fetches a part of the prompt, such as an image, from another host. The request's time and its
     /// failures then say nothing about the engine.
     pub fetches: bool,
+    /// Whether a paused engine answers it too, like a request to detokenize.
+    pub ignores_pause: bool,
 }
 
 /// Leading tokens of a request that a worker has cached, by tier. Each tier continues where the ones before it end.

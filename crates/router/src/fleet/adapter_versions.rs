@@ -7,15 +7,6 @@ use cairn_proto::v1::KeptAdapter;
 use super::engines::Engine;
 use super::pool::Pool;
 
-/// An adapter on one engine.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Loaded {
-    /// `None` if the engine doesn't name it.
-    pub path: Option<String>,
-    /// When it appeared, in ms since the Unix epoch; 0 if the engine may have started with it.
-    pub since_ms: u64,
-}
-
 /// What an engine has in place of a kept adapter.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Version {

@@ -18,12 +18,21 @@ use tokio::sync::Notify;
 
 use crate::access::engine_keys::{EngineKey, EngineKeys};
 use crate::body::Endpoint;
-use crate::fleet::adapter_versions::Loaded;
+
 use crate::fleet::edits::Edits;
 use crate::fleet::pause::Pause;
 use crate::fleet::settings::Settings;
 use crate::proxy::upstream::Origin;
 use crate::runtime::fresh::Fresh;
+
+/// An adapter on one engine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Loaded {
+    /// `None` if the engine doesn't name it.
+    pub path: Option<String>,
+    /// When it appeared, in ms since the Unix epoch; 0 if the engine may have started with it.
+    pub since_ms: u64,
+}
 
 /// Number of consecutive failed checks that make an engine unhealthy.
 const FAILED_CHECKS_MAX: u32 = 2;

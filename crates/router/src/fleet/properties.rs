@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::fleet::adapter_versions::Loaded;
+use crate::fleet::engines::Loaded;
 use crate::fleet::engines::{Engine, Served};
 use crate::fleet::own_requests::{get, send};
 use crate::fleet::settings::Settings;

@@ -18,6 +18,7 @@ use crate::fleet::engines::Engine;
 use crate::fleet::own_requests::{self, NoResponse};
 use crate::pipeline::aborts::Aborts;
 use crate::pipeline::send::engine_request::EngineRequest;
+use workers::forbidden;
 
 /// Time for an engine to accept an abort.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,10 +57,6 @@ pub(super) async fn serve(
         Ok(value) => response::json(StatusCode::OK, value.to_string()),
         Err(error) => response::error(&error),
     })
-}
-
-fn forbidden(code: &'static str, message: String) -> ApiError {
-    ApiError::new(StatusCode::FORBIDDEN, "permission_error", code, message)
 }
 
 async fn answer(front: &Front, aborts: &Aborts, parts: &Parts, body: &mut Incoming) -> Result<Value, ApiError> {

@@ -344,9 +344,13 @@ impl WaitingRoom {
             Ok(fleet) => fleet,
             Err(error) => return Offered::Failed(request.into(), error),
         };
+        let is_light = request.parsed.endpoint == Endpoint::Other
+            && !claim::needs_gpu(&request.head.method, request.head.uri.path());
+        // SkyRL detokenizes its aborted rollouts during the pause.
+        request.routing.ignores_pause = is_light && self.aborts.is_some();
         let (head, routing, parsed, span) = (&request.head, &request.routing, &request.parsed, decision_span());
         self.time(exchange, &routing.pool.name, head, parsed);
-        let step = match parsed.endpoint == Endpoint::Other && !claim::needs_gpu(&head.method, head.uri.path()) {
+        let step = match is_light {
             true => Step::AtOnce,
             false => Step::Offer(Claim {
                 waited: waited.map_or(Micros(0), Waited::micros),

@@ -16,6 +16,7 @@ pub(crate) struct Requirements<'a> {
     pub(crate) doubts_checks: bool,
     /// The draining worker that may serve it, because its conversation is there.
     pub(crate) keeper: Option<WorkerId>,
+    pub(crate) ignores_pause: bool,
 }
 
 impl<'a> Requirements<'a> {
@@ -34,6 +35,7 @@ impl<'a> Requirements<'a> {
             length: if fits { whole } else { prompt.saturating_add(1) },
             doubts_checks: fleet.doubts_checks(slots),
             keeper: None,
+            ignores_pause: request.ignores_pause,
         }
     }
 
@@ -43,7 +45,7 @@ impl<'a> Requirements<'a> {
         let has_adapter = || facts.adapters.binary_search_by(|a| (**a).cmp(self.adapter)).is_ok();
         Some(match state.circuit_breaker.state(now) {
             _ if !facts.healthy => IneligibleReason::Unhealthy,
-            _ if facts.asleep => IneligibleReason::Asleep,
+            _ if facts.asleep && !self.ignores_pause => IneligibleReason::Asleep,
             _ if facts.draining && self.keeper != Some(facts.worker) => IneligibleReason::Draining,
             _ if self.excluded.contains(&facts.worker) => IneligibleReason::Excluded,
             _ if !self.adapter.is_empty() && !has_adapter() => IneligibleReason::AdapterMissing,

@@ -75,6 +75,7 @@ impl<'a> View<'a> {
             length: needs.length,
             doubts_checks: self.fleet.doubts_checks(&slots),
             keeper: needs.keeper,
+            ignores_pause: false,
         };
         let judge = |slot: &_| {
             let state = self.fleet.get(*slot)?;

@@ -47,6 +47,7 @@ impl State {
             },
             "/v1/models" => reply(200, self.model_list()),
             "/version" if self.sglang => not_found,
+            "/weight_info" => not_found,
             "/version" => reply(200, json!({"version": "0.35.0"})),
             "/model_info" => reply(200, json!({"model_path": self.root})),
             "/metrics" => reply(200, self.metrics()),

@@ -64,11 +64,15 @@ pub(super) async fn remove(front: &Front, id: &str) -> Result<Value, ApiError> {
 pub(super) async fn register(front: &Front, body: &ScannedBody) -> Result<Value, ApiError> {
     let wrong = |field, expected| ApiError::invalid("invalid_value", format!("`{field}` must be {expected}")).at(field);
     let place = body.value("url").as_str().and_then(place_of);
-    let (url, address) =
-        place.ok_or_else(|| wrong("url", "an IP address and a port, such as http://10.0.0.5:30000"))?;
+    let (url, address) = place.ok_or_else(|| {
+        wrong(
+            "url",
+            "a URL with an IP address and a port, such as http://10.0.0.5:30000",
+        )
+    })?;
     if !front.config.training.may_be_engine(address) {
         let message = format!("{address} isn't in a network of engines; add it with --engine-network");
-        return Err(super::forbidden("not_an_engine", message));
+        return Err(forbidden("not_an_engine", message));
     }
     let kind = body.value("worker_type");
     let role = match kind.as_str() {
@@ -128,4 +132,8 @@ fn describe(worker: &Worker) -> Value {
         "id": format!("{:016x}", engine.tag), "url": engine.url, "worker_type": kind,
         "model_id": engine.model(), "is_healthy": engine.serves(),
     })
+}
+
+pub(super) fn forbidden(code: &'static str, message: String) -> ApiError {
+    ApiError::new(StatusCode::FORBIDDEN, "permission_error", code, message)
 }

@@ -69,6 +69,8 @@ pub(crate) struct RoutingRequest {
     pub fingerprint: Fingerprint,
     /// Whether the engine downloads a part of the prompt.
     pub fetches: bool,
+    /// Whether a paused engine answers it too, like a request to detokenize.
+    pub ignores_pause: bool,
     /// Workers that can't be chosen, because their engines don't know the model's name.
     pub unsuitable: Vec<WorkerId>,
 }
@@ -154,6 +156,7 @@ impl RoutingRequest {
             max_tokens: None,
             policy: None,
             may_split: false,
+            ignores_pause: false,
             fingerprint: Fingerprint::default(),
             fetches: false,
             unsuitable: Vec::new(),
@@ -236,6 +239,7 @@ impl RoutingRequest {
             may_split: self.may_split,
             fingerprint: self.fingerprint,
             fetches: self.fetches,
+            ignores_pause: self.ignores_pause,
         }
     }
 
