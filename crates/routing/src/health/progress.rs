@@ -118,7 +118,12 @@ impl Progress {
 
     /// The worker has made progress `since` a time. `has_prefills`: further long steps may follow.
     pub(crate) fn on_progress(&mut self, now: Micros, since: Micros, has_prefills: bool) {
-        if self.is_stalled(now, u64::MAX) || (!self.is_awaited() && self.has_late_probe(now)) {
+        // The pause of the worker that resumes first may be too short for a stall. It shows in a probe that had no work to wait for.
+        let was_idle = !self.is_awaited() || self.counted_silence().plus(PROBE_TIME) >= self.limit();
+        let has_waited = self
+            .probed_since
+            .is_some_and(|since| now.since(since) >= COUNTERS_AFTER);
+        if self.is_stalled(now, u64::MAX) || (was_idle && has_waited) {
             self.resumed = Some(now);
         }
         (self.last, self.is_gone) = (Some(now), false);
@@ -148,6 +153,11 @@ impl Progress {
     pub(crate) fn outlasts(&self, now: Micros, silent: &Self) -> bool {
         let sign = self.proved.max(self.refused.filter(|_| !self.is_awaited()));
         sign.is_some_and(|sign| now.since(sign) < RECENT && silent.is_nearly_stalled(sign))
+    }
+
+    /// Whether the worker has certainly made progress after a time.
+    pub(crate) fn has_progressed_since(&self, time: Micros) -> bool {
+        self.proved > Some(time)
     }
 
     /// Whether a pause has just ended, so that it may soon end for the other workers too.

@@ -52,6 +52,10 @@ pub(crate) struct Pace {
     pub(crate) factor: f64,
     /// By which factor it is slower than usual in its pool; 1 unless it is slow.
     pub(crate) slowdown: f64,
+    /// When it was last observed before it counted as slow.
+    suspected: Micros,
+    /// Whether it was observed in work that began after that. One pause can explain all earlier observations.
+    pub(crate) is_confirmed: bool,
 }
 
 impl Default for Pace {
@@ -64,6 +68,8 @@ impl Default for Pace {
             response_time: Micros(0),
             factor: 1.0,
             slowdown: 1.0,
+            suspected: Micros(0),
+            is_confirmed: false,
         }
     }
 }
@@ -74,6 +80,11 @@ impl Pace {
     }
 
     pub(crate) fn observe(&mut self, now: Micros, sample: Sample) {
+        if self.slowdown > 1.0 {
+            self.is_confirmed |= now.since(self.suspected).0 as f64 >= sample.took_us;
+        } else {
+            (self.suspected, self.is_confirmed) = (now, false);
+        }
         self.last[self.count % KEPT] = sample;
         self.count += 1;
         self.observed = now;
@@ -142,6 +153,23 @@ impl Pace {
 mod tests {
     use super::*;
     use crate::model::step::Amounts;
+
+    #[test]
+    fn only_work_that_began_later_confirms_a_slowdown() {
+        let (mut pace, sample) = (
+            Pace::default(),
+            Sample {
+                took_us: 2e6,
+                ..Sample::default()
+            },
+        );
+        pace.observe(Micros::from_ms(5_000), sample);
+        pace.slowdown = 4.0;
+        for (ms, is_confirmed) in [(5_100, false), (6_900, false), (7_100, true)] {
+            pace.observe(Micros::from_ms(ms), sample);
+            assert_eq!(pace.is_confirmed, is_confirmed);
+        }
+    }
 
     fn factor_after(ratios: &[f64]) -> f64 {
         let (model, mut pace) = (StepModel::default(), Pace::default());

@@ -121,6 +121,14 @@ impl Routing {
         state.is_some_and(|state| !state.facts.asleep && !state.progress.is_recent(now))
     }
 
+    /// Whether a worker has certainly made progress after a time.
+    #[must_use]
+    pub fn has_progressed_since(&self, worker: WorkerId, time: Micros) -> bool {
+        self.fleet
+            .by_id(worker)
+            .is_some_and(|state| state.progress.has_progressed_since(time))
+    }
+
     /// What the outcomes of requests say about a worker.
     #[must_use]
     pub fn condition(&self, now: Micros, worker: WorkerId) -> Condition {
@@ -132,6 +140,7 @@ impl Routing {
             serves: state.progress.is_recent(now),
             stalled: state.is_stalled(now).then(|| state.progress.silence(now)),
             slowdown: Some(state.pace.slowdown).filter(|slowdown| *slowdown > 1.0),
+            stays_slow: state.pace.slowdown > 1.0 && state.pace.is_confirmed,
             failures: breaker.failures(now),
             rejects: breaker.state(now) == BreakerState::Paused || breaker.has_rejected(now),
             waiting_adapters: state.adapter_slots.waiting(),

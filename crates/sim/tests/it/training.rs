@@ -156,7 +156,5 @@ fn interruptions_are_no_faults_and_hangs_still_are() {
             .or_else(|| job.hang())
             .map(|problem| format!("seed {seed}: {problem}"))
     };
-    // An open fault, which docs/training.md lists.
-    let known = ["seed 188: 1 repeated, 0 lost, 0 blamed"];
-    assert_eq!(Vec::from_iter((1..=200).filter_map(run)), known);
+    assert_eq!(Vec::from_iter((1..=200).filter_map(run)), [""; 0]);
 }
