@@ -52,6 +52,31 @@ def test_new_adapter_is_found_with_its_first_request(queue_bed):
     assert get(f"{router.url}/v1/models/listed").status == 200
 
 
+def test_requests_follow_an_adapter_that_has_moved(queue_bed):
+    engines, request = [queue_bed.engine(), queue_bed.engine()], {"model": "policy", "prompt": "a"}
+    router = queue_bed.router(engines, **NEVER)
+    for engine in engines:
+        load(engine, "policy", "/adapters/a")
+        assert router.complete(request).status == 200
+        post(f"{engine.url}/v1/unload_lora_adapter", {"lora_name": "policy"})
+    assert router.complete(request).status == 404
+
+
+def test_new_adapter_in_lora_path_is_found(today):
+    engines = [sglang() for _ in range(3)]
+    router = today.router(engines, policy="round-robin", **NEVER)
+    for engine in engines:
+        refusal = Reply(400, {"error": {"message": "Got LoRA adapter that has never been loaded: policy"}})
+        engine.routes["/generate"] = lambda _, own=engine, no=refusal: Reply(200, {"text": "a"}) if "policy" in own.models else no
+
+    def statuses():
+        return {post(f"{router.url}/generate", {"input_ids": [7], "lora_path": "policy"}).status for _ in range(3)}
+
+    assert statuses() == {400}
+    engines[2].models = {"m": None, "policy": "m"}
+    assert statuses() == {200}
+
+
 def test_flood_of_unknown_models_causes_few_readings(today):
     engine = MockEngine()
     router, began = today.router([engine], **NEVER), time.monotonic()

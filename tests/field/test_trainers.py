@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from client import get, post, send
 from faulty_engine import CHAT, answer, body
-from mock_engine import MockEngine, Reply, events, sglang
+from mock_engine import CUT, MockEngine, Reply, events, sglang
 from predictions import tokens
 from processes import metric
 from testkit import HANG_SECONDS, Port, cairn_binary
@@ -31,6 +31,12 @@ def test_trainer_registers_lists_and_removes_engines(today):
     assert post(f"{router.url}/finish_session?session_id=x", {}).status == 200
     one = f"{router.url}/workers/{listed(router)[prefill.url]}"
     assert [send("DELETE", one).status for _ in range(2)] == [200, 404] and list(listed(router)) == [decode.url]
+
+
+def test_engine_is_registered_once_and_the_router_never(today):
+    router, engine = today.router([], training=ON), sglang()
+    urls = [engine.url + "/v1", engine.url.replace("127.0.0.1", "localhost"), router.url]
+    assert [post(f"{router.url}/workers", {"url": url}).status for url in urls] == [200, 200, 400] and list(listed(router)) == [engine.url]
 
 
 def test_requests_without_a_model_survive_changes_of_the_engines(today):
@@ -87,6 +93,8 @@ class Step:
                 return Reply(200, {"text": "a", "meta_info": {"finish_reason": {"type": "stop"}}})
             self.started.append(request.json()["rid"])
             engine.ends.wait(HANG_SECONDS)
+            if engine.reason == "death":
+                return CUT
             return Reply(200, {"text": "a", "meta_info": {"finish_reason": {"type": engine.reason}}})
 
         engine = sglang(max_running_requests=1)
@@ -115,6 +123,35 @@ def test_abort_on_all_engines_ends_waiting_requests(today):
     assert step.reasons() == ["abort"] * 12 and len(step.started) < 12 and len(batch.result().json()) == 2
     assert all(b'"finish_reason":"abort"' in each.result().body for each in others) and others[1].result().body.endswith(b"[DONE]\n\n")
     assert b'"stop"' in step.send("/generate", {"input_ids": ids}).result().body
+
+
+def test_abort_includes_the_requests_of_an_engine_that_dies_during_it(today):
+    step = Step(today)
+    step.engines[0].ends.set()
+    today.eventually("the abort has begun", 0, lambda: any(each.done() for each in step.responses))
+    step.engines[1].reason = "death"
+    step.engines[1].ends.set()
+    assert step.reasons() == ["abort"] * 12
+
+
+def test_abort_waits_for_an_engine_in_a_long_step(today):
+    step = Step(today)
+    first, late = step.engines
+    late.routes["/health_generate"] = lambda _: late.ends.wait(HANG_SECONDS) and Reply()
+    time.sleep(0.5)
+    first.ends.set()
+    time.sleep(4)
+    late.ends.set()
+    assert step.reasons() == ["abort"] * 12
+
+
+def test_abort_at_the_router_reaches_removed_engines(today):
+    step = Step(today)
+    for engine in step.engines:
+        engine.routes["/abort_request"] = lambda _, own=engine: own.ends.set() or Reply()
+    assert send("DELETE", f"{step.router.url}/workers/{listed(step.router)[step.engines[0].url]}").status == 200
+    assert post(f"{step.router.url}/abort_request", {"abort_all": True}).status == 200
+    assert step.engines[0].ends.is_set() and step.reasons() == ["abort"] * 12
 
 
 def test_abort_of_one_request_or_engine_spares_the_others(today):

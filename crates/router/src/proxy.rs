@@ -26,6 +26,7 @@ use crate::fleet::edit_tests::is_refusal;
 use crate::fleet::examine::survives;
 use crate::front::routes::{Route, route};
 use crate::metrics::Reason;
+use crate::pipeline::aborts::answer::aborted;
 use crate::pipeline::choose::Chosen;
 use crate::pipeline::choose::routing_core::refused;
 use crate::pipeline::prepare::Prepared;
@@ -149,7 +150,7 @@ impl Proxy {
         let Some((_, worker)) = fleet.worker(worker) else {
             return Some(Failure::Broken);
         };
-        if !survives(&worker.engine, &self.upstream).await {
+        if !survives(fleet, &worker.engine, &self.upstream).await {
             return Some(Failure::Broken);
         }
         if self.chooser.config.training.enabled {
@@ -169,13 +170,17 @@ impl Proxy {
         exchange: &mut Exchange,
     ) -> Result<Option<Chosen>, ApiError> {
         let worker = unserved.outcome.worker;
-        let failure = if self.has_corrected_edits(request, chosen, &unserved, exchange).await {
+        let (failure, reason) = if self.has_model_elsewhere(request, unserved.outcome).await {
             chosen.reservation.finish(Ending::Refused, Some(worker));
-            None
+            attempts.excluded.push(worker);
+            (None, "model_moved")
+        } else if self.has_corrected_edits(request, chosen, &unserved, exchange).await {
+            chosen.reservation.finish(Ending::Refused, Some(worker));
+            (None, "edit")
         } else if let Some(failure) = unserved.failure {
             log_failure(unserved.outcome, failure, chosen, exchange);
             self.chooser.failed(chosen, worker, failure, attempts);
-            Some(failure)
+            (Some(failure), failure.as_str())
         } else {
             return Ok(None);
         };
@@ -191,9 +196,14 @@ impl Proxy {
         }
         // No engine has begun it, so it waits for one like a new request.
         if matches!(failure, Some(Failure::Unreachable | Failure::Paused))
-            && self.waiting_room.await_engine(request).await
+            && self.waiting_room.await_engine(request, exchange).await
         {
             attempts.excluded.clear();
+        }
+        if let Some(rollout) = &exchange.rollout
+            && rollout.has_missed_abort(&request.routing.pool.name).await
+        {
+            return Err(aborted(request.parsed.endpoint, &request.body));
         }
         let Ok(fleet) = self.preparer.refresh(request, &mut exchange.journal).await else {
             return Ok(None);
@@ -208,10 +218,35 @@ impl Proxy {
                 return Ok(None);
             }
         } else {
-            self.metrics.retries.get_or_create(&Reason { reason: "edit" }).inc();
+            self.metrics.retries.get_or_create(&Reason { reason }).inc();
         }
         let next = self.chooser.choose_again(fleet, request, attempts, exchange);
-        Ok(next.inspect(|_| exchange.journal.retry(failure.map_or("edit", Failure::as_str))))
+        Ok(next.inspect(|_| exchange.journal.retry(reason)))
+    }
+
+    /// Whether an engine has refused a request because it lacks the model or adapter, which another engine has by now.
+    async fn has_model_elsewhere(&self, request: &Prepared, outcome: &Outcome) -> bool {
+        let (parsed, cluster) = (&request.parsed, &self.preparer.cluster);
+        let adapter = Some(&request.routing.adapter)
+            .filter(|name| !name.is_empty())
+            .or(parsed.adapter_in_body.as_ref());
+        let (Ok(response), Some(name)) = (&outcome.sent, adapter.or(parsed.model.as_ref())) else {
+            return false;
+        };
+        // vLLM answers 404, and SGLang 400. Both name what they lack.
+        let status = response.head.status;
+        let may_lack = status == StatusCode::NOT_FOUND || (status == StatusCode::BAD_REQUEST && adapter.is_some());
+        if !may_lack || memchr::memmem::find(&response.first, name.as_bytes()).is_none() {
+            return false;
+        }
+        cluster.read_again().await;
+        let fleet = cluster.fleet();
+        let holders = || {
+            fleet
+                .workers()
+                .filter(|(_, worker)| worker.engine.served().is_some_and(|served| served.has(name)))
+        };
+        holders().next().is_some() && holders().all(|(_, worker)| worker.id != outcome.worker)
     }
 
     /// Whether the engine has refused something that the router added, and no longer gets it. That happens once for each edit

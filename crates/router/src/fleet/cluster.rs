@@ -100,6 +100,11 @@ impl Cluster {
         (fleet, added)
     }
 
+    /// The engines that have left the fleet, and may still have requests.
+    pub(crate) fn leaving_engines(&self) -> Vec<Arc<Engine>> {
+        self.engines.leaving()
+    }
+
     /// Replaces the fleet.
     pub(crate) fn set_fleet(&self, fleet: Fleet) {
         self.fleet.store(Arc::new(fleet));

@@ -5,8 +5,8 @@
 //! counts as a failed check.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use cairn_index::EngineType;
@@ -441,6 +441,8 @@ impl Engine {
 #[derive(Default)]
 pub(crate) struct Engines {
     by_url: DashMap<String, Arc<Engine>>,
+    /// Those that were removed, while anything still uses them.
+    removed: Mutex<Vec<Weak<Engine>>>,
     keys: EngineKeys,
 }
 
@@ -449,6 +451,7 @@ impl Engines {
     pub(crate) fn new(keys: EngineKeys) -> Self {
         Self {
             by_url: DashMap::new(),
+            removed: Mutex::default(),
             keys,
         }
     }
@@ -468,13 +471,26 @@ impl Engines {
 
     /// Removes the engines for which `keep` returns `false`. Their check loops end.
     pub(crate) fn retain(&self, keep: impl Fn(&str) -> bool) {
+        let mut removed = self.removed.lock();
+        removed.retain(|engine| engine.strong_count() > 0);
         self.by_url.retain(|url, engine| {
             let is_kept = keep(url);
             if !is_kept {
                 engine.set_awaited();
+                removed.push(Arc::downgrade(engine));
             }
             is_kept
         });
+    }
+
+    /// The removed engines that may still have requests.
+    pub(super) fn leaving(&self) -> Vec<Arc<Engine>> {
+        self.removed
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|engine| engine.is_awaited())
+            .collect()
     }
 
     pub(crate) fn count(&self) -> usize {

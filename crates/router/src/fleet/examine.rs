@@ -8,6 +8,7 @@ use cairn_routing::{Ending, Examination, Liveness};
 use http::StatusCode;
 use tokio::task::JoinSet;
 
+use super::Fleet;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::edits::Edit;
 use crate::fleet::engines::Engine;
@@ -63,8 +64,10 @@ pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstre
 }
 
 /// Whether an engine that has just aborted a request lives on. vLLM's response is the same when it shuts down.
-pub(crate) async fn survives(engine: &Engine, upstream: &Upstream) -> bool {
+pub(crate) async fn survives(fleet: &Fleet, engine: &Engine, upstream: &Upstream) -> bool {
     tokio::time::sleep(SHUTDOWN_SHOWS_WITHIN).await;
+    // A trainer may have paused the scheduler, and waits for the response before it resumes.
+    let timeout = if fleet.is_training { CHECK_TIMEOUT } else { TEST_TIMEOUT };
     let is_alive = async {
         // vLLM passes its health checks until its scheduler's process has exited. A call to that process waits for this.
         if engine.engine_type() == EngineType::Vllm
@@ -76,7 +79,7 @@ pub(crate) async fn survives(engine: &Engine, upstream: &Upstream) -> bool {
                 rank: None,
                 member: None,
             };
-            trial.send(engine, upstream, TEST_TIMEOUT).await;
+            trial.send(engine, upstream, timeout).await;
         }
         check(engine, upstream).await != Liveness::Dead
     };

@@ -5,6 +5,7 @@ mod workers;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures::future::join_all;
 use http::{Method, Response, StatusCode, header, request::Parts};
 use hyper::body::Incoming;
 use serde_json::{Value, json};
@@ -70,7 +71,7 @@ async fn answer(front: &Front, aborts: &Aborts, parts: &Parts, body: &mut Incomi
     let (body, path) = (|| ScannedBody::new(held.bytes.clone()), parts.uri.path());
     match (&parts.method, path, path.strip_prefix("/workers/")) {
         (&Method::GET, "/workers", _) => Ok(workers::list(front)),
-        (&Method::POST, "/workers", _) => workers::register(front, &body()?).await,
+        (&Method::POST, "/workers", _) => workers::register(front, &parts.headers, &body()?).await,
         (&Method::GET, _, Some(id)) => workers::get(front, id),
         (&Method::DELETE, _, Some(id)) => workers::remove(front, id).await,
         (&Method::POST, "/abort_request", _) => abort(front, aborts, &body()?).await,
@@ -103,14 +104,17 @@ async fn abort(front: &Front, aborts: &Aborts, body: &ScannedBody) -> Result<Val
         .map(|worker| &worker.engine)
         .filter(|engine| !engine.is_down());
     let sent: Vec<_> = engines.map(|engine| abort_at(front, engine, id)).collect();
-    let results = futures::future::join_all(sent).await;
+    // The trainer may have stopped a removed engine, so its failure is no problem.
+    let leaving = front.cluster.leaving_engines();
+    let also: Vec<_> = leaving.iter().map(|engine| abort_at(front, engine, id)).collect();
+    let (results, _) = tokio::join!(join_all(sent), join_all(also));
     let problems: Vec<_> = results.into_iter().filter_map(Result::err).collect();
     // Only one engine has a single request, so the failure of another one doesn't matter.
     match problems.first().filter(|_| id.is_none()) {
         Some(first) => Err(ApiError::bad_gateway(
             "engine_failed",
             format!(
-                "{} engines didn't take the abort ({first}); correct that and repeat it",
+                "the abort failed on {} of the engines ({first}); repeat it, or abort on the engines directly",
                 problems.len()
             ),
         )),

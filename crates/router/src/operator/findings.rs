@@ -143,6 +143,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         }
         for (worker, (mut condition, predictions)) in pool.workers.iter().zip(states) {
             condition.stalled.take_if(|_| is_paused);
+            condition.slowdown.take_if(|_| is_training && !condition.stays_slow);
             findings.worker = worker.name();
             of_worker(worker, condition, &mut findings);
             of_edits(worker, &mut findings);

@@ -9,9 +9,10 @@ mod wave;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cairn_index::WorkerId;
+use cairn_routing::Micros;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
@@ -23,6 +24,8 @@ use wave::Wave;
 
 /// Number of aborted ids that are remembered. Their requests notice within moments.
 const IDS_MAX: usize = 16_384;
+/// Time between two looks at a wave by a request that isn't in the queue.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The aborts that a router knows of.
 pub(crate) struct Aborts {
@@ -88,8 +91,10 @@ impl Aborts {
 
     /// Ends a pool's wave if it has emptied all engines, or is over.
     fn review(&self, state: &mut State, pool: &str) {
-        let Some(wave) = state.waves.get(pool) else { return };
+        let Some(wave) = state.waves.get_mut(pool) else { return };
         let (routing, now) = (self.routing.lock(), self.routing.now());
+        let last = now.since(Micros(wave.last.elapsed().as_micros() as u64));
+        wave.await_steps(Instant::now(), |worker| routing.has_progressed_since(worker, last));
         if wave.is_over(Instant::now()) {
             state.waves.remove(pool);
         } else if wave.has_emptied_all(|worker| routing.load(now, worker).own.requests) {
@@ -137,6 +142,17 @@ impl Rollout {
                 .waves
                 .get(pool)
                 .is_some_and(|wave| self.received <= wave.last && wave.holds(Instant::now()))
+    }
+
+    /// Whether an abort ends it between two attempts. Waits for the end of a wave. If an engine has aborted this very request and
+    /// it still gets another attempt, that engine has shut down.
+    pub(crate) async fn has_missed_abort(&self, pool: &str) -> bool {
+        while !self.is_counted.load(Ordering::Relaxed) && self.is_held(pool) {
+            if tokio::time::timeout(REVIEW_INTERVAL, self.aborted(pool)).await.is_ok() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Waits until it is aborted.

@@ -131,6 +131,8 @@ pub(crate) struct Parsed {
     pub model: Option<String>,
     /// `model` in the body.
     pub model_in_body: Option<String>,
+    /// `lora_path` in the body.
+    pub adapter_in_body: Option<String>,
     /// The stored response that it names.
     pub stored: Option<StoredResponse>,
     /// Whether the client requested a stream.
@@ -185,7 +187,8 @@ impl Preparer {
     pub(crate) async fn refresh(&self, request: &mut Prepared, journal: &mut Journal) -> Result<Arc<Fleet>, ApiError> {
         let fleet = self.cluster.fleet();
         let target = request.parsed.target(&fleet)?;
-        if request.routing.follow(&fleet, &target) {
+        let adapter = request.parsed.adapter(&target).unwrap_or_default();
+        if adapter == request.routing.adapter && request.routing.follow(&fleet, &target) {
             request
                 .parsed
                 .restrict(&mut request.routing, &target, request.head.gateway.as_deref())?;
@@ -218,6 +221,7 @@ impl Preparer {
             endpoint,
             model,
             model_in_body: fields.model.take(),
+            adapter_in_body: fields.adapter.take(),
             stored: stored_responses::named(endpoint, head.uri.path(), body),
             streamed: fields.stream,
             uses_cache: !fields.computes_whole_prompt,
@@ -323,7 +327,7 @@ impl Preparer {
             return Err(too_long(max, &longest.to_string()));
         }
         let token_ids = reading.token_ids.then(|| tokens.prompts.clone());
-        let adapter = target.adapter.or_else(|| pool.adapter(fields.adapter.as_deref()?));
+        let adapter = parsed.adapter(&target);
         if !pool.chunk_rules.is_empty() && adapter.is_none() && !is_doubtful {
             self.cluster
                 .store_check()

@@ -255,7 +255,7 @@ impl WaitingRoom {
     }
 
     /// Lets a request wait whose attempt has found the last engine of its pool gone. Returns whether there is one again.
-    pub(crate) async fn await_engine(&self, request: &Prepared) -> bool {
+    pub(crate) async fn await_engine(&self, request: &Prepared, exchange: &Exchange) -> bool {
         let (pool, silent) = (&request.routing.pool.name, self.chooser.config.queue.max_silent_wait_ms);
         // Its client gets no comments meanwhile.
         let claim = Claim {
@@ -272,6 +272,12 @@ impl WaitingRoom {
         let mut seat = self.register.seat(pool, &request.parsed);
         let mut found = seat.without_engine(no_engine(pool)).map(|()| false);
         while found == Ok(false) {
+            if let Some(rollout) = &exchange.rollout
+                && rollout.has_missed_abort(pool).await
+            {
+                seat.left = Left::Aborted;
+                return false;
+            }
             found = self.look_for_engine(pool, due).await;
         }
         seat.left = found.as_ref().map_or(Left::NoWorker, |_| Left::Sent(Exit::Turn));

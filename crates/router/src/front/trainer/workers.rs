@@ -1,9 +1,9 @@
 //! Registers, lists and removes a trainer's engines. Trainers call an engine a worker, with all its ranks.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{Ipv4Addr, SocketAddr};
 
 use cairn_index::Role;
-use http::StatusCode;
+use http::{HeaderMap, StatusCode, header};
 use serde_json::{Value, json};
 use url::{Host, Url};
 
@@ -61,15 +61,28 @@ pub(super) async fn remove(front: &Front, id: &str) -> Result<Value, ApiError> {
 }
 
 /// Returns when the engine has been read, so that the trainer's next request can use it.
-pub(super) async fn register(front: &Front, body: &ScannedBody) -> Result<Value, ApiError> {
+pub(super) async fn register(front: &Front, headers: &HeaderMap, body: &ScannedBody) -> Result<Value, ApiError> {
     let wrong = |field, expected| ApiError::invalid("invalid_value", format!("`{field}` must be {expected}")).at(field);
     let place = body.value("url").as_str().and_then(place_of);
-    let (url, address) = place.ok_or_else(|| {
+    let (url, socket) = place.ok_or_else(|| {
         wrong(
             "url",
             "a URL with an IP address and a port, such as http://10.0.0.5:30000",
         )
     })?;
+    let (address, is_there) = (socket.ip(), |url: &str| {
+        place_of(url).is_some_and(|(_, other)| other == socket)
+    });
+    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    if host.is_some_and(|host| is_there(&format!("http://{host}"))) {
+        return Err(wrong("url", "that of an engine, not of this router"));
+    }
+    // `localhost` and 127.0.0.1 are one engine.
+    let known = engines(&front.cluster.fleet())
+        .map(|worker| &worker.engine.url)
+        .find(|url| is_there(url))
+        .cloned();
+    let url = known.unwrap_or(url);
     if !front.config.training.may_be_engine(address) {
         let message = format!("{address} isn't in a network of engines; add it with --engine-network");
         return Err(forbidden("not_an_engine", message));
@@ -84,7 +97,7 @@ pub(super) async fn register(front: &Front, body: &ScannedBody) -> Result<Value,
     let port = port
         .map_err(|_| wrong("bootstrap_port", "a number from 1 to 65535"))?
         .filter(|_| role == "prefill");
-    let bootstrap = port.map(|port| std::net::SocketAddr::new(address, port.get()).to_string());
+    let bootstrap = port.map(|port| SocketAddr::new(address, port.get()).to_string());
     if !front.cluster.listed.register(
         EngineConfig {
             role: role.into(),
@@ -103,8 +116,8 @@ pub(super) async fn register(front: &Front, body: &ScannedBody) -> Result<Value,
 }
 
 /// The URL as the router will use it, and its address. A host's name could later resolve to another one.
-fn place_of(text: &str) -> Option<(String, IpAddr)> {
-    let url = Url::parse(text)
+fn place_of(text: &str) -> Option<(String, SocketAddr)> {
+    let url = Url::parse(text.trim_end_matches('/').trim_end_matches("/v1"))
         .ok()
         .filter(|url| matches!(url.scheme(), "http" | "https"))?;
     let address = match url.host()? {
@@ -115,7 +128,7 @@ fn place_of(text: &str) -> Option<(String, IpAddr)> {
     let is_plain = url.as_str().strip_suffix('/') == Some(&url.origin().ascii_serialization());
     is_plain.then_some((
         format!("{}://{}:{}", url.scheme(), url.host()?, url.port_or_known_default()?),
-        address,
+        SocketAddr::new(address, url.port_or_known_default()?),
     ))
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use cairn_index::WorkerId;
 
-/// Longest time between two aborts of one wave. Each engine first finishes its step, which may be a prefill.
+/// Longest time between two aborts of one wave, unless the remaining workers stand still.
 const GAP_MAX: Duration = Duration::from_secs(2);
 
 /// Longest wave. Single aborts would otherwise add up to one.
@@ -18,6 +18,8 @@ const FIRST_HOLD: Duration = Duration::from_millis(500);
 pub(super) struct Wave {
     first: Instant,
     pub last: Instant,
+    /// When it ends without a further abort.
+    ends: Instant,
     /// The number of aborts that each worker lacks to count as emptied.
     missing: BTreeMap<WorkerId, u32>,
     has_emptied_one: bool,
@@ -29,13 +31,14 @@ impl Wave {
         Self {
             first: now,
             last: now,
+            ends: now + GAP_MAX,
             missing: open.map(|(worker, count)| (worker, count - count / 4)).collect(),
             has_emptied_one: false,
         }
     }
 
     pub(super) fn add(&mut self, now: Instant, worker: WorkerId) {
-        self.last = now;
+        (self.last, self.ends) = (now, now + GAP_MAX);
         if let Some(missing) = self.missing.get_mut(&worker) {
             *missing = missing.saturating_sub(1);
             self.has_emptied_one |= *missing == 0;
@@ -51,12 +54,21 @@ impl Wave {
                 .all(|(worker, missing)| *missing == 0 || open(*worker) == 0)
     }
 
+    /// Prolongs it while no remaining worker `has_gone_on` since the last abort. An engine first ends its step, which may be a long
+    /// prefill.
+    pub(super) fn await_steps(&mut self, now: Instant, has_gone_on: impl Fn(WorkerId) -> bool) {
+        let mut remaining = self.missing.iter().filter(|(_, missing)| **missing > 0);
+        if self.has_emptied_one && !self.is_over(now) && !remaining.any(|(worker, _)| has_gone_on(*worker)) {
+            self.ends = self.ends.max(now + GAP_MAX / 2);
+        }
+    }
+
     pub(super) fn holds(&self, now: Instant) -> bool {
         self.has_emptied_one || now - self.first < FIRST_HOLD
     }
 
     pub(super) fn is_over(&self, now: Instant) -> bool {
-        now - self.last > GAP_MAX || now - self.first > LENGTH_MAX
+        now > self.ends || now - self.first > LENGTH_MAX
     }
 }
 
@@ -72,6 +84,10 @@ mod tests {
         assert!(wave.holds(now) && !wave.holds(now + FIRST_HOLD) && !wave.has_emptied_all(|_| 0));
         (0..7).for_each(|_| wave.add(now, WorkerId(0)));
         assert!(wave.holds(now + FIRST_HOLD) && !wave.has_emptied_all(open) && wave.is_over(now + 2 * GAP_MAX));
+        for has_gone_on in [true, false] {
+            wave.await_steps(now + GAP_MAX, |_| has_gone_on);
+            assert_eq!(wave.is_over(now + GAP_MAX + FIRST_HOLD), has_gone_on);
+        }
         (0..3).for_each(|_| wave.add(now, WorkerId(1)));
         assert!(wave.has_emptied_all(open));
     }

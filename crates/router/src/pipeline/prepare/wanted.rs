@@ -47,6 +47,16 @@ impl Parsed {
         target(fleet, self.model.as_deref(), self.stored)
     }
 
+    /// Its adapter, if an engine lists that. Engines judge any other `lora_path` themselves.
+    pub(super) fn adapter<'a>(&self, target: &Target<'a>) -> Option<&'a str> {
+        let in_body = || {
+            target
+                .pools()
+                .find_map(|pool| pool.adapter(self.adapter_in_body.as_deref()?))
+        };
+        target.adapter.or_else(in_body)
+    }
+
     /// Says which workers a request can go to.
     pub(super) fn restrict(
         &self,

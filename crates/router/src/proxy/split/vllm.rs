@@ -67,7 +67,7 @@ impl SplitProtocol for Vllm {
                     .rollout
                     .iter()
                     .for_each(|rollout| rollout.on_aborted(prefill.id));
-                if survives(&prefill.engine, upstream).await {
+                if survives(attempt.fleet, &prefill.engine, upstream).await {
                     return Err(aborted(attempt.request.parsed.endpoint, &attempt.request.body));
                 }
                 let stopped = UpstreamError::Broken("the prefill engine has shut down".into());
