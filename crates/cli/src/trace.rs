@@ -21,6 +21,8 @@ pub struct TraceOptions<'a> {
     pub fields: &'a [NamedField],
     /// Directory of the model's tokenizer, for logs that contain prompts. The embedded one is used if absent.
     pub tokenizer: Option<&'a Path>,
+    /// Keep only the requests of this model.
+    pub model: Option<&'a str>,
     /// Keep only the first requests.
     pub requests: Option<NonZeroUsize>,
     /// Called while a file is read, with the number of bytes read and the size of the file.
@@ -31,6 +33,7 @@ pub struct TraceOptions<'a> {
 /// recorded.
 pub fn open_trace(source: &str, speed: f64, options: &TraceOptions<'_>) -> anyhow::Result<Trace> {
     let mut trace = match source.strip_prefix("synthetic:") {
+        Some(_) if options.model.is_some() => bail!("{source} names no models; leave out --trace-model"),
         Some(name) => match synthetic(name, 0) {
             Some(trace) => trace,
             None => bail!(
@@ -40,7 +43,12 @@ pub fn open_trace(source: &str, speed: f64, options: &TraceOptions<'_>) -> anyho
         },
         None => open_file(source, options)?,
     };
-    if let Some(count) = options.requests {
+    if let Some(count) = options.requests.filter(|count| count.get() < trace.rows.len()) {
+        let all = trace.rows.len();
+        trace
+            .origin
+            .notes
+            .push(format!("only the first {count} of {all} requests are used"));
         trace.rows.truncate(count.get());
     }
     let trace = trace.faster(speed);
@@ -82,6 +90,7 @@ fn open_file(source: &str, options: &TraceOptions<'_>) -> anyhow::Result<Trace> 
         block: options.block_size,
         time_unit: options.time_unit,
         fields: options.fields,
+        model: options.model,
         tokenizer: Some(&tokenizer),
         ..ReadOptions::default()
     };

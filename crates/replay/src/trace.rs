@@ -13,6 +13,7 @@ mod fields;
 mod key_values;
 mod lines;
 pub(crate) mod mix;
+mod models;
 mod mooncake;
 mod names;
 mod number;
@@ -34,6 +35,7 @@ pub use clock::TimeUnit;
 pub use day::day;
 pub use error::{READ_BYTES_MAX, TraceError};
 pub use fields::{NamedField, UsedFields};
+pub use models::TraceModel;
 pub use prompt::PromptTokenizer;
 pub use read::{ReadOptions, each_text, read};
 pub use summary::TraceSummary;
@@ -105,6 +107,10 @@ pub struct Origin {
     pub prefixes_known: bool,
     /// Unit of the times, if they are numbers and neither the user nor the file named it.
     pub assumed_time_unit: Option<TimeUnit>,
+    /// Whether that unit follows neither from the format nor from the size of the numbers.
+    pub time_unit_is_guessed: bool,
+    /// The models that are replayed, largest first; empty if the file names none.
+    pub models: Vec<TraceModel>,
     /// Which fields were taken for what, if the format has names for them.
     pub fields: Option<UsedFields>,
     /// Assumptions, and requests that were left out.

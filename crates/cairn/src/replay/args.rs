@@ -58,7 +58,7 @@ pub struct ReplayArgs {
     #[arg(long, value_name = "UNIT")]
     time_unit: Option<TimeUnit>,
     /// Which column or JSON field of the trace holds what, such as time=received_at or prompt-tokens=prefix_len+input_len; repeat
-    /// for more. The meanings are time, prompt-tokens, output-tokens, session, block-ids, messages, prompt and status.
+    /// for more. The meanings are time, prompt-tokens, output-tokens, session, block-ids, messages, prompt, status and model.
     #[arg(long, value_name = "MEANING=NAME")]
     field: Vec<cairn_replay::trace::NamedField>,
     /// Directory with the model's tokenizer.json, for logs that contain prompts. By default, prompts are compared with a general
@@ -112,6 +112,9 @@ pub struct ReplayArgs {
     /// Tokens per `hash_id` of the trace; by default detected.
     #[arg(long, alias = "trace-block", value_name = "TOKENS")]
     trace_block_size: Option<u32>,
+    /// Use only the requests of this model, if the trace has several.
+    #[arg(long, value_name = "NAME")]
+    trace_model: Option<String>,
     /// CPU cache size of each engine, in KV tokens; 0: none.
     #[arg(long, value_name = "TOKENS", default_value_t = 0)]
     cpu_tokens: u64,
@@ -222,6 +225,7 @@ impl ReplayArgs {
             block_size: self.trace_block_size,
             time_unit: self.time_unit,
             fields: &self.field,
+            model: self.trace_model.as_deref(),
             tokenizer: self.tokenizer.as_deref(),
             requests: self.requests,
             on_read: Some(&on_read),

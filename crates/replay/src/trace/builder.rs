@@ -3,8 +3,10 @@
 use std::collections::HashMap;
 
 use super::error::{TraceError, invalid};
+use super::models::Models;
 use super::{Chains, Origin, Row, Trace};
 use crate::engine_model::hash::LookupMap;
+use crate::engine_model::hash::mix;
 
 /// Default for the maximum number of distinct blocks; they take about 6 GB.
 pub(super) const DISTINCT_BLOCKS_MAX: usize = 1 << 27;
@@ -20,6 +22,14 @@ pub(crate) struct Builder {
     pub(super) session_numbers: HashMap<String, u32>,
     /// Maximum number of distinct blocks.
     pub(super) blocks_max: usize,
+    pub(super) models: Models,
+    /// Chains with different values of this share no block.
+    namespace: u64,
+}
+
+/// Continues the hash `state` with a text.
+pub(super) fn hash_text(state: u64, text: &str) -> u64 {
+    text.bytes().fold(state, |state, byte| mix(state ^ u64::from(byte)))
 }
 
 impl Builder {
@@ -32,7 +42,17 @@ impl Builder {
             sessions: Vec::new(),
             session_numbers: HashMap::new(),
             blocks_max: DISTINCT_BLOCKS_MAX,
+            models: Models::default(),
+            namespace: 0,
         }
+    }
+
+    /// Begins a request of a file. It shares blocks only with requests of the same model and `salt`, which stands for
+    /// its adapter and cache salt. Returns `false` if the user chose another model.
+    pub(super) fn begin(&mut self, model: &str, salt: &str) -> bool {
+        let model = model.trim();
+        self.namespace = hash_text(mix(hash_text(0, model)), salt);
+        self.models.select(model)
     }
 
     /// Adds a chain of block ids and returns the number of its last block. Stops at the maximum number of blocks, which
@@ -45,7 +65,7 @@ impl Builder {
             if blocks.len() - 1 > self.blocks_max {
                 break;
             }
-            at = *self.known.entry((at, id)).or_insert_with(|| {
+            at = *self.known.entry((at, id ^ self.namespace)).or_insert_with(|| {
                 blocks.push((at, blocks[at as usize].1 + 1));
                 (blocks.len() - 1) as u32
             });
@@ -94,6 +114,7 @@ impl Builder {
 
     /// Adds a request.
     pub(crate) fn push(&mut self, row: Row) {
+        self.models.count();
         self.rows.push(row);
     }
 

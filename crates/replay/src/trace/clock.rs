@@ -1,8 +1,8 @@
 //! Arrival times: finds the unit of times that are plain numbers, and makes up missing times.
 
-use super::Row;
 use super::error::{TraceError, invalid};
 use super::synthetic::SeededRandom;
+use super::{Origin, Row};
 use crate::engine_model::Micros;
 
 /// Unit of times that are numbers.
@@ -91,6 +91,13 @@ const TURN_MEAN_S: f64 = 30.0;
 const INTERVAL_SEED: u64 = 11;
 /// The years 2020 to 2049 in the days that spreadsheets count.
 const SERIAL_DATES: std::ops::Range<f64> = 43_831.0..54_789.0;
+/// Requests per second above which times are probably not milliseconds. Fractions are usual only in seconds.
+const RATE_MAX: f64 = 1_000.0;
+const RATE_WITH_FRACTIONS_MAX: f64 = 50.0;
+/// Fewer requests say nothing about the rate or the precision of a trace.
+pub(super) const REQUESTS_MIN: usize = 20;
+/// Longest trace whose times are guessed to be seconds: eight days. As milliseconds, it would last under 12 minutes.
+const GUESSED_SECONDS_MAX: f64 = 8.0 * 86_400.0;
 /// Latest start of a trace in microseconds. Half of the range is left for its duration.
 const START_MAX: u64 = u64::MAX / 2;
 
@@ -98,8 +105,8 @@ const START_MAX: u64 = u64::MAX / 2;
 pub(super) struct Clock {
     /// The unit that the user gave, or else the name of a column or field.
     given: Option<TimeUnit>,
-    /// The usual unit of the format.
-    format: TimeUnit,
+    /// The unit of the format, if it has one.
+    format: Option<TimeUnit>,
     /// The times that are numbers, each with the index of its request.
     numbers: Vec<(usize, f64)>,
     /// Kind of the first request's time; all others have to be of the same kind.
@@ -117,7 +124,7 @@ impl Clock {
     pub(super) fn new(given: Option<TimeUnit>) -> Self {
         Self {
             given,
-            format: TimeUnit::Milliseconds,
+            format: None,
             numbers: Vec::new(),
             kind: None,
             random: SeededRandom::new(INTERVAL_SEED),
@@ -131,9 +138,9 @@ impl Clock {
         self.given.get_or_insert(unit);
     }
 
-    /// Sets the usual unit of a format that doesn't have milliseconds.
+    /// Sets the unit of the format.
     pub(super) fn assume_unit(&mut self, unit: TimeUnit) {
-        self.format = unit;
+        self.format.get_or_insert(unit);
     }
 
     /// Whether times are made up because the file has none.
@@ -171,19 +178,43 @@ impl Clock {
         }
     }
 
-    /// Sets the times that are numbers. Returns their unit if it is an assumption.
-    pub(super) fn finish(self, rows: &mut [Row]) -> Option<TimeUnit> {
-        let first = self.numbers.iter().map(|(_, number)| *number).reduce(f64::min)?;
+    /// Sets the times that are numbers. Records their unit in `origin` if it is an assumption.
+    pub(super) fn finish(self, rows: &mut [Row], origin: &mut Origin) {
         let numbers = || self.numbers.iter().map(|(_, number)| *number);
-        let are_dates = numbers().all(|number| SERIAL_DATES.contains(&number) && number - first < 366.0)
-            && numbers().any(|number| number.fract() != 0.0);
-        let by_size = TimeUnit::of_unix_time(first).or(are_dates.then_some(TimeUnit::Days));
-        let unit = self.given.or(by_size).unwrap_or(self.format);
+        let Some(first) = numbers().reduce(f64::min) else {
+            return;
+        };
+        let span = numbers().fold(first, f64::max) - first;
+        let has_fractions = numbers().any(|number| number.fract() != 0.0);
+        let are_dates =
+            numbers().all(|number| SERIAL_DATES.contains(&number) && number - first < 366.0) && has_fractions;
+        let (unit, is_guessed) = match (self.given.or(TimeUnit::of_unix_time(first)), self.format) {
+            (Some(unit), _) | (None, Some(unit @ TimeUnit::Seconds)) => (unit, false),
+            _ if are_dates => (TimeUnit::Days, true),
+            (None, Some(unit)) if !has_fractions => (unit, false),
+            _ => (self.guess(span, has_fractions), span > 0.0),
+        };
         let micros = |number: f64| (number * unit.micros()).round() as u64;
         for (index, number) in self.numbers {
             // In two parts, so that large numbers keep their last digits.
             rows[index].at = Micros(micros(first).min(START_MAX).saturating_add(micros(number - first)));
         }
-        self.given.is_none().then_some(unit)
+        origin.assumed_time_unit = self.given.is_none().then_some(unit);
+        origin.time_unit_is_guessed = is_guessed;
+    }
+
+    /// Milliseconds, unless they would make the trace both short and improbably busy.
+    fn guess(&self, span: f64, has_fractions: bool) -> TimeUnit {
+        let per_second_max = match has_fractions && self.format.is_none() {
+            true => RATE_WITH_FRACTIONS_MAX,
+            false => RATE_MAX,
+        };
+        let has_evidence = span > 0.0 && (has_fractions || self.numbers.len() >= REQUESTS_MIN);
+        let is_busy = (self.numbers.len() - 1) as f64 > per_second_max * span / 1e3;
+        if has_evidence && is_busy && span < GUESSED_SECONDS_MAX {
+            TimeUnit::Seconds
+        } else {
+            TimeUnit::Milliseconds
+        }
     }
 }

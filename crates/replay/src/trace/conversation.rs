@@ -9,7 +9,12 @@ use super::prompt::Prompt;
 use super::reading::{Facts, Reading};
 
 /// Adds the requests of one conversation: `conversations` as in ShareGPT, or `messages` as in OpenAI's API.
-pub(super) fn read(line: usize, value: &Value, reading: &mut Reading<'_>) -> Result<(), TraceError> {
+pub(super) fn read(
+    line: usize,
+    value: &Value,
+    model: Option<&str>,
+    reading: &mut Reading<'_>,
+) -> Result<(), TraceError> {
     let list = value
         .get("conversations")
         .or(value.get("messages"))
@@ -49,6 +54,8 @@ pub(super) fn read(line: usize, value: &Value, reading: &mut Reading<'_>) -> Res
                 ids: Vec::new(),
                 prompt: Some(Prompt::Chat(&body)),
                 session: &id,
+                model: model.or(value["model"].as_str()).unwrap_or_default(),
+                salt: "",
             };
             reading.request(line, facts)?;
             is_first = false;

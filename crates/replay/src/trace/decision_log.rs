@@ -26,6 +26,8 @@ struct Record {
     at_us: u64,
     prompt_tokens: u32,
     #[serde(default)]
+    pool: String,
+    #[serde(default)]
     candidates: Vec<Candidate>,
 }
 
@@ -60,6 +62,11 @@ fn entry(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<(), Trace
         .candidates
         .first()
         .map(|candidate| candidate.inputs.expected_output);
+    if expected.is_some() {
+        reading.note("output lengths are the router's forecasts", || {
+            "decisions don't have the real ones".into()
+        });
+    }
     let facts = Facts {
         arrival: Arrival::Date(entry.at_ms.map_or(record.at_us, |ms| ms.saturating_mul(1_000)) as i64),
         input: Some(record.prompt_tokens),
@@ -68,6 +75,8 @@ fn entry(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<(), Trace
         ids: Vec::new(),
         prompt: None,
         session: "",
+        model: &record.pool,
+        salt: "",
     };
     reading.request(line, facts)
 }

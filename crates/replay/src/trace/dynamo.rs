@@ -16,6 +16,9 @@ pub(super) fn event(line: usize, text: &str, builder: &mut Builder) -> Result<Op
     let request = event
         .get("request")
         .ok_or_else(|| invalid(line, "request", "is missing"))?;
+    if !builder.begin(request["model"].as_str().unwrap_or_default(), "") {
+        return Ok(None);
+    }
     let input = length(line, "request.input_tokens", request.get("input_tokens"))?;
     let output = length(line, "request.output_tokens", request.get("output_tokens"))?;
     let received = request

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::names::{Field, plain, unit_in};
 
 /// What a field can be taken for, as `--field` names it.
-pub(super) const MEANINGS: [(&str, Field); 8] = [
+pub(super) const MEANINGS: [(&str, Field); 9] = [
     ("time", Field::Time(None)),
     ("prompt-tokens", Field::Input),
     ("output-tokens", Field::Output),
@@ -17,6 +17,7 @@ pub(super) const MEANINGS: [(&str, Field); 8] = [
     ("messages", Field::Messages),
     ("prompt", Field::Prompt),
     ("status", Field::Status),
+    ("model", Field::Model),
 ];
 /// Most names in a list for people, and most letters of each.
 const NAMES_MAX: usize = 12;
@@ -76,16 +77,24 @@ pub struct UsedFields {
     pub used: Vec<String>,
     /// Other fields whose names suggest a time or a number of tokens.
     pub unused: Vec<String>,
+    /// A field whose name suggests the model, if none was taken for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unused_model: Option<String>,
 }
 
 impl UsedFields {
     /// `used` has the names for each meaning, in the order of [`MEANINGS`].
-    pub(super) fn new<'a>(used: [Vec<&str>; MEANINGS.len()], all: impl Iterator<Item = &'a str>) -> Self {
+    pub(super) fn new<'a>(used: [Vec<&str>; MEANINGS.len()], all: impl Iterator<Item = &'a str> + Clone) -> Self {
+        let [.., model] = &used;
+        let models = all
+            .clone()
+            .filter(|name| model.is_empty() && plain(name).contains("model"));
         let is_unused = |name: &&str| !used.iter().flatten().any(|used| used == name);
         let unused = all.filter(is_unused).filter(|name| is_time(name) || is_count(name));
         let pairs = MEANINGS.iter().zip(&used).filter(|(_, names)| !names.is_empty());
         Self {
             unused: shortened(unused),
+            unused_model: shortened(models.take(1)).pop(),
             used: pairs
                 .map(|((meaning, _), names)| format!("{meaning}={}", shortened(names.iter().copied()).join("+")))
                 .collect(),
@@ -117,7 +126,27 @@ fn is_count(name: &str) -> bool {
 /// The first names of a list, each cut short.
 pub(super) fn shortened<'a>(names: impl Iterator<Item = &'a str>) -> Vec<String> {
     let names = names.take(NAMES_MAX);
-    names.map(|name| name.chars().take(LETTERS_MAX).collect()).collect()
+    names
+        .map(|name| {
+            name.chars()
+                .filter(|letter| !letter.is_control())
+                .take(LETTERS_MAX)
+                .collect()
+        })
+        .collect()
+}
+
+/// The names of a record's members, for a message.
+pub(super) fn names_in(record: &Value) -> String {
+    shortened(members(record).iter().map(|(name, _)| name.as_str())).join(", ")
+}
+
+/// The remedy for a record in which nothing was found for `meaning`.
+pub(super) fn hint(meaning: &str, record: &Value) -> String {
+    format!(
+        "add --field {meaning}=NAME with one of its fields: {}",
+        names_in(record)
+    )
 }
 
 /// All members of a record, each with its path, such as `usage.prompt_tokens`. Outer ones come first.

@@ -1,14 +1,17 @@
 //! Reads the JSON lines of Mooncake traces: `timestamp` (ms), `input_length`, `output_length`, `hash_ids`, and
-//! optionally `session_id`. Alibaba's Bailian traces add `chat_id` and `parent_chat_id`, and have times in seconds.
+//! optionally `session_id`, `model` and `block_size`.
+//! Alibaba's Bailian traces add `chat_id` and `parent_chat_id`, and have times in seconds.
 
 use serde::Deserialize;
+use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::Row;
 use super::clock::{Arrival, TimeUnit};
 use super::error::{LENGTH_MAX, TraceError, invalid, json};
-use super::fields::{UsedFields, members};
+use super::fields::{UsedFields, hint, members};
 use super::reading::Reading;
+use super::request_log::text_of;
 use crate::engine_model::Micros;
 
 /// Name of Alibaba's format.
@@ -31,10 +34,32 @@ struct Fields<'a> {
     chat_id: Option<&'a RawValue>,
     #[serde(borrow)]
     parent_chat_id: Option<&'a RawValue>,
+    model: Option<Value>,
+    model_name: Option<Value>,
+    block_size: Option<Value>,
 }
 
 pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<(), TraceError> {
     let fields: Fields<'_> = json(line, text)?;
+    for (name, meaning, value) in [
+        ("input_length", "prompt-tokens", fields.input_length),
+        ("output_length", "output-tokens", fields.output_length),
+    ] {
+        if value.is_none() {
+            return Err(invalid(
+                line,
+                name,
+                format!("is missing; {}", hint(meaning, &json(line, text)?)),
+            ));
+        }
+    }
+    let model = fields.model.as_ref().or(fields.model_name.as_ref()).map(text_of);
+    if !reading.builder.begin(&model.unwrap_or_default(), "") {
+        return Ok(());
+    }
+    if let Some(size @ 1..=4_096) = fields.block_size.as_ref().and_then(Value::as_u64) {
+        reading.set_block(line, size as u32);
+    }
     let mut session = fields.session_id.map(unquoted);
     // The parent of a first turn may be `null`, which reads like a missing field.
     if let Some(chat) = fields.chat_id.filter(|_| text.contains("\"parent_chat_id\"")) {
@@ -46,6 +71,7 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
         }
     }
     reading.origin.set_format("Mooncake trace");
+    reading.clock.assume_unit(TimeUnit::Milliseconds);
     if reading.origin.fields.is_none() {
         let record = serde_json::from_str(text).unwrap_or_default();
         let all = members(&record);
@@ -64,6 +90,7 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
             "",
             "",
             "",
+            if fields.model.is_some() { "model" } else { "model_name" },
         ];
         let used = used.map(|used| names().filter(|name| *name == used).collect());
         reading.origin.fields = Some(UsedFields::new(used, names()));

@@ -21,6 +21,10 @@ pub(super) enum Field {
     Prompt,
     /// Whether the request succeeded.
     Status,
+    /// Name of the model.
+    Model,
+    /// An adapter or a cache salt: only requests with equal values share blocks.
+    Salt,
     /// Whether a proxy answered from its own cache, so that no engine got the request.
     ProxyCacheHit,
     /// An object with more fields.
@@ -83,6 +87,17 @@ const SESSIONS: [&str; 6] = [
     "threadid",
     "promptcachekey",
 ];
+const MODELS: [&str; 8] = [
+    "model",
+    "modelname",
+    "servedmodelname",
+    "requestmodel",
+    "genairequestmodel",
+    "llmmodel",
+    "modelgroup",
+    "modelid",
+];
+const SALTS: [&str; 6] = ["cachesalt", "loraname", "lorapath", "loraid", "lora", "adapter"];
 const CONTAINERS: [&str; 12] = [
     "fields",
     "request",
@@ -123,6 +138,8 @@ pub(super) fn field(name: &str) -> Option<(Field, usize)> {
         (Field::Output, rank(&OUTPUTS)),
         (Field::Session, rank(&SESSIONS)),
         (Field::Container, rank(&CONTAINERS)),
+        (Field::Model, rank(&MODELS)),
+        (Field::Salt, rank(&SALTS)),
         (Field::Ids, rank(&["hashids"])),
         (Field::Messages, rank(&["messages"])),
         (Field::Prompt, rank(&["prompt", "prompttext", "text"])),

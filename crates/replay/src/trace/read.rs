@@ -19,10 +19,12 @@ use super::{table, unpack, vllm_log};
 pub struct ReadOptions<'a> {
     /// Tokens per block. `None`: from the file, or inferred from the number of ids.
     pub block: Option<u32>,
-    /// Unit of times that are numbers. `None`: from the file if it shows it, or else milliseconds.
+    /// Unit of times that are numbers. `None`: from the file if it shows it, or else a guess.
     pub time_unit: Option<TimeUnit>,
     /// The user's own names of columns or JSON fields.
     pub fields: &'a [NamedField],
+    /// The only model whose requests are read. `None`: all.
+    pub model: Option<&'a str>,
     /// Tokenizer for prompts that are texts. `None`: only their lengths are used.
     pub tokenizer: Option<&'a dyn PromptTokenizer>,
     /// Maximum number of distinct blocks, which bounds the memory. `None`: 134 million, which take about 6 GB.
@@ -45,8 +47,18 @@ pub fn read(name: &str, input: impl Read, options: &ReadOptions<'_>) -> Result<T
         }
         (_, result) => result,
     })?;
+    match reading.untimed.take() {
+        Some(untimed) if reading.builder.models.is_empty() => {
+            let notes = std::mem::replace(&mut reading, *untimed).notes;
+            reading.notes.extend(notes);
+        }
+        Some(_) => reading.note("tables without times were left out", || {
+            "the archive has other requests".into()
+        }),
+        None => {}
+    }
     match unknown {
-        Some(error) if reading.builder.rows().is_empty() => Err(error),
+        Some(error) if reading.builder.models.is_empty() => Err(error),
         Some(_) | None => reading.finish(name),
     }
 }
@@ -126,6 +138,7 @@ impl Format {
                 .input_length
                 .or(fields.output_length)
                 .or(fields.hash_ids)
+                .and(fields.timestamp)
                 .is_some()
             {
                 Self::Mooncake
@@ -173,17 +186,26 @@ impl Reading<'_> {
                 Format::Mooncake => mooncake::row(line, text, self)?,
                 Format::Sessions => {
                     self.origin.set_format(SESSIONS);
+                    self.note("the start times of sessions are random", || {
+                        format!("one in {} s on average; change it with --speed", sessions::START_MEAN_S)
+                    });
+                    self.note("sessions share only tools and system prompts", || {
+                        "these count as equal if their lengths are".into()
+                    });
                     let (starts, builder) = (&mut self.sessions, &mut self.builder);
-                    self.block = sessions::session(line, text, starts, builder)?.into();
+                    let block = sessions::session(line, text, starts, builder)?;
+                    self.set_block(line, block);
                     self.keep_order();
                 }
                 Format::Dynamo => {
                     self.origin.set_format("Dynamo request trace");
-                    self.block = dynamo::event(line, text, &mut self.builder)?.or(self.block);
+                    if let Some(block) = dynamo::event(line, text, &mut self.builder)? {
+                        self.set_block(line, block);
+                    }
                     self.keep_order();
                 }
                 Format::Decisions => decision_log::read(line, text, self)?,
-                Format::Conversations => conversation::read(line, &json(line, text)?, self)?,
+                Format::Conversations => conversation::read(line, &json(line, text)?, None, self)?,
                 Format::RequestLog => request_log::read(line, json(line, text)?, self)?,
             }
         }

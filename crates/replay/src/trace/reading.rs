@@ -1,8 +1,9 @@
 //! Collects the requests of a trace, and what isn't known about them.
 
-use super::builder::DISTINCT_BLOCKS_MAX;
-use super::clock::{Arrival, Clock};
+use super::builder::{DISTINCT_BLOCKS_MAX, hash_text};
+use super::clock::{Arrival, Clock, REQUESTS_MIN};
 use super::error::{DURATION_USUAL_MAX, LENGTH_MAX, TraceError, invalid};
+use super::models::Models;
 use super::prompt::{Prompt, PromptTokenizer, block_ids};
 use super::read::{ReadOptions, SESSIONS};
 use super::{Builder, Origin, Row, Trace, request_log, sessions};
@@ -30,6 +31,10 @@ pub(super) struct Facts<'a> {
     pub(super) prompt: Option<Prompt<'a>>,
     /// Name of the session; empty for none.
     pub(super) session: &'a str,
+    /// Name of the model; empty for none.
+    pub(super) model: &'a str,
+    /// Adapter and cache salt; empty for none.
+    pub(super) salt: &'a str,
 }
 
 /// The requests that were read so far.
@@ -59,21 +64,23 @@ pub(super) struct Reading<'a> {
     not_tokenized: (usize, String),
     tokenized: bool,
     /// Doubts about the file, each with its first example.
-    notes: Vec<(&'static str, String)>,
+    pub(super) notes: Vec<(&'static str, String)>,
     /// Sessions that continue another one.
     links: Vec<(u32, u32)>,
     /// Whether block ids come from a column of a table, which can do without them.
     pub(super) ids_are_optional: bool,
+    /// The requests of tables without times. In an archive with other requests, such tables are only statistics.
+    pub(super) untimed: Option<Box<Self>>,
 }
 
 impl<'a> Reading<'a> {
     pub(super) fn new(options: &'a ReadOptions<'a>) -> Self {
+        let mut builder = Builder::new();
+        builder.blocks_max = options.blocks_max.unwrap_or(DISTINCT_BLOCKS_MAX);
+        builder.models = Models::new(options.model);
         Self {
             options,
-            builder: Builder {
-                blocks_max: options.blocks_max.unwrap_or(DISTINCT_BLOCKS_MAX),
-                ..Builder::new()
-            },
+            builder,
             clock: Clock::new(options.time_unit),
             ranks: Vec::new(),
             sessions: sessions::SessionStarts::new(),
@@ -90,6 +97,14 @@ impl<'a> Reading<'a> {
             notes: Vec::new(),
             links: Vec::new(),
             ids_are_optional: false,
+            untimed: None,
+        }
+    }
+
+    /// Sets the block size that a record names.
+    pub(super) fn set_block(&mut self, line: usize, size: u32) {
+        if self.block.replace(size).is_some_and(|before| before != size) {
+            self.note("the file has several block sizes and only the last is used, so shared prefixes are wrong; replay its parts separately", || format!("line {line}"));
         }
     }
 
@@ -125,6 +140,9 @@ impl<'a> Reading<'a> {
 
     /// Adds a request of a log.
     pub(super) fn request(&mut self, line: usize, facts: Facts<'_>) -> Result<(), TraceError> {
+        if !self.builder.begin(facts.model, facts.salt) {
+            return Ok(());
+        }
         let tokens = self.prompt_tokens(line, &facts)?;
         let ratio = match (&facts.prompt, self.options.tokenizer) {
             (Some(Prompt::Tokens(_)), _) | (_, None) => 1.0,
@@ -169,10 +187,7 @@ impl<'a> Reading<'a> {
         if !facts.ids.is_empty() {
             return self.add_with_ids(line, facts.arrival, row, &facts.ids);
         }
-        let session = facts
-            .session
-            .bytes()
-            .fold(0, |state, byte| mix(state ^ u64::from(byte)));
+        let session = hash_text(0, facts.session);
         let Some(tokens) = tokens else {
             return self.add(line, facts.arrival, row, session);
         };
@@ -275,12 +290,14 @@ impl<'a> Reading<'a> {
     }
 
     pub(super) fn finish(mut self, name: &str) -> Result<Trace, TraceError> {
+        let mut model_notes = Vec::new();
+        self.origin.models = self.builder.models.finish(&mut model_notes)?;
         if self.builder.rows().is_empty() {
             return match self.left_out.first() {
                 None if self.has_messages => Err(invalid(
                     0,
                     "the log",
-                    "has no lines about requests; a router of Cairn writes them with `access_log = true`",
+                    "has no lines about requests; a router of Cairn writes them with `access_log = true`. For another log, add --field prompt-tokens=NAME",
                 )),
                 None => Err(TraceError::Empty),
                 Some((reason, count)) => Err(invalid(0, "the trace", format!("has only requests {reason} ({count})"))),
@@ -301,8 +318,9 @@ impl<'a> Reading<'a> {
         };
         let mut origin = std::mem::take(&mut self.origin);
         self.describe(&mut origin);
+        origin.notes.extend(model_notes);
         let is_made_up = self.clock.is_made_up();
-        origin.assumed_time_unit = self.clock.finish(&mut self.builder.rows);
+        self.clock.finish(&mut self.builder.rows, &mut origin);
         self.builder.join_sessions(&self.links);
         // The times of sessions follow from their order in the file.
         if !is_made_up && origin.format != SESSIONS {
@@ -313,10 +331,7 @@ impl<'a> Reading<'a> {
             ..self.builder.build(name, block)
         };
         trace.check_duration()?;
-        if trace.rows.last().is_some_and(|row| row.at > DURATION_USUAL_MAX) {
-            let note = "the trace lasts more than a year, so its replay is slow; check its times and their unit";
-            trace.origin.notes.push(note.into());
-        }
+        note_gaps(&mut trace);
         Ok(trace)
     }
 
@@ -333,10 +348,20 @@ impl<'a> Reading<'a> {
                 "{cause}, so arrivals are random, with a mean of one per second; change it with --speed"
             ));
         }
+        if let Some(name) = origin.fields.as_ref().and_then(|fields| fields.unused_model.as_ref()) {
+            notes.push(format!(
+                "all requests count as one model's; if the field {name} names the model, add --field model={name}"
+            ));
+        }
         if self.outputs_unknown > 0 {
             let count = self.outputs_unknown;
+            let remedy = if origin.fields.is_some() {
+                " (--field output-tokens=NAME names a field)"
+            } else {
+                ""
+            };
             notes.push(format!(
-                "{count} requests have no output length; {OUTPUT_UNKNOWN} tokens are assumed"
+                "{count} requests have no output length; {OUTPUT_UNKNOWN} tokens are assumed{remedy}"
             ));
         }
         notes.extend(
@@ -361,6 +386,31 @@ impl<'a> Reading<'a> {
                     .into(),
             );
         }
+    }
+}
+
+/// Adds notes about what only the whole trace shows: doubtful times, and prompts of unknown content.
+fn note_gaps(trace: &mut Trace) {
+    let (rows, origin) = (&trace.rows, &mut trace.origin);
+    let last = rows.last().map_or(Micros(0), |row| row.at);
+    if last > DURATION_USUAL_MAX {
+        origin
+            .notes
+            .push("the trace lasts more than a year, so its replay is slow; check its times and their unit".into());
+    }
+    let ms = |row: &Row| row.at.0 / 1_000;
+    let together = rows.windows(2).filter(|pair| ms(&pair[0]) == ms(&pair[1])).count();
+    if together >= REQUESTS_MIN && last.0 > 0 && rows.iter().all(|row| ms(row).is_multiple_of(1_000)) {
+        origin.notes.push(
+            "times are whole seconds, so requests arrive in bursts and may wait longer than they really did".into(),
+        );
+    }
+    let is_hidden =
+        |row: &&Row| u64::from(trace.chains.depth(row.last) + 1) * u64::from(trace.block) < u64::from(row.input / 2);
+    let hidden = rows.iter().filter(is_hidden).count();
+    origin.prefixes_known &= hidden == 0 || !trace.chains.is_empty();
+    if origin.prefixes_known && hidden > 0 {
+        origin.notes.push(format!("{hidden} requests show less than half of their prompt; the rest counts as new, so cache hits may be too low"));
     }
 }
 

@@ -1,14 +1,14 @@
 //! Reads request logs in JSON: OpenAI-style requests with their responses, LiteLLM's logs, and similar ones. Fields are
 //! found by name, also inside objects such as `request`, `response` and `usage`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use serde_json::{Map, Value};
 
 use super::clock::{Arrival, TimeUnit};
 use super::date::{has_short_year, parse_date_time};
 use super::error::{TraceError, invalid};
-use super::fields::{MEANINGS, NamedField, UsedFields, member, members, shortened};
+use super::fields::{MEANINGS, NamedField, UsedFields, hint, member, members, names_in};
 use super::names::{Field, field};
 use super::prompt::Prompt;
 use super::reading::{Facts, Reading};
@@ -33,6 +33,9 @@ struct Found<'v> {
     input: Option<(usize, &'v Value)>,
     output: Option<(usize, &'v Value)>,
     session: Option<(usize, &'v Value)>,
+    model: Option<(usize, &'v Value)>,
+    /// Adapters and cache salts.
+    salts: BTreeSet<String>,
     ids: Option<&'v Value>,
     /// The object that contains `messages`, with that list.
     chat: Option<(&'v Value, &'v [Value])>,
@@ -83,7 +86,7 @@ pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) ->
         {
             Ok(values) => parts.push(values),
             Err(name) if reading.origin.fields.is_none() && !found.has_level && !found.failed => {
-                let names = shortened(members(&record).iter().map(|(name, _)| name.as_str())).join(", ");
+                let names = names_in(&record);
                 return Err(invalid(
                     line,
                     "the record",
@@ -107,7 +110,7 @@ pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) ->
     if reading.origin.fields.is_none() && !found.is_message() {
         reading.origin.fields = Some(found.describe(&record, named));
     }
-    request(line, &found, reading)
+    request(line, &record, &found, reading)
 }
 
 /// The sum of several numbers of tokens, or the body of a chat; `None` if the value can be used as it is.
@@ -135,7 +138,7 @@ fn combined(line: usize, field: Field, values: &[&Value]) -> Result<Option<Value
     Ok(Some(sum.into()))
 }
 
-fn text_of(value: &Value) -> String {
+pub(super) fn text_of(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
@@ -154,10 +157,11 @@ impl<'v> Found<'v> {
             Field::Output => self.output = given.map(|value| (0, value)),
             Field::Session => self.session = given.map(|value| (0, value)),
             Field::Ids => self.ids = given,
+            Field::Model => self.model = given.map(|value| (0, value)),
             Field::Messages => self.chat = value["messages"].as_array().map(|messages| (value, &messages[..])),
             Field::Prompt => (self.prompt, self.chat) = (given, None),
             Field::Status => self.failed = is_failure(&text_of(value)),
-            Field::ProxyCacheHit | Field::Container => {}
+            Field::Salt | Field::ProxyCacheHit | Field::Container => {}
         }
     }
 
@@ -173,7 +177,8 @@ impl<'v> Found<'v> {
                 (None, Field::Ids) => self.ids.into_iter().collect(),
                 (None, Field::Messages) => self.chat.iter().filter_map(|chat| member(chat.0, "messages")).collect(),
                 (None, Field::Prompt) => self.prompt.into_iter().filter(|_| self.chat.is_none()).collect(),
-                (None, Field::Status | Field::ProxyCacheHit | Field::Container) => Vec::new(),
+                (None, Field::Model) => self.model.iter().map(|model| model.1).collect(),
+                (None, Field::Status | Field::Salt | Field::ProxyCacheHit | Field::Container) => Vec::new(),
             };
             let found = all
                 .iter()
@@ -240,6 +245,8 @@ fn search<'v>(object: &'v Value, depth: u32, names: &mut KnownNames, found: &mut
             Field::Output if is_count => better(&mut found.output, rank, value),
             Field::Session if !value.is_object() => better(&mut found.session, rank, value),
             Field::Ids => found.ids = Some(value),
+            Field::Model if !value.is_object() => better(&mut found.model, rank, value),
+            Field::Salt => found.salts.extend([text_of(value)]),
             Field::Messages => {
                 if let Some(messages) = value.as_array().filter(|list| !list.is_empty()) {
                     found.chat = Some((object, messages));
@@ -258,7 +265,7 @@ fn search<'v>(object: &'v Value, depth: u32, names: &mut KnownNames, found: &mut
                 found.proxy_cache_hit |= value == true || text.eq_ignore_ascii_case("true");
             }
             Field::Container if depth < DEPTH_MAX => search(value, depth + 1, names, found),
-            Field::Container | Field::Time(_) | Field::Input | Field::Session | Field::Prompt => {}
+            Field::Container | Field::Time(_) | Field::Input | Field::Model | Field::Session | Field::Prompt => {}
         }
     }
     if found.output_text.is_none() {
@@ -285,7 +292,7 @@ fn better<'v>(best: &mut Option<(usize, &'v Value)>, rank: usize, value: &'v Val
     }
 }
 
-fn request(line: usize, found: &Found<'_>, reading: &mut Reading<'_>) -> Result<(), TraceError> {
+fn request(line: usize, record: &Value, found: &Found<'_>, reading: &mut Reading<'_>) -> Result<(), TraceError> {
     if found.is_message() {
         reading.skip_message();
         return Ok(());
@@ -324,12 +331,13 @@ fn request(line: usize, found: &Found<'_>, reading: &mut Reading<'_>) -> Result<
             arrival(line, value, reading)?
         }
     };
+    let model = found.model.map(|(_, value)| text_of(value));
     let is_finished = |messages: &[Value]| messages.last().is_some_and(|last| last["role"] == "assistant");
     if let (Some((body, messages)), Arrival::Unknown, None) = (found.chat, arrival, output)
         && is_finished(messages)
     {
         // Without time and usage, this is a recorded conversation, such as data for fine-tuning.
-        return conversation::read(line, body, reading);
+        return conversation::read(line, body, model.as_deref(), reading);
     }
     let ids = match found.ids {
         None => Vec::new(),
@@ -348,6 +356,13 @@ fn request(line: usize, found: &Found<'_>, reading: &mut Reading<'_>) -> Result<
         (None, Some(value)) => token_ids(value).map(Prompt::Tokens),
         (None, None) => None,
     };
+    if input.is_none() && prompt.is_none() {
+        let problem = format!(
+            "has neither a number of prompt tokens nor a prompt; {}",
+            hint("prompt-tokens", record)
+        );
+        return Err(invalid(line, "the request", problem));
+    }
     let facts = Facts {
         arrival,
         input,
@@ -356,6 +371,8 @@ fn request(line: usize, found: &Found<'_>, reading: &mut Reading<'_>) -> Result<
         ids,
         prompt,
         session: session.as_deref().unwrap_or_default(),
+        model: model.as_deref().unwrap_or_default(),
+        salt: &found.salts.iter().flat_map(|salt| [salt, "\n"]).collect::<String>(),
     };
     reading.request(line, facts)
 }

@@ -16,7 +16,7 @@ use crate::engine_model::Micros;
 use crate::engine_model::hash::mix;
 
 /// Mean seconds between the starts of two sessions, which gives 80 sessions per hour.
-const START_MEAN_S: f64 = 45.0;
+pub(super) const START_MEAN_S: f64 = 45.0;
 /// Random seed of the start times.
 const START_SEED: u64 = 7;
 /// Maximum nesting depth of sub-agents.
@@ -71,12 +71,6 @@ pub(super) fn session(
             format!("is {block}; give 1 to 4096 tokens"),
         ));
     }
-    let models = value.get("models").and_then(|m| m.get(0));
-    let model = value
-        .get("model")
-        .or(models)
-        .and_then(Value::as_str)
-        .unwrap_or_default();
     let name = value.get("id").and_then(Value::as_str).unwrap_or_default();
     let mut scope = Scope {
         session: starts.sessions,
@@ -85,7 +79,7 @@ pub(super) fn session(
         } else {
             name.to_owned()
         },
-        model: model.to_owned(),
+        model: model(&value).unwrap_or_default().to_owned(),
         shared: (0, 0),
         block: block as u32,
         start_s: starts.at_s,
@@ -100,15 +94,16 @@ fn first<'a>(value: &'a Value, names: &[&str]) -> Option<&'a Value> {
     names.iter().find_map(|name| value.get(name))
 }
 
+fn model(value: &Value) -> Option<&str> {
+    value["model"].as_str().or(value["models"][0].as_str())
+}
+
 impl Scope {
     fn share(&mut self, value: &Value) {
         let length = |names: &[&str]| first(value, names).and_then(Value::as_u64).unwrap_or(0);
         let (tool, system) = (length(&["tool", "tool_tokens"]), length(&["sys", "system_tokens"]));
         let blocks = tool.saturating_add(system).min(LENGTH_MAX) / u64::from(self.block);
-        let mut name = mix(tool) ^ mix(!system);
-        for byte in self.model.bytes() {
-            name = mix(name ^ u64::from(byte));
-        }
+        let name = mix(tool) ^ mix(!system);
         self.shared = (blocks as usize, name | 1 << 63);
     }
 }
@@ -135,13 +130,16 @@ fn requests(line: usize, value: &Value, scope: &Scope, builder: &mut Builder) ->
                 .unwrap_or("agent");
             let mut inner = Scope {
                 name: format!("{}/{agent}", scope.name),
-                model: scope.model.clone(),
+                model: model(request).unwrap_or(&scope.model).to_owned(),
                 start_s: at,
                 depth: scope.depth + 1,
                 ..*scope
             };
             inner.share(request);
             requests(line, request, &inner, builder)?;
+            continue;
+        }
+        if !builder.begin(request["model"].as_str().unwrap_or(&scope.model), "") {
             continue;
         }
         let input = length(line, "requests.in", request.get("in"))?;

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Trace, UsedFields};
+use super::{Trace, TraceModel, UsedFields};
 
 /// The content of a trace. Reports start with it, so that users see whether their file was understood.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -30,6 +30,12 @@ pub struct TraceSummary {
     pub fields: Option<UsedFields>,
     /// Assumptions, and requests that were left out.
     pub notes: Vec<String>,
+    /// The models that are replayed, largest first; empty if the file names none.
+    #[serde(default)]
+    pub models: Vec<TraceModel>,
+    /// Everything that was guessed or left out, as sentences that belong next to each verdict. They include `notes`.
+    #[serde(default)]
+    pub doubts: Vec<String>,
 }
 
 impl Trace {
@@ -53,7 +59,30 @@ impl Trace {
             assumed_time_unit: self.origin.assumed_time_unit.map(|unit| unit.name().to_owned()),
             fields: self.origin.fields.clone(),
             notes: self.origin.notes.clone(),
+            models: self.origin.models.clone(),
+            doubts: self.doubts(duration_s),
         }
+    }
+
+    fn doubts(&self, duration_s: f64) -> Vec<String> {
+        let (origin, mut doubts) = (&self.origin, Vec::new());
+        if let Some(unit) = origin.assumed_time_unit.filter(|_| origin.time_unit_is_guessed) {
+            doubts.push(format!(
+"The file doesn't name the unit of its times. They are read as {}, and the replay covers {}. If that is wrong, set --time-unit.",
+unit.name(), duration(duration_s)));
+        }
+        if !origin.prefixes_known {
+            doubts.push("The trace doesn't show which prompts share a prefix. Every prompt counts as new, so no gain from caches can appear.".into());
+        }
+        if let Some(fields) = origin.fields.as_ref().filter(|fields| !fields.unused.is_empty()) {
+            doubts.push(format!("These fields aren't used, and may be times or numbers of tokens: {}. Name the right ones with --field.", fields.unused.join(", ")));
+        }
+        doubts.extend(origin.notes.iter().map(|note| {
+            let mut letters = note.chars();
+            let first: String = letters.next().into_iter().flat_map(char::to_uppercase).collect();
+            format!("{first}{}.", letters.as_str())
+        }));
+        doubts
     }
 }
 
@@ -86,7 +115,7 @@ impl fmt::Display for TraceSummary {
         if let Some(unit) = &self.assumed_time_unit {
             write!(f, "; times are assumed to be {unit} (--time-unit changes it)")?;
         }
-        if let Some(UsedFields { used, unused }) = &self.fields {
+        if let Some(UsedFields { used, unused, .. }) = &self.fields {
             write!(f, "\nfields: {}", used.join(", "))?;
             if !unused.is_empty() {
                 let names = unused.join(", ");
@@ -149,9 +178,9 @@ mod tests {
             rate_rps: 3.4,
             prompt_tokens: 1_234_567,
             repeated: Some(0.374),
-            assumed_time_unit: None,
-            fields: None,
+
             notes: vec!["3 requests that failed were left out".into()],
+            ..TraceSummary::default()
         };
         assert_eq!(
             summary.to_string(),

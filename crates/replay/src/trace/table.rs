@@ -35,9 +35,10 @@ struct Columns {
     messages: Option<(usize, usize)>,
     prompt: Option<(usize, usize)>,
     status: Option<(usize, usize)>,
+    model: Option<(usize, usize)>,
     proxy_cache_hit: Option<(usize, usize)>,
     parent_chat: Option<(usize, usize)>,
-    /// Further columns that are added to the prompt's or the output's tokens.
+    /// Further columns that are added to the prompt's or the output's tokens, and all columns with salts.
     added: Vec<(Field, usize)>,
     /// A name of `--field` that no column has.
     missing: Option<String>,
@@ -97,6 +98,11 @@ impl Columns {
                 Field::Prompt => &mut columns.prompt,
                 Field::Status => &mut columns.status,
                 Field::ProxyCacheHit => &mut columns.proxy_cache_hit,
+                Field::Model => &mut columns.model,
+                Field::Salt => {
+                    columns.added.push((field, at));
+                    continue;
+                }
                 Field::Container => continue,
             };
             if column.is_none_or(|(best, _)| rank < best) {
@@ -126,6 +132,7 @@ impl Columns {
             (Field::Messages, self.messages),
             (Field::Prompt, self.prompt),
             (Field::Status, self.status),
+            (Field::Model, self.model),
         ];
         let used = used.map(|(field, first)| self.parts(field, first).map(|at| self.names[at].as_str()).collect());
         UsedFields::new(used, self.names.iter().map(String::as_str))
@@ -145,8 +152,7 @@ impl Columns {
     }
 
     fn is_complete(&self) -> bool {
-        self.missing.is_none()
-            && (self.found() == 3 || (self.time.is_some() && self.messages.or(self.prompt).is_some()))
+        self.missing.is_none() && self.input.and(self.output).or(self.messages).or(self.prompt).is_some()
     }
 }
 
@@ -179,6 +185,11 @@ pub(super) fn read(mut input: Content<'_>, reading: &mut Reading<'_>) -> Result<
         return Ok(());
     }
     let header = find_header(&head, reading.options.fields).map_err(|error| TraceError::Format(Box::new(error)))?;
+    let options = reading.options;
+    let reading = match header.columns.time {
+        Some(_) => reading,
+        None => reading.untimed.get_or_insert_with(|| Box::new(Reading::new(options))),
+    };
     reading.origin.set_format(header.columns.format);
     if let Some(unit) = header.columns.unit {
         reading.clock.set_unit(unit);
@@ -233,10 +244,11 @@ pub(super) fn read(mut input: Content<'_>, reading: &mut Reading<'_>) -> Result<
     Ok(())
 }
 
-/// Finds the first line that names all necessary columns.
+/// Finds the first line that names all necessary columns. A line with a time is preferred, because a title can have the other names.
 fn find_header(head: &[u8], named: &[NamedField]) -> Result<Header, TraceError> {
     let mut best: Option<(usize, usize, Columns)> = None;
     let (mut start, mut line) = (0, 1);
+    let mut untimed = None;
     while start < head.len() && line <= HEAD_LINES {
         let length = head[start..].iter().position(|byte| matches!(byte, b'\n' | b'\r'));
         let text = &head[start..length.map_or(head.len(), |length| start + length)];
@@ -254,13 +266,24 @@ fn find_header(head: &[u8], named: &[NamedField]) -> Result<Header, TraceError> 
                 continue;
             }
             let columns = Columns::of(&names, named);
-            if columns.is_complete() {
-                return Ok(Header {
+            // A single word, such as "Text", is a header only in the first line.
+            if columns.is_complete() && (names.len() > 1 || line == 1) {
+                let header = Header {
                     columns,
                     separator,
                     line,
                     end,
-                });
+                };
+                if header.columns.time.is_some() {
+                    return Ok(header);
+                }
+                if untimed
+                    .as_ref()
+                    .is_none_or(|first: &Header| first.columns.found() < header.columns.found())
+                {
+                    untimed = Some(header);
+                }
+                continue;
             }
             let found = columns.found();
             if (found > 0 || columns.missing.is_some())
@@ -272,6 +295,9 @@ fn find_header(head: &[u8], named: &[NamedField]) -> Result<Header, TraceError> 
         }
         start = end;
         line += 1;
+    }
+    if let Some(header) = untimed {
+        return Ok(header);
     }
     let Some((_, line, columns)) = best else {
         let first = String::from_utf8_lossy(&head[..head.len().min(60)]);
@@ -289,10 +315,9 @@ fn find_header(head: &[u8], named: &[NamedField]) -> Result<Header, TraceError> 
             format!("has no column {name:?}, which --field names; it has {own}"),
         ));
     }
-    let (field, meaning, names) = match (columns.time, columns.input) {
-        (None, _) => ("time", "time", "timestamp, time, start_time"),
-        (_, None) => ("input", "prompt-tokens", "ContextTokens, prompt_tokens, input_length"),
-        (Some(_), Some(_)) => (
+    let (field, meaning, names) = match columns.input {
+        None => ("input", "prompt-tokens", "ContextTokens, prompt_tokens, input_length"),
+        Some(_) => (
             "output",
             "output-tokens",
             "GeneratedTokens, completion_tokens, output_length",
@@ -333,9 +358,13 @@ fn add_row(line: usize, row: &ByteRecord, header: &Header, reading: &mut Reading
         })
     };
     let wrong_time = |problem: &str| invalid(line, "time", columns.explain(columns.time, problem));
-    let time = cell(columns.time).ok_or_else(|| wrong_time("is missing; complete the row, or remove it"))?;
-    let arrival: Arrival =
-        parse_arrival(&time, header.separator == b',', reading).map_err(|problem| wrong_time(&problem))?;
+    let arrival = match (columns.time, cell(columns.time)) {
+        (None, _) => Arrival::Unknown,
+        (Some(_), None) => return Err(wrong_time("is missing; complete the row, or remove it")),
+        (Some(_), Some(time)) => {
+            parse_arrival(&time, header.separator == b',', reading).map_err(|problem| wrong_time(&problem))?
+        }
+    };
     let (input, output) = (
         count("input", Field::Input, columns.input)?,
         count("output", Field::Output, columns.output)?,
@@ -353,9 +382,10 @@ fn add_row(line: usize, row: &ByteRecord, header: &Header, reading: &mut Reading
         None => Vec::new(),
         Some(ids) if ids.is_empty() => Vec::new(),
         Some(ids) => serde_json::from_str(&ids).unwrap_or_else(|_| {
-            reading.note("hash_ids that aren't a list like \"[1, 2]\" are ignored", || {
-                format!("line {line}")
-            });
+            reading.note(
+                "values of hash_ids that aren't a list like \"[1, 2]\" are ignored",
+                || format!("line {line}"),
+            );
             Vec::new()
         }),
     };
@@ -375,6 +405,10 @@ fn add_row(line: usize, row: &ByteRecord, header: &Header, reading: &mut Reading
     if let (Some(chat), Some(parent)) = (&session, cell(columns.parent_chat)) {
         reading.continue_chat(chat, &parent);
     }
+    let salts: Vec<_> = columns
+        .parts(Field::Salt, None)
+        .filter_map(|at| cell(Some((0, at))))
+        .collect();
     let facts = Facts {
         arrival,
         input,
@@ -386,6 +420,8 @@ fn add_row(line: usize, row: &ByteRecord, header: &Header, reading: &mut Reading
             .map(Prompt::Chat)
             .or(text.as_deref().map(Prompt::Text)),
         session: session.as_deref().unwrap_or_default(),
+        model: &cell(columns.model).unwrap_or_default(),
+        salt: &salts.join("\n"),
     };
     reading.request(line, facts)
 }

@@ -45,7 +45,7 @@ struct LogTime {
 /// Adds the requests of a log.
 pub(super) fn read(input: Content<'_>, reading: &mut Reading<'_>) -> Result<(), TraceError> {
     reading.origin.set_format("vLLM log");
-    let before = reading.builder.rows().len();
+    let mut has_prompts = false;
     let (mut times, mut details) = (LogTime::default(), HashMap::new());
     // Row of each request whose output wasn't logged yet.
     let mut open: HashMap<String, usize> = HashMap::new();
@@ -55,7 +55,11 @@ pub(super) fn read(input: Content<'_>, reading: &mut Reading<'_>) -> Result<(), 
             && let Some((id, rest)) = rest.split_once(": ")
         {
             let prompt = logged_prompt(rest).or_else(|| details.remove(id));
-            let Some(prompt) = prompt else { continue };
+            let Some(prompt) = prompt else {
+                reading.leave_out("whose prompt wasn't logged");
+                continue;
+            };
+            has_prompts = true;
             let facts = Facts {
                 arrival: times.parse(head).map_or(Arrival::Unknown, Arrival::Date),
                 input: None,
@@ -67,6 +71,8 @@ pub(super) fn read(input: Content<'_>, reading: &mut Reading<'_>) -> Result<(), 
                     Logged::Text(text) => Prompt::Text(text),
                 }),
                 session: "",
+                model: "",
+                salt: &adapter(rest).unwrap_or_default(),
             };
             let row = reading.builder.rows().len();
             reading.request(line, facts)?;
@@ -90,11 +96,16 @@ pub(super) fn read(input: Content<'_>, reading: &mut Reading<'_>) -> Result<(), 
             }
         }
     }
-    if reading.builder.rows().len() == before {
+    if !has_prompts {
         let problem = "has no prompts; start vLLM with --enable-log-requests and VLLM_LOGGING_LEVEL=DEBUG to log them";
         return Err(invalid(0, "the vLLM log", problem));
     }
     Ok(())
+}
+
+/// The name of a request's adapter, which is at the end of its line.
+fn adapter(text: &str) -> Option<String> {
+    unquote(text.rsplit_once("lora_request: ")?.1.split_once("lora_name=")?.1)
 }
 
 /// Finds the prompt in a line: its token ids if they are there, else its text.

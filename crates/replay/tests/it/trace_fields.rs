@@ -121,6 +121,7 @@ fn any_names_give_a_trace_or_an_error() {
         "messages",
         "prompt",
         "status",
+        "model",
     ];
     let names = [
         "stats",

@@ -5,6 +5,7 @@ mod assumptions;
 mod damaged;
 mod formats;
 mod forms;
+mod models;
 use cairn_testkit::heap;
 mod public;
 mod random;

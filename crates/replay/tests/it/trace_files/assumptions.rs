@@ -119,3 +119,82 @@ fn archive_may_have_notes_long_names_and_two_formats() {
     assert!(error(&tar(&[notes])[..600]).contains("copy the whole file"));
     assert!(error(&tar(&[(&"a".repeat(2 << 20), "")])).contains("larger than 1 MiB"));
 }
+
+#[test]
+fn guessed_unit_gives_a_likely_rate_and_a_doubt() {
+    let mooncake = r#"{"timestamp":AT,"input_length":9,"output_length":1}"#;
+    for (header, row, step, decimals, seconds) in [
+        ("arrived_at,input,output\n", "AT,9,1", 0.4, 6, 40.0),
+        ("arrived_at,input,output\n", "AT,9,1", 0.4, 0, 40.0),
+        ("arrived_at,input,output\n", "AT,9,1", 400.5, 3, 40.05),
+        ("", r#"{"ts":AT,"input":9,"output":1}"#, 10.5, 3, 1_050.0),
+        ("", mooncake, 0.4, 6, 40.0),
+        ("", mooncake, 10.5, 1, 1.05),
+    ] {
+        let lines = (0..=100).map(|n| row.replace("AT", &format!("{:.decimals$}", f64::from(n) * step)) + "\n");
+        let summary = open((header.to_owned() + &lines.collect::<String>()).as_bytes())
+            .unwrap()
+            .summary();
+        assert!((summary.duration_s - seconds).abs() < 1e-6, "{row}, {step}: {summary}");
+        assert!(summary.doubts[0].contains("--time-unit"), "{summary:?}");
+        assert_eq!(summary.doubts.concat().contains("whole seconds"), decimals == 0);
+    }
+}
+
+#[test]
+fn complete_mooncake_trace_has_no_doubts() {
+    for block in [16, 64, 128, 512, 48] {
+        let named = if block == 48 { r#","block_size":48"# } else { "" };
+        let lines = (0..100).map(|n| {
+            let (at, input, ids) = (n / 3, n * block + 5, (0..n).collect::<Vec<u32>>());
+            format!(
+                r#"{{"timestamp":{at},"input_length":{input},"output_length":1,"hash_ids":{ids:?},"model":"m"{named}}}"#
+            )
+        });
+        let trace = open(lines.collect::<String>().as_bytes()).unwrap();
+        assert_eq!(
+            (trace.block, rows(&trace)[99].0, trace.summary().doubts),
+            (block, 33, vec![])
+        );
+    }
+}
+
+#[test]
+fn each_gap_in_a_file_is_a_doubt() {
+    for (text, doubt) in [
+        ("prompt_tokens,completion_tokens\n900,20\n", "no times"),
+        ("Text\nsent_at;input;output\n1;900;20\n", "--field time=sent_at"),
+        (r#"{"input_length":900,"output_length":20}"#, "no times"),
+        (r#"{"input":900,"n_out":20}"#, "--field output-tokens"),
+        (r#"{"input":900,"tags":{"model":"a"}}"#, "--field model=tags.model"),
+        (r#"{"input":900,"prompt":"[redacted]"}"#, "Every prompt counts as new"),
+        (
+            r#"{"input":900,"prompt":"a b c d e f g h i j k l m n o p ..."}"#,
+            "less than half",
+        ),
+        (
+            r#"{"requests":[{"t":0,"in":9,"out":1}]}"#,
+            "start times of sessions are random",
+        ),
+    ] {
+        let doubts = open(text.as_bytes()).unwrap().summary().doubts;
+        assert!(doubts.concat().contains(doubt), "{text}: {doubts:?}");
+    }
+    let trace = open(&tar(&[("sums.csv", "input,output\n30,3"), ("a.jsonl", MOONCAKE)])).unwrap();
+    assert!(rows(&trace) == TWO_ROWS && trace.origin.notes[0].contains("tables without times"));
+}
+
+#[test]
+fn unknown_json_fields_are_listed_with_the_remedy() {
+    for text in [
+        r#"{"arrival_time":1,"n_in":900,"n_out":20}"#,
+        r#"{"data":[{"sizes":{"n_in":900}}]}"#,
+        r#"{"timestamp":1,"n_in":900,"output_length":20}"#,
+    ] {
+        let error = open(text.as_bytes()).unwrap_err().to_string();
+        assert!(
+            error.contains("--field prompt-tokens=") && error.contains("n_in"),
+            "{error}"
+        );
+    }
+}
