@@ -1,22 +1,34 @@
 //! A report for people: the same parts as text and as one HTML page.
 
+use cairn_page::Page;
+
 use crate::report::{PoolReport, Report, SHARE_MIN, Saving};
 
 /// Engines that are named for one problem.
 const PLACES_MAX: usize = 3;
-const HEAD: &str = "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
-<meta name=\"viewport\" content=\"width=device-width\"><title>Cairn survey</title><style>\
-body{font:15px/1.5 system-ui,sans-serif;margin:2rem auto;max-width:56rem;padding:0 1rem;color:#222}\
-table{border-collapse:collapse}td,th{padding:.3rem .7rem;text-align:right;border-bottom:1px solid #ddd}\
-td:first-child,th:first-child{text-align:left}meter{width:8rem}h2{margin-top:2rem;overflow-wrap:anywhere}\
-</style></head><body><h1>Cairn survey</h1>";
 /// For readers who haven't run the survey themselves.
-const TERMS: &str = "<h2>Terms</h2><dl>\
-<dt>prefill</dt><dd>Computing a prompt. Tokens that an engine has cached need none.</dd>\
-<dt>routing</dt><dd>Cairn sends each request to an engine that has its beginning cached, and spreads the load.</dd>\
-<dt>tier</dt><dd>A further cache in CPU memory or a shared store. Its size is for all engines together.</dd>\
-<dt>range</dt><dd>The share with less or more usable memory, and with its variation during the survey.</dd>\
-<dt>understood</dt><dd>The share of all computed tokens that the survey could compare with others.</dd></dl>";
+const TERMS: [(&str, &str); 5] = [
+    (
+        "prefill",
+        "Computing a prompt. Tokens that an engine has cached need none.",
+    ),
+    (
+        "routing",
+        "Cairn sends each request to an engine that has its beginning cached, and spreads the load.",
+    ),
+    (
+        "tier",
+        "A further cache in CPU memory or a shared store. Its size is for all engines together.",
+    ),
+    (
+        "range",
+        "The share with less or more usable memory, and with its variation during the survey.",
+    ),
+    (
+        "understood",
+        "The share of all computed tokens that the survey could compare with others.",
+    ),
+];
 
 /// A part of a report.
 #[derive(Clone, PartialEq, Debug)]
@@ -49,24 +61,19 @@ impl Report {
     /// A page that needs no other file. It begins with `about`, which says how the survey ran.
     #[must_use]
     pub fn html(&self, about: &str) -> String {
-        let element = |tag: &str, text: &str| {
-            let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-            format!("<{tag}>{text}</{tag}>")
-        };
-        let row = |(cells, share): &(Vec<String>, Option<f64>)| {
-            let tag = if share.is_some() { "td" } else { "th" };
-            let cells: String = cells.iter().map(|cell| element(tag, cell)).collect();
-            let bar = share.map(|share| format!("<meter value=\"{share:.3}\"></meter>"));
-            format!("<tr>{cells}<td>{}</td></tr>", bar.unwrap_or_default())
-        };
-        let parts = self.parts().into_iter().map(|part| match part {
-            Part::Heading(text) => element("h2", &text),
-            Part::Verdict(text) => format!("<p>{}</p>", element("strong", &text)),
-            Part::Text(text) => element("p", &text),
-            Part::Table(rows) => format!("<table>{}</table>", rows.iter().map(row).collect::<String>()),
-        });
-        let (about, parts) = (element("p", about), parts.collect::<String>());
-        format!("{HEAD}{about}{parts}{TERMS}</body></html>\n")
+        let mut page = Page::new("Cairn survey");
+        page.text(about);
+        for part in self.parts() {
+            match part {
+                Part::Heading(text) => page.heading(&text),
+                Part::Verdict(text) => page.verdict(&text),
+                Part::Text(text) => page.text(&text),
+                Part::Table(rows) => page.table_with_bars(&rows),
+            }
+        }
+        page.heading("Terms");
+        page.terms(&TERMS);
+        page.finish()
     }
 }
 

@@ -27,7 +27,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-replay",
         ],
     ),
-    ("cairn-survey", &["cairn-ingest"]),
+    ("cairn-page", &[]),
+    ("cairn-survey", &["cairn-ingest", "cairn-page"]),
     ("cairn-proto", &["cairn-blocks", "cairn-index"]),
     ("cairn-net", &[]),
     ("cairn-telemetry", &["cairn-net"]),
@@ -105,7 +106,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// Core libraries. They are sans-IO.
-const CORES: [&str; 7] = [
+const CORES: [&str; 8] = [
+    "cairn-page",
     "cairn-survey",
     "cairn-blocks",
     "cairn-index",
