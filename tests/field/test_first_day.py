@@ -67,6 +67,36 @@ def test_survey_finds_engines_in_pods(today):
     assert found["workers"] == 1 and found["routing"]["share"] == 0, found
 
 
+def test_survey_names_unread_engines_next_to_its_verdict(today, tmp_path):
+    engines = [today.engine(seed=1, events={"endpoint": "tcp://127.0.0.1:0"}) for _ in range(2)]
+    engines.append(today.engine(events={"enabled": False}))
+    locked, page = MockEngine(routes={"/v1/models": lambda _: Reply(401)}), tmp_path / "survey.html"
+    command = ["survey", "--engine", ",".join(engine.url for engine in [*engines, locked]), "--duration", "4s"]
+    draw = random.Random(1)
+    with ThreadPoolExecutor() as pool:
+        surveys = [pool.submit(cairn, *command, *more) for more in (["--json"], ["--html", str(page)])]
+        while wait(surveys, 0.02).not_done:
+            prompt = draw.choices(range(10, 700), k=320)
+            for engine in engines:
+                engine.complete({"model": "m", "prompt": prompt, "max_tokens": 1})
+    [found] = json.loads(surveys[0].result().stdout)["pools"]
+    assert found["routing"]["high"] > 0.7 and found["unread_tokens"] > 0, found
+    for text in (json.dumps(found), surveys[1].result().stdout, page.read_text()):
+        beside_verdict = text[text.index("saw too little") : text.index("Next:")]
+        assert engines[2].url in beside_verdict and locked.url in beside_verdict, text
+
+
+def test_survey_of_busy_engines_without_a_prefix_cache_ends_early(today):
+    engine = today.engine(cache={"prefix_caching": False}, events={"endpoint": "tcp://127.0.0.1:0"})
+    with ThreadPoolExecutor() as pool:
+        survey = pool.submit(cairn, "survey", "--engine", engine.url)
+        while not wait([survey], 0.2).done:
+            engine.complete({"model": "m", "prompt": [7] * 320, "max_tokens": 1})
+    done = survey.result()
+    assert done.returncode == 1 and "ends now" in done.stderr, done.stderr
+    assert "The engines computed" in done.stdout and "--enable-prefix-caching" in done.stdout, done.stdout
+
+
 def test_survey_names_what_is_wrong(tmp_path):
     for arguments, expected in [
         (["--engine", "gpu-1:8000"], "use a URL such as http://gpu-1:8000"),

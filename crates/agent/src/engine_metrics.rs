@@ -75,6 +75,10 @@ pub struct RankMetrics {
     pub prefix_queries: u64,
     /// Prompt tokens found in the prefix cache since the engine started.
     pub prefix_hits: u64,
+    /// Further prompt tokens that a KV connector has loaded since the engine started.
+    pub external_hits: u64,
+    /// The engine says that it has no prefix cache.
+    pub lacks_prefix_cache: bool,
     /// Prompts computed since the engine started.
     pub prompts: u64,
     /// Sum of the times that these prompts took, without their waits.

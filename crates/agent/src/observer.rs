@@ -69,13 +69,21 @@ fn client(config: &EngineConfig) -> Result<EngineHttp, EngineHttpError> {
 
 /// Runs a task for each engine of a Pod that has been ready, until the Pod is gone.
 async fn follow_pods(pods: PodWatch, named: BTreeSet<String>, context: Context) {
+    context.send(Observation::Asked(KUBERNETES.into())).await;
     let mut table = pods.table();
     // By the Pod's id and the engine's URL.
     let mut running: BTreeMap<(String, String), CancellationToken> = BTreeMap::new();
     while let Some(Ok(())) = context.stop.run_until_cancelled(table.changed()).await {
         let current = table.borrow_and_update().clone();
-        let problem = current.problem().map(str::to_owned).or_else(|| current.no_match());
-        context.report(KUBERNETES, problem).await;
+        match current.problem() {
+            Some(problem) => {
+                context
+                    .send(Observation::Unreachable(KUBERNETES.into(), problem.into()))
+                    .await
+            }
+            None if current.is_complete() => context.report(KUBERNETES, current.no_match()).await,
+            None => {}
+        }
         let mut before = std::mem::take(&mut running);
         for pod in current.pods().filter(|pod| pod.state != PodState::Ended) {
             let is_ready = pod.state == PodState::Ready;
@@ -96,8 +104,10 @@ async fn follow_pods(pods: PodWatch, named: BTreeSet<String>, context: Context) 
                     }
                 }
             }
-            if problem.is_some() {
-                context.report(&format!("Pod {}", pod.name), problem).await;
+            if let Some(problem) = problem {
+                context
+                    .send(Observation::Unreachable(format!("Pod {}", pod.name), problem))
+                    .await;
             }
         }
         before.into_values().for_each(|stop| stop.cancel());

@@ -21,6 +21,10 @@ use crate::replay::output_file;
 /// Times between two lines of progress.
 const PROGRESS_MIN: Duration = Duration::from_secs(10);
 const PROGRESS_MAX: Duration = Duration::from_secs(60);
+/// A survey ends once it could read nothing for this long. Engines are asked again after 5 s.
+const PATIENCE: Duration = Duration::from_secs(7);
+/// Time between two checks of that.
+const CHECK: Duration = Duration::from_secs(1);
 /// Longest wait for the last metrics.
 const ENDING: Duration = Duration::from_secs(3);
 /// Different problems that are printed at once. The report has all.
@@ -48,7 +52,9 @@ pub fn run(args: &SurveyArgs) -> anyhow::Result<()> {
         output::note(format!("wrote {}", file.display()));
     }
     if report.pools.iter().all(|pool| pool.routing.is_none()) {
-        bail!("no engine has reported a block; the survey needs engines that publish KV events and serve requests");
+        bail!(
+            "no engine has reported a block; the survey needs engines that cache prefixes, publish KV events and serve requests"
+        );
     }
     interrupt.check()
 }
@@ -63,12 +69,13 @@ async fn collect(args: &SurveyArgs, interrupt: &Interrupt) -> anyhow::Result<Rep
         "listening for {}; Ctrl-C gives the results so far",
         clock(duration)
     ));
+    let (mut next_check, mut last_hope) = (start + CHECK, start);
     while start.elapsed() < duration {
-        let next = timeout_at(next_progress.min(start + duration), observations.recv());
+        let next = timeout_at(next_check.min(start + duration), observations.recv());
         match interrupt.or(next).await {
             None | Some(Ok(None)) => break,
             Some(Ok(Some(observation))) => {
-                if let Observation::Problem(place, problem) = &observation
+                if let Observation::Problem(place, problem) | Observation::Unreachable(place, problem) = &observation
                     && warned.len() < WARNINGS_MAX
                     && warned.insert(problem.clone())
                 {
@@ -77,6 +84,15 @@ async fn collect(args: &SurveyArgs, interrupt: &Interrupt) -> anyhow::Result<Rep
                 survey.add(start.elapsed().as_secs_f64(), observation);
             }
             Some(Err(_)) => {}
+        }
+        if Instant::now() >= next_check {
+            if !survey.reads_nothing() {
+                last_hope = Instant::now();
+            } else if last_hope.elapsed() >= PATIENCE {
+                output::note("no engine can be read, so the survey ends now");
+                break;
+            }
+            next_check += CHECK;
         }
         if Instant::now() >= next_progress {
             next_progress += interval;
@@ -104,7 +120,7 @@ fn progress(report: &Report) -> String {
     match results.reduce(|sum, pool| (sum.0.saturating_add(pool.0), sum.1.saturating_add(pool.1))) {
         Some((avoidable, computed)) => {
             let percent = 100.0 * avoidable as f64 / computed as f64;
-            format!("{percent:.0} % of the prefill was avoidable by routing (workers: {workers})")
+            format!("{percent:.0} % of the prefill that was read was avoidable by routing (workers: {workers})")
         }
         None => format!("no block was stored yet (workers: {workers})"),
     }
@@ -119,6 +135,7 @@ fn print(report: &Report) {
         output::line("");
         match part {
             Part::Heading(text) | Part::Verdict(text) | Part::Text(text) => output::line(text),
+            Part::Doubts(notes) => notes.iter().for_each(|note| output::line(format!("- {note}"))),
             Part::Table(rows) => output::table(&rows.into_iter().map(|(cells, _)| cells).collect::<Vec<_>>()),
         }
     }

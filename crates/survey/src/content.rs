@@ -8,14 +8,12 @@ use std::collections::HashMap;
 use cairn_ingest::Stored;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::seeds::Seeds;
+
 /// Blocks in a key. With 16 tokens each, equal ones at equal positions in their blocks are rare in unrelated prompts.
 const WINDOW: usize = 4;
 /// Last blocks of an event after which another one may go on. The next turn can differ from the last block of a prompt.
 const ENDS: usize = 2;
-
-/// Beginnings that are remembered, and how many must have other hashes in two workers.
-const BEGINNINGS_MAX: usize = 20_000;
-const DIFFERENT_MIN: u64 = 3;
 
 /// The hashes of the latest blocks of a chain, oldest first. `None` is a block that no event has shown.
 type Window = [Option<u64>; WINDOW];
@@ -25,11 +23,7 @@ type Window = [Option<u64>; WINDOW];
 pub(crate) struct Ends {
     recent: HashMap<(u32, u64), Window>,
     older: HashMap<(u32, u64), Window>,
-    /// The worker and its hash for the first key of each chain. Later blocks may be equal text behind different beginnings.
-    beginnings: HashMap<u64, (u32, u64)>,
-    /// How often two workers had the same beginning with equal hashes, and with different ones.
-    equal: u64,
-    different: u64,
+    pub(crate) seeds: Seeds,
 }
 
 impl Ends {
@@ -59,7 +53,7 @@ impl Ends {
             let chained = |key, block: &Option<u64>| Some(xxh3_64_with_seed(&(*block)?.to_le_bytes(), key));
             if let Some(key) = window.iter().try_fold(0, chained) {
                 if std::mem::take(&mut is_beginning) {
-                    self.compare(worker, hash.0, key);
+                    self.seeds.compare(worker, hash.0, key);
                 }
                 take(hash.0, key);
             }
@@ -67,25 +61,6 @@ impl Ends {
                 self.recent.insert((worker, hash.0), window);
             }
         }
-    }
-
-    fn compare(&mut self, worker: u32, hash: u64, key: u64) {
-        if self.beginnings.len() >= BEGINNINGS_MAX {
-            self.beginnings.clear();
-        }
-        if let Some((_, other)) = self
-            .beginnings
-            .insert(key, (worker, hash))
-            .filter(|(other, _)| *other != worker)
-        {
-            self.equal += u64::from(other == hash);
-            self.different += u64::from(other != hash);
-        }
-    }
-
-    /// Whether equal prompts mostly have other hashes in other workers.
-    pub(crate) fn hashes_differ(&self) -> bool {
-        self.different >= DIFFERENT_MIN && self.different > self.equal
     }
 
     /// An end takes as much memory as three other entries.

@@ -6,28 +6,38 @@
 //! |---|---|
 //! | `reuse` | where a block was when an engine computed it again |
 //! | `content` | keys of blocks, for engines whose hashes differ |
+//! | `seeds` | whether their hashes differ |
+//! | `coverage` | traffic that no event has shown |
+//! | `problems` | places that can't be read |
 //! | `pool` | the counts of the workers of one model, over time |
-//! | `report` | shares and ranges from these counts |
+//! | `doubts` | how all that wasn't seen widens a range |
+//! | `report` | shares, ranges and verdicts |
 //! | `page` | the report as text and as HTML |
 
 mod content;
+mod coverage;
+mod doubts;
 mod observation;
 mod page;
 mod pool;
+mod problems;
 mod report;
 mod reuse;
+mod seeds;
+mod words;
 
 use std::collections::BTreeMap;
 
+use doubts::Doubts;
 pub use observation::{Counters, Observation, Worker};
 pub use page::Part;
 use pool::Pool;
-pub use report::{PoolReport, Problem, Report, Saving, TierSaving};
+pub use problems::Problem;
+use problems::Problems;
+pub use report::{PoolReport, Report, Saving, TierSaving};
 
 /// Entries of all tables together. Each takes up to 75 bytes.
 const ENTRIES_MAX: usize = 3_000_000;
-/// Engines whose problems are kept.
-const PROBLEMS_MAX: usize = 10_000;
 
 /// What has been seen of a fleet.
 pub struct Survey {
@@ -36,7 +46,7 @@ pub struct Survey {
     pools: Vec<Pool>,
     /// The position of each worker's pool.
     workers: BTreeMap<u32, usize>,
-    problems: BTreeMap<String, String>,
+    problems: Problems,
 }
 
 impl Default for Survey {
@@ -54,7 +64,7 @@ impl Survey {
             entries: 0,
             pools: Vec::new(),
             workers: BTreeMap::new(),
-            problems: BTreeMap::new(),
+            problems: Problems::default(),
         }
     }
 
@@ -68,20 +78,27 @@ impl Survey {
                     self.pools.len() - 1
                 });
                 self.workers.insert(id, at);
-                self.pools[at].add_worker(id, &worker);
+                self.pools[at].add_worker(at_s, id, worker);
             }
             Observation::Events(id, batch) => self.change(id, |pool| pool.add_events(at_s, id, &batch)),
-            Observation::Counted(id, counters) => self.change(id, |pool| pool.add_counters(id, &counters)),
+            Observation::Counted(id, counters) => self.change(id, |pool| pool.add_counters(at_s, id, &counters)),
             Observation::Gone(id) => {
-                self.change(id, |pool| pool.remove_worker(id));
+                self.change(id, |pool| pool.remove_worker(at_s, id));
                 self.workers.remove(&id);
             }
-            Observation::Problem(place, problem) if self.problems.len() < PROBLEMS_MAX => {
-                self.problems.insert(place, problem);
-            }
-            Observation::Problem(..) => {}
-            Observation::Solved(place) => drop(self.problems.remove(&place)),
+            Observation::Asked(place) => self.problems.set(at_s, place, None, true),
+            Observation::Unreachable(place, problem) => self.problems.set(at_s, place, Some(problem), true),
+            Observation::Problem(place, problem) => self.problems.set(at_s, place, Some(problem), false),
+            Observation::Solved(place) => self.problems.set(at_s, place, None, false),
         }
+    }
+
+    /// Whether no block has been seen, and none can come as things are. Idle engines that can be read may still give some.
+    #[must_use]
+    pub fn reads_nothing(&self) -> bool {
+        let is_unread =
+            |pool: &Pool| pool.stores == 0 && pool.coverage.publishers().all(|worker| self.problems.concern(worker));
+        self.pools.iter().all(is_unread) && !self.problems.awaits_answer()
     }
 
     fn change(&mut self, worker: u32, change: impl FnOnce(&mut Pool)) {
@@ -108,20 +125,19 @@ impl Survey {
     /// The results after `duration_s` seconds.
     #[must_use]
     pub fn report(&self, duration_s: f64) -> Report {
-        let mut pools: Vec<PoolReport> = self.pools.iter().map(|pool| PoolReport::of(pool, duration_s)).collect();
+        let report = |pool| {
+            PoolReport::of(
+                pool,
+                &Doubts::of(pool, &self.pools, &self.problems, duration_s),
+                duration_s,
+            )
+        };
+        let mut pools: Vec<PoolReport> = self.pools.iter().map(report).collect();
         pools.sort_by_key(|pool| std::cmp::Reverse(pool.computed_tokens));
-        let mut by_text: BTreeMap<&String, Vec<String>> = BTreeMap::new();
-        for (place, problem) in &self.problems {
-            by_text.entry(problem).or_default().push(place.clone());
-        }
-        let problems = by_text.into_iter().map(|(problem, places)| Problem {
-            problem: problem.clone(),
-            places,
-        });
         Report {
             duration_s,
             pools,
-            problems: problems.collect(),
+            problems: self.problems.list(),
         }
     }
 }

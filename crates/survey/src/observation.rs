@@ -13,7 +13,11 @@ pub enum Observation {
     Counted(u32, Counters),
     /// It has ended, and its cache with it.
     Gone(u32),
-    /// An engine, a worker or a Pod can't be read; with the cause and its remedy.
+    /// An engine or the Kubernetes API was asked, and hasn't answered yet.
+    Asked(String),
+    /// Nothing is known about the engines at this place, not even their model; with the cause and its remedy.
+    Unreachable(String, String),
+    /// An engine has answered, but it or one of its workers gives no events to compare; with the cause and its remedy.
     Problem(String, String),
     /// It can be read again.
     Solved(String),
@@ -22,6 +26,10 @@ pub enum Observation {
 /// One data-parallel rank of an engine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Worker {
+    /// Base URL of its engine.
+    pub url: String,
+    /// Its rank in that engine.
+    pub rank: u32,
     /// Name of its model.
     pub model: String,
     /// `vllm` or `sglang`.
@@ -32,6 +40,14 @@ pub struct Worker {
     pub capacity_tokens: u64,
 }
 
+impl Worker {
+    /// The place of its own problems.
+    #[must_use]
+    pub fn place(&self) -> String {
+        format!("{}#{}", self.url, self.rank)
+    }
+}
+
 /// What a worker has done between two readings of its metrics.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Counters {
@@ -39,10 +55,14 @@ pub struct Counters {
     pub seconds: f64,
     /// Whether its events were received meanwhile.
     pub is_followed: bool,
+    /// Number of prompts, or an upper bound.
+    pub prompts: u64,
     /// Tokens of all prompts.
     pub prompt_tokens: u64,
     /// Those that its cache didn't have.
     pub computed_tokens: u64,
+    /// Those of `computed_tokens` that it loaded from a tier or another engine instead.
+    pub loaded_tokens: u64,
     /// Tokens of all outputs.
     pub generated_tokens: u64,
     /// Sum of the times that prompts took.

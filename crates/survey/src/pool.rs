@@ -6,6 +6,7 @@ use cairn_ingest::{EngineEvent, EventBatch, Medium, SpecKind, Stored};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::content::Ends;
+use crate::coverage::Coverage;
 use crate::observation::{Counters, Worker};
 use crate::reuse::{Found, Reuse};
 
@@ -31,12 +32,15 @@ pub(crate) struct Period {
     pub(crate) by_routing: [u64; FREED.len()],
     /// Avoidable with routing and each of [`TIERS`].
     pub(crate) by_tier: [u64; TIERS.len()],
+    /// Found by their content behind a new block, so their prefixes may differ.
+    pub(crate) doubtful: u64,
 }
 
 impl Period {
     pub(crate) fn sum(periods: &[Self]) -> Self {
         periods.iter().fold(Self::default(), |sum, period| Self {
             stored: sum.stored + period.stored,
+            doubtful: sum.doubtful + period.doubtful,
             by_routing: std::array::from_fn(|at| sum.by_routing[at] + period.by_routing[at]),
             by_tier: std::array::from_fn(|at| sum.by_tier[at] + period.by_tier[at]),
         })
@@ -54,17 +58,18 @@ pub(crate) struct Method {
 
 impl Method {
     /// `spare_tokens` is the memory that an even load would add for this worker.
-    fn count(&mut self, found: Found, block_tokens: u64, capacity_tokens: u64, spare_tokens: f64) {
+    fn count(&mut self, found: Found, block_tokens: u64, capacity_tokens: u64, spare_tokens: f64, is_doubtful: bool) {
         self.known += block_tokens;
         let (reuse, Some(period)) = (&self.reuse, self.periods.last_mut()) else {
             return;
         };
         let later = match found {
-            Found::Nowhere => return,
+            Found::Nowhere | Found::New => return,
             Found::Elsewhere => 0,
             Found::Evicted(later) => later,
         };
         let tokens = reuse.weight() * block_tokens;
+        period.doubtful += tokens * u64::from(is_doubtful);
         let wasted = (reuse.duplicates() as f64 + spare_tokens / block_tokens as f64).max(0.0);
         for (sum, share) in period.by_routing.iter_mut().zip(FREED) {
             *sum += tokens * u64::from(later as f64 <= share * wasted);
@@ -89,8 +94,7 @@ struct WorkerState {
     capacity_tokens: u64,
     next_seq: Option<u64>,
     load: Load,
-    /// Tokens that it has stored since its counters were read.
-    stored: u64,
+
     /// The first cache group with full attention. Others repeat its tokens.
     group: Option<u32>,
 }
@@ -115,11 +119,10 @@ pub(crate) struct Pool {
     next_half_s: f64,
     /// Length of a period.
     pub(crate) period_s: f64,
-    /// Sums for the workers whose events were received, and the computed tokens of the others.
-    pub(crate) followed: Counters,
-    pub(crate) unseen_tokens: u64,
-    /// Tokens that were stored during the time of `followed`.
-    pub(crate) counted_stored: u64,
+    pub(crate) coverage: Coverage,
+    /// Received messages, and events with stored blocks.
+    pub(crate) messages: u64,
+    pub(crate) stores: u64,
     /// Messages that were lost, or had events that can't be read.
     pub(crate) lost_messages: u64,
     pub(crate) has_tier: bool,
@@ -144,17 +147,19 @@ impl Pool {
         (&self.model, self.engine, self.reported_block_tokens) == (&worker.model, worker.engine, worker.block_tokens)
     }
 
-    pub(crate) fn add_worker(&mut self, id: u32, worker: &Worker) {
+    pub(crate) fn add_worker(&mut self, at_s: f64, id: u32, worker: Worker) {
         let state = WorkerState {
             capacity_tokens: worker.capacity_tokens.min(1 << 40),
             ..WorkerState::default()
         };
         self.capacity_tokens += state.capacity_tokens;
         self.workers.insert(id, state);
+        self.coverage.add_worker(at_s, id, worker);
         self.most_workers = self.most_workers.max(self.workers.len());
     }
 
-    pub(crate) fn remove_worker(&mut self, id: u32) {
+    pub(crate) fn remove_worker(&mut self, at_s: f64, id: u32) {
+        self.coverage.remove_worker(at_s, id);
         self.capacity_tokens -= self.workers.remove(&id).map_or(0, |state| state.capacity_tokens);
         self.clear(id);
     }
@@ -164,24 +169,13 @@ impl Pool {
         self.by_content.reuse.clear(id);
     }
 
-    pub(crate) fn add_counters(&mut self, id: u32, counters: &Counters) {
-        let Some(state) = self.workers.get_mut(&id) else { return };
-        let stored = std::mem::take(&mut state.stored);
-        if !counters.is_followed {
-            self.unseen_tokens = self.unseen_tokens.saturating_add(counters.computed_tokens);
-            return;
+    pub(crate) fn add_counters(&mut self, at_s: f64, id: u32, counters: &Counters) {
+        self.coverage.add_counters(at_s, id, counters);
+        // The cache of a busy worker isn't spare, even if its events don't arrive.
+        if let Some(state) = self.workers.get_mut(&id).filter(|state| state.capacity_tokens > 0) {
+            state.load.prompts += counters.prompt_tokens as f64;
+            self.load.prompts += counters.prompt_tokens as f64;
         }
-        self.counted_stored += stored;
-        self.load.prompts += counters.prompt_tokens as f64;
-        self.workers
-            .entry(id)
-            .and_modify(|state| state.load.prompts += counters.prompt_tokens as f64);
-        let sum = &mut self.followed;
-        sum.seconds += counters.seconds;
-        sum.prefill_s += counters.prefill_s;
-        sum.prompt_tokens = sum.prompt_tokens.saturating_add(counters.prompt_tokens);
-        sum.computed_tokens = sum.computed_tokens.saturating_add(counters.computed_tokens);
-        sum.generated_tokens = sum.generated_tokens.saturating_add(counters.generated_tokens);
     }
 
     pub(crate) fn add_events(&mut self, at_s: f64, id: u32, batch: &EventBatch) {
@@ -192,10 +186,11 @@ impl Pool {
                 .iter()
                 .any(|(content, other)| *content == batch.content && *other != id)
         {
-            self.remove_worker(id);
+            self.remove_worker(at_s, id);
             (self.has_twins, self.most_workers) = (true, self.most_workers.saturating_sub(1));
             return;
         }
+        self.messages += 1;
         self.recent.truncate(RECENT_MAX);
         self.recent.push_front((batch.content, id));
         let expected = state.next_seq.replace(batch.seq.saturating_add(1)).unwrap_or(batch.seq);
@@ -207,6 +202,7 @@ impl Pool {
         self.lost_messages = self.lost_messages.saturating_add(lost);
         if batch.seq < expected {
             // The engine has restarted.
+            self.ends.seeds.restart(id);
             self.clear(id);
         }
         self.begin_period(at_s);
@@ -216,7 +212,7 @@ impl Pool {
                 EngineEvent::Stored(stored) if matches!(stored.spec_kind, SpecKind::Full | SpecKind::Unsaid) => {
                     group = group.or(stored.group);
                     if stored.group == group {
-                        self.store(id, stored);
+                        self.store(at_s, id, stored);
                     }
                 }
                 EngineEvent::Removed(removed) if removed.medium == Medium::Gpu && removed.group.or(group) == group => {
@@ -232,17 +228,18 @@ impl Pool {
         self.workers.entry(id).and_modify(|state| state.group = group);
     }
 
-    fn store(&mut self, id: u32, stored: &Stored) {
+    fn store(&mut self, at_s: f64, id: u32, stored: &Stored) {
         if stored.block_size > 0 {
             self.block_tokens = stored.block_size.min(1 << 16).into();
         }
         let (size, capacity) = (self.block_tokens, self.capacity_tokens);
         let tokens = size * stored.hashes.len() as u64;
         self.load.stored += tokens as f64;
-        self.workers.entry(id).and_modify(|state| {
-            state.stored += tokens;
-            state.load.stored += tokens as f64;
-        });
+        self.workers
+            .entry(id)
+            .and_modify(|state| state.load.stored += tokens as f64);
+        self.coverage.add_stored(at_s, id, tokens);
+        self.stores += 1;
         let spare = self.spare_tokens(id);
         for method in [&mut self.by_hash, &mut self.by_content] {
             if let Some(period) = method.periods.last_mut() {
@@ -251,12 +248,14 @@ impl Pool {
         }
         for hash in &stored.hashes {
             let found = self.by_hash.reuse.store(id, hash.0, key_of(hash.0));
-            self.by_hash.count(found, size, capacity, spare);
+            self.by_hash.count(found, size, capacity, spare, false);
         }
         if stored.block_size >= CONTENT_BLOCK_MIN {
+            let mut is_behind_new = false;
             self.ends.keys(id, stored, |hash, key| {
                 let found = self.by_content.reuse.store(id, hash, key);
-                self.by_content.count(found, size, capacity, spare);
+                is_behind_new |= found == Found::New;
+                self.by_content.count(found, size, capacity, spare, is_behind_new);
             });
         }
     }
@@ -296,9 +295,38 @@ impl Pool {
         }
     }
 
-    /// Whether equal blocks have other hashes in most workers.
+    /// Whether equal blocks have other hashes in any worker.
     pub(crate) fn hashes_differ(&self) -> bool {
-        self.ends.hashes_differ()
+        self.ends.seeds.differ()
+    }
+
+    /// The results with keys that all workers share.
+    pub(crate) fn method(&self) -> &Method {
+        if self.hashes_differ() {
+            &self.by_content
+        } else {
+            &self.by_hash
+        }
+    }
+
+    pub(crate) fn stored_tokens(&self) -> f64 {
+        Period::sum(&self.by_hash.periods).stored as f64
+    }
+
+    /// Whether metrics have counted the prompts whose events were received.
+    pub(crate) fn has_metrics(&self) -> bool {
+        self.coverage.followed.computed_tokens > 0
+    }
+
+    /// The computed tokens of these prompts, and the tokens that were stored meanwhile. Without metrics, both are all stored tokens.
+    pub(crate) fn computed_and_stored(&self) -> (f64, f64) {
+        match self.has_metrics() {
+            true => (
+                self.coverage.followed.computed_tokens as f64,
+                self.coverage.counted_stored as f64,
+            ),
+            false => (self.stored_tokens(), self.stored_tokens()),
+        }
     }
 
     pub(crate) fn entries(&self) -> usize {

@@ -1,15 +1,17 @@
 //! The results of a survey. They hold only counts, and the names of models and engines.
 
+mod verdict;
+
 use serde::Serialize;
 
+use crate::doubts::Doubts;
 use crate::pool::{Period, Pool, TIERS};
+use crate::problems::Problem;
 
 /// Parts of the time whose differences give the range.
 const PARTS: usize = 6;
 /// A router doesn't reach every hit, because it also balances the load.
 const REACHED_MIN: f64 = 0.9;
-/// Smaller shares aren't worth a change.
-pub(crate) const SHARE_MIN: f64 = 0.05;
 
 /// The results for a fleet.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -22,21 +24,12 @@ pub struct Report {
     pub problems: Vec<Problem>,
 }
 
-/// A reason why engines can't be read.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct Problem {
-    /// The cause and its remedy.
-    pub problem: String,
-    /// The engines, workers or Pods.
-    pub places: Vec<String>,
-}
-
 /// Prefill that was avoidable.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Saving {
-    /// Its share of the computed tokens.
+    /// Its share of the computed tokens, on the workers whose events were received.
     pub share: f64,
-    /// The lowest likely share.
+    /// The lowest likely share on all workers of the model, including those that weren't read.
     pub low: f64,
     /// The highest likely share.
     pub high: f64,
@@ -44,6 +37,8 @@ pub struct Saving {
     pub tokens: u64,
     /// `share` as time of one worker; `None` if the engines don't report the time of their prefills.
     pub engine_s: Option<f64>,
+    /// `engine_s` as a share of all the time of these workers.
+    pub engine_share: Option<f64>,
 }
 
 /// What routing and a tier would save together.
@@ -75,6 +70,10 @@ pub struct PoolReport {
     pub computed_tokens: u64,
     /// Time that this took; `None` if the engines don't report it.
     pub prefill_s: Option<f64>,
+    /// The same as a share of all the time of these workers.
+    pub prefill_share: Option<f64>,
+    /// Further prompt tokens that were computed, and for which no events were received.
+    pub unread_tokens: u64,
     /// Share of all workers' tokens whose blocks were seen and could be compared.
     pub understood: f64,
     /// `hashes` of the engines, or `content` if these differ between engines.
@@ -85,30 +84,21 @@ pub struct PoolReport {
     pub routing: Option<Saving>,
     /// What routing and a tier would save, up to the first size that holds all blocks of the survey.
     pub tiers: Vec<TierSaving>,
-    /// Limits of these results.
+    /// The conclusion.
+    pub verdict: String,
+    /// What couldn't be read or had to be guessed. The ranges allow for it.
     pub notes: Vec<String>,
+    /// What to do now.
+    pub next_step: String,
 }
 
 impl PoolReport {
-    pub(crate) fn of(pool: &Pool, duration_s: f64) -> Self {
-        let (method, compared_by) = match pool.hashes_differ() {
-            true => (&pool.by_content, "content"),
-            false => (&pool.by_hash, "hashes"),
-        };
-        let (counted, stored) = (&pool.followed, Period::sum(&method.periods).stored as f64);
-        let has_metrics = counted.computed_tokens > 0;
-        let computed = if has_metrics {
-            counted.computed_tokens as f64
-        } else {
-            stored
-        };
-        let stored_meanwhile = if has_metrics {
-            pool.counted_stored as f64
-        } else {
-            stored
-        };
+    pub(crate) fn of(pool: &Pool, doubts: &Doubts, duration_s: f64) -> Self {
+        let (method, counted, stored) = (pool.method(), &pool.coverage.followed, pool.stored_tokens());
+        let (computed, stored_meanwhile) = pool.computed_and_stored();
         // Prompts that share a step each count its time.
         let prefill_s = Some(counted.prefill_s.min(counted.seconds)).filter(|time| *time > 0.0);
+        let prefill_share = prefill_s.map(|time| time / counted.seconds);
         // In the first third, most blocks that come again are from before the survey.
         let start = ((duration_s / 3.0 / pool.period_s) as usize).min(method.periods.len());
         let settled = Some(&method.periods[start..]).filter(|periods| Period::sum(periods).stored > 0);
@@ -118,12 +108,14 @@ impl PoolReport {
             // Stored blocks include those of outputs, which aren't prefill.
             let [low, share, high] =
                 shares(periods, avoidable).map(|share| (share * stored_meanwhile / computed).clamp(0.0, 1.0));
+            let (low, high) = doubts.widen(low * REACHED_MIN, high);
             Saving {
                 share,
-                low: low * REACHED_MIN,
-                high: (high + 1.0 - known).min(1.0),
+                low,
+                high,
                 tokens: (share * computed) as u64,
                 engine_s: prefill_s.map(|time| share * time),
+                engine_share: prefill_share.map(|of_time| share * of_time),
             }
         };
         let reuse = &method.reuse;
@@ -144,26 +136,31 @@ impl PoolReport {
             }
         }
         let in_events = (stored_meanwhile / (computed + counted.generated_tokens as f64)).min(1.0);
-        let followed = computed / (computed + pool.unseen_tokens as f64);
-        Self {
+        let mut report = Self {
             model: pool.model.clone(),
             engine: pool.engine,
             workers: pool.most_workers,
             capacity_tokens,
-            prompt_tokens: has_metrics.then_some(counted.prompt_tokens),
+            prompt_tokens: pool.has_metrics().then_some(counted.prompt_tokens),
             computed_tokens: computed as u64,
             prefill_s,
+            prefill_share,
+            unread_tokens: pool.coverage.unread_tokens,
             understood: if stored > 0.0 {
-                followed * in_events * known
+                doubts.read * in_events * known
             } else {
                 0.0
             },
-            compared_by,
+            compared_by: if pool.hashes_differ() { "content" } else { "hashes" },
             sample: reuse.weight(),
             routing: (stored > 0.0).then(|| saving(&|period| period.by_routing)),
             tiers,
-            notes: notes(pool, stored, has_metrics),
-        }
+            verdict: String::new(),
+            notes: doubts.notes.clone(),
+            next_step: String::new(),
+        };
+        (report.verdict, report.next_step) = verdict::conclude(&report, doubts, pool.coverage.has_counters);
+        report
     }
 }
 
@@ -175,37 +172,4 @@ fn shares(periods: &[Period], avoidable: &dyn Fn(&Period) -> [u64; 3]) -> [f64; 
     let squares = parts.map(|part| (avoidable(&part)[1] as f64 - share * part.stored as f64).powi(2));
     let error = 2.0 * (squares.sum::<f64>() * PARTS as f64 / (PARTS - 1) as f64).sqrt() / all.stored as f64;
     [low - error, share, high + error]
-}
-
-fn notes(pool: &Pool, stored: f64, has_metrics: bool) -> Vec<String> {
-    let lost = format!(
-        "{} messages with KV events were lost or can't be read. The savings may be higher.",
-        pool.lost_messages
-    );
-    let notes = [
-        (
-            stored > 0.0 && stored < 2.0 * pool.capacity_tokens as f64,
-            "The engines stored less than twice the size of their caches. A longer survey may find more, above all for a tier.",
-        ),
-        (
-            pool.hashes_differ(),
-            "The engines' block hashes differ, so blocks were compared by their tokens and a few before them. Equal text behind \
-             different beginnings or salts can then count as avoidable. One PYTHONHASHSEED for all engines makes the result exact.",
-        ),
-        (
-            stored > 0.0 && !has_metrics,
-            "The engines' metrics count no prompts, so outputs count as computed too. SGLang needs --enable-metrics.",
-        ),
-        (
-            pool.has_tier,
-            "The engines have a tier. Tokens that they load from it count as computed, so the savings are too high.",
-        ),
-        (pool.has_twins, "Two URLs lead to the same engine. It counts once."),
-        (pool.lost_messages > 0, lost.as_str()),
-    ];
-    notes
-        .into_iter()
-        .filter(|note| note.0)
-        .map(|note| note.1.to_owned())
-        .collect()
 }

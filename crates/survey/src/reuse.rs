@@ -14,8 +14,10 @@ const BUCKET: u32 = 64;
 /// Where a block was. Amounts are blocks of the whole fleet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Found {
-    /// Not in the sample, not seen before, or on the same worker.
+    /// Not in the sample, or on the same worker.
     Nowhere,
+    /// Not seen before.
+    New,
     /// On another worker.
     Elsewhere,
     /// So many others were evicted after it.
@@ -101,7 +103,7 @@ impl Reuse {
             }
             None => {
                 self.held += 1;
-                Found::Nowhere
+                Found::New
             }
         }
     }

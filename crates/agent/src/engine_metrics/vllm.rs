@@ -66,6 +66,10 @@ const UPDATES: &[(&str, Update)] = &[
     ("vllm:gpu_prefix_cache_queries_total", OfProcess(read_queries)),
     ("vllm:prefix_cache_hits_total", OfProcess(read_hits)),
     ("vllm:gpu_prefix_cache_hits_total", OfProcess(read_hits)),
+    (
+        "vllm:external_prefix_cache_hits_total",
+        OfProcess(|rank, s| rank.external_hits = to_u64(s.value)),
+    ),
     ("vllm:prompt_tokens_total", OfProcess(RankMetrics::add_processed)),
     ("vllm:generation_tokens_total", OfProcess(RankMetrics::add_generated)),
     (
@@ -128,5 +132,6 @@ fn read_cache_config(rank: &mut RankMetrics, sample: &Sample) {
     let layout = Revision::chosen([sample.label("cache_dtype"), sample.label("kv_cache_layout")]);
     rank.kv_layout = Some(layout).filter(|layout| !layout.is_empty());
     rank.blocks = number("num_gpu_blocks");
+    rank.lacks_prefix_cache = sample.label("enable_prefix_caching") == Some("False");
     rank.capacity_tokens = number("kv_cache_size_tokens");
 }

@@ -34,7 +34,7 @@ pub(super) struct Context {
 }
 
 impl Context {
-    async fn send(&self, observation: Observation) {
+    pub(super) async fn send(&self, observation: Observation) {
         // It fails only when the survey has ended.
         let _ = self.sender.send(observation).await;
     }
@@ -63,6 +63,7 @@ struct Rank {
 
 /// Observes an engine until the context stops, also across its restarts.
 pub(super) async fn follow(http: EngineHttp, config: EngineConfig, context: Context) {
+    context.send(Observation::Asked(http.base().into())).await;
     while !context.stop.is_cancelled() {
         let found = async {
             reject_link_local(&http, &config).await?;
@@ -71,7 +72,10 @@ pub(super) async fn follow(http: EngineHttp, config: EngineConfig, context: Cont
         let problem = match context.stop.run_until_cancelled(found).await {
             None => return,
             Some(Ok(facts)) if config.role.resolve(facts.is_prefill) == Role::Decode => {
-                "decode engines are left out, because they receive most of their blocks".to_owned()
+                let problem = "decode engines are left out, because they receive most of their blocks";
+                context.report(http.base(), Some(problem.into())).await;
+                context.pause().await;
+                continue;
             }
             Some(Ok(facts)) => {
                 follow_process(&http, &facts, &context).await;
@@ -81,7 +85,9 @@ pub(super) async fn follow(http: EngineHttp, config: EngineConfig, context: Cont
             Some(Err(DiscoveryError::Unusable { fault, .. })) => fault,
             Some(Err(error)) => error.to_string(),
         };
-        context.report(http.base(), Some(problem)).await;
+        context
+            .send(Observation::Unreachable(http.base().into(), problem))
+            .await;
         context.pause().await;
     }
 }
@@ -109,6 +115,8 @@ async fn follow_process(http: &EngineHttp, facts: &EngineFacts, context: &Contex
             Arc::<AtomicBool>::default(),
         );
         let worker = Worker {
+            url: http.base().into(),
+            rank: *rank,
             model: facts.models.first().cloned().unwrap_or_default(),
             engine: facts.engine_type.as_str(),
             block_tokens: facts.block_size,
@@ -116,10 +124,16 @@ async fn follow_process(http: &EngineHttp, facts: &EngineFacts, context: &Contex
                 .as_ref()
                 .map_or(0, |_| facts.capacity_blocks.saturating_mul(facts.block_size.into())),
         };
+        let place = worker.place();
         context.send(Observation::Found(id, worker)).await;
         let events = source.as_ref().map(|source| {
-            let (place, endpoint) = (format!("{}#{rank}", http.base()), source.endpoint.clone());
-            let task = forward_events(id, place, endpoint, is_connected.clone(), context.clone());
+            let task = forward_events(
+                id,
+                place,
+                source.endpoint.clone(),
+                is_connected.clone(),
+                context.clone(),
+            );
             AbortOnDropHandle::new(tokio::spawn(task))
         });
         ranks.push(Rank {
@@ -130,6 +144,17 @@ async fn follow_process(http: &EngineHttp, facts: &EngineFacts, context: &Contex
         });
     }
     let mut last = EngineMetrics::fetch(http).await.ok().map(|page| (Instant::now(), page));
+    if last
+        .iter()
+        .flat_map(|(_, page)| page.ranks.values())
+        .any(|rank| rank.lacks_prefix_cache)
+    {
+        let events = without_events(facts)
+            .map(|problem| format!(". Also, {problem}"))
+            .unwrap_or_default();
+        let problem = format!("prefix caching is off; start the engine with --enable-prefix-caching{events}");
+        context.report(http.base(), Some(problem)).await;
+    }
     let mut goes_on = true;
     while goes_on {
         goes_on = context.pause().await;
@@ -160,10 +185,23 @@ fn rise(before: &RankMetrics, now: &RankMetrics, time: Duration, is_followed: bo
     Counters {
         seconds: time.as_secs_f64(),
         is_followed,
-        prompt_tokens: rise(|rank| rank.prefix_queries),
-        computed_tokens: rise(|rank| rank.prefix_queries.saturating_sub(rank.prefix_hits)),
+        prompts: rise(|rank| rank.prompts),
+        prompt_tokens: rise(prompt_tokens),
+        computed_tokens: rise(|rank| prompt_tokens(rank).saturating_sub(rank.prefix_hits)),
+        loaded_tokens: rise(|rank| rank.external_hits),
         generated_tokens: rise(|rank| rank.generated_tokens.unwrap_or(0)),
         prefill_s: rise(|rank| rank.prefill_us) as f64 / 1e6,
+    }
+}
+
+/// Without a prefix cache, vLLM counts no lookups.
+fn prompt_tokens(rank: &RankMetrics) -> u64 {
+    match rank.prefix_queries {
+        0 => rank
+            .processed_tokens
+            .unwrap_or(0)
+            .saturating_sub(rank.generated_tokens.unwrap_or(0)),
+        queries => queries,
     }
 }
 

@@ -27,7 +27,7 @@ pub struct Load {
 }
 
 #[derive(Default)]
-struct Cache {
+pub struct Cache {
     used: HashMap<u64, u64>,
     order: BTreeMap<u64, u64>,
     clock: u64,
@@ -36,7 +36,7 @@ struct Cache {
 
 impl Cache {
     /// Serves a prompt, in which each number is a block. Returns the blocks that it computes, and its events.
-    fn serve(&mut self, prompt: &[u32], seed: u64, capacity: usize) -> (usize, EventBatch) {
+    pub fn serve(&mut self, prompt: &[u32], seed: u64, capacity: usize) -> (usize, EventBatch) {
         let chained = prompt.iter().scan(seed, |hash, block| {
             *hash = xxh3_64_with_seed(&block.to_le_bytes(), *hash);
             Some(EngineHash(*hash))
@@ -76,8 +76,10 @@ impl Cache {
     }
 }
 
-pub fn worker(capacity_blocks: usize) -> Worker {
+pub fn worker(id: u32, capacity_blocks: usize) -> Worker {
     Worker {
+        url: format!("http://e{id}"),
+        rank: 0,
         model: "<m>".into(),
         engine: "vllm",
         block_tokens: BLOCK,
@@ -91,7 +93,7 @@ impl Load {
         let mut random = SmallRng::seed_from_u64(1);
         let mut caches: Vec<Cache> = (0..self.workers).map(|_| Cache::default()).collect();
         let mut prompts = vec![(0, Vec::new()); self.users as usize];
-        (0..self.workers).for_each(|id| survey.add(0.0, Observation::Found(id, worker(self.capacity_blocks))));
+        (0..self.workers).for_each(|id| survey.add(0.0, Observation::Found(id, worker(id, self.capacity_blocks))));
         for request in 0..REQUESTS {
             let user = random.random_range(0..self.users);
             let (turn, prompt) = &mut prompts[user as usize];
@@ -111,8 +113,9 @@ impl Load {
                 is_followed: true,
                 prompt_tokens: prompt.len() as u64 * u64::from(BLOCK),
                 computed_tokens: computed as u64 * u64::from(BLOCK),
-                generated_tokens: 0,
+
                 prefill_s: 0.01 * computed as f64,
+                ..Counters::default()
             };
             survey.add(f64::from(since) / 10.0, Observation::Events(id, batch));
             survey.add(f64::from(since) / 10.0, Observation::Counted(id, counters));

@@ -2,5 +2,6 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod doubts;
 mod fleet;
 mod surveys;

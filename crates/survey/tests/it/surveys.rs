@@ -108,7 +108,7 @@ fn unique_prompts_gain_nothing() {
 /// Surveys two workers that take turns with these messages.
 fn of_messages(message: impl Fn(u64) -> (u64, Stored)) -> PoolReport {
     let mut survey = Survey::default();
-    (0..2).for_each(|id| survey.add(0.0, Observation::Found(id, worker(10_000))));
+    (0..2).for_each(|id| survey.add(0.0, Observation::Found(id, worker(id, 10_000))));
     for number in 0..40 {
         let (content, stored) = message(number);
         let batch = EventBatch {
@@ -149,7 +149,7 @@ fn any_events_of_a_thousand_workers_take_bounded_memory() {
     let mut random = SmallRng::seed_from_u64(1);
     let report = heap::within(5 << 20, || {
         let mut survey = Survey::with_entries_max(20_000);
-        (0..1_000).for_each(|id| survey.add(0.0, Observation::Found(id, worker(1_000))));
+        (0..1_000).for_each(|id| survey.add(0.0, Observation::Found(id, worker(id, 1_000))));
         for step in 0..20_000 {
             let range = 1 << random.random_range(4..40);
             let hashes: Vec<EngineHash> = (0..8).map(|_| EngineHash(random.random_range(0..range))).collect();
