@@ -42,6 +42,7 @@ impl Ends {
         let salt = stored.cache_salt.as_deref().unwrap_or_default();
         let adapter = xxh3_64_with_seed(salt.as_bytes(), adapter);
         let (mut extras, mut bytes) = (stored.extra_keys.iter().peekable(), Vec::new());
+        let mut repeats: HashMap<u64, u64> = HashMap::with_capacity(stored.hashes.len());
         for (at, (hash, tokens)) in stored.hashes.iter().zip(stored.tokens.chunks(size)).enumerate() {
             bytes.clear();
             bytes.extend(tokens.iter().flat_map(|token| token.to_le_bytes()));
@@ -55,7 +56,9 @@ impl Ends {
                 if std::mem::take(&mut is_beginning) {
                     self.seeds.compare(worker, hash.0, key);
                 }
-                take(hash.0, key);
+                // Text that repeats within a prompt is no copy of itself.
+                let repeat = repeats.entry(key).and_modify(|count| *count += 1).or_default();
+                take(hash.0, xxh3_64_with_seed(&repeat.to_le_bytes(), key));
             }
             if at + ENDS >= stored.hashes.len() {
                 self.recent.insert((worker, hash.0), window);

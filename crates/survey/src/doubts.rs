@@ -72,8 +72,13 @@ impl Doubts {
             of_model().count() > 1,
             "Other engines of this model have another type or block size. Their prompts can't be compared with these.",
         );
-        let all = of_model().map(|pool| pool.computed_and_stored().0 + pool.coverage.unread_tokens as f64);
-        self.read *= pool.computed_and_stored().0 / all.sum::<f64>().max(1.0);
+        let read = |pool: &Pool| {
+            // Where metrics are missing, stored tokens stand for the computed ones.
+            let (computed, stored_meanwhile) = pool.computed_and_stored();
+            computed + pool.stored_tokens() - stored_meanwhile
+        };
+        let all = of_model().map(|pool| read(pool) + pool.coverage.unread_tokens as f64);
+        self.read *= read(pool) / all.sum::<f64>().max(1.0);
     }
 
     /// Engines that gave no metrics either. One that never answered may belong to any pool.
@@ -191,7 +196,7 @@ impl Doubts {
             "The size of the caches is unknown, so the blocks that were seen in them stand for it.",
         );
         self.note(
-            pool.most_workers == 1,
+            pool.most_workers == 1 && self.read == 1.0,
             "Routing needs several workers, and only one was read. Name all engines of this model.",
         );
         self.note(pool.has_twins, "Two URLs lead to the same engine. It counts once.");
