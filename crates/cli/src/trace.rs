@@ -45,6 +45,7 @@ pub fn open_trace(source: &str, speed: f64, options: &TraceOptions<'_>) -> anyho
     };
     if let Some(count) = options.requests.filter(|count| count.get() < trace.rows.len()) {
         let all = trace.rows.len();
+        trace.origin.unread_requests = trace.origin.unread_requests * count.get() as u64 / all as u64;
         trace
             .origin
             .notes

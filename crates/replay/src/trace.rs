@@ -109,6 +109,10 @@ pub struct Origin {
     pub assumed_time_unit: Option<TimeUnit>,
     /// Whether that unit follows neither from the format nor from the size of the numbers.
     pub time_unit_is_guessed: bool,
+    /// Whether the rate of requests is made up, because the file has no times or no starts of sessions.
+    pub times_are_invented: bool,
+    /// Requests that engines may have served, but that couldn't be read.
+    pub unread_requests: u64,
     /// The models that are replayed, largest first; empty if the file names none.
     pub models: Vec<TraceModel>,
     /// Which fields were taken for what, if the format has names for them.

@@ -159,7 +159,7 @@ impl<'a> Reading<'a> {
                 ));
             }
             _ => {
-                self.leave_out("without prompt tokens");
+                self.leave_unread("without prompt tokens");
                 return Ok(());
             }
         };
@@ -261,6 +261,12 @@ impl<'a> Reading<'a> {
         }
     }
 
+    /// Counts a request that isn't replayed, although an engine may have served it.
+    pub(super) fn leave_unread(&mut self, reason: &'static str) {
+        self.origin.unread_requests += 1;
+        self.leave_out(reason);
+    }
+
     /// Counts a request that isn't replayed.
     pub(super) fn leave_out(&mut self, reason: &'static str) {
         match self.left_out.iter_mut().find(|(known, _)| *known == reason) {
@@ -319,11 +325,11 @@ impl<'a> Reading<'a> {
         let mut origin = std::mem::take(&mut self.origin);
         self.describe(&mut origin);
         origin.notes.extend(model_notes);
-        let is_made_up = self.clock.is_made_up();
+        origin.times_are_invented = self.clock.is_made_up() || origin.format == SESSIONS;
         self.clock.finish(&mut self.builder.rows, &mut origin);
         self.builder.join_sessions(&self.links);
         // The times of sessions follow from their order in the file.
-        if !is_made_up && origin.format != SESSIONS {
+        if !origin.times_are_invented {
             self.builder.arrange(&self.ranks);
         }
         let mut trace = Trace {

@@ -94,7 +94,12 @@ pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) ->
                 ));
             }
             Err(_) => {
-                reading.leave_out("without a field that --field names");
+                let reason = "without a field that --field names";
+                if found.is_message() || found.failed {
+                    reading.leave_out(reason);
+                } else {
+                    reading.leave_unread(reason);
+                }
                 return Ok(());
             }
         }

@@ -56,7 +56,7 @@ pub(super) fn read(input: Content<'_>, reading: &mut Reading<'_>) -> Result<(), 
         {
             let prompt = logged_prompt(rest).or_else(|| details.remove(id));
             let Some(prompt) = prompt else {
-                reading.leave_out("whose prompt wasn't logged");
+                reading.leave_unread("whose prompt wasn't logged");
                 continue;
             };
             has_prompts = true;

@@ -198,3 +198,12 @@ fn unknown_json_fields_are_listed_with_the_remedy() {
         );
     }
 }
+
+#[test]
+fn origin_counts_unread_requests_but_not_failed_ones() {
+    let origin = open(b"input,output,status\n9,1,200\n0,1,200\n9,0,503\n")
+        .unwrap()
+        .origin;
+    assert_eq!((origin.times_are_invented, origin.unread_requests), (true, 1));
+    assert!(!open(MOONCAKE.as_bytes()).unwrap().origin.times_are_invented);
+}
