@@ -24,7 +24,7 @@ const TERMS: [(&str, &str); 6] = [
         "The share with less or more usable memory, with its variation over time, and with all that the survey couldn't read.",
     ),
     (
-        "engine time",
+        "the engines' time",
         "The time of all workers together, whether they were busy or not.",
     ),
     (
