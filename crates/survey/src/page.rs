@@ -1,22 +1,37 @@
 //! A report for people: the same parts as text and as one HTML page.
 
-use crate::report::{PoolReport, Report, SHARE_MIN, Saving};
+use cairn_page::Page;
 
-/// Engines that are named for one problem.
-const PLACES_MAX: usize = 3;
-const HEAD: &str = "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
-<meta name=\"viewport\" content=\"width=device-width\"><title>Cairn survey</title><style>\
-body{font:15px/1.5 system-ui,sans-serif;margin:2rem auto;max-width:56rem;padding:0 1rem;color:#222}\
-table{border-collapse:collapse}td,th{padding:.3rem .7rem;text-align:right;border-bottom:1px solid #ddd}\
-td:first-child,th:first-child{text-align:left}meter{width:8rem}h2{margin-top:2rem;overflow-wrap:anywhere}\
-</style></head><body><h1>Cairn survey</h1>";
+use crate::report::{PoolReport, Report, Saving};
+use crate::words::{amount, listed, percent, range, time};
+
 /// For readers who haven't run the survey themselves.
-const TERMS: &str = "<h2>Terms</h2><dl>\
-<dt>prefill</dt><dd>Computing a prompt. Tokens that an engine has cached need none.</dd>\
-<dt>routing</dt><dd>Cairn sends each request to an engine that has its beginning cached, and spreads the load.</dd>\
-<dt>tier</dt><dd>A further cache in CPU memory or a shared store. Its size is for all engines together.</dd>\
-<dt>range</dt><dd>The share with less or more usable memory, and with its variation during the survey.</dd>\
-<dt>understood</dt><dd>The share of all computed tokens that the survey could compare with others.</dd></dl>";
+const TERMS: [(&str, &str); 6] = [
+    (
+        "prefill",
+        "Computing a prompt. Tokens that an engine has cached need none.",
+    ),
+    (
+        "routing",
+        "Cairn sends each request to an engine that has its beginning cached, and spreads the load.",
+    ),
+    (
+        "tier",
+        "A further cache in CPU memory or a shared store. Its size is for all engines together.",
+    ),
+    (
+        "range",
+        "The share with less or more usable memory, with its variation over time, and with all that the survey couldn't read.",
+    ),
+    (
+        "the engines' time",
+        "The time of all workers together, whether they were busy or not.",
+    ),
+    (
+        "understood",
+        "The share of all computed tokens that the survey could compare with others.",
+    ),
+];
 
 /// A part of a report.
 #[derive(Clone, PartialEq, Debug)]
@@ -25,6 +40,8 @@ pub enum Part {
     Heading(String),
     /// The conclusion for a pool.
     Verdict(String),
+    /// What limits that conclusion.
+    Doubts(Vec<String>),
     /// A paragraph.
     Text(String),
     /// The cells of each row, and the share that it shows. The first row is the header.
@@ -37,36 +54,34 @@ impl Report {
     pub fn parts(&self) -> Vec<Part> {
         let pools = self.pools.iter().flat_map(|pool| pool.parts(self.duration_s));
         let heading = (!self.problems.is_empty()).then(|| Part::Heading("Not read".into()));
-        let problems = self.problems.iter().map(|problem| {
-            let (named, others) = problem.places.split_at(problem.places.len().min(PLACES_MAX));
-            let others = (!others.is_empty()).then(|| format!(" and {} more", others.len()));
-            let (named, others) = (named.join(", "), others.unwrap_or_default());
-            Part::Text(format!("{named}{others}: {}", problem.problem))
-        });
-        pools.chain(heading).chain(problems).collect()
+        let problems = self
+            .problems
+            .iter()
+            .map(|problem| Part::Text(format!("{}: {}", listed(&problem.places), problem.problem)));
+        let nothing = self
+            .pools
+            .is_empty()
+            .then(|| Part::Verdict("There is no result. No engine could be read.".into()));
+        pools.chain(nothing).chain(heading).chain(problems).collect()
     }
 
     /// A page that needs no other file. It begins with `about`, which says how the survey ran.
     #[must_use]
     pub fn html(&self, about: &str) -> String {
-        let element = |tag: &str, text: &str| {
-            let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-            format!("<{tag}>{text}</{tag}>")
-        };
-        let row = |(cells, share): &(Vec<String>, Option<f64>)| {
-            let tag = if share.is_some() { "td" } else { "th" };
-            let cells: String = cells.iter().map(|cell| element(tag, cell)).collect();
-            let bar = share.map(|share| format!("<meter value=\"{share:.3}\"></meter>"));
-            format!("<tr>{cells}<td>{}</td></tr>", bar.unwrap_or_default())
-        };
-        let parts = self.parts().into_iter().map(|part| match part {
-            Part::Heading(text) => element("h2", &text),
-            Part::Verdict(text) => format!("<p>{}</p>", element("strong", &text)),
-            Part::Text(text) => element("p", &text),
-            Part::Table(rows) => format!("<table>{}</table>", rows.iter().map(row).collect::<String>()),
-        });
-        let (about, parts) = (element("p", about), parts.collect::<String>());
-        format!("{HEAD}{about}{parts}{TERMS}</body></html>\n")
+        let mut page = Page::new("Cairn survey");
+        page.text(about);
+        for part in self.parts() {
+            match part {
+                Part::Heading(text) => page.heading(&text),
+                Part::Verdict(text) => page.verdict(&text),
+                Part::Doubts(notes) => page.doubts(&notes),
+                Part::Text(text) => page.text(&text),
+                Part::Table(rows) => page.table_with_bars(&rows),
+            }
+        }
+        page.heading("Terms");
+        page.terms(&TERMS);
+        page.finish()
     }
 }
 
@@ -78,17 +93,16 @@ impl PoolReport {
             "{}: {workers} of {engine}, with caches of {caches} tokens in all",
             self.model
         ));
-        let Some(routing) = &self.routing else {
-            let text =
-                "No block was stored, so there is no result. The engines were idle, or their KV events didn't arrive.";
-            return vec![heading, Part::Verdict(text.into())];
-        };
+        let mut parts = vec![heading, Part::Verdict(self.verdict.clone())];
+        parts.extend((!self.notes.is_empty()).then(|| Part::Doubts(self.notes.clone())));
+        parts.push(Part::Text(self.next_step.clone()));
+        let Some(routing) = &self.routing else { return parts };
         let of_all = self.prompt_tokens.map(|all| format!(" of {}", amount(all)));
         let took = self
             .prefill_s
             .map(|seconds| format!(", which took {} of engine time", time(seconds)));
         let summary = format!(
-            "In {}, the engines computed {}{} prompt tokens{}. The survey understood {} of their traffic.",
+            "In {}, the engines that were read computed {}{} prompt tokens{}. The survey understood {} of all traffic.",
             time(duration_s),
             amount(self.computed_tokens),
             of_all.unwrap_or_default(),
@@ -104,66 +118,14 @@ impl PoolReport {
             let name = format!("routing and a tier of {} tokens", amount(tier.size_tokens));
             row(name, &tier.saving)
         }));
-        let parts = [
-            heading,
-            Part::Verdict(self.verdict(routing)),
-            Part::Text(summary),
-            Part::Table(rows),
-        ];
+        parts.extend([Part::Text(summary), Part::Table(rows)]);
         parts
-            .into_iter()
-            .chain(self.notes.iter().cloned().map(Part::Text))
-            .collect()
-    }
-
-    fn verdict(&self, routing: &Saving) -> String {
-        let most = self.tiers.last().map_or(0.0, |tier| tier.saving.share);
-        let is_enough = |share: f64| share >= routing.share + SHARE_MIN && share >= most - SHARE_MIN;
-        let tier = self.tiers.iter().find(|tier| is_enough(tier.saving.share)).map(|tier| {
-            let (multiple, share) = (tier.multiple, percent(tier.saving.share));
-            format!("With a CPU tier or a store of {multiple} times the GPU caches, it would save about {share}.")
-        });
-        match (routing.share >= SHARE_MIN, tier) {
-            (false, None) => {
-                "Cairn would save next to no prefill here: the engines hardly compute anything twice.".into()
-            }
-            (false, Some(tier)) => format!("Cairn's routing alone would save next to no prefill. {tier}"),
-            (true, tier) => {
-                let tier = tier.unwrap_or_else(|| "A tier would add little.".into());
-                format!(
-                    "Cairn's routing would save about {} of the prefill. {tier}",
-                    percent(routing.share)
-                )
-            }
-        }
     }
 }
 
 fn row(name: String, saving: &Saving) -> (Vec<String>, Option<f64>) {
-    let range = format!("{:.0} to {}", 100.0 * saving.low, percent(saving.high));
+    let range = range(saving.low, saving.high);
     let engine_time = saving.engine_s.map_or_else(|| "unknown".into(), time);
     let cells = vec![name, percent(saving.share), range, amount(saving.tokens), engine_time];
     (cells, Some(saving.share))
-}
-
-fn percent(share: f64) -> String {
-    format!("{:.0} %", 100.0 * share)
-}
-
-fn amount(count: u64) -> String {
-    match count {
-        0..1_000 => count.to_string(),
-        1_000..1_000_000 => format!("{},{:03}", count / 1_000, count % 1_000),
-        1_000_000..1_000_000_000 => format!("{:.1} million", count as f64 / 1e6),
-        _ => format!("{:.1} billion", count as f64 / 1e9),
-    }
-}
-
-fn time(seconds: f64) -> String {
-    match seconds {
-        ..10.0 => format!("{seconds:.1} s"),
-        ..120.0 => format!("{seconds:.0} s"),
-        ..7_200.0 => format!("{:.0} min", seconds / 60.0),
-        _ => format!("{:.1} h", seconds / 3_600.0),
-    }
 }
