@@ -1,4 +1,4 @@
-//! Progress of long work: a bar on standard error, if that is a terminal.
+//! Progress of long work: a bar on standard error if that is a terminal, or else lines on request.
 
 use std::io::{IsTerminal, Write};
 use std::sync::Mutex;
@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 const DELAY: Duration = Duration::from_secs(2);
 /// Interval between two updates of the bar.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between two lines without a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
 /// Width of the bar in characters.
 const WIDTH: u64 = 40;
 /// Moves to the start of the line, and erases it.
@@ -19,7 +21,7 @@ const WITH_WRAPPING: &str = "\x1b[?7h";
 
 /// Progress of one task. The bar disappears when this is dropped.
 pub struct Progress {
-    task: String,
+    task: Mutex<String>,
     /// Steps of the whole task; `None` if nobody knows.
     total: Option<u64>,
     done: AtomicU64,
@@ -27,6 +29,7 @@ pub struct Progress {
     /// When the bar was drawn last.
     drawn: Mutex<Option<Instant>>,
     is_terminal: bool,
+    is_logged: bool,
 }
 
 impl Progress {
@@ -44,7 +47,8 @@ impl Progress {
 
     fn start(task: String, total: Option<u64>) -> Self {
         Self {
-            task,
+            task: Mutex::new(task),
+            is_logged: false,
             total,
             done: AtomicU64::new(0),
             started: Instant::now(),
@@ -53,20 +57,42 @@ impl Progress {
         }
     }
 
+    /// Also shows the progress without a terminal, as a line now and then.
+    #[must_use]
+    pub fn logged(mut self) -> Self {
+        self.is_logged = true;
+        self
+    }
+
+    /// Names the part of the task that begins now.
+    pub fn rename(&self, task: String) {
+        if let Ok(mut name) = self.task.lock() {
+            *name = task;
+        }
+    }
+
     /// Counts `steps` more as done.
     pub fn add(&self, steps: u64) {
         let done = self.done.fetch_add(steps, Ordering::Relaxed) + steps;
-        if !self.is_terminal || self.started.elapsed() < DELAY {
+        if !(self.is_terminal || self.is_logged) || self.started.elapsed() < DELAY {
             return;
         }
         let Ok(mut drawn) = self.drawn.try_lock() else {
             return;
         };
-        if drawn.is_some_and(|at| at.elapsed() < UPDATE_INTERVAL) {
+        let interval = if self.is_terminal {
+            UPDATE_INTERVAL
+        } else {
+            LINE_INTERVAL
+        };
+        if drawn.is_some_and(|at| at.elapsed() < interval) {
             return;
         }
         *drawn = Some(Instant::now());
         let text = self.text(done);
+        if !self.is_terminal {
+            return crate::output::note(text);
+        }
         let _ = write!(
             std::io::stderr().lock(),
             "{CLEAR_LINE}{WITHOUT_WRAPPING}{text}{WITH_WRAPPING}"
@@ -74,7 +100,7 @@ impl Progress {
     }
 
     fn text(&self, done: u64) -> String {
-        let task = &self.task;
+        let task = self.task.lock().map(|task| task.clone()).unwrap_or_default();
         let Some(total) = self.total else {
             return format!("{task}: {done}");
         };
@@ -91,7 +117,7 @@ impl Progress {
     /// Clears the bar.
     pub fn clear(&self) {
         let drawn = self.drawn.lock().ok().and_then(|mut drawn| drawn.take());
-        if drawn.is_some() {
+        if drawn.is_some() && self.is_terminal {
             let _ = write!(std::io::stderr().lock(), "{CLEAR_LINE}");
         }
     }

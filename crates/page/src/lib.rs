@@ -10,4 +10,4 @@ mod text;
 pub use axis::{Axis, Scale};
 pub use chart::{Chart, Series};
 pub use page::Page;
-pub use text::grouped;
+pub use text::{grouped, milliseconds, percent};

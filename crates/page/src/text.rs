@@ -9,6 +9,22 @@ pub fn grouped(count: u64) -> String {
     }
 }
 
+/// A share in percent, with one decimal.
+#[must_use]
+pub fn percent(share: f64) -> String {
+    format!("{:.1} %", share * 100.0)
+}
+
+/// A time that is given in milliseconds, with a unit that suits it.
+#[must_use]
+pub fn milliseconds(ms: f64) -> String {
+    match ms {
+        ..100.0 => format!("{ms:.1} ms"),
+        ..10_000.0 => format!("{} ms", grouped(ms.round() as u64)),
+        _ => format!("{:.1} s", ms / 1e3),
+    }
+}
+
 /// Text for an element, or for an attribute in double quotes.
 pub(crate) fn escape(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('"', "&quot;");

@@ -1,348 +1,217 @@
-//! Renders a report as one self-contained HTML page with tables and inline SVG plots.
+//! The tables and charts of a report, as sections of an HTML page.
 
-use std::fmt::Write as _;
+use std::collections::BTreeSet;
 
-use crate::latency::CURVE_QUANTILES;
-use crate::report::{Report, Run};
+use cairn_page::{Axis, Chart, Page, Scale, Series, grouped, milliseconds, percent};
 
-const WIDTH: f64 = 640.0;
-const HEIGHT: f64 = 260.0;
-const LEFT: f64 = 64.0;
-const BOTTOM: f64 = 36.0;
-const TOP: f64 = 12.0;
-/// Colours that colour-blind readers can tell apart (Okabe and Ito 2008).
-const COLOURS: [&str; 8] = [
-    "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000", "#999933",
-];
-
-const HEAD: &str = "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\"><title>Cairn replay</title><style>\
-body{font:15px/1.45 system-ui,sans-serif;margin:2rem auto;max-width:62rem;padding:0 1rem;color:#222}\
-table{border-collapse:collapse;margin:1rem 0}td,th{padding:.25rem .7rem;text-align:right;border-bottom:1px solid #ddd}\
-td:first-child,th:first-child{text-align:left}svg{width:100%;max-width:640px;height:auto}svg text{font-size:11px;fill:#444}\
-h2{margin-top:2rem}.key span{margin-right:1.2rem}.key i{display:inline-block;width:.8rem;height:.8rem;margin-right:.35rem}\
-</style></head><body>";
-
-fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
-}
-
-/// A line in a plot.
-struct Line<'a> {
-    colour: &'a str,
-    points: Vec<(f64, f64)>,
-}
-
-/// Ranges and titles of a plot's axes.
-struct Axes<'a> {
-    x: (f64, f64),
-    y: (f64, f64),
-    x_title: &'a str,
-    y_title: &'a str,
-    /// Whether the x axis is logarithmic.
-    log_x: bool,
-    /// Positions on the x axis where the fleet changed.
-    marks: &'a [f64],
-}
-
-impl Axes<'_> {
-    fn at(&self, (x, y): (f64, f64)) -> (f64, f64) {
-        let scale = |value: f64| if self.log_x { value.max(1e-3).log10() } else { value };
-        let (low, high) = (scale(self.x.0), scale(self.x.1));
-        let right = (scale(x) - low) / (high - low).max(f64::MIN_POSITIVE);
-        let up = (y - self.y.0) / (self.y.1 - self.y.0).max(f64::MIN_POSITIVE);
-        let (width, height) = (WIDTH - LEFT - 12.0, HEIGHT - TOP - BOTTOM);
-        (LEFT + right * width, HEIGHT - BOTTOM - up * height)
-    }
-
-    fn x_ticks(&self) -> Vec<f64> {
-        if self.log_x {
-            let powers = self.x.0.max(1e-3).log10().ceil() as i32..=self.x.1.max(1e-3).log10().floor() as i32;
-            return powers.map(|power| 10f64.powi(power)).collect();
-        }
-        (0..=5)
-            .map(|i| self.x.0 + (self.x.1 - self.x.0) * f64::from(i) / 5.0)
-            .collect()
-    }
-}
-
-fn number(value: f64) -> String {
-    if value.abs() >= 10.0 || value == 0.0 {
-        format!("{value:.0}")
-    } else {
-        format!("{value:.2}")
-    }
-}
-
-fn plot(axes: &Axes<'_>, lines: &[Line<'_>]) -> String {
-    let mut svg = format!("<svg viewBox=\"0 0 {WIDTH} {HEIGHT}\" role=\"img\">");
-    for i in 0..=4 {
-        let value = axes.y.0 + (axes.y.1 - axes.y.0) * f64::from(i) / 4.0;
-        let (_, y) = axes.at((axes.x.0, value));
-        let _ = write!(
-            svg,
-            "<path d=\"M{LEFT} {y:.1}H{:.1}\" stroke=\"#e4e4e4\"/><text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{}</text>",
-            WIDTH - 12.0,
-            LEFT - 6.0,
-            y + 4.0,
-            number(value)
-        );
-    }
-    for value in axes.x_ticks() {
-        let (x, _) = axes.at((value, axes.y.0));
-        let _ = write!(
-            svg,
-            "<text x=\"{x:.1}\" y=\"{:.1}\" text-anchor=\"middle\">{}</text>",
-            HEIGHT - BOTTOM + 15.0,
-            number(value)
-        );
-    }
-    for mark in axes.marks {
-        let (x, _) = axes.at((*mark, axes.y.0));
-        let _ = write!(
-            svg,
-            "<path d=\"M{x:.1} {TOP}V{:.1}\" stroke=\"#888\" stroke-dasharray=\"4 3\"/><text x=\"{:.1}\" y=\"{:.1}\">fleet changes</text>",
-            HEIGHT - BOTTOM,
-            x + 4.0,
-            TOP + 10.0
-        );
-    }
-    for line in lines {
-        let points: Vec<String> = line
-            .points
-            .iter()
-            .map(|point| axes.at(*point))
-            .map(|(x, y)| format!("{x:.1},{y:.1}"))
-            .collect();
-        let _ = write!(
-            svg,
-            "<polyline fill=\"none\" stroke=\"{}\" stroke-width=\"1.8\" points=\"{}\"/>",
-            line.colour,
-            points.join(" ")
-        );
-    }
-    let _ = write!(
-        svg,
-        "<text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"middle\">{}</text><text x=\"12\" y=\"{:.1}\" transform=\"rotate(-90 12 {:.1})\" \
-         text-anchor=\"middle\">{}</text></svg>",
-        (LEFT + WIDTH) / 2.0,
-        HEIGHT - 4.0,
-        escape(axes.x_title),
-        HEIGHT / 2.0,
-        HEIGHT / 2.0,
-        escape(axes.y_title)
-    );
-    svg
-}
-
-fn curves(runs: &[(&str, &Run)], x_title: &str, of: fn(&Run) -> &[f64]) -> String {
-    let all = || runs.iter().flat_map(|(_, run)| of(run).iter().copied());
-    let low = all().fold(f64::INFINITY, f64::min).max(0.1);
-    let high = all().fold(1.0, f64::max);
-    let axes = Axes {
-        x: (low, high.max(low * 2.0)),
-        y: (0.0, 100.0),
-        x_title,
-        y_title: "% of requests",
-        log_x: true,
-        marks: &[],
-    };
-    let lines: Vec<Line<'_>> = runs
-        .iter()
-        .map(|(colour, run)| Line {
-            colour,
-            points: of(run)
-                .iter()
-                .zip(CURVE_QUANTILES)
-                .map(|(ms, share)| (*ms, share * 100.0))
-                .collect(),
-        })
-        .collect();
-    plot(&axes, &lines)
-}
-
-fn over_time(runs: &[(&str, &Run)], title: &str, of: impl Fn(&crate::Window) -> f64, top: Option<f64>) -> String {
-    let windows = || {
-        runs.iter()
-            .flat_map(|(_, run)| run.windows.iter().filter(|window| window.requests > 0))
-    };
-    let end = windows().map(|window| window.at_s).fold(1.0, f64::max);
-    let high = top.unwrap_or_else(|| windows().map(&of).fold(1.0, f64::max));
-    let axes = Axes {
-        x: (0.0, end),
-        y: (0.0, high),
-        x_title: "seconds since the start of the trace",
-        y_title: title,
-        log_x: false,
-        marks: runs.first().map_or(&[], |(_, run)| run.changes_s.as_slice()),
-    };
-    let lines: Vec<Line<'_>> = runs
-        .iter()
-        .map(|(colour, run)| Line {
-            colour,
-            points: run
-                .windows
-                .iter()
-                .filter(|window| window.requests > 0)
-                .map(|window| (window.at_s, of(window)))
-                .collect(),
-        })
-        .collect();
-    plot(&axes, &lines)
-}
-
-/// For each role, the engines that served, and in a lighter line those that the routers asked for.
-fn engines(runs: &[(&str, &Run)]) -> String {
-    let roles = runs.first().and_then(|(_, run)| run.scaling.as_ref());
-    let mut out = String::new();
-    for (at, role) in roles.iter().flat_map(|scaling| &scaling.roles).enumerate() {
-        let light: Vec<String> = runs.iter().map(|(colour, _)| format!("{colour}50")).collect();
-        let mut lines = Vec::new();
-        for ((colour, run), light) in runs.iter().zip(&light) {
-            let of_role = run.scaling.as_ref().and_then(|scaling| scaling.roles.get(at));
-            let steps = || of_role.iter().flat_map(|role| &role.steps);
-            let needed = steps().map(|step| (step.at_s, step.needed)).collect();
-            let serving = steps().map(|step| (step.at_s, step.serving.into())).collect();
-            lines
-                .extend([(light.as_str(), needed), (*colour, serving)].map(|(colour, points)| Line { colour, points }));
-        }
-        let points = || lines.iter().flat_map(|line| &line.points);
-        let y_title = match role.role.as_str() {
-            "both" => "engines".to_owned(),
-            role => format!("{role} engines"),
-        };
-        let axes = Axes {
-            x: (0.0, points().map(|point| point.0).fold(1.0, f64::max)),
-            y: (0.0, points().map(|point| point.1).fold(1.0, f64::max)),
-            x_title: "seconds since the start of the trace",
-            y_title: &y_title,
-            log_x: false,
-            marks: &[],
-        };
-        out.push_str(&plot(&axes, &lines));
-    }
-    out
-}
-
-/// Colour, policy name, and shares with their labels.
-type Bars<'a> = (&'a str, &'a str, Vec<(String, f64)>);
-
-/// Renders one row of bars per policy.
-fn bars(rows: &[Bars<'_>]) -> String {
-    let mut out = String::from("<table>");
-    for (colour, name, shares) in rows {
-        let _ = write!(out, "<tr><td>{}</td><td style=\"text-align:left\">", escape(name));
-        let most = shares.iter().map(|(_, share)| *share).fold(f64::MIN_POSITIVE, f64::max);
-        for (label, share) in shares {
-            let _ = write!(
-                out,
-                "<span title=\"{}: {:.1} %\" style=\"display:inline-block;vertical-align:bottom;width:18px;margin-right:2px;\
-                 background:{colour};height:{:.0}px\"></span>",
-                escape(label),
-                share * 100.0,
-                share / most * 48.0 + 1.0
-            );
-        }
-        out.push_str("</td></tr>");
-    }
-    out.push_str("</table>");
-    out
-}
-
-fn reasons(runs: &[(&str, &Run)]) -> String {
-    let mut out = String::from("<table><tr><th>policy</th><th>reason</th><th>decisions</th></tr>");
-    for (_, run) in runs {
-        let reasons = run.reasons.iter().map(|(reason, count)| (reason.as_str(), *count));
-        let rejections = [
-            ("rejected (429)", run.refused),
-            ("rejected by a full engine", run.retries),
-        ];
-        let rejections = rejections.into_iter().filter(|(_, count)| *count > 0);
-        for (reason, count) in reasons.chain(rejections) {
-            let _ = write!(
-                out,
-                "<tr><td>{}</td><td>{}</td><td>{count}</td></tr>",
-                escape(&run.policy),
-                escape(reason)
-            );
-        }
-    }
-    out.push_str("</table>");
-    out
-}
+use crate::latency::{CURVE_QUANTILES, Latency};
+use crate::report::{Report, Run, Window};
+use crate::scaling_report::ScalingStep;
 
 impl Report {
-    /// Renders the report as an HTML page. Plots show the first seed of each policy.
-    #[must_use]
-    pub fn html(&self) -> String {
-        let mut runs: Vec<(&str, &Run)> = Vec::new();
-        for run in &self.runs {
-            if runs.iter().all(|(_, other)| other.policy != run.policy) {
-                runs.push((COLOURS[runs.len() % COLOURS.len()], run));
-            }
-        }
-        let mut page = String::from(HEAD);
-        let _ = write!(
+    /// Adds the results to a page. Tables have the mean of all seeds, and charts the first seed.
+    pub fn add_to(&self, page: &mut Page) {
+        let mut details = Details {
             page,
-            "<h1>Replay of {}</h1><p>{}</p><p>{}</p><pre>{}</pre><p class=\"key\">",
-            escape(&self.trace),
-            escape(&self.summary.to_string()).replace('\n', "<br>"),
-            escape(&self.verdict),
-            escape(&self.table())
+            report: self,
+            policies: self.by_policy(),
+        };
+        details.overview();
+        details.times("Time to first token", |run| Some(run.ttft_ms), |run| &run.ttft_curve_ms);
+        let y = Axis::new("Time within which 90 % had their first token (ms)", Scale::Linear);
+        details.over_time(y, |window| window.ttft_p90_ms);
+        details.times("Time per output token", |run| run.tpot_ms, |run| &run.tpot_curve_ms);
+        details.times(
+            "Time of the whole response",
+            |run| Some(run.e2e_ms),
+            |run| &run.e2e_curve_ms,
         );
-        for (colour, run) in &runs {
-            let _ = write!(
-                page,
-                "<span><i style=\"background:{colour}\"></i>{}</span>",
-                escape(&run.policy)
-            );
+        details.scaling();
+        details.caches();
+        details.work();
+        details.reasons();
+    }
+}
+
+struct Details<'a> {
+    page: &'a mut Page,
+    report: &'a Report,
+    /// Each has at least one run.
+    policies: Vec<(&'a str, Vec<&'a Run>)>,
+}
+
+fn count(value: f64) -> String {
+    grouped(value.round() as u64)
+}
+
+fn decimal(value: f64) -> String {
+    format!("{value:.2}")
+}
+
+impl Details<'_> {
+    /// A figure for each policy; `None` if no run has it.
+    fn row(&self, name: &str, show: fn(f64) -> String, of: impl Fn(&Run) -> Option<f64>) -> Option<Vec<String>> {
+        self.report.runs.iter().find_map(&of)?;
+        let cells = self.policies.iter().map(|(_, runs)| {
+            let sum = runs.iter().filter_map(|run| of(run)).reduce(|sum, value| sum + value);
+            sum.map_or_else(|| "-".into(), |sum| show(sum / runs.len() as f64))
+        });
+        Some([name.to_owned()].into_iter().chain(cells).collect())
+    }
+
+    /// Begins a section with a table that has a column for each policy.
+    fn section(&mut self, heading: &str, rows: Vec<Option<Vec<String>>>) {
+        let header = ["Policy"]
+            .into_iter()
+            .chain(self.policies.iter().map(|policy| policy.0));
+        let mut table = vec![header.map(str::to_owned).collect()];
+        table.extend(rows.into_iter().flatten());
+        self.page.heading(heading);
+        self.page.table(&table);
+    }
+
+    fn series(&self, suffix: &str, points: impl Fn(&Run) -> Vec<(f64, f64)>) -> Vec<Series> {
+        let series = self.policies.iter().map(|(name, runs)| Series {
+            name: format!("{name}{suffix}"),
+            points: points(runs[0]),
+        });
+        series.collect()
+    }
+
+    fn overview(&mut self) {
+        let any = |value: f64| (value > 0.0).then_some(value);
+        let rows = vec![
+            self.row("Requests in time", percent, |run| Some(run.goodput?.request_share)),
+            self.row("Prompt tokens in time", percent, |run| Some(run.goodput?.token_share)),
+            self.row("Requests per second", decimal, |run| Some(run.throughput_rps)),
+            self.row("Time in which an engine had a request", percent, |run| {
+                Some(run.utilisation)
+            }),
+            self.row("Requests that used a prefill engine", percent, |run| {
+                any(run.split_share)
+            }),
+            self.row("Requests rejected (429)", count, |run| any(run.refused as f64)),
+            self.row("Attempts rejected by a full engine", count, |run| {
+                any(run.retries as f64)
+            }),
+            self.row("Requests left out by the interruption", percent, |run| {
+                any(1.0 - run.simulated)
+            }),
+        ];
+        self.section("Results on the given fleet", rows);
+    }
+
+    fn times(&mut self, title: &str, of: fn(&Run) -> Option<Latency>, curve: fn(&Run) -> &[f64]) {
+        if self.report.runs.iter().all(|run| of(run).is_none()) {
+            return;
         }
-        page.push_str("</p><h2>Time to first token</h2>");
-        page.push_str(&curves(&runs, "time to first token, ms", |run| &run.ttft_curve_ms));
-        page.push_str(&over_time(
-            &runs,
-            "P90 per window, ms",
-            |window| window.ttft_p90_ms,
-            None,
-        ));
-        if runs.iter().any(|(_, run)| run.tpot_ms.is_some()) {
-            page.push_str("<h2>Time per output token</h2>");
-            page.push_str(&curves(&runs, "time per output token, ms", |run| &run.tpot_curve_ms));
+        let rows = vec![
+            self.row("Half of the requests within", milliseconds, |run| Some(of(run)?.p50)),
+            self.row("90 % within", milliseconds, |run| Some(of(run)?.p90)),
+            self.row("99 % within", milliseconds, |run| Some(of(run)?.p99)),
+            self.row("Mean", milliseconds, |run| Some(of(run)?.mean)),
+        ];
+        self.section(title, rows);
+        let shares = CURVE_QUANTILES.map(|share| share * 100.0);
+        self.page.chart(&Chart {
+            x: Axis::new(&format!("{}, ms", title.to_lowercase()), Scale::Logarithmic),
+            y: Axis::new("Requests within a time", Scale::Percent),
+            series: self.series("", |run| curve(run).iter().copied().zip(shares).collect()),
+        });
+    }
+
+    /// The axis for the time of the trace, and the seconds of its unit.
+    fn clock(&self) -> (Axis, f64) {
+        let (unit, unit_s) = if self.report.summary.duration_s < 10_800.0 {
+            ("minutes", 60.0)
+        } else {
+            ("hours", 3_600.0)
+        };
+        let axis = Axis::new(&format!("{unit} since the start of the trace"), Scale::Linear);
+        let changes = self.report.runs.iter().take(1).flat_map(|run| &run.changes_s);
+        (
+            changes.fold(axis, |axis, at_s| axis.mark(at_s / unit_s, "fleet changes")),
+            unit_s,
+        )
+    }
+
+    fn over_time(&mut self, y: Axis, of: fn(&Window) -> f64) {
+        let (x, unit_s) = self.clock();
+        let series = self.series("", |run| {
+            let windows = run.windows.iter().filter(|window| window.requests > 0);
+            windows.map(|window| (window.at_s / unit_s, of(window))).collect()
+        });
+        self.page.chart(&Chart { x, y, series });
+    }
+
+    fn scaling(&mut self) {
+        let Some(first) = self.report.runs.iter().find_map(|run| run.scaling.as_ref()) else {
+            return;
+        };
+        let rows = vec![
+            self.row("Engine hours", decimal, |run| Some(run.scaling.as_ref()?.engine_hours)),
+            self.row("Mean engines", decimal, |run| Some(run.scaling.as_ref()?.mean_engines)),
+            self.row("Most engines", count, |run| {
+                Some(run.scaling.as_ref()?.most_engines().into())
+            }),
+            self.row("Time with a target out of reach", percent, |run| {
+                Some(run.scaling.as_ref()?.unreachable_share)
+            }),
+        ];
+        self.section("Engines over time", rows);
+        for (at, role) in first.roles.iter().enumerate() {
+            let (x, unit_s) = self.clock();
+            let lines = |suffix, of: fn(&ScalingStep) -> f64| {
+                self.series(suffix, |run| {
+                    let role = run.scaling.iter().filter_map(|scaling| scaling.roles.get(at));
+                    let steps = role.flat_map(|role| &role.steps);
+                    steps.map(|step| (step.at_s / unit_s, of(step))).collect()
+                })
+            };
+            let mut series = lines(": serving", |step| step.serving.into());
+            series.extend(lines(": needed", |step| step.needed));
+            let y = match role.role.as_str() {
+                "both" => Axis::new("Engines", Scale::Count),
+                role => Axis::new(&format!("Engines for {role}"), Scale::Count),
+            };
+            self.page.chart(&Chart { x, y, series });
         }
-        page.push_str("<h2>Time of the whole response</h2>");
-        page.push_str(&curves(&runs, "time of the whole response, ms", |run| {
-            &run.e2e_curve_ms
-        }));
-        if runs.iter().any(|(_, run)| run.scaling.is_some()) {
-            page.push_str("<h2>Engines over time</h2><p>Dark lines are the engines that served, light ones those that were needed.</p>");
-            page.push_str(&engines(&runs));
-        }
-        page.push_str("<h2>Cache hits over time</h2>");
-        if self.summary.repeated.is_some() {
-            let percent = self.oracle_hit * 100.0;
-            let _ = write!(
-                page,
-                "<p>At most {percent:.1} % of all prompt tokens can be cached.</p>"
-            );
-        }
-        page.push_str(&over_time(
-            &runs,
-            "% of prompt tokens",
-            |window| window.hit * 100.0,
-            Some(100.0),
-        ));
-        page.push_str("<h2>Computed tokens by engine</h2>");
-        let rows: Vec<Bars<'_>> = runs
-            .iter()
-            .map(|(colour, run)| {
-                let shares = run.work_share.iter().enumerate();
-                let shares = shares.map(|(engine, share)| (format!("engine {engine}"), *share));
-                (*colour, run.policy.as_str(), shares.collect())
+    }
+
+    fn caches(&mut self) {
+        let Some(repeated) = self.report.summary.repeated else {
+            return;
+        };
+        let title = "Prompt tokens found in a cache";
+        self.section("Caches", vec![self.row(title, percent, |run| Some(run.hit))]);
+        self.page
+            .text(&format!("A cache of unlimited size would find {}.", percent(repeated)));
+        self.over_time(Axis::new(title, Scale::Percent), |window| window.hit * 100.0);
+    }
+
+    fn work(&mut self) {
+        let row = self.row("Busiest engine, times the mean", decimal, |run| {
+            Some(run.work_max_over_mean)
+        });
+        self.section("Work of the engines", vec![row]);
+        let shares = |run: &Run| {
+            let engines = (1..).map(f64::from);
+            engines.zip(run.work_share.iter().map(|share| share * 100.0)).collect()
+        };
+        self.page.chart(&Chart {
+            x: Axis::new("engine", Scale::Count),
+            y: Axis::new("Share of the computed prompt tokens (%)", Scale::Linear),
+            series: self.series("", shares),
+        });
+    }
+
+    fn reasons(&mut self) {
+        let reasons: BTreeSet<&String> = self.report.runs.iter().flat_map(|run| run.reasons.keys()).collect();
+        let row = |reason: &String| {
+            self.row(&reason.replace('_', " "), count, |run| {
+                Some(*run.reasons.get(reason)? as f64)
             })
-            .collect();
-        page.push_str(&bars(&rows));
-        page.push_str("<h2>Reasons for routing decisions</h2>");
-        page.push_str(&reasons(&runs));
-        page.push_str("</body></html>\n");
-        page
+        };
+        self.section("Reasons for routing decisions", reasons.into_iter().map(row).collect());
     }
 }

@@ -1,6 +1,7 @@
 //! Options of a replay: the fleet, the engine model and the scenario.
 
 use cairn_index::Role;
+use cairn_routing::TargetShare;
 use serde::de::IntoDeserializer;
 use serde::de::value::StrDeserializer;
 use serde::{Deserialize, Serialize};
@@ -171,6 +172,8 @@ pub struct Options {
     pub target: Option<Micros>,
     /// Time for each output token for which they count them.
     pub target_tpot: Option<Micros>,
+    /// Share of the requests that has to be in time, for that count and for the search of a fixed fleet.
+    pub target_share: TargetShare,
     /// Sets the number of engines by that count.
     pub autoscaler: Option<Autoscaler>,
     /// Time within which a request needs its first token, or is refused by the queue.
@@ -212,6 +215,7 @@ impl Default for Options {
             queue: true,
             target: None,
             target_tpot: None,
+            target_share: TargetShare::default(),
             autoscaler: None,
             deadline: None,
             slo_ttft: None,

@@ -150,7 +150,7 @@ impl Report {
     }
 
     /// Groups runs by policy, in the order of each policy's first run.
-    fn by_policy(&self) -> Vec<(&str, Vec<&Run>)> {
+    pub(crate) fn by_policy(&self) -> Vec<(&str, Vec<&Run>)> {
         let mut out: Vec<(&str, Vec<&Run>)> = Vec::new();
         for run in &self.runs {
             match out.iter_mut().find(|(policy, _)| *policy == run.policy) {
@@ -312,6 +312,9 @@ type Figure = (&'static str, fn(&Run) -> Option<f64>);
 pub struct Difference {
     /// Name of the metric.
     pub figure: String,
+    /// The same in words, with its unit.
+    #[serde(skip)]
+    pub title: String,
     /// Mean for the first policy.
     pub first: f64,
     /// Mean for the second policy.
@@ -354,6 +357,7 @@ impl Report {
             let (percent, plus_minus) = interval(&changes);
             Some(Difference {
                 figure: (*figure).to_owned(),
+                title: title(figure),
                 first: interval(&first).0,
                 second: interval(&second).0,
                 percent,
@@ -361,6 +365,25 @@ impl Report {
             })
         });
         differences.collect()
+    }
+}
+
+/// A metric in words.
+fn title(figure: &str) -> String {
+    let (name, statistic) = figure.split_once('.').unwrap_or((figure, ""));
+    let name = match name {
+        "hit" => "Cached share of the prompt tokens",
+        "throughput_rps" => "Requests per second",
+        "work_max_over_mean" => "Work of the busiest engine, times the mean",
+        "ttft_ms" => "Time to first token",
+        "tpot_ms" => "Time per output token",
+        "e2e_ms" => "Time of the whole response",
+        other => other,
+    };
+    match statistic.strip_prefix('p') {
+        Some(percent) => format!("{name}, {percent} % within (ms)"),
+        None if statistic.is_empty() => name.into(),
+        None => format!("{name}, {statistic} (ms)"),
     }
 }
 

@@ -100,7 +100,7 @@ impl Scaling {
     }
 
     /// The most replicas at one time, of all roles.
-    fn most_engines(&self) -> u32 {
+    pub(crate) fn most_engines(&self) -> u32 {
         let steps = self.roles.first().map_or(0, |role| role.steps.len());
         let at = |step: usize| self.roles.iter().filter_map(move |role| role.steps.get(step));
         let sums = (0..steps).map(|step| at(step).map(|step| step.replicas).sum());

@@ -68,6 +68,7 @@ pub use routing::{
     Admission, CONFIRMATION_TTL, Decision, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Routing, RoutingConfig, Ticket,
 };
 pub use scaling::demand::{Demand, IN_USE_FOR};
+pub use scaling::share::{InvalidShare, TargetShare};
 pub use scaling::sizing::{Sizing, Targets};
 pub use time::Micros;
 

@@ -5,6 +5,7 @@
 
 pub(crate) mod arrivals;
 pub(crate) mod demand;
+pub(crate) mod share;
 pub(crate) mod sizer;
 pub(crate) mod sizing;
 #[cfg(test)]

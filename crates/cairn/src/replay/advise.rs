@@ -1,27 +1,22 @@
 //! `--advise`: finds what limits a workload, and simulates changes to the fleet that may help.
 
-use cairn_cli::interrupt::Interrupt;
-use cairn_cli::output;
-use cairn_replay::engine_model::ModelConfig;
-use cairn_replay::trace::Trace;
-use cairn_replay::{Model, Options, Run, smallest_useful};
+use cairn_page::{milliseconds, percent};
+use cairn_replay::{ENGINES_MAX, Options, Run, smallest_useful};
 use cairn_routing::PolicyConfig;
 use cairn_routing::policy::Prefix;
 use serde_json::{Map, Value, json};
 
-use super::args::ReplayArgs;
-use super::run::{one, threads, tuned};
+use super::additions::{Cache, can_split};
+use super::args::PolicyArg;
+use super::assumptions::Assumptions;
+use super::document::Part;
+use super::limits;
+use super::run::{Simulator, tuned};
 
-/// Utilization from which load is reported as a limit.
-const LOADED: f64 = 0.6;
-/// Smallest relevant improvement: share of the P90 time to first token, or of the hit rate.
+/// Smallest relevant improvement: share of the P90 time to first token.
 const RELEVANT: f64 = 0.03;
 /// Smallest relevant improvement of the hit rate by a larger cache.
 const RELEVANT_HIT: f64 = 0.01;
-/// Sizes of a host's CPU tier to choose from, in GiB: from a part of a small host's memory to more than any host has.
-const CPU_TIER_GIB: [u64; 7] = [64, 128, 256, 512, 1_024, 2_048, 4_096];
-/// Sizes of a store that all engines share, in GiB.
-const SHARED_STORE_GIB: [u64; 7] = [256, 512, 1_024, 2_048, 4_096, 8_192, 16_384];
 
 /// A simulated change of the fleet.
 struct Change {
@@ -36,7 +31,7 @@ struct Change {
 
 /// What has been found so far.
 #[derive(Default)]
-struct Advice {
+pub struct Advice {
     /// What limits the workload.
     limits: Option<String>,
     /// Whether the trace tells which prompts share a prefix. Without that, hit rates mean nothing.
@@ -49,141 +44,151 @@ struct Advice {
     metrics: Map<String, Value>,
 }
 
-/// Simulates the fleet as it is and with one change at a time, and prints the effect of each change. After an interruption, it
-/// prints the advice that is ready.
-pub fn run(trace: &Trace, args: &ReplayArgs, options: &Options, interrupt: &Interrupt) -> anyhow::Result<()> {
-    let mut advice = Advice::default();
-    let collected = collect(trace, args, options, interrupt, &mut advice);
-    // An interruption can end a step with an error; the advice before it is still valid.
-    if !interrupt.is_requested() {
-        collected?;
-    }
-    if args.json {
-        output::line(advice.into_json().to_string());
-    } else {
-        advice.print();
-    }
-    interrupt.check()
-}
-
-fn collect(
-    trace: &Trace,
-    args: &ReplayArgs,
+/// Simulates the fleet as it is and with one change at a time. After an interruption, the advice has what was ready.
+pub fn find(
+    simulator: &Simulator,
+    present: Option<&PolicyArg>,
     options: &Options,
-    interrupt: &Interrupt,
-    advice: &mut Advice,
-) -> anyhow::Result<()> {
-    let summary = trace.summary();
-    advice.knows_prefixes = summary.repeated.is_some();
+    assumptions: &Assumptions,
+    as_json: bool,
+) -> anyhow::Result<Advice> {
+    let (trace, mut advice) = (simulator.trace, Advice::default());
+    advice.knows_prefixes = assumptions.knows_prefixes;
     advice.metrics.insert("trace".into(), json!(trace.name));
     advice.metrics.insert("requests".into(), json!(trace.rows.len()));
     advice.metrics.insert("oracle_hit".into(), json!(trace.oracle_hit()));
-    advice.metrics.insert("summary".into(), json!(summary));
-    let kv = PolicyConfig::default();
-    let simulate = |task, options: &Options| one(trace, task, &kv, options, interrupt);
-    let Some(current) = simulate("simulating the fleet as it is", options)? else {
-        return Ok(());
+    advice.metrics.insert("summary".into(), json!(trace.summary()));
+    let mut collect = || {
+        let current = simulator.one("kv", &PolicyConfig::default(), options)?;
+        advice.metrics.insert("now".into(), figures(&current));
+        advice.current = Some(current.clone());
+        let larger = Options {
+            capacity_tokens: options.capacity_tokens.saturating_mul(2),
+            ..options.clone()
+        };
+        let doubled = simulator.one("twice the KV capacity", &current.parameters, &larger)?;
+        advice.metrics.insert("twice_the_capacity".into(), figures(&doubled));
+        advice.limits = Some(limits::find(simulator, options, &current, &doubled)?);
+        try_caches(
+            simulator,
+            options,
+            &current,
+            assumptions.kv_bytes_per_token,
+            &mut advice,
+        )?;
+        try_engines(simulator, options, &mut advice)?;
+        if let Some(PolicyArg { label, config }) = present.filter(|present| present.config != current.parameters) {
+            advice.changes.push(Change {
+                name: "present_policy",
+                change: format!("the present policy, {label}, in place of kv"),
+                parameters: json!({"policy": label}),
+                run: simulator.one(label, config, options)?,
+            });
+        }
+        if advice.knows_prefixes || as_json {
+            try_prefix(simulator, options, &current, &mut advice)?;
+        }
+        Ok(())
     };
-    advice.metrics.insert("now".into(), figures(&current));
-    advice.current = Some(current.clone());
-    let larger = Options {
-        capacity_tokens: options.capacity_tokens.saturating_mul(2),
-        ..options.clone()
-    };
-    let Some(doubled) = simulate("simulating twice the KV capacity", &larger)? else {
-        return Ok(());
-    };
-    advice.metrics.insert("twice_the_capacity".into(), figures(&doubled));
-    advice.limits = Some(limits(&current, &doubled, summary.repeated));
+    match collect() {
+        Err(error) if !simulator.interrupt.is_requested() => Err(error),
+        Ok(()) | Err(_) => Ok(advice),
+    }
+}
 
+fn try_caches(
+    simulator: &Simulator,
+    options: &Options,
+    current: &Run,
+    kv_bytes_per_token: u64,
+    advice: &mut Advice,
+) -> anyhow::Result<()> {
     // The JSON output always has this object. It describes the present tier unless a larger one is simulated below.
-    let mut present = figures(&current);
-    let kv_bytes_per_token = args.kv_bytes_per_token();
+    let mut present = figures(current);
     let host_tokens = options.cpu_tokens.saturating_mul(options.engines_per_host.into());
     present["gib_per_host"] = json!(host_tokens.saturating_mul(kv_bytes_per_token) >> 30);
     present["tokens_per_engine"] = json!(options.cpu_tokens);
     advice.metrics.insert("cpu_tier".into(), present);
-    // Without known prefixes, no cache can be judged.
-    if summary.repeated.is_some() {
-        let tokens = |gib: u64| (gib << 30) / kv_bytes_per_token;
-        let per_host = |gib: u64| tokens(gib) / u64::from(options.engines_per_host);
-        let cpu_tokens_max = u64::from(ModelConfig::BLOCKS_MAX) * u64::from(options.for_trace(trace).block_size);
-        let useful = |gib: &u64| (options.cpu_tokens + 1..=cpu_tokens_max).contains(&per_host(*gib));
-        let sizes: Vec<u64> = CPU_TIER_GIB.into_iter().filter(useful).collect();
-        let found = smallest_useful(&sizes, current.hit, RELEVANT_HIT, |gib| {
-            let options = Options {
-                cpu_tokens: per_host(gib),
-                ..options.clone()
-            };
-            simulate("simulating a CPU tier", &options)
-        })?;
-        advice.changes.extend(found.map(|(gib, run)| Change {
-            name: "cpu_tier",
-            change: format!("a CPU tier of {gib} GiB per host"),
-            parameters: json!({"gib_per_host": gib, "tokens_per_engine": per_host(gib)}),
-            run,
-        }));
-        let useful = |gib: &u64| tokens(*gib) > options.shared_tokens;
-        let sizes: Vec<u64> = SHARED_STORE_GIB.into_iter().filter(useful).collect();
-        let found = smallest_useful(&sizes, current.hit, RELEVANT_HIT, |gib| {
-            let options = Options {
-                shared_tokens: tokens(gib),
-                ..options.clone()
-            };
-            simulate("simulating a shared store", &options)
-        })?;
-        advice.changes.extend(found.map(|(gib, run)| Change {
-            name: "shared_store",
-            change: format!("a shared store of {gib} GiB"),
-            parameters: json!({"gib": gib, "tokens": tokens(gib)}),
-            run,
-        }));
+    if !advice.knows_prefixes {
+        return Ok(());
     }
-    let mut best_split: Option<Change> = None;
-    for prefill in splits(options) {
-        let decode = options.engines - prefill;
-        let options = Options {
-            prefill,
-            ..options.clone()
+    for cache in [Cache::CpuTier, Cache::SharedStore] {
+        let with = |gib| cache.added(options, gib, kv_bytes_per_token);
+        let sizes = cache.sizes(simulator.trace, options, kv_bytes_per_token);
+        let simulate = |gib| {
+            simulator
+                .one(&cache.words(gib, options), &current.parameters, &with(gib))
+                .map(Some)
         };
-        let Some(run) = simulate("simulating prefill and decode engines", &options)? else {
-            return Ok(());
-        };
-        if best_split
-            .as_ref()
-            .is_none_or(|best| run.ttft_ms.mean < best.run.ttft_ms.mean)
-        {
-            best_split = Some(Change {
-                name: "split",
-                change: format!("{prefill} prefill and {decode} decode engines"),
-                parameters: json!({"prefill": prefill, "decode": decode, "split_share": run.split_share}),
+        if let Some((gib, run)) = smallest_useful(&sizes, current.hit, RELEVANT_HIT, simulate)? {
+            let (name, parameters) = match cache {
+                Cache::CpuTier => (
+                    "cpu_tier",
+                    json!({"gib_per_host": gib, "tokens_per_engine": with(gib).cpu_tokens}),
+                ),
+                Cache::SharedStore => ("shared_store", json!({"gib": gib, "tokens": with(gib).shared_tokens})),
+            };
+            advice.changes.push(Change {
+                name,
+                change: cache.words(gib, options),
+                parameters,
                 run,
             });
         }
     }
-    advice.changes.extend(best_split);
-    let wider = Options {
-        engines: options.engines + 1,
-        ..options.clone()
-    };
-    let Some(run) = simulate("simulating one more engine", &wider)? else {
-        return Ok(());
-    };
-    advice.changes.push(Change {
-        name: "one_engine_more",
-        change: "one more engine".to_owned(),
-        parameters: json!({}),
-        run,
-    });
+    Ok(())
+}
 
-    if !advice.knows_prefixes && !args.json {
-        return Ok(());
+fn try_engines(simulator: &Simulator, options: &Options, advice: &mut Advice) -> anyhow::Result<()> {
+    let (kv, mut tried) = (PolicyConfig::default(), Vec::new());
+    for prefill in splits(options) {
+        let decode = options.engines - prefill;
+        let run = simulator.one(
+            "a split",
+            &kv,
+            &Options {
+                prefill,
+                ..options.clone()
+            },
+        )?;
+        tried.push(Change {
+            name: "split",
+            change: format!("{prefill} prefill and {decode} decode engines"),
+            parameters: json!({"prefill": prefill, "decode": decode, "split_share": run.split_share}),
+            run,
+        });
     }
+    let best = tried
+        .into_iter()
+        .min_by(|a, b| a.run.ttft_ms.mean.total_cmp(&b.run.ttft_ms.mean));
+    advice.changes.extend(best);
+    if options.engines < ENGINES_MAX {
+        let wider = Options {
+            engines: options.engines + 1,
+            ..options.clone()
+        };
+        advice.changes.push(Change {
+            name: "one_engine_more",
+            change: "one more engine".to_owned(),
+            parameters: json!({}),
+            run: simulator.one("kv", &kv, &wider)?,
+        });
+    }
+    Ok(())
+}
+
+fn try_prefix(simulator: &Simulator, options: &Options, current: &Run, advice: &mut Advice) -> anyhow::Result<()> {
+    simulator.progress.clear();
     let prefix = PolicyConfig::by_name("prefix")?;
-    let prefix = tuned(trace, "prefix", &prefix, options, threads(args), interrupt)?;
-    let Some(best_prefix) = one(trace, "simulating the prefix policy", &prefix, options, interrupt)? else {
-        return Ok(());
-    };
+    let prefix = tuned(
+        simulator.trace,
+        "prefix",
+        &prefix,
+        options,
+        simulator.threads,
+        simulator.interrupt,
+    )?;
+    let best_prefix = simulator.one("prefix", &prefix, options)?;
     let PolicyConfig::Prefix(Prefix {
         prefix_length,
         concurrency_threshold,
@@ -212,8 +217,7 @@ fn collect(
 fn splits(options: &Options) -> Vec<u32> {
     let mut counts = vec![options.engines.div_ceil(4), options.engines / 2];
     counts.dedup();
-    let possible = options.model == Model::Default && !options.scenario.changes_fleet();
-    counts.retain(|prefill| possible && (1..options.engines).contains(prefill));
+    counts.retain(|prefill| can_split(options) && (1..options.engines).contains(prefill));
     counts
 }
 
@@ -222,7 +226,7 @@ fn figures(run: &Run) -> Value {
 }
 
 impl Advice {
-    fn into_json(mut self) -> Value {
+    pub fn into_json(mut self) -> Value {
         let effects = self
             .current
             .iter()
@@ -240,66 +244,41 @@ impl Advice {
         Value::Object(self.metrics)
     }
 
-    fn print(&self) {
-        self.limits.iter().for_each(output::line);
+    pub fn parts(&self, assumptions: &Assumptions) -> Vec<Part> {
+        let mut parts = Vec::from_iter(self.limits.clone().map(Part::Verdict));
+        parts.extend(assumptions.parts());
         if let Some(current) = &self.current {
             let row = |change: &str, run: &Run| {
+                let longer = run.ttft_ms.p90 / current.ttft_ms.p90.max(f64::MIN_POSITIVE) - 1.0;
+                let cached = if self.knows_prefixes {
+                    percent(run.hit)
+                } else {
+                    "-".to_owned()
+                };
                 vec![
                     change.to_owned(),
-                    match self.knows_prefixes {
-                        true => format!("{:.1}", run.hit * 100.0),
-                        false => "-".to_owned(),
-                    },
-                    format!("{:.0}", run.ttft_ms.p50),
-                    format!("{:.0}", run.ttft_ms.p90),
-                    format!(
-                        "{:+.0} %",
-                        (run.ttft_ms.p90 / current.ttft_ms.p90.max(f64::MIN_POSITIVE) - 1.0) * 100.0
-                    ),
+                    cached,
+                    milliseconds(run.ttft_ms.p50),
+                    milliseconds(run.ttft_ms.p90),
+                    format!("{:+.0} %", longer * 100.0),
                 ]
             };
-            let title = ["WITH", "HIT %", "P50 ms", "P90 ms", "P90"].map(str::to_owned).to_vec();
-            let mut rows = vec![title, row("the fleet as it is", current)];
+            let header = ["With", "Cached", "Half start within", "90 % start within", "Change"];
+            let mut rows = vec![
+                header.map(str::to_owned).to_vec(),
+                row("kv on the fleet as it is", current),
+            ];
             rows.extend(self.changes.iter().map(|change| row(&change.change, &change.run)));
-            output::line("");
-            output::table(&rows);
-            output::line("");
+            parts.extend([Part::Heading("One change at a time".into()), Part::Table(rows)]);
         }
-        self.prefix.iter().for_each(output::line);
+        parts.extend(self.prefix.clone().map(Part::Text));
+        if self.current.as_ref().is_some_and(|run| run.goodput.is_none()) {
+            parts.push(Part::Text(
+                "For an answer in engines, add your targets, such as --slo-ttft 2s --slo-tpot 50ms.".into(),
+            ));
+        }
+        parts
     }
-}
-
-/// What limits the hit rate and the latency: tokens that no earlier prompt had, too little memory, too much load, or
-/// uneven load. `repeated` is the share of prompt tokens that earlier prompts had, if the trace shows it.
-fn limits(current: &Run, doubled: &Run, repeated: Option<f64>) -> String {
-    let mut out = match repeated {
-        Some(repeated) => format!(
-            "{:.1} % of prompt tokens are seen for the first time and can't be cached; kv finds {:.1} % of the others in a cache",
-            (1.0 - repeated) * 100.0,
-            current.oracle_fraction * 100.0
-        ),
-        None => "the trace has no prompts or block ids, so the use of caches can't be judged".to_owned(),
-    };
-    if repeated.is_some_and(|repeated| doubled.hit - current.hit > RELEVANT * repeated) {
-        out += &format!(
-            "; memory is a limit: twice the KV capacity would raise the hit rate from {:.1} to {:.1} %",
-            current.hit * 100.0,
-            doubled.hit * 100.0
-        );
-    }
-    if current.utilisation > LOADED {
-        out += &format!(
-            "; load is a limit: engines are busy {:.0} % of the time",
-            current.utilisation * 100.0
-        );
-    }
-    if current.work_max_over_mean > 1.0 + 2.0 * RELEVANT && current.utilisation > 0.4 {
-        out += &format!(
-            "; load is uneven: the busiest engine does {:.2} times the mean work",
-            current.work_max_over_mean
-        );
-    }
-    out
 }
 
 /// The effect of a change in words.

@@ -2,19 +2,20 @@
 
 use std::cell::{Cell, OnceCell};
 use std::num::NonZeroUsize;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 use cairn_cli::progress::Progress;
 use cairn_cli::{TraceOptions, open_trace, time};
-use cairn_replay::engine_model::{Micros, Profile, Timing};
+use cairn_replay::engine_model::Micros;
 use cairn_replay::trace::{TimeUnit, Trace};
 use cairn_replay::{Model, Options, Scenario, SplitRule};
-use cairn_routing::PolicyConfig;
+use cairn_routing::{PolicyConfig, TargetShare};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
 
 use super::autoscale::AutoscaleArgs;
+use super::fleet::Fleet;
 
 /// Maximum number of seeds: more would hardly narrow the confidence intervals.
 const SEEDS_MAX: u64 = 100;
@@ -33,16 +34,19 @@ pub struct ReplayArgs {
     #[arg(long, value_name = "FILE|synthetic:NAME", required_unless_present_any = ["show_model", "list_profiles", "verify"])]
     pub trace: Option<String>,
     /// Policies to simulate; `cairn policy --help` describes them. The report compares the others with the first one. Set
-    /// parameters as in prefix:prefix_length=4096:concurrency_threshold=16.
-    #[arg(long, value_name = "A,B,...", default_value = "kv,prefix,random")]
-    policies: String,
-    /// Number of engines at the start.
-    #[arg(long, value_name = "N", default_value_t = 8)]
-    engines: u32,
-    /// GPU cache size of each engine, in KV tokens. Default: that of the profile in --timing, or else 3000000.
+    /// parameters as in prefix:prefix_length=4096:concurrency_threshold=16. Default: kv and the present policy, or else kv,prefix,random.
+    #[arg(long, value_name = "A,B,...")]
+    policies: Option<String>,
+    /// The policy that routes these requests today, such as least-requests. Default: the recorded one.
+    #[arg(long, value_name = "POLICY")]
+    present_policy: Option<String>,
+    /// Number of engines at the start. Default: the recorded number, or else 8.
+    #[arg(long, value_name = "N")]
+    pub engines: Option<u32>,
+    /// GPU cache size of each engine, in KV tokens. Default: that of the profile in --timing, the recorded one, or else 3000000.
     #[arg(long, value_name = "TOKENS")]
-    capacity_tokens: Option<u64>,
-    /// Sequence slots of each engine: the most requests that it runs at the same time. Default: 256.
+    pub capacity_tokens: Option<u64>,
+    /// Sequence slots of each engine: the most requests that it runs at the same time. Default: the recorded number, or else 256.
     #[arg(long, value_name = "N")]
     max_num_seqs: Option<u32>,
     /// Tell the routers the number of slots, as SGLang does. Otherwise they learn it, as with vLLM.
@@ -53,7 +57,7 @@ pub struct ReplayArgs {
     no_stream: bool,
     /// Request rate relative to the recorded one.
     #[arg(long, value_name = "X", default_value_t = 1.0)]
-    speed: f64,
+    pub speed: f64,
     /// Unit of the trace's times if they are numbers: d, s, ms, us or ns. By default, the report's first line names the assumed one.
     #[arg(long, value_name = "UNIT")]
     time_unit: Option<TimeUnit>,
@@ -71,7 +75,7 @@ pub struct ReplayArgs {
     seeds: Option<u64>,
     /// What happens to the fleet during the trace.
     #[arg(long, value_name = "NAME", default_value = "steady", value_parser = PossibleValuesParser::new(Scenario::NAMES))]
-    scenario: String,
+    pub scenario: String,
     /// Number of prefill engines, for disaggregated serving: they only compute prompts and transfer the blocks to a decode
     /// engine. Needs --decode, replaces --engines.
     #[arg(long, value_name = "N", requires = "decode", conflicts_with_all = ["engines", "advise"], value_parser = clap::value_parser!(u32).range(1..))]
@@ -103,9 +107,9 @@ pub struct ReplayArgs {
     #[arg(long, conflicts_with = "show_model")]
     pub list_profiles: bool,
     /// Costs of the default engine model: a profile such as llama-70b-fp8-4xh100, which also sets the cache size, or a file
-    /// written by `cairn calibrate --output`.
+    /// written by `cairn calibrate --output` or `cairn record`. Default: TRACE.fleet.json if it exists, or else llama-70b-8gpu.
     #[arg(long, value_name = "PROFILE|FILE")]
-    timing: Option<PathBuf>,
+    pub timing: Option<PathBuf>,
     /// Tokens per engine block; default: the trace's block size, limited to 16-128 for the default model.
     #[arg(long, value_name = "TOKENS")]
     block_size: Option<u32>,
@@ -123,10 +127,10 @@ pub struct ReplayArgs {
     engines_per_host: u32,
     /// Bytes of KV cache per token, for sizes in GiB. Default: that of the profile in --timing, or else 327680 (Llama-70B in 16 bits).
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..=1 << 30))]
-    kv_bytes_per_token: Option<u64>,
-    /// Number of routers.
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    routers: u32,
+    pub kv_bytes_per_token: Option<u64>,
+    /// Number of routers. Default: the recorded number, or else 1.
+    #[arg(long, value_name = "N")]
+    routers: Option<u32>,
     /// Milliseconds until the routers know of a cache change in an engine.
     #[arg(long, value_name = "MS", default_value_t = 50)]
     index_lag_ms: u64,
@@ -160,9 +164,13 @@ pub struct ReplayArgs {
     /// The same for the time of each output token, such as 40ms. With both, a request has to meet both.
     #[arg(long, value_name = "TIME", value_parser = time, group = "slo")]
     slo_tpot: Option<Micros>,
+    /// Share of the requests that has to be in time, such as 0.95 or 95%, for every number of engines: with --slo-ttft, --advise and
+    /// --autoscale. Routers have it as `queue.target_share`. Default: 0.9.
+    #[arg(long, alias = "slo-share", value_name = "SHARE")]
+    pub target_share: Option<TargetShare>,
     /// With --slo-ttft or --slo-tpot, don't search for the number of engines.
     #[arg(long, requires = "slo")]
-    no_sizing: bool,
+    pub no_sizing: bool,
     /// Let so many users work through the trace's conversations. Each waits for an answer before the next turn.
     #[arg(long, default_value_t = 0)]
     users: u32,
@@ -175,8 +183,8 @@ pub struct ReplayArgs {
     /// Compare two policies metric by metric, with confidence intervals. Replaces --policies.
     #[arg(long, value_name = "A,B", conflicts_with = "policies")]
     pub compare: Option<String>,
-    /// Report what limits this workload, and what a CPU tier, a shared store, prefill and decode engines, or one more engine would
-    /// bring; with the smallest sizes that bring most of the gain.
+    /// With --slo-ttft and --slo-tpot, report how many engines the present policy needs, and how many with kv, a CPU tier, a shared store,
+    /// or prefill and decode engines; then the settings for the best choice. Without targets, report what limits the given fleet.
     #[arg(long, conflicts_with_all = ["compare", "policies", "tune"])]
     pub advise: bool,
     /// Repeat the routing decisions of this file and report differences. The file has JSON lines, or the response of a
@@ -194,9 +202,6 @@ pub struct ReplayArgs {
     pub json: bool,
 }
 
-/// KV bytes per token of a 70B model with grouped-query attention: 2 x 80 layers x 8 heads x 128 x 2 bytes.
-const KV_BYTES_PER_TOKEN: u64 = 327_680;
-
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum ModelName {
     Default,
@@ -204,6 +209,7 @@ enum ModelName {
 }
 
 /// A policy of the command line.
+#[derive(Clone)]
 pub struct PolicyArg {
     /// As written, with its parameters.
     pub label: String,
@@ -218,7 +224,7 @@ impl ReplayArgs {
         let progress: OnceCell<Progress> = OnceCell::new();
         let last = Cell::new(0);
         let on_read = |read: u64, size: u64| {
-            let progress = progress.get_or_init(|| Progress::new("reading", size));
+            let progress = progress.get_or_init(|| Progress::new("reading", size).logged());
             progress.add(read - last.replace(read));
         };
         let options = TraceOptions {
@@ -246,30 +252,17 @@ impl ReplayArgs {
         self.slo_ttft.or(self.slo_tpot).is_some() && !self.no_sizing
     }
 
-    /// The profile that `--timing` names. A file of the same name has priority.
-    fn profile(&self) -> Option<Profile> {
-        let name = self.timing.as_deref().filter(|path| !path.is_file())?;
-        name.to_str()?.parse().ok()
-    }
-
-    /// The costs that `--timing` names.
-    pub fn timing(&self) -> anyhow::Result<Option<Timing>> {
-        match self.profile() {
-            Some(profile) => Ok(Some(profile.timing)),
-            None => self.timing.as_deref().map(read_timing).transpose(),
-        }
-    }
-
-    /// Bytes of KV cache per token.
-    pub fn kv_bytes_per_token(&self) -> u64 {
-        let of_profile = || Some(self.profile()?.kv_bytes_per_token);
-        self.kv_bytes_per_token
-            .or_else(of_profile)
-            .unwrap_or(KV_BYTES_PER_TOKEN)
+    /// The policy of today's routers, if it is known.
+    pub fn present_policy(&self, fleet: &Fleet) -> anyhow::Result<Option<PolicyArg>> {
+        let Some(label) = self.present_policy.clone().or_else(|| fleet.policy_label()) else {
+            return Ok(None);
+        };
+        let config = PolicyConfig::from_label(&label).context("--present-policy is invalid")?;
+        Ok(Some(PolicyArg { label, config }))
     }
 
     /// The options of the simulation, validated.
-    pub fn options(&self) -> anyhow::Result<Options> {
+    pub fn options(&self, fleet: &Fleet) -> anyhow::Result<Options> {
         if let Some(seeds) = self.seeds.filter(|seeds| !(1..=SEEDS_MAX).contains(seeds)) {
             bail!("--seeds is {seeds}; use 1 to {SEEDS_MAX}");
         }
@@ -294,16 +287,15 @@ impl ReplayArgs {
                 "--autoscale follows targets only with the queue; leave out --no-queue, or use --slo-ttft and --slo-tpot"
             );
         }
-        let defaults = Options::default();
-        let capacity_tokens = self.capacity_tokens.or_else(|| self.profile()?.capacity_tokens);
+        let defaults = fleet.options();
         let options = Options {
             engines: match (self.prefill, self.decode) {
                 (Some(prefill), Some(decode)) => prefill.saturating_add(decode),
-                (Some(_) | None, _) => self.engines,
+                (Some(_) | None, _) => self.engines.unwrap_or(defaults.engines),
             },
             prefill: self.prefill.unwrap_or(0),
             split: self.split,
-            capacity_tokens: capacity_tokens.unwrap_or(defaults.capacity_tokens),
+            capacity_tokens: self.capacity_tokens.unwrap_or(defaults.capacity_tokens),
             block_size: self.block_size.unwrap_or(0),
             max_num_seqs: self.max_num_seqs.unwrap_or(defaults.max_num_seqs),
             slots_known: self.slots_known,
@@ -312,10 +304,10 @@ impl ReplayArgs {
                 ModelName::Default => Model::Default,
                 ModelName::Reference => Model::Reference,
             },
-            timing: self.timing()?,
+            target_share: self.target_share.unwrap_or_default(),
             cpu_tokens: self.cpu_tokens,
             engines_per_host: self.engines_per_host,
-            routers: self.routers,
+            routers: self.routers.unwrap_or(defaults.routers),
             index_lag: Micros(self.index_lag_ms.saturating_mul(1_000)),
             scenario: Scenario::by_name(&self.scenario).context("--scenario is unknown")?,
             window: Micros(self.window_s.max(1).saturating_mul(1_000_000)),
@@ -328,22 +320,31 @@ impl ReplayArgs {
             deadline: self.deadline,
             target_tpot: self.target_tpot,
             autoscaler,
-            slo_ttft: self.slo_ttft.or(autoscaler.and(self.target_ttft)),
+            slo_ttft: self.slo_ttft.or(self.target_ttft),
             slo_tpot: self.slo_tpot.or(self.target_tpot),
             users: self.users,
             duration: self.duration,
             ..defaults
         };
-        options.validate()?;
+        match fleet.recording() {
+            Some(recording) => options
+                .validate()
+                .with_context(|| format!("cannot simulate the fleet of {} with these options", recording.file))?,
+            None => options.validate()?,
+        }
         Ok(options)
     }
 
     /// The policies to simulate; naming one twice is an error.
-    pub fn policies(&self) -> anyhow::Result<Vec<PolicyArg>> {
+    pub fn policies(&self, present: Option<&PolicyArg>) -> anyhow::Result<Vec<PolicyArg>> {
         let mut policies: Vec<PolicyArg> = Vec::new();
+        let usual = match present.filter(|present| present.label != "kv") {
+            Some(present) => format!("kv,{}", present.label),
+            None => "kv,prefix,random".to_owned(),
+        };
         let (option, names) = match &self.compare {
             Some(names) => ("--compare", names),
-            None => ("--policies", &self.policies),
+            None => ("--policies", self.policies.as_ref().unwrap_or(&usual)),
         };
         for label in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
             if policies.iter().any(|other| other.label == label) {
@@ -376,17 +377,4 @@ fn split_rule(text: &str) -> Result<SplitRule, String> {
             .map(SplitRule::Above)
             .map_err(|_| "use auto, never, or a number of tokens".to_owned()),
     }
-}
-
-fn read_timing(file: &Path) -> anyhow::Result<Timing> {
-    let text = std::fs::read_to_string(file).with_context(|| {
-        let (name, profiles) = (file.display(), Profile::names());
-        format!("cannot read --timing {name}; name a file, or one of the profiles {profiles}")
-    })?;
-    serde_json::from_str(&text).with_context(|| {
-        format!(
-            "--timing {} is invalid; use a file written by `cairn calibrate --output`",
-            file.display()
-        )
-    })
 }

@@ -8,8 +8,8 @@ use serde_json::json;
 use super::args::ReplayArgs;
 
 /// Runs the command.
-pub fn show(args: &ReplayArgs) -> anyhow::Result<()> {
-    let timing = match args.timing()? {
+pub fn show(args: &ReplayArgs, timing: Option<Timing>) -> anyhow::Result<()> {
+    let timing = match timing {
         None if args.trace.is_some() => args.open()?.timing,
         given => given,
     };

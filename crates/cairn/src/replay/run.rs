@@ -2,10 +2,10 @@
 
 use std::num::NonZeroUsize;
 use std::ops::ControlFlow;
-use std::sync::Mutex;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::output;
 use cairn_cli::progress::Progress;
@@ -14,12 +14,33 @@ use cairn_replay::{Options, Run, best, grid};
 use cairn_routing::PolicyConfig;
 
 use super::args::{PolicyArg, ReplayArgs};
+use super::document::counted;
 
 /// One simulation to run.
 struct Job {
     label: String,
     config: PolicyConfig,
     seed: u64,
+}
+
+impl Job {
+    fn run(&self, trace: &Trace, options: &Options, progress: &Progress, interrupt: &Interrupt) -> anyhow::Result<Run> {
+        let mut before = 0;
+        let mut on_progress = |done: usize| {
+            progress.add(done.saturating_sub(before) as u64);
+            before = done;
+            if interrupt.is_requested() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        };
+        let run = cairn_replay::run_until(trace, &self.config, self.seed, options, &mut on_progress)?;
+        Ok(Run {
+            policy: self.label.clone(),
+            ..run
+        })
+    }
 }
 
 /// Runs all policies with all seeds; with `--tune` each with its best parameters. After an interruption, a policy without a
@@ -70,27 +91,52 @@ pub fn all(
 }
 
 /// Number of simulations that run in parallel.
-pub fn threads(args: &ReplayArgs) -> usize {
+fn threads(args: &ReplayArgs) -> usize {
     args.threads
         .or_else(|| std::thread::available_parallelism().ok())
         .map_or(1, NonZeroUsize::get)
 }
 
-/// One simulation with the first seed. `None` if it was interrupted. `task` is its name in the progress bar.
-pub fn one(
-    trace: &Trace,
-    task: &str,
-    config: &PolicyConfig,
-    options: &Options,
-    interrupt: &Interrupt,
-) -> anyhow::Result<Option<Run>> {
-    let job = Job {
-        label: config.name().to_owned(),
-        config: config.clone(),
-        seed: 1,
-    };
-    let runs = run_all(trace, task, &[job], options, 1, interrupt)?;
-    Ok(runs.into_iter().next().filter(|run| run.simulated >= 1.0))
+/// Runs the single simulations of a search, with one display of progress for all of them.
+pub struct Simulator<'a> {
+    pub trace: &'a Trace,
+    pub threads: usize,
+    pub interrupt: &'a Interrupt,
+    pub progress: Progress,
+    started: AtomicUsize,
+}
+
+impl<'a> Simulator<'a> {
+    pub fn new(trace: &'a Trace, args: &ReplayArgs, interrupt: &'a Interrupt) -> Self {
+        Self {
+            trace,
+            threads: threads(args),
+            interrupt,
+            progress: Progress::counter("").logged(),
+            started: AtomicUsize::new(0),
+        }
+    }
+
+    /// One simulation with the first seed. An interruption is an error.
+    pub fn one(&self, task: &str, config: &PolicyConfig, options: &Options) -> anyhow::Result<Run> {
+        self.one_of(self.trace, task, config, options)
+    }
+
+    /// The same for another trace.
+    pub fn one_of(&self, trace: &Trace, task: &str, config: &PolicyConfig, options: &Options) -> anyhow::Result<Run> {
+        self.interrupt.check()?;
+        let number = self.started.fetch_add(1, Ordering::Relaxed) + 1;
+        let engines = counted(options.engines, "engine");
+        self.progress
+            .rename(format!("simulation {number}: {task}, {engines}; requests so far"));
+        let job = Job {
+            label: config.name().to_owned(),
+            config: config.clone(),
+            seed: 1,
+        };
+        let run = job.run(trace, options, &self.progress, self.interrupt)?;
+        self.interrupt.check().map(|()| run)
+    }
 }
 
 /// The parameters with the lowest P90 time to first token. A policy without parameters is returned as it is.
@@ -156,43 +202,34 @@ fn run_all(
     threads: usize,
     interrupt: &Interrupt,
 ) -> anyhow::Result<Vec<Run>> {
-    let progress = Progress::new(task, (trace.rows.len() * jobs.len()) as u64);
+    let progress = Progress::new(task, (trace.rows.len() * jobs.len()) as u64).logged();
+    in_parallel(jobs, threads, interrupt, |job| {
+        job.run(trace, options, &progress, interrupt)
+    })
+}
+
+/// The results of `work` in the order of the `items`. After an interruption, only those that are ready.
+pub fn in_parallel<T: Sync, R: Send + Sync>(
+    items: &[T],
+    threads: usize,
+    interrupt: &Interrupt,
+    work: impl Fn(&T) -> anyhow::Result<R> + Sync,
+) -> anyhow::Result<Vec<R>> {
     let next = AtomicUsize::new(0);
-    let results: Mutex<Vec<Option<anyhow::Result<Run>>>> = Mutex::new(jobs.iter().map(|_| None).collect());
+    let slots: Vec<_> = items.iter().map(|item| (item, OnceLock::new())).collect();
     std::thread::scope(|scope| {
-        for _ in 0..threads.min(jobs.len()) {
+        for _ in 0..threads.min(items.len()) {
             scope.spawn(|| {
-                while let Some((at, job)) = {
-                    let at = next.fetch_add(1, Ordering::Relaxed);
-                    jobs.get(at).map(|job| (at, job)).filter(|_| !interrupt.is_requested())
-                } {
-                    let mut before = 0;
-                    let mut on_progress = |done: usize| {
-                        progress.add((done - before) as u64);
-                        before = done;
-                        if interrupt.is_requested() {
-                            ControlFlow::Break(())
-                        } else {
-                            ControlFlow::Continue(())
-                        }
-                    };
-                    let run = cairn_replay::run_until(trace, &job.config, job.seed, options, &mut on_progress);
-                    let run = run.map(|run| Run {
-                        policy: job.label.clone(),
-                        ..run
-                    });
-                    if let Ok(mut results) = results.lock() {
-                        results[at] = Some(run.map_err(anyhow::Error::from));
-                    }
+                while !interrupt.is_requested()
+                    && let Some((item, result)) = slots.get(next.fetch_add(1, Ordering::Relaxed))
+                {
+                    result.get_or_init(|| work(item));
                 }
             });
         }
     });
-    progress.clear();
-    let results = results.into_inner().map_err(|_| anyhow!("a simulation panicked"))?;
+    let results = slots.into_iter().filter_map(|(_, result)| result.into_inner());
     results
-        .into_iter()
-        .filter(|run| run.is_some() || !interrupt.is_requested())
-        .map(|run| run.unwrap_or_else(|| Err(anyhow!("a simulation returned no result"))))
+        .filter(|result| result.is_ok() || !interrupt.is_requested())
         .collect()
 }

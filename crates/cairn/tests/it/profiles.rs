@@ -14,7 +14,7 @@ fn profile_gives_a_replay_its_costs_and_cache_size() {
     let folder = tempfile::tempdir().unwrap();
     let file = write_file(&folder, "costs.json", profile["timing"].to_string());
     let replay = "replay --trace synthetic:sagemaker-8k --requests 400 --engines 1 --speed 0.1 --policies random --seeds 1 --json";
-    let with = |more: &[&str]| run(&words(replay, more));
+    let with = |more: &[&str]| run_json(&words(replay, more))["runs"].take();
     let named = with(&["--timing", PROFILE]);
     assert_eq!(named, with(&["--timing", &file, "--capacity-tokens", "301810"]));
     let smaller = with(&["--timing", PROFILE, "--capacity-tokens", "20000"]);

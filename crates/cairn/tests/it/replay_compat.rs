@@ -10,8 +10,9 @@ fn advice_always_has_cpu_tier_and_prefix() {
     let file = folder.path().join("trace");
     let table = "timestamp,input,output\n0,10,1\n1500,20,2\n";
     let blocks = r#"{"timestamp":0,"input_length":512,"output_length":1,"hash_ids":[1]}"#;
+    let page = format!("--html={}", folder.path().join("page").display());
     // No tier can help the table, and none is larger than the second fleet's.
-    for (trace, more) in [(table, "--html=ignored"), (blocks, "--cpu-tokens=5000")] {
+    for (trace, more) in [(table, page.as_str()), (blocks, "--cpu-tokens=5000")] {
         std::fs::write(&file, trace).unwrap();
         let command = "replay --advise --json --capacity-tokens=2000 --kv-bytes-per-token=1000000000 --trace";
         let args: Vec<&str> = command.split(' ').chain([file.to_str().unwrap(), more]).collect();

@@ -113,6 +113,7 @@ impl Routers {
                 targets: Targets {
                     first_token: options.target.map(time),
                     output_token: options.target_tpot.map(time),
+                    share: options.target_share,
                 },
                 ..QueueLimits::default()
             }));

@@ -104,7 +104,9 @@ fn day_settles_without_oscillation_and_saves_engine_hours() {
     let hours = format!(" {:.1} ", scaling.engine_hours);
     let report = Report::new(&trace, vec![run]);
     assert!(report.table().contains("engine hours") && report.table().contains(&hours));
-    assert!(report.html().contains("Engines over time") && !report.html().contains("NaN"));
+    assert!(
+        crate::replay::html(&report).contains("Engines over time") && !crate::replay::html(&report).contains("NaN")
+    );
 }
 
 /// The same requests, with and without a scale-out after five minutes.

@@ -291,6 +291,12 @@ fn engines_load_blocks_of_others_from_shared_store() {
     assert_eq!(json(&large), json(&with(10_000_000)));
 }
 
+pub fn html(report: &Report) -> String {
+    let mut page = cairn_page::Page::new(&report.trace);
+    report.add_to(&mut page);
+    page.finish()
+}
+
 #[test]
 fn html_report_is_self_contained_and_escaped() {
     let mut trace = contexts(200);
@@ -301,7 +307,7 @@ fn html_report_is_self_contained_and_escaped() {
     };
     let mut report = run(&trace, &["kv", "prefix"], &options);
     report.runs[1].policy = "prefix<b>".into();
-    let page = report.html();
+    let page = html(&report);
     assert!(page.starts_with("<!doctype html>") && page.ends_with("</body></html>\n"));
     for loaded in [
         "<script", "<link", "<img", "src=", "href=", "url(", "http:", "https:", "@import", "<b>",
@@ -309,12 +315,11 @@ fn html_report_is_self_contained_and_escaped() {
         assert!(!page.contains(loaded), "{loaded}");
     }
     assert!(page.contains("&lt;script&gt;alert") && page.contains("prefix&lt;b&gt;"));
-    // Four plots (two distributions, P90 over time, hits over time), each with a line per policy; the fleet change is
-    // marked.
-    assert_eq!(page.matches("<svg").count(), 4);
-    assert_eq!(page.matches("<polyline").count(), 8);
+    // Two distributions, P90 and hits over time, and the work by engine. Each has a line and a key for each policy.
+    assert_eq!(page.matches("<figure").count(), 5);
+    assert_eq!(page.matches("<polyline").count(), 20);
     assert_eq!(page.matches("fleet changes").count(), 2);
-    assert!(page.contains("title=\"engine 3: ") && page.contains("Reasons for routing decisions"));
+    assert!(page.contains(" at 3</title>") && page.contains("Reasons for routing decisions"));
     assert!(!page.contains("NaN") && !page.contains("inf"));
 }
 

@@ -36,7 +36,7 @@ fn times_follow_from_the_steps() {
         cells,
         ["10.0", "10.0", "10.0", "10.0", "110.0", "1010.0", "1010.0", "376.7"]
     );
-    let page = report.html();
+    let page = crate::replay::html(&report);
     assert!(page.contains("time per output token, ms") && page.contains("time of the whole response, ms"));
     let first = |name: &str| {
         report
@@ -72,5 +72,5 @@ fn model_without_decoding_has_no_time_per_token() {
     let run = &report.runs[0];
     assert_eq!((run.tpot_ms, run.e2e_ms), (None, run.ttft_ms));
     assert!(report.compare().iter().all(|one| !one.figure.starts_with("tpot")));
-    assert!(!report.html().contains("per output token"));
+    assert!(!crate::replay::html(&report).contains("per output token"));
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_routing::{Micros, Targets};
+use cairn_routing::{Micros, TargetShare, Targets};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -19,12 +19,15 @@ pub struct QueueConfig {
     /// none is held for the working set.
     pub refuse_when_full: bool,
     /// Time in ms within which a request should have its first token. Those that can still meet it go first, and the late ones keep a
-    /// tenth of the engines' time. It refuses nothing. `cairn_router_engines_needed` then counts the engines with which nine requests
-    /// in ten meet it. 0: no target.
+    /// tenth of the engines' time. It refuses nothing. `cairn_router_engines_needed` then counts the engines with which `target_share` of
+    /// the requests meet it. 0: no target.
     pub target_ttft_ms: u64,
     /// Mean time in ms that a response should take for each token after its first. Requests then go where they make the fewest responses
     /// miss it, and long prompts may wait for that. `cairn_router_engines_needed` counts it too. 0: no target.
     pub target_tpot_ms: u64,
+    /// Share of the requests that should meet the targets, from 0.01 to 1. It changes only `cairn_router_engines_needed`.
+    #[schemars(with = "f64")]
+    pub target_share: TargetShare,
     /// Targets by the name of a class, such as `{ batch = { target_ttft_ms = 0, target_tpot_ms = 0 } }`. They replace those of the pool.
     #[schemars(with = "serde_json::Value")]
     pub class_targets: BTreeMap<String, TargetsConfig>,
@@ -67,6 +70,7 @@ impl TargetsConfig {
         Targets {
             first_token: self.target_ttft_ms.map_or(general.first_token, time),
             output_token: self.target_tpot_ms.map_or(general.output_token, time),
+            share: general.share,
         }
     }
 }
@@ -78,7 +82,10 @@ impl QueueConfig {
             target_ttft_ms,
             target_tpot_ms,
         }
-        .over(Targets::default())
+        .over(Targets {
+            share: self.target_share,
+            ..Targets::default()
+        })
     }
 }
 
@@ -90,6 +97,7 @@ impl Default for QueueConfig {
             refuse_when_full: false,
             target_ttft_ms: 0,
             target_tpot_ms: 0,
+            target_share: TargetShare::default(),
             class_targets: BTreeMap::new(),
             deadline_ms: 0,
             max_wait_ms: 3_600_000,

@@ -59,9 +59,10 @@ pub(crate) fn targets_out_of_reach(demand: &Demand, config: &Config, pool: &str)
     let sizing = demand.for_targets.unwrap_or_default();
     let first_token = sizing.least_first_token.map(|least| {
         format!(
-            "{} is out of reach: on idle engines, one prompt in ten takes {:.0} ms or more",
+            "{} is out of reach: on idle engines, it takes {:.0} ms until {} of the prompts have their first token",
             setting("target_ttft_ms", own.target_ttft_ms, config.queue.target_ttft_ms),
-            least.ms()
+            least.ms(),
+            config.queue.target_share
         )
     });
     let output_token = sizing.least_output_token.map(|least| {

@@ -30,7 +30,7 @@ impl Sizer<'_> {
     /// `None` without any target.
     fn targets(&self, pool: &str) -> Option<Targets> {
         Some(*self.queues.targets.get(pool).unwrap_or(&self.queues.limits?.targets))
-            .filter(|targets| *targets != Targets::default())
+            .filter(|targets| targets.first_token.or(targets.output_token).is_some())
     }
 
     /// The arrivals of a pool; `None` without any target.

@@ -1,11 +1,10 @@
-//! The fewest workers with which nine requests in ten meet the targets, by queueing theory and the model of one worker.
+//! The fewest workers with which enough requests meet the targets, by queueing theory and the model of one worker.
 
 use super::arrivals::Workload;
+use super::share::TargetShare;
 use crate::model::speeds::STEP_TOKENS;
 use crate::{Micros, Speeds};
 
-/// Share of the requests that may miss a target.
-const LATE_SHARE: f64 = 0.1;
 /// The most that a worker may use of its time, slots and memory. An autoscaler tolerates a tenth more.
 const USE_MAX: f64 = 0.85;
 /// Targets ask for at most this multiple of the workers that carry the load.
@@ -28,6 +27,8 @@ pub struct Targets {
     pub first_token: Option<Micros>,
     /// Mean time for each later token of a response.
     pub output_token: Option<Micros>,
+    /// The share of the requests that should meet both.
+    pub share: TargetShare,
 }
 
 /// What the targets need.
@@ -37,7 +38,7 @@ pub struct Sizing {
     pub workers: f64,
     /// Workers that only prefill, and those that decode; `None` if the pool doesn't split requests.
     pub by_role: Option<[f64; 2]>,
-    /// Set if the target for the first token can't be met: the 90th percentile on idle workers.
+    /// Set if the target for the first token can't be met: the time that the target share meets on idle workers.
     pub least_first_token: Option<Micros>,
     /// Set if the target for each output token can't be met: that time on an idle worker.
     pub least_output_token: Option<Micros>,
@@ -111,6 +112,8 @@ struct Stage {
     /// Infinite without a target.
     first_token_max_s: f64,
     output_token_max_s: f64,
+    /// Share of the requests that may miss a target.
+    late_share: f64,
 }
 
 /// The steady state of one worker.
@@ -148,6 +151,7 @@ impl Stage {
             places: worker.slots.min(fitting).max(1.0),
             bound_share: load.later_share,
             spends_slack: worker.spends_slack,
+            late_share: targets.share.late(),
             first_token_max_s: seconds(targets.first_token),
             output_token_max_s: seconds(targets.output_token.filter(|_| steps > 0.0)),
         }
@@ -174,7 +178,7 @@ impl Stage {
             .iter()
             .filter(|(_, s)| idle_s(*s) > self.first_token_max_s);
         let too_long: f64 = too_long.map(|(share, _)| share).sum();
-        let allowed = (LATE_SHARE - too_long).max(LATE_SHARE / 2.0);
+        let allowed = (self.late_share - too_long).max(self.late_share / 2.0);
         let late = |rate: f64| {
             let state = self.state(rate);
             [
@@ -186,16 +190,16 @@ impl Stage {
         let [late_first, slow] = late(rate);
         let is_missed = late_first + slow > allowed + 1e-3;
         let mut below = 0.0;
-        let at_p90 = self.prefills.iter().find(|(share, _)| {
+        let at_share = self.prefills.iter().find(|(share, _)| {
             below += share;
-            below >= 1.0 - LATE_SHARE
+            below >= (1.0 - self.late_share).min(1.0 - 1e-9)
         });
         let time = |seconds: f64| Micros((seconds * 1e6) as u64);
         Fit {
             workers: per_s / rate,
             response_s: self.state(rate).response_s,
-            least_first_token: at_p90
-                .filter(|_| too_long > LATE_SHARE || (is_missed && late_first > allowed / 2.0))
+            least_first_token: at_share
+                .filter(|_| too_long > self.late_share || (is_missed && late_first > allowed / 2.0))
                 .map(|(_, prefill_s)| time(idle_s(*prefill_s))),
             least_output_token: (is_missed && slow > allowed / 2.0).then(|| time(idle.step_s)),
         }

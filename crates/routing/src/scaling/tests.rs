@@ -31,6 +31,7 @@ fn targets(first_ms: u64, output_ms: u64) -> Targets {
     Targets {
         first_token: target(first_ms),
         output_token: target(output_ms),
+        ..Targets::default()
     }
 }
 
@@ -198,4 +199,17 @@ fn empty_and_extreme_loads_give_finite_numbers() {
             assert!(sizing.workers.is_finite() && sizing.workers >= 0.0, "{sizing:?}");
         }
     }
+}
+
+#[test]
+fn higher_share_needs_more_workers() {
+    let [low, usual, high] = ["0.6", "0.9", "0.99"].map(|share| {
+        let targets = Targets {
+            share: share.parse().unwrap(),
+            ..targets(2_000, 30)
+        };
+        size(&load(100.0), &WORKER, None, targets).workers
+    });
+    assert!(low < usual && usual < high, "{low} {usual} {high}");
+    assert_eq!(usual, sized(&load(100.0), 2_000, 30).workers);
 }

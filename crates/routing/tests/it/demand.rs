@@ -13,6 +13,7 @@ fn with_targets(name: &str) -> Routing {
         targets: Targets {
             first_token: Some(Micros::from_ms(5_000)),
             output_token: None,
+            ..Targets::default()
         },
         ..QueueLimits::default()
     }));

@@ -15,7 +15,13 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("cairn-routing", &["cairn-blocks", "cairn-index"]),
     (
         "cairn-replay",
-        &["cairn-blocks", "cairn-index", "cairn-ingest", "cairn-routing"],
+        &[
+            "cairn-blocks",
+            "cairn-index",
+            "cairn-ingest",
+            "cairn-page",
+            "cairn-routing",
+        ],
     ),
     (
         "cairn-sim",

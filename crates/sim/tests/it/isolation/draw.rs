@@ -51,6 +51,7 @@ fn settings(dice: &mut Dice, seed: u64) -> Settings {
         targets: Targets {
             first_token: dice.maybe(0.25, &[2, 5, 15]).map(seconds),
             output_token: dice.maybe(0.2, &[50, 200]).map(Micros::from_ms),
+            ..Targets::default()
         },
     };
     Settings {
