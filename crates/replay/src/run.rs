@@ -244,10 +244,12 @@ impl Simulation<'_> {
                     arrived += 1;
                     Some(arrived - 1).filter(|before| before % PROGRESS_EVERY == 0)
                 }
-                // Long pauses between requests consist of these events.
-                Event::LoadReports if arrived < self.trace.rows.len() => {
+                // Long pauses between requests consist of these events, and so does the backlog after the last one.
+                Event::LoadReports => {
                     reports += 1;
-                    reports.is_multiple_of(REPORTS_EVERY).then_some(arrived)
+                    reports
+                        .is_multiple_of(REPORTS_EVERY)
+                        .then(|| arrived.min(self.trace.rows.len() - 1))
                 }
                 _ => None,
             };

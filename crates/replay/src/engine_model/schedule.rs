@@ -37,7 +37,8 @@ impl EngineModel {
             seconds: 0.0,
             budget: self.config.max_batched_tokens as usize,
         };
-        if self.schedule_running(&mut plan) {
+        // If the only running sequence preempted itself, no later step would admit the waiting ones.
+        if self.schedule_running(&mut plan) || self.running.is_empty() {
             self.schedule_waiting(start, &mut plan, out);
             while plan.items.is_empty() && self.running.is_empty() && self.reclaim_loaded() {
                 self.schedule_waiting(start, &mut plan, out);
