@@ -145,6 +145,9 @@ impl Replay<'_> {
         } else {
             Vec::new()
         };
+        self.assumptions
+            .doubts
+            .extend(needs.iter().filter_map(Need::smaller_fleet));
         needs.iter().for_each(|need| need.add_doubts(&mut self.assumptions));
         self.end_simulations();
         let caveat = self.assumptions.caveat().filter(|_| !needs.is_empty());

@@ -12,7 +12,7 @@ pub enum Scale {
     Linear,
     /// Evenly, from 0, with ticks at whole numbers.
     Count,
-    /// From 0 to 100.
+    /// Up to 100, from 0 or from 50.
     Percent,
     /// By powers of ten, from 0.1 at the least.
     Logarithmic,
@@ -53,6 +53,7 @@ impl Axis {
         let (least, most) = values.fold((f64::MAX, 0.0_f64), |(a, b), value| (a.min(value), b.max(value)));
         let (low, span) = match scale {
             Scale::Linear | Scale::Count => (0.0, most.max(1.0)),
+            Scale::Percent if least >= 50.0 => (50.0, 50.0),
             Scale::Percent => (0.0, 100.0),
             Scale::Logarithmic => (least.floor(), (most - least.floor()).max(1.0)),
         };
@@ -137,6 +138,7 @@ mod tests {
             (Scale::Count, [1.0, 2.0], "0|1|2"),
             (Scale::Count, [3.0, 23.0], "0|5|10|15|20|25"),
             (Scale::Percent, [3.0, 7.0], "0 %|20 %|40 %|60 %|80 %|100 %"),
+            (Scale::Percent, [61.0, 95.0], "50 %|60 %|70 %|80 %|90 %|100 %"),
             (Scale::Logarithmic, [37.0, 3_643.0], "10|100|1,000|10,000"),
             (Scale::Logarithmic, [0.0, 0.0], "0.1|1"),
         ] {

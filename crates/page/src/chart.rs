@@ -6,7 +6,7 @@ use crate::text::{element, escape};
 /// Number of colours in the style sheet.
 const COLOURS: usize = 8;
 /// Patterns of lines. They keep a line visible below an equal one, and on paper.
-const DASHES: [&str; 5] = ["none", "9 4", "2 4", "12 5 2 5", "5 8"];
+const DASHES: [&str; 6] = ["none", "9 4", "2 4", "12 5 2 5", "5 8", "16 3"];
 
 /// A line chart with a key.
 #[derive(Debug)]
@@ -93,7 +93,7 @@ impl Chart {
         for (value, label) in &self.y.marks {
             let top = 100.0 - y.place(*value);
             svg += &format!("<line class=\"mark\" x2=\"100%\" y1=\"{top:.2}%\" y2=\"{top:.2}%\"/>");
-            svg += &text(0.0, top, (4, 15), "start", label);
+            svg += &text(100.0, top, (0, 18), "end", label);
         }
         svg
     }

@@ -4,7 +4,7 @@ use cairn_replay::engine_model::ModelConfig;
 use cairn_replay::trace::Trace;
 use cairn_replay::{Model, Options};
 
-/// Sizes of a host's CPU tier to choose from, in GiB: from a part of a small host's memory to all of the largest.
+/// Sizes of a host's CPU tier to choose from, in GiB: from a part of a small host's memory to more than most hosts have.
 const CPU_TIER_GIB: [u64; 7] = [64, 128, 256, 512, 1_024, 2_048, 4_096];
 /// Sizes of a store that all engines share, in GiB.
 const SHARED_STORE_GIB: [u64; 7] = [256, 512, 1_024, 2_048, 4_096, 8_192, 16_384];

@@ -63,7 +63,7 @@ impl Assumptions {
         this.terms.extend(in_time(options).map(|text| ("In time", text)));
         if !is_measured {
             this.unknowns.push("the speed of your engines");
-            this.doubt("The speed of the simulated engines wasn't measured. Use `cairn record`, or name a measured profile in --timing.");
+            this.doubt("The speed of the simulated engines wasn't measured. Record your own, or name a measured profile in --timing.");
         }
         if args.capacity_tokens.or(fleet.capacity_tokens()).is_none() {
             this.unknowns.push("the size of your caches");

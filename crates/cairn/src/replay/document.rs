@@ -69,6 +69,10 @@ pub fn page(title: &str, parts: &[Part], details: impl FnOnce(&mut Page)) -> Str
             "Cairn's policy. It prefers engines that have the beginning of a prompt cached, and spreads the load.",
         ),
         (
+            "Without targets",
+            "The routers aren't told the times that count as in time, so they don't route by them.",
+        ),
+        (
             "CPU tier, store",
             "Further caches, in the memory of each host or shared by all engines.",
         ),

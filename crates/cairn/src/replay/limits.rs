@@ -50,7 +50,10 @@ pub fn find(simulator: &Simulator, options: &Options, current: &Run, doubled: &R
     };
     let wider = on((2 * options.engines).min(ENGINES_MAX))?;
     // `doubled` has as much memory as `wider`, so what is left between them is load.
-    if !Point::of(current, options).is_enough && is_slower(current, &wider) && is_slower(doubled, &wider) {
+    if !Point::of(current, simulator.trace, options).is_enough
+        && is_slower(current, &wider)
+        && is_slower(doubled, &wider)
+    {
         found.push(format!(
             "load is a limit: with twice the engines, {}",
             times(&wider, current)

@@ -1,6 +1,7 @@
 //! The engines that a choice needs, in words, as a table, as a chart and as JSON.
 
 use cairn_page::{Axis, Chart, Scale, Series, milliseconds, percent};
+use cairn_replay::trace::Trace;
 use cairn_replay::{Latency, Options, Run};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -13,6 +14,11 @@ use super::document::{Part, counted};
 const MARGIN: f64 = 0.15;
 /// Late requests wait long from this multiple of the target on.
 const LONG_WAIT: f64 = 5.0;
+
+/// A fleet keeps up if the work that is left at the end of the trace takes at most this share of the trace's time, or so many
+/// seconds. Bursts leave that much.
+const BACKLOG_SHARE_MAX: f64 = 0.05;
+const BACKLOG_S_MAX: f64 = 20.0;
 
 /// A way to serve the trace.
 #[derive(Clone)]
@@ -62,6 +68,8 @@ pub struct Point {
     pub prefill: u32,
     /// Share of the requests in time.
     pub share: f64,
+    /// Set if the fleet falls behind: the seconds from the last request to the last first token.
+    behind_s: Option<f64>,
     pub is_enough: bool,
     hit: f64,
     ttft_ms: Latency,
@@ -69,23 +77,43 @@ pub struct Point {
 }
 
 impl Point {
-    pub fn of(run: &Run, options: &Options) -> Self {
+    pub fn of(run: &Run, trace: &Trace, options: &Options) -> Self {
         let share = run.goodput.map_or(0.0, |good| good.request_share);
+        let behind_s = behind_s(run, trace, options);
         Self {
             engines: options.engines,
             prefill: options.prefill,
             share,
-            is_enough: share >= f64::from(options.target_share),
+            behind_s,
+            is_enough: behind_s.is_none() && share >= f64::from(options.target_share),
             hit: run.hit,
             ttft_ms: run.ttft_ms,
             tpot_ms: run.tpot_ms,
         }
     }
 
+    /// Higher is better, and 1 is the most.
+    pub fn score(&self) -> f64 {
+        self.behind_s.map_or(self.share, |seconds| -seconds)
+    }
+
     /// The share in percent. It is rounded down, so that a miss never looks like the goal.
     pub fn percent(&self) -> String {
         percent((self.share * 1e3 + 1e-9).floor() / 1e3)
     }
+}
+
+/// A fleet that is too small can serve most requests in time by putting off the longest until the trace ends. Real traffic doesn't end.
+fn behind_s(run: &Run, trace: &Trace, options: &Options) -> Option<f64> {
+    let duration_s = trace.rows.last()?.at.as_seconds();
+    let served: u64 = run.windows.iter().map(|window| window.requests).sum();
+    let backlog_s = served as f64 / run.throughput_rps - duration_s;
+    let longest = trace.rows.iter().map(|row| row.input).max()?;
+    let timing = options.for_trace(trace).model_config(longest).timing;
+    let own_s = timing
+        .prefill_s(0, longest.into())
+        .max(options.slo_ttft.unwrap_or_default().as_seconds());
+    (options.users == 0 && backlog_s > own_s + BACKLOG_S_MAX.max(BACKLOG_SHARE_MAX * duration_s)).then_some(backlog_s)
 }
 
 /// The result of a search.
@@ -155,6 +183,18 @@ impl Need {
             "{name} doesn't serve {goal}{}{condition}; raise --slo-ttft, --slo-tpot or --engines",
             most.unwrap_or_default()
         )
+    }
+
+    /// Says why a smaller fleet that reaches the share doesn't count, if there is one.
+    pub fn smaller_fleet(&self) -> Option<String> {
+        let smaller = self.points.iter().take_while(|point| !point.is_enough);
+        let point = smaller
+            .filter(|point| point.share >= f64::from(self.choice.options.target_share))
+            .last()?;
+        let (name, engines, seconds) = (&self.choice.name, counted(point.engines, "engine"), point.behind_s?);
+        Some(format!(
+            "On {engines}, {name} reaches the share but falls behind: requests still wait {seconds:.0} s after the last one came."
+        ))
     }
 
     /// Adds what the number alone would hide.

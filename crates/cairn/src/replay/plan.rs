@@ -14,6 +14,8 @@ use super::run::{Simulator, in_parallel};
 use super::settings::Settings;
 use super::sizing;
 
+/// The largest CPU tier in a plan. Usual GPU hosts have 2 TiB of memory in all.
+const HOST_GIB_MAX: u64 = 1_024;
 /// What most load balancers do.
 const USUAL_POLICY: &str = "round-robin";
 
@@ -71,6 +73,7 @@ impl Plan {
             })?;
             needs.extend(added);
         }
+        assumptions.doubts.extend(needs.iter().filter_map(Need::smaller_fleet));
         let plan = Self {
             needs,
             is_complete: !interrupt.is_requested(),
@@ -141,7 +144,14 @@ impl Plan {
         let mut parts = vec![Part::Verdict(self.verdict(assumptions))];
         parts.extend(assumptions.parts());
         parts.extend(need::parts(&self.needs, options, assumptions));
-        parts.push(Part::Text("A tier or store has the smallest size that saves as many engines as the largest. No number includes spare engines.".into()));
+        if self.needs.iter().any(|need| need.choice.gib.is_some()) {
+            parts.push(Part::Text(
+                "A tier or store has the smallest size that saves as many engines as the largest.".into(),
+            ));
+        }
+        parts.push(Part::Text(
+            "A fleet counts only if it keeps up with the late requests too. No number includes spare engines.".into(),
+        ));
         parts.extend(self.best().and_then(Settings::of).into_iter().flat_map(Settings::parts));
         parts
     }
@@ -206,7 +216,8 @@ enum Addition {
 fn additions(simulator: &Simulator, options: &Options, assumptions: &mut Assumptions) -> Vec<Addition> {
     let mut additions = Vec::new();
     for (cache, name) in [(Cache::CpuTier, "CPU tier"), (Cache::SharedStore, "store")] {
-        let sizes = cache.sizes(simulator.trace, options, assumptions.kv_bytes_per_token);
+        let mut sizes = cache.sizes(simulator.trace, options, assumptions.kv_bytes_per_token);
+        sizes.retain(|gib| matches!(cache, Cache::SharedStore) || *gib <= HOST_GIB_MAX);
         if !assumptions.knows_prefixes {
             assumptions.doubt("Without prefixes, a CPU tier and a store can't be judged.");
         } else if sizes.is_empty() {

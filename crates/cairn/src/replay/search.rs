@@ -22,13 +22,13 @@ pub fn next_size(tried: &BTreeMap<u32, bool>, start: u32, limits: &RangeInclusiv
     Some(next.clamp(*limits.start(), *limits.end())).filter(|next| !tried.contains_key(next))
 }
 
-/// The next number of prefill engines to try among two or more `engines`; `None` once the best is known. `tried` has the share
-/// in time for each number so far. The search tries the quarters, and then narrows the gaps next to the best.
+/// The next number of prefill engines to try among two or more `engines`; `None` once the best is known. `tried` has a score of
+/// at most 1 for each number so far. The search tries the quarters, and then narrows the gaps next to the best.
 pub fn next_split(tried: &BTreeMap<u32, f64>, engines: u32) -> Option<u32> {
     let best = tried.iter().rev().max_by(|a, b| a.1.total_cmp(b.1));
     let mut candidates = vec![engines / 4, engines / 2, engines * 3 / 4];
-    if let Some((&best, &share)) = best {
-        if share >= 1.0 {
+    if let Some((&best, &score)) = best {
+        if score >= 1.0 {
             return None;
         }
         let below = tried.range(..best).next_back().map_or(0, |(count, _)| *count);

@@ -14,6 +14,9 @@ const DROPPED_SWITCHES: [&str; 2] = ["--advise", "--json"];
 #[derive(Serialize)]
 pub struct Settings {
     engines: u32,
+    /// The same in words, with its range.
+    #[serde(skip)]
+    amount: String,
     steps: Vec<Step>,
     /// A shell command that replays the choice.
     replay: String,
@@ -86,6 +89,7 @@ impl Settings {
         }
         Some(Self {
             engines: point.engines,
+            amount: need.amount()?,
             steps,
             replay: replay(choice, point),
         })
@@ -95,7 +99,7 @@ impl Settings {
         let mut parts = vec![
             Part::Text("This command replays the best choice:".into()),
             Part::Code(self.replay),
-            Part::Heading(format!("Settings for {}", counted(self.engines, "engine"))),
+            Part::Heading(format!("Settings for {}", self.amount)),
         ];
         parts.extend(
             self.steps

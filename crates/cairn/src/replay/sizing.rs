@@ -74,7 +74,7 @@ pub fn point(simulator: &Simulator, trace: &Trace, choice: &Choice, engines: u32
             ..choice.options.clone()
         };
         let run = simulator.one_of(trace, &choice.name, &choice.policy.config, &options)?;
-        Ok(Point::of(&run, &options))
+        Ok(Point::of(&run, trace, &options))
     };
     if choice.kind != Kind::Split {
         return simulate(choice.options.prefill);
@@ -82,8 +82,8 @@ pub fn point(simulator: &Simulator, trace: &Trace, choice: &Choice, engines: u32
     let (mut tried, mut best) = (BTreeMap::new(), None::<Point>);
     while let Some(prefill) = next_split(&tried, engines) {
         let point = simulate(prefill)?;
-        tried.insert(prefill, point.share);
-        best = best.filter(|best| best.share >= point.share).or(Some(point));
+        tried.insert(prefill, point.score());
+        best = best.filter(|best| best.score() >= point.score()).or(Some(point));
     }
     best.context("a split needs two engines")
 }

@@ -1,0 +1,224 @@
+"""From a trace to a number of engines: the advice, its settings, its doubts and its page."""
+
+import gzip
+import html
+import json
+import random
+import re
+import shlex
+import signal
+import subprocess
+import tomllib
+from pathlib import Path
+
+import pytest
+from testkit import HANG_SECONDS, cairn_binary
+
+PROFILE = "llama-70b-fp8-4xh100"
+TARGETS = "--slo-ttft 1s --slo-tpot 100ms"
+HOSTILE = "<img src=x onerror=alert(1)> '$(touch ran)\" &"
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def cairn(line: str, *, fails: bool = False) -> str:
+    done = subprocess.run([cairn_binary(), *shlex.split(line)], capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
+    assert bool(done.returncode) == fails and "panicked" not in done.stderr, done.stderr
+    return done.stderr if fails else done.stdout
+
+
+def report(options: str) -> dict:
+    return json.loads(cairn(f"replay --json {options}"))
+
+
+def lengths(count: int, gap_ms: int, prompt: int, output: int) -> str:
+    rows = "".join(f"{at * gap_ms},{prompt},{output}\n" for at in range(count))
+    Path("t.csv").write_text("time_ms,prompt_tokens,completion_tokens\n" + rows)
+    return "--trace t.csv --seeds 1 --block-size 512"
+
+
+def documents(name: str = "t.jsonl", count: int = 12) -> str:
+    """Questions about `count` documents of 4,096 tokens. Each is first asked about at leisure."""
+    draw = random.Random(1)
+    asked = [(at * 500, at) for at in range(count)] + [(count * 500 + at * 30, draw.randrange(count)) for at in range(150)]
+    rows = ({"timestamp": ms, "input_length": 4_096, "output_length": 2, "hash_ids": [*range(8 * n, 8 * n + 8)]} for ms, n in asked)
+    Path(name).write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return f"--trace {shlex.quote(name)} --seeds=1 --block-size 512"
+
+
+def recording(name: str = "t.jsonl", **changes: object) -> Path:
+    timing = report(f"--show-model --timing {PROFILE}")["default"]
+    fleet = {"version": 1, "model": "m", "policy": {"name": "least-requests"}, "engines": 3, "routers": 2, "timing": timing}
+    file = Path(f"{name}.fleet.json")
+    file.write_text(json.dumps(fleet | {"capacity_tokens": 20_000, "slots": 2, "dropped": 0, "doubts": []} | changes))
+    return file
+
+
+def check_settings(plan: dict) -> None:
+    for step in plan["settings"]["steps"]:
+        if step["program"] in ("router", "agent", "tier"):
+            index = "" if step["program"] == "tier" else 'index = ["http://127.0.0.1:1"]\n'
+            Path("role.toml").write_text(index + step["text"])
+            cairn(f"{step['program']} --check-config role.toml")
+    [run] = report(plan["settings"]["replay"].removeprefix("cairn replay"))["runs"]
+    assert (len(run["request_share"]), run["goodput"]["request_share"]) == (plan["best"]["engines"], plan["best"]["share"])
+
+
+@pytest.mark.parametrize(
+    ("options", "kind", "setting"),
+    [
+        ("--capacity-tokens 36000 --cpu-tokens 0 --engines-per-host 2", "kv", "target_ttft_ms = 1000"),
+        ("--capacity-tokens 9000 --kv-bytes-per-token 4000000", "cpu_tier", "--kv-offloading-size 256"),
+        ("--capacity-tokens 9000 --engines-per-host 2", "cpu_tier", "memory_mib = 65536"),
+        ("--capacity-tokens 9000 --kv-bytes-per-token 4", "shared_store", "maxmemory 256gb"),
+        ("--present-policy prefix:prefix_length=2048 --no-queue", "policy", "prefix_length"),
+    ],
+)
+def test_advised_settings_are_valid_and_give_the_share(options: str, kind: str, setting: str) -> None:
+    advice = report(f"{documents()} --advise --engines 4 --timing {PROFILE} {TARGETS} {options}")
+    plan = advice["plan"]
+    assert plan["best"]["kind"] == kind and setting in str(plan["settings"]), [(c["name"], c["engines"]) for c in plan["choices"]]
+    assert {"now", "twice_the_capacity", "cpu_tier", "shared_store", "split", "one_engine_more", "prefix", "advice"} < set(advice)
+    assert plan["best"]["engines"] == min(choice["engines"] for choice in plan["choices"])
+    check_settings(plan)
+
+
+def test_split_is_advised_if_prefills_disturb_responses() -> None:
+    trace = lengths(120, 50, 2_000, 100)
+    plan = report(f"{trace} --advise --engines 4 --timing {PROFILE} --slo-ttft 500ms --slo-tpot 16ms")["plan"]
+    assert plan["best"]["kind"] == "split", [(choice["name"], choice["engines"]) for choice in plan["choices"]]
+    assert [choice["kind"] for choice in plan["choices"]] == ["policy", "kv_without_targets", "kv", "split"]
+    check_settings(plan)
+
+
+def test_replay_ends_if_transfers_fill_a_decode_engine() -> None:
+    [run] = report(f"{documents()} --timing {PROFILE} --capacity-tokens 9000 --policies kv --prefill 2 --decode 1")["runs"]
+    assert run["preemptions"] and sum(window["requests"] for window in run["windows"]) == 162
+
+
+def test_replay_advice_and_router_have_one_share() -> None:
+    line = f"{lengths(80, 50, 8_000, 1)} --timing {PROFILE} {TARGETS} --target-ttft 1s --target-tpot 100ms"
+    needs = []
+    for option, share in [("--target-share 30%", 0.3), ("", 0.9)]:
+        plan = report(f"{line} {option} --advise")["plan"]
+        needed = report(f"{line} {option} --policies round-robin,kv")["engines_needed"]
+        assert needed == {choice["policy"]: choice["engines"] for choice in plan["choices"][:2]}
+        assert tomllib.loads(plan["settings"]["steps"][0]["text"])["queue"]["target_share"] == share
+        fewer, enough = (report(f"{line} --no-sizing --policies kv --engines {needed['kv'] - n}")["runs"][0] for n in (1, 0))
+        assert fewer["goodput"]["request_share"] < share <= enough["goodput"]["request_share"]
+        needs.append(needed["kv"])
+    assert needs[0] < needs[1]
+    Path("role.toml").write_text("[queue]\ntarget_share = 95")
+    for wrong in (f"replay {line} --target-share 95", "router --check-config role.toml"):
+        assert "such as 0.95" in cairn(wrong, fails=True)
+
+
+def test_fleet_that_falls_behind_is_not_enough() -> None:
+    # One engine serves most requests in time, if it puts off the long prompts until the trace ends.
+    rows = "".join(f"{at * 100},{200 if at % 20 else 60_000},1\n" for at in range(400))
+    Path("t.csv").write_text("time_ms,prompt_tokens,completion_tokens\n" + rows)
+    sized = report(f"--trace t.csv --seeds 1 --policies kv --engines 1 --timing {PROFILE} --slo-ttft 6s --target-ttft 6s --target-share 0.8")
+    assert sized["runs"][0]["goodput"]["request_share"] > 0.8
+    assert sized["engines_needed"]["kv"] > 1 and "falls behind" in str(sized["doubts"])
+
+
+def test_autoscaler_follows_the_share_only_with_targets() -> None:
+    line = f"{lengths(300, 200, 2_000, 20)} --policies kv --autoscale 1..16"
+
+    def needed(options: str) -> float:
+        return report(f"{line} {options}")["runs"][0]["scaling"]["roles"][0]["steps"][2]["needed"]
+
+    assert needed("--target-ttft 400ms") < needed("--target-ttft 400ms --target-share 0.99")
+    assert needed("") == needed("--target-share 0.99")
+
+
+def test_load_is_a_limit_only_if_more_engines_help() -> None:
+    idle = f"replay {lengths(60, 500, 100, 600)} --advise"
+    for printed in (cairn(idle), cairn(f"{idle} --slo-ttft 100ms --slo-tpot 15ms")):
+        assert "load is" not in printed and "7 too many" in printed, printed
+    printed = cairn(f"replay {lengths(60, 100, 8_000, 2)} --advise --engines 2")
+    assert "load is a limit" in printed and "too many" not in printed, printed
+
+
+def test_targets_out_of_reach_give_no_settings() -> None:
+    plan = report(f"{lengths(5, 100, 8_000, 2)} --advise --timing {PROFILE} --slo-ttft 5ms --slo-tpot 1ms")["plan"]
+    assert plan["verdict"].startswith("No choice meets") and plan["best"] is plan["settings"] is None
+
+
+@pytest.mark.parametrize("mode", ["", TARGETS, "--compare kv,random", "--advise", f"--advise {TARGETS}"])
+def test_every_report_names_its_engines_and_its_guesses(mode: str) -> None:
+    line = f"{lengths(10, 100, 1_000, 5)} {mode}"
+    text, guessed = cairn(f"replay {line} --html page"), report(line)
+    page = Path("page").read_text()
+    assert guessed["is_example"] and "llama-70b-8gpu" in guessed["fleet"]["hardware"]
+    assert all(word in str(guessed["doubts"]) for word in ("--timing", "--capacity-tokens", "share a prefix"))
+    for shown in (text, html.unescape(page[: page.index("<table")])):
+        assert all(words in shown for words in ["llama-70b-8gpu", *guessed["doubts"]])
+        assert ("only an example" in shown) == (TARGETS in mode)
+    assert "<pre" not in page and "oracle" not in page and ("goal: 90 %" in page) == (TARGETS in mode)
+    named = cairn(f"replay {line} --timing {PROFILE}")
+    assert PROFILE in named and "only an example" not in named and "wasn't measured" not in named
+
+
+def test_recorded_fleet_applies_unless_options_differ() -> None:
+    trace = documents()
+    same = f"--timing {PROFILE} --engines 3 --routers 2 --capacity-tokens 20000 --max-num-seqs 2 --policies kv,least-requests"
+    other = "--timing llama-8b-bf16-1xh100 --engines 2 --routers 1 --max-num-seqs 9 --present-policy random"
+    expected, expected_other = (report(f"{trace} {options}")["runs"] for options in (same, other))
+    file = recording(later_field=1)
+    assert report(trace)["runs"] == expected and file.name in cairn(f"replay {trace}")
+    assert report(f"{trace} {other}")["runs"] == expected_other
+    Path("t.jsonl.gz").write_bytes(gzip.compress(Path("t.jsonl").read_bytes()))
+    assert report(trace.replace("t.jsonl", "t.jsonl.gz"))["runs"] == expected
+    Path("saved").write_text(file.read_text(), encoding="utf-16")
+    file.unlink()
+    assert report(f"{trace} --timing saved")["runs"] == expected
+    recording(timing=None, policy={"name": "prefix", "prefix_length": 2_048})
+    partial = report(trace)
+    assert partial["is_example"] and partial["runs"][1]["policy"] == "prefix:prefix_length=2048"
+
+
+def test_dropped_requests_widen_the_answer() -> None:
+    recording("t.csv", dropped=80, doubts=["One router was cut off."])
+    printed = cairn(f"replay {lengths(80, 100, 8_000, 2)} {TARGETS} --policies kv")
+    [(low, high)] = re.findall(r"kv needs (\d+) to (\d+) engines", printed)
+    assert int(high) >= 1.5 * int(low) and "dropped 80 requests" in printed and "One router was cut off." in printed
+
+
+def test_broken_or_newer_recording_is_an_error() -> None:
+    trace, whole = documents(), recording().read_text()
+    for changes, cause in [
+        ({"version": 2, "engines": []}, "newer Cairn"),
+        ({"engines": 0}, "engines is 0"),
+        ({"policy": {"name": "best"}}, "best"),
+        ({"timing": json.loads(whole)["timing"] | {"step_base_s": -1}}, "step_base_s"),
+    ]:
+        file = recording(**changes)
+        error = cairn(f"replay {trace}", fails=True)
+        assert cause in error and file.name in error, error
+    for length in [0, *random.Random(1).sample(range(len(whole)), 10)]:
+        file.write_text(whole[:length])
+        assert "record again" in cairn(f"replay {trace}", fails=True)
+
+
+def test_hostile_names_stay_text() -> None:
+    recording(HOSTILE, model=HOSTILE, doubts=[HOSTILE])
+    plan = report(f"{documents(HOSTILE)} --advise {TARGETS} --html page")["plan"]
+    page = Path("page").read_text()
+    assert "<img" not in page and f"{HOSTILE}, with the costs" in html.unescape(page)
+    command = shlex.quote(str(cairn_binary())) + plan["settings"]["replay"].removeprefix("cairn")
+    subprocess.run(["sh", "-c", command], capture_output=True, timeout=HANG_SECONDS, check=True)
+    assert not Path("ran").exists() and Path("page").read_text() == page
+
+
+def test_long_search_shows_progress_and_can_be_interrupted() -> None:
+    command = [cairn_binary(), *f"replay --trace synthetic:agent --advise {TARGETS} --threads 1 --json".split()]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as search:
+        progress = search.stderr.readline()
+        search.send_signal(signal.SIGINT)
+        advice = json.loads(search.communicate(timeout=HANG_SECONDS)[0])
+    assert re.fullmatch(r"simulation \d+: .* engines?; requests so far: \d+\n", progress)
+    assert search.returncode and "interrupted" in advice["plan"]["verdict"] and advice["plan"]["settings"] is None
