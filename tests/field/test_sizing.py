@@ -120,7 +120,8 @@ def test_fleet_that_falls_behind_is_not_enough() -> None:
     # One engine serves most requests in time, if it puts off the long prompts until the trace ends.
     rows = "".join(f"{at * 100},{200 if at % 20 else 60_000},1\n" for at in range(400))
     Path("t.csv").write_text("time_ms,prompt_tokens,completion_tokens\n" + rows)
-    sized = report(f"--trace t.csv --seeds 1 --policies kv --engines 1 --timing {PROFILE} --slo-ttft 6s --target-ttft 6s --target-share 0.8")
+    targets = "--slo-ttft 6s --target-ttft 6s --target-share 0.8"
+    sized = report(f"--trace t.csv --seeds 1 --policies kv --engines 1 --timing {PROFILE} {targets}")
     assert sized["runs"][0]["goodput"]["request_share"] > 0.8
     assert sized["engines_needed"]["kv"] > 1 and "falls behind" in str(sized["doubts"])
 
