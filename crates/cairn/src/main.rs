@@ -7,6 +7,7 @@ mod index;
 mod inspect;
 mod manual;
 mod open_files;
+mod record;
 mod replay;
 mod role;
 mod signals;
@@ -61,6 +62,8 @@ enum Command {
     Members(inspect::members::MembersArgs),
     /// Set the routing policy of a pool.
     Policy(inspect::policy::PolicyArgs),
+    /// Record the requests of running routers as a trace for `cairn replay`: times, lengths and block ids, but no content.
+    Record(record::RecordArgs),
     /// Compare routing policies on a request trace: simulated engines, and the routers' own decision code.
     Replay(Box<replay::ReplayArgs>),
     /// Measure a running engine, and fit the engine model of `cairn replay` to it.
@@ -109,6 +112,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Drain(args) => inspect::drain::run(args),
         Command::Members(args) => inspect::members::run(args),
         Command::Policy(args) => inspect::policy::run(args),
+        Command::Record(args) => record::run(&args),
         Command::Replay(args) => replay::run(*args),
         Command::Calibrate(args) => calibrate::run(args),
         Command::Bench(command) => cairn_bench::run(command),

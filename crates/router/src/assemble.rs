@@ -62,6 +62,7 @@ pub(crate) fn assemble(
         metrics: proxy.metrics.clone(),
         history: proxy.tracker.history.clone(),
         recent: Default::default(),
+        recordings: proxy.tracker.recordings.clone(),
     });
     Front {
         config,
@@ -115,6 +116,7 @@ fn proxy(
             metrics: metrics.clone(),
             history: Arc::default(),
             slow: Arc::default(),
+            recordings: Arc::default(),
             timers: Arc::default(),
             view: cluster.view().clone(),
             load_sync: Arc::new(LoadSync::new(cluster.clone(), routing, metrics.clone())),

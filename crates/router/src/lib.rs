@@ -19,6 +19,7 @@ mod operator;
 mod picker;
 mod pipeline;
 mod proxy;
+pub mod record;
 mod runtime;
 mod start;
 #[doc(hidden)]

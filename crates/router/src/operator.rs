@@ -10,6 +10,7 @@ pub(crate) mod findings;
 pub(crate) mod queue_page;
 pub(crate) mod readiness;
 mod recent;
+pub(crate) mod record;
 
 use std::sync::Arc;
 
@@ -24,6 +25,7 @@ use crate::pipeline::admit::Admission;
 use crate::pipeline::choose::Chooser;
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::pipeline::prepare::Preparer;
+use crate::pipeline::track::recordings::Recordings;
 use crate::pipeline::waiting_room::WaitingRoom;
 use crate::proxy::upstream::Upstream;
 
@@ -45,4 +47,5 @@ pub(crate) struct Operator {
     pub metrics: Metrics,
     pub history: Arc<History>,
     pub recent: recent::Recent,
+    pub recordings: Arc<Recordings>,
 }

@@ -184,6 +184,12 @@ impl Routing {
         self.fleet.by_id(worker).map(|w| w.slots).filter(|slots| *slots > 0)
     }
 
+    /// Number of measured times from which the speeds of a pool were learned.
+    #[must_use]
+    pub fn observations(&self, pool: &str) -> u32 {
+        self.fleet.model(pool).map_or(0, |model| model.observations)
+    }
+
     /// How well the model of a pool has predicted this router's latest responses.
     #[must_use]
     pub fn accuracy(&self, pool: &str) -> Accuracy {

@@ -18,7 +18,7 @@ use crate::fleet::store_check::StoreCheck;
 use crate::front::response::{self, ResponseBody};
 use crate::operator::Operator;
 use crate::operator::readiness::ready;
-use crate::operator::{console, drain, findings};
+use crate::operator::{console, drain, findings, record};
 use crate::pipeline::choose::decisions::DecisionFilter;
 use crate::pipeline::choose::explain::{Misses, explain};
 use crate::pipeline::choose::policies::pool_policy;
@@ -87,6 +87,10 @@ pub(crate) async fn serve(
             Ok(value) => response::json(StatusCode::OK, value.to_string()),
             Err(error) => response::error(&error),
         },
+        ("/cairn/record", &Method::POST) => match record::serve(operator, body).await {
+            Ok(page) => response::json(StatusCode::OK, page),
+            Err(error) => response::error(&error),
+        },
         ("/cairn/explain", &Method::POST) => match explain_request(operator, parts, body).await {
             Ok(value) => response::json(StatusCode::OK, value.to_string()),
             Err(error) => response::error(&error),
@@ -98,7 +102,7 @@ pub(crate) async fn serve(
             format!(
                 "no such operator endpoint: {method} {path}; use GET /cairn/console, /cairn/status, /cairn/fleet, \
                  /cairn/history, /cairn/queue, /cairn/events, /cairn/prefixes, /cairn/members, /cairn/savings or \
-                 /cairn/decisions, or POST /cairn/explain or /cairn/drain"
+                 /cairn/decisions, or POST /cairn/explain, /cairn/record or /cairn/drain"
             ),
         )),
     }

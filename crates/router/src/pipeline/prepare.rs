@@ -244,7 +244,7 @@ impl Preparer {
         let mut variants = target.variants();
         let pool = variants.next().unwrap_or(target.pool);
         parsed.set_targets(&self.config, &pool.name);
-        parsed.account = journal.map(|journal| {
+        parsed.account = journal.as_mut().map(|journal| {
             let account = self
                 .metrics
                 .savings
@@ -283,6 +283,9 @@ impl Preparer {
             && let Some(session) = session(&self.config, &head.headers)
         {
             request.affinity = session.to_vec();
+        }
+        if let Some(journal) = journal {
+            journal.prepared(&request, fields.several_sequences);
         }
         parsed.restrict(&mut request, &target, head.gateway.as_deref())?;
         Ok((parsed, request))

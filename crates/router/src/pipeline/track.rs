@@ -8,6 +8,7 @@ pub(crate) mod interruption;
 pub(crate) mod journal;
 pub(crate) mod reader;
 pub(crate) mod recorder;
+pub(crate) mod recordings;
 pub(crate) mod response;
 mod skim;
 pub(crate) mod slow_requests;
@@ -43,6 +44,7 @@ pub(crate) struct Tracker {
     pub metrics: Metrics,
     pub history: Arc<History>,
     pub slow: Arc<Slow>,
+    pub recordings: Arc<recordings::Recordings>,
     pub timers: Arc<CoarseTimers>,
     pub view: Arc<View>,
     pub load_sync: Arc<LoadSync>,
@@ -108,7 +110,14 @@ impl Tracker {
             request_id: &request_id,
         };
         let exchange = Exchange {
-            journal: Journal::new(&arrival, &span, known_trace, wanted, &self.slow),
+            journal: Journal::new(
+                &arrival,
+                &span,
+                known_trace,
+                wanted,
+                &self.slow,
+                self.recordings.follow(head.received),
+            ),
             request_id,
             trace: known_trace.unwrap_or_else(|| TraceContext::generate(false)),
             is_recorded: known_trace.is_some(),

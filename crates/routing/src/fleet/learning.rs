@@ -41,7 +41,7 @@ pub(crate) struct PoolModel {
     pub(crate) measured: usize,
     pub(crate) first_token_errors: ErrorLog,
     pub(crate) output_token_errors: ErrorLog,
-    observations: u32,
+    pub(crate) observations: u32,
     /// When the workers last got their speeds, and whether there were observations since.
     updated: Micros,
     has_news: bool,

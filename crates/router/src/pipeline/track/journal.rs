@@ -1,4 +1,4 @@
-//! Collects what happens to a request, for its root span and its access log line. Costs nothing if neither is wanted.
+//! Collects what happens to a request, for its root span, its access log line and recordings. Costs nothing if none is wanted.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -11,7 +11,10 @@ use http::{HeaderMap, HeaderValue, Method, Uri, header};
 
 use crate::body::Endpoint;
 use crate::metrics::savings::Account;
+use crate::pipeline::prepare::routing_request::RoutingRequest;
+use crate::pipeline::track::recordings::Followed;
 use crate::pipeline::track::slow_requests::SlowRequests;
+use crate::record::Outcome;
 
 /// A prediction is wrong if it differs from the engine's number of cached tokens by this share of the prompt ...
 const MISPREDICTED_SHARE: f64 = 0.1;
@@ -23,7 +26,10 @@ const CLIENT_GONE: u16 = 499;
 
 /// The journal of one request. Dropping it records that the client disconnected.
 #[derive(Default)]
-pub(crate) struct Journal(Option<Box<Entries>>);
+pub(crate) struct Journal {
+    entries: Option<Box<Entries>>,
+    followed: Option<Box<Followed>>,
+}
 
 struct Entries {
     span: tracing::Span,
@@ -81,6 +87,8 @@ pub(crate) struct Ended {
     pub failed: bool,
     /// Output length in tokens, as the engine reported it.
     pub output_tokens: Option<u64>,
+    /// Number of events with output in its stream.
+    pub events: u64,
     /// Cached prompt tokens, as the engine reported them.
     pub cached_tokens: Option<u64>,
     /// Whether the prediction can be compared with them.
@@ -95,11 +103,15 @@ impl Journal {
         trace: Option<TraceContext>,
         wanted: Wanted,
         slow: &Arc<Slow>,
+        followed: Option<Box<Followed>>,
     ) -> Self {
         if !wanted.span && !wanted.log_line {
-            return Self(None);
+            return Self {
+                entries: None,
+                followed,
+            };
         }
-        Self(Some(Box::new(Entries {
+        let entries = Some(Box::new(Entries {
             span: span.clone(),
             is_recorded: wanted.span,
             logs: wanted.log_line,
@@ -124,19 +136,20 @@ impl Journal {
             overflowed: false,
             retries: Vec::new(),
             first_token: None,
-        })))
+        }));
+        Self { entries, followed }
     }
 
     /// The endpoint is known.
     pub(crate) fn endpoint(&mut self, endpoint: Endpoint) {
-        if let Some(entries) = &mut self.0 {
+        if let Some(entries) = &mut self.entries {
             entries.endpoint = Some(endpoint);
         }
     }
 
     /// The request's model is known. Only names that engines serve are written, since others are content.
     pub(crate) fn target(&mut self, model: Option<&str>, account: &Arc<Account>, engine_type: Option<&'static str>) {
-        if let Some(entries) = &mut self.0 {
+        if let Some(entries) = &mut self.entries {
             entries.model = model.map(str::to_owned);
             entries.account = Some(Arc::clone(account));
             entries.engine_type = engine_type;
@@ -145,14 +158,21 @@ impl Journal {
 
     /// The prompts were tokenized.
     pub(crate) fn prompt_tokens(&mut self, tokens: u32) {
-        if let Some(entries) = &mut self.0 {
+        if let Some(entries) = &mut self.entries {
             entries.prompt_tokens = Some(tokens);
+        }
+    }
+
+    /// The request is ready for routing.
+    pub(crate) fn prepared(&mut self, request: &RoutingRequest, has_several_answers: bool) {
+        if let Some(followed) = &mut self.followed {
+            followed.arrive(request, has_several_answers);
         }
     }
 
     /// A worker was chosen. `name` returns its name.
     pub(crate) fn chosen(&mut self, choice: &Choice, name: impl FnOnce() -> String) {
-        if let Some(entries) = &mut self.0 {
+        if let Some(entries) = &mut self.entries {
             entries.worker = Some(name());
             entries.predicted = choice.predicted.tokens();
             entries.queue_us = choice.terms.queue_us;
@@ -162,28 +182,31 @@ impl Journal {
 
     /// A gateway has used another worker than the chosen one. `name` returns its name.
     pub(crate) fn served_by(&mut self, name: impl FnOnce() -> String) {
-        if let Some(entries) = &mut self.0 {
+        if let Some(entries) = &mut self.entries {
             (entries.worker, entries.predicted) = (Some(name()), 0);
         }
     }
 
     /// The request is sent to another engine because of `reason`.
     pub(crate) fn retry(&mut self, reason: &'static str) {
-        if let Some(entries) = &mut self.0 {
+        if let Some(entries) = &mut self.entries {
             entries.retries.push(reason);
         }
     }
 
     /// The first output of a streamed response arrived.
     pub(crate) fn first_token(&mut self) {
-        if let Some(entries) = &mut self.0 {
+        if let Some(entries) = &mut self.entries {
             entries.first_token = Some(entries.received.elapsed());
         }
     }
 
     /// Completes the root span and writes the access log line.
     pub(crate) fn end(&mut self, ended: Ended) {
-        let Some(entries) = self.0.take() else { return };
+        if let Some(followed) = self.followed.take() {
+            followed.end(ended.outcome());
+        }
+        let Some(entries) = self.entries.take() else { return };
         let duration = entries.received.elapsed();
         if entries.is_recorded {
             let notable = entries.notable(duration, ended);
@@ -198,7 +221,7 @@ impl Journal {
 
     /// The request has waited in the router's queue.
     pub(crate) fn waited(&mut self, time: Duration, reason: &'static str) {
-        if let Some(entries) = &mut self.0 {
+        if let Some(entries) = &mut self.entries {
             entries.waited = Some((time, reason));
         }
     }
@@ -215,6 +238,17 @@ impl Drop for Journal {
 }
 
 impl Ended {
+    fn outcome(&self) -> Outcome {
+        match (self.status, self.output_tokens) {
+            (429 | CLIENT_GONE, _) => Outcome::Unknown,
+            (400..500, _) => Outcome::Invalid,
+            _ if self.has_failed() => Outcome::Unknown,
+            (_, Some(tokens)) => Outcome::Tokens(tokens),
+            _ if self.events > 0 => Outcome::Events(self.events),
+            _ => Outcome::Unknown,
+        }
+    }
+
     fn has_failed(&self) -> bool {
         self.failed || self.status >= 500
     }

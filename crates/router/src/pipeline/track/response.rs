@@ -325,6 +325,7 @@ impl TrackedResponse {
             error: (reason != "done").then_some(reason),
             failed: has_failed,
             output_tokens: observed.output_tokens.map(u64::from),
+            events: self.first_token.map_or(0, |_| self.reader.events()),
             cached_tokens: cached,
             comparable: self.comparable,
         });

@@ -1,0 +1,222 @@
+//! Keeps the arrivals and ends of requests until `cairn record` collects them.
+//!
+//! A request only appends to a bounded buffer, and a reader only swaps that buffer. Without a recording, a request reads one flag.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::pipeline::prepare::routing_request::RoutingRequest;
+use crate::record::{Arrival, Counts, Outcome, Prompt, Stamp, Then};
+
+/// Each recording costs a buffer, and a copy of each request's keys.
+pub(crate) const RECORDINGS_MAX: usize = 4;
+/// Size of a buffer in ids of 8 bytes. Its JSON stays far below the 64 MiB that commands read.
+const BUFFER_IDS_MAX: usize = 1 << 20;
+/// The other fields of a prompt and its end count like so many ids.
+const PROMPT_IDS: usize = 32;
+/// A recording ends if nobody polls it for so long: four timeouts of a poll.
+const READER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The recordings of a router.
+#[derive(Default)]
+pub(crate) struct Recordings {
+    has_any: AtomicBool,
+    all: Mutex<Vec<Arc<Recording>>>,
+}
+
+/// One router's part of a recording.
+pub(crate) struct Recording {
+    key: [u8; 16],
+    pub part: u64,
+    pub started: Instant,
+    pub pools: Vec<String>,
+    pub block_size: u32,
+    state: Mutex<State>,
+}
+
+struct State {
+    polled: Instant,
+    then: Then,
+    counts: Counts,
+    buffer: Buffer,
+}
+
+/// The events since the last poll. Their ids aren't keyed yet, and end where the router's block keys end.
+#[derive(Default)]
+pub(crate) struct Buffer {
+    pub arrivals: Vec<Arrival>,
+    pub ends: Vec<(Stamp, Outcome)>,
+    ids: usize,
+}
+
+impl Recordings {
+    pub(crate) fn find(&self, key: [u8; 16]) -> Option<Arc<Recording>> {
+        self.all.lock().iter().find(|recording| recording.key == key).cloned()
+    }
+
+    /// `None` if there are too many.
+    pub(crate) fn start(
+        self: &Arc<Self>,
+        key: [u8; 16],
+        pools: Vec<String>,
+        block_size: u32,
+    ) -> Option<Arc<Recording>> {
+        let mut all = self.all.lock();
+        let known = all.iter().find(|recording| recording.key == key);
+        if known.is_some() || all.len() >= RECORDINGS_MAX {
+            return known.cloned();
+        }
+        let started = Instant::now();
+        let state = State {
+            polled: started,
+            then: Then::Record,
+            counts: Counts::default(),
+            buffer: Buffer::default(),
+        };
+        let recording = Arc::new(Recording {
+            key,
+            part: rand::random(),
+            started,
+            pools,
+            block_size,
+            state: Mutex::new(state),
+        });
+        all.push(Arc::clone(&recording));
+        self.has_any.store(true, Ordering::Relaxed);
+        tracing::info!("recording started");
+        let (recordings, watched) = (Arc::clone(self), Arc::downgrade(&recording));
+        tokio::spawn(async move {
+            while watched.strong_count() > 0 {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                recordings.remove_ended(Instant::now());
+            }
+        });
+        Some(recording)
+    }
+
+    /// Empties a recording's buffer.
+    pub(crate) fn collect(&self, recording: &Recording, then: Then) -> (Buffer, Counts) {
+        let (now, mut state) = (Instant::now(), recording.state.lock());
+        (state.polled, state.then) = (now, then);
+        let collected = (std::mem::take(&mut state.buffer), state.counts);
+        drop(state);
+        self.remove_ended(now);
+        collected
+    }
+
+    fn remove_ended(&self, now: Instant) {
+        let mut all = self.all.lock();
+        all.retain(|recording| {
+            let state = recording.state.lock();
+            state.then != Then::Stop && now.duration_since(state.polled) < READER_TIMEOUT
+        });
+        self.has_any.store(!all.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Follows a new request, if anybody records.
+    pub(crate) fn follow(&self, received: Instant) -> Option<Box<Followed>> {
+        self.has_any.load(Ordering::Relaxed).then(|| {
+            let all = self.all.lock();
+            let open = all
+                .iter()
+                .filter(|recording| recording.state.lock().then == Then::Record);
+            Box::new(Followed {
+                received,
+                unread: open.map(Arc::downgrade).collect(),
+                arrived: Vec::new(),
+            })
+        })
+    }
+}
+
+/// A request in its recordings.
+pub(crate) struct Followed {
+    received: Instant,
+    /// The recordings that wait for its prompts.
+    unread: Vec<Weak<Recording>>,
+    /// Those that have counted it. It has no stamp where it was dropped.
+    arrived: Vec<(Weak<Recording>, Option<Stamp>)>,
+}
+
+impl Followed {
+    /// Its prompts were read. Only the first call counts.
+    pub(crate) fn arrive(&mut self, request: &RoutingRequest, has_several_answers: bool) {
+        let recordings = self.unread.drain(..).filter_map(|recording| recording.upgrade());
+        for recording in recordings.filter(|recording| recording.pools.contains(&request.pool.name)) {
+            if request.prompt_tokens == 0 {
+                recording.state.lock().counts.without_prompt += 1;
+                continue;
+            }
+            let prompts = prompts_of(request, recording.block_size);
+            let ids: usize = prompts
+                .iter()
+                .map(|prompt| PROMPT_IDS + (prompt.tokens / recording.block_size) as usize)
+                .sum();
+            let session = (!request.affinity.is_empty()).then(|| xxh3_64_with_seed(&request.affinity, request.root.0));
+            let mut state = recording.state.lock();
+            state.counts.arrived += 1;
+            let stamp = Stamp {
+                at_us: self.received.duration_since(recording.started).as_micros() as u64,
+                number: state.counts.arrived,
+            };
+            let fits = state.buffer.ids + ids <= BUFFER_IDS_MAX;
+            if fits {
+                state.buffer.ids += ids;
+                state.buffer.arrivals.push(Arrival {
+                    stamp,
+                    prompts,
+                    session,
+                    max_tokens: request.max_tokens,
+                    is_exact: request.degraded.is_none(),
+                    has_several_answers,
+                });
+            }
+            self.arrived.push((Arc::downgrade(&recording), fits.then_some(stamp)));
+        }
+    }
+
+    pub(crate) fn end(&self, outcome: Outcome) {
+        for recording in self.unread.iter().filter_map(Weak::upgrade) {
+            recording.state.lock().counts.unread += u64::from(outcome != Outcome::Invalid);
+        }
+        for (recording, stamp) in &self.arrived {
+            let Some(recording) = recording.upgrade() else { continue };
+            let mut state = recording.state.lock();
+            state.counts.ended += 1;
+            state.buffer.ends.extend(stamp.map(|stamp| (stamp, outcome)));
+        }
+    }
+}
+
+/// Gives each block of `block_size` tokens the key of the pool's block in which it ends.
+fn prompts_of(request: &RoutingRequest, block_size: u32) -> Vec<Prompt> {
+    let more = request.more_prompts.iter().map(|(keys, tokens)| (keys, *tokens));
+    std::iter::once((&request.keys, request.first_prompt_tokens))
+        .chain(more)
+        .map(|(keys, tokens)| {
+            let places =
+                (1..=tokens / block_size).map(|blocks| (blocks * block_size - 1) / request.pool.block_size.tokens());
+            let ids = places.map_while(|place| Some(keys.get(place as usize)?.0)).collect();
+            Prompt { tokens, ids }
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn recording_without_a_reader_is_forgotten() {
+        let recordings = Arc::new(Recordings::default());
+        let started = recordings.start([1; 16], Vec::new(), 16).unwrap().started;
+        recordings.remove_ended(started + READER_TIMEOUT / 2);
+        assert!(recordings.follow(started).is_some());
+        recordings.remove_ended(started + READER_TIMEOUT);
+        assert!(recordings.follow(started).is_none() && recordings.find([1; 16]).is_none());
+    }
+}

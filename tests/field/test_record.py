@@ -1,0 +1,157 @@
+"""`cairn record` and its endpoint."""
+
+import json
+import os
+import random
+import signal
+import subprocess
+
+import pytest
+from client import post
+from testkit import HANG_SECONDS, cairn_binary, wait_until
+
+RELEASES = os.environ.get("CAIRN_RELEASES")
+needs_release = pytest.mark.skipif(not RELEASES, reason="set CAIRN_RELEASES to a directory with the program cairn-01a935d")
+
+
+def request(seed, length=160, **more):
+    return {"model": "m", "prompt": random.Random(seed).choices(range(100, 1000), k=length), "max_tokens": 5, "ignore_eos": True} | more
+
+
+def router_of(bed, *engines, **settings):
+    return bed.router(engines, policy="round-robin", drain_grace_ms=0, **settings)
+
+
+def poll(router, key=1, **more):
+    return post(f"{router.url}/cairn/record", {"key": [key] * 16, "block_size": 16, "then": "record"} | more)
+
+
+def error_of(bed, router, *options):
+    command = [cairn_binary(), "record", "--router", router.url, "--output", bed.folder / "failed", "--duration", "1ms", *options]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
+    assert done.returncode != 0
+    return done.stderr
+
+
+class Recorder:
+    def __init__(self, bed, routers, *options, name="trace"):
+        self.file = bed.folder / name
+        urls = ",".join(router.url for router in routers)
+        self.process = bed.start(name, ["record", "--router", urls, "--output", str(self.file), *options])
+        assert wait_until("it says something", lambda: "\n" in self.process.text() and self.process.text()).startswith("recording")
+
+    def finish(self):
+        self.process.signal(signal.SIGINT)
+        assert self.process.wait() == 0, self.process.text()
+        self.fleet = json.loads(self.file.with_suffix(".fleet.json").read_text())
+        self.doubts = " ".join(self.fleet["doubts"])
+        return [json.loads(line) for line in self.file.read_text().splitlines()]
+
+
+def test_ids_are_shared_by_routers_and_by_nothing_else(today):
+    engine = today.engine()
+    engine.control("/v1/load_lora_adapter", {"lora_name": "a", "lora_path": "/a"})
+    first, second = routers = [router_of(today, engine) for _ in range(2)]
+    recorder, other = Recorder(today, routers), Recorder(today, routers, name="other")
+    assert first.complete(request(1, prompt_cache_key="secret")).status == 200
+    for body in [request(1, 330), request(1, 331, cache_salt="secret"), request(1, 332, model="a")]:
+        assert second.complete(body).status == 200
+    rows = recorder.finish()
+    ids = {row["input_length"]: row["hash_ids"] for row in rows}
+    assert len(ids[160]) == 10 and ids[330][:10] == ids[160]
+    every = set().union(*ids.values())
+    assert len(every) == 60 and not every & {each for row in other.finish() for each in row["hash_ids"]}
+    assert [row["output_length"] for row in rows] == [5] * 4 and "secret" not in recorder.file.read_text()
+    assert rows == sorted(rows, key=lambda row: row["timestamp"])
+    assert [recorder.fleet[name] for name in ("routers", "engines", "dropped", "timing")] == [2, 1, 0, None]
+    assert "too few responses" in recorder.doubts
+
+
+@needs_release
+@pytest.mark.parametrize("block_size", [16, 512])
+def test_released_replay_reads_every_kind_of_prompt(today, block_size):
+    router = router_of(today, today.engine(), today.engine())
+    recorder = Recorder(today, [router, router], "--block-size", str(block_size))
+    chat = {"model": "m", "messages": [{"role": "user", "content": "many words " * 600}], "max_tokens": 5, "stream": True}
+    for _ in range(30):
+        assert post(f"{router.url}/v1/chat/completions", chat).status == 200
+    assert router.complete(request(1, prompt=[[7] * 3, [8] * 700])).status == 200
+    assert router.complete(request(1, max_tokens=10**6)).status == 400
+    rows = recorder.finish()
+    assert len(rows) == 32 and all(len(row["hash_ids"]) == row["input_length"] // block_size for row in rows)
+    assert rows[28]["hash_ids"] == rows[29]["hash_ids"] != []
+    assert recorder.fleet["timing"] and recorder.fleet["capacity_tokens"]
+    assert (recorder.fleet["engines"], recorder.fleet["routers"]) == (2, 1)
+    for program in (cairn_binary(), f"{RELEASES}/cairn-01a935d"):
+        subprocess.run([program, "replay", "--trace", recorder.file, "--policies", "kv", "--seeds", "1"], check=True)
+
+
+def test_unserved_request_is_demand_too(today):
+    engine = today.engine()
+    router = router_of(today, engine, queue={"wait_for_engine_ms": 0})
+    recorder = Recorder(today, [router])
+    router.complete(request(1))
+    engine.role.kill()
+    assert router.complete(request(2, max_tokens=900)).status >= 500
+    assert [row["output_length"] for row in recorder.finish()] == [5, 5]
+    assert "1 of 2 requests were refused" in recorder.doubts
+
+
+def test_dead_router_is_named_and_the_others_go_on(today):
+    engine = today.engine()
+    dead, alive = routers = [router_of(today, engine) for _ in range(2)]
+    recorder = Recorder(today, routers)
+    dead.role.kill()
+    wait_until("it warns", lambda: "warning" in recorder.process.text())
+    alive.complete(request(1))
+    assert len(recorder.finish()) == 1 and f"{dead.url} stopped answering" in recorder.doubts
+
+
+def test_stopped_reader_loses_rows_and_no_request(today):
+    engine = today.engine()
+    router = router_of(today, engine, queue={"wait_for_engine_ms": 0})
+    recorder = Recorder(today, [router])
+    recorder.process.signal(signal.SIGSTOP)
+    engine.role.kill()
+    # A buffer holds 32,768 prompts. A poll on its way can empty it once.
+    for _ in range(70):
+        assert router.complete(request(1, prompt=[[7]] * 1000)).status >= 500
+    recorder.process.signal(signal.SIGCONT)
+    rows, dropped = recorder.finish(), recorder.fleet["dropped"]
+    assert dropped > 0 and len(rows) == 1000 * (70 - dropped) and f"too slowly: {dropped}." in recorder.doubts
+
+
+def test_recording_is_of_one_model(today):
+    router = router_of(today, today.engine(), today.engine(model="other"))
+    assert "--model with one of: m, other" in error_of(today, router)
+    recorder = Recorder(today, [router], "--model", "other")
+    router.complete(request(1))
+    router.complete(request(1, 99, model="other"))
+    assert [(row["model"], row["input_length"]) for row in recorder.finish()] == [("other", 99)]
+    assert recorder.fleet["engines"] == 1
+
+
+def test_errors_name_their_remedy_and_change_no_file(today):
+    token, file = today.folder / "token", today.folder / "failed"
+    token.write_text("0123456789abcdef" * 2)
+    router = router_of(today, today.engine(), wait=False, operator_token_file=str(token))
+    wait_until("the router serves", lambda: router.complete(request(1)).status == 200)
+    assert "--operator-token-file" in error_of(today, router)
+    assert "while clients use" in error_of(today, router, "--operator-token-file", token)
+    assert not file.exists()
+    file.write_text("earlier")
+    assert "a new file" in error_of(today, router) and file.read_text() == "earlier"
+
+
+@needs_release
+def test_old_router_is_named(today):
+    today.program = f"{RELEASES}/cairn-01a935d"
+    router = router_of(today, today.engine())
+    assert f"{router.url} can't record" in error_of(today, router)
+
+
+def test_readers_are_limited_and_checked(today):
+    router = router_of(today, today.engine())
+    assert [poll(router, **bad).status for bad in ({"block_size": 0}, {"key": 256}, {"then": None}, {"model": "x"})] == [400] * 4
+    assert [poll(router, key).status for key in range(5)] == [200] * 4 + [503]
+    assert poll(router, 0, then="stop").status == poll(router, 4).status == 200
