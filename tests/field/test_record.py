@@ -5,6 +5,7 @@ import os
 import random
 import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from client import post
@@ -107,15 +108,15 @@ def test_dead_router_is_named_and_the_others_go_on(today):
     assert len(recorder.finish()) == 1 and f"{dead.url} stopped answering" in recorder.doubts
 
 
-def test_stopped_reader_loses_rows_and_no_request(today):
+def test_stopped_reader_loses_rows_and_holds_no_request(today):
     engine = today.engine()
     router = router_of(today, engine, queue={"wait_for_engine_ms": 0})
     recorder = Recorder(today, [router])
     recorder.process.signal(signal.SIGSTOP)
     engine.role.kill()
     # A buffer holds 32,768 prompts. A poll on its way can empty it once.
-    for _ in range(70):
-        assert router.complete(request(1, prompt=[[7]] * 1000)).status >= 500
+    with ThreadPoolExecutor(35) as clients:
+        assert all(response.status >= 500 for response in clients.map(router.complete, [request(1, prompt=[[7]] * 1000)] * 70))
     recorder.process.signal(signal.SIGCONT)
     rows, dropped = recorder.finish(), recorder.fleet["dropped"]
     assert dropped > 0 and len(rows) == 1000 * (70 - dropped) and f"too slowly: {dropped}." in recorder.doubts

@@ -121,7 +121,7 @@ pub(crate) async fn read_run(engine: &Engine, upstream: &Upstream, needs_sizes: 
         | settings.is_some_and(|settings| engine.set_settings(settings))
 }
 
-async fn settings(engine: &Engine, upstream: &Upstream, needs_sizes: bool) -> Option<Settings> {
+pub(crate) async fn settings(engine: &Engine, upstream: &Upstream, needs_sizes: bool) -> Option<Settings> {
     let page = async |path| {
         let (status, body) = get(engine, upstream, path, TIMEOUT).await.ok()?;
         status.is_success().then_some(body)

@@ -87,7 +87,7 @@ pub(crate) async fn serve(
             Ok(value) => response::json(StatusCode::OK, value.to_string()),
             Err(error) => response::error(&error),
         },
-        ("/cairn/record", &Method::POST) => match record::serve(operator, body).await {
+        ("/cairn/record", &Method::POST) => match Box::pin(record::serve(operator, body)).await {
             Ok(page) => response::json(StatusCode::OK, page),
             Err(error) => response::error(&error),
         },

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use cairn_blocks::Namespace;
 use cairn_index::Role;
 use cairn_routing::{Accuracy, WorkerFacts};
+use futures::future::join_all;
 use hyper::body::Incoming;
 use siphasher::sip::SipHasher24;
 
 use crate::error::ApiError;
+use crate::fleet::properties;
 use crate::operator::Operator;
 use crate::pipeline::choose::policies::pool_policy;
 use crate::pipeline::prepare::target_of;
@@ -17,6 +19,8 @@ use crate::record::{Arrival, BLOCK_SIZES, Engines, Page, Poll};
 
 /// Ids have 53 bits, which every JSON reader keeps.
 const ID_MASK: u64 = (1 << 53) - 1;
+/// Without agents, so many engines are asked for their cache size.
+const ENGINES_READ_MAX: usize = 16;
 /// Workers differ if one has this multiple of another's cache size or prefill time.
 const UNEQUAL_FROM: f64 = 1.2;
 
@@ -30,13 +34,13 @@ pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<St
                 "the body needs `key` (16 bytes), `block_size` (16, 64, 128 or 512) and `then`; use `cairn record`";
             ApiError::invalid("invalid_value", message)
         })?;
-    let recording = operator
-        .recordings
-        .find(poll.key)
-        .map_or_else(|| start(operator, &poll), Ok)?;
+    let recording = match operator.recordings.find(poll.key) {
+        Some(recording) => recording,
+        None => start(operator, &poll).await?,
+    };
     let (mut buffer, counts) = operator.recordings.collect(&recording, poll.then);
     let key = SipHasher24::new_with_key(&poll.key);
-    let engines = engines(operator, &recording.pools, &key);
+    let engines = engines(operator, &recording, &key);
     // A full buffer takes too long for a thread that also carries requests.
     let writing = tokio::task::spawn_blocking(move || {
         for arrival in &mut buffer.arrivals {
@@ -57,7 +61,7 @@ pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<St
         .map_err(|_| ApiError::unavailable("draining", "this router is shutting down"))
 }
 
-fn start(operator: &Operator, poll: &Poll) -> Result<Arc<Recording>, ApiError> {
+async fn start(operator: &Operator, poll: &Poll) -> Result<Arc<Recording>, ApiError> {
     let fleet = operator.cluster.fleet();
     let target = target_of(&fleet, poll.model.as_deref()).map_err(|_| {
         let names: Vec<&str> = fleet
@@ -78,12 +82,22 @@ fn start(operator: &Operator, poll: &Poll) -> Result<Arc<Recording>, ApiError> {
         );
         ApiError::invalid("model_missing", message).at("model")
     })?;
+    let without_size = target
+        .pool
+        .workers
+        .iter()
+        .filter(|worker| worker.spec.capacity_blocks == 0 && !worker.engine.is_down());
+    let reads: Vec<_> = without_size
+        .take(ENGINES_READ_MAX)
+        .map(|worker| properties::settings(&worker.engine, &operator.upstream, true))
+        .collect();
+    let settings = join_all(reads).await.into_iter().flatten().collect();
     let pools = std::iter::once(target.pool)
         .chain(target.variants())
         .map(|pool| pool.name.clone());
     operator
         .recordings
-        .start(poll.key, pools.collect(), poll.block_size)
+        .start(poll.key, pools.collect(), settings, poll.block_size)
         .ok_or_else(|| {
             let message =
                 format!("{RECORDINGS_MAX} recordings are running; stop one. One without a reader ends after a minute");
@@ -106,7 +120,8 @@ fn apply_key(arrival: &mut Arrival, key: &SipHasher24, block_size: u32) {
     }
 }
 
-fn engines(operator: &Operator, pools: &[String], key: &SipHasher24) -> Option<Engines> {
+fn engines(operator: &Operator, recording: &Recording, key: &SipHasher24) -> Option<Engines> {
+    let Recording { pools, settings, .. } = recording;
     let fleet = operator.cluster.fleet();
     let pool = pools.iter().find_map(|name| fleet.pool(name))?;
     let namespace = Namespace {
@@ -126,6 +141,7 @@ fn engines(operator: &Operator, pools: &[String], key: &SipHasher24) -> Option<E
     let sizes: Vec<u64> = workers
         .iter()
         .map(|facts| facts.capacity_tokens)
+        .chain(settings.iter().map(|settings| settings.capacity_tokens))
         .filter(|tokens| *tokens > 0)
         .collect();
     let loads: Vec<_> = ids().map(|id| routing.load(now, id)).collect();
@@ -172,7 +188,15 @@ fn engines(operator: &Operator, pools: &[String], key: &SipHasher24) -> Option<E
         speeds: *speeds.get(speeds.len() / 2)?,
         observations: routing.observations(&pool.name),
         capacity_tokens: sizes.iter().sum::<u64>().checked_div(sizes.len() as u64),
-        slots: ids().filter_map(|id| routing.slots(id)).min(),
+        slots: ids()
+            .filter_map(|id| routing.slots(id))
+            .chain(
+                settings
+                    .iter()
+                    .map(|settings| settings.slots)
+                    .filter(|slots| *slots > 0),
+            )
+            .min(),
         own_requests: loads.iter().map(|load| u64::from(load.own.requests)).sum(),
         all_requests: loads.iter().map(|load| u64::from(load.in_flight())).sum(),
         doubts: doubts

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::fleet::settings::Settings;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::record::{Arrival, Counts, Outcome, Prompt, Stamp, Then};
 
@@ -34,6 +35,8 @@ pub(crate) struct Recording {
     pub part: u64,
     pub started: Instant,
     pub pools: Vec<String>,
+    /// The settings of some engines whose cache size routing doesn't know.
+    pub settings: Vec<Settings>,
     pub block_size: u32,
     state: Mutex<State>,
 }
@@ -63,6 +66,7 @@ impl Recordings {
         self: &Arc<Self>,
         key: [u8; 16],
         pools: Vec<String>,
+        settings: Vec<Settings>,
         block_size: u32,
     ) -> Option<Arc<Recording>> {
         let mut all = self.all.lock();
@@ -82,6 +86,7 @@ impl Recordings {
             part: rand::random(),
             started,
             pools,
+            settings,
             block_size,
             state: Mutex::new(state),
         });
@@ -213,7 +218,7 @@ mod tests {
     #[tokio::test]
     async fn recording_without_a_reader_is_forgotten() {
         let recordings = Arc::new(Recordings::default());
-        let started = recordings.start([1; 16], Vec::new(), 16).unwrap().started;
+        let started = recordings.start([1; 16], Vec::new(), Vec::new(), 16).unwrap().started;
         recordings.remove_ended(started + READER_TIMEOUT / 2);
         assert!(recordings.follow(started).is_some());
         recordings.remove_ended(started + READER_TIMEOUT);
