@@ -20,8 +20,9 @@ pub struct RecordedFleet {
     pub routers: u32,
     /// The costs of one engine.
     pub timing: Option<Timing>,
-/// Seconds that a first token takes outside the steps of `timing`: the network, the API server, and steps that are planned ahead.
-#[serde(default)] pub request_overhead_s: f64,
+    /// Seconds that a first token takes outside the steps of `timing`: the network, the API server, and steps that are planned ahead.
+    #[serde(default)]
+    pub request_overhead_s: f64,
     /// Size of one engine's GPU cache in KV tokens.
     pub capacity_tokens: Option<u64>,
     /// Number of requests that one engine runs at a time.

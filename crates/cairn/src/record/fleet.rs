@@ -18,8 +18,8 @@ pub struct FleetSummary {
     last: Engines,
     /// Weighted sums of the costs of a step, in the order of [`Timing`].
     costs: [f64; 5],
-/// The same for the time outside of steps.
-overhead_s: f64,
+    /// The same for the time outside of steps.
+    overhead_s: f64,
     weight: f64,
     observations: u32,
     requests: usize,
@@ -34,7 +34,8 @@ impl FleetSummary {
     pub fn new(first: Engines) -> Self {
         Self {
             last: first,
-            costs: [0.0; 5], overhead_s: 0.0,
+            costs: [0.0; 5],
+            overhead_s: 0.0,
             weight: 0.0,
             observations: 0,
             requests: 0,
@@ -59,7 +60,8 @@ impl FleetSummary {
                 f64::from(speeds.context_ps) / 1e12,
             ];
             self.costs = std::array::from_fn(|at| self.costs[at] + weight * costs[at]);
-            self.overhead_s += weight * f64::from(speeds.prefill_start_us.saturating_sub(speeds.step_us)) / 1e6; self.weight += weight;
+            self.overhead_s += weight * f64::from(speeds.prefill_start_us.saturating_sub(speeds.step_us)) / 1e6;
+            self.weight += weight;
         }
         self.observations = self.observations.max(engines.observations);
         self.requests += requests;
@@ -126,7 +128,8 @@ impl FleetSummary {
             policy: self.last.policy,
             engines: usual.map_or(self.last.workers, |(workers, _)| workers),
             routers,
-            timing, request_overhead_s: timing.map_or(0.0, |_| self.overhead_s / self.weight),
+            timing,
+            request_overhead_s: timing.map_or(0.0, |_| self.overhead_s / self.weight),
             capacity_tokens: self.last.capacity_tokens,
             slots: self.last.slots,
             dropped,
