@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs the tools of the tests into ~/.cache/cairn (1.3 GB), and as root on Debian also system packages. Later runs reuse them.
-# If this machine has no installer for a tool, the tests that need it are skipped. With the argument `rust`, it only installs nextest.
+# If this machine has no installer for a tool, the tests that need it are skipped.
+# With the argument `rust`, it only installs nextest, and with `mdbook` only mdBook.
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -9,7 +10,14 @@ mkdir -p "$cache/bin"
 cd "$cache"
 PATH=$PATH:$cache/bin
 has() { command -v "$@" >/dev/null; }
-from_conda() { has micromamba && micromamba create -qy -p "$cache/$1" -c conda-forge "$1" && ln -sf "$cache/$1/bin/$1" bin/; }
+from_conda() { has micromamba && micromamba create -qy -p "$cache/$1" -c conda-forge "$1${2:+=$2}" && ln -sf "$cache/$1/bin/$1" bin/; }
+
+mdbook=0.5.2
+if [ "${1:-}" != rust ] && [ "$(bin/mdbook --version 2>/dev/null)" != "mdbook v$mdbook" ]; then
+    from_conda mdbook $mdbook ||
+        cargo install --locked --debug --force --no-default-features --features search --root "$cache" mdbook@$mdbook
+fi
+[ "${1:-}" != mdbook ] || exit 0
 
 has cargo-nextest || from_conda cargo-nextest || cargo install --locked --debug --root "$cache" cargo-nextest@0.9.143
 [ "${1:-}" != rust ] || exit 0

@@ -50,6 +50,7 @@ const STAGES: &[&[&[Check]]] = &[
             ("install-nextest", &[], Install("tests/setup.sh rust")),
             ("install", &[], Install("tests/setup.sh")),
             ("scripts", &["install"], Pytest("tests/lint")),
+            ("manual", &["install"], Pytest("tests/manual/test_site.py")),
             ("deploy", &["install"], Pytest("tests/deploy tests/kube/test_chart.py")),
             ("install-vllm", &["install"], Install("tests/real/setup.sh")),
             ("install-lmcache", &["install", "install-vllm"], Install("tests/lmcache/setup.sh")),
@@ -63,6 +64,7 @@ const STAGES: &[&[&[Check]]] = &[
             ("docs", &[], Cargo("doc --profile quick --workspace --no-deps --quiet")),
             ("doc-tests", &["build"], Cargo("test --profile quick --workspace --doc --quiet")),
             ("comparison", &[], Cargo("check --profile quick --locked --manifest-path tests/comparison/Cargo.toml")),
+            ("figures", &["install", "build"], Pytest("tests/manual/test_figures.py")),
         ],
         &[
             ("console", &["install", "build"], Pytest("tests/console")),

@@ -1,0 +1,71 @@
+"""Builds the manual into target/manual, and checks the site that readers get."""
+
+import re
+import subprocess
+import tomllib
+from html.parser import HTMLParser
+from urllib.parse import unquote, urlsplit
+
+import pytest
+from testkit import CACHE, ROOT, tool
+
+BOOK = tomllib.loads((ROOT / "book.toml").read_text())
+DOCS = ROOT / BOOK["book"]["src"]
+REPOSITORY = BOOK["output"]["html"]["git-repository-url"] + "/blob/main/"
+LISTED = re.findall(r"\]\((.+)\)", (DOCS / "SUMMARY.md").read_text())
+
+
+class Page(HTMLParser):
+    def __init__(self, path):
+        super().__init__()
+        self.ids, self.links = {""}, []
+        self.feed(path.read_text())
+
+    def handle_starttag(self, _, attributes):
+        self.ids |= {value for name, value in attributes if name == "id"}
+        self.links += [value for name, value in attributes if name in ("href", "src")]
+
+
+def broken_links(site):
+    pages = {path: Page(path) for path in site.rglob("*.html") if path.name != "404.html"}
+
+    def works(path, link):
+        url = urlsplit(link.removeprefix(REPOSITORY))
+        if link.startswith(REPOSITORY):
+            return (ROOT / url.path).is_file()
+        if url.scheme:
+            return True
+        target = (path.parent / unquote(url.path)).resolve() if url.path else path
+        return unquote(url.fragment) in pages[target].ids if target in pages else target.is_relative_to(site) and target.is_file()
+
+    return [f"{path.name}: {link}" for path, page in pages.items() for link in page.links if not works(path, link)]
+
+
+@pytest.fixture(scope="module")
+def site():
+    build = subprocess.run([tool(str(CACHE / "bin/mdbook")), "build"], cwd=ROOT, capture_output=True, text=True)
+    # mdBook only warns of text that it takes for HTML, and that readers then can't see.
+    assert build.returncode == 0 and not re.search("WARN|ERROR", build.stderr), build.stderr
+    return (ROOT / BOOK["build"]["build-dir"]).resolve()
+
+
+def test_summary_lists_every_page():
+    assert {*LISTED, "SUMMARY.md"} == {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")}
+
+
+def test_links_and_images_work_on_the_site(site):
+    assert broken_links(site) == [], f"a link to a file outside docs/ must begin with {REPOSITORY}"
+
+
+def test_search_covers_every_page(site):
+    [index] = (path.read_text() for path in site.glob("searchindex*.js"))
+    assert [page for page in LISTED if f'"{page.removesuffix(".md")}.html#' not in index] == []
+
+
+def test_broken_links_are_found(tmp_path):
+    broken = ["b.html", "#other", "../outside", ".", REPOSITORY + "missing"]
+    links = [*broken, "a.html#here", REPOSITORY + "LICENSE", "https://example.com/"]
+    (tmp_path / "outside").touch()
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/a.html").write_text('<img id="here" src="a.png">' + "".join(f'<a href="{link}"></a>' for link in links))
+    assert broken_links(tmp_path / "site") == [f"a.html: {link}" for link in ["a.png", *broken]]
