@@ -72,8 +72,8 @@ def figure(template: str, report: dict[str, Any]) -> str:
     if len(report["runs"]) != 1:
         raise ValueError("a cell must be one run: name one policy, and `--seeds 1`")
     [run] = report["runs"]
-    needed = {"engines_needed": engines for engines in report.get("engines_needed", {}).values()}
-    return template.format_map(run | needed).replace("%", " %")
+    needed = next(iter(report.get("engines_needed", {}).values()), None)
+    return template.format_map(run | {"engines_needed": needed}).replace("%", " %")
 
 
 def cells(row: str) -> list[str]:
