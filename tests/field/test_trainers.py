@@ -225,3 +225,12 @@ def test_paused_engine_still_detokenizes(today):
     today.eventually("the router notices", 10, lambda: not router.reaches([engine]))
     assert post(f"{router.url}/detokenize", {"model": "m", "tokens": [7]}).json() == {"prompt": "a"}
     assert router.complete({"prompt": [7]}).status == 503
+
+
+def test_router_reads_the_load_of_each_rank_itself(today):
+    ranks, single = sglang(dp_size=2), MockEngine()
+    loads = [{"dp_rank": rank, "num_running_reqs": 3, "num_waiting_reqs": 1, "token_usage": (rank + 1) / 4} for rank in (1, 0)]
+    ranks.intercept = lambda request: Reply(200, {"loads": loads}) if request.path.startswith("/v1/loads") else None
+    single.routes["/metrics"] = lambda _: Reply(200, "vllm:num_requests_running 2\nvllm:num_requests_waiting 0\nvllm:kv_cache_usage_perc 1")
+    fleet = today.router([ranks, single], training=ON).url + "/cairn/fleet"
+    today.eventually("all are read", 0, lambda: [worker["kv_usage"] for worker in get(fleet).json()["workers"]] == [0.25, 0.5, 1])

@@ -13,6 +13,7 @@ pub(crate) mod examine;
 pub(crate) mod health_checks;
 pub(crate) mod listed;
 pub(crate) mod load_sync;
+pub(crate) mod loads;
 pub(crate) mod memory;
 pub(crate) mod own_requests;
 pub(crate) mod pause;

@@ -262,6 +262,13 @@ fn spawn_background(
     tasks.spawn(samples::compare(tokenizers.clone(), proxy.metrics.clone()));
     tasks.spawn(proxy.waiting_room.queue.clone().run());
     tasks.spawn(console::watch(front.operator.clone()));
+    if proxy.chooser.config.training.enabled {
+        tasks.spawn(crate::fleet::loads::run(
+            cluster.clone(),
+            proxy.chooser.routing.clone(),
+            proxy.upstream.clone(),
+        ));
+    }
     tasks.spawn(crate::fleet::watch::run(
         cluster.clone(),
         proxy.chooser.routing.clone(),

@@ -29,7 +29,7 @@ const TOKENS: [&str; 3] = [
     "sglang:realtime_tokens_total",
 ];
 /// Metrics with the used part of the KV cache.
-const USAGE: [&str; 2] = ["vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc"];
+pub(super) const USAGE: [&str; 2] = ["vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc"];
 
 /// Answers the inquiries of the routing core for as long as the router runs.
 pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstream: Upstream) {
@@ -95,8 +95,17 @@ async fn read_counters(worker: &Worker, upstream: &Upstream) -> Option<Counters>
     counters_in(&String::from_utf8_lossy(&page), worker.spec.rank, worker.spec.ranks)
 }
 
-/// The counters of one rank, or their sums if the page doesn't distinguish so many `ranks`. `None` if it counts no tokens.
+/// `None` if the page counts no tokens.
 fn counters_in(page: &str, rank: u32, ranks: u32) -> Option<Counters> {
+    let sum = sums_in(page, rank, ranks);
+    Some(Counters {
+        tokens: sum(&TOKENS)? as u64,
+        kv_usage: sum(&USAGE).unwrap_or(0.0) as f32,
+    })
+}
+
+/// Adds up the named metrics of one rank, or of all if the page doesn't distinguish so many `ranks`.
+pub(super) fn sums_in(page: &str, rank: u32, ranks: u32) -> impl Fn(&[&str]) -> Option<f64> {
     let rank_of = |series| {
         ["dp_rank", "engine"]
             .iter()
@@ -108,18 +117,14 @@ fn counters_in(page: &str, rank: u32, ranks: u32) -> Option<Counters> {
         .nth(rank as usize)
         .copied()
         .filter(|_| numbers.len() == ranks as usize);
-    let sum = |names: &[&str]| {
+    move |names: &[&str]| {
         let samples = page.lines().filter_map(|line| line.rsplit_once(' '));
         let wanted = samples.filter(|(series, _)| names.contains(&series.split('{').next().unwrap_or_default()));
         wanted
             .filter(|(series, _)| own.is_none() || rank_of(series) == own)
             .filter_map(|(_, value)| value.parse::<f64>().ok())
             .reduce(|a, b| a + b)
-    };
-    Some(Counters {
-        tokens: sum(&TOKENS)? as u64,
-        kv_usage: sum(&USAGE).unwrap_or(0.0) as f32,
-    })
+    }
 }
 
 /// Lets a worker generate one token.
