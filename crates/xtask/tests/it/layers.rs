@@ -15,7 +15,13 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("cairn-routing", &["cairn-blocks", "cairn-index"]),
     (
         "cairn-replay",
-        &["cairn-blocks", "cairn-index", "cairn-ingest", "cairn-routing"],
+        &[
+            "cairn-blocks",
+            "cairn-index",
+            "cairn-ingest",
+            "cairn-page",
+            "cairn-routing",
+        ],
     ),
     (
         "cairn-sim",
@@ -27,7 +33,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-replay",
         ],
     ),
-    ("cairn-survey", &["cairn-ingest"]),
+    ("cairn-page", &[]),
+    ("cairn-survey", &["cairn-ingest", "cairn-page"]),
     ("cairn-proto", &["cairn-blocks", "cairn-index"]),
     ("cairn-net", &[]),
     ("cairn-telemetry", &["cairn-net"]),
@@ -105,7 +112,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// Core libraries. They are sans-IO.
-const CORES: [&str; 7] = [
+const CORES: [&str; 8] = [
+    "cairn-page",
     "cairn-survey",
     "cairn-blocks",
     "cairn-index",
