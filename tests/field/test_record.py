@@ -156,3 +156,18 @@ def test_readers_are_limited_and_checked(today):
     assert [poll(router, **bad).status for bad in ({"block_size": 0}, {"key": 256}, {"then": None}, {"model": "x"})] == [400] * 4
     assert [poll(router, key).status for key in range(5)] == [200] * 4 + [503]
     assert poll(router, 0, then="stop").status == poll(router, 4).status == 200
+
+
+def test_replay_adds_the_recorded_overhead_to_first_tokens(today):
+    router = router_of(today, today.engine())
+    recorder = Recorder(today, [router])
+    for seed in range(30):
+        router.complete(request(seed, stream=True))
+    recorder.finish()
+    assert recorder.fleet["request_overhead_s"] > 0
+
+    def ttft_ms(overhead_s):
+        recorder.file.with_suffix(".fleet.json").write_text(json.dumps(recorder.fleet | {"request_overhead_s": overhead_s}))
+        return json.loads(today.run("replay", "--trace", str(recorder.file), "--seeds", "1", "--json"))["runs"][0]["ttft_ms"]["mean"]
+
+    assert ttft_ms(0.5) == pytest.approx(ttft_ms(0) + 500)

@@ -136,6 +136,8 @@ pub struct Options {
     /// Step costs of the default model. `None`: those that the trace describes, or else those of a 70B model on eight
     /// GPUs.
     pub timing: Option<Timing>,
+    /// Time that every response takes outside the steps of its engine.
+    pub request_overhead: Micros,
     /// Capacity of each engine's host-memory tier, in KV tokens; 0 for none.
     pub cpu_tokens: u64,
     /// Number of engines on each host. If it is above 1, they share one host-memory tier, which is as large as theirs would be
@@ -199,6 +201,7 @@ impl Default for Options {
             streamed: true,
             model: Model::Default,
             timing: None,
+            request_overhead: Micros(0),
             cpu_tokens: 0,
             engines_per_host: 1,
             routers: 1,

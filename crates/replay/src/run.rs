@@ -502,7 +502,7 @@ impl Simulation<'_> {
         self.routers.finish(self.now, index, cached, finish.output_tokens);
         let result = &mut self.results[index];
         if !result.done {
-            result.set_finished(engine, &finish, output.at);
+            result.set_finished(engine, &finish, output.at, self.options.request_overhead);
             if let Some(request) = disaggregated {
                 result.set_prefill(request.prefill, cached);
             }

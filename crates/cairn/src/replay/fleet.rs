@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use cairn_cli::config_file;
-use cairn_replay::engine_model::{Profile, Timing};
+use cairn_replay::engine_model::{Micros, Profile, Timing};
 use cairn_replay::{Options, RecordedFleet};
 use cairn_routing::PolicyConfig;
 use serde_json::{Value, json};
@@ -98,6 +98,10 @@ impl Fleet {
                 Hardware::Profile(Profile { timing, .. }) | Hardware::Calibrated(_, timing) => Some(*timing),
                 Hardware::Recorded(recording) => recording.fleet.timing,
             },
+            request_overhead: match &self.hardware {
+                Hardware::Recorded(recording) => Micros::from_seconds(recording.fleet.request_overhead_s),
+                Hardware::Unknown | Hardware::Profile(_) | Hardware::Calibrated(..) => defaults.request_overhead,
+            },
             ..defaults
         }
     }
@@ -163,6 +167,11 @@ impl Recording {
         );
         let fleet: RecordedFleet = serde_json::from_value(value)?;
         fleet.policy.build()?;
+        let overhead = fleet.request_overhead_s;
+        ensure!(
+            (0.0..=COST_S_MAX).contains(&overhead),
+            "request_overhead_s is {overhead}, and must be 0 to {COST_S_MAX} seconds"
+        );
         for (name, cost) in json!(fleet.timing).as_object().into_iter().flatten() {
             let is_possible = cost.as_f64().is_some_and(|cost| (0.0..=COST_S_MAX).contains(&cost));
             ensure!(

@@ -33,8 +33,8 @@ pub(super) struct RequestResult {
 }
 
 impl RequestResult {
-    /// Records that a request ended at `end`.
-    pub(super) fn set_finished(&mut self, engine: usize, finish: &Finish, end: Micros) {
+    /// Records that a request ended at `end`. Its client gets every token `overhead` later.
+    pub(super) fn set_finished(&mut self, engine: usize, finish: &Finish, end: Micros, overhead: Micros) {
         let first = finish.first_token.unwrap_or(finish.arrived);
         self.done = true;
         self.engine = engine as u16;
@@ -42,7 +42,7 @@ impl RequestResult {
         self.prompt = finish.prompt_tokens;
         self.cached = finish.cached.total();
         self.fetched = finish.cached.cpu + finish.cached.remote;
-        self.wait_us = first.since(self.sent.unwrap_or(end)).0;
+        self.wait_us = first.since(self.sent.unwrap_or(end)).plus(overhead).0;
         self.decode_us = end.since(first).0;
     }
 
