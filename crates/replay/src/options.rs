@@ -1,6 +1,7 @@
 //! Options of a replay: the fleet, the engine model and the scenario.
 
 use cairn_index::Role;
+use cairn_routing::TargetShare;
 use serde::de::IntoDeserializer;
 use serde::de::value::StrDeserializer;
 use serde::{Deserialize, Serialize};
@@ -135,6 +136,8 @@ pub struct Options {
     /// Step costs of the default model. `None`: those that the trace describes, or else those of a 70B model on eight
     /// GPUs.
     pub timing: Option<Timing>,
+    /// Time that every response takes outside the steps of its engine.
+    pub request_overhead: Micros,
     /// Capacity of each engine's host-memory tier, in KV tokens; 0 for none.
     pub cpu_tokens: u64,
     /// Number of engines on each host. If it is above 1, they share one host-memory tier, which is as large as theirs would be
@@ -171,6 +174,8 @@ pub struct Options {
     pub target: Option<Micros>,
     /// Time for each output token for which they count them.
     pub target_tpot: Option<Micros>,
+    /// Share of the requests that has to be in time, for that count and for the search of a fixed fleet.
+    pub target_share: TargetShare,
     /// Sets the number of engines by that count.
     pub autoscaler: Option<Autoscaler>,
     /// Time within which a request needs its first token, or is refused by the queue.
@@ -196,6 +201,7 @@ impl Default for Options {
             streamed: true,
             model: Model::Default,
             timing: None,
+            request_overhead: Micros(0),
             cpu_tokens: 0,
             engines_per_host: 1,
             routers: 1,
@@ -212,6 +218,7 @@ impl Default for Options {
             queue: true,
             target: None,
             target_tpot: None,
+            target_share: TargetShare::default(),
             autoscaler: None,
             deadline: None,
             slo_ttft: None,
