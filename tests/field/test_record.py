@@ -119,7 +119,8 @@ def test_stopped_reader_loses_rows_and_holds_no_request(today):
         assert all(response.status >= 500 for response in clients.map(router.complete, [request(1, prompt=[[7]] * 1000)] * 70))
     recorder.process.signal(signal.SIGCONT)
     rows, dropped = recorder.finish(), recorder.fleet["dropped"]
-    assert dropped > 0 and len(rows) == 1000 * (70 - dropped) and f"too slowly: {dropped}." in recorder.doubts
+    assert dropped > 0 and len(rows) == 1000 * (70 - dropped)
+    assert f"lacks {dropped} requests that the command collected too slowly" in recorder.doubts
 
 
 def test_recording_is_of_one_model(today):

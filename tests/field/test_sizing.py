@@ -160,7 +160,7 @@ def test_every_report_names_its_engines_and_its_guesses(mode: str) -> None:
         assert all(words in shown for words in ["llama-70b-8gpu", *guessed["doubts"]])
         assert ("only an example" in shown) == (TARGETS in mode)
     assert "<pre" not in page and "oracle" not in page and ("goal: 90 %" in page) == (TARGETS in mode)
-    named = cairn(f"replay {line} --timing {PROFILE}")
+    named = cairn(f"replay {lengths(210, 1_500, 600, 2)} {mode} --timing {PROFILE}")
     assert PROFILE in named and "only an example" not in named and "wasn't measured" not in named
 
 
@@ -223,3 +223,35 @@ def test_long_search_shows_progress_and_can_be_interrupted() -> None:
         advice = json.loads(search.communicate(timeout=HANG_SECONDS)[0])
     assert re.fullmatch(r"simulation \d+: .* engines?; requests so far: \d+\n", progress)
     assert search.returncode and "interrupted" in advice["plan"]["verdict"] and advice["plan"]["settings"] is None
+
+
+@pytest.mark.parametrize(("speed", "dropped", "is_example"), [(1, 0, False), (20, 0, True), (1, 500, True)])
+def test_little_of_the_traffic_gives_only_an_example(speed: int, dropped: int, is_example: bool) -> None:
+    trace = lengths(210, 1_500, 600, 2)
+    recording("t.csv", dropped=dropped)
+    assert report(f"{trace} {TARGETS} --speed {speed} --no-sizing")["is_example"] == is_example
+
+
+def test_unknown_slots_and_an_impossible_target_are_named() -> None:
+    recording(slots=None)
+    doubts = " ".join(report(f"{documents()} --slo-tpot 5ms --no-sizing")["doubts"])
+    assert "--max-num-seqs" in doubts and "idle engine takes 10.7 ms" in doubts
+
+
+def test_page_overwrites_no_input() -> None:
+    trace = documents()
+    for file in (Path("t.jsonl"), recording()):
+        assert "overwrite an input" in cairn(f"replay {trace} --html ./{file}", fails=True) and file.read_text().startswith("{")
+
+
+def test_local_cluster_takes_the_advised_settings() -> None:
+    up = "up --engines sim:1 --index-nodes 1 --routers 1 --port 0 --policy random --data state --json --router-config router.toml"
+    for wrong, named in [('listen = "127.0.0.1:1"', "sets `listen` itself"), ("[queue]\ntarget_ttft = 1", "target_ttft")]:
+        Path("router.toml").write_text(wrong)
+        assert named in cairn(up, fails=True)
+    Path("router.toml").write_text('policy = "kv"\n[queue]\ntarget_ttft_ms = 2000', encoding="utf-8-sig")
+    with subprocess.Popen([cairn_binary(), *up.split()], stdout=subprocess.PIPE) as cluster:
+        is_ready = cluster.stdout.readline()
+        cluster.terminate()
+    used = tomllib.loads(Path("state/config/router-1.toml").read_text())
+    assert is_ready and (used["policy"], used["queue"]) == ("kv", {"target_ttft_ms": 2_000})

@@ -70,6 +70,12 @@ pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
         args.output.as_os_str() != "-",
         "a recording has two files; give --output the name of a file"
     );
+    ensure!(
+        args.output
+            .extension()
+            .is_none_or(|ending| ["gz", "zst", "zip"].iter().all(|packed| ending != *packed)),
+        "a recording isn't compressed; give --output a name such as traffic.jsonl, and compress the file afterwards"
+    );
     let mut key = [0; 16];
     rand::rngs::OsRng
         .try_fill_bytes(&mut key)

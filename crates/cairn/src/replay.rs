@@ -5,7 +5,7 @@ mod advise;
 mod args;
 mod assumptions;
 mod autoscale;
-mod document;
+pub mod document;
 mod fleet;
 mod limits;
 mod model;
@@ -19,6 +19,7 @@ mod settings;
 mod sizing;
 mod verify;
 
+use std::path::Path;
 use std::time::Instant;
 
 use anyhow::Context;
@@ -56,6 +57,11 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
     let policies = args.policies(present.as_ref())?;
     if let Some(file) = &args.html {
         output_file::check("--html", file)?;
+        let inputs = args
+            .trace
+            .iter()
+            .chain(fleet.recordings().map(|recording| &recording.file));
+        output_file::protect("--html", file, inputs.map(Path::new).chain(args.timing.as_deref()))?;
     }
     warn_of_ignored_options(&args, &options, &policies);
     let trace = args.open()?;

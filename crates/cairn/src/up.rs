@@ -49,6 +49,9 @@ pub struct UpArgs {
     data: Option<PathBuf>,
     #[arg(long, default_value = "kv", help = policy_help(), value_parser = parse_policy)]
     policy: String,
+    /// File with further settings of the routers, such as their targets. It overrides the options. Paths in it must be absolute.
+    #[arg(long, value_name = "FILE")]
+    router_config: Option<PathBuf>,
     /// OTLP endpoint for traces, such as http://127.0.0.1:4317 (Jaeger); empty: that of OTEL_EXPORTER_OTLP_ENDPOINT, if set.
     #[arg(long, value_name = "URL", default_value = "")]
     otlp: String,

@@ -23,6 +23,8 @@ pub(crate) struct Doubts {
     counts_outputs: bool,
     /// Whether the caches were replaced too seldom to show what a tier would keep.
     pub(crate) is_short: bool,
+    /// Whether only one worker was named.
+    pub(crate) is_alone: bool,
     pub(crate) notes: Vec<String>,
 }
 
@@ -148,8 +150,8 @@ impl Doubts {
         let without_key = 1.0 - method.known as f64 / pool.stored_tokens();
         let doubtful = Period::sum(&method.periods).doubtful as f64 / pool.stored_tokens() * stored / computed;
         self.note(pool.hashes_differ(), format!(
-            "The engines' block hashes differ, so blocks were compared by their tokens. That left {} of them uncompared, and {} \
-             may match only behind different prefixes. Give all engines one version, hash algorithm and PYTHONHASHSEED for an exact result.",
+            "The engines' block hashes differ, so blocks were compared by their tokens. {} of the blocks couldn't be compared, and {} \
+             may be false matches. Give all engines one version, hash algorithm and PYTHONHASHSEED for an exact result.",
             percent(without_key), percent(doubtful.min(1.0))));
         // A block without an event also hides that its next copy was avoidable. A lost eviction leaves a copy that is gone.
         self.too_low += without_key + missing.max(lost) + lost;
@@ -195,8 +197,9 @@ impl Doubts {
             pool.capacity_tokens == 0,
             "The size of the caches is unknown, so the blocks that were seen in them stand for it.",
         );
+        self.is_alone = pool.most_workers == 1 && self.read == 1.0;
         self.note(
-            pool.most_workers == 1 && self.read == 1.0,
+            self.is_alone,
             "Routing needs several workers, and only one was read. Name all engines of this model.",
         );
         self.note(pool.has_twins, "Two URLs lead to the same engine. It counts once.");

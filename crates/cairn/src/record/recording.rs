@@ -9,6 +9,7 @@ use cairn_router::record::{Counts, Engines, Page, Stamp};
 
 use super::fleet::FleetSummary;
 use super::trace::TraceWriter;
+use crate::replay::document::counted;
 
 /// A smaller share of the engines' requests shows other clients. Load reports lag, so the share is never exactly 1.
 const SEEN_SHARE_MIN: f64 = 0.85;
@@ -100,15 +101,15 @@ impl Recording {
             sum(|part| part.counts.unread),
         );
         let missing = [
-            (late, "were collected too slowly"),
-            (unread, "ended before a router had read their prompts"),
+            (late, "the command collected too slowly"),
+            (unread, "ended before a router had read the prompt"),
             (
                 sum(|part| part.counts.without_prompt),
-                "generate no text, such as embeddings",
+                "asked for no text, as embeddings do",
             ),
         ];
         for (count, cause) in missing.into_iter().filter(|(count, _)| *count > 0) {
-            doubts.push(format!("The trace lacks requests that {cause}: {count}."));
+            doubts.push(format!("The trace lacks {} that {cause}.", counted(count, "request")));
         }
         for (urls, event) in [
             (&self.lost, "stopped answering"),

@@ -48,7 +48,7 @@ pub struct ReplayArgs {
     pub capacity_tokens: Option<u64>,
     /// Sequence slots of each engine: the most requests that it runs at the same time. Default: the recorded number, or else 256.
     #[arg(long, value_name = "N")]
-    max_num_seqs: Option<u32>,
+    pub max_num_seqs: Option<u32>,
     /// Tell the routers the number of slots, as SGLang does. Otherwise they learn it, as with vLLM.
     #[arg(long)]
     slots_known: bool,

@@ -17,6 +17,8 @@ const KV_BYTES_PER_TOKEN: u64 = 327_680;
 /// A smaller trace can end before the caches are full, or before the queue of a small fleet has grown.
 const DURATION_S_MIN: f64 = 300.0;
 const REQUESTS_MIN: u64 = 200;
+/// A trace that lacks more than it has doesn't stand for the traffic.
+const FULL_LOAD_MAX: f64 = 2.0;
 
 /// The basis of a report.
 pub struct Assumptions {
@@ -82,6 +84,15 @@ impl Assumptions {
                 "Sizes in GiB assume {bytes} bytes per token, as for Llama-70B. Set --kv-bytes-per-token."
             ));
         }
+        if this.full_load > FULL_LOAD_MAX {
+            this.unknowns.push("most of your requests");
+        }
+        let slots = args
+            .max_num_seqs
+            .or_else(|| fleet.recordings().find_map(|recording| recording.fleet.slots));
+        if slots.is_none() && fleet.recording().is_some() {
+            this.doubt(format!("The recording doesn't show how many requests an engine runs at once, so {} is a guess. Set --max-num-seqs.", options.max_num_seqs));
+        }
         if dropped > 0 {
             this.doubt(format!(
                 "The recording dropped {}, so the real load was higher.",
@@ -106,13 +117,21 @@ impl Assumptions {
                 "The longest request doesn't fit into a cache, so the replay enlarged each to {tokens} tokens."
             ));
         }
+        let step_s = options.for_trace(trace).model_config(1).timing.step_base_s;
+        if options.model != Model::Reference && options.slo_tpot.is_some_and(|target| target.as_seconds() < step_s) {
+            self.doubt(format!(
+                "Even an idle engine takes {:.1} ms for each token, so no number of engines meets --slo-tpot.",
+                step_s * 1e3
+            ));
+        }
         if options.model == Model::Reference && options.slo_tpot.is_some() {
             self.doubt("The reference model generates no output, so the target for each token wasn't checked.");
         }
         let is_short = summary.duration_s < DURATION_S_MIN || summary.requests < REQUESTS_MIN;
         if is_short && options.users == 0 && in_time(options).is_some() {
+            self.unknowns.push("how your traffic goes on");
             self.doubt(
-                "The trace is short. Its caches hardly fill, and a fleet that is too small may not fall behind yet.",
+                "The trace is short. Its caches hardly fill, and a fleet that is too small may not fall behind yet. Replay at least five minutes and 200 requests.",
             );
         }
     }

@@ -158,13 +158,22 @@ impl Hardware {
 impl Recording {
     fn parse(file: &Path, value: Value) -> anyhow::Result<Self> {
         let (version, known) = (
-            value["version"].as_u64().context("it has no version")?,
+            value["version"]
+                .as_u64()
+                .context("it has no version that is a whole number")?,
             RecordedFleet::VERSION,
         );
         ensure!(
             version <= u64::from(known),
             "it has version {version}, and this release reads version {known}; use a newer Cairn"
         );
+        for (name, cost) in value["timing"].as_object().into_iter().flatten() {
+            let is_possible = cost.as_f64().is_some_and(|cost| (0.0..=COST_S_MAX).contains(&cost));
+            ensure!(
+                is_possible,
+                "timing.{name} is {cost}, and must be 0 to {COST_S_MAX} seconds"
+            );
+        }
         let fleet: RecordedFleet = serde_json::from_value(value)?;
         fleet.policy.build()?;
         let overhead = fleet.request_overhead_s;
@@ -172,13 +181,6 @@ impl Recording {
             (0.0..=COST_S_MAX).contains(&overhead),
             "request_overhead_s is {overhead}, and must be 0 to {COST_S_MAX} seconds"
         );
-        for (name, cost) in json!(fleet.timing).as_object().into_iter().flatten() {
-            let is_possible = cost.as_f64().is_some_and(|cost| (0.0..=COST_S_MAX).contains(&cost));
-            ensure!(
-                is_possible,
-                "timing.{name} is {cost}, and must be 0 to {COST_S_MAX} seconds"
-            );
-        }
         Ok(Self {
             file: file.display().to_string(),
             fleet,

@@ -24,3 +24,15 @@ pub fn check(option: &str, file: &Path) -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+/// Fails if `file` is one of the command's `inputs`.
+pub fn protect<'a>(option: &str, file: &Path, mut inputs: impl Iterator<Item = &'a Path>) -> anyhow::Result<()> {
+    let own = file.canonicalize().ok();
+    let is_input = own.is_some() && inputs.any(|input| input.canonicalize().ok() == own);
+    anyhow::ensure!(
+        !is_input,
+        "{option} {} would overwrite an input; name another file",
+        file.display()
+    );
+    Ok(())
+}

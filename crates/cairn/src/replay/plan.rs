@@ -150,7 +150,7 @@ impl Plan {
             ));
         }
         parts.push(Part::Text(
-            "A fleet counts only if it keeps up with the late requests too. No number includes spare engines.".into(),
+            "A fleet whose queue keeps growing counts as too small. No number includes spare engines.".into(),
         ));
         parts.extend(self.best().and_then(Settings::of).into_iter().flat_map(Settings::parts));
         parts

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use cairn_cli::http::base_url;
-use cairn_cli::output;
 use cairn_cli::role_process::RoleSpec;
+use cairn_cli::{config_file, output};
 use cairn_net::HeldPort;
 use cairn_net::security::read_text_file;
 
@@ -160,8 +160,19 @@ impl Plan {
             let text = self.agent_config(agent, &engines, metrics[self.index.len() + agent], &telemetry);
             second.push(self.role_spec(&format!("agent-{}", agent + 1), "agent", &text)?);
         }
+        let settings = args
+            .router_config
+            .as_deref()
+            .map(router_settings)
+            .transpose()
+            .context("cannot use --router-config")?;
         for (i, port) in self.routers.clone().iter().enumerate() {
-            let text = self.router_config(i, *port, args, &telemetry);
+            let mut text = self.router_config(i, *port, args, &telemetry);
+            if let Some(settings) = settings.clone() {
+                let mut all: toml::Table = text.parse()?;
+                all.extend(settings);
+                text = all.to_string();
+            }
             second.push(self.role_spec(&format!("router-{}", i + 1), "router", &text)?);
         }
         self.stages = vec![first, second];
@@ -242,6 +253,19 @@ impl Plan {
         }
         text + telemetry
     }
+}
+
+/// The settings that all routers get from a file.
+fn router_settings(file: &Path) -> anyhow::Result<toml::Table> {
+    let settings: toml::Table = config_file::text(file)?.parse()?;
+    if let Some(key) = ["listen", "name", "index", "data_dir"]
+        .into_iter()
+        .find(|key| settings.contains_key(*key))
+    {
+        bail!("`cairn up` sets `{key}` itself; remove it from {}", file.display());
+    }
+    settings.clone().try_into::<cairn_router::Config>()?;
+    Ok(settings)
 }
 
 fn data_dir(wanted: Option<&Path>) -> anyhow::Result<(PathBuf, Option<tempfile::TempDir>)> {

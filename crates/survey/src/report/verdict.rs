@@ -54,14 +54,16 @@ pub(super) fn conclude(report: &PoolReport, doubts: &Doubts, has_counters: bool)
     let tier = report.tiers.iter().find(|tier| is_enough(tier.saving.share));
     let by_tier = match tier {
         Some(tier) => format!(
-            "With a CPU tier or a store of {} times the GPU caches, it would save {}.",
+            "With a CPU tier or a store of {} times the GPU caches, Cairn would save {}.",
             tier.multiple,
             saved(&tier.saving)
         ),
         None if doubts.is_short => "The survey was too short to judge a tier.".into(),
         None => "A tier would add little.".into(),
     };
-    let verdict = if routing.share >= SHARE_MIN {
+    let verdict = if doubts.is_alone {
+        format!("The survey read only one worker, so it can't say what routing would save. {by_tier}")
+    } else if routing.share >= SHARE_MIN {
         format!("Cairn's routing would save {}. {by_tier}", saved(routing))
     } else if tier.is_some() || doubts.is_short {
         format!("Cairn's routing alone would save next to no prefill. {by_tier}")

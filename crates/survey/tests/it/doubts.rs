@@ -181,3 +181,14 @@ fn survey_waits_only_for_slow_or_idle_engines() {
         assert_eq!(survey.reads_nothing(), reads_nothing, "{step}");
     }
 }
+
+#[test]
+fn one_worker_gives_no_verdict_on_routing() {
+    let (mut survey, mut cache) = (Survey::default(), Cache::default());
+    survey.add(0.0, Found(0, worker(0, 1_000)));
+    for number in 0..100 {
+        survey.add(number.into(), Events(0, cache.serve(&[number; 30], 0, 1_000).1));
+    }
+    let verdict = &survey.report(100.0).pools[0].verdict;
+    assert!(verdict.contains("only one worker"), "{verdict}");
+}
