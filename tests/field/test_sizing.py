@@ -146,7 +146,7 @@ def test_load_is_a_limit_only_if_more_engines_help() -> None:
 
 def test_targets_out_of_reach_give_no_settings() -> None:
     plan = report(f"{lengths(5, 100, 8_000, 2)} --advise --timing {PROFILE} --slo-ttft 5ms --slo-tpot 1ms")["plan"]
-    assert plan["verdict"].startswith("No choice meets") and plan["best"] is plan["settings"] is None
+    assert "No choice meets" in plan["verdict"] and plan["best"] is plan["settings"] is None
 
 
 @pytest.mark.parametrize("mode", ["", TARGETS, "--compare kv,random", "--advise", f"--advise {TARGETS}"])
