@@ -107,7 +107,8 @@ class TierConnector(KVConnectorBase_V1):
             prompt = self.prompts.get(name)
             if prompt is None:
                 continue
-            if name in cached.resumed_req_ids:
+            # vLLM 0.36 lists resumed requests among the new ones.
+            if name in getattr(cached, "resumed_req_ids", ()):
                 prompt.blocks = []
             prompt.blocks += (cached.new_block_ids[at] or [[]])[0]
             self.add(work, prompt, cached.num_computed_tokens[at] + scheduler_output.num_scheduled_tokens[name])
