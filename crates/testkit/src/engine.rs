@@ -3,6 +3,7 @@
 mod events;
 mod generate;
 pub mod payload;
+mod rooms;
 mod routes;
 
 use std::net::SocketAddr;

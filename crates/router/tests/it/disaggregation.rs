@@ -203,8 +203,6 @@ async fn retry_excludes_overloaded_prefill_engine() {
         };
         ok(router.addr, post("/v1/completions", long_body(true))).await;
         let prefills = &cluster.engines[..2];
-        // SGLang's decode engine may answer first.
-        eventually("the prefill", async || prefills.iter().any(|engine| count(engine) == 1)).await;
         let busy = prefills.iter().position(|engine| count(engine) == 1).unwrap();
         // The next request with the same prompt goes to the same engine, which has the prompt cached.
         let sglang = protocol == EngineType::Sglang;

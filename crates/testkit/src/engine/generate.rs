@@ -8,7 +8,7 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::{Mode, Seen, State};
+use super::{Mode, Seen, State, rooms};
 use crate::http::{Body, post, reply, send, streamed};
 
 pub(super) async fn generate(state: Arc<Mutex<State>>, request: Request<Incoming>) -> Response<Body> {
@@ -48,10 +48,15 @@ pub(super) async fn generate(state: Arc<Mutex<State>>, request: Request<Incoming
     }
     let request = seen.json();
     state.lock().seen.push(seen);
+    let other_half = rooms::enter(&request);
     if state.lock().mode == Mode::Hang {
         return hang(state).await;
     }
     let response = state.lock().respond_at_once(&request);
+    let succeeds = response.as_ref().is_none_or(|response| response.status().is_success());
+    if let Some(arrival) = other_half.filter(|_| succeeds) {
+        arrival.await.ok();
+    }
     response.unwrap_or_else(|| stream(&state, &request))
 }
 
