@@ -97,6 +97,14 @@ def test_survey_of_busy_engines_without_a_prefix_cache_ends_early(today):
     assert "The engines computed" in done.stdout and "--enable-prefix-caching" in done.stdout, done.stdout
 
 
+def test_survey_of_a_router_needs_the_engines_behind_it(today):
+    engine = today.engine(events={"enabled": False})
+    router = today.router([engine])
+    done = cairn("survey", "--engine", f"{router.url},{engine.url}", "--duration", "4s", "--json")
+    problems = json.loads(done.stdout)["problems"]
+    assert {each["places"][0]: "engines behind it" in each["problem"] for each in problems} == {router.url: True, engine.url: False}
+
+
 def test_survey_names_what_is_wrong(tmp_path):
     for arguments, expected in [
         (["--engine", "gpu-1:8000"], "use a URL such as http://gpu-1:8000"),

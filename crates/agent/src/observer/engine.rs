@@ -144,15 +144,7 @@ async fn follow_process(http: &EngineHttp, facts: &EngineFacts, context: &Contex
         });
     }
     let mut last = EngineMetrics::fetch(http).await.ok().map(|page| (Instant::now(), page));
-    if last
-        .iter()
-        .flat_map(|(_, page)| page.ranks.values())
-        .any(|rank| rank.lacks_prefix_cache)
-    {
-        let events = without_events(facts)
-            .map(|problem| format!(". Also, {problem}"))
-            .unwrap_or_default();
-        let problem = format!("prefix caching is off; start the engine with --enable-prefix-caching{events}");
+    if let Some(problem) = shown_by_metrics(facts, last.as_ref().map(|(_, page)| page)) {
         context.report(http.base(), Some(problem)).await;
     }
     let mut goes_on = true;
@@ -203,6 +195,19 @@ fn prompt_tokens(rank: &RankMetrics) -> u64 {
             .saturating_sub(rank.generated_tokens.unwrap_or(0)),
         queries => queries,
     }
+}
+
+/// A cause of missing events that only the metrics page shows.
+fn shown_by_metrics(facts: &EngineFacts, page: Option<&EngineMetrics>) -> Option<String> {
+    let events = without_events(facts);
+    let Some(page) = page.filter(|page| page.engine_type.is_some()) else {
+        return events.map(|problem| format!(
+            "it has no metrics of vLLM or SGLang. If it is a router or a load balancer, name the engines behind it instead. \
+                 Otherwise, {problem}"));
+    };
+    let also = events.map(|problem| format!(". Also, {problem}")).unwrap_or_default();
+    let lacks_cache = page.ranks.values().any(|rank| rank.lacks_prefix_cache);
+    lacks_cache.then(|| format!("prefix caching is off; start the engine with --enable-prefix-caching{also}"))
 }
 
 /// What to change if an engine publishes no events.
