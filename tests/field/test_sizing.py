@@ -116,6 +116,13 @@ def test_replay_advice_and_router_have_one_share() -> None:
         assert "such as 0.95" in cairn(wrong, fails=True)
 
 
+def test_fleet_file_of_another_model_is_a_doubt() -> None:
+    Path("t.csv").write_text("time_ms,prompt_tokens,completion_tokens,model\n0,600,1,large\n900,600,1,large\n")
+    for model in ("large", "small"):
+        doubts = report(f"--trace t.csv --policies kv --timing {recording(model=model)}")["doubts"]
+        assert (f"describes engines of {model}" in str(doubts)) == (model == "small")
+
+
 def test_fleet_that_falls_behind_is_not_enough() -> None:
     # One engine serves most requests in time, if it puts off the long prompts until the trace ends.
     rows = "".join(f"{at * 100},{200 if at % 20 else 60_000},1\n" for at in range(400))

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::args::ReplayArgs;
 use super::document::{Part, counted};
-use super::fleet::{Fleet, Hardware};
+use super::fleet::{Fleet, Hardware, Recording};
 
 /// The profile whose costs apply if nothing names others.
 const DEFAULT_PROFILE: &str = "llama-70b-8gpu";
@@ -102,8 +102,29 @@ impl Assumptions {
         for doubt in fleet.recordings().flat_map(|recording| &recording.fleet.doubts) {
             this.doubt(doubt);
         }
+        this.check_model(fleet, trace);
         this.check_simulation(trace, &summary, options);
         this
+    }
+
+    /// One model can have several names, so another name is only a doubt.
+    fn check_model(&mut self, fleet: &Fleet, trace: &Trace) {
+        let named = || {
+            trace
+                .origin
+                .models
+                .iter()
+                .map(|model| &model.name)
+                .filter(|name| !name.is_empty())
+        };
+        for Recording { file, fleet } in fleet.recordings() {
+            if let Some(main) = named().next()
+                && named().all(|name| *name != fleet.model)
+            {
+                self.doubt(format!(
+                "The requests are for {main}, but {file} describes engines of {}. If these are different models, record the right engines.", fleet.model));
+            }
+        }
     }
 
     fn check_simulation(&mut self, trace: &Trace, summary: &TraceSummary, options: &Options) {
