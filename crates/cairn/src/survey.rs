@@ -21,7 +21,7 @@ use crate::replay::output_file;
 /// Times between two lines of progress.
 const PROGRESS_MIN: Duration = Duration::from_secs(10);
 const PROGRESS_MAX: Duration = Duration::from_secs(60);
-/// A survey ends once it could read nothing for this long. Engines are asked again after 5 s.
+/// A survey ends once it could read nothing for this long. It tries each engine again after 5 s.
 const PATIENCE: Duration = Duration::from_secs(7);
 /// Time between two checks of that.
 const CHECK: Duration = Duration::from_secs(1);

@@ -19,7 +19,7 @@ use crate::record::{Arrival, BLOCK_SIZES, Engines, Page, Poll};
 
 /// Ids have 53 bits, which every JSON reader keeps.
 const ID_MASK: u64 = (1 << 53) - 1;
-/// Without agents, so many engines are asked for their cache size.
+/// Without agents, the router reads the cache size of so many engines.
 const ENGINES_READ_MAX: usize = 16;
 /// Workers differ if one has this multiple of another's cache size or prefill time.
 const UNEQUAL_FROM: f64 = 1.2;
