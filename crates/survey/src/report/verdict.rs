@@ -9,6 +9,8 @@ const SHARE_MIN: f64 = 0.05;
 /// If doubts widen a share by more, the verdict gives the range instead. It gives nothing if they widen it by most.
 const EXACT_WIDTH_MAX: f64 = 0.15;
 const USEFUL_WIDTH_MAX: f64 = 0.8;
+/// The verdict also gives a range that is wider than this for any reason, such as a very short survey.
+const RANGE_WIDTH_MAX: f64 = 0.5;
 
 const SIZE: &str = "to learn how many engines you need, put a Cairn router in front of them, record its traffic with \
                     `cairn record`, and run `cairn replay --advise` (docs/sizing.md).";
@@ -30,8 +32,9 @@ pub(super) fn conclude(report: &PoolReport, doubts: &Doubts, has_counters: bool)
         Some(share) => format!(", which is {} of the engines' time", shares(share)),
         None => ". The engines don't report what share of their time that is".into(),
     };
+    let is_wide = high - low > EXACT_WIDTH_MAX || routing.high - routing.low > RANGE_WIDTH_MAX;
     // Even a small doubt forbids the claim that there is nothing to save.
-    if high - low > EXACT_WIDTH_MAX || (routing.share < SHARE_MIN && high.max(routing.high) >= 2.0 * SHARE_MIN) {
+    if is_wide || (routing.share < SHARE_MIN && high.max(routing.high) >= 2.0 * SHARE_MIN) {
         let time = in_time(&|share| match routing.high * share {
             high @ ..0.01 => about(high),
             high => range(routing.low * share, high),

@@ -192,3 +192,31 @@ fn one_worker_gives_no_verdict_on_routing() {
     let verdict = &survey.report(100.0).pools[0].verdict;
     assert!(verdict.contains("only one worker"), "{verdict}");
 }
+
+#[test]
+fn saving_that_varies_much_is_given_as_a_range() {
+    let (mut survey, mut caches) = (Survey::default(), [(); 4].map(|()| Cache::default()));
+    (0..4).for_each(|id| survey.add(0.0, Found(id, worker(id, 1_000))));
+    for (number, id) in (0..100).flat_map(|number| (0..4).map(move |id| (number, id))) {
+        // Only the prompts of a last burst go to several engines.
+        let (at_s, prompt) = if number < 60 {
+            (number, 1_000 * (id + 1) + number)
+        } else {
+            (60, number)
+        };
+        survey.add(
+            at_s.into(),
+            Events(id, caches[id as usize].serve(&[prompt; 30], 0, 1_000).1),
+        );
+        let counters = Counters {
+            is_followed: true,
+            prompts: 1,
+            prompt_tokens: 480,
+            computed_tokens: 480,
+            ..Counters::default()
+        };
+        survey.add(at_s.into(), Counted(id, counters));
+    }
+    let pool = &survey.report(61.0).pools[0];
+    assert!(pool.notes.is_empty() && pool.verdict.contains("more exact"), "{pool:?}");
+}
