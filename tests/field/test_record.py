@@ -1,5 +1,6 @@
 """`cairn record` and its endpoint."""
 
+import itertools
 import json
 import os
 import random
@@ -9,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from client import post
+from mock_engine import MockEngine, Reply
 from testkit import HANG_SECONDS, cairn_binary, wait_until
 
 RELEASES = os.environ.get("CAIRN_RELEASES")
@@ -106,6 +108,36 @@ def test_dead_router_is_named_and_the_others_go_on(today):
     wait_until("it warns", lambda: "warning" in recorder.process.text())
     alive.complete(request(1))
     assert len(recorder.finish()) == 1 and f"{dead.url} stopped answering" in recorder.doubts
+    assert recorder.fleet["unseen_share"] > 0
+
+
+def test_load_of_other_clients_is_seen_without_agents(today):
+    page = "vllm:num_requests_running 30\nvllm:num_requests_waiting 0\nvllm:kv_cache_usage_perc 0.5\n"
+    for metrics, unseen, doubt in [(Reply(200, page), 1, "Record all routers"), (Reply(404), 0, "no other clients")]:
+        engine = MockEngine(routes={"/metrics": lambda _, reply=metrics: reply})
+        router = router_of(today, engine)
+        recorder = Recorder(today, [router], name=f"trace-{unseen}")
+        router.complete(request(1))
+        wait_until("some samples", lambda engine=engine: sum(each.path == "/metrics" for each in engine.seen) > 8)
+        recorder.finish()
+        assert round(recorder.fleet["unseen_share"]) == unseen and doubt in recorder.doubts
+
+
+def test_unequal_engines_and_targets_are_recorded(today):
+    engines = [today.engine(timing={"speed": speed}) for speed in (1, 1, 0.2)]
+    router, seeds = router_of(today, *engines, queue={"target_ttft_ms": 60_000}), itertools.count()
+
+    def differ_after_some_requests():
+        with ThreadPoolExecutor(6) as clients:
+            list(clients.map(router.complete, [request(next(seeds), stream=True, max_tokens=20) for _ in range(6)]))
+        known = poll(router).json()["engines"]
+        return known["is_timing_unfit"] and "differ in speed" in str(known["doubts"])
+
+    wait_until("the router knows the slow engine", differ_after_some_requests)
+    recorder = Recorder(today, [router])
+    differ_after_some_requests()
+    recorder.finish()
+    assert recorder.fleet["is_timing_unfit"] and recorder.fleet["has_targets"]
 
 
 def test_stopped_reader_loses_rows_and_holds_no_request(today):

@@ -196,11 +196,39 @@ def test_dropped_requests_widen_the_answer() -> None:
     assert int(high) >= 1.5 * int(low) and "dropped 80 requests" in printed and "One router was cut off." in printed
 
 
+def test_unseen_load_widens_the_answer() -> None:
+    recording("t.csv", unseen_share=0.5)
+    printed = cairn(f"replay {lengths(80, 100, 8_000, 2)} {TARGETS} --policies kv")
+    [(low, high)] = re.findall(r"kv needs (\d+) to (\d+) engines", printed)
+    assert int(high) >= 1.5 * int(low)
+
+
+def test_unfit_timings_give_an_example_until_others_replace_them() -> None:
+    line = f"{lengths(210, 1_500, 600, 2)} {TARGETS} --no-sizing"
+    recording("t.csv", is_timing_unfit=True)
+    assert report(line)["is_example"] and not report(f"{line} --timing {PROFILE}")["is_example"]
+
+
+@pytest.mark.parametrize(("gap_ms", "output", "doubt"), [(1_500, 0, "length of 0"), (1_500, None, "no output length"), (100, 2, "is short")])
+def test_missing_answers_or_a_stray_time_give_an_example(gap_ms: int, output: int | None, doubt: str) -> None:
+    times = [*range(0, 210 * gap_ms, gap_ms), 900_000]
+    Path("log").write_text("".join(json.dumps({"time_ms": ms, "prompt_tokens": 600, "completion_tokens": output}) + "\n" for ms in times))
+    result = report(f"--trace log --seeds 1 {TARGETS} --timing {PROFILE} --no-sizing")
+    assert result["is_example"] and doubt in str(result["doubts"])
+
+
+@pytest.mark.parametrize(("has_targets", "kind"), [(True, "kv"), (False, "kv_without_targets")])
+def test_present_policy_has_targets_if_the_routers_had_them(has_targets: bool, kind: str) -> None:
+    recording("t.csv", policy={"name": "kv"}, has_targets=has_targets)
+    assert report(f"{lengths(10, 100, 600, 2)} {TARGETS} --advise")["plan"]["present"]["kind"] == kind
+
+
 def test_broken_or_newer_recording_is_an_error() -> None:
     trace, whole = documents(), recording().read_text()
     for changes, cause in [
         ({"version": 2, "engines": []}, "newer Cairn"),
         ({"engines": 0}, "engines is 0"),
+        ({"unseen_share": 1}, "unseen_share is 1"),
         ({"policy": {"name": "best"}}, "best"),
         ({"timing": json.loads(whole)["timing"] | {"step_base_s": -1}}, "step_base_s"),
     ]:
@@ -253,7 +281,11 @@ def test_page_overwrites_no_input() -> None:
 
 def test_local_cluster_takes_the_advised_settings() -> None:
     up = "up --engines sim:1 --index-nodes 1 --routers 1 --port 0 --policy random --data state --json --router-config router.toml"
-    for wrong, named in [('listen = "127.0.0.1:1"', "sets `listen` itself"), ("[queue]\ntarget_ttft = 1", "target_ttft")]:
+    for wrong, named in [
+        ('listen = "127.0.0.1:1"', "sets `listen` itself"),
+        ("[queue]\ntarget_ttft = 1", "target_ttft"),
+        ("target_ttft_ms = 1", "under [queue]"),
+    ]:
         Path("router.toml").write_text(wrong)
         assert named in cairn(up, fails=True)
     Path("router.toml").write_text('policy = "kv"\n[queue]\ntarget_ttft_ms = 2000', encoding="utf-8-sig")

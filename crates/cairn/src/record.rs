@@ -199,7 +199,7 @@ impl Poller<'_> {
                     recording.borrow_mut().add(url, page, at)?;
                 }
                 Err(error) => {
-                    if recording.borrow_mut().lose(url) {
+                    if recording.borrow_mut().lose(url, self.started.elapsed()) {
                         self.progress.clear();
                         output::note(format!("warning: {error}"));
                     }

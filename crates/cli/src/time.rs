@@ -12,5 +12,5 @@ pub fn time(text: &str) -> Result<Micros, String> {
         .filter(|seconds| (1e-3..=1e7).contains(seconds));
     seconds
         .map(Micros::from_seconds)
-        .ok_or_else(|| "give a time of 1 ms or more with its unit, such as 5s or 800ms".to_owned())
+        .ok_or_else(|| "give a time of 1 ms or more with its unit, such as 5s or 800ms; write 5m30s as 330s".to_owned())
 }

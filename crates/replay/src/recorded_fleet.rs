@@ -14,12 +14,18 @@ pub struct RecordedFleet {
     pub model: String,
     /// The policy of the routers.
     pub policy: PolicyConfig,
+    /// Whether the routers had latency targets.
+    #[serde(default)]
+    pub has_targets: bool,
     /// Number of engines.
     pub engines: u32,
     /// Number of routers that were recorded.
     pub routers: u32,
     /// The costs of one engine.
     pub timing: Option<Timing>,
+    /// Whether the engines differed much from these costs, or from each other.
+    #[serde(default)]
+    pub is_timing_unfit: bool,
     /// Seconds that a first token takes outside the steps of `timing`: the network, the API server, and steps that are planned ahead.
     #[serde(default)]
     pub request_overhead_s: f64,
@@ -29,6 +35,9 @@ pub struct RecordedFleet {
     pub slots: Option<u32>,
     /// Number of requests that are missing in the trace.
     pub dropped: u64,
+    /// The estimated share of the engines' load that no recording router saw.
+    #[serde(default)]
+    pub unseen_share: f64,
     /// What was guessed or not seen, as sentences that reports print next to their verdict.
     pub doubts: Vec<String>,
 }
@@ -36,6 +45,8 @@ pub struct RecordedFleet {
 impl RecordedFleet {
     /// The version that this release writes.
     pub const VERSION: u32 = 1;
+    /// The largest `unseen_share`.
+    pub const UNSEEN_SHARE_MAX: f64 = 0.99;
     /// The file's name is that of the trace with this ending added.
     pub const SUFFIX: &str = ".fleet.json";
 }

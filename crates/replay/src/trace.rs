@@ -113,6 +113,8 @@ pub struct Origin {
     pub times_are_invented: bool,
     /// Requests that engines may have served, but that couldn't be read.
     pub unread_requests: u64,
+    /// Whether most requests have no output length, or one of 0.
+    pub lacks_most_outputs: bool,
     /// The models that are replayed, largest first; empty if the file names none.
     pub models: Vec<TraceModel>,
     /// Which fields were taken for what, if the format has names for them.

@@ -119,19 +119,23 @@ pub struct Engines {
     pub namespace: u64,
     /// The router's policy.
     pub policy: PolicyConfig,
+    /// Whether the router has latency targets for them.
+    pub has_targets: bool,
     /// Their number.
     pub workers: u32,
     /// The learned speeds of the median worker.
     pub speeds: Speeds,
     /// Number of times that those were learned from.
     pub observations: u32,
+    /// Whether those speeds fail to describe the workers.
+    pub is_timing_unfit: bool,
     /// Their mean cache size.
     pub capacity_tokens: Option<u64>,
     /// Their fewest sequence slots.
     pub slots: Option<u32>,
-    /// This router's requests on them.
+    /// This router's requests on them, or on a sample of them.
     pub own_requests: u64,
-    /// All known requests on them.
+    /// All known requests on the same workers.
     pub all_requests: u64,
     /// What these numbers leave out, as sentences.
     pub doubts: Vec<String>,

@@ -23,6 +23,8 @@ pub struct FleetSummary {
     weight: f64,
     observations: u32,
     requests: usize,
+    /// Those that ended while the timings were unfit.
+    unfit_requests: usize,
     /// The requests for each number of workers, and for each doubt.
     by_workers: BTreeMap<u32, usize>,
     by_doubt: BTreeMap<String, usize>,
@@ -39,6 +41,7 @@ impl FleetSummary {
             weight: 0.0,
             observations: 0,
             requests: 0,
+            unfit_requests: 0,
             by_workers: BTreeMap::new(),
             by_doubt: BTreeMap::new(),
             has_several_policies: false,
@@ -65,6 +68,7 @@ impl FleetSummary {
         }
         self.observations = self.observations.max(engines.observations);
         self.requests += requests;
+        self.unfit_requests += requests * usize::from(engines.is_timing_unfit);
         *self.by_workers.entry(engines.workers).or_default() += requests;
         for doubt in &engines.doubts {
             *self.by_doubt.entry(doubt.clone()).or_default() += requests;
@@ -79,7 +83,7 @@ impl FleetSummary {
     }
 
     /// The fleet file. `doubts` are those about the trace.
-    pub fn finish(self, routers: u32, dropped: u64, mut doubts: Vec<String>) -> RecordedFleet {
+    pub fn finish(self, routers: u32, dropped: u64, unseen_share: f64, mut doubts: Vec<String>) -> RecordedFleet {
         let timing = self.timing();
         let own = [
             (
@@ -126,13 +130,16 @@ impl FleetSummary {
             version: RecordedFleet::VERSION,
             model: self.last.model,
             policy: self.last.policy,
+            has_targets: self.last.has_targets,
             engines: usual.map_or(self.last.workers, |(workers, _)| workers),
             routers,
             timing,
+            is_timing_unfit: self.unfit_requests as f64 > DOUBT_SHARE_MIN * self.requests as f64,
             request_overhead_s: timing.map_or(0.0, |_| self.overhead_s / self.weight),
             capacity_tokens: self.last.capacity_tokens,
             slots: self.last.slots,
             dropped,
+            unseen_share,
             doubts,
         }
     }

@@ -13,6 +13,8 @@ use crate::replay::document::counted;
 
 /// A smaller share of the engines' requests shows other clients. Load reports lag, so the share is never exactly 1.
 const SEEN_SHARE_MIN: f64 = 0.85;
+/// With fewer requests in its samples, a router counts as equally busy as the others.
+const SAMPLES_MIN: f64 = 20.0;
 
 /// All that the routers have sent.
 pub struct Recording {
@@ -25,6 +27,8 @@ pub struct Recording {
     lost: BTreeSet<String>,
     /// URLs that had several parts.
     restarted: BTreeSet<String>,
+    /// When the last poll ended.
+    end_us: u64,
 }
 
 /// What one router has recorded without a break.
@@ -32,6 +36,8 @@ pub struct Recording {
 struct Part {
     /// Its start by this command's clock. The routers' times of day are never used.
     start_us: u64,
+    /// When its last page came.
+    heard_us: u64,
     counts: Counts,
     received: u64,
     /// Requests in flight, summed over the pages.
@@ -48,6 +54,7 @@ impl Recording {
             routers: BTreeMap::new(),
             lost: BTreeSet::new(),
             restarted: BTreeSet::new(),
+            end_us: 0,
         }
     }
 
@@ -62,11 +69,12 @@ impl Recording {
             self.restarted.insert(url.to_owned());
         }
         let now_us = at.as_micros() as u64;
+        self.end_us = self.end_us.max(now_us);
         let part = self.parts.entry(page.part).or_insert(Part {
             start_us: now_us.saturating_sub(page.now_us),
             ..Part::default()
         });
-        part.counts = page.counts;
+        (part.counts, part.heard_us) = (page.counts, now_us);
         part.received += page.arrivals.len() as u64;
         if let Some(engines) = page.engines {
             part.own_requests += engines.own_requests as f64;
@@ -84,12 +92,15 @@ impl Recording {
     }
 
     /// A poll has failed. Returns whether the one before it hadn't.
-    pub fn lose(&mut self, url: &str) -> bool {
+    pub fn lose(&mut self, url: &str, at: Duration) -> bool {
+        self.end_us = self.end_us.max(at.as_micros() as u64);
         self.lost.insert(url.to_owned())
     }
 
     /// Completes the trace. Returns the number of its rows, and their fleet.
     pub fn finish(self) -> anyhow::Result<(u64, RecordedFleet)> {
+        let unseen = self.unseen_share();
+        let routers = self.router_count();
         let (rows, mut doubts) = self.trace.finish()?;
         ensure!(
             rows > 0,
@@ -117,20 +128,43 @@ impl Recording {
         ] {
             doubts.extend(
                 urls.iter()
-                    .map(|url| format!("{url} {event}. An unknown number of its requests is missing.")),
+                    .map(|url| format!("{url} {event}. Some of its requests may be missing.")),
             );
         }
-        let busy = self.parts.values().filter(|part| part.all_requests > 0.0);
-        let seen = busy
-            .map(|part| part.own_requests / part.all_requests)
-            .reduce(|a, b| a + b);
-        if let Some(seen) = seen.filter(|seen| *seen < SEEN_SHARE_MIN) {
-            let percent = 100.0 * seen;
+        if unseen > 0.0 {
+            let percent = (100.0 * (1.0 - unseen)).floor();
             doubts.push(format!(
-                "The recorded routers sent only about {percent:.0} % of the engines' load. Record all routers."
+                "The recording saw only about {percent} % of the engines' load. Record all routers, for the whole time."
             ));
         }
-        let routers = self.routers.values().collect::<BTreeSet<_>>().len() as u32;
-        Ok((rows, self.fleet.finish(routers, late + unread, doubts)))
+        Ok((rows, self.fleet.finish(routers, late + unread, unseen, doubts)))
+    }
+
+    fn router_count(&self) -> u32 {
+        self.routers.values().collect::<BTreeSet<_>>().len() as u32
+    }
+
+    /// Each part has seen its share of the load, for its share of the time.
+    fn unseen_share(&self) -> f64 {
+        let lasts = |id: &u64| {
+            self.routers
+                .iter()
+                .any(|(url, latest)| latest == id && !self.lost.contains(url))
+        };
+        let start_us = self.parts.values().map(|part| part.start_us).min().unwrap_or(0);
+        let seen = self.parts.iter().map(|(id, part)| {
+            let end_us = if lasts(id) { self.end_us } else { part.heard_us };
+            let time = end_us.saturating_sub(part.start_us) as f64 / self.end_us.saturating_sub(start_us).max(1) as f64;
+            time * if part.all_requests >= SAMPLES_MIN {
+                part.own_requests / part.all_requests
+            } else {
+                1.0 / f64::from(self.router_count())
+            }
+        });
+        let seen: f64 = seen.sum();
+        if seen >= SEEN_SHARE_MIN && self.parts.keys().all(lasts) {
+            return 0.0;
+        }
+        (1.0 - seen).clamp(0.0, RecordedFleet::UNSEEN_SHARE_MAX)
     }
 }

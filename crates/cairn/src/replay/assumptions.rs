@@ -17,6 +17,8 @@ const KV_BYTES_PER_TOKEN: u64 = 327_680;
 /// A smaller trace can end before the caches are full, or before the queue of a small fleet has grown.
 const DURATION_S_MIN: f64 = 300.0;
 const REQUESTS_MIN: u64 = 200;
+/// A longer pause adds no more to that time, so one stray timestamp doesn't make a trace long.
+const PAUSE_S_MAX: f64 = 60.0;
 /// A trace that lacks more than it has doesn't stand for the traffic.
 const FULL_LOAD_MAX: f64 = 2.0;
 
@@ -28,6 +30,8 @@ pub struct Assumptions {
     pub kv_bytes_per_token: u64,
     /// The requests that arrived, as a multiple of those in the trace.
     pub full_load: f64,
+    /// Whether today's routers have latency targets.
+    pub routers_have_targets: bool,
     /// Whether the trace shows which prompts share a prefix.
     pub knows_prefixes: bool,
     /// Guesses that no range can cover. With any, a number of engines is only an example.
@@ -44,11 +48,16 @@ impl Assumptions {
             .or_else(|| Some(fleet.profile()?.kv_bytes_per_token));
         let (hardware, is_measured) = hardware(fleet, trace, options);
         let dropped = fleet.of_trace.as_ref().map_or(0, |recording| recording.fleet.dropped);
+        let unseen = fleet
+            .of_trace
+            .as_ref()
+            .map_or(0.0, |recording| recording.fleet.unseen_share);
+        let missing = dropped.saturating_add(trace.origin.unread_requests) as f64 / summary.requests.max(1) as f64;
         let mut this = Self {
             doubts: summary.doubts.clone(),
             kv_bytes_per_token: kv_bytes.unwrap_or(KV_BYTES_PER_TOKEN),
-            full_load: 1.0
-                + dropped.saturating_add(trace.origin.unread_requests) as f64 / summary.requests.max(1) as f64,
+            full_load: (1.0 + missing) / (1.0 - unseen),
+            routers_have_targets: fleet.recording().is_some_and(|recording| recording.fleet.has_targets),
             knows_prefixes: summary.repeated.is_some(),
             unknowns: Vec::new(),
             fleet: json!({
@@ -66,6 +75,11 @@ impl Assumptions {
         if !is_measured {
             this.unknowns.push("the speed of your engines");
             this.doubt("The speed of the simulated engines wasn't measured. Record your own, or name a measured profile in --timing.");
+        } else if matches!(&fleet.hardware, Hardware::Recorded(recording) if recording.fleet.is_timing_unfit) {
+            this.unknowns.push("the speed of each of your engines");
+        }
+        if trace.origin.lacks_most_outputs {
+            this.unknowns.push("the lengths of your answers");
         }
         if args.capacity_tokens.or(fleet.capacity_tokens()).is_none() {
             this.unknowns.push("the size of your caches");
@@ -148,7 +162,12 @@ impl Assumptions {
         if options.model == Model::Reference && options.slo_tpot.is_some() {
             self.doubt("The reference model generates no output, so the target for each token wasn't checked.");
         }
-        let is_short = summary.duration_s < DURATION_S_MIN || summary.requests < REQUESTS_MIN;
+        let pauses = trace
+            .rows
+            .windows(2)
+            .map(|pair| pair[1].at.since(pair[0].at).as_seconds());
+        let idle_s: f64 = pauses.map(|seconds| (seconds - PAUSE_S_MAX).max(0.0)).sum();
+        let is_short = summary.duration_s - idle_s < DURATION_S_MIN || summary.requests < REQUESTS_MIN;
         if is_short && options.users == 0 && in_time(options).is_some() {
             self.unknowns.push("how your traffic goes on");
             self.doubt(

@@ -181,6 +181,11 @@ impl Recording {
             (0.0..=COST_S_MAX).contains(&overhead),
             "request_overhead_s is {overhead}, and must be 0 to {COST_S_MAX} seconds"
         );
+        let (unseen, most) = (fleet.unseen_share, RecordedFleet::UNSEEN_SHARE_MAX);
+        ensure!(
+            (0.0..=most).contains(&unseen),
+            "unseen_share is {unseen}, and must be 0 to {most}"
+        );
         Ok(Self {
             file: file.display().to_string(),
             fleet,

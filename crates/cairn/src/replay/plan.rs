@@ -42,7 +42,11 @@ impl Plan {
                 "The present policy is assumed to be {USUAL_POLICY}. Set --present-policy."
             ));
         }
-        let policies = policies(present.map_or_else(|| named(USUAL_POLICY), Ok)?, options)?;
+        let mut policies = policies(present.map_or_else(|| named(USUAL_POLICY), Ok)?, options)?;
+        if assumptions.routers_have_targets {
+            // If the present policy is `kv`, its form with targets comes first.
+            policies.sort_by_key(|choice| choice.kind);
+        }
         let (threads, interrupt, full_load) = (simulator.threads, simulator.interrupt, assumptions.full_load);
         let mut needs = in_parallel(&policies, threads, interrupt, |choice| {
             sizing::need(simulator, choice.clone(), options.engines, full_load)

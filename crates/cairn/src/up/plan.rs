@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use cairn_cli::http::base_url;
 use cairn_cli::role_process::RoleSpec;
+use cairn_cli::settings::commented;
 use cairn_cli::{config_file, output};
 use cairn_net::HeldPort;
 use cairn_net::security::read_text_file;
@@ -257,14 +258,16 @@ impl Plan {
 
 /// The settings that all routers get from a file.
 fn router_settings(file: &Path) -> anyhow::Result<toml::Table> {
-    let settings: toml::Table = config_file::text(file)?.parse()?;
+    let text = config_file::text(file)?;
+    config_file::parse::<cairn_router::Config>(&text, &commented::<cairn_router::Config>())?;
+    let settings: toml::Table = text.parse()?;
     if let Some(key) = ["listen", "name", "index", "data_dir"]
         .into_iter()
         .find(|key| settings.contains_key(*key))
     {
         bail!("`cairn up` sets `{key}` itself; remove it from {}", file.display());
     }
-    settings.clone().try_into::<cairn_router::Config>()?;
+
     Ok(settings)
 }
 

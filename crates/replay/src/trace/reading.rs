@@ -54,6 +54,8 @@ pub(super) struct Reading<'a> {
     pub(super) names: request_log::KnownNames,
     /// Requests without an output length.
     outputs_unknown: usize,
+    /// Requests whose output length is 0.
+    outputs_empty: usize,
     /// Requests that were left out, with the reason.
     left_out: Vec<(&'static str, usize)>,
     /// Whether there were log messages about something else than a request.
@@ -89,6 +91,7 @@ impl<'a> Reading<'a> {
             origin: Origin::default(),
             names: request_log::KnownNames::default(),
             outputs_unknown: 0,
+            outputs_empty: 0,
             left_out: Vec::new(),
             has_messages: false,
             ratio: None,
@@ -168,6 +171,7 @@ impl<'a> Reading<'a> {
             self.outputs_unknown += 1;
             OUTPUT_UNKNOWN
         });
+        self.outputs_empty += usize::from(output == 0);
         for (field, tokens) in [("prompt tokens", input), ("output tokens", output)] {
             if u64::from(tokens) > LENGTH_MAX {
                 return Err(invalid(line, field, format!("is {tokens}; the limit is {LENGTH_MAX}")));
@@ -359,6 +363,13 @@ impl<'a> Reading<'a> {
                 "all requests count as one model's; if the field {name} names the model, add --field model={name}"
             ));
         }
+        origin.lacks_most_outputs = 2 * (self.outputs_unknown + self.outputs_empty) > self.builder.rows.len();
+        if self.outputs_empty > 0 {
+            let count = self.outputs_empty;
+            notes.push(format!(
+                "{count} requests have an output length of 0, as logs often have for streams; 1 token is assumed"
+            ));
+        }
         if self.outputs_unknown > 0 {
             let count = self.outputs_unknown;
             let remedy = if origin.fields.is_some() {
@@ -408,7 +419,8 @@ fn note_gaps(trace: &mut Trace) {
     let together = rows.windows(2).filter(|pair| ms(&pair[0]) == ms(&pair[1])).count();
     if together >= REQUESTS_MIN && last.0 > 0 && rows.iter().all(|row| ms(row).is_multiple_of(1_000)) {
         origin.notes.push(
-            "times are whole seconds, so requests arrive in bursts and may wait longer than they really did".into(),
+            "times are whole seconds or coarser, so requests arrive in bursts and may wait longer than they really did"
+                .into(),
         );
     }
     let is_hidden =

@@ -1,4 +1,4 @@
-//! Reads the load of a trainer's engines, which have no agent for that.
+//! Reads the load of engines that have no agent for that: for a trainer's router, and for recordings.
 //!
 //! Rollouts aren't streamed, so only a report shows that they wait for an engine's memory. Without it, the queue would hold none back.
 
@@ -12,7 +12,9 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 
 use crate::fleet::cluster::Cluster;
+use crate::fleet::engines::Engine;
 use crate::fleet::own_requests::get;
+use crate::fleet::pool::Worker;
 use crate::fleet::watch::{USAGE, sums_in};
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::proxy::upstream::Upstream;
@@ -40,17 +42,10 @@ pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstre
             }
             let (ranks, routing, upstream) = (ranks.to_vec(), routing.clone(), upstream.clone());
             tasks.spawn(async move {
-                let (path, parse): (_, fn(&str, u32, u32) -> _) = match engine.engine_type() {
-                    EngineType::Sglang => ("/v1/loads?include=core", of_sglang),
-                    EngineType::Vllm => ("/metrics", of_vllm),
-                };
                 let asked = routing.now();
-                let page = get(&engine, &upstream, path, TIMEOUT)
-                    .await
-                    .map(|(_, page)| page)
-                    .unwrap_or_default();
+                let load_of = read(&engine, &upstream, TIMEOUT).await;
                 for worker in ranks {
-                    if let Some(report) = parse(&String::from_utf8_lossy(&page), worker.spec.rank, worker.spec.ranks) {
+                    if let Some(report) = load_of(&worker) {
                         let (mut core, now) = (routing.lock(), routing.now());
                         core.on_load_report(
                             now,
@@ -66,6 +61,20 @@ pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstre
             });
         }
     }
+}
+
+/// Reads an engine once. The result gives the load of each of its workers.
+pub(crate) async fn read(
+    engine: &Engine,
+    upstream: &Upstream,
+    timeout: Duration,
+) -> impl Fn(&Worker) -> Option<LoadReport> + use<> {
+    let (path, parse): (_, fn(&str, u32, u32) -> _) = match engine.engine_type() {
+        EngineType::Sglang => ("/v1/loads?include=core", of_sglang),
+        EngineType::Vllm => ("/metrics", of_vllm),
+    };
+    let (_, page) = get(engine, upstream, path, timeout).await.unwrap_or_default();
+    move |worker| parse(&String::from_utf8_lossy(&page), worker.spec.rank, worker.spec.ranks)
 }
 
 /// This route needs no `--enable-metrics`.

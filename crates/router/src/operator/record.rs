@@ -1,16 +1,17 @@
 //! Serves `POST /cairn/record`: the recorded requests with keyed ids, and what the router knows of their engines.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use cairn_blocks::Namespace;
 use cairn_index::Role;
-use cairn_routing::{Accuracy, WorkerFacts};
+use cairn_routing::{Accuracy, Speeds, WorkerFacts};
 use futures::future::join_all;
 use hyper::body::Incoming;
 use siphasher::sip::SipHasher24;
 
 use crate::error::ApiError;
-use crate::fleet::properties;
+use crate::fleet::{loads, properties};
 use crate::operator::Operator;
 use crate::pipeline::choose::policies::pool_policy;
 use crate::pipeline::prepare::target_of;
@@ -23,6 +24,10 @@ const ID_MASK: u64 = (1 << 53) - 1;
 const ENGINES_READ_MAX: usize = 16;
 /// Workers differ if one has this multiple of another's cache size or prefill time.
 const UNEQUAL_FROM: f64 = 1.2;
+/// One worker can't stand for all if the others differ from it by more than this share on average.
+const DEVIATION_MAX: f64 = 0.15;
+/// A poll waits so long for an engine's load.
+const LOAD_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Answers a poll with the JSON of a [`Page`].
 pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<String, ApiError> {
@@ -38,9 +43,9 @@ pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<St
         Some(recording) => recording,
         None => start(operator, &poll).await?,
     };
-    let (mut buffer, counts) = operator.recordings.collect(&recording, poll.then);
     let key = SipHasher24::new_with_key(&poll.key);
-    let engines = engines(operator, &recording, &key);
+    let engines = engines(operator, &recording, &key, in_flight(operator, &recording).await);
+    let (mut buffer, counts) = operator.recordings.collect(&recording, poll.then);
     // A full buffer takes too long for a thread that also carries requests.
     let writing = tokio::task::spawn_blocking(move || {
         for arrival in &mut buffer.arrivals {
@@ -120,7 +125,36 @@ fn apply_key(arrival: &mut Arrival, key: &SipHasher24, block_size: u32) {
     }
 }
 
-fn engines(operator: &Operator, recording: &Recording, key: &SipHasher24) -> Option<Engines> {
+/// This router's requests in flight, and those of all clients. Without agents, each call samples one worker. Routing never sees that sample.
+async fn in_flight(operator: &Operator, recording: &Recording) -> Option<(u64, u64)> {
+    let fleet = operator.cluster.fleet();
+    let pools = recording.pools.iter().filter_map(|name| fleet.pool(name));
+    let workers: Vec<_> = pools
+        .flat_map(|pool| &pool.workers)
+        .filter(|worker| worker.engine.serves())
+        .collect();
+    if workers.iter().all(|worker| !worker.source.is_empty()) {
+        let (routing, now) = (operator.routing.lock(), operator.routing.now());
+        let loads = workers.iter().map(|worker| routing.load(now, worker.id));
+        return Some(loads.fold((0, 0), |(own, all), load| {
+            (own + u64::from(load.own.requests), all + u64::from(load.in_flight()))
+        }));
+    }
+    let worker = workers[rand::random_range(0..workers.len())];
+    let report = loads::read(&worker.engine, &operator.upstream, LOAD_TIMEOUT).await(worker)?;
+    let own = operator.routing.lock().load(operator.routing.now(), worker.id).own;
+    Some((
+        own.requests.into(),
+        u64::from(report.running) + u64::from(report.waiting),
+    ))
+}
+
+fn engines(
+    operator: &Operator,
+    recording: &Recording,
+    key: &SipHasher24,
+    in_flight: Option<(u64, u64)>,
+) -> Option<Engines> {
     let Recording { pools, settings, .. } = recording;
     let fleet = operator.cluster.fleet();
     let pool = pools.iter().find_map(|name| fleet.pool(name))?;
@@ -131,7 +165,7 @@ fn engines(operator: &Operator, recording: &Recording, key: &SipHasher24) -> Opt
         adapter: "",
         salt: "",
     };
-    let (routing, now) = (operator.routing.lock(), operator.routing.now());
+    let routing = operator.routing.lock();
     let serves =
         |facts: &&WorkerFacts| pools.contains(&facts.pool) && facts.healthy && !facts.draining && !facts.asleep;
     let workers: Vec<&WorkerFacts> = routing.workers().filter(serves).collect();
@@ -144,16 +178,31 @@ fn engines(operator: &Operator, recording: &Recording, key: &SipHasher24) -> Opt
         .chain(settings.iter().map(|settings| settings.capacity_tokens))
         .filter(|tokens| *tokens > 0)
         .collect();
-    let loads: Vec<_> = ids().map(|id| routing.load(now, id)).collect();
+    let (own_requests, all_requests) = in_flight.unwrap_or_default();
+    let median = *speeds.get(speeds.len() / 2)?;
+    let deviation = |cost: fn(&Speeds) -> u32| {
+        let differences = speeds
+            .iter()
+            .map(|speeds| f64::from(cost(speeds).abs_diff(cost(&median))));
+        differences.sum::<f64>() / speeds.len() as f64 / f64::from(cost(&median))
+    };
+    let are_unlike =
+        deviation(|speeds| speeds.prefill_ns_per_token).max(deviation(|speeds| speeds.step_us)) > DEVIATION_MAX;
+    let targets = operator.config.targets_of(&pool.name);
     let accuracy = routing.accuracy(&pool.name);
+    let is_unfit = accuracy.unfit() != Accuracy::default();
     let doubts = [
+        (
+            in_flight.is_none(),
+            "The engines' load couldn't be read, so the recording assumes that they have no other clients.",
+        ),
         (
             are_unequal(sizes.iter().copied()),
             "The engines' caches differ in size. The mean size was saved.",
         ),
         (
-            are_unequal(speeds.iter().map(|speeds| speeds.prefill_ns_per_token.into())),
-            "The engines differ in speed. The timings are those of the median engine.",
+            are_unlike || are_unequal(speeds.iter().map(|speeds| speeds.prefill_ns_per_token.into())),
+            "The engines differ in speed. The timings are those of the median engine. `cairn doctor` names very slow ones.",
         ),
         (
             workers.iter().any(|facts| facts.role != Role::Both),
@@ -176,7 +225,7 @@ fn engines(operator: &Operator, recording: &Recording, key: &SipHasher24) -> Opt
             "Without streamed responses, the routers saw no first tokens, so the timings are less exact.",
         ),
         (
-            accuracy.unfit() != Accuracy::default(),
+            is_unfit,
             "The timings predicted the engines badly. Measure them with `cairn calibrate`.",
         ),
     ];
@@ -185,7 +234,9 @@ fn engines(operator: &Operator, recording: &Recording, key: &SipHasher24) -> Opt
         namespace: keyed(key, namespace.root().0, 0),
         policy: pool_policy(&operator.config, pool).ok()?,
         workers: workers.len() as u32,
-        speeds: *speeds.get(speeds.len() / 2)?,
+        has_targets: targets.first_token.or(targets.output_token).is_some(),
+        speeds: median,
+        is_timing_unfit: are_unlike || is_unfit,
         observations: routing.observations(&pool.name),
         capacity_tokens: sizes.iter().sum::<u64>().checked_div(sizes.len() as u64),
         slots: ids()
@@ -197,8 +248,8 @@ fn engines(operator: &Operator, recording: &Recording, key: &SipHasher24) -> Opt
                     .filter(|slots| *slots > 0),
             )
             .min(),
-        own_requests: loads.iter().map(|load| u64::from(load.own.requests)).sum(),
-        all_requests: loads.iter().map(|load| u64::from(load.in_flight())).sum(),
+        own_requests,
+        all_requests,
         doubts: doubts
             .iter()
             .filter(|(holds, _)| *holds)
