@@ -92,6 +92,8 @@ class DyingRelay:
             aborted = {"choices": [{"index": 0, "delta": {}, "finish_reason": "abort", "token_ids": []}]}
             self.is_closed = way == "abort"
             client.sendall(event(ERROR if way == "error" else aborted) + event(b"[DONE]") + chunk(b""))
+            # Otherwise the router's next request on this connection would wait until the engine is back.
+            client.shutdown(socket.SHUT_RDWR)
             time.sleep(2 if self.is_closed else 0)
             self.is_closed = False
         elif way == "silent":

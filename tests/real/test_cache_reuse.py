@@ -46,6 +46,8 @@ def only_windows(directory):
 
 
 def eagle(directory):
+    if "CPU model runner without Triton" in next(VLLM_DIR.glob("venv/lib/*/*/vllm/config/vllm.py")).read_text():
+        pytest.skip("this vLLM needs Triton to speculate on a CPU")
     draft = model(directory, "draft", num_hidden_layers=1)
     speculation = {"method": "eagle", "model": str(draft), "num_speculative_tokens": 2}
     return ["--load-format", "dummy", "--speculative-config", json.dumps(speculation)]

@@ -140,6 +140,7 @@ class Pool:
     def interrupted(self, case: str, after_events: int, way: str | Callable[[int], None]) -> Answer:
         death, url = Death(uuid.uuid4().hex.encode(), after_events, way), self.cluster.router_urls[0]
         self.deaths.append(death)
+        wait_until("open ports", lambda: not any(relay.is_closed for relay in self.cluster.engines))
         # The router avoids an engine that fails so often, but uses it if no other is left.
         wait_until("healthy engines", lambda: all(each["health"] == "healthy" for each in call_json(url + "/cairn/status")["workers"]))
         answer = ask(url, case, death.mark.decode())
