@@ -19,6 +19,8 @@ const ASKED_WITHIN: Micros = Micros::from_ms(5_000);
 const KNOWN_WITHIN: Micros = Micros::from_ms(2_000);
 /// A conversation counts as ended after a pause of this part of the time that is left. So few remain as the deadline nears.
 const PARTS_OF_PAUSE: u64 = 4;
+/// A copy may wait for this part of its own prefill time. Otherwise the short turns of moved conversations could keep all others out.
+const PARTS_OF_COPY: u64 = 4;
 /// Shortest time between two counts of all conversations.
 const CENSUS_INTERVAL: Micros = Micros::from_ms(500);
 
@@ -172,7 +174,7 @@ impl HandOvers {
         self.census.get(&worker).copied().unwrap_or_default()
     }
 
-    /// The worker for a copy of a turn. It has no prefill waiting, and a cache with room for it besides all running conversations:
+    /// The worker for a copy of a turn. It has little prefill waiting, and a cache with room for it besides all running conversations:
     /// elsewhere a copy would delay requests or evict what is needed.
     pub(crate) fn take_successor(&mut self, decision: &Decision) -> Option<WorkerId> {
         let free_tokens = |c: &Candidate| {
@@ -182,7 +184,9 @@ impl HandOvers {
             room.checked_sub(held + needed)
         };
         let others = (decision.candidates().iter()).filter(|c| c.worker != decision.prefill_worker());
-        let idle = others.filter(|c| c.ineligible_reason.is_none() && c.inputs.waiting == 0);
+        let starts_soon =
+            |c: &Candidate| c.inputs.waiting == 0 || c.terms.queue_us <= c.terms.prefill_us / PARTS_OF_COPY;
+        let idle = others.filter(|c| c.ineligible_reason.is_none() && starts_soon(c));
         let (_, successor) = idle.filter_map(|c| Some((free_tokens(c)?, c.worker))).max()?;
         self.census.entry(successor).or_default().tokens += u64::from(decision.candidate(successor)?.terms.new_tokens);
         Some(successor)

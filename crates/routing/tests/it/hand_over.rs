@@ -141,3 +141,26 @@ fn copy_goes_to_a_worker_with_free_cache_and_no_prefill() {
         DrainPhase::Finishing
     );
 }
+
+#[test]
+fn short_prefill_on_each_successor_prevents_no_copy() {
+    let mut routing = fleet("a");
+    routing.drain_progress(at(10), LEAVING, at(300));
+    for other in [[WorkerId(1)], [WorkerId(2)]] {
+        let short = RequestFacts {
+            excluded: &other,
+            ..request(48)
+        };
+        let decision = routing.decide(at(10), &short, &|_| Reuse::default()).unwrap();
+        keep(routing.reserve(at(10), &decision, &short).unwrap());
+    }
+    let (keys, reuse) = (keys(1, 270), cached(Reuse::default()));
+    let decision = routing.decide(at(10), &turn(&keys), &reuse).unwrap();
+    assert!(
+        decision
+            .candidates()
+            .iter()
+            .all(|c| c.worker == LEAVING || c.inputs.waiting == 1)
+    );
+    keep(routing.reserve_copy(at(10), &decision, &turn(&keys), &reuse).unwrap());
+}
