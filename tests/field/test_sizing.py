@@ -209,7 +209,7 @@ def test_unfit_timings_give_an_example_until_others_replace_them() -> None:
     assert report(line)["is_example"] and not report(f"{line} --timing {PROFILE}")["is_example"]
 
 
-@pytest.mark.parametrize(("gap_ms", "output", "doubt"), [(1_500, 0, "length of 0"), (1_500, None, "no output length"), (100, 2, "is short")])
+@pytest.mark.parametrize(("gap_ms", "output", "doubt"), [(1_500, 0, "length of 0"), (1_500, None, "no output"), (100, 2, "is short")])
 def test_missing_answers_or_a_stray_time_give_an_example(gap_ms: int, output: int | None, doubt: str) -> None:
     times = [*range(0, 210 * gap_ms, gap_ms), 900_000]
     Path("log").write_text("".join(json.dumps({"time_ms": ms, "prompt_tokens": 600, "completion_tokens": output}) + "\n" for ms in times))
