@@ -136,7 +136,10 @@ impl Assumptions {
                 && named().all(|name| *name != fleet.model)
             {
                 self.doubt(format!(
-                "The requests are for {main}, but {file} describes engines of {}. If these are different models, record the right engines.", fleet.model));
+                    "The requests are for {main}, but {file} describes engines of {}. \
+                     If these are different models, record the right engines.",
+                    fleet.model
+                ));
             }
         }
     }
