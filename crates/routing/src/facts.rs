@@ -68,6 +68,16 @@ pub struct RequestFacts<'a> {
     pub ignores_pause: bool,
 }
 
+impl<'a> RequestFacts<'a> {
+    /// The same request with other `excluded` workers.
+    pub(crate) fn without(&self, excluded: &'a [WorkerId]) -> Self {
+        Self {
+            excluded,
+            ..self.clone()
+        }
+    }
+}
+
 /// Leading tokens of a request that a worker has cached, by tier. Each tier continues where the ones before it end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Reuse {

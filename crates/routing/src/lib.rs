@@ -17,6 +17,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
+mod aborts;
 mod cache;
 mod choice;
 mod facts;
@@ -65,7 +66,8 @@ pub use queue::claim::{Claim, Exit, QueueId, Refusal, WaitReason};
 pub use queue::limits::{Occupancy, QueueLimits};
 pub use queue::{DISPATCH_INTERVAL, fit::Fit, fit::Obstacle, look::Waiting};
 pub use routing::{
-    Admission, CONFIRMATION_TTL, Decision, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Routing, RoutingConfig, Ticket,
+    Action, Admission, CONFIRMATION_TTL, Decision, Ended, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, RequestEvent,
+    ResponseEvent, Routing, RoutingConfig, Sent, Setting, Status, Task, Ticket, WorkerEvent,
 };
 pub use scaling::demand::{Demand, IN_USE_FOR};
 pub use scaling::share::{InvalidShare, TargetShare};

@@ -112,8 +112,8 @@ impl Queues {
         lasts.map(|(order, last)| (order, last.id)).max().map(|(_, id)| id)
     }
 
-    /// The request to examine next.
-    pub(crate) fn next(&mut self, view: View<'_>) -> Option<Waiting> {
+    /// The request to examine next. A pool that `is_held` gives no request its turn.
+    pub(crate) fn next(&mut self, view: View<'_>, is_held: impl Fn(&str) -> bool) -> Option<Waiting> {
         let Some(limits) = self.limits else {
             let (_, line) = self.lines().next()?;
             return Some(Waiting::new(
@@ -133,6 +133,7 @@ impl Queues {
         let (is_overfull, _) = limits.are_exceeded(self.lines().map(|(_, line)| &line.occupancy), 0);
         self.by_pool
             .values_mut()
+            .filter(|queue| !is_held(&queue.pool))
             .find_map(|queue| queue.next(view, is_overfull))
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use cairn_index::WorkerId;
 
+use crate::aborts::Aborts;
 use crate::cache::{Caches, hand_over::HandOvers};
 use crate::fleet::Fleet;
 use crate::health::blame::Health;
@@ -13,22 +14,33 @@ use crate::queue::Queues;
 use crate::scaling::{arrivals::Arrivals, sizer::Sizer};
 use crate::{
     Accuracy, BreakerState, Demand, FrameOutcome, Load, LoadReport, Micros, PolicyConfig, PolicyError, PredictionError,
-    QueueLimits, ReusedPrefix, RouterFrame, RouterName, Speeds, ViewState, WorkerFacts,
+    QueueLimits, RetryBudget, ReusedPrefix, RouterFrame, RouterName, Speeds, ViewState, WorkerFacts,
 };
 
 mod admission;
 mod decision;
 mod frames;
 mod request_lifecycle;
+mod requests;
+mod responses;
+mod status;
+mod tasks;
 mod ticket;
 mod turns;
 mod watch;
+mod workers;
 
 pub use admission::Admission;
 pub use decision::Decision;
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
 pub use request_lifecycle::CONFIRMATION_TTL;
+pub use requests::{Action, RequestEvent, Sent};
+pub use responses::{Ended, ResponseEvent};
+pub use status::Status;
+pub use tasks::Task;
+use tasks::Timers;
 pub use ticket::Ticket;
+pub use workers::{Setting, WorkerEvent};
 
 /// Configuration of [`Routing`].
 #[derive(Clone, Debug)]
@@ -56,6 +68,9 @@ pub struct Routing {
     queues: Queues,
     arrivals: BTreeMap<String, Arrivals>,
     hand_overs: HandOvers,
+    aborts: Aborts,
+    budget: RetryBudget,
+    timers: Timers,
     ordinal: u64,
     frame_n: u64,
 }
@@ -76,6 +91,9 @@ impl Routing {
             queues,
             arrivals: BTreeMap::new(),
             hand_overs: HandOvers::default(),
+            aborts: Aborts::default(),
+            budget: RetryBudget::default(),
+            timers: Timers::START,
             ordinal: 0,
             frame_n: 0,
         })

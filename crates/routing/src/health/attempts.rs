@@ -2,7 +2,7 @@
 
 use cairn_index::WorkerId;
 
-use crate::{Failure, Micros, RetryBudget};
+use crate::{Failure, Micros, RequestFacts, RetryBudget};
 
 /// Maximum number of attempts of one request that cause work at an engine.
 const MAX_ATTEMPTS: u32 = 2;
@@ -54,6 +54,8 @@ pub(crate) enum Spare {
 pub struct Attempts {
     /// Workers that don't get the request again.
     pub excluded: Vec<WorkerId>,
+    /// The failure about whose retry nothing is decided yet.
+    pub(crate) failed: Option<(WorkerId, Failure)>,
     with_work: u32,
     without_work: u32,
     moves: u32,
@@ -61,6 +63,17 @@ pub struct Attempts {
 }
 
 impl Attempts {
+    /// Notes that an attempt has failed at a worker, and excludes that worker.
+    pub fn record(&mut self, worker: WorkerId, failure: Failure) {
+        self.excluded.push(worker);
+        self.failed = Some((worker, failure));
+    }
+
+    /// The workers that must not get the next attempt.
+    pub(crate) fn excluded_of(&self, request: &RequestFacts<'_>) -> Vec<WorkerId> {
+        [request.excluded, &self.excluded].concat()
+    }
+
     /// Whether the request may leave an overloaded or stalled engine for `spare` at no cost. Such an engine gets no further
     /// requests for a while, so these retries can't multiply the load.
     #[must_use]

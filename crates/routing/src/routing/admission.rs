@@ -96,7 +96,8 @@ impl Routing {
                 .update_gate(now, pool, || self.queues.backlog(now, pool, &self.ledger));
         }
         self.fleet.sum_up_responses(now, &mut self.ledger);
-        self.queues.next(View::new(now, &self.fleet, &self.ledger))
+        let view = View::new(now, &self.fleet, &self.ledger);
+        self.queues.next(view, |pool| self.aborts.holds(pool))
     }
 
     /// Decides about the request that [`Routing::next_waiting`] has just named.

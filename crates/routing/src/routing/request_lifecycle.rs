@@ -116,6 +116,7 @@ impl Routing {
             remembered: previous.map(|previous| previous.tokens.min(request.prompt_tokens)),
             pass: choice.pass.clone(),
             events: 0,
+            watched_events: 0,
             plan: choice.plan,
             prefill,
             decode,

@@ -40,6 +40,8 @@ pub struct Ticket {
     pub(super) adapter: Option<Adapter>,
     pub(super) output_tokens: Option<u32>,
     pub(super) events: u32,
+    /// The number of events at the last look.
+    pub(super) watched_events: u64,
     pub(super) prompt_tokens: u32,
     pub(super) turn: Option<Turn>,
     /// Tokens of an earlier turn on the same worker, if the index couldn't know them.
@@ -109,6 +111,15 @@ impl Ticket {
     #[must_use]
     pub fn predicted(&self) -> u32 {
         self.predicted
+    }
+
+    pub(crate) fn workers(&self) -> impl Iterator<Item = WorkerId> + use<> {
+        let (prefill, decode) = self.plan.workers();
+        std::iter::once(prefill).chain(decode)
+    }
+
+    pub(crate) fn key(&self) -> crate::aborts::Key {
+        (self.sent, self.prefill)
     }
 
     pub(crate) fn prefill_worker(&self) -> WorkerId {

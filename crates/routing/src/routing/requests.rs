@@ -1,0 +1,160 @@
+//! The events of a request that has no worker, and the one action that follows each.
+
+use super::{Admission, Decision, Routing, Ticket};
+use crate::{Attempts, Claim, Micros, QueueId, Refusal, RequestFacts, Retry, ReuseByWorker, WaitReason, Waiting};
+
+/// Time between two looks while a retry waits for the check of an engine.
+const CHECK_POLL: Micros = Micros::from_ms(10);
+
+/// Why a request needs a worker now.
+#[derive(Debug)]
+pub enum RequestEvent<'a> {
+    /// It is new. Unless it has waited before, it adds its share to the retry budget.
+    Arrived(Claim),
+    /// It is new and needs no GPU, so it doesn't wait.
+    Light,
+    /// It has its turn in the queue: the answer to [`crate::Task::Turn`].
+    Turn(&'a Waiting),
+    /// An attempt has ended without serving it. It doesn't wait in the queue again.
+    Retry {
+        /// The claim that it has arrived with.
+        claim: Claim,
+        /// Its attempts so far. A failure that [`Attempts::record`] has noted decides whether it gets another one.
+        attempts: &'a mut Attempts,
+    },
+    /// Like a retry, for a stream that has begun. It takes nothing from the budget, because the client's own retry would cause
+    /// more work.
+    Continue {
+        /// The claim that it has arrived with.
+        claim: Claim,
+        /// Its attempts so far.
+        attempts: &'a mut Attempts,
+    },
+}
+
+/// What the caller does with a request now.
+#[derive(Debug)]
+#[must_use]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
+pub enum Action {
+    /// Send it.
+    Send(Sent),
+    /// Keep it until a [`crate::Task`] names it, or until [`Routing::withdraw`].
+    Wait(QueueId, WaitReason),
+    /// Refuse it.
+    Refuse(Refusal),
+    /// Refuse it, because this router has [`crate::MAX_RESERVATIONS`] requests in flight.
+    AtLimit,
+    /// Repeat the event at this time. Only a retry gets this, while the engines that it failed on are checked.
+    Later(Micros),
+    /// Give its client the result of the last attempt. Only a retry gets this.
+    GiveUp(Retry),
+}
+
+/// A request whose workers are chosen and reserved.
+#[derive(Debug)]
+pub struct Sent {
+    /// The workers and the reasons.
+    pub decision: Decision,
+    /// Its load on them.
+    pub ticket: Ticket,
+    /// That of a copy with one output token, if the request stays on a draining worker.
+    pub copy: Option<Ticket>,
+    /// Why it has got another attempt after a failure.
+    pub retry: Option<Retry>,
+}
+
+impl Routing {
+    /// Decides about a request. `reuse` says how much of its prompt each worker has cached.
+    pub fn handle_request(
+        &mut self,
+        now: Micros,
+        request: &RequestFacts<'_>,
+        reuse: &(impl ReuseByWorker + ?Sized),
+        event: RequestEvent<'_>,
+    ) -> Action {
+        let admission = match event {
+            RequestEvent::Arrived(claim) => {
+                if claim.waited == Micros(0) {
+                    self.budget.on_request(now);
+                }
+                self.offer(now, request, reuse, claim)
+            }
+            RequestEvent::Light => {
+                self.budget.on_request(now);
+                let decision = self.decide(now, request, reuse).map_err(Refusal::NoWorker);
+                decision.map_or_else(Admission::Refuse, Admission::Send)
+            }
+            RequestEvent::Turn(waiting) => self.examine(now, waiting, request, reuse),
+            RequestEvent::Retry { claim, attempts } => {
+                return self.try_again(now, request, reuse, claim, attempts, true);
+            }
+            RequestEvent::Continue { claim, attempts } => {
+                return self.try_again(now, request, reuse, claim, attempts, false);
+            }
+        };
+        self.act(now, request, reuse, admission, None)
+    }
+
+    fn try_again(
+        &mut self,
+        now: Micros,
+        request: &RequestFacts<'_>,
+        reuse: &(impl ReuseByWorker + ?Sized),
+        mut claim: Claim,
+        attempts: &mut Attempts,
+        uses_budget: bool,
+    ) -> Action {
+        let mut granted = None;
+        if let Some(failed) = attempts.failed {
+            if let Some(rest) = self.quarantined(now, request.fingerprint) {
+                return Action::Refuse(Refusal::Quarantined(rest));
+            }
+            let mut budget = uses_budget.then(|| self.budget.clone()).unwrap_or_default();
+            let excluded = attempts.excluded_of(request);
+            match self.retry(now, &request.without(&excluded), failed, attempts, &mut budget) {
+                Retry::Later => return Action::Later(now.plus(CHECK_POLL)),
+                retry if retry.is_granted() => (granted, attempts.failed) = (Some(retry), None),
+                retry => return Action::GiveUp(retry),
+            }
+            if uses_budget {
+                self.budget = budget;
+            }
+        }
+        // A retry after a stall has excluded further workers.
+        let excluded = attempts.excluded_of(request);
+        let request = &request.without(&excluded);
+        claim.is_retry = true;
+        let admission = self.offer(now, request, reuse, claim);
+        self.act(now, request, reuse, admission, granted)
+    }
+
+    /// Reserves the workers of a request that goes.
+    fn act(
+        &mut self,
+        now: Micros,
+        request: &RequestFacts<'_>,
+        reuse: &(impl ReuseByWorker + ?Sized),
+        admission: Admission,
+        retry: Option<Retry>,
+    ) -> Action {
+        let decision = match admission {
+            Admission::Send(decision) => decision,
+            Admission::Wait(id, reason) => {
+                self.timers.look_at_once();
+                return Action::Wait(id, reason);
+            }
+            Admission::Refuse(refusal) => return Action::Refuse(refusal),
+        };
+        let Some(ticket) = self.reserve(now, &decision, request) else {
+            return Action::AtLimit;
+        };
+        self.aborts.on_sent(&ticket);
+        Action::Send(Sent {
+            copy: self.reserve_copy(now, &decision, request, reuse),
+            decision,
+            ticket,
+            retry,
+        })
+    }
+}

@@ -1,0 +1,119 @@
+//! What routing wants its caller to do, and when.
+
+use cairn_index::WorkerId;
+
+use super::Routing;
+use crate::{DISPATCH_INTERVAL, Examination, Inquiry, Micros, QueueId, WATCH_INTERVAL, Waiting};
+
+/// Time between two looks while examinations are pending.
+const EXAMINE_INTERVAL: Micros = Micros::from_ms(10);
+
+/// Something that routing wants its caller to do.
+#[derive(Debug)]
+#[must_use]
+pub enum Task {
+    /// Send [`crate::RequestEvent::Turn`] for this waiting request. Until then, each poll may name it again.
+    Turn(Waiting),
+    /// Find out whether these silent workers make progress. It comes every [`WATCH_INTERVAL`], also without any worker.
+    Inquire(Vec<(WorkerId, Inquiry)>),
+    /// Examine these workers, on which requests have failed.
+    Examine(Vec<(WorkerId, Examination)>),
+    /// All engines of a pool have aborted their requests. End those that wait for them in the same way.
+    Abort {
+        /// The name of the pool.
+        pool: String,
+        /// The abort concerns the requests that have arrived by this time.
+        arrived_by: Micros,
+        /// Those that were in the queue. They have left it.
+        queued: Vec<QueueId>,
+    },
+}
+
+/// When each kind of task is looked for next.
+#[derive(Debug)]
+pub(super) struct Timers {
+    inquire: Micros,
+    /// It only counts while workers are suspected.
+    examine: Micros,
+    /// For the queues and the waves of aborts; [`Micros::NEVER`] while there are none.
+    look: Micros,
+}
+
+impl Timers {
+    pub(super) const START: Self = Self {
+        inquire: WATCH_INTERVAL,
+        examine: Micros(0),
+        look: Micros::NEVER,
+    };
+
+    pub(super) fn look_at_once(&mut self) {
+        self.look = Micros(0);
+    }
+
+    /// A worker may have room again.
+    pub(super) fn on_room(&mut self) {
+        if self.look != Micros::NEVER {
+            self.look_at_once();
+        }
+    }
+}
+
+impl Routing {
+    /// The next task. After `None`, [`Routing::poll_timeout`] is later than `now`.
+    pub fn poll(&mut self, now: Micros) -> Option<Task> {
+        if now >= self.timers.inquire {
+            self.timers.inquire = now.plus(WATCH_INTERVAL);
+            return Some(Task::Inquire(self.inquiries(now)));
+        }
+        if self.has_suspects() && now >= self.timers.examine {
+            self.timers.examine = now.plus(EXAMINE_INTERVAL);
+            let due = self.examinations(now);
+            if !due.is_empty() {
+                return Some(Task::Examine(due));
+            }
+        }
+        (now >= self.timers.look).then(|| self.look(now))?
+    }
+
+    /// The time from which [`Routing::poll`] may have a task. Each event can make it earlier, also earlier than the present.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Micros {
+        let timers = &self.timers;
+        let examine = if self.has_suspects() {
+            timers.examine
+        } else {
+            Micros::NEVER
+        };
+        timers.inquire.min(examine).min(timers.look)
+    }
+
+    fn look(&mut self, now: Micros) -> Option<Task> {
+        if let Some((pool, arrived_by)) = self.aborts.review(now, &self.fleet) {
+            return Some(self.abort_waiting(now, pool, arrived_by));
+        }
+        let has_waiting = self.queues.lines().next().is_some();
+        if has_waiting && let Some(waiting) = self.next_waiting(now) {
+            return Some(Task::Turn(waiting));
+        }
+        self.timers.look = match has_waiting || self.aborts.has_waves() {
+            true => now.plus(DISPATCH_INTERVAL),
+            false => Micros::NEVER,
+        };
+        None
+    }
+
+    fn abort_waiting(&mut self, now: Micros, pool: String, arrived_by: Micros) -> Task {
+        let entries = self.queues.line(&pool).into_iter().flat_map(|line| line.entries());
+        let aborted = entries.filter(|entry| entry.arrived <= arrived_by);
+        let mut queued: Vec<QueueId> = aborted.map(|entry| entry.id).collect();
+        queued.sort_unstable();
+        for id in &queued {
+            self.withdraw(now, *id);
+        }
+        Task::Abort {
+            pool,
+            arrived_by,
+            queued,
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! The settings, and the events of workers and other routers.
+
+use cairn_index::WorkerId;
+
+use super::Routing;
+use crate::{
+    Counters, Ending, FrameOutcome, Liveness, LoadReport, Micros, PolicyConfig, PolicyError, Probed, QueueLimits,
+    RouterFrame, Targets, TimeLimits, ViewState, WorkerFacts,
+};
+
+/// A setting that can change while a router runs.
+#[derive(Clone, Debug)]
+pub enum Setting<'a> {
+    /// Turns the queue on or off. Without it, the waiting requests all go, in their order.
+    Queue(Option<QueueLimits>),
+    /// Sizes a pool for other targets than those of the queue.
+    PoolTargets(&'a str, Targets),
+    /// The policy of a pool; `None` for the default policy.
+    PoolPolicy(&'a str, Option<PolicyConfig>),
+    /// The time limits.
+    TimeLimits(TimeLimits),
+    /// Whether the view of the index is up to date.
+    View(ViewState),
+    /// Whether waiting requests end when all engines abort theirs. It holds for the requests that are sent afterwards.
+    Training(bool),
+}
+
+/// What a router learns about a worker. Routing ignores the events of unknown workers, except for their facts.
+pub enum WorkerEvent<'a> {
+    /// It is new, or has other facts. Its load stays as it is.
+    Facts(WorkerFacts),
+    /// Some of its facts have changed. Its id and its pool stay as they are.
+    Changed(&'a dyn Fn(&mut WorkerFacts)),
+    /// It has left the fleet. Its requests in flight still have to end.
+    Removed,
+    /// Its engine has restarted, was reset or went to sleep.
+    CacheLost,
+    /// Its engine has reported its load.
+    Load(LoadReport),
+    /// Its counters, also as the answer to [`crate::Inquiry::Counters`].
+    Counters {
+        /// Their values.
+        counters: Counters,
+        /// The time since they were read.
+        age: Micros,
+    },
+    /// Its adapter slots.
+    AdapterSlots {
+        /// Their number.
+        slots: u32,
+        /// The adapters that run in them.
+        running: &'a [String],
+    },
+    /// It shows progress that no request of this router shows, such as a KV event.
+    Progress,
+    /// The answer to [`crate::Inquiry::Probe`].
+    Probed(Probed),
+    /// The answer to [`crate::Examination::Check`].
+    Checked(Liveness),
+    /// The answer to [`crate::Examination::Test`]. A test that got no answer in time is [`Ending::Cancelled`].
+    Tested(Ending),
+}
+
+impl Routing {
+    /// Changes a setting. Only a policy can be invalid; the pool then keeps its previous one.
+    pub fn configure(&mut self, setting: Setting<'_>) -> Result<(), PolicyError> {
+        match setting {
+            Setting::Queue(limits) => {
+                self.set_queue(limits);
+                self.timers.on_room();
+            }
+            Setting::PoolTargets(pool, targets) => self.set_pool_targets(pool, targets),
+            Setting::PoolPolicy(pool, policy) => self.set_pool_policy(pool, policy)?,
+            Setting::TimeLimits(limits) => self.health.limits = limits,
+            Setting::View(view) => self.caches.view = view,
+            Setting::Training(is_on) => self.aborts.is_on = is_on,
+        }
+        Ok(())
+    }
+
+    /// Applies an event of a worker.
+    pub fn handle_worker(&mut self, now: Micros, worker: WorkerId, event: WorkerEvent<'_>) {
+        match event {
+            WorkerEvent::Facts(facts) => self.set_worker(now, WorkerFacts { worker, ..facts }),
+            WorkerEvent::Changed(change) => _ = self.update_worker(worker, change),
+            WorkerEvent::Removed => self.remove_worker(now, worker),
+            WorkerEvent::CacheLost => self.forget_cache(worker),
+            WorkerEvent::Load(report) => self.on_load_report(now, worker, &report),
+            WorkerEvent::Counters { counters, age } => self.on_counters(now, worker, counters, age),
+            WorkerEvent::AdapterSlots { slots, running } => self.on_adapter_slots(worker, slots, running),
+            WorkerEvent::Progress => self.on_progress(now, worker),
+            WorkerEvent::Probed(probed) => self.on_probed(now, worker, probed),
+            WorkerEvent::Checked(liveness) => self.on_checked(now, worker, liveness),
+            WorkerEvent::Tested(ending) => self.on_tested(now, worker, ending),
+        }
+    }
+
+    /// Applies the load and the prefixes that another router sent.
+    pub fn handle_frame(&mut self, now: Micros, frame: &RouterFrame) -> FrameOutcome {
+        self.on_router_frame(now, frame)
+    }
+}
