@@ -25,7 +25,7 @@ use bytes::Bytes;
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::progress::Progress;
 use cairn_cli::{TraceOptions, open_trace, output};
-use cairn_replay::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 use cairn_replay::trace::{TimeUnit, Trace};
 use cairn_replay::{Latency, Options};
 use cairn_routing::PolicyConfig;

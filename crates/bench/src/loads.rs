@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use anyhow::{anyhow, ensure};
 use cairn_cli::progress::Progress;
 use cairn_cli::{output, time};
-use cairn_replay::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 use cairn_replay::{Comparison, GeneratedLoad};
 use clap::{Args, value_parser};
 use serde_json::json;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use cairn_cli::http::get_json;
 use cairn_cli::output;
-use cairn_replay::engine_model::ModelConfig;
+use cairn_fleet::engine_model::ModelConfig;
 use tokio::process::Command;
 
 pub use self::process::RouterProcess;

@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use anyhow::{Context, bail};
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::time;
+use cairn_fleet::engine_model::{Micros, Timing};
 use cairn_replay::calibrate::fit;
-use cairn_replay::engine_model::{Micros, Timing};
 use clap::Args;
 
 use self::measure::{LONGEST_MIN, Measurements};

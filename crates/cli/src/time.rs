@@ -1,6 +1,6 @@
 //! Times in options.
 
-use cairn_replay::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 
 /// Reads a time such as `5s`, `800ms` or `10m`.
 pub fn time(text: &str) -> Result<Micros, String> {

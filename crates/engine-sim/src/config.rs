@@ -5,8 +5,8 @@ mod default;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use cairn_fleet::engine_model::{CpuStorePolicy, CpuTierConfig, InvalidModel, ModelConfig, Profile, Timing};
 use cairn_net::security::{Security, SecurityError};
-use cairn_replay::engine_model::{CpuStorePolicy, CpuTierConfig, InvalidModel, ModelConfig, Profile, Timing};
 use cairn_telemetry::TelemetryConfig;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -375,7 +375,7 @@ impl Config {
             max_batched_tokens: self.scheduler.max_batched_tokens,
             max_num_seqs: self.scheduler.max_num_seqs,
             max_loras: self.scheduler.max_loras,
-            waiting_max: cairn_replay::engine_model::constants::WAITING_MAX,
+            waiting_max: cairn_fleet::engine_model::constants::WAITING_MAX,
             prefix_caching: self.cache.prefix_caching,
             cpu: (self.cache.cpu_blocks > 0).then_some(CpuTierConfig {
                 blocks: self.cache.cpu_blocks,

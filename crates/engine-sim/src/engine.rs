@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicUsize, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use cairn_fleet::engine_model::InvalidModel;
 use cairn_net::security::Credentials;
-use cairn_replay::engine_model::InvalidModel;
 use cairn_tokens::ModelTokens;
 use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use cairn_replay::engine_model::{Counters, Gauges, Micros, Output, Request, RequestId, SubmitError};
+use cairn_fleet::engine_model::{Counters, Gauges, Micros, Output, Request, RequestId, SubmitError};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::events::Publisher;

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 
 /// One decision may double the replicas, or add this many.
 const ADDED_AT_ONCE: u32 = 4;

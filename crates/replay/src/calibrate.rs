@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::plan::{Plan, Probe};
 pub use self::token_interval::{INTERVAL_TOKENS_MIN, token_interval};
-use crate::engine_model::{ModelConfig, Timing};
+use cairn_fleet::engine_model::{ModelConfig, Timing};
 
 /// One measurement.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
@@ -296,7 +296,7 @@ fn solve(samples: &[Sample], used: &[bool; COSTS]) -> [f64; COSTS] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine_model::Profile;
+    use cairn_fleet::engine_model::Profile;
 
     fn samples_of(timing: &Timing, overhead: f64, noise: f64) -> Vec<Sample> {
         let mut count = 0u32;

@@ -3,11 +3,11 @@
 use cairn_routing::PolicyConfig;
 use serde::Serialize;
 
-use crate::engine_model::{Micros, Profile};
 use crate::trace::Trace;
 use crate::trace::mix::{self, MIXES};
 use crate::trace::synthetic::SeededRandom;
 use crate::{Options, ReplayError, Run};
+use cairn_fleet::engine_model::{Micros, Profile};
 
 const PROFILES: [&str; 4] = [
     "llama-8b-bf16-1xh100",
@@ -84,7 +84,7 @@ impl GeneratedLoad {
     /// The load of a seed.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
-        let mut draw = SeededRandom::new(crate::engine_model::hash::mix(seed));
+        let mut draw = SeededRandom::new(cairn_fleet::engine_model::hash::mix(seed));
         Self {
             seed,
             profile: draw.choose(&PROFILES).parse().unwrap_or_default(),

@@ -1,15 +1,13 @@
 //! Replays a request trace through simulated engines and the real routing code, in seeded virtual time.
 //!
-//! [`engine_model`] is the engine core that the simulated engine process also runs. [`trace`] reads and generates
-//! workloads. [`run`] runs a trace through a fleet under one policy, with the same routing code as live routers. The
-//! crate does no I/O, reads no clock and draws all randomness from the given seed, so equal input gives equal output.
+//! [`trace`] reads and generates workloads. [`run`] runs a trace through a fleet of `cairn-fleet` under one policy.
+//! The crate does no I/O, reads no clock and draws all randomness from the given seed, so equal input gives equal output.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
 mod autoscaler;
 mod cache_size;
 pub mod calibrate;
-pub mod engine_model;
 mod generated;
 mod html;
 mod latency;

@@ -7,8 +7,8 @@ use serde::de::value::StrDeserializer;
 use serde::{Deserialize, Serialize};
 
 use crate::autoscaler::Autoscaler;
-use crate::engine_model::{CpuStorePolicy, CpuTierConfig, Micros, ModelConfig, Timing, constants};
 use crate::trace::{Row, Trace};
+use cairn_fleet::engine_model::{CpuStorePolicy, CpuTierConfig, Micros, ModelConfig, Timing, constants};
 
 /// Maximum number of engines.
 pub const ENGINES_MAX: u32 = 4_096;

@@ -3,7 +3,7 @@
 use cairn_routing::PolicyConfig;
 use serde::{Deserialize, Serialize};
 
-use crate::engine_model::Timing;
+use cairn_fleet::engine_model::Timing;
 
 /// The fleet of a recorded trace. What the routers didn't know is `None`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]

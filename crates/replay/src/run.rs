@@ -19,11 +19,11 @@ use std::ops::ControlFlow;
 
 use cairn_routing::{DISPATCH_INTERVAL, End, Observed, PolicyConfig, PolicyError, WATCH_INTERVAL, Waiting};
 
-use crate::engine_model::hash::LookupMap;
-use crate::engine_model::{CacheEvent, EngineHash, HashedPrompt, InvalidModel, Micros, Output, StepOutcome};
 use crate::options::{InvalidOptions, Options, Scenario};
 use crate::report::Run;
 use crate::trace::Trace;
+use cairn_fleet::engine_model::hash::LookupMap;
+use cairn_fleet::engine_model::{CacheEvent, EngineHash, HashedPrompt, InvalidModel, Micros, Output, StepOutcome};
 use disaggregated::Disaggregated;
 use engines::{EngineRequest, Fleet};
 use fetch::PendingFetch;

@@ -41,8 +41,8 @@ pub use read::{ReadOptions, each_text, read};
 pub use summary::TraceSummary;
 pub use synthetic::{SYNTHETIC_NAMES, synthetic};
 
-use crate::engine_model::hash::mix;
-use crate::engine_model::{EngineHash, Micros, Timing};
+use cairn_fleet::engine_model::hash::mix;
+use cairn_fleet::engine_model::{EngineHash, Micros, Timing};
 
 /// One request of a trace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

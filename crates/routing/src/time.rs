@@ -16,6 +16,22 @@ impl Micros {
         Self(ms.saturating_mul(1_000))
     }
 
+    /// Converts seconds, rounded to whole microseconds. Negative and non-finite values give zero.
+    #[must_use]
+    pub fn from_seconds(seconds: f64) -> Self {
+        if seconds.is_finite() && seconds > 0.0 {
+            Self((seconds * 1e6).round() as u64)
+        } else {
+            Self(0)
+        }
+    }
+
+    /// The value in seconds, with fractions.
+    #[must_use]
+    pub fn as_seconds(self) -> f64 {
+        self.0 as f64 / 1e6
+    }
+
     /// The value in milliseconds, with fractions.
     #[must_use]
     pub fn ms(self) -> f64 {

@@ -1,14 +1,14 @@
-//! Simulated engines: the engine model of `cairn-replay` with event publisher, replay socket and request port.
+//! Simulated engines: the engine model of `cairn-fleet` with event publisher, replay socket and request port.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Medium, Removed, Stored};
-use cairn_replay::engine_model::{
+use cairn_fleet::engine_model::{
     CacheEvent, Completion, CpuTierConfig, EngineModel, Medium as ModelMedium, Micros, ModelConfig,
     Request as EngineRequest, RequestId, StepOutcome, Timing,
 };
+use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Medium, Removed, Stored};
 
 use cairn_routing::{End, Observed};
 
@@ -68,7 +68,7 @@ fn model(plan: &Plan, engine: usize, rng: &mut Rng) -> EngineModel {
 
 const CPU: CpuTierConfig = CpuTierConfig {
     blocks: 0,
-    store: cairn_replay::engine_model::CpuStorePolicy::OnStore,
+    store: cairn_fleet::engine_model::CpuStorePolicy::OnStore,
 };
 
 /// Block size of a plan's engines: the canonical block size or twice that.
@@ -102,7 +102,7 @@ impl Engine {
 }
 
 fn convert(event: CacheEvent, block_size: u32) -> EngineEvent {
-    let hashes = |list: Vec<cairn_replay::engine_model::EngineHash>| list.iter().map(|h| EngineHash(h.0)).collect();
+    let hashes = |list: Vec<cairn_fleet::engine_model::EngineHash>| list.iter().map(|h| EngineHash(h.0)).collect();
     match event {
         CacheEvent::Stored {
             hashes: list,

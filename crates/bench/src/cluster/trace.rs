@@ -6,9 +6,9 @@ use std::path::Path;
 
 use anyhow::Context;
 use cairn_blocks::{BlockSize, ClusterSeed, Token};
+use cairn_fleet::engine_model::{BlockPool, CacheEvent, EngineHash};
 use cairn_index::{BatchOutcome, HolderId, Incarnation, Op, Seq, SourceId, Tier};
 use cairn_ingest::{EngineEvent, EventBatch, Millis, Registration, Removed, ReplayEnd, Source, SourceConfig, Stored};
-use cairn_replay::engine_model::{BlockPool, CacheEvent, EngineHash};
 use cairn_replay::trace;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};

@@ -15,8 +15,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::{output, time};
+use cairn_fleet::engine_model::Micros;
 use cairn_replay::Options;
-use cairn_replay::engine_model::Micros;
 use clap::{ArgGroup, Args, value_parser};
 
 use self::client::Plan;

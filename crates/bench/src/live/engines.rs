@@ -1,8 +1,8 @@
 //! Which engines a measurement runs, and with which costs.
 
 use anyhow::{Context, ensure};
+use cairn_fleet::engine_model::{Profile, Timing};
 use cairn_replay::Options;
-use cairn_replay::engine_model::{Profile, Timing};
 use clap::{Args, value_parser};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

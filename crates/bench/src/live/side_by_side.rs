@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use cairn_fleet::engine_model::Timing;
 use cairn_replay::Options;
-use cairn_replay::engine_model::Timing;
 use futures::future::join_all;
 use tokio::time::Instant;
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, bail};
-use cairn_replay::engine_model::ModelConfig;
+use cairn_fleet::engine_model::ModelConfig;
 use serde_json::json;
 
 use crate::router::MODEL;

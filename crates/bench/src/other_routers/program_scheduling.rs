@@ -1,6 +1,6 @@
 //! The queue for agents in vLLM's router. It is no policy there, and takes its settings as JSON.
 
-use cairn_replay::engine_model::ModelConfig;
+use cairn_fleet::engine_model::ModelConfig;
 use serde_json::{Value, json};
 
 /// Stands for the policy in a setting.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use cairn_fleet::engine_model::Timing;
 use cairn_replay::RecordedFleet;
-use cairn_replay::engine_model::Timing;
 use cairn_router::record::Engines;
 
 /// Speeds from fewer measured times are still close to a router's defaults.

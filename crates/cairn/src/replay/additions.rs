@@ -1,6 +1,6 @@
 //! What `--advise` can add to a fleet: caches of several sizes, and prefill engines.
 
-use cairn_replay::engine_model::ModelConfig;
+use cairn_fleet::engine_model::ModelConfig;
 use cairn_replay::trace::Trace;
 use cairn_replay::{Model, Options};
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context, bail};
 use cairn_cli::progress::Progress;
 use cairn_cli::{TraceOptions, open_trace, time};
-use cairn_replay::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 use cairn_replay::trace::{TimeUnit, Trace};
 use cairn_replay::{Model, Options, Scenario, SplitRule};
 use cairn_routing::{PolicyConfig, TargetShare};

@@ -1,7 +1,7 @@
 //! What a replay simulated and what it had to guess. Both stand next to every verdict.
 
+use cairn_fleet::engine_model::Micros;
 use cairn_page::{grouped, percent};
-use cairn_replay::engine_model::Micros;
 use cairn_replay::trace::{Trace, TraceSummary};
 use cairn_replay::{Model, Options, Scenario};
 use serde_json::{Value, json};

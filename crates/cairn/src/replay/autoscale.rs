@@ -2,8 +2,8 @@
 
 use anyhow::bail;
 use cairn_cli::time;
+use cairn_fleet::engine_model::Micros;
 use cairn_replay::Autoscaler;
-use cairn_replay::engine_model::Micros;
 use clap::Args;
 
 /// The settings of the autoscaler.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use cairn_cli::config_file;
-use cairn_replay::engine_model::{Micros, Profile, Timing};
+use cairn_fleet::engine_model::{Micros, Profile, Timing};
 use cairn_replay::{Options, RecordedFleet};
 use cairn_routing::PolicyConfig;
 use serde_json::{Value, json};

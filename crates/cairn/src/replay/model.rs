@@ -1,7 +1,7 @@
 //! `--show-model`: the constants of both engine models, with their units and sources.
 
 use cairn_cli::output;
-use cairn_replay::engine_model::{Timing, constants as c};
+use cairn_fleet::engine_model::{Timing, constants as c};
 use cairn_replay::reference_timing;
 use serde_json::json;
 

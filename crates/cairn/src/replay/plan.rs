@@ -1,7 +1,7 @@
 //! `--advise` with targets: the engines that each choice needs, and the best choice.
 
+use cairn_fleet::engine_model::Micros;
 use cairn_replay::Options;
-use cairn_replay::engine_model::Micros;
 use cairn_routing::PolicyConfig;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! `--list-profiles`: the profiles of `--timing` and of `cairn engine`, with their source and error.
 
 use cairn_cli::output;
-use cairn_replay::engine_model::Profile;
+use cairn_fleet::engine_model::Profile;
 use serde_json::{Value, json};
 
 /// Runs the command.

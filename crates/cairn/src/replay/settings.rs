@@ -1,6 +1,6 @@
 //! The settings that make a choice real, and the command that replays it.
 
-use cairn_replay::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -7,7 +7,7 @@ use anyhow::ensure;
 use cairn_agent::{EngineConfig, EventsAt, EventsConfig, KubernetesConfig};
 use cairn_cli::http::base_url;
 use cairn_cli::{output, time};
-use cairn_replay::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 use clap::{ArgGroup, Args};
 
 /// Arguments of `cairn survey`.

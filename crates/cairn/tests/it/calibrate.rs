@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::time::Duration;
 
-use cairn_replay::engine_model::{Profile, Timing};
+use cairn_fleet::engine_model::{Profile, Timing};
 use cairn_testkit::assert_contains;
 use serde_json::{Value, json};
 

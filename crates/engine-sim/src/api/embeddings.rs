@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use cairn_blocks::{BlockKey, Token, next_key};
-use cairn_replay::engine_model::{Completion, Request};
+use cairn_fleet::engine_model::{Completion, Request};
 use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cairn_blocks::Token;
-use cairn_replay::engine_model::{Completion, Finish, FinishReason, Output, Request, SubmitError};
+use cairn_fleet::engine_model::{Completion, Finish, FinishReason, Output, Request, SubmitError};
 use cairn_telemetry::propagation;
 use http::{HeaderMap, StatusCode};
 use serde_json::{Value, json};

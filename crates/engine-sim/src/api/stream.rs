@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use cairn_blocks::Token;
-use cairn_replay::engine_model::{FinishReason, Output};
+use cairn_fleet::engine_model::{FinishReason, Output};
 use serde_json::{Value, json};
 
 use super::generate::{Generation, finish_reason, transfer_failed};

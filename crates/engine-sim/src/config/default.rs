@@ -1,6 +1,6 @@
 //! Default values.
 
-use cairn_replay::engine_model::{CpuStorePolicy, Profile, constants};
+use cairn_fleet::engine_model::{CpuStorePolicy, Profile, constants};
 use cairn_telemetry::TelemetryConfig;
 
 use super::{CacheConfig, Config, EventsConfig, ResponsesConfig, SchedulerConfig, TimingConfig, TransferConfig};

@@ -1,6 +1,6 @@
 //! Encodes cache events as the msgpack payload of a given engine version.
 
-use cairn_replay::engine_model::{CacheEvent, EngineHash, Medium};
+use cairn_fleet::engine_model::{CacheEvent, EngineHash, Medium};
 use rmp::encode as mp;
 use serde::{Deserialize, Serialize};
 

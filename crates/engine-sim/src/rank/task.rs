@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cairn_replay::engine_model::{EngineModel, InvalidModel, Micros, ModelConfig, Output, StepOutcome, TransferStart};
+use cairn_fleet::engine_model::{EngineModel, InvalidModel, Micros, ModelConfig, Output, StepOutcome, TransferStart};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

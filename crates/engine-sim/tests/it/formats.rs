@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use cairn_agent::wire::decode;
 use cairn_engine_sim::events::{Encoder, EventFormat, HashFormat};
+use cairn_fleet::engine_model::{CacheEvent, EngineHash, Medium};
 use cairn_ingest::{EngineEvent, Medium as Read};
-use cairn_replay::engine_model::{CacheEvent, EngineHash, Medium};
 use cairn_testkit::fixture;
 
 fn stored(medium: Medium, parent: Option<EngineHash>) -> CacheEvent {

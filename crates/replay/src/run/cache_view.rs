@@ -3,9 +3,9 @@
 use cairn_blocks::{BlockKey, Depth};
 use cairn_index::{HolderId, Residency, Stored};
 
-use crate::engine_model::hash::{self, LookupMap};
-use crate::engine_model::{CacheEvent, EngineHash, Medium};
 use crate::run::shared_store::StoreChange;
+use cairn_fleet::engine_model::hash::{self, LookupMap};
+use cairn_fleet::engine_model::{CacheEvent, EngineHash, Medium};
 
 /// The blocks of one engine in one medium, as its agent tracks them.
 #[derive(Default)]

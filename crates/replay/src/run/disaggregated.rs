@@ -4,8 +4,8 @@
 use cairn_routing::Observed;
 
 use super::{QUEUE_FULL, Simulation};
-use crate::engine_model::{CachedTokens, Finish, HashedPrompt};
 use crate::run::engines::EngineRequest;
+use cairn_fleet::engine_model::{CachedTokens, Finish, HashedPrompt};
 
 /// The two engines of a disaggregated request.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::engine_model::{
+use cairn_fleet::engine_model::{
     Completion, Counters, EngineHash, EngineModel, Gauges, HashedPrompt, InvalidModel, Micros, ModelConfig, Request,
     RequestId, StepOutcome,
 };
@@ -167,7 +167,7 @@ impl Fleet {
         })
     }
 
-    /// Steps an engine, changes it, and steps it again, as [`crate::engine_model`] requires.
+    /// Steps an engine, changes it, and steps it again, as [`cairn_fleet::engine_model`] requires.
     fn step_around(
         &mut self,
         engine: usize,

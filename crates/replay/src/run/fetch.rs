@@ -3,7 +3,7 @@
 use super::routers::FetchSources;
 use super::shared_store::{SharedStore, StoreChange};
 use super::{Event, Published, Simulation};
-use crate::engine_model::{CacheEvent, EngineHash, Micros, Timing, TransferStart};
+use cairn_fleet::engine_model::{CacheEvent, EngineHash, Micros, Timing, TransferStart};
 
 /// A fetch that a router chose. The engine decides how much of it it needs.
 #[derive(Clone, Copy)]

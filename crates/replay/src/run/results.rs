@@ -3,10 +3,10 @@
 use cairn_routing::PolicyConfig;
 
 use super::Simulation;
-use crate::engine_model::{CachedTokens, Finish, Micros};
 use crate::latency::{Latency, curve, quantile, time_per_output_token};
 use crate::report::{Goodput, Run, Window};
 use crate::trace::Row;
+use cairn_fleet::engine_model::{CachedTokens, Finish, Micros};
 
 /// Result of one request.
 #[derive(Clone, Copy, Default)]

@@ -14,10 +14,10 @@ use cairn_routing::{
 
 use super::cache_view::CacheView;
 use super::shared_store::StoreChange;
-use crate::engine_model::hash::LookupMap;
-use crate::engine_model::{self, CacheEvent, CachedTokens, EngineHash, Gauges, Medium, Micros, ModelConfig};
 use crate::options::{Model, Options, SplitRule};
 use crate::trace::Trace;
+use cairn_fleet::engine_model::hash::LookupMap;
+use cairn_fleet::engine_model::{self, CacheEvent, CachedTokens, EngineHash, Gauges, Medium, Micros, ModelConfig};
 
 const POOL: &str = "replay";
 /// Bytes of text per token; about right for English with a large vocabulary.

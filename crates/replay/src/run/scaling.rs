@@ -8,9 +8,9 @@ use cairn_index::Role;
 use super::engines::EngineRequest;
 use super::{Event, Simulation};
 use crate::autoscaler::Recommendations;
-use crate::engine_model::{EngineHash, HashedPrompt, Micros};
 use crate::options::Options;
 use crate::scaling_report::{RoleScaling, Scaling, ScalingStep};
+use cairn_fleet::engine_model::{EngineHash, HashedPrompt, Micros};
 
 /// As in the Pods of the examples: the time that a drained engine's conversations get to move, and that until it is killed.
 const HAND_OVER_TIME: Micros = Micros(300_000_000);

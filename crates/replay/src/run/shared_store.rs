@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::engine_model::EngineHash;
-use crate::engine_model::hash::LookupMap;
+use cairn_fleet::engine_model::EngineHash;
+use cairn_fleet::engine_model::hash::LookupMap;
 
 struct Entry {
     stamp: u64,

@@ -1,7 +1,7 @@
 //! Users who wait for each answer before their next turn, and begin the trace's next conversation when one ends.
 
-use crate::engine_model::Micros;
 use crate::trace::Trace;
+use cairn_fleet::engine_model::Micros;
 
 /// Longest pause between two turns. Recorded sessions pause for hours.
 const PAUSE_MAX: Micros = Micros(60_000_000);

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use super::error::{TraceError, invalid};
 use super::models::Models;
 use super::{Chains, Origin, Row, Trace};
-use crate::engine_model::hash::LookupMap;
-use crate::engine_model::hash::mix;
+use cairn_fleet::engine_model::hash::LookupMap;
+use cairn_fleet::engine_model::hash::mix;
 
 /// Default for the maximum number of distinct blocks; they take about 6 GB.
 pub(super) const DISTINCT_BLOCKS_MAX: usize = 1 << 27;

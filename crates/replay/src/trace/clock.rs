@@ -3,7 +3,7 @@
 use super::error::{TraceError, invalid};
 use super::synthetic::SeededRandom;
 use super::{Origin, Row};
-use crate::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 
 /// Unit of times that are numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

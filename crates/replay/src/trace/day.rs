@@ -2,7 +2,7 @@
 
 use super::synthetic::SeededRandom;
 use super::{Builder, Row, Trace};
-use crate::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 
 /// Tokens per block. Large blocks keep a long trace small.
 const BLOCK: u32 = 512;

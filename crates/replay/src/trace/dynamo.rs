@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::error::{TraceError, invalid, json, length};
 use super::{Builder, Row};
-use crate::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 
 /// Adds the request that an event describes, if any; returns the block size if the event gives one.
 pub(super) fn event(line: usize, text: &str, builder: &mut Builder) -> Result<Option<u32>, TraceError> {

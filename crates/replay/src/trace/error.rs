@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::Row;
-use crate::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 
 /// Largest trace that is read, in uncompressed bytes; this is enough for a few million requests.
 pub const READ_BYTES_MAX: u64 = 8 << 30;

@@ -12,7 +12,7 @@ use super::error::{LENGTH_MAX, TraceError, invalid, json};
 use super::fields::{UsedFields, hint, members};
 use super::reading::Reading;
 use super::request_log::text_of;
-use crate::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 
 /// Name of Alibaba's format.
 pub(super) const BAILIAN: &str = "Bailian trace";

@@ -7,8 +7,8 @@ use super::models::Models;
 use super::prompt::{Prompt, PromptTokenizer, block_ids};
 use super::read::{ReadOptions, SESSIONS};
 use super::{Builder, Origin, Row, Trace, request_log, sessions};
-use crate::engine_model::Micros;
-use crate::engine_model::hash::mix;
+use cairn_fleet::engine_model::Micros;
+use cairn_fleet::engine_model::hash::mix;
 
 /// Block sizes to try if the file doesn't give one, most common first.
 const BLOCKS: [u32; 4] = [512, 64, 16, 128];

@@ -12,8 +12,8 @@ use serde_json::Value;
 use super::error::{LENGTH_MAX, TraceError, invalid, json, length};
 use super::synthetic::SeededRandom;
 use super::{Builder, Row};
-use crate::engine_model::Micros;
-use crate::engine_model::hash::mix;
+use cairn_fleet::engine_model::Micros;
+use cairn_fleet::engine_model::hash::mix;
 
 /// Mean seconds between the starts of two sessions, which gives 80 sessions per hour.
 pub(super) const START_MEAN_S: f64 = 45.0;

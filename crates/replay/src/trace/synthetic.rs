@@ -6,7 +6,7 @@
 //! machine.
 
 use super::{Builder, Row, Trace};
-use crate::engine_model::{Micros, Timing, hash};
+use cairn_fleet::engine_model::{Micros, Timing, hash};
 
 /// Names that [`synthetic`] accepts.
 pub const SYNTHETIC_NAMES: [&str; 11] = [

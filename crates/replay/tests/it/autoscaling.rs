@@ -1,6 +1,6 @@
 //! The routers' number of needed engines against replayed engines, an autoscaler on it, and engines that leave.
 
-use cairn_replay::engine_model::{Micros, Profile};
+use cairn_fleet::engine_model::{Micros, Profile};
 use cairn_replay::trace::{Row, Trace, day, synthetic};
 use cairn_replay::{Autoscaler, Options, Report, Run, ScalingStep, Scenario};
 use cairn_routing::PolicyConfig;

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use cairn_index::WorkerId;
-use cairn_replay::engine_model::{
+use cairn_fleet::engine_model::{
     Completion, EngineHash, EngineModel, HashedPrompt, Micros, ModelConfig, Output, Request, RequestId, Timing,
 };
+use cairn_index::WorkerId;
 use cairn_routing::{Ending, LoadReport, RequestFacts, Reuse, RouterName, Routing, RoutingConfig, Ticket, WorkerFacts};
 
 const POOL: &str = "pool";

@@ -2,12 +2,10 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod autoscaling;
-mod engine_model;
 mod full_cache;
 mod overload;
 mod replay;
 mod response_times;
-mod reuse;
 mod slots_and_streams;
 mod splits;
 mod targets;

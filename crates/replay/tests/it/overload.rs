@@ -1,6 +1,6 @@
 //! More users than the caches have room for.
 
-use cairn_replay::engine_model::{Micros, Timing};
+use cairn_fleet::engine_model::{Micros, Timing};
 use cairn_replay::trace::{Trace, synthetic};
 use cairn_replay::{GeneratedLoad, Model, Options, Run};
 use cairn_routing::PolicyConfig;

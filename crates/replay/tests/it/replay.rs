@@ -3,7 +3,7 @@
 
 use std::ops::ControlFlow;
 
-use cairn_replay::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 use cairn_replay::trace::{ReadOptions, Trace, read, synthetic};
 use cairn_replay::{Model, Options, Report, Scenario};
 use cairn_routing::PolicyConfig;

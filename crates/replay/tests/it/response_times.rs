@@ -1,6 +1,6 @@
 //! Tests the time per output token and that of the whole response, in all forms of a report.
 
-use cairn_replay::engine_model::Timing;
+use cairn_fleet::engine_model::Timing;
 use cairn_replay::trace::{ReadOptions, read};
 use cairn_replay::{Model, Options, Report, SplitRule};
 use cairn_routing::PolicyConfig;

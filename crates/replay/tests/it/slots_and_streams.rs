@@ -1,6 +1,6 @@
 //! Tests engines with few sequence slots, and requests that aren't streamed.
 
-use cairn_replay::engine_model::{Micros, Timing};
+use cairn_fleet::engine_model::{Micros, Timing};
 use cairn_replay::trace::{ReadOptions, Trace, read, synthetic};
 use cairn_replay::{Options, Run, Scenario};
 use cairn_routing::PolicyConfig;

@@ -83,7 +83,7 @@ fn kv_beats_tuned_policies_on_conversation_trace_needs_data() {
         }
     }
     let late = Options {
-        index_lag: cairn_replay::engine_model::Micros(5_000_000),
+        index_lag: cairn_fleet::engine_model::Micros(5_000_000),
         ..options.clone()
     };
     assert!(one(&trace, &named("kv"), &late).hit > kv.hit - 0.005);

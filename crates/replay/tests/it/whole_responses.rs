@@ -1,6 +1,6 @@
 //! Loads on which decoding or KV memory limits the engines, with the costs of measured GPUs.
 
-use cairn_replay::engine_model::{Micros, Profile};
+use cairn_fleet::engine_model::{Micros, Profile};
 use cairn_replay::trace::{ReadOptions, Trace, read};
 use cairn_replay::{Options, Run};
 use cairn_routing::PolicyConfig;

@@ -1,6 +1,6 @@
 //! A batch job without targets uses the slack that interactive requests leave.
 
-use cairn_replay::engine_model::{ModelConfig, Profile};
+use cairn_fleet::engine_model::{ModelConfig, Profile};
 use cairn_routing::{Claim, Micros};
 
 use crate::world::{Request, Settings, World, keys, seconds};

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use cairn_blocks::BlockKey;
+use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_index::WorkerId;
-use cairn_replay::engine_model::{ModelConfig, Timing};
 use cairn_routing::{DEFAULT_SPEEDS, Micros};
 
 use crate::world::{Outcome, Request, Settings, World, keys, seconds};

@@ -1,6 +1,6 @@
 //! Queues of several routers under overload, with adapters, fairness ids, classes, a tier, and engines and routers that come and go.
 
-use cairn_replay::engine_model::{CpuStorePolicy, CpuTierConfig, ModelConfig, Timing};
+use cairn_fleet::engine_model::{CpuStorePolicy, CpuTierConfig, ModelConfig, Timing};
 use cairn_routing::{Claim, DISPATCH_INTERVAL, Demand, Micros};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};

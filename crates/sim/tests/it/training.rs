@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU32;
 
-use cairn_replay::engine_model::{ModelConfig, Timing};
+use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_routing::{Micros, Refusal, WorkerFacts};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};

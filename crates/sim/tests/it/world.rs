@@ -11,8 +11,8 @@ mod view;
 
 use std::collections::BTreeSet;
 
+use cairn_fleet::engine_model::ModelConfig;
 use cairn_index::WorkerId;
-use cairn_replay::engine_model::ModelConfig;
 use cairn_routing::{DISPATCH_INTERVAL, End, Micros, Observed, WATCH_INTERVAL, WorkerFacts};
 
 pub use call::{Call, Outcome, Request, State, keys};

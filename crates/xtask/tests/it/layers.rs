@@ -13,10 +13,12 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("cairn-index", &["cairn-blocks"]),
     ("cairn-ingest", &["cairn-blocks", "cairn-index"]),
     ("cairn-routing", &["cairn-blocks", "cairn-index"]),
+    ("cairn-fleet", &["cairn-blocks", "cairn-index", "cairn-routing"]),
     (
         "cairn-replay",
         &[
             "cairn-blocks",
+            "cairn-fleet",
             "cairn-index",
             "cairn-ingest",
             "cairn-page",
@@ -30,7 +32,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-index",
             "cairn-ingest",
             "cairn-routing",
-            "cairn-replay",
+            "cairn-fleet",
         ],
     ),
     ("cairn-page", &[]),
@@ -79,7 +81,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "cairn-engine-sim",
         &[
             "cairn-blocks",
-            "cairn-replay",
+            "cairn-fleet",
             "cairn-tokens",
             "cairn-net",
             "cairn-proto",
@@ -89,7 +91,13 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("cairn-tier", &["cairn-net", "cairn-proto", "cairn-telemetry"]),
     (
         "cairn-cli",
-        &["cairn-net", "cairn-replay", "cairn-telemetry", "cairn-tokens"],
+        &[
+            "cairn-fleet",
+            "cairn-net",
+            "cairn-replay",
+            "cairn-telemetry",
+            "cairn-tokens",
+        ],
     ),
     (
         "cairn-bench",
@@ -98,6 +106,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-index",
             "cairn-ingest",
             "cairn-routing",
+            "cairn-fleet",
             "cairn-replay",
             "cairn-net",
             "cairn-proto",
@@ -112,7 +121,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// Core libraries. They are sans-IO.
-const CORES: [&str; 8] = [
+const CORES: [&str; 9] = [
+    "cairn-fleet",
     "cairn-page",
     "cairn-survey",
     "cairn-blocks",
@@ -190,6 +200,15 @@ fn crates_depend_only_on_lower_layers() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// A model or a mock that shared code with the simulated engines would agree with them even where both are wrong.
+#[test]
+fn learned_model_and_mocks_are_independent_of_the_fleet() {
+    for name in ["cairn-routing", "cairn-testkit"] {
+        let tree = cargo(&["tree", "--locked", "--all-features", "--prefix", "none", "-p", name]);
+        assert!(!tree.contains("cairn-fleet "), "{name} must not depend on cairn-fleet");
+    }
 }
 
 #[test]

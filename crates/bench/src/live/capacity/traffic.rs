@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::bail;
 use bytes::Bytes;
+use cairn_fleet::engine_model::Micros;
 use cairn_replay::Conversations;
-use cairn_replay::engine_model::Micros;
 use cairn_replay::trace::Trace;
 
 use crate::live::text::{self, Words};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_fleet::engine_model::{Micros, Timing};
 use cairn_replay::Options;
-use cairn_replay::engine_model::{Micros, Timing};
 use cairn_replay::trace::Trace;
 use serde::Serialize;
 

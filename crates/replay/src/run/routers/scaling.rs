@@ -4,7 +4,7 @@ use cairn_index::Role;
 use cairn_routing::Ending;
 
 use super::{POOL, Routers, time, worker};
-use crate::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 
 /// The routers' gauges of needed engines. Each is the highest value of any router, as in the query of docs/autoscaling.md.
 #[derive(Default)]

@@ -1,7 +1,7 @@
 //! Tests each trace format with small valid and invalid inputs.
 
 use super::*;
-use crate::engine_model::Micros;
+use cairn_fleet::engine_model::Micros;
 
 fn read_text(text: &str) -> Trace {
     read("t", text.as_bytes(), &ReadOptions::default()).unwrap()

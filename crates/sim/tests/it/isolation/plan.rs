@@ -1,6 +1,6 @@
 //! Describes a world: its settings, its fleet, its clients, and what happens to its engines.
 
-use cairn_replay::engine_model::{ModelConfig, Timing};
+use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_routing::{Claim, Micros};
 
 use crate::world::{Settings, seconds};

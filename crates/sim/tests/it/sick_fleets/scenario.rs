@@ -1,6 +1,6 @@
 //! Sends steady traffic to a fleet, and makes its engines sick as a plan says.
 
-use cairn_replay::engine_model::{ModelConfig, Timing};
+use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_routing::Micros;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};

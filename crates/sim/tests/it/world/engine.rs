@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use cairn_index::WorkerId;
-use cairn_replay::engine_model::{
+use cairn_fleet::engine_model::{
     self, Completion, EngineHash, EngineModel, HashedPrompt, ModelConfig, Output, RequestId,
 };
+use cairn_index::WorkerId;
 use cairn_routing::{Micros, Reuse, WorkerFacts};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};

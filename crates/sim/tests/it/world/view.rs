@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
 
 use cairn_blocks::BlockKey;
-use cairn_replay::engine_model::{CacheEvent, Medium};
+use cairn_fleet::engine_model::{CacheEvent, Medium};
 use cairn_routing::{Micros, Reuse};
 
 const LAG: Micros = Micros::from_ms(30);

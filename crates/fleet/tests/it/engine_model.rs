@@ -5,7 +5,7 @@ mod random;
 
 use std::sync::Arc;
 
-use cairn_replay::engine_model::{
+use cairn_fleet::engine_model::{
     CacheEvent, Completion, CpuStorePolicy, CpuTierConfig, EngineHash, EngineModel, Finish, FinishReason, InvalidModel,
     Medium, Micros, ModelConfig, Request, RequestId, StepOutcome, SubmitError, Timing, hash,
 };

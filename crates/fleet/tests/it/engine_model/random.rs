@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use cairn_replay::engine_model::{
+use cairn_fleet::engine_model::{
     CacheEvent, CpuStorePolicy, CpuTierConfig, EngineHash, EngineModel, Medium, Micros, ModelConfig, RequestId,
     StepOutcome,
 };

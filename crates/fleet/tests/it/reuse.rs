@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use cairn_blocks::{BlockSize, Token};
+use cairn_fleet::engine_model::{
+    CacheEvent, Completion, CpuStorePolicy, CpuTierConfig, EngineModel, Medium, Micros, ModelConfig, Request, RequestId,
+};
 use cairn_index::{IndexState, SourceSpec, SyncState, Tier};
 use cairn_ingest::{
     Effect, EngineEvent, EngineHash, EngineReuse, EventBatch, Millis, Removed, ReplayEnd, Source, SourceConfig,
     SpecKind, Stored,
-};
-use cairn_replay::engine_model::{
-    CacheEvent, Completion, CpuStorePolicy, CpuTierConfig, EngineModel, Medium, Micros, ModelConfig, Request, RequestId,
 };
 use cairn_testkit::rig::{self, POOL, SEED};
 use cairn_testkit::sources;
@@ -137,7 +137,7 @@ impl Rig {
         let has_windows = self.config.sliding_window > 0;
         let group = |medium| Some(u32::from(has_windows && medium != Medium::GpuWindow));
         let chunk = self.config.cpu_chunk as usize;
-        let hashes = |list: &[cairn_replay::engine_model::EngineHash], medium| {
+        let hashes = |list: &[cairn_fleet::engine_model::EngineHash], medium| {
             let names_last_only = medium == Medium::Cpu && !self.is_described;
             let step = if names_last_only { chunk } else { 1 };
             list.chunks(step)

@@ -51,7 +51,8 @@ pub fn next(parent: EngineHash, tokens: &[Token], adapter: Option<&str>, salt: O
 }
 
 /// The output of SplitMix64 for `state` (Steele, Lea, Flood 2014).
-pub(crate) fn mix(state: u64) -> u64 {
+#[must_use]
+pub fn mix(state: u64) -> u64 {
     let mut z = state.wrapping_add(SPLIT_MIX_STEP);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -59,11 +60,11 @@ pub(crate) fn mix(state: u64) -> u64 {
 }
 
 /// What SplitMix64 adds to its state for each number.
-pub(crate) const SPLIT_MIX_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+pub const SPLIT_MIX_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A fast hasher with fixed behaviour, for [`EngineHash`] and integer ids. These are already well distributed or dense.
 #[derive(Default, Clone, Copy)]
-pub(crate) struct IdHasher(u64);
+pub struct IdHasher(u64);
 
 impl Hasher for IdHasher {
     fn finish(&self) -> u64 {
@@ -81,4 +82,4 @@ impl Hasher for IdHasher {
 }
 
 /// A hash map for lookups. Don't iterate over it.
-pub(crate) type LookupMap<K, V> = std::collections::HashMap<K, V, BuildHasherDefault<IdHasher>>;
+pub type LookupMap<K, V> = std::collections::HashMap<K, V, BuildHasherDefault<IdHasher>>;

@@ -1,42 +1,9 @@
 //! Duration of a step: a fixed part, prefilled tokens with attention over their context, and decoding sequences.
 
+pub use cairn_routing::Micros;
 use serde::{Deserialize, Serialize};
 
 use super::constants as c;
-
-/// A point in time or a duration in microseconds; the driver chooses the origin.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
-pub struct Micros(pub u64);
-
-impl Micros {
-    /// Converts seconds, rounded to whole microseconds. Negative and non-finite values give zero.
-    #[must_use]
-    pub fn from_seconds(seconds: f64) -> Self {
-        if seconds.is_finite() && seconds > 0.0 {
-            Self((seconds * 1e6).round() as u64)
-        } else {
-            Self(0)
-        }
-    }
-
-    /// Converts to seconds.
-    #[must_use]
-    pub fn as_seconds(self) -> f64 {
-        self.0 as f64 / 1e6
-    }
-
-    /// Adds `span`, saturating.
-    #[must_use]
-    pub fn plus(self, span: Micros) -> Self {
-        Self(self.0.saturating_add(span.0))
-    }
-
-    /// Time since `earlier`; zero if `earlier` is later.
-    #[must_use]
-    pub fn since(self, earlier: Micros) -> Self {
-        Self(self.0.saturating_sub(earlier.0))
-    }
-}
 
 /// The costs of one engine, in seconds.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]

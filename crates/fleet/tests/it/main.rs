@@ -1,0 +1,5 @@
+//! The integration tests of the crate, in one program.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+mod engine_model;
+mod reuse;
