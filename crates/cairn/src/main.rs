@@ -1,22 +1,14 @@
-//! The `cairn` binary: one subcommand per role, `up` for a local cluster, and the operator tools.
+//! The `cairn` binary: the list of subcommands, the version and the allocator. Library crates implement the subcommands.
 
 mod allocator;
-mod calibrate;
-mod doctor;
-mod index;
-mod inspect;
-mod manual;
-mod open_files;
-mod record;
-mod replay;
-mod role;
-mod signals;
-mod survey;
-mod up;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use cairn_cli::manual;
+use cairn_operator as operator;
+use cairn_planning::{calibrate, replay};
+use cairn_roles as roles;
+use clap::{CommandFactory, Parser, Subcommand};
 
 /// Version, commit and build profile.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("CAIRN_BUILD"), ")");
@@ -32,38 +24,38 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Read the KV events of running engines, and say how much of their prefill Cairn would save. It sends no inference request.
-    Survey(Box<survey::SurveyArgs>),
+    Survey(Box<operator::SurveyArgs>),
     /// Run a whole cluster on this machine: index nodes, agents, routers and, by default, simulated engines.
-    Up(up::UpArgs),
+    Up(roles::UpArgs),
     /// Run an index node, or save and restore the index.
-    Index(index::IndexArgs),
+    Index(operator::IndexArgs),
     /// Run the agent that reports this host's engines to the index.
-    Agent(role::RoleArgs),
+    Agent(roles::RoleArgs),
     /// Run a router.
-    Router(role::RouterArgs),
+    Router(roles::RouterArgs),
     /// Run a store for KV blocks in this host's CPU memory, which engines use through LMCache.
-    Tier(role::RoleArgs),
+    Tier(roles::RoleArgs),
     /// Run a simulated engine with vLLM's API.
-    Engine(role::RoleArgs),
+    Engine(roles::RoleArgs),
     /// Show the index nodes, and the state and cached blocks of each worker.
-    Status(inspect::status::StatusArgs),
+    Status(operator::StatusArgs),
     /// Show the workers with their load and caches, and refresh the display, like the router's console in a browser.
-    Top(inspect::top::TopArgs),
+    Top(operator::TopArgs),
     /// Check a running fleet, and say what to change. Exit code 0: healthy; 1: something costs requests or cache hits; 2: a part
     /// can't be checked.
-    Doctor(Box<doctor::DoctorArgs>),
+    Doctor(Box<operator::DoctorArgs>),
     /// Show which worker a router chooses for a request, or chose for a past one, and the cost of each candidate.
-    Explain(inspect::explain::ExplainArgs),
+    Explain(operator::ExplainArgs),
     /// Show the prompt tokens and prefill time that caches saved, by pool and tenant.
-    Report(inspect::report::ReportArgs),
+    Report(operator::ReportArgs),
     /// Take an engine out of service; with --wait, hand its conversations over first.
-    Drain(inspect::drain::DrainArgs),
+    Drain(operator::DrainArgs),
     /// List, add, remove, replace or readdress index nodes.
-    Members(inspect::members::MembersArgs),
+    Members(operator::MembersArgs),
     /// Set the routing policy of a pool.
-    Policy(inspect::policy::PolicyArgs),
+    Policy(operator::PolicyArgs),
     /// Record the requests of running routers as a trace for `cairn replay`: times, lengths and block ids, but no content.
-    Record(record::RecordArgs),
+    Record(operator::RecordArgs),
     /// Compare routing policies on a request trace: simulated engines, and the routers' own decision code.
     Replay(Box<replay::ReplayArgs>),
     /// Measure a running engine, and fit the engine model of `cairn replay` to it.
@@ -97,27 +89,27 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
-        Command::Survey(args) => survey::run(&args),
-        Command::Up(args) => up::run(args),
-        Command::Index(args) => index::run(args),
-        Command::Agent(args) => role::run::<role::AgentRole>(args),
-        Command::Router(args) => role::run_router(args),
-        Command::Tier(args) => role::run::<role::TierRole>(args),
-        Command::Engine(args) => role::run::<role::EngineRole>(args),
-        Command::Status(args) => inspect::status::run(args),
-        Command::Top(args) => inspect::top::run(args),
-        Command::Doctor(args) => return Ok(doctor::run(&args)),
-        Command::Explain(args) => inspect::explain::run(args),
-        Command::Report(args) => inspect::report::run(args),
-        Command::Drain(args) => inspect::drain::run(args),
-        Command::Members(args) => inspect::members::run(args),
-        Command::Policy(args) => inspect::policy::run(args),
-        Command::Record(args) => record::run(&args),
+        Command::Survey(args) => operator::survey(&args, VERSION),
+        Command::Up(args) => roles::up(args),
+        Command::Index(args) => operator::index(args),
+        Command::Agent(args) => roles::run_agent(args),
+        Command::Router(args) => roles::run_router(args, allocator::choose_for_router),
+        Command::Tier(args) => roles::run_tier(args),
+        Command::Engine(args) => roles::run_engine(args),
+        Command::Status(args) => operator::status(args),
+        Command::Top(args) => operator::top(args),
+        Command::Doctor(args) => return Ok(operator::doctor(&args)),
+        Command::Explain(args) => operator::explain(args),
+        Command::Report(args) => operator::report(args),
+        Command::Drain(args) => operator::drain(args),
+        Command::Members(args) => operator::members(args),
+        Command::Policy(args) => operator::policy(args),
+        Command::Record(args) => operator::record(&args),
         Command::Replay(args) => replay::run(*args),
         Command::Calibrate(args) => calibrate::run(args),
         Command::Bench(command) => cairn_bench::run(command),
-        Command::Completions(args) => manual::completions(&args),
-        Command::ManPages(args) => manual::man_pages(&args),
+        Command::Completions(args) => manual::completions(&args, Cli::command()),
+        Command::ManPages(args) => manual::man_pages(&args, Cli::command()),
     }?;
     Ok(ExitCode::SUCCESS)
 }

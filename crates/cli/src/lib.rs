@@ -1,18 +1,23 @@
-//! Command-line support that the `cairn` binary and its benchmarks share: terminal output, progress and interruption of long
-//! commands, configuration files, Cairn roles as child processes, JSON requests, random prompts, and traces by name.
+//! Command-line support that all commands share: terminal output and output files, progress and interruption of long commands,
+//! configuration files, Cairn roles as child processes, JSON requests, random prompts, traces by name, and man pages.
 
 pub mod config_file;
 pub mod http;
 pub mod interrupt;
+pub mod manual;
+pub mod open_files;
 pub mod output;
+pub mod output_file;
 pub mod progress;
 mod random_prompt;
 pub mod role_process;
+mod runtime;
 pub mod settings;
 mod time;
 mod tokenizer;
 mod trace;
 
 pub use random_prompt::{RandomPrompts, TOKEN_IDS};
+pub use runtime::block_on;
 pub use time::time;
 pub use trace::{TraceOptions, open_trace};

@@ -94,6 +94,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "cairn-fleet",
             "cairn-net",
+            "cairn-page",
             "cairn-replay",
             "cairn-telemetry",
             "cairn-tokens",
@@ -114,7 +115,60 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-cli",
         ],
     ),
-    ("cairn", &["*"]),
+    (
+        "cairn-planning",
+        &[
+            "cairn-cli",
+            "cairn-fleet",
+            "cairn-net",
+            "cairn-page",
+            "cairn-replay",
+            "cairn-routing",
+        ],
+    ),
+    (
+        "cairn-roles",
+        &[
+            "cairn-agent",
+            "cairn-cli",
+            "cairn-engine-sim",
+            "cairn-index-node",
+            "cairn-net",
+            "cairn-router",
+            "cairn-routing",
+            "cairn-telemetry",
+            "cairn-tier",
+        ],
+    ),
+    (
+        "cairn-operator",
+        &[
+            "cairn-agent",
+            "cairn-cli",
+            "cairn-fleet",
+            "cairn-index",
+            "cairn-index-node",
+            "cairn-net",
+            "cairn-proto",
+            "cairn-replay",
+            "cairn-roles",
+            "cairn-router",
+            "cairn-routing",
+            "cairn-survey",
+            "cairn-telemetry",
+        ],
+    ),
+    (
+        "cairn",
+        &[
+            "cairn-bench",
+            "cairn-cli",
+            "cairn-operator",
+            "cairn-planning",
+            "cairn-roles",
+            "cairn-telemetry",
+        ],
+    ),
     ("cairn-fuzz", &["*"]),
     ("cairn-testkit", &["*"]),
     ("xtask", &[]),
@@ -149,7 +203,7 @@ const IO_LIBRARIES: [&str; 12] = [
 ];
 
 /// Runs `cargo` and returns its standard output.
-fn cargo(args: &[&str]) -> String {
+pub fn cargo(args: &[&str]) -> String {
     let output = Command::new(env!("CARGO")).args(args).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()

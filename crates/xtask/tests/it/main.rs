@@ -3,3 +3,4 @@
 
 mod layers;
 mod profiles;
+mod unit_tests;

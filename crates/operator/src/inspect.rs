@@ -1,0 +1,147 @@
+//! Operator commands: they query a running cluster over gRPC or HTTP and print the result.
+
+pub mod access;
+pub mod drain;
+pub mod explain;
+pub mod members;
+pub mod policy;
+pub mod report;
+pub mod status;
+pub mod top;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::bail;
+use cairn_cli::output;
+use cairn_net::security::{AuthChannel, Caller, Credentials};
+use cairn_net::{cause_of, is_from_http_server};
+use cairn_proto::v1::admin_client::AdminClient;
+use clap::Args;
+use tokio::net::TcpStream;
+use tokio::sync::OnceCell;
+
+use self::access::{AccessArgs, explained, with_option_names};
+
+/// Longest wait for one index node.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Where an index node may listen on this host: the first one of `cairn up`, and one with the default configuration.
+const LOCAL_INDEX: [&str; 2] = ["127.0.0.1:8100", "127.0.0.1:7400"];
+/// Longest wait for a connection on this host.
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Addresses and credentials of the index.
+#[derive(Args, Clone, Debug)]
+pub struct IndexAccess {
+    /// Address of an index node; repeat for fallbacks, which are tried in order [default: the node on this host].
+    #[arg(
+        long,
+        global = true,
+        value_name = "HOST:PORT",
+        env = "CAIRN_INDEX",
+        value_delimiter = ','
+    )]
+    index: Vec<String>,
+    #[command(flatten)]
+    pub access: AccessArgs,
+    /// The addresses to use, once they are known.
+    #[arg(skip)]
+    found: Arc<OnceCell<Vec<String>>>,
+}
+
+impl IndexAccess {
+    /// Sends a request to the nodes in order until one replies.
+    pub async fn call<T, F>(&self, request: impl Fn(AdminClient<AuthChannel>) -> F) -> anyhow::Result<T>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        self.call_on(|channel| request(AdminClient::new(channel))).await
+    }
+
+    /// Like [`IndexAccess::call`], for any service.
+    pub async fn call_on<T, F>(&self, request: impl Fn(AuthChannel) -> F) -> anyhow::Result<T>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let credentials = self.credentials()?;
+        let has_ca = self.access.security()?.tls_ca_file.is_some();
+        let mut last = anyhow::anyhow!("no index node is given; use --index HOST:PORT");
+        for address in self.addresses().await? {
+            let channel = credentials.client_channel(address).map_err(|error| explained(&error))?;
+            match tokio::time::timeout(REPLY_TIMEOUT, request(channel)).await {
+                Ok(Ok(reply)) => return Ok(reply.into_inner()),
+                // Only a status that tonic made for a failed connection has a source; one sent by a node has none.
+                Ok(Err(status)) if std::error::Error::source(&status).is_some() => {
+                    last = unreachable(address, &status, has_ca);
+                }
+                Ok(Err(status)) if is_from_http_server(&status) => bail!(
+                    "{address} isn't an index node, but an HTTP server such as a router; use an index node's `listen` address"
+                ),
+                Ok(Err(status)) if status.code() == tonic::Code::Unavailable => {
+                    last = anyhow::anyhow!(
+                        "index node {address} is temporarily unavailable ({}); retry, or name another node with --index",
+                        status.message()
+                    );
+                }
+                Ok(Err(status)) => bail!(
+                    "index node {address} rejected the request: {}",
+                    with_option_names(status.message())
+                ),
+                Err(_) => last = anyhow::anyhow!("index node {address} did not reply within {REPLY_TIMEOUT:?}"),
+            }
+        }
+        Err(last)
+    }
+
+    /// The token and certificates to send.
+    pub fn credentials(&self) -> anyhow::Result<Credentials> {
+        let mut security = self.access.security()?;
+        if security.cluster_token_file.is_some() {
+            security.operator_token_file = None;
+        }
+        security.load_for(Caller::Operator).map_err(|error| explained(&error))
+    }
+
+    /// The nodes that options, the environment or the configuration file name. Without any, the one that listens on this host.
+    pub async fn addresses(&self) -> anyhow::Result<&[String]> {
+        let find = || async {
+            if !self.index.is_empty() {
+                return Ok(self.index.clone());
+            }
+            let configured = self.access.role_config()?.index;
+            if !configured.is_empty() {
+                return Ok(configured);
+            }
+            local_node().await
+        };
+        self.found.get_or_try_init(find).await.map(Vec::as_slice)
+    }
+}
+
+/// The index node on this host.
+async fn local_node() -> anyhow::Result<Vec<String>> {
+    for address in LOCAL_INDEX {
+        let connected = tokio::time::timeout(LOCAL_TIMEOUT, TcpStream::connect(address)).await;
+        if matches!(connected, Ok(Ok(_))) {
+            output::note(format!("index node: {address}"));
+            return Ok(vec![address.to_owned()]);
+        }
+    }
+    bail!(
+        "no index node listens on this host, neither at {} (`cairn up`) nor at {} (`cairn index`); use --index HOST:PORT",
+        LOCAL_INDEX[0],
+        LOCAL_INDEX[1]
+    )
+}
+
+/// An error for a failed connection, with its innermost cause and what to check.
+fn unreachable(address: &str, status: &tonic::Status, has_ca: bool) -> anyhow::Error {
+    let cause = with_option_names(&cause_of(status));
+    let check = if has_ca {
+        "Check that the node uses TLS, and that its certificate is valid for this name and signed by the CA."
+    } else {
+        "Check that this is the node's `listen` address (not its metrics port, nor a router). A node with TLS needs \
+         --tls-ca-file."
+    };
+    anyhow::anyhow!("index node {address} is unreachable ({cause}). {check} Use --index to name another node")
+}

@@ -1,0 +1,272 @@
+//! Tokens and certificates of operator commands: the same options, environment variables and configuration file for all.
+
+use std::path::{Path, PathBuf};
+
+use ::http::Method;
+use anyhow::Context;
+use bytes::Bytes;
+use cairn_cli::config_file;
+use cairn_cli::http::{self, base_url, request_dated_json};
+use cairn_net::security::{Security, SecurityError, read_text_file};
+use clap::Args;
+use serde_json::Value;
+
+/// Options with tokens and certificates.
+#[derive(Args, Clone, Debug)]
+pub struct AccessArgs {
+    /// Configuration file of an index node, agent or router on this host. Its index nodes, router, tokens and certificates are
+    /// used unless an option or environment variable names others.
+    #[arg(long, global = true, value_name = "FILE", env = "CAIRN_CONFIG")]
+    config: Option<PathBuf>,
+    /// File with the cluster token.
+    #[arg(
+        long,
+        alias = "cluster-token",
+        global = true,
+        value_name = "FILE",
+        env = "CAIRN_CLUSTER_TOKEN_FILE"
+    )]
+    cluster_token_file: Option<PathBuf>,
+    /// File with the operators' token. Index nodes, agents and routers without such a token accept the cluster token instead.
+    #[arg(
+        long,
+        alias = "token",
+        global = true,
+        value_name = "FILE",
+        env = "CAIRN_OPERATOR_TOKEN_FILE"
+    )]
+    operator_token_file: Option<PathBuf>,
+    /// PEM file with the CA certificate of the index nodes and routers.
+    #[arg(
+        long,
+        alias = "tls-ca",
+        global = true,
+        value_name = "FILE",
+        env = "CAIRN_TLS_CA_FILE"
+    )]
+    tls_ca_file: Option<PathBuf>,
+    /// PEM file with a client certificate, for servers that require one.
+    #[arg(long, global = true, value_name = "FILE", env = "CAIRN_TLS_CERT_FILE")]
+    tls_cert_file: Option<PathBuf>,
+    /// PEM file with the private key of that certificate.
+    #[arg(long, global = true, value_name = "FILE", env = "CAIRN_TLS_KEY_FILE")]
+    tls_key_file: Option<PathBuf>,
+}
+
+/// The cluster as a role's configuration file describes it.
+#[derive(Debug, Default)]
+pub struct RoleConfig {
+    /// Addresses of index nodes.
+    pub index: Vec<String>,
+    /// Base URL of the router, if it is a router's file.
+    pub router: Option<String>,
+    security: Security,
+}
+
+impl RoleConfig {
+    fn read(path: &Path) -> anyhow::Result<Self> {
+        let text = config_file::text(path)?;
+        let invalid = || format!("--config: the configuration {} is invalid", path.display());
+        // Files of agents and routers have keys that an index node's can't have.
+        if let Ok(node) = toml::from_str::<cairn_index_node::Config>(&text) {
+            let own = match node.advertise.as_str() {
+                "" => reachable(&node.listen.to_string()),
+                advertised => advertised.to_owned(),
+            };
+            let members = node.initial_members.into_iter().map(|member| member.address);
+            return Ok(Self {
+                index: std::iter::once(own).chain(members).collect(),
+                router: None,
+                security: node.security,
+            });
+        }
+        let table: toml::Table = toml::from_str(&text).with_context(invalid)?;
+        let mut security: Security = match table.get("security") {
+            Some(section) => section.clone().try_into().with_context(invalid)?,
+            None => Security::default(),
+        };
+        // Routers have this setting outside [security].
+        let operator_token_file = table.get("operator_token_file").and_then(toml::Value::as_str);
+        if let Some(file) = operator_token_file.filter(|file| !file.is_empty()) {
+            security.operator_token_file.get_or_insert_with(|| file.into());
+        }
+        let index = table.get("index").and_then(toml::Value::as_array);
+        let index = index.into_iter().flatten().filter_map(toml::Value::as_str);
+        // Agents have no such key.
+        let listen = table.get("listen").and_then(toml::Value::as_str);
+        let scheme = if security.tls_cert_file.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        let mut index: Vec<String> = index.map(str::to_owned).collect();
+        cairn_roles::index_paths(&mut index);
+        Ok(Self {
+            index,
+            router: listen.map(|listen| format!("{scheme}://{}", reachable(listen))),
+            security,
+        })
+    }
+}
+
+/// An address to connect to, from one to listen on.
+pub fn reachable(listen: &str) -> String {
+    match listen.rsplit_once(':') {
+        Some(("0.0.0.0" | "[::]", port)) => format!("127.0.0.1:{port}"),
+        _ => listen.to_owned(),
+    }
+}
+
+/// Who gets a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Server {
+    /// A router. It accepts the operators' token only.
+    Router,
+    /// The metrics port of an agent. It also accepts the cluster token.
+    Agent,
+}
+
+impl AccessArgs {
+    /// The file that `--config` names.
+    pub fn config_path(&self) -> Option<&Path> {
+        self.config.as_deref()
+    }
+
+    /// Reads the file that `--config` names.
+    pub fn role_config(&self) -> anyhow::Result<RoleConfig> {
+        self.config
+            .as_deref()
+            .map_or_else(|| Ok(RoleConfig::default()), RoleConfig::read)
+    }
+
+    /// Base URLs of the routers that `--router` names. Without any, that of the configuration file or of `cairn up`.
+    pub fn routers(&self, named: &[String]) -> anyhow::Result<Vec<String>> {
+        if named.is_empty() {
+            let configured = self.role_config()?.router;
+            return Ok(vec![configured.unwrap_or_else(|| DEFAULT_ROUTER.to_owned())]);
+        }
+        named.iter().map(|url| base_url("--router", url)).collect()
+    }
+
+    /// The files to use. An option or environment variable for a token replaces all tokens of the configuration file, and so do
+    /// those for a certificate.
+    pub fn security(&self) -> anyhow::Result<Security> {
+        let file = self.role_config()?.security;
+        let (cluster_token_file, operator_token_file) = match (&self.cluster_token_file, &self.operator_token_file) {
+            (None, None) => (file.cluster_token_file, file.operator_token_file),
+            (cluster, operator) => (cluster.clone(), operator.clone()),
+        };
+        let (tls_cert_file, tls_key_file) = match (&self.tls_cert_file, &self.tls_key_file) {
+            (None, None) => (file.tls_cert_file, file.tls_key_file),
+            (cert, key) => (cert.clone(), key.clone()),
+        };
+        let security = Security {
+            cluster_token_file,
+            operator_token_file,
+            tls_ca_file: self.tls_ca_file.clone().or(file.tls_ca_file),
+            tls_cert_file,
+            tls_key_file,
+            ..Security::default()
+        };
+        security.validate().map_err(|error| explained(&error))?;
+        Ok(security)
+    }
+
+    /// Sends a request to an operator path of a router, and returns the JSON response.
+    pub async fn request(&self, method: Method, url: &str, body: Bytes) -> anyhow::Result<Value> {
+        Ok(self.request_dated(Server::Router, method, url, body).await?.0)
+    }
+
+    /// Sends a request, and returns the JSON response and its `date` header.
+    pub async fn request_dated(
+        &self,
+        server: Server,
+        method: Method,
+        url: &str,
+        body: Bytes,
+    ) -> anyhow::Result<(Value, Option<String>)> {
+        let security = self.security()?;
+        // A port without TLS is on loopback and needs no token.
+        let is_admitted = server == Server::Agent && url.starts_with("https:");
+        let for_agent = security.cluster_token_file.as_ref().filter(|_| is_admitted);
+        let token_file = security.operator_token_file.as_ref().or(for_agent);
+        let read = |file: &PathBuf| {
+            let content = read_text_file(file);
+            let text = content.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+            text.with_context(|| format!("cannot read the token file {}", file.display()))
+        };
+        let token = token_file.map(read).transpose()?;
+        let access = http::Access {
+            // During a rotation the file has several tokens, one a line. The first one is sent.
+            token: token
+                .as_deref()
+                .and_then(|text| text.trim().lines().next())
+                .map(str::trim),
+            tls_ca_file: security.tls_ca_file.as_deref(),
+            tls_cert_and_key_file: security.tls_cert_file.as_deref().zip(security.tls_key_file.as_deref()),
+        };
+        let reply = request_dated_json(method, url, access, body).await;
+        reply.map_err(|error| {
+            if !error.to_string().contains("returned 401") {
+                return error;
+            }
+            match token_file {
+                Some(file) => error.context(format!("{url} rejects the token in {}", file.display())),
+                None => error.context(format!(
+                    "{url} requires the operators' token; use --operator-token-file FILE"
+                )),
+            }
+        })
+    }
+}
+
+/// The same error with the names of the command's options instead of those of a role's settings.
+pub fn explained(error: &SecurityError) -> anyhow::Error {
+    anyhow::anyhow!(with_option_names(&error.to_string()))
+}
+
+/// Replaces the names of settings under `[security]` with those of the command's options.
+pub fn with_option_names(text: &str) -> String {
+    const OPTIONS: [(&str, &str); 10] = [
+        ("; set them under [security], or ", "; use these options, or "),
+        ("[security] has ", "there is "),
+        ("[security] ", ""),
+        // The remedy for roles, which have a token file of their own.
+        (
+            "set cluster_token_file, or the token file of this role",
+            "use --operator-token-file or --cluster-token-file",
+        ),
+        ("cluster_token_file", "--cluster-token-file"),
+        ("operator_token_file", "--operator-token-file"),
+        ("tls_ca_file", "--tls-ca-file"),
+        ("tls_cert_file", "--tls-cert-file"),
+        ("tls_key_file", "--tls-key-file"),
+        ("set --", "use --"),
+    ];
+    OPTIONS
+        .iter()
+        .fold(text.to_owned(), |text, (setting, option)| text.replace(setting, option))
+}
+
+/// Where a router is, and how to authenticate there.
+#[derive(Args, Clone, Debug)]
+pub struct RouterAccess {
+    /// Base URL of the router [default: http://127.0.0.1:8080].
+    #[arg(long, value_name = "URL", env = "CAIRN_ROUTER")]
+    router: Option<String>,
+    #[command(flatten)]
+    pub access: AccessArgs,
+}
+
+impl RouterAccess {
+    /// The router's base URL without a trailing slash.
+    pub fn url(&self) -> anyhow::Result<String> {
+        // `CAIRN_ROUTER` has several if `report` and `doctor` are to read them all.
+        let first = self.router.as_deref().and_then(|urls| urls.split(',').next());
+        let first = first.map(str::to_owned);
+        Ok(self.access.routers(first.as_slice())?.swap_remove(0))
+    }
+}
+
+/// The first router of `cairn up`.
+pub const DEFAULT_ROUTER: &str = "http://127.0.0.1:8080";

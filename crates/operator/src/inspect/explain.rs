@@ -1,0 +1,256 @@
+//! `cairn explain`: which worker a router chooses or chose, what each candidate costs, and why one has no cache hit.
+
+use std::path::PathBuf;
+
+use anyhow::Context;
+use bytes::Bytes;
+use cairn_cli::{block_on, output};
+use clap::{ArgGroup, Args};
+use http::Method;
+use serde_json::Value;
+use url::form_urlencoded::Serializer;
+
+use super::access::RouterAccess;
+
+/// Arguments of `cairn explain`.
+#[derive(Args, Debug)]
+#[command(group(ArgGroup::new("which request").required(true).args(["body", "request", "last"])))]
+pub struct ExplainArgs {
+    #[command(flatten)]
+    router: RouterAccess,
+    /// Explain this request body without sending it: a JSON file, or `-` for standard input.
+    #[arg(long, value_name = "FILE")]
+    body: Option<PathBuf>,
+    /// Explain a past request, by its `x-request-id` or trace id.
+    #[arg(long, value_name = "ID")]
+    request: Option<String>,
+    /// Explain the last request.
+    #[arg(long)]
+    last: bool,
+    /// Endpoint that the body is for: chat, completions, responses, messages, generate or embeddings. By default detected from
+    /// the body, where `messages` means chat and `input` embeddings.
+    #[arg(long, value_name = "NAME", requires = "body")]
+    endpoint: Option<String>,
+    /// Routing policy to use instead of the pool's.
+    #[arg(long, requires = "body")]
+    policy: Option<String>,
+    /// Also print the token ids of each prompt, as the router computes them.
+    #[arg(long, requires = "body")]
+    token_ids: bool,
+    /// Show all candidates that the router has kept, not only the best ones.
+    #[arg(long)]
+    all: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs the command.
+pub fn run(args: ExplainArgs) -> anyhow::Result<()> {
+    let router = args.router.url()?;
+    let access = &args.router.access;
+    let decision = match (&args.body, &args.request) {
+        (Some(file), _) => {
+            let body = read_body(file)?;
+            let mut query = Serializer::new(String::new());
+            query.extend_pairs(args.endpoint.iter().map(|name| ("endpoint", name)));
+            query.extend_pairs(args.policy.iter().map(|name| ("policy", name)));
+            query.extend_pairs(args.token_ids.then_some(("token_ids", "true")));
+            let url = format!("{router}/cairn/explain?{}", query.finish());
+            block_on(access.request(Method::POST, &url, body))?
+        }
+        (None, request) => {
+            let newest = |query: &str| -> anyhow::Result<Value> {
+                let url = format!("{router}/cairn/decisions?limit=1&{query}");
+                let found = block_on(access.request(Method::GET, &url, Bytes::new()))?;
+                found.pointer("/decisions/0").cloned().with_context(|| {
+                    format!("{router} has no such decision; each router keeps only the latest requests that it served itself")
+                })
+            };
+            // In a large pool, a list without an id has only some of the decisions. Old routers have no summaries.
+            let last = || Some(plain(&newest("summary=true").ok()?["trace_id"]));
+            let id = request.clone().or_else(last).map(|id| ("id", id));
+            newest(&Serializer::new(String::new()).extend_pairs(id).finish())?
+        }
+    };
+    if args.json {
+        output::line(serde_json::to_string(&decision)?);
+    } else {
+        print(&decision, args.all);
+    }
+    Ok(())
+}
+
+fn read_body(file: &PathBuf) -> anyhow::Result<Bytes> {
+    if file.as_os_str() == "-" {
+        let mut body = Vec::new();
+        std::io::Read::read_to_end(&mut std::io::stdin().lock(), &mut body)
+            .context("cannot read the request body from standard input")?;
+        return Ok(body.into());
+    }
+    Ok(std::fs::read(file)
+        .with_context(|| format!("cannot read the request body {}", file.display()))?
+        .into())
+}
+
+fn print(decision: &Value, shows_all: bool) {
+    let text = |key: &str| decision.get(key).map(plain).unwrap_or_default();
+    output::line(format!(
+        "pool {}, {} prompt tokens, policy {}",
+        text("pool"),
+        text("tokens"),
+        text("policy")
+    ));
+    output::line(format!("chosen: worker {} ({})", text("chosen"), text("reason")));
+    if decision["wait_reason"].is_string() {
+        output::line(format!(
+            "waited {} ms in the queue ({})",
+            text("wait_ms"),
+            text("wait_reason")
+        ));
+    }
+    for (label, times) in ["predicted", "real"].map(|key| (key, &decision[key])) {
+        let parts = [
+            ("ttft_ms", "ms to the first token"),
+            ("tpot_ms", "ms for each further one"),
+            ("e2e_ms", "ms in all"),
+            ("output_tokens", "tokens"),
+        ];
+        let known = parts.iter().filter(|(key, _)| !times[key].is_null());
+        let known: Vec<String> = known
+            .map(|(key, unit)| format!("{} {unit}", plain(&times[key])))
+            .collect();
+        if !known.is_empty() {
+            output::line(format!("{label}: {}", known.join(", ")));
+        }
+    }
+    if let Some(prompts) = decision.get("token_ids").and_then(Value::as_array) {
+        for ids in prompts {
+            output::line(format!("token ids: {ids}"));
+        }
+    }
+    let mut candidates = decision["candidates"].as_array().cloned().unwrap_or_default();
+    let workers = decision["workers"].as_u64().unwrap_or(candidates.len() as u64);
+    if workers > SHOWN_MAX as u64 {
+        candidates.sort_by_key(|candidate| {
+            let is_named = ["chosen", "decode"]
+                .iter()
+                .any(|key| decision[key] == candidate["worker"]);
+            let cost_us = candidate["cost_ms"].as_f64().unwrap_or_default() * 1e3;
+            (!is_named, candidate["eligible"] == false, cost_us as u64)
+        });
+        candidates.truncate(if shows_all { usize::MAX } else { SHOWN_MAX });
+    }
+    for rows in table(&candidates) {
+        output::line("");
+        output::table(&rows);
+    }
+    if workers > candidates.len() as u64 {
+        output::line(format!("these are the best {} of {workers} workers", candidates.len()));
+    }
+    for advice in advice(&candidates) {
+        wrapped(&format!("no cache hit: {advice}"));
+    }
+}
+
+/// Candidates that are shown without `--all`.
+const SHOWN_MAX: usize = 16;
+/// Width of the output in columns.
+const WIDTH: usize = 120;
+
+/// The JSON key and the two lines of the head of each column, and whether it is shown even if it is 0 for all candidates.
+const COLUMNS: [(&str, &str, &str, bool); 21] = [
+    ("worker", "WORKER", "", true),
+    ("gpu_tokens", "GPU", "TOKENS", true),
+    ("cpu_tokens", "CPU", "TOKENS", false),
+    ("peer_tokens", "PEER", "TOKENS", false),
+    ("shared_tokens", "SHARED", "TOKENS", false),
+    ("queue_ms", "QUEUE", "ms", true),
+    ("prefill_ms", "PREFILL", "ms", true),
+    ("fetch_ms", "FETCH", "ms", false),
+    ("transfer_ms", "TRANSFER", "ms", false),
+    ("others_ms", "PENALTY", "ms", true),
+    ("batch_ms", "BATCH", "ms", false),
+    ("memory_ms", "MEMORY", "ms", false),
+    ("slowdown_ms", "SLOW", "ms", false),
+    ("others_at_risk", "OTHERS", "AT RISK", false),
+    ("own_risk", "OWN", "RISK", false),
+    ("risk_ms", "RISK", "ms", false),
+    ("paid_ms", "CREDIT", "ms", false),
+    ("cost_ms", "COST", "ms", true),
+    ("fits", "WAITS", "FOR", false),
+    ("why_not", "INELIGIBLE", "", false),
+    ("why_zero", "NO CACHE HIT", "", false),
+];
+
+/// The candidates as rows. Columns that don't fit go into further tables below.
+fn table(candidates: &[Value]) -> Vec<Vec<Vec<String>>> {
+    let column = |(key, top, bottom, is_fixed): (&str, &str, &str, bool)| {
+        let cells: Vec<String> = candidates.iter().map(|candidate| plain(&candidate[key])).collect();
+        let is_used = cells.iter().any(|cell| !["", "0", "0.00"].contains(&cell.as_str()));
+        (is_fixed || is_used).then(|| [vec![top.to_owned(), bottom.to_owned()], cells].concat())
+    };
+    let width = |column: &Vec<String>| column.iter().map(|cell| cell.chars().count() + 2).max().unwrap_or(0);
+    let mut columns = COLUMNS.into_iter().filter_map(column);
+    let names = columns.next().unwrap_or_default();
+    let mut tables = vec![vec![names.clone()]];
+    for column in columns {
+        match tables.last_mut() {
+            Some(last) if last.iter().map(width).sum::<usize>() + width(&column) <= WIDTH + 2 => last.push(column),
+            Some(_) | None => tables.push(vec![names.clone(), column]),
+        }
+    }
+    let rows = |columns: Vec<Vec<String>>| {
+        let rows = (0..names.len()).map(|row| columns.iter().map(|column| column[row].clone()).collect::<Vec<_>>());
+        rows.filter(|row| row.iter().any(|cell| !cell.is_empty())).collect()
+    };
+    tables.into_iter().map(rows).collect()
+}
+
+/// Prints a text in lines that fit.
+fn wrapped(text: &str) {
+    let mut line = String::new();
+    for word in text.split(' ') {
+        if line.chars().count() + word.chars().count() > WIDTH {
+            output::line(std::mem::replace(&mut line, "  ".to_owned()).trim_end());
+        }
+        line.extend([word, " "]);
+    }
+    output::line(line.trim_end());
+}
+
+/// The reasons why candidates have no cache hit, each once, with what to check.
+fn advice(candidates: &[Value]) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for reason in candidates
+        .iter()
+        .filter_map(|c| c.get("why_zero").and_then(Value::as_array))
+        .flatten()
+    {
+        let (name, advice) = (reason.get("why").map(plain), reason.get("advice").map(plain));
+        let text = format!("{}: {}", name.unwrap_or_default(), advice.unwrap_or_default());
+        if !lines.contains(&text) {
+            lines.push(text);
+        }
+    }
+    lines
+}
+
+/// A JSON value as a table cell.
+fn plain(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        Value::Array(reasons) => {
+            let named: Vec<&str> = reasons
+                .iter()
+                .filter_map(|r| r.get("why").and_then(Value::as_str))
+                .collect();
+            named.join(", ")
+        }
+        Value::Object(_) if value["when"] == "later" => plain(&value["why"]),
+        Value::Object(_) if value["when"].is_string() => String::new(),
+        Value::Number(n) if n.is_f64() => format!("{:.2}", n.as_f64().unwrap_or_default()),
+        other => other.to_string(),
+    }
+}

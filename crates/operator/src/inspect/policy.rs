@@ -1,0 +1,56 @@
+//! `cairn policy`: sets the routing policy of a pool for the whole cluster.
+
+use cairn_cli::{block_on, output};
+use cairn_proto::v1::SetPolicyRequest;
+use cairn_routing::PolicyConfig;
+use clap::Args;
+use serde_json::json;
+
+use super::IndexAccess;
+
+/// Arguments of `cairn policy`.
+#[derive(Args, Debug)]
+#[command(after_help = policies())]
+pub struct PolicyArgs {
+    /// Name of the pool.
+    pool: String,
+    /// Name of the policy; `default` for the one in each router's configuration.
+    policy: String,
+    #[command(flatten)]
+    access: IndexAccess,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+fn policies() -> String {
+    let policies = PolicyConfig::NAMES.into_iter().zip(PolicyConfig::DESCRIPTIONS);
+    let lines = policies.map(|(name, description)| format!("\n  {name:<16}{description}"));
+    format!(
+        "Policies, and the workers that they choose:{}",
+        lines.collect::<String>()
+    )
+}
+
+/// Runs the command.
+pub fn run(args: PolicyArgs) -> anyhow::Result<()> {
+    let policy = if args.policy == "default" {
+        String::new()
+    } else {
+        PolicyConfig::by_name(&args.policy)?.name().to_owned()
+    };
+    let request = SetPolicyRequest {
+        pool: args.pool.clone(),
+        policy,
+    };
+    block_on(args.access.call(|mut admin| {
+        let request = request.clone();
+        async move { admin.set_policy(request).await }
+    }))?;
+    if args.json {
+        output::line(json!({"pool": args.pool, "policy": args.policy}).to_string());
+    } else {
+        output::line(format!("pool {} now uses the policy {}", args.pool, args.policy));
+    }
+    Ok(())
+}

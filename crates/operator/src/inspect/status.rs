@@ -1,0 +1,288 @@
+//! `cairn status`: the index nodes, the workers with the state and size of their caches, and the stores.
+
+use std::collections::BTreeMap;
+
+use cairn_cli::{block_on, output};
+use cairn_proto::v1::{Finding, Member, Role, StatusReply, StatusRequest, StoreStatus, Tier, WorkerStatus};
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::IndexAccess;
+
+/// Arguments of `cairn status`.
+#[derive(Args, Debug)]
+pub struct StatusArgs {
+    #[command(flatten)]
+    access: IndexAccess,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs the command.
+pub fn run(args: StatusArgs) -> anyhow::Result<()> {
+    let status = block_on(
+        args.access
+            .call(|mut admin| async move { admin.status(StatusRequest {}).await }),
+    )?;
+    if args.json {
+        output::line(serde_json::to_string(&to_json(&status))?);
+    } else {
+        print(&status);
+    }
+    Ok(())
+}
+
+/// Index nodes as JSON.
+pub fn members_json(members: &[Member]) -> Value {
+    members
+        .iter()
+        .map(|m| {
+            json!({"id": m.id, "address": m.address, "role": m.role, "term": m.term,
+                   "applied_index": m.applied_index, "digest": m.digest, "log_bytes": m.log_bytes,
+                   "disk_alarm": (!m.disk_alarm.is_empty()).then_some(&m.disk_alarm)})
+        })
+        .collect()
+}
+
+fn worker_json(worker: &WorkerStatus) -> Value {
+    json!({
+        "worker": worker.worker, "engine_url": worker.engine_url, "rank": worker.rank, "pool": worker.pool,
+        "role": role_name(worker), "source": worker.source, "agent": worker.agent,
+        "incarnation": worker.incarnation, "seq": worker.seq, "exact": worker.exact, "reason": reason(&worker.reason),
+        "lease_live": worker.lease_live, "draining": worker.draining,
+        "revision": (!worker.revision.is_empty()).then_some(&worker.revision),
+        "blocks": {"gpu": worker.gpu_blocks, "cpu": worker.cpu_blocks, "shared": worker.shared_blocks},
+        "lag_ms": last_heartbeat_ms(worker.lag_ms),
+    })
+}
+
+fn store_json(store: &StoreStatus) -> Value {
+    json!({
+        "store": store.url, "pool": store.pool, "kind": store.kind, "tier": tier_name(store),
+        "host": (!store.host.is_empty()).then_some(&store.host), "chunk_tokens": store.chunk_tokens,
+        "chunks": store.chunks, "source": store.source, "agent": store.agent, "exact": store.exact,
+        "reason": reason(&store.reason), "lease_live": store.lease_live, "lag_ms": last_heartbeat_ms(store.lag_ms),
+    })
+}
+
+fn to_json(status: &StatusReply) -> Value {
+    json!({
+        "cluster": status.cluster, "node": status.node, "leader": status.leader,
+        "feature_level": status.feature_level, "feature_level_max": status.feature_level_max,
+        "held_back_by": status.held_back_by,
+        "members": members_json(&status.members),
+        "workers": status.workers.iter().map(worker_json).collect::<Value>(),
+        "stores": status.stores.iter().map(store_json).collect::<Value>(),
+        "least_used": status.least_used.iter().map(|of| json!({"pool": of.pool, "engine_url": of.engine_url})).collect::<Value>(),
+        "findings": status.findings.iter().map(finding_json).collect::<Value>(),
+    })
+}
+
+fn finding_json(found: &Finding) -> Value {
+    json!({"check": found.check, "severity": found.severity, "pool": found.pool, "worker": found.worker,
+        "problem": found.problem, "change": found.change})
+}
+
+/// What a router's finding is about.
+pub fn place_of(found: &Finding) -> String {
+    match (&*found.worker, &*found.pool) {
+        ("", "") => "routers".to_owned(),
+        ("", pool) => format!("pool {pool}"),
+        (worker, _) => worker.to_owned(),
+    }
+}
+
+fn role_name(worker: &WorkerStatus) -> &'static str {
+    match worker.role() {
+        Role::Both => "both",
+        Role::Prefill => "prefill",
+        Role::Decode => "decode",
+        Role::Store => "store",
+    }
+}
+
+fn tier_name(store: &StoreStatus) -> &'static str {
+    match store.tier() {
+        Tier::Gpu => "gpu",
+        Tier::Cpu => "cpu",
+        Tier::Shared => "shared",
+    }
+}
+
+fn reason(reason: &str) -> Option<&str> {
+    (!reason.is_empty()).then_some(reason)
+}
+
+/// Milliseconds since the last heartbeat of the agent that the replying node knows of; `None` before the first one.
+fn last_heartbeat_ms(lag_ms: u64) -> Option<u64> {
+    (lag_ms > 0).then_some(lag_ms)
+}
+
+fn last_heartbeat(lag_ms: u64) -> String {
+    last_heartbeat_ms(lag_ms).map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms ago"))
+}
+
+/// Prints index nodes as a table.
+pub fn print_members(members: &[Member]) {
+    let mut rows = vec![
+        ["NODE", "ADDRESS", "ROLE", "TERM", "APPLIED", "DIGEST"]
+            .map(String::from)
+            .to_vec(),
+    ];
+    rows.extend(members.iter().map(|m| {
+        vec![
+            m.id.to_string(),
+            m.address.clone(),
+            m.role.clone(),
+            m.term.to_string(),
+            m.applied_index.to_string(),
+            m.digest.clone(),
+        ]
+    }));
+    output::table(&rows);
+    for member in members.iter().filter(|member| !member.disk_alarm.is_empty()) {
+        let state = match member.role.as_str() {
+            "unreachable" => "is unreachable",
+            _ => "accepts no writes",
+        };
+        output::line(format!("node {} {state}: {}", member.id, member.disk_alarm));
+    }
+}
+
+fn print(status: &StatusReply) {
+    let leader = match status.leader {
+        0 => "no leader with a majority, so nothing is written".to_owned(),
+        leader => format!("leader: node {leader}"),
+    };
+    output::line(format!(
+        "cluster {}, as seen by node {} ({leader})",
+        status.cluster, status.node
+    ));
+    print_members(&status.members);
+    if status.leader == 0 {
+        output::line(
+            "without a leader, nothing is written: a majority of the index nodes must run and reach each other",
+        );
+    } else if status.feature_level < status.feature_level_max {
+        let held_back_by = match &status.held_back_by[..] {
+            [] => "it will be switched on soon".to_owned(),
+            names => format!("held back by {}", names.join(", ")),
+        };
+        output::line(format!(
+            "feature level {} of {}: {held_back_by}",
+            status.feature_level, status.feature_level_max
+        ));
+    }
+    output::line("");
+    let head = [
+        "WORKER",
+        "ENGINE",
+        "POOL",
+        "ROLE",
+        "STATE",
+        "GPU BLOCKS",
+        "CPU BLOCKS",
+        "SHARED BLOCKS",
+        "LAST HEARTBEAT",
+    ];
+    let mut rows = vec![head.map(String::from).to_vec()];
+    rows.extend(status.workers.iter().map(|w| {
+        let state = match (w.draining, reason(&w.reason)) {
+            (true, Some("unreachable")) => "unreachable, draining".to_owned(),
+            (true, _) => "draining".to_owned(),
+            (false, None) => "exact".to_owned(),
+            (false, Some("unreachable")) => "unreachable".to_owned(),
+            (false, Some(reason)) => format!("degraded: {reason}"),
+        };
+        let name = format!("{}#{}", w.engine_url.trim_end_matches('/'), w.rank);
+        let faults = status.findings.iter().filter(|found| found.worker == name);
+        let state = faults.fold(state, |state, found| format!("{state}, {}", found.check));
+        vec![
+            w.worker.to_string(),
+            name,
+            w.pool.clone(),
+            role_name(w).to_owned(),
+            state,
+            w.gpu_blocks.to_string(),
+            w.cpu_blocks.to_string(),
+            w.shared_blocks.to_string(),
+            last_heartbeat(w.lag_ms),
+        ]
+    }));
+    output::table(&rows);
+    if status.workers.is_empty() {
+        output::line("no workers; check that an agent is running and can reach this index");
+    }
+    print_revisions(&status.workers);
+    if !status.stores.is_empty() {
+        output::line("");
+        print_stores(&status.stores);
+    }
+    if !status.findings.is_empty() || !status.least_used.is_empty() {
+        output::line("");
+    }
+    for least in &status.least_used {
+        output::line(format!(
+            "pool {}: removing {} loses the least cache",
+            least.pool, least.engine_url
+        ));
+    }
+    for found in &status.findings {
+        output::line(format!("{}: {}: {}", found.severity, place_of(found), found.problem));
+    }
+}
+
+/// Prints the revisions of each pool, unless none is known.
+fn print_revisions(workers: &[WorkerStatus]) {
+    if workers.iter().all(|worker| worker.revision.is_empty()) {
+        return;
+    }
+    let mut groups: BTreeMap<(&str, &str), BTreeMap<&str, usize>> = BTreeMap::new();
+    for worker in workers {
+        let roles = groups.entry((&worker.pool, &worker.revision)).or_default();
+        *roles.entry(role_name(worker)).or_default() += 1;
+    }
+    let mut rows = vec![["POOL", "WORKERS", "REVISION"].map(String::from).to_vec()];
+    for ((pool, revision), roles) in groups {
+        let count = |(role, count): (&&str, &usize)| match *role {
+            "both" => count.to_string(),
+            role => format!("{count} {role}"),
+        };
+        let counts: Vec<String> = roles.iter().map(count).collect();
+        let revision = if revision.is_empty() { "unknown" } else { revision };
+        rows.push(vec![pool.to_owned(), counts.join(", "), revision.to_owned()]);
+    }
+    output::line("");
+    output::table(&rows);
+}
+
+fn print_stores(stores: &[StoreStatus]) {
+    let head = [
+        "STORE",
+        "POOL",
+        "TIER",
+        "READ BY",
+        "STATE",
+        "CHUNKS",
+        "CHUNK TOKENS",
+        "LAST HEARTBEAT",
+    ];
+    let mut rows = vec![head.map(String::from).to_vec()];
+    rows.extend(stores.iter().map(|store| {
+        vec![
+            store.url.clone(),
+            store.pool.clone(),
+            tier_name(store).to_owned(),
+            match store.host.as_str() {
+                "" => "all workers".to_owned(),
+                host => format!("host {host}"),
+            },
+            reason(&store.reason).map_or_else(|| "exact".to_owned(), |reason| format!("degraded: {reason}")),
+            store.chunks.to_string(),
+            store.chunk_tokens.to_string(),
+            last_heartbeat(store.lag_ms),
+        ]
+    }));
+    output::table(&rows);
+}

@@ -1,0 +1,25 @@
+//! The commands with which operators look at a running fleet and change it.
+//!
+//! - `inspect` has the short commands, and the addresses and credentials that all commands use.
+//! - `doctor` checks a fleet for faults.
+//! - `index` saves and restores the index.
+//! - `record` writes the requests of routers as a trace.
+//! - `survey` reads the KV events of engines that Cairn doesn't serve yet.
+
+mod doctor;
+mod index;
+mod inspect;
+mod record;
+mod survey;
+
+pub use doctor::{DoctorArgs, run as doctor};
+pub use index::{IndexArgs, run as index};
+pub use inspect::drain::{DrainArgs, run as drain};
+pub use inspect::explain::{ExplainArgs, run as explain};
+pub use inspect::members::{MembersArgs, run as members};
+pub use inspect::policy::{PolicyArgs, run as policy};
+pub use inspect::report::{ReportArgs, run as report};
+pub use inspect::status::{StatusArgs, run as status};
+pub use inspect::top::{TopArgs, run as top};
+pub use record::{RecordArgs, run as record};
+pub use survey::{SurveyArgs, run as survey};

@@ -1,0 +1,170 @@
+//! Joins the pages of several routers on one clock, and counts what is missing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::ensure;
+use cairn_cli::output::counted;
+use cairn_replay::RecordedFleet;
+use cairn_router::record::{Counts, Engines, Page, Stamp};
+
+use super::fleet::FleetSummary;
+use super::trace::TraceWriter;
+
+/// A smaller share of the engines' requests shows other clients. Load reports lag, so the share is never exactly 1.
+const SEEN_SHARE_MIN: f64 = 0.85;
+/// With fewer requests in its samples, a router counts as equally busy as the others.
+const SAMPLES_MIN: f64 = 20.0;
+
+/// All that the routers have sent.
+pub struct Recording {
+    trace: TraceWriter,
+    fleet: FleetSummary,
+    parts: BTreeMap<u64, Part>,
+    /// The latest part of each URL.
+    routers: BTreeMap<String, u64>,
+    /// URLs whose last poll has failed.
+    lost: BTreeSet<String>,
+    /// URLs that had several parts.
+    restarted: BTreeSet<String>,
+    /// When the last poll ended.
+    end_us: u64,
+}
+
+/// What one router has recorded without a break.
+#[derive(Default)]
+struct Part {
+    /// Its start by this command's clock. The routers' times of day are never used.
+    start_us: u64,
+    /// When its last page came.
+    heard_us: u64,
+    counts: Counts,
+    received: u64,
+    /// Requests in flight, summed over the pages.
+    own_requests: f64,
+    all_requests: f64,
+}
+
+impl Recording {
+    pub fn new(trace: TraceWriter, engines: Engines) -> Self {
+        Self {
+            trace,
+            fleet: FleetSummary::new(engines),
+            parts: BTreeMap::new(),
+            routers: BTreeMap::new(),
+            lost: BTreeSet::new(),
+            restarted: BTreeSet::new(),
+            end_us: 0,
+        }
+    }
+
+    /// Adds a page that came `at` this time of the recording.
+    pub fn add(&mut self, url: &str, page: Page, at: Duration) -> anyhow::Result<()> {
+        self.lost.remove(url);
+        if self
+            .routers
+            .insert(url.to_owned(), page.part)
+            .is_some_and(|last| last != page.part)
+        {
+            self.restarted.insert(url.to_owned());
+        }
+        let now_us = at.as_micros() as u64;
+        self.end_us = self.end_us.max(now_us);
+        let part = self.parts.entry(page.part).or_insert(Part {
+            start_us: now_us.saturating_sub(page.now_us),
+            ..Part::default()
+        });
+        (part.counts, part.heard_us) = (page.counts, now_us);
+        part.received += page.arrivals.len() as u64;
+        if let Some(engines) = page.engines {
+            part.own_requests += engines.own_requests as f64;
+            part.all_requests += engines.all_requests as f64;
+            self.fleet.add(engines, page.ends.len());
+        }
+        let place = |stamp: Stamp| (part.start_us.saturating_add(stamp.at_us), page.part, stamp.number);
+        for arrival in page.arrivals {
+            self.trace.arrive(place(arrival.stamp), arrival);
+        }
+        for (stamp, outcome) in page.ends {
+            self.trace.end(place(stamp), outcome);
+        }
+        self.trace.write_due(now_us)
+    }
+
+    /// A poll has failed. Returns whether the one before it hadn't.
+    pub fn lose(&mut self, url: &str, at: Duration) -> bool {
+        self.end_us = self.end_us.max(at.as_micros() as u64);
+        self.lost.insert(url.to_owned())
+    }
+
+    /// Completes the trace. Returns the number of its rows, and their fleet.
+    pub fn finish(self) -> anyhow::Result<(u64, RecordedFleet)> {
+        let unseen = self.unseen_share();
+        let routers = self.router_count();
+        let (rows, mut doubts) = self.trace.finish()?;
+        ensure!(
+            rows > 0,
+            "no request with a prompt was recorded; record while clients use these routers"
+        );
+        let sum = |of: fn(&Part) -> u64| self.parts.values().map(of).sum::<u64>();
+        let (late, unread) = (
+            sum(|part| part.counts.arrived.saturating_sub(part.received)),
+            sum(|part| part.counts.unread),
+        );
+        let missing = [
+            (late, "the command collected too slowly"),
+            (unread, "ended before a router had read the prompt"),
+            (
+                sum(|part| part.counts.without_prompt),
+                "asked for no text, as embeddings do",
+            ),
+        ];
+        for (count, cause) in missing.into_iter().filter(|(count, _)| *count > 0) {
+            doubts.push(format!("The trace lacks {} that {cause}.", counted(count, "request")));
+        }
+        for (urls, event) in [
+            (&self.lost, "stopped answering"),
+            (&self.restarted, "restarted its recording, or is a load balancer"),
+        ] {
+            doubts.extend(
+                urls.iter()
+                    .map(|url| format!("{url} {event}. Some of its requests may be missing.")),
+            );
+        }
+        if unseen > 0.0 {
+            let percent = (100.0 * (1.0 - unseen)).floor();
+            doubts.push(format!(
+                "The recording saw only about {percent} % of the engines' load. Record all routers, for the whole time."
+            ));
+        }
+        Ok((rows, self.fleet.finish(routers, late + unread, unseen, doubts)))
+    }
+
+    fn router_count(&self) -> u32 {
+        self.routers.values().collect::<BTreeSet<_>>().len() as u32
+    }
+
+    /// Each part has seen its share of the load, for its share of the time.
+    fn unseen_share(&self) -> f64 {
+        let lasts = |id: &u64| {
+            self.routers
+                .iter()
+                .any(|(url, latest)| latest == id && !self.lost.contains(url))
+        };
+        let start_us = self.parts.values().map(|part| part.start_us).min().unwrap_or(0);
+        let seen = self.parts.iter().map(|(id, part)| {
+            let end_us = if lasts(id) { self.end_us } else { part.heard_us };
+            let time = end_us.saturating_sub(part.start_us) as f64 / self.end_us.saturating_sub(start_us).max(1) as f64;
+            time * if part.all_requests >= SAMPLES_MIN {
+                part.own_requests / part.all_requests
+            } else {
+                1.0 / f64::from(self.router_count())
+            }
+        });
+        let seen: f64 = seen.sum();
+        if seen >= SEEN_SHARE_MIN && self.parts.keys().all(lasts) {
+            return 0.0;
+        }
+        (1.0 - seen).clamp(0.0, RecordedFleet::UNSEEN_SHARE_MAX)
+    }
+}

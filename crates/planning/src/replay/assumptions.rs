@@ -1,0 +1,324 @@
+//! What a replay simulated and what it had to guess. Both stand next to every verdict.
+
+use cairn_cli::output::counted;
+use cairn_fleet::engine_model::Micros;
+use cairn_page::{grouped, percent};
+use cairn_replay::trace::{Trace, TraceSummary};
+use cairn_replay::{Model, Options, Scenario};
+use serde_json::{Value, json};
+
+use super::args::ReplayArgs;
+use super::document::Part;
+use super::fleet::{Fleet, Hardware, Recording};
+
+/// The profile whose costs apply if nothing names others.
+const DEFAULT_PROFILE: &str = "llama-70b-8gpu";
+/// KV bytes per token of a 70B model with grouped-query attention: 2 x 80 layers x 8 heads x 128 x 2 bytes.
+const KV_BYTES_PER_TOKEN: u64 = 327_680;
+/// A smaller trace can end before the caches are full, or before the queue of a small fleet has grown.
+const DURATION_S_MIN: f64 = 300.0;
+const REQUESTS_MIN: u64 = 200;
+/// A longer pause adds no more to that time, so one stray timestamp doesn't make a trace long.
+const PAUSE_S_MAX: f64 = 60.0;
+/// A trace that lacks more than it has doesn't stand for the traffic.
+const FULL_LOAD_MAX: f64 = 2.0;
+
+/// The basis of a report.
+pub struct Assumptions {
+    /// What was guessed or not seen, as sentences.
+    pub doubts: Vec<String>,
+    /// For sizes in GiB.
+    pub kv_bytes_per_token: u64,
+    /// The requests that arrived, as a multiple of those in the trace.
+    pub full_load: f64,
+    /// Whether today's routers have latency targets.
+    pub routers_have_targets: bool,
+    /// Whether the trace shows which prompts share a prefix.
+    pub knows_prefixes: bool,
+    /// Guesses that no range can cover. With any, a number of engines is only an example.
+    pub unknowns: Vec<&'static str>,
+    terms: Vec<(&'static str, String)>,
+    fleet: Value,
+}
+
+impl Assumptions {
+    pub fn new(args: &ReplayArgs, fleet: &Fleet, trace: &Trace, options: &Options) -> Self {
+        let summary = trace.summary();
+        let kv_bytes = args
+            .kv_bytes_per_token
+            .or_else(|| Some(fleet.profile()?.kv_bytes_per_token));
+        let (hardware, is_measured) = hardware(fleet, trace, options);
+        let dropped = fleet.of_trace.as_ref().map_or(0, |recording| recording.fleet.dropped);
+        let unseen = fleet
+            .of_trace
+            .as_ref()
+            .map_or(0.0, |recording| recording.fleet.unseen_share);
+        let missing = dropped.saturating_add(trace.origin.unread_requests) as f64 / summary.requests.max(1) as f64;
+        let mut this = Self {
+            doubts: summary.doubts.clone(),
+            kv_bytes_per_token: kv_bytes.unwrap_or(KV_BYTES_PER_TOKEN),
+            full_load: (1.0 + missing) / (1.0 - unseen),
+            routers_have_targets: fleet.recording().is_some_and(|recording| recording.fleet.has_targets),
+            knows_prefixes: summary.repeated.is_some(),
+            unknowns: Vec::new(),
+            fleet: json!({
+                "hardware": hardware, "engines": options.engines, "routers": options.routers,
+                "capacity_tokens": options.capacity_tokens, "slots": options.max_num_seqs,
+                "recording": fleet.recording().map(|recording| &recording.file), "dropped": dropped,
+            }),
+            terms: vec![
+                ("Simulated engines", hardware),
+                ("Given fleet", shape(args, fleet, options)),
+                ("Traffic", traffic(args, &summary, options)),
+            ],
+        };
+        this.terms.extend(in_time(options).map(|text| ("In time", text)));
+        if !is_measured {
+            this.unknowns.push("the speed of your engines");
+            this.doubt("The speed of the simulated engines wasn't measured. Record your own, or name a measured profile in --timing.");
+        } else if matches!(&fleet.hardware, Hardware::Recorded(recording) if recording.fleet.is_timing_unfit) {
+            this.unknowns.push("the speed of each of your engines");
+        }
+        if trace.origin.lacks_most_outputs {
+            this.unknowns.push("the lengths of your answers");
+        }
+        if args.capacity_tokens.or(fleet.capacity_tokens()).is_none() {
+            this.unknowns.push("the size of your caches");
+            let tokens = grouped(options.capacity_tokens);
+            this.doubt(format!(
+                "The cache of {tokens} tokens per engine is a guess, and larger than most. Set --capacity-tokens."
+            ));
+        }
+        let is_rate_guessed = trace.origin.times_are_invented || trace.origin.time_unit_is_guessed;
+        if options.users == 0 && (is_rate_guessed || summary.duration_s == 0.0) {
+            this.unknowns.push("the rate of your requests");
+        }
+        if args.advise && this.knows_prefixes && kv_bytes.is_none() {
+            let bytes = grouped(KV_BYTES_PER_TOKEN);
+            this.doubt(format!(
+                "Sizes in GiB assume {bytes} bytes per token, as for Llama-70B. Set --kv-bytes-per-token."
+            ));
+        }
+        if this.full_load > FULL_LOAD_MAX {
+            this.unknowns.push("most of your requests");
+        }
+        let slots = args
+            .max_num_seqs
+            .or_else(|| fleet.recordings().find_map(|recording| recording.fleet.slots));
+        if slots.is_none() && fleet.recording().is_some() {
+            this.doubt(format!("The recording doesn't show how many requests an engine runs at once, so {} is a guess. Set --max-num-seqs.", options.max_num_seqs));
+        }
+        if dropped > 0 {
+            this.doubt(format!(
+                "The recording dropped {}, so the real load was higher.",
+                counted(dropped, "request")
+            ));
+        }
+        for doubt in fleet.recordings().flat_map(|recording| &recording.fleet.doubts) {
+            this.doubt(doubt);
+        }
+        this.check_model(fleet, trace);
+        this.check_simulation(trace, &summary, options);
+        this
+    }
+
+    /// One model can have several names, so another name is only a doubt.
+    fn check_model(&mut self, fleet: &Fleet, trace: &Trace) {
+        let named = || {
+            trace
+                .origin
+                .models
+                .iter()
+                .map(|model| &model.name)
+                .filter(|name| !name.is_empty())
+        };
+        for Recording { file, fleet } in fleet.recordings() {
+            if let Some(main) = named().next()
+                && named().all(|name| *name != fleet.model)
+            {
+                self.doubt(format!(
+                    "The requests are for {main}, but {file} describes engines of {}. \
+                     If these are different models, record the right engines.",
+                    fleet.model
+                ));
+            }
+        }
+    }
+
+    fn check_simulation(&mut self, trace: &Trace, summary: &TraceSummary, options: &Options) {
+        let longest = trace
+            .rows
+            .iter()
+            .map(|row| u64::from(row.input) + u64::from(row.output))
+            .max();
+        if let Some(tokens) = longest.filter(|tokens| *tokens > options.capacity_tokens).map(grouped) {
+            self.doubt(format!(
+                "The longest request doesn't fit into a cache, so the replay enlarged each to {tokens} tokens."
+            ));
+        }
+        let step_s = options.for_trace(trace).model_config(1).timing.step_base_s;
+        if options.model != Model::Reference && options.slo_tpot.is_some_and(|target| target.as_seconds() < step_s) {
+            self.doubt(format!(
+                "Even an idle engine takes {:.1} ms for each token, so no number of engines meets --slo-tpot.",
+                step_s * 1e3
+            ));
+        }
+        if options.model == Model::Reference && options.slo_tpot.is_some() {
+            self.doubt("The reference model generates no output, so the target for each token wasn't checked.");
+        }
+        let pauses = trace
+            .rows
+            .windows(2)
+            .map(|pair| pair[1].at.since(pair[0].at).as_seconds());
+        let idle_s: f64 = pauses.map(|seconds| (seconds - PAUSE_S_MAX).max(0.0)).sum();
+        let is_short = summary.duration_s - idle_s < DURATION_S_MIN || summary.requests < REQUESTS_MIN;
+        if is_short && options.users == 0 && in_time(options).is_some() {
+            self.unknowns.push("how your traffic goes on");
+            self.doubt(
+                "The trace is short. Its caches hardly fill, and a fleet that is too small may not fall behind yet. Replay at least five minutes and 200 requests.",
+            );
+        }
+    }
+
+    /// Adds a sentence about a guess, unless the report has it already.
+    pub fn doubt(&mut self, sentence: impl Into<String>) {
+        let sentence = sentence.into();
+        if !self.doubts.contains(&sentence) {
+            self.doubts.push(sentence);
+        }
+    }
+
+    /// The sentence that goes before numbers of engines if they can't be trusted.
+    pub fn caveat(&self) -> Option<String> {
+        let unknowns = self.unknowns.join(" or ");
+        (!unknowns.is_empty())
+            .then(|| format!("These numbers are only an example, because the replay doesn't know {unknowns}."))
+    }
+
+    /// What follows a verdict.
+    pub fn parts(&self) -> [Part; 3] {
+        [
+            Part::Doubts(self.doubts.clone()),
+            Part::Heading("Assumptions".into()),
+            Part::Terms(self.terms.clone()),
+        ]
+    }
+
+    /// Adds the same to a JSON report.
+    pub fn add_to(&self, report: &mut Value) {
+        report["fleet"] = self.fleet.clone();
+        report["doubts"] = json!(self.doubts);
+        report["is_example"] = json!(!self.unknowns.is_empty());
+    }
+}
+
+/// The source of the engines' costs in words, and whether they were measured.
+fn hardware(fleet: &Fleet, trace: &Trace, options: &Options) -> (String, bool) {
+    if options.model == Model::Reference {
+        return (
+            "the reference formula for Llama-70B, without batching and decoding".into(),
+            false,
+        );
+    }
+    match &fleet.hardware {
+        Hardware::Profile(profile) => (
+            format!("{}, {}", profile.name, profile.source),
+            profile.server_error.is_some(),
+        ),
+        Hardware::Calibrated(file, _) => (format!("with the costs in {file}"), true),
+        Hardware::Recorded(recording) if options.timing.is_some() => {
+            let (model, file) = (&recording.fleet.model, &recording.file);
+            (format!("{model}, with the costs that were recorded in {file}"), true)
+        }
+        Hardware::Recorded(_) | Hardware::Unknown => match trace.timing {
+            Some(_) => (format!("with the costs that {} brings along", trace.name), false),
+            None => (format!("{DEFAULT_PROFILE}, calculated from data sheets"), false),
+        },
+    }
+}
+
+fn shape(args: &ReplayArgs, fleet: &Fleet, options: &Options) -> String {
+    let mut text = format!(
+        "{} behind {}, each engine with a GPU cache of {} and {}",
+        counted(options.engines, "engine"),
+        counted(options.routers, "router"),
+        counted(options.capacity_tokens, "token"),
+        counted(
+            if options.model == Model::Reference {
+                1
+            } else {
+                options.max_num_seqs
+            },
+            "slot"
+        ),
+    );
+    let extras = [
+        (options.prefill > 0, format!("{} only for prefill", options.prefill)),
+        (
+            options.engines_per_host > 1,
+            format!("{} per host", options.engines_per_host),
+        ),
+        (
+            options.cpu_tokens > 0,
+            format!("a CPU tier of {} tokens per engine", grouped(options.cpu_tokens)),
+        ),
+        (
+            options.shared_tokens > 0,
+            format!("a shared store of {} tokens", grouped(options.shared_tokens)),
+        ),
+        (options.peer_fetch, "engines fetch blocks from each other".into()),
+        (options.autoscaler.is_some(), "an autoscaler".into()),
+        (
+            options.scenario != Scenario::Steady,
+            format!("the scenario {}", args.scenario),
+        ),
+    ];
+    text.extend(
+        extras
+            .iter()
+            .filter(|extra| extra.0)
+            .map(|extra| format!("; {}", extra.1)),
+    );
+    text.extend(
+        fleet
+            .recording()
+            .map(|recording| format!(" (from {}, unless an option says otherwise)", recording.file)),
+    );
+    text
+}
+
+fn traffic(args: &ReplayArgs, summary: &TraceSummary, options: &Options) -> String {
+    let mut text = format!("{} of {}", counted(summary.requests, "request"), summary.name);
+    text += &match options.users {
+        0 => format!(
+            " in {:.1} min, {:.2} per second",
+            summary.duration_s / 60.0,
+            summary.rate_rps
+        ),
+        users => format!(
+            ", sent by {} in {:.1} min",
+            counted(users, "user"),
+            options.duration.as_seconds() / 60.0
+        ),
+    };
+    text.extend((args.speed != 1.0).then(|| format!(" ({} times the recorded rate)", args.speed)));
+    text.extend(
+        summary
+            .repeated
+            .map(|share| format!("; {} of the prompt tokens repeat", percent(share))),
+    );
+    text + "; the caches start empty"
+}
+
+fn in_time(options: &Options) -> Option<String> {
+    options.slo_ttft.or(options.slo_tpot)?;
+    let within = |time: Option<Micros>| {
+        time.map_or("at any time".into(), |time| {
+            format!("within {} ms", time.0 as f64 / 1e3)
+        })
+    };
+    let (first, later) = (within(options.slo_ttft), within(options.slo_tpot));
+    Some(format!(
+        "the first token comes {first}, and the average later one {later}"
+    ))
+}

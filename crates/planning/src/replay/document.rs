@@ -1,0 +1,81 @@
+//! The parts of a report, which the terminal and the HTML page show alike.
+
+use cairn_cli::output;
+use cairn_page::{Chart, Page};
+
+/// A part of a report.
+pub enum Part {
+    Heading(String),
+    Verdict(String),
+    Doubts(Vec<String>),
+    Text(String),
+    /// Names with their values.
+    Terms(Vec<(&'static str, String)>),
+    /// The first row is the header.
+    Table(Vec<Vec<String>>),
+    Code(String),
+    /// Only the page shows it.
+    Chart(Chart),
+}
+
+impl Part {
+    pub fn print(&self) {
+        match self {
+            Self::Heading(text) => output::line(format!("\n{text}")),
+            Self::Verdict(text) | Self::Text(text) => output::line(text),
+            Self::Doubts(doubts) => doubts.iter().for_each(|doubt| output::line(format!("  ! {doubt}"))),
+            Self::Terms(terms) => terms
+                .iter()
+                .for_each(|(name, text)| output::line(format!("  {name}: {text}"))),
+            Self::Table(rows) => output::table(rows),
+            Self::Code(text) => text.lines().for_each(|line| output::line(format!("    {line}"))),
+            Self::Chart(_) => {}
+        }
+    }
+
+    pub fn add_to(&self, page: &mut Page) {
+        match self {
+            Self::Heading(text) => page.heading(text),
+            Self::Verdict(text) => page.verdict(text),
+            Self::Doubts(doubts) => page.doubts(doubts),
+            Self::Text(text) => page.text(text),
+            Self::Terms(terms) => page.terms(terms),
+            Self::Table(rows) => page.table(rows),
+            Self::Code(text) => page.code(text),
+            Self::Chart(chart) => page.chart(chart),
+        }
+    }
+}
+
+/// A page with `parts`, then the `details`, and then the words that its readers may not know.
+pub fn page(title: &str, parts: &[Part], details: impl FnOnce(&mut Page)) -> String {
+    let mut page = Page::new(title);
+    parts.iter().for_each(|part| part.add_to(&mut page));
+    details(&mut page);
+    page.heading("Terms");
+    page.terms(&[
+        ("Engine", "One running copy of the model, with its GPUs."),
+        ("Policy", "The rule by which a router chooses an engine for a request."),
+        (
+            "kv",
+            "Cairn's policy. It prefers engines that have the beginning of a prompt cached, and spreads the load.",
+        ),
+        (
+            "Without targets",
+            "The routers aren't told the times that count as in time, so they don't route by them.",
+        ),
+        (
+            "CPU tier, store",
+            "Further caches, in the memory of each host or shared by all engines.",
+        ),
+        (
+            "Prefill, decode",
+            "Computing a prompt, and generating the response. Separate engines can do each.",
+        ),
+        (
+            "P90 TTFT",
+            "The time within which 90 % of the requests have their first token.",
+        ),
+    ]);
+    page.finish()
+}

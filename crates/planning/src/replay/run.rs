@@ -1,0 +1,235 @@
+//! Simulates every policy with every seed, on several threads; results are in the order of the policies and seeds.
+
+use std::num::NonZeroUsize;
+use std::ops::ControlFlow;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use anyhow::Context;
+use cairn_cli::interrupt::Interrupt;
+use cairn_cli::output;
+use cairn_cli::output::counted;
+use cairn_cli::progress::Progress;
+use cairn_replay::trace::Trace;
+use cairn_replay::{Options, Run, best, grid};
+use cairn_routing::PolicyConfig;
+
+use super::args::{PolicyArg, ReplayArgs};
+
+/// One simulation to run.
+struct Job {
+    label: String,
+    config: PolicyConfig,
+    seed: u64,
+}
+
+impl Job {
+    fn run(&self, trace: &Trace, options: &Options, progress: &Progress, interrupt: &Interrupt) -> anyhow::Result<Run> {
+        let mut before = 0;
+        let mut on_progress = |done: usize| {
+            progress.add(done.saturating_sub(before) as u64);
+            before = done;
+            if interrupt.is_requested() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        };
+        let run = cairn_replay::run_until(trace, &self.config, self.seed, options, &mut on_progress)?;
+        Ok(Run {
+            policy: self.label.clone(),
+            ..run
+        })
+    }
+}
+
+/// Runs all policies with all seeds; with `--tune` each with its best parameters. After an interruption, a policy without a
+/// complete run is represented by its longest incomplete one.
+pub fn all(
+    trace: &Trace,
+    policies: &[PolicyArg],
+    args: &ReplayArgs,
+    options: &Options,
+    interrupt: &Interrupt,
+) -> anyhow::Result<Vec<Run>> {
+    let threads = threads(args);
+    let (mut jobs, mut best_of_tuning) = (Vec::new(), Vec::new());
+    for policy in policies {
+        let config = if args.tune {
+            let (config, best) = tune(trace, &policy.label, &policy.config, options, threads, interrupt)?;
+            best_of_tuning.extend(best);
+            config
+        } else {
+            policy.config.clone()
+        };
+        jobs.extend((1..=args.seeds(trace)).map(|seed| Job {
+            label: policy.label.clone(),
+            config: config.clone(),
+            seed,
+        }));
+    }
+    let mut runs = run_all(trace, "simulating", &jobs, options, threads, interrupt)?;
+    // Those of a policy that an interruption left without any other.
+    best_of_tuning.retain(|best: &Run| runs.iter().all(|run| run.policy != best.policy));
+    runs.append(&mut best_of_tuning);
+    let mut kept: Vec<Run> = Vec::new();
+    for policy in policies {
+        let (complete, partial): (Vec<&Run>, Vec<&Run>) = runs
+            .iter()
+            .filter(|run| run.policy == policy.label)
+            .partition(|run| run.simulated >= 1.0);
+        let longest = partial.into_iter().max_by(|a, b| a.simulated.total_cmp(&b.simulated));
+        kept.extend(
+            complete
+                .iter()
+                .copied()
+                .chain(longest.filter(|_| complete.is_empty()))
+                .cloned(),
+        );
+    }
+    Ok(kept)
+}
+
+/// Number of simulations that run in parallel.
+fn threads(args: &ReplayArgs) -> usize {
+    args.threads
+        .or_else(|| std::thread::available_parallelism().ok())
+        .map_or(1, NonZeroUsize::get)
+}
+
+/// Runs the single simulations of a search, with one display of progress for all of them.
+pub struct Simulator<'a> {
+    pub trace: &'a Trace,
+    pub threads: usize,
+    pub interrupt: &'a Interrupt,
+    pub progress: Progress,
+    started: AtomicUsize,
+}
+
+impl<'a> Simulator<'a> {
+    pub fn new(trace: &'a Trace, args: &ReplayArgs, interrupt: &'a Interrupt) -> Self {
+        Self {
+            trace,
+            threads: threads(args),
+            interrupt,
+            progress: Progress::counter("").logged(),
+            started: AtomicUsize::new(0),
+        }
+    }
+
+    /// One simulation with the first seed. An interruption is an error.
+    pub fn one(&self, task: &str, config: &PolicyConfig, options: &Options) -> anyhow::Result<Run> {
+        self.one_of(self.trace, task, config, options)
+    }
+
+    /// The same for another trace.
+    pub fn one_of(&self, trace: &Trace, task: &str, config: &PolicyConfig, options: &Options) -> anyhow::Result<Run> {
+        self.interrupt.check()?;
+        let number = self.started.fetch_add(1, Ordering::Relaxed) + 1;
+        let engines = counted(options.engines, "engine");
+        self.progress
+            .rename(format!("simulation {number}: {task}, {engines}; requests so far"));
+        let job = Job {
+            label: config.name().to_owned(),
+            config: config.clone(),
+            seed: 1,
+        };
+        let run = job.run(trace, options, &self.progress, self.interrupt)?;
+        self.interrupt.check().map(|()| run)
+    }
+}
+
+/// The parameters with the lowest P90 time to first token. A policy without parameters is returned as it is.
+pub fn tuned(
+    trace: &Trace,
+    label: &str,
+    config: &PolicyConfig,
+    options: &Options,
+    threads: usize,
+    interrupt: &Interrupt,
+) -> anyhow::Result<PolicyConfig> {
+    Ok(tune(trace, label, config, options, threads, interrupt)?.0)
+}
+
+/// Like [`tuned`], with the run of these parameters. After an interruption, they are the best so far.
+fn tune(
+    trace: &Trace,
+    label: &str,
+    config: &PolicyConfig,
+    options: &Options,
+    threads: usize,
+    interrupt: &Interrupt,
+) -> anyhow::Result<(PolicyConfig, Option<Run>)> {
+    let sets = grid(config);
+    if sets.len() < 2 {
+        return Ok((config.clone(), None));
+    }
+    let jobs: Vec<Job> = sets
+        .into_iter()
+        .map(|config| Job {
+            label: label.to_owned(),
+            config,
+            seed: 1,
+        })
+        .collect();
+    let task = format!("tuning {label}");
+    let (mut runs, partial): (Vec<Run>, Vec<Run>) = run_all(trace, &task, &jobs, options, threads, interrupt)?
+        .into_iter()
+        .partition(|run| run.simulated >= 1.0);
+    if runs.is_empty() && interrupt.is_requested() {
+        runs = partial;
+        runs.sort_by(|a, b| b.simulated.total_cmp(&a.simulated));
+        return Ok((config.clone(), runs.into_iter().next()));
+    }
+    let best = best(&runs).context("no parameter set was simulated completely")?;
+    output::note(format!(
+        "{}: best of {} parameter sets: {}, P90 {:.0} ms",
+        label,
+        runs.len(),
+        serde_json::to_string(&best.parameters)?,
+        best.ttft_ms.p90
+    ));
+    Ok((best.parameters.clone(), Some(best.clone())))
+}
+
+/// Runs the jobs on `threads` threads; the results are in the order of the jobs. After an interruption, jobs that haven't
+/// started have no result, and those that have are incomplete.
+fn run_all(
+    trace: &Trace,
+    task: &str,
+    jobs: &[Job],
+    options: &Options,
+    threads: usize,
+    interrupt: &Interrupt,
+) -> anyhow::Result<Vec<Run>> {
+    let progress = Progress::new(task, (trace.rows.len() * jobs.len()) as u64).logged();
+    in_parallel(jobs, threads, interrupt, |job| {
+        job.run(trace, options, &progress, interrupt)
+    })
+}
+
+/// The results of `work` in the order of the `items`. After an interruption, only those that are ready.
+pub fn in_parallel<T: Sync, R: Send + Sync>(
+    items: &[T],
+    threads: usize,
+    interrupt: &Interrupt,
+    work: impl Fn(&T) -> anyhow::Result<R> + Sync,
+) -> anyhow::Result<Vec<R>> {
+    let next = AtomicUsize::new(0);
+    let slots: Vec<_> = items.iter().map(|item| (item, OnceLock::new())).collect();
+    std::thread::scope(|scope| {
+        for _ in 0..threads.min(items.len()) {
+            scope.spawn(|| {
+                while !interrupt.is_requested()
+                    && let Some((item, result)) = slots.get(next.fetch_add(1, Ordering::Relaxed))
+                {
+                    result.get_or_init(|| work(item));
+                }
+            });
+        }
+    });
+    let results = slots.into_iter().filter_map(|(_, result)| result.into_inner());
+    results
+        .filter(|result| result.is_ok() || !interrupt.is_requested())
+        .collect()
+}

@@ -1,0 +1,235 @@
+//! The settings that make a choice real, and the command that replays it.
+
+use cairn_cli::output::counted;
+use cairn_fleet::engine_model::Micros;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::document::Part;
+use super::need::{Choice, Kind, Need, Point};
+
+/// Options without a value that a plain replay leaves out.
+const DROPPED_SWITCHES: [&str; 2] = ["--advise", "--json"];
+
+/// All that has to be set for a choice.
+#[derive(Serialize)]
+pub struct Settings {
+    engines: u32,
+    /// The same in words, with its range.
+    #[serde(skip)]
+    amount: String,
+    steps: Vec<Step>,
+    /// A shell command that replays the choice.
+    replay: String,
+}
+
+/// The settings of one program.
+#[derive(Serialize)]
+struct Step {
+    /// `router`, `agent` or `tier` for TOML of that role; or else `vllm`, `lmcache` or `valkey`.
+    program: &'static str,
+    /// Where the text goes, in words.
+    place: String,
+    text: String,
+}
+
+fn step(program: &'static str, place: impl Into<String>, text: impl Into<String>) -> Step {
+    Step {
+        program,
+        place: place.into(),
+        text: text.into(),
+    }
+}
+
+impl Settings {
+    /// `None` if no fleet was enough.
+    pub fn of(need: &Need) -> Option<Self> {
+        let (choice, point) = (&need.choice, need.found()?);
+        let gib = choice.gib.unwrap_or_default();
+        let mut steps = vec![step("router", "In each router's configuration", router(choice))];
+        match choice.kind {
+            Kind::Policy | Kind::Kv | Kind::KvWithoutTargets => {}
+            Kind::CpuTier if choice.options.engines_per_host == 1 => {
+                steps.push(vllm(format!(
+                    "--kv-offloading-backend native --kv-offloading-size {gib}"
+                )));
+            }
+            Kind::CpuTier => {
+                steps.push(step(
+                    "tier",
+                    "In the configuration of each host's `cairn tier`",
+                    format!("memory_mib = {}", gib << 10),
+                ));
+                steps.extend(lmcache("127.0.0.1:6380"));
+            }
+            Kind::SharedStore => {
+                let text = format!("maxmemory {gib}gb\nmaxmemory-policy allkeys-lru\nnotify-keyspace-events E$gxe");
+                steps.push(step(
+                    "valkey",
+                    "In the configuration of Valkey or Redis, here on store.example",
+                    text,
+                ));
+                steps.extend(lmcache("store.example:6379"));
+            }
+            Kind::Split => {
+                steps.push(vllm(
+                    r#"--kv-transfer-config '{"kv_connector":"NixlConnector","kv_role":"kv_both"}'"#,
+                ));
+                for (role, engines) in [("prefill", point.prefill), ("decode", point.engines - point.prefill)] {
+                    let place = format!(
+                        "In the agents' configuration, for {} (use your URLs)",
+                        counted(engines, "engine")
+                    );
+                    steps.push(step(
+                        "agent",
+                        place,
+                        format!("[[engine]]\nurl = \"http://127.0.0.1:8000\"\nrole = \"{role}\""),
+                    ));
+                }
+            }
+        }
+        Some(Self {
+            engines: point.engines,
+            amount: need.amount()?,
+            steps,
+            replay: replay(choice, point),
+        })
+    }
+
+    pub fn parts(self) -> Vec<Part> {
+        let mut parts = vec![
+            Part::Text("This command replays the best choice:".into()),
+            Part::Code(self.replay),
+            Part::Heading(format!("Settings for {}", self.amount)),
+        ];
+        parts.extend(
+            self.steps
+                .into_iter()
+                .flat_map(|step| [Part::Text(step.place + ":"), Part::Code(step.text)]),
+        );
+        parts
+    }
+}
+
+fn router(
+    Choice {
+        policy, options, kind, ..
+    }: &Choice,
+) -> String {
+    let mut text = format!("policy = \"{}\"", policy.config.name());
+    if policy.label.contains(':')
+        && let Value::Object(fields) = json!(policy.config)
+    {
+        let own = fields.iter().filter(|(_, value)| value.is_number());
+        let own: Vec<String> = own.map(|(name, value)| format!("{name} = {value}")).collect();
+        text = format!(
+            "[[pool]]\nname = \"YOUR-MODEL\"\n{text}\noptions = {{ {} }}",
+            own.join(", ")
+        );
+    }
+    if !options.queue {
+        return text + "\n[queue]\nenabled = false";
+    }
+    let times = if *kind == Kind::Policy {
+        // Other policies than `kv` don't route by targets, but routers count the needed engines by them.
+        [options.slo_ttft, options.slo_tpot, None]
+    } else {
+        [options.target, options.target_tpot, options.deadline]
+    };
+    let times = ["target_ttft_ms", "target_tpot_ms", "deadline_ms"]
+        .into_iter()
+        .zip(times);
+    let times: String = times
+        .filter_map(|(key, time)| Some(format!("{key} = {}\n", time?.0 / 1_000)))
+        .collect();
+    if times.is_empty() {
+        return text;
+    }
+    format!(
+        "{text}\n[queue]\n{times}target_share = {:?}",
+        f64::from(options.target_share)
+    )
+}
+
+fn vllm(flags: impl Into<String>) -> Step {
+    step("vllm", "In each engine's `vllm serve` command", flags)
+}
+
+/// Connects the engines and the index to the store at `address`.
+fn lmcache(address: &str) -> [Step; 3] {
+    let adapter = format!(r#"{{"type":"valkey","startup_nodes":"{address}","request_timeout":1}}"#);
+    [
+        step(
+            "lmcache",
+            "On each host",
+            format!("lmcache server --l1-size-gb 20 --eviction-policy LRU --l2-adapter '{adapter}'"),
+        ),
+        vllm(concat!(
+            r#"--kv-transfer-config '{"kv_connector":"LMCacheMPConnector","kv_role":"kv_both","#,
+            r#""kv_load_failure_policy":"recompute","#,
+            r#""kv_connector_extra_config":{"lmcache.mp.host":"tcp://127.0.0.1","lmcache.mp.port":5555}}'"#
+        )),
+        step(
+            "agent",
+            "In each agent's configuration",
+            format!("[[store]]\nurl = \"redis://{address}\""),
+        ),
+    ]
+}
+
+/// The user's own command, with the options of the choice in place of `--advise`.
+fn replay(Choice { policy, options, .. }: &Choice, point: &Point) -> String {
+    let time = |time: Option<Micros>| time.map(|time| format!("{}ms", time.0 as f64 / 1e3));
+    let any = |count: u64| (count > 0).then(|| count.to_string());
+    let replaced = [
+        ("--html", None),
+        ("--present-policy", None),
+        ("--policies", Some(policy.label.clone())),
+        ("--engines", (point.prefill == 0).then(|| point.engines.to_string())),
+        ("--prefill", any(point.prefill.into())),
+        (
+            "--decode",
+            (point.prefill > 0).then(|| (point.engines - point.prefill).to_string()),
+        ),
+        ("--cpu-tokens", any(options.cpu_tokens)),
+        ("--shared-tokens", any(options.shared_tokens)),
+        ("--target-ttft", time(options.target)),
+        ("--target-tpot", time(options.target_tpot)),
+        ("--slo-ttft", time(options.slo_ttft)),
+        ("--slo-tpot", time(options.slo_tpot)),
+        ("--seeds", any(1)),
+    ];
+    let is_replaced = |name: &str| replaced.iter().any(|option| option.0 == name);
+    let mut words = vec!["cairn".to_owned()];
+    let mut given = std::env::args_os()
+        .skip(1)
+        .map(|word| word.to_string_lossy().into_owned());
+    while let Some(word) = given.next() {
+        if is_replaced(&word) {
+            given.next();
+        } else if !DROPPED_SWITCHES.contains(&word.as_str())
+            && !word.split_once('=').is_some_and(|(name, _)| is_replaced(name))
+        {
+            words.push(quoted(&word));
+        }
+    }
+    words.extend(
+        replaced
+            .iter()
+            .filter_map(|(name, value)| Some(format!("{name} {}", quoted(value.as_ref()?)))),
+    );
+    words.join(" ") + " --no-sizing"
+}
+
+/// One word for a POSIX shell.
+fn quoted(word: &str) -> String {
+    let is_plain = !word.is_empty()
+        && word
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_./:=,+%".contains(c));
+    if is_plain {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
+}

@@ -1,0 +1,13 @@
+//! The commands that run Cairn's services as processes.
+//!
+//! - `role` runs one service in this process: its configuration, its ready line and its shutdown.
+//! - `up` runs a whole cluster on this machine, with a child process for each role.
+//! - `signals` turns signals into shutdown requests for both.
+
+mod role;
+mod signals;
+mod up;
+
+pub use role::lenient::index_paths;
+pub use role::{RoleArgs, RouterArgs, read_index_config, run_agent, run_engine, run_index, run_router, run_tier};
+pub use up::{UpArgs, run as up};
