@@ -16,6 +16,7 @@ from fcntl import ioctl
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
+from urllib.request import Request, urlopen
 
 import pyte
 import pytest
@@ -188,6 +189,40 @@ def test_share_within_targets_is_the_first_figure(browser: Browser, start, tmp_p
     assert post(f"{url}/v1/completions", {"prompt": "a", "max_tokens": 2}).status == 200
     watched = Watched(browser, url)
     expect(watched.open().locator(".tiles > div").first).to_contain_text(re.compile(r"Within targets\s*100"))
+    watched.check()
+
+
+def test_decisions_show_targets_and_outcomes(browser: Browser, start, tmp_path: Path, engines: list[Role]) -> None:
+    queue = "queue = { trust_headers = true, classes = { voice = 10, batch = -10 } }"
+    (tmp_path / "router.toml").write_text(f'listen = "127.0.0.1:0"\n{queue}')
+    url = start(Role("router", "--config", tmp_path / "router.toml", "--engine", engines[1].ready["http"])).ready["http"]
+    body = {"prompt": "a", "max_tokens": 2}
+    watched = Watched(browser, url)
+    assert post(f"{url}/v1/completions", body, {"x-request-id": "plain"}).status == 200
+    page = watched.open("#decisions")
+    expect(row(page, "plain")).to_be_visible()
+    expect(page.get_by_role("button", name="Outcome")).to_have_count(0)
+
+    voice = {"x-cairn-class": "voice", "x-llm-d-slo-ttft-ms": "600000", "x-llm-d-slo-tpot-ms": "60000"}
+    assert post(f"{url}/v1/completions", body, voice | {"x-request-id": "met"}).status == 200
+    # A busy engine can't meet the target of a class that is shed.
+    endless = json.dumps({"prompt": "a", "max_tokens": 30_000, "ignore_eos": True, "stream": True}).encode()
+    with urlopen(Request(f"{url}/v1/completions", endless, voice | {"content-type": "application/json", "x-request-id": "endless"}), timeout=HANG_SECONDS):
+        batch = {"x-request-id": "shed", "x-cairn-class": "batch", "x-llm-d-slo-ttft-ms": "1"}
+        assert post(f"{url}/v1/completions", body | {"prompt": [7] * 10_000}, batch).status == 429
+        expect(row(page, "met")).to_contain_text(re.compile(r"voice \(10\)\s*10 min\s*60.0 s\s*In time"))
+        expect(row(page, "shed")).to_contain_text(re.compile(r"429 deadline.*batch \(-10\).*Unserved"))
+        page.screenshot(path=tmp_path / "list.png")
+        watched.check()
+        row(page, "endless").click()
+        expect(page.locator(".facts")).to_contain_text(re.compile(r"TTFT 10 min, TPOT 60.0 s\s*Outcome\s*Running"))
+    # The open decision follows its request, whose client has now left.
+    expect(page.locator(".facts")).to_contain_text("Not judged")
+    page.screenshot(path=tmp_path / "decision.png")
+    watched.check()
+    page.keyboard.press("Escape")
+    row(page, "shed").click()
+    expect(page.locator(".facts")).to_contain_text(re.compile(r"Unserved\s*Ended with\s*429 deadline"))
     watched.check()
 
 

@@ -53,14 +53,14 @@ def test_header_replaces_the_targets_of_a_class_and_those_the_ones_of_a_pool(tod
         ({"x-cairn-class": "easy"}, True, "in_time"),
         ({"x-cairn-class": "easy", "x-llm-d-slo-tpot-ms": "1"}, True, "slow_response"),
         ({"x-llm-d-slo-ttft-ms": "1"}, True, "late_first_token"),
+        ({"x-llm-d-slo-tpot-ms": "soon"}, True, "slow_response"),
+        ({"x-cairn-class": "easy", "x-llm-d-slo-ttft-ms": "", "x-llm-d-slo-tpot-ms": "-1"}, True, "in_time"),
         ({}, False, "in_time"),
     ]:
         router.complete(request(50, 20, stream), headers)
         if outcome:
             expected[outcome] += 1
         today.eventually(f"{expected} are counted", 0, lambda: counted() == expected)
-    refused = post(f"{router.url}/v1/completions", request(50, 20), {"x-llm-d-slo-tpot-ms": "soon"})
-    assert refused.status == 400 and b"x-llm-d-slo-tpot-ms must be a number" in refused.body
 
 
 def test_explain_names_the_responses_that_a_prompt_would_put_at_risk(today):

@@ -3,7 +3,7 @@ import { Component, Fragment, html, render } from "./html.js";
 import { Denied, dropToken, get, hasToken, setToken } from "./api.js";
 import { Chart } from "./chart.js";
 import { Badge, decisionColumns, eventColumns, memberColumns, prefixColumns, savingsColumns, workerColumns } from "./columns.js";
-import { Decision } from "./decision.js";
+import { Decision, requestsOf } from "./decision.js";
 import { Queue } from "./queue.js";
 import { Table } from "./table.js";
 import { NONE, STATES, SYNC, count, duration, look, percent, roundDuration, short } from "./format.js";
@@ -138,14 +138,14 @@ class App extends Component {
         }),
       );
     }
-    if (view === "decisions" && opened && !decision) {
+    if (view === "decisions" && opened && (!decision || decision.targets?.ended === false)) {
       reads.push(
-        get(`decisions?limit=100&trace_id=${encodeURIComponent(opened.trace)}`).then(({ decisions }) => ({
-          decision: decisions.find((one) => one.at_ms === opened.at) ?? null,
+        get(`decisions?limit=100&trace_id=${encodeURIComponent(opened.trace)}`).then((page) => ({
+          decision: requestsOf(page).find((one) => one.at_ms === opened.at) ?? null,
         })),
       );
     } else if (view === "decisions" && !paused) {
-      reads.push(get("decisions?summary=true&limit=200"));
+      reads.push(get("decisions?summary=true&limit=200").then((page) => ({ decisions: requestsOf(page).slice(0, 200) })));
     } else if (view === "prefixes") {
       reads.push(get("prefixes?limit=200"));
     } else if (view === "index") {
@@ -207,7 +207,7 @@ class App extends Component {
         </div>
         <${Table}
           label="Decisions"
-          columns=${decisionColumns}
+          columns=${decisionColumns(state.decisions ?? [])}
           rows=${state.decisions ?? []}
           id=${(row) => `${row.trace_id}-${row.at_ms}`}
           open=${open}

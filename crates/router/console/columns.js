@@ -1,7 +1,7 @@
 // The columns of all tables except that of candidates.
 import { html } from "./html.js";
 import { Name } from "./decision.js";
-import { NONE, STATES, SYNC, bytes, count, duration, look, percent, short, time } from "./format.js";
+import { NONE, OUTCOMES, STATES, SYNC, bytes, classOf, count, duration, look, outcomeOf, percent, short, time, whyUnsent } from "./format.js";
 
 export const Badge = ({ table, name }) => {
   const [kind, text, meaning] = look(table, name);
@@ -43,16 +43,30 @@ export const workerColumns = (busiest) => [
   { key: "sync_state", label: "Cache data", hint: "Whether the index knows the caches exactly", width: "116px", value: (row) => row.sync_state, cell: (row) => html`<${Badge} table=${SYNC} name=${row.sync_state} />` },
 ];
 
-export const decisionColumns = [
+const plainDecisionColumns = [
   { key: "at_ms", label: "Time", width: "84px", value: (row) => row.at_ms, cell: (row) => time(row.at_ms) },
   { key: "request_id", label: "Request", width: "256px", value: (row) => row.request_id, cell: (row) => html`<span class="mono" title=${row.request_id}>${row.request_id}</span>` },
   { key: "pool", label: "Pool", width: "126px", value: (row) => row.pool },
   cells("tokens", "Prompt", "Prompt tokens", "84px", count),
-  { key: "reused", label: "Reused", hint: "Share of the prompt that the worker had cached", width: "120px", number: true, value: (row) => reused(row), cell: (row) => html`<${Fill} share=${reused(row)} text=${percent(reused(row))} />` },
-  { key: "chosen", label: "Worker", width: "256px", value: (row) => row.chosen, cell: (row) => html`<${Name} name=${row.chosen} />` },
-  { key: "reason", label: "Reason", width: "160px", value: (row) => row.reason, cell: (row) => row.reason.replaceAll("_", " ") },
+  { key: "reused", label: "Reused", hint: "Share of the prompt that the worker had cached", width: "120px", number: true, value: (row) => reused(row), cell: (row) => (row.chosen ? html`<${Fill} share=${reused(row)} text=${percent(reused(row))} />` : NONE) },
+  { key: "chosen", label: "Worker", width: "256px", value: (row) => row.chosen, cell: (row) => (row.chosen ? html`<${Name} name=${row.chosen} />` : NONE) },
+  { key: "reason", label: "Reason", width: "160px", value: (row) => row.reason?.replaceAll("_", " ") ?? whyUnsent(row) },
   cells("cost_ms", "Cost", "Estimated time to first token, with the delay for other requests", "92px", duration),
 ];
+
+const target = (key, label, hint) => ({ key, label, hint, width: "96px", number: true, value: (row) => row.targets?.[key], cell: (row) => duration(row.targets?.[key]) });
+
+const targetColumns = [
+  { key: "class", label: "Class", width: "96px", value: (row) => row.targets?.class, cell: (row) => (row.targets ? classOf(row.targets) : NONE) },
+  target("ttft_ms", "TTFT target", "Target for the first token"),
+  target("tpot_ms", "TPOT target", "Target for each later token"),
+  { key: "outcome", label: "Outcome", width: "128px", value: (row) => row.targets && outcomeOf(row.targets), cell: (row) => (row.targets ? html`<${Badge} table=${OUTCOMES} name=${outcomeOf(row.targets)} />` : NONE) },
+];
+const NARROWER = { request_id: "150px", pool: "106px", chosen: "180px", reason: "140px" };
+const allDecisionColumns = [...plainDecisionColumns.map((column) => ({ ...column, width: NARROWER[column.key] ?? column.width })), ...targetColumns];
+
+/** `rows`: decisions, and requests that never got a worker. Targets have columns only if a row has any. */
+export const decisionColumns = (rows) => (rows.some((row) => row.targets) ? allDecisionColumns : plainDecisionColumns);
 
 export const prefixColumns = [
   { key: "key", label: "Key", hint: "End of the key of the prefix's last block", width: "110px", value: (row) => row.key, cell: (row) => html`<span class="mono">${row.key}</span>` },

@@ -1,7 +1,7 @@
 // One routing decision with the terms of every candidate.
 import { html } from "./html.js";
 import { Table } from "./table.js";
-import { NONE, count, duration, percent, splitName, time } from "./format.js";
+import { NONE, OUTCOMES, classOf, count, duration, look, outcomeOf, percent, splitName, time, whyUnsent } from "./format.js";
 
 const PARTS = [
   ["queue_ms", "Queue", "a"],
@@ -94,6 +94,25 @@ const Bar = ({ row, longest }) => html`<span class="bar" aria-hidden="true">
   ${PARTS.map(([key, label, part]) => row[key] > 0 && html`<i class=${part} title=${label} style=${{ width: `${(100 * row[key]) / longest}%` }}></i>`)}
 </span>`;
 
+/** The decisions and the unsent requests of a page of `/cairn/decisions`, newest first. Routers up to 0.4.0 list no unsent ones. */
+export const requestsOf = ({ decisions, unsent = [] }) => [...decisions, ...unsent].sort((a, b) => b.at_ms - a.at_ms);
+
+const Facts = ({ facts }) => html`<dl class="facts">
+  ${facts.filter(Boolean).map(([name, value]) => html`<div><dt>${name}</dt><dd title=${value}>${value}</dd></div>`)}
+</dl>`;
+
+function requestFacts({ request_id, trace_id, at_ms, pool, targets }) {
+  const facts = [
+    ["Request", request_id],
+    ["Trace", trace_id],
+    ["Time", time(at_ms)],
+    ["Pool", pool],
+  ];
+  if (!targets) return facts;
+  const named = [targets.ttft_ms && `TTFT ${duration(targets.ttft_ms)}`, targets.tpot_ms && `TPOT ${duration(targets.tpot_ms)}`];
+  return [...facts, ["Class", classOf(targets)], ["Targets", named.filter(Boolean).join(", ")], ["Outcome", look(OUTCOMES, outcomeOf(targets))[1]]];
+}
+
 /** `decision`: an element of `/cairn/decisions`; `undefined` while it is loaded, `null` if the router has forgotten it. */
 export function Decision({ decision }) {
   const back = html`<a class="back" href="#decisions">← All decisions</a>`;
@@ -102,14 +121,17 @@ export function Decision({ decision }) {
     return html`<section class="page">${back}<p class="empty">This router no longer has the decision: it keeps the latest ones only.</p></section>`;
   }
   const { candidates } = decision;
+  if (!candidates) {
+    return html`<section class="page">
+      <div class="bar-of-tools">${back}<h2>Request without a worker</h2></div>
+      <${Facts} facts=${[...requestFacts(decision), ["Ended with", whyUnsent(decision)]]} />
+    </section>`;
+  }
   const total = (row) => PARTS.reduce((sum, [key]) => sum + Math.max(row[key], 0), 0);
   const longest = Math.max(...candidates.map(total), 1e-6);
   const chosen = candidates.find((row) => row.worker === decision.chosen);
   const facts = [
-    ["Request", decision.request_id],
-    ["Trace", decision.trace_id],
-    ["Time", time(decision.at_ms)],
-    ["Pool", decision.pool],
+    ...requestFacts(decision),
     ["Prompt", `${count(decision.tokens)} tokens, ${percent(chosen && 1 - chosen.new_tokens / Math.max(decision.tokens, 1))} reused`],
     ["Policy", `${decision.policy}: ${words(decision.reason)}`],
     decision.wait_reason && ["Waited", `${count(decision.wait_ms)} ms: ${words(decision.wait_reason)}`],
@@ -126,9 +148,7 @@ export function Decision({ decision }) {
       <h2>Decision</h2>
       <span class="keys">${PARTS.map(([, label, part]) => html`<span class="key"><i class=${`swatch ${part}`}></i>${label}</span>`)}</span>
     </div>
-    <dl class="facts">
-      ${facts.filter(Boolean).map(([name, value]) => html`<div><dt>${name}</dt><dd title=${value}>${value}</dd></div>`)}
-    </dl>
+    <${Facts} facts=${facts} />
     <${Table}
       label="Candidates"
       columns=${columns(decision, longest)}

@@ -67,4 +67,21 @@ export const SYNC = {
   bounded: ["warn", "Bounded", "The cache is larger than the index accepts."],
 };
 
+/** What has become of a request's latency targets. */
+export const OUTCOMES = {
+  in_time: ["good", "In time", "It has met all its targets."],
+  late_first_token: ["warn", "Late first token", "Its first token came too late, or its client gave up when the token was already late."],
+  slow_response: ["warn", "Slow response", "Its later tokens came too slowly."],
+  unserved: ["bad", "Unserved", "It was refused, has failed, or its client gave up after the target."],
+  running: ["idle", "Running", "Its response hasn't ended yet."],
+  unjudged: ["idle", "Not judged", "It was invalid, its client left early, or it wasn't streamed and has only one target."],
+};
+
+/** These take the field `targets` of a decision. */
+export const outcomeOf = ({ outcome, ended }) => outcome ?? (ended ? "unjudged" : "running");
+export const classOf = (targets) => (targets.class_name ? `${targets.class_name} (${targets.class})` : String(targets.class));
+
+/** Why a request never got a worker. */
+export const whyUnsent = ({ status, code }) => `${status} ${code.replaceAll("_", " ")}`;
+
 export const look = (table, key) => table[key] ?? ["idle", key, ""];

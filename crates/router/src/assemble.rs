@@ -101,6 +101,7 @@ fn proxy(
         metrics: metrics.clone(),
     });
     let preparer = Arc::new(Preparer {
+        target_headers: Default::default(),
         config: config.clone(),
         cluster: cluster.clone(),
         tenants,

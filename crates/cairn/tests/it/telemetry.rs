@@ -5,6 +5,7 @@ mod reports;
 mod sampling;
 mod secrets;
 mod split_request;
+mod targets;
 
 use serde_json::{Value, json};
 

@@ -109,6 +109,19 @@ fn print(decision: &Value, shows_all: bool) {
             text("wait_reason")
         ));
     }
+    if let targets @ Value::Object(_) = &decision["targets"] {
+        let parts = [
+            ("ttft_ms", "", " ms to the first token"),
+            ("tpot_ms", "", " ms for each further one"),
+            ("class", "class ", ""),
+            ("outcome", "outcome ", ""),
+        ];
+        let known = parts.iter().filter(|(key, ..)| !targets[key].is_null());
+        let known: Vec<String> = known
+            .map(|(key, label, unit)| format!("{label}{}{unit}", plain(&targets[key])))
+            .collect();
+        output::line(format!("targets: {}", known.join(", ")));
+    }
     for (label, times) in ["predicted", "real"].map(|key| (key, &decision[key])) {
         let parts = [
             ("ttft_ms", "ms to the first token"),

@@ -15,12 +15,18 @@ pub(crate) enum Outcome {
     Unserved,
 }
 
-const NAMES: [(Outcome, &str); 4] = [
-    (Outcome::InTime, "in_time"),
-    (Outcome::LateFirstToken, "late_first_token"),
-    (Outcome::SlowResponse, "slow_response"),
-    (Outcome::Unserved, "unserved"),
-];
+impl Outcome {
+    const ALL: [Self; 4] = [Self::InTime, Self::LateFirstToken, Self::SlowResponse, Self::Unserved];
+
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::InTime => "in_time",
+            Self::LateFirstToken => "late_first_token",
+            Self::SlowResponse => "slow_response",
+            Self::Unserved => "unserved",
+        }
+    }
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Labels {
@@ -52,8 +58,8 @@ impl TargetMetrics {
             outcome: "",
             pool: PoolLabel::of(pool),
         };
-        for (other, name) in NAMES {
-            labels.outcome = name;
+        for other in Outcome::ALL {
+            labels.outcome = other.as_str();
             self.by_pool.get_or_create(&labels).inc_by((other == outcome).into());
         }
         self.all.inc();

@@ -174,7 +174,7 @@ fn decisions(operator: &Operator, query: &str) -> Result<Value, ApiError> {
     } else {
         decisions.find(&fleet, &filter, limit)
     };
-    Ok(json!({ "decisions": found }))
+    Ok(json!({ "decisions": found, "unsent": decisions.find_unsent(&filter, limit) }))
 }
 
 /// Decides a request without reserving a worker or sending it.

@@ -20,7 +20,7 @@ use http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
 use crate::access::tenants::Tenants;
 use crate::body::form;
 use crate::body::{Endpoint, Fields, ScannedBody, may_be_object};
-use crate::config::{Config, TenantConfig};
+use crate::config::{Config, QueueConfig, TargetsConfig, TenantConfig};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
@@ -36,6 +36,7 @@ use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::split_rules::can_split;
 use crate::pipeline::prepare::stored_responses::StoredResponse;
 use crate::pipeline::queue::claim::claim_of;
+use crate::pipeline::queue::target_headers::TargetHeaders;
 use crate::pipeline::track::journal::Journal;
 use crate::tokenize::pools::Tokenizers;
 use crate::tokenize::{Degraded, too_long};
@@ -75,6 +76,13 @@ pub(crate) struct RequestHead {
     pub headers: HeaderMap,
     /// The gateway that carries it; `None` if the router does.
     pub gateway: Option<Arc<Gateway>>,
+}
+
+impl RequestHead {
+    /// The settings for its class and its waits.
+    pub(crate) fn queue<'a>(&'a self, config: &'a Config) -> &'a QueueConfig {
+        self.gateway.as_ref().map_or(&config.queue, |gateway| &gateway.queue)
+    }
 }
 
 /// Options of `/cairn/explain`, which evaluates a request without sending it to an engine.
@@ -146,7 +154,7 @@ pub(crate) struct Parsed {
     /// What it may wait for in the queue.
     pub claim: cairn_routing::Claim,
     /// The targets that replace those of its pool.
-    own_targets: crate::config::TargetsConfig,
+    own_targets: TargetsConfig,
     /// Whether the router owns the engines' priority, and the class that engines get as that.
     pub priority: Option<Option<i32>>,
     /// Counts what the cache saves; `None` if the request is only explained.
@@ -158,6 +166,7 @@ pub(crate) struct Preparer {
     pub config: Arc<Config>,
     pub cluster: Arc<Cluster>,
     pub tenants: Tenants,
+    pub target_headers: TargetHeaders,
     pub tokenizers: Arc<Tokenizers>,
     pub metrics: Metrics,
 }
@@ -209,11 +218,19 @@ impl Preparer {
     ) -> Result<(Parsed, Fields<'a>), ApiError> {
         let (endpoint, mut fields, model) = parse(head, body)?;
         let (salt, tenant) = self.tenants.salt(&head.headers, fields.cache_salt.as_deref())?;
-        let queue = head
-            .gateway
-            .as_ref()
-            .map_or(&self.config.queue, |gateway| &gateway.queue);
-        let (claim, own_targets) = claim_of(queue, &head.headers, tenant.as_deref(), fields.stream, body.byte_len())?;
+        let queue = head.queue(&self.config);
+        let sent = match queue.trust_headers {
+            true => self.target_headers.read(&head.headers, head.received),
+            false => TargetsConfig::default(),
+        };
+        let (claim, own_targets) = claim_of(
+            queue,
+            &head.headers,
+            sent,
+            tenant.as_deref(),
+            fields.stream,
+            body.byte_len(),
+        )?;
         let parsed = Parsed {
             claim,
             own_targets,

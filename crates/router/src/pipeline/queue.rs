@@ -2,6 +2,7 @@
 
 pub(crate) mod claim;
 pub(crate) mod settings;
+pub(crate) mod target_headers;
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -13,6 +13,7 @@ pub(crate) mod response;
 mod skim;
 pub(crate) mod slow_requests;
 pub(crate) mod sse;
+pub(crate) mod targets;
 pub(crate) mod timeliness;
 pub(crate) mod usage;
 pub(crate) mod watch;
@@ -35,7 +36,7 @@ use crate::pipeline::aborts::Rollout;
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::track::journal::{Arrival, Ended, Journal, Slow, Wanted};
-use crate::pipeline::track::timeliness::Timeliness;
+use crate::pipeline::track::targets::TargetedRequest;
 use crate::runtime::timers::CoarseTimers;
 
 /// The stage that tracks requests.
@@ -63,8 +64,8 @@ pub(crate) struct Exchange {
     pub debug: bool,
     /// Its journal, until the response takes it.
     pub journal: Journal,
-    /// Its targets, until the response takes them.
-    pub timeliness: Timeliness,
+    /// Its targets and their outcome, for its decisions; `None` if it has no targets.
+    pub targets: Option<Arc<TargetedRequest>>,
     /// Counts it as in flight, until the response takes it.
     pub admitted: Option<Admitted>,
     /// Whether the router requests token ids, so that another one can continue the stream.
@@ -80,7 +81,7 @@ impl Exchange {
             request_id: self.request_id.clone(),
             journal: Journal::default(),
             admitted: None,
-            timeliness: Timeliness::default(),
+            targets: self.targets.clone(),
             rollout: None,
             ..*self
         }
@@ -123,7 +124,7 @@ impl Tracker {
             is_recorded: known_trace.is_some(),
             debug,
             admitted: None,
-            timeliness: Timeliness::default(),
+            targets: None,
             wants_ids: false,
             rollout: None,
         };
@@ -132,12 +133,12 @@ impl Tracker {
 
     /// Ends a request that the router answers with an error of its own.
     pub(crate) fn reject(&self, exchange: &mut Exchange, endpoint: Option<Endpoint>, error: &ApiError) {
+        exchange.journal.timeliness.failed(error.status);
         exchange.journal.end(Ended {
             status: error.status.as_u16(),
             error: Some(error.code),
             ..Ended::default()
         });
-        exchange.timeliness.failed(error.status);
         if let Some(pool) = error.pool.as_deref() {
             self.metrics.no_engine.get_or_create(&PoolLabel::of(pool)).inc();
         }

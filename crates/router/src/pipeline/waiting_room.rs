@@ -22,6 +22,8 @@ use crate::pipeline::choose::{Chooser, Chosen, Waited, decision_span};
 use crate::pipeline::prepare::{ExplainOptions, Parsed, Prepared, Preparer, Received, RequestHead};
 use crate::pipeline::queue::{Place, Queue, claim, settings};
 use crate::pipeline::track::Exchange;
+use crate::pipeline::track::targets::TargetedRequest;
+use crate::pipeline::track::timeliness::Timeliness;
 use register::{Register, Seat};
 
 /// Time between two looks for an engine.
@@ -325,14 +327,25 @@ impl WaitingRoom {
         Ok(self.chooser.routing.lock().has_usable_worker(pool))
     }
 
-    /// Has a request counted for its targets.
+    /// Has a request judged by its targets. Only the first call for a request with a target counts.
     fn time(&self, exchange: &mut Exchange, pool: &str, head: &RequestHead, parsed: &Parsed) {
-        if parsed.endpoint != Endpoint::Other {
-            let metrics = &self.metrics.targets;
-            exchange
-                .timeliness
-                .begin(metrics, pool, &parsed.claim, head.received, parsed.streamed);
+        let targets = [parsed.claim.target, parsed.claim.token_target];
+        if targets == [None; 2] || parsed.endpoint == Endpoint::Other || exchange.targets.is_some() {
+            return;
         }
+        let (class, queue) = (parsed.claim.class, head.queue(&self.chooser.config));
+        let request = Arc::new(TargetedRequest {
+            request_id: exchange.request_id.clone(),
+            trace: exchange.trace,
+            pool: pool.to_owned(),
+            class,
+            class_name: claim::class_name(queue, &head.headers, class).map(str::to_owned),
+            targets: targets.map(|time| time.map(|Micros(us)| Duration::from_micros(us))),
+            outcome: Default::default(),
+        });
+        let (metrics, unsent) = (&self.metrics.targets, &self.chooser.decisions.unsent);
+        exchange.journal.timeliness = Timeliness::new(&request, metrics, unsent, head.received, parsed.streamed);
+        exchange.targets = Some(request);
     }
 
     /// Offers a request to the routing core. It has `waited` for an engine.

@@ -23,6 +23,7 @@ mod picker;
 mod proxy;
 mod rendering;
 mod routing;
+mod targets;
 mod traces;
 mod uploads;
 

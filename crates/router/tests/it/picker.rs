@@ -22,6 +22,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
+use super::targets::{TPOT, TTFT, listed};
 use super::{config, config_for, router};
 
 const DESTINATION: &str = "x-gateway-destination-endpoint";
@@ -332,4 +333,24 @@ async fn only_liveness_passes_while_the_router_stops_and_still_picks() {
     expect(ServingStatus::NotServing).await;
     picked(&play(&channels[0], exchange(post(&[]))).await.0).unwrap();
     stopping.abort();
+}
+
+#[tokio::test]
+async fn invalid_target_is_ignored_and_the_other_one_has_its_outcome() {
+    let engine = Engine::start("m").await;
+    let router = router(with_picker(config(&[&engine]))).await;
+    let channel = connect(router.picker_addr).await;
+    for (id, value) in [("empty", ""), ("negative", "-1"), ("unit", "50ms"), ("two", "50,60")] {
+        let head = post(&[("x-request-id", id), (TTFT, "3600000"), (TPOT, value)]);
+        let mut script = exchange(head);
+        script[2] = message(Request::ResponseHeaders(headers(&[(":status", "500")])));
+        let (replies, end) = play(&channel, script).await;
+        end.unwrap();
+        picked(&replies).unwrap();
+        let targets = listed(router.addr, id).await;
+        assert_eq!(
+            serde_json::json!([targets["ttft_ms"], targets["tpot_ms"], targets["outcome"]]),
+            serde_json::json!([3_600_000, null, "unserved"])
+        );
+    }
 }

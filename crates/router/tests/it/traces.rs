@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::{config, router};
 
-static LOGS: LazyLock<Arc<Mutex<Vec<u8>>>> = LazyLock::new(Arc::default);
+pub static LOGS: LazyLock<Arc<Mutex<Vec<u8>>>> = LazyLock::new(Arc::default);
 
 struct Sink;
 
@@ -57,7 +57,7 @@ async fn valid_trace_is_continued_and_engines_get_no_other_one() {
 }
 
 /// Writes all logs to [`LOGS`], for the whole process, because the router uses threads of its own.
-fn capture_logs() {
+pub fn capture_logs() {
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::TRACE)
         .with_ansi(false)

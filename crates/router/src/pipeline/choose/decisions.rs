@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
 use crate::pipeline::choose::explain::{Misses, explain, times_to_json, worker_name};
+use crate::pipeline::track::targets::{TargetedRequest, UnsentRequests};
 
 /// Maximum number of decisions kept: a few seconds of a busy router, minutes of a quiet one.
 const DECISIONS_MAX: usize = 1_024;
@@ -40,6 +41,8 @@ pub(crate) struct PastDecision {
     pub shadow: Option<WorkerId>,
     /// The real times, once the response is complete.
     pub times: Arc<OnceLock<Times>>,
+    /// The request's targets and their outcome.
+    pub targets: Option<Arc<TargetedRequest>>,
     /// Why candidates had no cache hit.
     pub misses: Misses,
     /// The inputs of the decision; in a large pool mostly only those of the best candidates.
@@ -70,9 +73,9 @@ impl DecisionFilter {
         self.request_id.is_some() || self.trace_id.is_some() || self.any_id.is_some()
     }
 
-    fn matches(&self, decision: &PastDecision) -> bool {
-        let has_request_id = |id: &String| decision.request_id.as_bytes() == id.as_bytes();
-        let has_trace_id = |id: &String| decision.trace.trace_id_hex() == *id;
+    fn matches(&self, request_id: &HeaderValue, trace: TraceContext) -> bool {
+        let has_request_id = |id: &String| request_id.as_bytes() == id.as_bytes();
+        let has_trace_id = |id: &String| trace.trace_id_hex() == *id;
         self.request_id.as_ref().is_none_or(has_request_id)
             && self.trace_id.as_ref().is_none_or(has_trace_id)
             && self
@@ -103,6 +106,7 @@ fn summary(fleet: &Fleet, decision: &PastDecision) -> Value {
         "decode": record.decode.map(|id| worker_name(fleet, id)),
         "reason": record.reason.as_str(),
         "candidates": decision.workers,
+        "targets": decision.targets.as_deref().map(TargetedRequest::to_json),
     })
 }
 
@@ -111,6 +115,7 @@ fn summary(fleet: &Fleet, decision: &PastDecision) -> Value {
 pub(crate) struct RecentDecisions {
     /// Those with only the best candidates, and the complete ones. The first would soon displace the second in a large pool.
     rings: Mutex<[Ring; 2]>,
+    pub unsent: Arc<UnsentRequests>,
 }
 
 /// Up to `limit` decisions that match, newest first.
@@ -119,7 +124,7 @@ fn newest<'a>(rings: &'a [Ring], filter: &DecisionFilter, limit: usize) -> Vec<&
         ring.decisions
             .iter()
             .rev()
-            .filter(|one| filter.matches(one))
+            .filter(|one| filter.matches(&one.request_id, one.trace))
             .take(limit)
     };
     let mut found: Vec<&PastDecision> = rings.iter().flat_map(of_ring).collect();
@@ -155,6 +160,12 @@ impl RecentDecisions {
         found.map(|decision| summary(fleet, decision)).collect()
     }
 
+    /// Up to `limit` requests with targets that match and never got a worker, newest first.
+    pub(crate) fn find_unsent(&self, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
+        self.unsent
+            .find(|one| filter.matches(&one.request_id, one.trace), limit)
+    }
+
     /// Explains up to `limit` decisions that match, newest first. Without an id, these are complete ones, which can be repeated.
     pub(crate) fn find(&self, fleet: &Fleet, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
         let rings = self.rings.lock();
@@ -175,6 +186,7 @@ impl RecentDecisions {
                     value["shadow"] = json!(worker_name(fleet, shadow));
                 }
                 value["real"] = json!(decision.times.get().map(times_to_json));
+                value["targets"] = json!(decision.targets.as_deref().map(TargetedRequest::to_json));
                 value["workers"] = json!(decision.workers);
                 value["record"] = json!(decision.is_complete().then_some(&decision.record));
                 value

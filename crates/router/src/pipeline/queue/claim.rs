@@ -13,8 +13,6 @@ const CLASS: &str = "x-cairn-class";
 /// llm-d's headers, each with its earlier name.
 const OBJECTIVE: [&str; 2] = ["x-llm-d-inference-objective", "x-gateway-inference-objective"];
 const FAIRNESS_ID: [&str; 2] = ["x-llm-d-inference-fairness-id", "x-gateway-inference-fairness-id"];
-const TARGET: [&str; 2] = ["x-llm-d-slo-ttft-ms", "x-slo-ttft-ms"];
-const TOKEN_TARGET: [&str; 2] = ["x-llm-d-slo-tpot-ms", "x-slo-tpot-ms"];
 /// Headers in which the SDKs of OpenAI and Anthropic name their timeout, in seconds.
 const TIMEOUT: [&str; 2] = ["x-stainless-read-timeout", "x-stainless-timeout"];
 /// Last parts of the paths that an engine answers without its scheduler.
@@ -43,10 +41,22 @@ pub(crate) fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds).ok()
 }
 
-/// The claim of a request whose body has `bytes`, and the targets of its headers or its class.
+/// The name of the `class` that a request has got. `None` if it has named another one, or none that exists.
+pub(crate) fn class_name<'a>(config: &'a QueueConfig, headers: &HeaderMap, class: i32) -> Option<&'a str> {
+    let objectives = OBJECTIVE.into_iter().filter(|_| config.trust_headers);
+    let named = [CLASS]
+        .into_iter()
+        .chain(objectives)
+        .find_map(|name| headers.get(name))?;
+    let (name, priority) = config.classes.get_key_value(named.to_str().ok()?.trim())?;
+    (*priority == class).then_some(name)
+}
+
+/// The claim of a request whose body has `bytes`, and its own targets: those that it has `sent`, or those of its class.
 pub(crate) fn claim_of(
     config: &QueueConfig,
     headers: &HeaderMap,
+    sent: TargetsConfig,
     tenant: Option<&TenantConfig>,
     is_streamed: bool,
     bytes: usize,
@@ -71,22 +81,14 @@ pub(crate) fn claim_of(
     let highest = tenant.map_or(if config.trust_headers { i32::MAX } else { 0 }, |tenant| {
         tenant.highest_class
     });
-    let of_header = |names: [&str; 2]| match trusted(names).map(str::parse::<f64>) {
-        None => Ok(None),
-        Some(Ok(ms)) if ms >= 0.0 => Ok(Some(ms.ceil() as u64)),
-        Some(_) => Err(ApiError::invalid(
-            "invalid_value",
-            format!("{} must be a number of milliseconds", names[0]),
-        )),
-    };
     // Whoever may not have a class doesn't get its targets either.
     let name = named.or_else(|| trusted(OBJECTIVE)).filter(|_| class <= highest);
     let of_class = name
         .and_then(|name| config.class_targets.get(name).copied())
         .unwrap_or_default();
     let own = TargetsConfig {
-        target_ttft_ms: of_header(TARGET)?.or(of_class.target_ttft_ms),
-        target_tpot_ms: of_header(TOKEN_TARGET)?.or(of_class.target_tpot_ms),
+        target_ttft_ms: sent.target_ttft_ms.or(of_class.target_ttft_ms),
+        target_tpot_ms: sent.target_tpot_ms.or(of_class.target_tpot_ms),
     };
     let targets = own.over(config.targets());
     let number = |fairness_id: Option<&str>| {
@@ -102,7 +104,7 @@ pub(crate) fn claim_of(
         target: targets.first_token,
         token_target: targets.output_token,
         // As in llm-d, only these classes are refused for a target.
-        is_sheddable: class.min(highest) < 0 && trusted(TARGET).is_some(),
+        is_sheddable: class.min(highest) < 0 && sent.target_ttft_ms.is_some(),
         deadline: (config.deadline_ms > 0).then(|| Micros::from_ms(config.deadline_ms)),
         is_unrecognised: false,
         is_retry: false,
@@ -148,9 +150,9 @@ mod tests {
             let headers = sent
                 .iter()
                 .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-            claim_of(config, &headers.collect(), tenant, true, 0).map(|(claim, _)| claim)
+            claim_of(config, &headers.collect(), TargetsConfig::default(), tenant, true, 0).map(|(claim, _)| claim)
         };
-        let of_gateway = [(OBJECTIVE[1], "high"), (FAIRNESS_ID[0], "a"), (TARGET[0], "1500")];
+        let of_gateway = [(OBJECTIVE[1], "high"), (FAIRNESS_ID[0], "a")];
         let plain = claim(&config, None, &[]).unwrap();
         assert_eq!(claim(&config, None, &of_gateway).unwrap(), plain);
         let class = |tenant, name| claim(&config, tenant, &[(CLASS, name)]).map(|claim| claim.class).ok();
@@ -165,16 +167,37 @@ mod tests {
         );
         config.trust_headers = true;
         let trusted = claim(&config, None, &of_gateway).unwrap();
-        assert_eq!((trusted.class, trusted.target), (10, Some(Micros::from_ms(1_500))));
-        assert_eq!((trusted.deadline, trusted.is_sheddable), (None, false));
-        assert!(
-            claim(&config, None, &[(CLASS, "low"), (TARGET[0], "5")])
-                .unwrap()
-                .is_sheddable
-        );
+        assert_eq!((trusted.class, trusted.deadline), (10, None));
         assert!(trusted.tenant != plain.tenant && trusted.owner != plain.owner);
         let owner = |sent| claim(&config, Some(&tenant), sent).unwrap().owner;
         assert_eq!(owner(&of_gateway), owner(&[]));
-        assert!(claim(&config, None, &[(TARGET[1], "NaN")]).is_err());
+    }
+
+    #[test]
+    fn only_a_negative_class_is_shed_and_only_for_a_sent_target() {
+        let config = QueueConfig {
+            classes: [("high".to_owned(), 10), ("low".to_owned(), -10)].into(),
+            target_ttft_ms: 900,
+            trust_headers: true,
+            ..QueueConfig::default()
+        };
+        for (class, target_ttft_ms, expected) in [
+            ("high", Some(5), (5, false)),
+            ("low", Some(5), (5, true)),
+            ("low", None, (900, false)),
+        ] {
+            let headers = [(CLASS.parse().unwrap(), class.parse().unwrap())].into_iter().collect();
+            let sent = TargetsConfig {
+                target_ttft_ms,
+                target_tpot_ms: None,
+            };
+            let (claim, _) = claim_of(&config, &headers, sent, None, true, 0).unwrap();
+            assert_eq!(
+                (claim.target, claim.is_sheddable),
+                (Some(Micros::from_ms(expected.0)), expected.1)
+            );
+            assert_eq!(class_name(&config, &headers, claim.class), Some(class));
+            assert_eq!(class_name(&config, &headers, 0), None);
+        }
     }
 }

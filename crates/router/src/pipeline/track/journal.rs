@@ -1,4 +1,4 @@
-//! Collects what happens to a request, for its root span, its access log line and recordings. Costs nothing if none is wanted.
+//! Collects what happens to a request, for its root span, its access log line, its targets and recordings. Costs nothing if none is wanted.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -11,9 +11,12 @@ use http::{HeaderMap, HeaderValue, Method, Uri, header};
 
 use crate::body::Endpoint;
 use crate::metrics::savings::Account;
+use crate::metrics::targets::Outcome as TargetOutcome;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::track::recordings::Followed;
 use crate::pipeline::track::slow_requests::SlowRequests;
+use crate::pipeline::track::targets::TargetedRequest;
+use crate::pipeline::track::timeliness::Timeliness;
 use crate::record::Outcome;
 
 /// A prediction is wrong if it differs from the engine's number of cached tokens by this share of the prompt ...
@@ -29,6 +32,7 @@ const CLIENT_GONE: u16 = 499;
 pub(crate) struct Journal {
     entries: Option<Box<Entries>>,
     followed: Option<Box<Followed>>,
+    pub timeliness: Timeliness,
 }
 
 struct Entries {
@@ -109,6 +113,7 @@ impl Journal {
             return Self {
                 entries: None,
                 followed,
+                timeliness: Timeliness::default(),
             };
         }
         let entries = Some(Box::new(Entries {
@@ -137,7 +142,11 @@ impl Journal {
             retries: Vec::new(),
             first_token: None,
         }));
-        Self { entries, followed }
+        Self {
+            entries,
+            followed,
+            timeliness: Timeliness::default(),
+        }
     }
 
     /// The endpoint is known.
@@ -172,6 +181,7 @@ impl Journal {
 
     /// A worker was chosen. `name` returns its name.
     pub(crate) fn chosen(&mut self, choice: &Choice, name: impl FnOnce() -> String) {
+        self.timeliness.chosen();
         if let Some(entries) = &mut self.entries {
             entries.worker = Some(name());
             entries.predicted = choice.predicted.tokens();
@@ -194,10 +204,11 @@ impl Journal {
         }
     }
 
-    /// The first output of a streamed response arrived.
-    pub(crate) fn first_token(&mut self) {
+    /// The first output of a streamed response arrived, `after` the request did.
+    pub(crate) fn first_token(&mut self, after: Duration) {
+        self.timeliness.first_token(after);
         if let Some(entries) = &mut self.entries {
-            entries.first_token = Some(entries.received.elapsed());
+            entries.first_token = Some(after);
         }
     }
 
@@ -206,16 +217,22 @@ impl Journal {
         if let Some(followed) = self.followed.take() {
             followed.end(ended.outcome());
         }
+        let targeted = self.timeliness.end(ended.status, ended.error);
         let Some(entries) = self.entries.take() else { return };
+        let targeted = targeted.as_deref();
         let duration = entries.received.elapsed();
         if entries.is_recorded {
-            let notable = entries.notable(duration, ended);
+            let notable = entries.notable(duration, ended, targeted.and_then(TargetedRequest::outcome));
             // A span ends when it was last entered.
             let _entered = entries.span.enter();
-            propagation::annotate(&entries.span, ended.has_failed(), || entries.attributes(ended, notable));
+            propagation::annotate(&entries.span, ended.has_failed(), || {
+                let mut attributes = entries.attributes(ended, notable);
+                attributes.extend(targeted.into_iter().flat_map(target_attributes));
+                attributes
+            });
         }
         if entries.logs {
-            entries.log(duration, ended);
+            entries.log(duration, ended, targeted);
         }
     }
 
@@ -284,7 +301,7 @@ fn integer(value: u64) -> i64 {
 
 impl Entries {
     /// Why the trace is exported in any case.
-    fn notable(&self, duration: Duration, ended: Ended) -> Option<&'static str> {
+    fn notable(&self, duration: Duration, ended: Ended, outcome: Option<TargetOutcome>) -> Option<&'static str> {
         // Both windows get every request, whatever its other reasons.
         let takes_long = self.slow.duration.add(micros(duration));
         let starts_late = self
@@ -297,12 +314,14 @@ impl Entries {
         let tolerated = MISPREDICTED_SHARE * f64::from(self.prompt_tokens.unwrap_or(0));
         let is_mispredicted = error.is_some_and(|error| error >= MISPREDICTED_TOKENS && error as f64 >= tolerated);
         let was_refused = ended.status == 429 || self.retries.contains(&"back_pressure");
+        let has_missed_target = outcome.is_some_and(|outcome| outcome != TargetOutcome::InTime);
         let reasons = [
             (ended.has_failed(), "failed"),
             (self.overflowed || was_refused, "overflowed"),
             (!self.retries.is_empty(), "retried"),
             (takes_long || starts_late, "slow"),
             (is_mispredicted, "mispredicted"),
+            (has_missed_target, "missed_target"),
         ];
         reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason))
     }
@@ -369,7 +388,8 @@ impl Entries {
     }
 
     /// Writes the access log line. `cairn replay` reads its times and token counts.
-    fn log(&self, duration: Duration, ended: Ended) {
+    fn log(&self, duration: Duration, ended: Ended, targeted: Option<&TargetedRequest>) {
+        let [target_ttft_ms, target_tpot_ms] = targeted.map(TargetedRequest::targets_ms).unwrap_or_default();
         let arrived_at = DateTime::<Utc>::from(self.arrived_at).to_rfc3339_opts(SecondsFormat::Micros, true);
         let account = self.account.as_ref();
         let retries = Some(self.retries.join(",")).filter(|reasons| !reasons.is_empty());
@@ -395,9 +415,28 @@ impl Entries {
             retry_reasons = retries,
             wait_ms = self.waited.map(|(time, _)| rounded_ms(time)),
             wait_reason = self.waited.map(|(_, reason)| reason),
+            class = targeted.map(|request| request.class),
+            class_name = targeted.and_then(|request| request.class_name.as_deref()),
+            target_ttft_ms,
+            target_tpot_ms,
+            target_outcome = targeted.and_then(TargetedRequest::outcome).map(TargetOutcome::as_str),
             "request"
         );
     }
+}
+
+/// The root span's attributes of a request with targets.
+fn target_attributes(request: &TargetedRequest) -> impl Iterator<Item = KeyValue> {
+    let [first_token, later_tokens] = request.targets_ms();
+    let (name, outcome) = (request.class_name.clone(), request.outcome());
+    let all = [
+        Some(KeyValue::new("cairn.class", i64::from(request.class))),
+        name.map(|name| KeyValue::new("cairn.class_name", name)),
+        first_token.map(|ms| KeyValue::new("cairn.target_ttft_ms", integer(ms))),
+        later_tokens.map(|ms| KeyValue::new("cairn.target_tpot_ms", integer(ms))),
+        outcome.map(|outcome| KeyValue::new("cairn.target_outcome", outcome.as_str())),
+    ];
+    all.into_iter().flatten()
 }
 
 /// The operation's name in OpenTelemetry's conventions.

@@ -15,7 +15,6 @@ use super::journal::{Ended, Journal};
 use super::reader::ResponseReader;
 use super::recorder::Recorder;
 use super::sse::{Stage, TOKEN_FOLLOWS_WITHIN};
-use super::timeliness::Timeliness;
 use super::watch::Watch;
 use super::{Exchange, Tracker, add_debug_headers};
 use crate::metrics::features::Feature;
@@ -51,7 +50,6 @@ pub(crate) struct TrackedResponse {
     tracker: Arc<Tracker>,
     admitted: Option<Admitted>,
     journal: Journal,
-    timeliness: Timeliness,
     received: Instant,
     /// When the first output of a stream arrived.
     first_token: Option<Instant>,
@@ -108,7 +106,6 @@ impl TrackedResponse {
             tracker: Arc::clone(tracker),
             admitted: exchange.admitted.take(),
             journal: std::mem::take(&mut exchange.journal),
-            timeliness: std::mem::take(&mut exchange.timeliness),
             received: request.head.received,
             first_token: None,
             worker: head.worker,
@@ -170,8 +167,7 @@ impl TrackedResponse {
             let ttft = self.first_token.insert(Instant::now()).duration_since(self.received);
             self.tracker.metrics.ttft_seconds.observe(ttft.as_secs_f64());
             self.tracker.history.add_ttft(ttft);
-            self.journal.first_token();
-            self.timeliness.first_token(ttft);
+            self.journal.first_token(ttft);
         }
         if let Some(reservation) = &self.reservation {
             reservation.first_token();
@@ -304,11 +300,11 @@ impl TrackedResponse {
             *tokens = tokens.saturating_add(self.carried.unwrap_or(0));
         }
         if has_failed || !status.is_success() {
-            self.timeliness.failed(status);
+            self.journal.timeliness.failed(status);
         }
         if let Ending::Done { .. } = ending {
             let events = self.first_token.and(u32::try_from(self.reader.events()).ok());
-            self.timeliness.served(observed.output_tokens.or(events));
+            self.journal.timeliness.served(observed.output_tokens.or(events));
             let now = Instant::now();
             metrics.response_seconds.observe((now - self.received).as_secs_f64());
             if let (Some(first), Some(tokens @ 2..)) = (self.first_token, observed.output_tokens) {

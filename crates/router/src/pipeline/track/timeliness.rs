@@ -1,45 +1,50 @@
-//! Counts whether a request has met its latency targets. Its time begins with its arrival, and includes all waits and attempts.
+//! Judges and counts whether a request has met its latency targets. Its time begins with its arrival, and includes all waits and
+//! attempts.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cairn_routing::{Claim, Micros};
 use http::StatusCode;
 
 use crate::metrics::targets::{Outcome, TargetMetrics};
+use crate::pipeline::track::targets::{TargetedRequest, UnsentRequests};
 
-/// A request that may have targets. Dropping it means that its client has left.
+/// A request that may have targets. Its journal ends it. Only the first outcome counts.
 #[derive(Default)]
 pub(crate) struct Timeliness(Option<Box<Timed>>);
 
 struct Timed {
+    request: Arc<TargetedRequest>,
     metrics: TargetMetrics,
-    pool: String,
+    /// Gets the request at its end; `None` once it has a worker.
+    unsent: Option<Arc<UnsentRequests>>,
     received: Instant,
-    targets: [Option<Duration>; 2],
     is_streamed: bool,
     first_token: Option<Duration>,
 }
 
 impl Timeliness {
-    /// Only the first call for a request with a target counts.
-    pub(crate) fn begin(
-        &mut self,
+    pub(crate) fn new(
+        request: &Arc<TargetedRequest>,
         metrics: &TargetMetrics,
-        pool: &str,
-        claim: &Claim,
+        unsent: &Arc<UnsentRequests>,
         received: Instant,
         is_streamed: bool,
-    ) {
-        if self.0.is_none() && claim.target.or(claim.token_target).is_some() {
-            self.0 = Some(Box::new(Timed {
-                metrics: metrics.clone(),
-                pool: pool.to_owned(),
-                received,
-                targets: [claim.target, claim.token_target]
-                    .map(|time| time.map(|Micros(us)| Duration::from_micros(us))),
-                is_streamed,
-                first_token: None,
-            }));
+    ) -> Self {
+        Self(Some(Box::new(Timed {
+            request: Arc::clone(request),
+            metrics: metrics.clone(),
+            unsent: Some(Arc::clone(unsent)),
+            received,
+            is_streamed,
+            first_token: None,
+        })))
+    }
+
+    /// The request has a worker.
+    pub(crate) fn chosen(&mut self) {
+        if let Some(timed) = &mut self.0 {
+            timed.unsent = None;
         }
     }
 
@@ -50,40 +55,53 @@ impl Timeliness {
     }
 
     /// The response is complete. `tokens` is `None` if its length is unknown.
-    pub(crate) fn served(&mut self, tokens: Option<u32>) {
-        self.end(|timed| judge(timed.targets, timed.first_token, timed.received.elapsed(), tokens));
+    pub(crate) fn served(&self, tokens: Option<u32>) {
+        self.conclude(|timed| {
+            judge(
+                timed.request.targets,
+                timed.first_token,
+                timed.received.elapsed(),
+                tokens,
+            )
+        });
     }
 
-    /// A client's own mistake doesn't count.
-    pub(crate) fn failed(&mut self, status: StatusCode) {
-        self.end(|_| {
+    /// A client's own mistake has no outcome.
+    pub(crate) fn failed(&self, status: StatusCode) {
+        self.conclude(|_| {
             (!status.is_client_error() || status == StatusCode::TOO_MANY_REQUESTS).then_some(Outcome::Unserved)
         });
     }
 
-    fn end(&mut self, outcome: impl FnOnce(&Timed) -> Option<Outcome>) {
-        if let Some(timed) = self.0.take()
-            && let Some(outcome) = outcome(&timed)
-            // If it couldn't have counted as in time, its failure doesn't count either.
-            && (outcome != Outcome::Unserved || timed.is_streamed || !timed.targets.contains(&None))
-        {
-            timed.metrics.count(&timed.pool, outcome);
-        }
-    }
-}
-
-impl Drop for Timeliness {
-    /// A client that gives up after its target mustn't make the share look better.
-    fn drop(&mut self) {
-        self.end(|timed| {
+    /// Ends the request. If it was neither served nor has failed, its client has left.
+    pub(crate) fn end(&mut self, status: u16, code: Option<&'static str>) -> Option<Arc<TargetedRequest>> {
+        // A client that gives up after its target mustn't make the share look better.
+        self.conclude(|timed| {
             let waited = timed.first_token.unwrap_or_else(|| timed.received.elapsed());
             let outcome = if timed.is_streamed {
                 Outcome::LateFirstToken
             } else {
                 Outcome::Unserved
             };
-            (waited > timed.targets[0]?).then_some(outcome)
+            (waited > timed.request.targets[0]?).then_some(outcome)
         });
+        let timed = self.0.take()?;
+        if let Some(unsent) = timed.unsent {
+            unsent.push(Arc::clone(&timed.request), status, code);
+        }
+        Some(timed.request)
+    }
+
+    fn conclude(&self, outcome: impl FnOnce(&Timed) -> Option<Outcome>) {
+        let Some(timed) = &self.0 else { return };
+        let (request, outcome) = (&timed.request, outcome(timed));
+        if request.outcome.set(outcome).is_ok()
+            && let Some(outcome) = outcome
+            // If it couldn't have counted as in time, its failure doesn't count either.
+            && (outcome != Outcome::Unserved || timed.is_streamed || !request.targets.contains(&None))
+        {
+            timed.metrics.count(&request.pool, outcome);
+        }
     }
 }
 

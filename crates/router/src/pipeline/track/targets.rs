@@ -1,0 +1,101 @@
+//! A request's latency targets and their outcome, as its trace, its access log line and the console show them.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use cairn_telemetry::TraceContext;
+use http::HeaderValue;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use crate::metrics::targets::Outcome;
+
+/// Maximum number of unsent requests kept: as many as decisions.
+const UNSENT_MAX: usize = 1_024;
+
+/// A request with at least one target.
+pub(crate) struct TargetedRequest {
+    pub request_id: HeaderValue,
+    pub trace: TraceContext,
+    pub pool: String,
+    pub class: i32,
+    /// Only configured names are kept, since others are content.
+    pub class_name: Option<String>,
+    /// For the first token, and for each later one.
+    pub targets: [Option<Duration>; 2],
+    /// Set when the request ends; to `None` if it can't be judged.
+    pub outcome: OnceLock<Option<Outcome>>,
+}
+
+impl TargetedRequest {
+    pub(crate) fn targets_ms(&self) -> [Option<u64>; 2] {
+        self.targets.map(|time| u64::try_from(time?.as_millis()).ok())
+    }
+
+    pub(crate) fn outcome(&self) -> Option<Outcome> {
+        self.outcome.get().copied().flatten()
+    }
+
+    /// The field `targets` of a decision.
+    pub(crate) fn to_json(&self) -> Value {
+        let ([ttft_ms, tpot_ms], outcome) = (self.targets_ms(), self.outcome.get());
+        json!({
+            "ttft_ms": ttft_ms,
+            "tpot_ms": tpot_ms,
+            "class": self.class,
+            "class_name": self.class_name,
+            "ended": outcome.is_some(),
+            "outcome": outcome.copied().flatten().map(Outcome::as_str),
+        })
+    }
+}
+
+/// The latest requests with targets that ended before they got a worker. No decision shows them.
+#[derive(Default)]
+pub(crate) struct UnsentRequests(Mutex<VecDeque<Unsent>>);
+
+struct Unsent {
+    request: Arc<TargetedRequest>,
+    /// Time of its end in ms since the Unix epoch.
+    at_ms: u64,
+    status: u16,
+    code: Option<&'static str>,
+}
+
+impl UnsentRequests {
+    /// Adds a request that has just ended, and drops the oldest one above the limit.
+    pub(crate) fn push(&self, request: Arc<TargetedRequest>, status: u16, code: Option<&'static str>) {
+        let (at_ms, mut latest) = (crate::runtime::now_ms(), self.0.lock());
+        if latest.len() == UNSENT_MAX {
+            latest.pop_front();
+        }
+        latest.push_back(Unsent {
+            request,
+            at_ms,
+            status,
+            code,
+        });
+    }
+
+    /// Up to `limit` requests that match, newest first.
+    pub(crate) fn find(&self, matches: impl Fn(&TargetedRequest) -> bool, limit: usize) -> Vec<Value> {
+        let latest = self.0.lock();
+        let found = latest.iter().rev().filter(|unsent| matches(&unsent.request));
+        found.take(limit).map(Unsent::to_json).collect()
+    }
+}
+
+impl Unsent {
+    fn to_json(&self) -> Value {
+        json!({
+            "request_id": self.request.request_id.to_str().unwrap_or_default(),
+            "trace_id": self.request.trace.trace_id_hex(),
+            "at_ms": self.at_ms,
+            "pool": self.request.pool,
+            "status": self.status,
+            "code": self.code,
+            "targets": self.request.to_json(),
+        })
+    }
+}
