@@ -11,6 +11,7 @@ mod access;
 mod assemble;
 mod body;
 mod config;
+mod driver;
 mod error;
 mod fleet;
 mod front;

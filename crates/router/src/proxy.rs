@@ -16,7 +16,7 @@ use std::task::{Poll, ready};
 use std::time::Instant;
 
 use cairn_index::WorkerId;
-use cairn_routing::{Attempts, Ending, Failure, Plan, Refusal, Retry, Verdict};
+use cairn_routing::{Attempts, Ending, Failure, Plan, Refusal};
 use http::{HeaderValue, Response, StatusCode, header};
 use tracing::Instrument;
 
@@ -27,8 +27,8 @@ use crate::fleet::examine::survives;
 use crate::front::routes::{Route, route};
 use crate::metrics::Reason;
 use crate::pipeline::aborts::answer::aborted;
-use crate::pipeline::choose::Chosen;
-use crate::pipeline::choose::routing_core::refused;
+use crate::pipeline::choose::decision::{Unsent, refused};
+use crate::pipeline::choose::{Cause, Chosen};
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::Exchange;
@@ -85,7 +85,7 @@ impl Proxy {
                 exchange
                     .rollout
                     .iter()
-                    .for_each(|rollout| rollout.on_aborted(outcome.worker));
+                    .for_each(|rollout| rollout.on_aborted(outcome.worker, &chosen.reservation));
                 failure = Box::pin(self.cause_of_abort(&chosen.fleet, outcome.worker)).await;
             }
             if ending == Some(Ending::Refused) || failure.is_some() {
@@ -208,20 +208,18 @@ impl Proxy {
         let Ok(fleet) = self.preparer.refresh(request, &mut exchange.journal).await else {
             return Ok(None);
         };
-        if let Some(failure) = failure {
-            let retry = self.chooser.retry(request, (worker, failure), attempts).await;
-            let routing = &self.chooser.routing;
-            let rest = || routing.lock().quarantined(routing.now(), request.routing.fingerprint);
-            if let Some(rest) = (retry == Retry::Quarantined).then(rest).flatten() {
-                return Err(refused(Refusal::Quarantined(rest)));
-            } else if !retry.is_granted() {
-                return Ok(None);
-            }
-        } else {
+        if failure.is_none() {
             self.metrics.retries.get_or_create(&Reason { reason }).inc();
         }
-        let next = self.chooser.choose_again(fleet, request, attempts, exchange);
-        Ok(next.inspect(|_| exchange.journal.retry(reason)))
+        let cause = failure.map_or(Cause::Correction, Cause::Failure);
+        match self.chooser.retry(fleet, request, attempts, cause, exchange).await {
+            Ok(next) => {
+                exchange.journal.retry(reason);
+                Ok(Some(next))
+            }
+            Err(Unsent::Refused(refusal @ Refusal::Quarantined(_))) if failure.is_some() => Err(refused(refusal)),
+            Err(_) => Ok(None),
+        }
     }
 
     /// Whether an engine has refused a request because it lacks the model or adapter, which another engine has by now.
@@ -328,18 +326,12 @@ impl Proxy {
         chosen: &Chosen,
         attempts: Option<&Attempts>,
     ) -> Result<Outcome, ApiError> {
-        let may_leave = |worker| attempts.is_some_and(|attempts| self.chooser.may_move(request, worker, attempts));
+        let movable = attempts.map(|attempts| (&request.routing, attempts));
         poll_fn(|cx| {
             if let Poll::Ready(outcome) = sending.as_mut().poll(cx) {
                 return Poll::Ready(outcome);
             }
-            let worker = loop {
-                match ready!(watch.poll(cx, &chosen.reservation, 0)) {
-                    Verdict::Move(worker) if may_leave(worker) => break worker,
-                    Verdict::GiveUp(worker) => break worker,
-                    Verdict::Move(_) | Verdict::Wait => {}
-                }
-            };
+            let worker = ready!(watch.poll(cx, &chosen.reservation, 0, movable));
             let sent = Err(UpstreamError::Stalled);
             Poll::Ready(Ok(Outcome { worker, sent }))
         })

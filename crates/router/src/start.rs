@@ -7,7 +7,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use cairn_net::security::{Caller, Credentials, SecurityError};
 use cairn_net::why_not_listening;
-use cairn_routing::{PolicyConfig, RouterName, Routing, RoutingConfig, ViewState};
+use cairn_routing::{
+    Micros, PolicyConfig, PolicyError, RouterName, Routing, RoutingConfig, Setting, TimeLimits, ViewState,
+};
 use cairn_telemetry::{ConfigWarning, OpsGuard, OpsServer, OpsState, credential_metrics, serve_ops};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -16,6 +18,7 @@ use crate::access::engine_keys::EngineKeys;
 use crate::access::tenants::Tenants;
 use crate::assemble::assemble;
 use crate::config::{Config, ConfigError, TenantConfig};
+use crate::driver::Driver;
 use crate::fleet::registry;
 use crate::fleet::view::{FeedSubscriber, LoadSink};
 use crate::front::Front;
@@ -237,6 +240,23 @@ fn parse_address(field: &str, text: &str) -> Result<SocketAddr, ConfigError> {
         .map_err(|_| ConfigError::new(field, format!("{text:?} is not an IP address with a port")))
 }
 
+/// Gives the routing core its settings.
+fn configured(mut routing: Routing, config: &Config) -> Result<Routing, PolicyError> {
+    routing.configure(Setting::View(ViewState::Absent))?;
+    routing.configure(Setting::TimeLimits(TimeLimits {
+        silence: (config.frozen_after_ms > 0).then(|| Micros::from_ms(config.frozen_after_ms)),
+        quarantine: Micros::from_ms(config.quarantine_ms),
+    }))?;
+    routing.configure(Setting::Queue(
+        config.queue.enabled.then(|| queue::settings::limits(config)),
+    ))?;
+    routing.configure(Setting::Training(config.training.enabled))?;
+    for pool in &config.pool {
+        routing.configure(Setting::PoolTargets(&pool.name, config.targets_of(&pool.name)))?;
+    }
+    Ok(routing)
+}
+
 /// Starts the background tasks.
 fn spawn_background(
     front: &Front,
@@ -260,7 +280,8 @@ fn spawn_background(
     tasks.spawn(async move { timers.run().await });
     tasks.spawn(proxy.upstream.clone().close_idle());
     tasks.spawn(samples::compare(tokenizers.clone(), proxy.metrics.clone()));
-    tasks.spawn(proxy.waiting_room.queue.clone().run());
+    let (routing, waiting_room) = (proxy.chooser.routing.clone(), proxy.waiting_room.clone());
+    tasks.spawn(Driver::new(cluster.clone(), routing, waiting_room, proxy.upstream.clone()).run());
     tasks.spawn(console::watch(front.operator.clone()));
     if proxy.chooser.config.training.enabled {
         tasks.spawn(crate::fleet::loads::run(
@@ -269,16 +290,6 @@ fn spawn_background(
             proxy.upstream.clone(),
         ));
     }
-    tasks.spawn(crate::fleet::watch::run(
-        cluster.clone(),
-        proxy.chooser.routing.clone(),
-        proxy.upstream.clone(),
-    ));
-    tasks.spawn(crate::fleet::examine::run(
-        cluster.clone(),
-        proxy.chooser.routing.clone(),
-        proxy.upstream.clone(),
-    ));
     tasks.spawn(crate::operator::findings::publish(front.operator.clone()));
     tasks.spawn(crate::operator::adapters::keep_loaded(front.operator.clone()));
     if !config.index.is_empty() {
@@ -363,16 +374,8 @@ fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError>
         seed: rand::random(),
         identity_seed: identity_seed(&config.cluster),
     });
-    let mut routing = routing.map_err(|error| ConfigError::new("policy", error.to_string()))?;
-    routing.set_view(ViewState::Absent);
-    routing.set_time_limits(cairn_routing::TimeLimits {
-        silence: (config.frozen_after_ms > 0).then(|| cairn_routing::Micros::from_ms(config.frozen_after_ms)),
-        quarantine: cairn_routing::Micros::from_ms(config.quarantine_ms),
-    });
-    routing.set_queue(config.queue.enabled.then(|| queue::settings::limits(&config)));
-    for pool in &config.pool {
-        routing.set_pool_targets(&pool.name, config.targets_of(&pool.name));
-    }
+    let routing = routing.and_then(|routing| configured(routing, &config));
+    let routing = routing.map_err(|error| ConfigError::new("policy", error.to_string()))?;
     for warning in queue::settings::warnings(&config) {
         warning.report();
     }

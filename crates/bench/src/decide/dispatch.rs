@@ -10,7 +10,8 @@ use anyhow::bail;
 use cairn_blocks::{BlockSize, Chain, Token};
 use cairn_index::{IndexState, Query, WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Admission, Claim, DISPATCH_INTERVAL, Decision, Ending, Micros, QueueId, RequestFacts, Routing, Ticket,
+    Action, Claim, DISPATCH_INTERVAL, Ending, Micros, QueueId, RequestEvent, RequestFacts, ResponseEvent, Routing,
+    Sent, Setting, Task, Ticket,
 };
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
@@ -113,27 +114,29 @@ impl Fleet {
         let start = cpu_time();
         let chain = Chain::new(chain_root(), BlockSize::DEFAULT, &tokens, &[]);
         self.look_up(&chain);
-        let admission = self.routing.offer(self.now, &facts(&chain), &self.overlaps, claim);
-        self.follow(admission, chain)?;
+        let action =
+            self.routing
+                .handle_request(self.now, &facts(&chain), &self.overlaps, RequestEvent::Arrived(claim));
+        self.follow(action, chain)?;
         Ok(cpu_time().saturating_sub(start))
     }
 
     /// Returns whether the request was sent.
-    fn follow(&mut self, admission: Admission, chain: Chain) -> anyhow::Result<bool> {
-        match admission {
-            Admission::Send(choice) => self.send(&choice, &chain),
-            Admission::Wait(id, _) => return Ok(self.waiting.insert(id, chain).is_some()),
-            Admission::Refuse(refusal) => bail!("a request was refused: {refusal:?}"),
+    fn follow(&mut self, action: Action, chain: Chain) -> anyhow::Result<bool> {
+        match action {
+            Action::Send(sent) => self.send(sent),
+            Action::Wait(id, _) => return Ok(self.waiting.insert(id, chain).is_some()),
+            refused => bail!("a request was refused: {refused:?}"),
         }
         Ok(true)
     }
 
-    fn send(&mut self, choice: &Decision, chain: &Chain) {
+    fn send(&mut self, sent: Sent) {
+        let choice = sent.decision;
         let busy_until = self.busy_until.entry(choice.prefill_worker()).or_default();
         *busy_until = self.now.max(*busy_until).plus(Micros(choice.terms.prefill_us));
         self.ends.push(Reverse((*busy_until, choice.ordinal)));
-        let ticket = self.routing.reserve(self.now, choice, &facts(chain));
-        self.tickets.extend(ticket.map(|ticket| (choice.ordinal, ticket)));
+        self.tickets.insert(choice.ordinal, sent.ticket);
     }
 
     /// Goes on to the next first token, or to the next look at the queue.
@@ -143,9 +146,10 @@ impl Fleet {
             self.ends.pop();
             self.now = end;
             if let Some(mut ticket) = self.tickets.remove(&ordinal) {
-                self.routing.first_token(self.now, &mut ticket);
                 self.routing
-                    .finish(self.now, ticket, Ending::Done { cached_tokens: None }, None);
+                    .handle_response(self.now, &mut ticket, ResponseEvent::FirstToken);
+                self.routing
+                    .handle_end(self.now, ticket, Ending::Done { cached_tokens: None }.into());
             }
         }
     }
@@ -159,13 +163,16 @@ impl Fleet {
             }
             self.advance();
             let start = cpu_time();
-            while let Some(next) = self.routing.next_waiting(self.now) {
+            while let Some(task) = self.routing.poll(self.now) {
+                let Task::Turn(next) = task else { continue };
                 let Some(chain) = self.waiting.remove(&next.id) else {
                     bail!("the queue named a request that doesn't wait");
                 };
                 self.look_up(&chain);
-                let admission = self.routing.examine(self.now, &next, &facts(&chain), &self.overlaps);
-                sent += usize::from(self.follow(admission, chain)?);
+                let action =
+                    self.routing
+                        .handle_request(self.now, &facts(&chain), &self.overlaps, RequestEvent::Turn(&next));
+                sent += usize::from(self.follow(action, chain)?);
                 choices += 1;
             }
             time += cpu_time().saturating_sub(start);
@@ -177,7 +184,7 @@ impl Fleet {
 /// Measures `requests` decisions and as many dispatches.
 pub fn measure(workers: u32, queued: usize, requests: usize) -> anyhow::Result<Dispatch> {
     let (mut direct, mut fleet) = (Fleet::new(workers)?, Fleet::new(workers)?);
-    direct.routing.set_queue(None);
+    direct.routing.configure(Setting::Queue(None))?;
     let mut decisions = Duration::ZERO;
     for n in 0..workers as usize + requests {
         if n < workers as usize {

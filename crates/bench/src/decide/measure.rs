@@ -6,7 +6,10 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 use cairn_blocks::{BlockSize, Chain, Token};
 use cairn_index::{IndexState, Query, WorkerOverlap};
-use cairn_routing::{Ending, Micros, RequestFacts, RouterName, Routing, RoutingConfig, WorkerFacts};
+use cairn_routing::{
+    Action, Ending, Micros, RequestEvent, RequestFacts, ResponseEvent, RouterName, Routing, RoutingConfig, WorkerEvent,
+    WorkerFacts,
+};
 use parking_lot::RwLock;
 use serde::Serialize;
 
@@ -95,7 +98,7 @@ pub(super) fn routing(state: &IndexState) -> anyhow::Result<Routing> {
     };
     let mut routing = Routing::new(config)?;
     for worker in state.registry().workers.keys() {
-        routing.set_worker(Micros(0), WorkerFacts::new(*worker, POOL));
+        routing.handle_worker(Micros(0), *worker, WorkerEvent::Facts(WorkerFacts::new(*worker, POOL)));
     }
     Ok(routing)
 }
@@ -135,18 +138,18 @@ fn decide_all(
             keys: &chain.keys,
             ..RequestFacts::default()
         };
-        let choice = routing
-            .decide(now, &facts, &overlaps)
-            .map_err(|error| anyhow!("no worker was chosen: {error:?}"))?;
-        let ticket = routing.reserve(now, &choice, &facts);
+        let sent = match routing.handle_request(now, &facts, &overlaps, RequestEvent::Light) {
+            Action::Send(sent) => sent,
+            other => return Err(anyhow!("no worker was chosen: {other:?}")),
+        };
         times.total.push(start.elapsed());
-        open.extend(ticket);
+        open.push_back(sent.ticket);
         if open.len() > OPEN_RESERVATIONS
             && let Some(mut ticket) = open.pop_front()
         {
-            routing.first_token(now, &mut ticket);
+            routing.handle_response(now, &mut ticket, ResponseEvent::FirstToken);
             let ending = Ending::Done { cached_tokens: Some(0) };
-            routing.finish(now, ticket, ending, None);
+            routing.handle_end(now, ticket, ending.into());
         }
         std::thread::sleep(DECISION_PAUSE);
     }

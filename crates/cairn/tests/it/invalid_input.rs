@@ -235,7 +235,9 @@ fn requests_without_cluster_token_are_rejected() {
 
 /// Decision records of a router with three workers, as `/cairn/decisions` returns them.
 fn decisions(number: u64) -> Vec<serde_json::Value> {
-    use cairn_routing::{Micros, RequestFacts, Reuse, RouterName, Routing, RoutingConfig, WorkerFacts};
+    use cairn_routing::{
+        Action, Micros, RequestEvent, RequestFacts, Reuse, RouterName, Routing, RoutingConfig, WorkerEvent, WorkerFacts,
+    };
     let mut routing = Routing::new(RoutingConfig {
         router: RouterName("r".into()),
         boot: 1,
@@ -243,8 +245,8 @@ fn decisions(number: u64) -> Vec<serde_json::Value> {
         identity_seed: 7,
     })
     .unwrap();
-    for id in 0..3 {
-        routing.set_worker(Micros(0), WorkerFacts::new(cairn_index::WorkerId(id), "p"));
+    for id in (0..3).map(cairn_index::WorkerId) {
+        routing.handle_worker(Micros(0), id, WorkerEvent::Facts(WorkerFacts::new(id, "p")));
     }
     let request = RequestFacts {
         pool: "p",
@@ -259,10 +261,11 @@ fn decisions(number: u64) -> Vec<serde_json::Value> {
     let mut made = Vec::new();
     for at in 0..number {
         let now = Micros::from_ms(at);
-        let choice = routing.decide(now, &request, &reuse).unwrap();
         // The reservations are never released, so that the records contain every term of the cost model.
-        let _reservation = routing.reserve(now, &choice, &request).unwrap();
-        made.push(serde_json::to_value(routing.record(now, &choice, &request)).unwrap());
+        let Action::Send(sent) = routing.handle_request(now, &request, &reuse, RequestEvent::Light) else {
+            panic!("no worker was chosen")
+        };
+        made.push(serde_json::to_value(routing.status(now).record(&sent.decision, &request)).unwrap());
     }
     made
 }

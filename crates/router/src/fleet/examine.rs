@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_index::EngineType;
-use cairn_routing::{Ending, Examination, Liveness};
+use cairn_index::{EngineType, WorkerId};
+use cairn_routing::{Ending, Examination, Liveness, WorkerEvent};
 use http::StatusCode;
 use tokio::task::JoinSet;
 
 use super::Fleet;
-use crate::fleet::cluster::Cluster;
 use crate::fleet::edits::Edit;
 use crate::fleet::engines::Engine;
 use crate::fleet::own_requests::{NoResponse, get};
@@ -18,8 +17,8 @@ use crate::fleet::trial::{Trial, USAGE};
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::proxy::upstream::Upstream;
 
-/// Time between two looks while examinations are pending.
-const INTERVAL: Duration = Duration::from_millis(10);
+/// Time for which aborted requests share the finding that their engine lives on.
+const SURVIVAL_KNOWN_FOR: Duration = Duration::from_millis(50);
 /// Time for a check. An engine that takes longer is busy or frozen, which its health checks find out.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time for a test, which waits in the engine's queue.
@@ -28,37 +27,42 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after its aborts within which an engine that shuts down stops its scheduler.
 const SHUTDOWN_SHOWS_WITHIN: Duration = Duration::from_millis(250);
 
-/// Makes the examinations that the routing core wants, for as long as the router runs.
-pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstream: Upstream) {
-    let mut tasks = JoinSet::new();
-    loop {
-        while tasks.try_join_next().is_some() {}
-        let (fleet, due, has_more) = {
-            let mut core = routing.lock();
-            (cluster.fleet(), core.examinations(routing.now()), core.has_suspects())
-        };
+/// Makes the examinations that the routing core wants.
+pub(crate) struct Examiner {
+    routing: Arc<RoutingCore>,
+    upstream: Upstream,
+    tasks: JoinSet<()>,
+}
+
+impl Examiner {
+    pub(crate) fn new(routing: Arc<RoutingCore>, upstream: Upstream) -> Self {
+        Self {
+            routing,
+            upstream,
+            tasks: JoinSet::new(),
+        }
+    }
+
+    /// Begins those that are `due`.
+    pub(crate) fn examine(&mut self, fleet: &Fleet, due: Vec<(WorkerId, Examination)>) {
+        while self.tasks.try_join_next().is_some() {}
         for (id, examination) in due {
             let Some((_, worker)) = fleet.worker(id) else { continue };
-            let (worker, routing, upstream) = (worker.clone(), routing.clone(), upstream.clone());
-            tasks.spawn(async move {
+            let (worker, routing, upstream) = (worker.clone(), self.routing.clone(), self.upstream.clone());
+            self.tasks.spawn(async move {
                 match examination {
                     Examination::Check => {
                         let liveness = check(&worker.engine, &upstream).await;
-                        routing.lock().on_checked(routing.now(), id, liveness);
+                        routing.handle_worker(id, WorkerEvent::Checked(liveness));
                         // The other routers learn of a death with the next frame.
                         routing.want_frame();
                     }
                     Examination::Test => {
                         let ending = test(&worker, &upstream).await;
-                        routing.lock().on_tested(routing.now(), id, ending);
+                        routing.handle_worker(id, WorkerEvent::Tested(ending));
                     }
                 }
             });
-        }
-        drop(fleet);
-        match has_more {
-            true => tokio::time::sleep(INTERVAL).await,
-            false => routing.suspects_changed().await,
         }
     }
 }
@@ -83,7 +87,7 @@ pub(crate) async fn survives(fleet: &Fleet, engine: &Engine, upstream: &Upstream
         }
         check(engine, upstream).await != Liveness::Dead
     };
-    engine.survival.get(5 * INTERVAL, is_alive).await
+    engine.survival.get(SURVIVAL_KNOWN_FOR, is_alive).await
 }
 
 /// Two paths, because llm-d's sidecar answers the health check itself, and a dead vLLM still lists its models.

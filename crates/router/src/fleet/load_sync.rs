@@ -14,7 +14,7 @@ use cairn_proto::v1;
 use cairn_proto::v1::soft_client::SoftClient;
 use cairn_routing::{
     Counters, Death, Fingerprint, Harm, LoadReport, Micros, Phase, PoolQueue, RemoteReservation, RouterFrame,
-    RouterName, SpeculativePrefix, ViewState,
+    RouterName, Setting, SpeculativePrefix, ViewState, WorkerEvent,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -134,7 +134,7 @@ impl LoadSync {
             let frame = {
                 let mut routing = self.routing.lock();
                 // After the last reservation has ended, one frame without reservations informs the others.
-                repeat = routing.reservations() > 0;
+                repeat = routing.status().reservations() > 0;
                 routing.frame(self.routing.now())
             };
             repeat |= !frame.prefixes.is_empty() || !frame.deaths.is_empty() || !frame.queues.is_empty();
@@ -171,10 +171,11 @@ impl LoadSink for LoadSync {
                     let engine = &rank.engine;
                     self.metrics.savings.on_load_report(worker, &pool.name, &load);
                     engine.pause.report_asleep(load.asleep);
+                    let mut handle = |event: WorkerEvent<'_>| routing.handle_worker(now, worker, event);
                     if load.asleep {
-                        routing.forget_cache(worker);
+                        handle(WorkerEvent::CacheLost);
                     }
-                    routing.update_worker(worker, |facts| facts.asleep = engine.is_asleep());
+                    handle(WorkerEvent::Changed(&|facts| facts.asleep = engine.is_asleep()));
                     let report = LoadReport {
                         running: load.running,
                         waiting: load.waiting,
@@ -182,11 +183,17 @@ impl LoadSink for LoadSync {
                         age: Micros::from_ms(u64::from(load.age_ms)),
                         generated_tokens: load.generated_tokens,
                     };
-                    routing.on_load_report(now, worker, &report);
-                    routing.on_adapter_slots(worker, load.adapter_slots, &load.running_adapters);
+                    handle(WorkerEvent::Load(report));
+                    handle(WorkerEvent::AdapterSlots {
+                        slots: load.adapter_slots,
+                        running: &load.running_adapters,
+                    });
                     if let Some(tokens) = load.processed_tokens {
                         let kv_usage = load.kv_usage;
-                        routing.on_counters(now, worker, Counters { tokens, kv_usage }, report.age);
+                        handle(WorkerEvent::Counters {
+                            counters: Counters { tokens, kv_usage },
+                            age: report.age,
+                        });
                     }
                     if engine.report_run(load.max_model_len, load.processed_tokens.is_some()) {
                         engine.check_now();
@@ -201,7 +208,7 @@ impl LoadSink for LoadSync {
                     {
                         self.cluster.rebuild();
                     }
-                    routing.on_router_frame(now, &from_proto(frame));
+                    routing.handle_frame(now, &from_proto(frame));
                 }
                 Some(v1::soft_frame::Frame::Reused(_)) | None => {}
             }
@@ -210,7 +217,7 @@ impl LoadSink for LoadSync {
 
     fn on_view_state(&self, state: ViewState) {
         tracing::info!(?state, "the state of the view changed");
-        self.routing.lock().set_view(state);
+        self.routing.configure(Setting::View(state));
     }
 }
 

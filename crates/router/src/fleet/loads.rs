@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_index::EngineType;
-use cairn_routing::LoadReport;
+use cairn_routing::{LoadReport, WorkerEvent};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
@@ -46,15 +46,8 @@ pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstre
                 let load_of = read(&engine, &upstream, TIMEOUT).await;
                 for worker in ranks {
                     if let Some(report) = load_of(&worker) {
-                        let (mut core, now) = (routing.lock(), routing.now());
-                        core.on_load_report(
-                            now,
-                            worker.id,
-                            &LoadReport {
-                                age: now.since(asked),
-                                ..report
-                            },
-                        );
+                        let age = routing.now().since(asked);
+                        routing.handle_worker(worker.id, WorkerEvent::Load(LoadReport { age, ..report }));
                     }
                 }
                 engine.tag

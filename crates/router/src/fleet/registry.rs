@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cairn_index::{Command, IndexState, LogIndex, Registry, SourceSpec, Tier, WorkerId, codec};
-use cairn_routing::{Routing, WorkerFacts};
+use cairn_routing::{Routing, Setting, WorkerEvent, WorkerFacts};
 use tokio::task::JoinSet;
 
 use crate::config::Config;
@@ -120,18 +120,19 @@ fn update_routing(
             .is_none_or(|before| before.source == worker.source)
     };
     let removed: Vec<WorkerId> = routing
+        .status(now)
         .workers()
         .map(|facts| facts.worker)
         .filter(|id| !fleet.worker(*id).is_some_and(|(_, worker)| is_same(worker)))
         .collect();
     for id in removed {
-        routing.remove_worker(now, id);
+        routing.handle_worker(now, id, WorkerEvent::Removed);
         incarnations.remove(&id);
     }
     for (pool, worker) in fleet.workers() {
         // Sleep clears an engine's cache, and a pause may. Without events, nothing would show that it hasn't.
         if worker.engine.is_asleep() && (worker.engine.pause.age().is_none() || !worker.source.is_empty()) {
-            routing.forget_cache(worker.id);
+            routing.handle_worker(now, worker.id, WorkerEvent::CacheLost);
         }
         if !worker
             .engine
@@ -144,12 +145,13 @@ fn update_routing(
         if !worker.engine.exchanges_kv.swap(pool.exchanges_kv(), Ordering::Relaxed) && pool.exchanges_kv() {
             worker.engine.check_now();
         }
-        routing.set_worker(now, facts(pool, worker, with_tiers.contains(&pool.name)));
+        let facts = facts(pool, worker, with_tiers.contains(&pool.name));
+        routing.handle_worker(now, worker.id, WorkerEvent::Facts(facts));
         let Some(before) = incarnations.insert(worker.id, worker.clone()) else {
             continue;
         };
         if before.incarnation != worker.incarnation {
-            routing.forget_cache(worker.id);
+            routing.handle_worker(now, worker.id, WorkerEvent::CacheLost);
             worker.engine.restarted();
         } else if before.spec.adapters != worker.spec.adapters {
             worker.engine.check_now();
@@ -158,7 +160,7 @@ fn update_routing(
     for pool in &fleet.pools {
         let set = pool_policy(&parts.config, pool).and_then(|policy| {
             routing
-                .set_pool_policy(&pool.name, Some(policy))
+                .configure(Setting::PoolPolicy(&pool.name, Some(policy)))
                 .map_err(|e| e.to_string())
         });
         if let Err(reason) = set {

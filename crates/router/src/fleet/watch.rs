@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_index::{EngineType, WorkerId};
-use cairn_routing::{Counters, Ending, Failure, Inquiry, Micros, Probed, WATCH_INTERVAL};
+use cairn_routing::{Counters, Ending, Failure, Inquiry, Micros, Probed, WATCH_INTERVAL, WorkerEvent};
 use tokio::task::JoinSet;
 
 use crate::body::Endpoint;
+use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::engines::Health;
 use crate::fleet::own_requests::get;
@@ -31,56 +32,71 @@ const TOKENS: [&str; 3] = [
 /// Metrics with the used part of the KV cache.
 pub(super) const USAGE: [&str; 2] = ["vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc"];
 
-/// Answers the inquiries of the routing core for as long as the router runs.
-pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstream: Upstream) {
-    // Each task returns the worker whose counters it has read.
-    let mut tasks: JoinSet<Option<WorkerId>> = JoinSet::new();
-    let (mut reading, mut seqs) = (HashSet::new(), HashMap::new());
-    loop {
-        tokio::time::sleep(Duration::from_micros(WATCH_INTERVAL.0)).await;
-        while let Some(done) = tasks.try_join_next() {
-            done.ok().flatten().map(|worker| reading.remove(&worker));
+/// Answers the inquiries of the routing core.
+pub(crate) struct Inquirer {
+    cluster: Arc<Cluster>,
+    routing: Arc<RoutingCore>,
+    upstream: Upstream,
+    /// Each task returns the worker whose counters it has read.
+    tasks: JoinSet<Option<WorkerId>>,
+    reading: HashSet<WorkerId>,
+    /// The results of [`event_seq`] in the last round.
+    seqs: HashMap<WorkerId, Option<u64>>,
+}
+
+impl Inquirer {
+    pub(crate) fn new(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstream: Upstream) -> Self {
+        Self {
+            cluster,
+            routing,
+            upstream,
+            tasks: JoinSet::new(),
+            reading: HashSet::new(),
+            seqs: HashMap::new(),
         }
-        let (fleet, inquiries) = {
-            let mut core = routing.lock();
-            (cluster.fleet(), core.inquiries(routing.now()))
-        };
-        routing.review_suspects();
-        let before = std::mem::take(&mut seqs);
+    }
+
+    /// Begins one round.
+    pub(crate) fn inquire(&mut self, fleet: &Fleet, inquiries: Vec<(WorkerId, Inquiry)>) {
+        while let Some(done) = self.tasks.try_join_next() {
+            done.ok().flatten().map(|worker| self.reading.remove(&worker));
+        }
+        let before = std::mem::take(&mut self.seqs);
         for (id, inquiry) in inquiries {
             let Some((_, worker)) = fleet.worker(id) else { continue };
-            let (worker, routing, upstream) = (worker.clone(), routing.clone(), upstream.clone());
+            let (worker, routing, upstream) = (worker.clone(), self.routing.clone(), self.upstream.clone());
             match inquiry {
                 Inquiry::Events => {
-                    let seq = event_seq(&cluster, id);
+                    let seq = event_seq(&self.cluster, id);
                     if before.get(&id).is_some_and(|before| *before != seq) {
-                        routing.lock().on_progress(routing.now(), id);
+                        routing.handle_worker(id, WorkerEvent::Progress);
                     }
-                    seqs.insert(id, seq);
+                    self.seqs.insert(id, seq);
                 }
-                Inquiry::Counters if has_agent(&worker, &routing) || !reading.insert(id) => {}
-                Inquiry::Counters => drop(tasks.spawn(async move {
+                Inquiry::Counters if has_agent(&worker, &routing) || !self.reading.insert(id) => {}
+                Inquiry::Counters => drop(self.tasks.spawn(async move {
                     if let Some(counters) = read_counters(&worker, &upstream).await {
-                        routing.lock().on_counters(routing.now(), id, counters, Micros(0));
+                        let age = Micros(0);
+                        routing.handle_worker(id, WorkerEvent::Counters { counters, age });
                     }
                     Some(id)
                 })),
-                Inquiry::Probe => drop(tasks.spawn(async move {
+                Inquiry::Probe => drop(self.tasks.spawn(async move {
                     let probed = probe(&worker, &upstream).await;
-                    routing.lock().on_probed(routing.now(), id, probed);
+                    routing.handle_worker(id, WorkerEvent::Probed(probed));
                     None
                 })),
             }
         }
         for (_, worker) in fleet.workers().filter(|(_, w)| w.engine.health() == Health::Unhealthy) {
-            let serves = routing.lock().condition(routing.now(), worker.id).serves;
+            let serves = self.routing.lock().status().condition(worker.id).serves;
             worker.engine.set_serves(serves);
         }
     }
 }
 
 fn has_agent(worker: &Worker, routing: &RoutingCore) -> bool {
-    worker.engine.agent_counts_tokens() && routing.lock().load(routing.now(), worker.id).report_age.is_some()
+    worker.engine.agent_counts_tokens() && routing.lock().status().load(worker.id).report_age.is_some()
 }
 
 /// The number of the last batch of changes that the index has from a worker.

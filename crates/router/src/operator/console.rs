@@ -48,7 +48,7 @@ pub(crate) async fn watch(operator: Arc<Operator>) {
     loop {
         ticks.tick().await;
         let recent = &operator.recent;
-        let condition = |worker| operator.routing.lock().condition(operator.routing.now(), worker);
+        let condition = |worker| operator.routing.lock().status().condition(worker);
         recent.events.observe(now_ms(), &operator.cluster.fleet(), condition);
         operator.metrics.savings.remember(Instant::now());
         if sampled.elapsed() >= STEP {
@@ -111,7 +111,7 @@ fn fleet(operator: &Operator) -> Bytes {
 /// The most reused prefixes. Keys are derived from prompts, so only as much of a key is shown as distinguishes prefixes.
 fn prefixes(operator: &Operator, limit: usize) -> Value {
     let fleet = operator.cluster.fleet();
-    let reused = operator.routing.lock().most_reused_prefixes(limit);
+    let reused = operator.routing.lock().status().most_reused_prefixes(limit);
     let rows: Vec<Value> = reused
         .iter()
         .map(|prefix| {

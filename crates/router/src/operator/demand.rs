@@ -127,7 +127,7 @@ pub(crate) fn update_gauges(operator: &Operator) {
         }
         metrics.bytes.get_or_create(&pool).set(demand.bytes as i64);
         metrics.saturation.get_or_create(&pool).set(demand.saturation());
-        let accuracy = operator.routing.lock().accuracy(name);
+        let accuracy = operator.routing.lock().status().accuracy(name);
         for (time, errors) in [
             ("first_token", accuracy.first_token),
             ("output_token", accuracy.output_token),
@@ -169,7 +169,7 @@ pub(crate) fn least_used(operator: &Operator) -> Vec<PoolEngine> {
     let least = |pool: &Pool| {
         let (routing, mut used) = (operator.routing.lock(), BTreeMap::<&str, u64>::new());
         for worker in pool.workers.iter().filter(|worker| !worker.draining) {
-            *used.entry(&worker.engine.url).or_default() += routing.cache_in_use(operator.routing.now(), worker.id);
+            *used.entry(&worker.engine.url).or_default() += routing.status().cache_in_use(worker.id);
         }
         let has_choice = used.len() > 1 && used.values().any(|tokens| *tokens > 0);
         let (url, _) = used

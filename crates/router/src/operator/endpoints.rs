@@ -243,7 +243,6 @@ fn explain_options(query: &str) -> Result<ExplainOptions, ApiError> {
 /// The state of the router, its view, its pools and its workers.
 pub(crate) fn status(operator: &Operator) -> Value {
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
-    let now = operator.routing.now();
     // Read together, because `cairn doctor` compares the digest with those of index nodes at the same log entry.
     let (applied_seqs, applied, digest) = {
         let index = view.index();
@@ -251,20 +250,21 @@ pub(crate) fn status(operator: &Operator) -> Value {
         let seqs: HashMap<String, u64> = sources.map(|source| (source.name.clone(), source.seq.0)).collect();
         (seqs, view.applied(), index.digest().0)
     };
-    let routing = operator.routing.lock();
+    let locked = operator.routing.lock();
+    let routing = locked.status();
     let workers: Vec<Value> = fleet
         .workers()
         .map(|(pool, worker)| {
-            let load = routing.load(now, worker.id);
+            let load = routing.load(worker.id);
             let health = match worker.engine.health() {
                 Health::Healthy => "healthy",
                 Health::Unhealthy => "unhealthy",
                 Health::Unknown => "unknown",
             };
             let breaker = routing
-                .breaker(now, worker.id)
+                .breaker(worker.id)
                 .map(|state| format!("{state:?}").to_lowercase());
-            let condition = routing.condition(now, worker.id);
+            let condition = routing.condition(worker.id);
             let ineligible_reason = match (health, worker.draining, breaker.as_deref()) {
                 _ if worker.engine.refuses_key() && !pool.is_known() => Some("api key missing"),
                 ("healthy", false, _) if worker.engine.is_asleep() => Some("asleep"),
@@ -304,7 +304,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
         })
         .collect();
     let reservations = routing.reservations();
-    drop(routing);
+    drop(locked);
     let pools: Vec<Value> = fleet
         .pools
         .iter()

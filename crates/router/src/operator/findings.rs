@@ -125,11 +125,12 @@ fn find(operator: &Operator) -> Vec<Finding> {
             };
             findings.add(WARNING, "queue", problem, &change);
         }
-        let (routing, now) = (operator.routing.lock(), operator.routing.now());
+        let locked = operator.routing.lock();
+        let routing = locked.status();
         of_model(routing.accuracy(&pool.name), &mut findings);
-        let of = |worker: &Worker| (routing.condition(now, worker.id), routing.prediction_error(worker.id));
+        let of = |worker: &Worker| (routing.condition(worker.id), routing.prediction_error(worker.id));
         let states: Vec<_> = pool.workers.iter().map(of).collect();
-        drop(routing);
+        drop(locked);
         let is_paused = is_training
             && states.iter().any(|(own, _)| own.stalled.is_some())
             && !states.iter().any(|(own, _)| own.serves && own.stalled.is_none());

@@ -13,7 +13,8 @@ const SAMPLE_ROWS_MAX: usize = 32;
 const ROWS_MAX: usize = 1_000;
 
 fn tallies(operator: &Operator) -> Tallies {
-    let routing = operator.routing.lock();
+    let locked = operator.routing.lock();
+    let routing = locked.status();
     operator
         .waiting_room
         .register

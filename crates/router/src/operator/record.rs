@@ -134,15 +134,15 @@ async fn in_flight(operator: &Operator, recording: &Recording) -> Option<(u64, u
         .filter(|worker| worker.engine.serves())
         .collect();
     if workers.iter().all(|worker| !worker.source.is_empty()) {
-        let (routing, now) = (operator.routing.lock(), operator.routing.now());
-        let loads = workers.iter().map(|worker| routing.load(now, worker.id));
+        let routing = operator.routing.lock();
+        let loads = workers.iter().map(|worker| routing.status().load(worker.id));
         return Some(loads.fold((0, 0), |(own, all), load| {
             (own + u64::from(load.own.requests), all + u64::from(load.in_flight()))
         }));
     }
     let worker = workers[rand::random_range(0..workers.len())];
     let report = loads::read(&worker.engine, &operator.upstream, LOAD_TIMEOUT).await(worker)?;
-    let own = operator.routing.lock().load(operator.routing.now(), worker.id).own;
+    let own = operator.routing.lock().status().load(worker.id).own;
     Some((
         own.requests.into(),
         u64::from(report.running) + u64::from(report.waiting),
@@ -165,7 +165,8 @@ fn engines(
         adapter: "",
         salt: "",
     };
-    let routing = operator.routing.lock();
+    let locked = operator.routing.lock();
+    let routing = locked.status();
     let serves =
         |facts: &&WorkerFacts| pools.contains(&facts.pool) && facts.healthy && !facts.draining && !facts.asleep;
     let workers: Vec<&WorkerFacts> = routing.workers().filter(serves).collect();

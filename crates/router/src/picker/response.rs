@@ -6,7 +6,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use cairn_index::WorkerId;
-use cairn_routing::{Attempts, End, Ending, Failure, Observed, Plan};
+use cairn_routing::{End, Ending, Failure, Observed, Plan};
 use http::{HeaderMap, StatusCode, header};
 use tonic::Status;
 
@@ -185,10 +185,7 @@ fn responder(
         .served_by(|| worker.map_or_else(|| served.to_string(), |worker| worker.name()));
     // The work of a response that isn't streamed is over, and that of a split is unknown.
     let worker = worker.filter(|_| request.parsed.streamed && !is_split)?.id;
-    let mut attempts = Attempts::default();
-    let ids = fleet.workers().map(|(_, other)| other.id);
-    attempts.excluded.extend(ids.filter(|id| *id != worker));
-    *chosen = front.proxy.chooser.choose_again(fleet, request, &attempts, exchange)?;
+    *chosen = front.proxy.chooser.follow_gateway(fleet, request, worker, exchange)?;
     // The prefill began earlier, so its time says nothing about the worker's speed.
     chosen.reservation.assume_first_token();
     Some(chosen.choice.answering_worker())

@@ -1,10 +1,12 @@
 //! Chooses and reserves the workers of each attempt, and records the decision.
 
+pub(crate) mod decision;
 pub(crate) mod decisions;
 pub(crate) mod explain;
 mod kv_source;
 pub(crate) mod origin;
 pub(crate) mod policies;
+pub(crate) mod reservation;
 pub(crate) mod routing_core;
 
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use cairn_index::{WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Attempts, CandidateTerms, Choice, Claim, DecisionRecord, Ending, Failure, KeySource, PolicyConfig, Retry,
+    Attempts, CandidateTerms, Choice, DecisionRecord, Ending, Failure, KeySource, PolicyConfig, RequestEvent, Retry,
     WaitReason,
 };
 
@@ -27,16 +29,16 @@ use crate::pipeline::prepare::Prepared;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::track::Exchange;
 use crate::tokenize::Degraded;
+use decision::{Decided, Decision, Explained, Unsent};
 use decisions::{PastDecision, RecentDecisions};
 use explain::Misses;
 use kv_source::KvSource;
 use origin::Origin;
-use routing_core::{Decided, Decision, Explained, Reservation, RoutingCore, Step};
+use reservation::Reservation;
+use routing_core::RoutingCore;
 
 /// Maximum number of candidates that are recorded as events of a `select_worker` span.
 const SPAN_CANDIDATES_MAX: usize = 8;
-/// Time between two looks while a retry waits for the check of an engine.
-const CHECK_POLL: Duration = Duration::from_millis(10);
 
 /// The stage that chooses workers.
 pub(crate) struct Chooser {
@@ -74,6 +76,22 @@ impl Waited {
     }
 }
 
+/// Why a request needs a further attempt.
+#[derive(Clone, Copy)]
+pub(crate) enum Cause {
+    /// The last one has failed before the response began.
+    Failure(Failure),
+    /// The engine has refused it, and the router has removed the reason.
+    Correction,
+    /// Its stream goes on at another engine.
+    BrokenStream,
+}
+
+/// The span of a request's lookup in the view.
+pub(crate) fn overlap_span(request: &RoutingRequest) -> tracing::Span {
+    tracing::info_span!("overlap", blocks = request.keys.len())
+}
+
 /// The span of a decision.
 pub(crate) fn decision_span() -> tracing::Span {
     tracing::info_span!(
@@ -89,52 +107,100 @@ pub(crate) fn decision_span() -> tracing::Span {
 }
 
 impl Chooser {
-    /// Chooses and reserves the workers for a request's next attempt, or lets it wait.
+    /// Chooses and reserves the workers for a request's next attempt, or lets it wait. `span` is that of the lookup in the view.
     pub(crate) fn decide(
         &self,
         routing: &RoutingRequest,
         endpoint: Endpoint,
-        excluded: &[WorkerId],
-        step: Step<'_>,
-    ) -> Result<Decided, ApiError> {
+        event: RequestEvent<'_>,
+        span: tracing::Span,
+    ) -> Result<Decided, Unsent> {
         let started = Instant::now();
-        // The queue's own task belongs to no trace.
-        let span = match step {
-            Step::Offer(_) | Step::AtOnce => tracing::info_span!("overlap", blocks = routing.keys.len()),
-            Step::Examine(_) => tracing::Span::none(),
-        };
         let overlaps = span.in_scope(|| routing.overlap(self.cluster.view()));
         drop(span);
-        let (facts, source) = (routing.facts(excluded), kv_source(routing, endpoint, &overlaps));
-        let decided = match &source {
-            None => self.routing.decide(started, &facts, overlaps.as_slice(), step),
-            Some(source) => self.routing.decide(started, &facts, &source.reuse(&overlaps), step),
+        let (facts, source) = (
+            routing.facts(&routing.unsuitable),
+            kv_source(routing, endpoint, &overlaps),
+        );
+        let mut decided = match &source {
+            None => self.routing.decide(started, &facts, overlaps.as_slice(), event)?,
+            Some(source) => self.routing.decide(started, &facts, &source.reuse(&overlaps), event)?,
         };
-        let mut decided = decided.map_err(|error| error.of_pool(&routing.pool.name))?;
         if let (Decided::Goes(decision), Some(source)) = (&mut decided, source) {
             decision.kv_transfer_params = source.params(&decision.choice);
         }
         Ok(decided)
     }
 
-    /// Chooses the workers for a retry. `fleet` is the one that the request is up to date with.
-    pub(crate) fn choose_again(
+    /// Chooses the workers for a further attempt. After [`Chooser::failed`], that may take a check of the request's engines.
+    /// `fleet` is the one that the request is up to date with.
+    pub(crate) async fn retry(
         &self,
         fleet: Arc<Fleet>,
         request: &Prepared,
-        attempts: &Attempts,
+        attempts: &mut Attempts,
+        cause: Cause,
+        exchange: &mut Exchange,
+    ) -> Result<Chosen, Unsent> {
+        let (span, routing, claim) = (decision_span(), &request.routing, request.parsed.claim);
+        // A trace shows only the first lookup.
+        let mut lookup = Some(span.in_scope(|| overlap_span(routing)));
+        loop {
+            let event = match cause {
+                Cause::Failure(_) | Cause::Correction => RequestEvent::Retry { claim, attempts },
+                Cause::BrokenStream => RequestEvent::Continue { claim, attempts },
+            };
+            let lookup = lookup.take().unwrap_or_else(tracing::Span::none);
+            let decision = match self.decide(routing, request.parsed.endpoint, event, lookup) {
+                Ok(Decided::Goes(decision)) => decision,
+                Ok(Decided::Waits(..)) => unreachable!("a retry never waits in the queue"),
+                Err(Unsent::Later(time)) => {
+                    tokio::time::sleep(time).await;
+                    continue;
+                }
+                Err(unsent) => {
+                    if let Unsent::GivenUp(retry) = unsent {
+                        self.count_retry(Some(retry), cause);
+                    }
+                    return Err(unsent);
+                }
+            };
+            self.count_retry(decision.retry, cause);
+            return Ok(self.adopt(fleet, request, decision, None, exchange, &span));
+        }
+    }
+
+    /// Reserves the `worker` to which a gateway has sent a request, instead of the chosen one.
+    pub(crate) fn follow_gateway(
+        &self,
+        fleet: Arc<Fleet>,
+        request: &Prepared,
+        worker: WorkerId,
         exchange: &mut Exchange,
     ) -> Option<Chosen> {
-        let span = decision_span();
-        let excluded = excluded(request, attempts);
-        let step = Step::Offer(Claim {
-            is_retry: true,
-            ..request.parsed.claim
-        });
-        match span.in_scope(|| self.decide(&request.routing, request.parsed.endpoint, &excluded, step)) {
+        let (span, routing, claim) = (decision_span(), &request.routing, request.parsed.claim);
+        let (attempts, ids) = (&mut Attempts::default(), fleet.workers().map(|(_, other)| other.id));
+        attempts.excluded.extend(ids.filter(|id| *id != worker));
+        let (event, lookup) = (
+            RequestEvent::Retry { claim, attempts },
+            span.in_scope(|| overlap_span(routing)),
+        );
+        match self.decide(routing, request.parsed.endpoint, event, lookup) {
             Ok(Decided::Goes(decision)) => Some(self.adopt(fleet, request, decision, None, exchange, &span)),
             Ok(Decided::Waits(..)) | Err(_) => None,
         }
+    }
+
+    fn count_retry(&self, retry: Option<Retry>, cause: Cause) {
+        let (Some(retry), Cause::Failure(failure)) = (retry, cause) else {
+            return;
+        };
+        let reason = match (retry, failure) {
+            (Retry::FromBudget, _) | (Retry::Free, Failure::Overloaded { .. } | Failure::Stalled) => failure.as_str(),
+            (Retry::NoBudget, _) => "no_budget",
+            (Retry::Free | Retry::Later | Retry::LimitReached | Retry::NoWorker | Retry::Quarantined, _) => return,
+        };
+        self.metrics.retries.get_or_create(&Reason { reason }).inc();
     }
 
     /// Records a decision, whose span is `span`.
@@ -191,7 +257,7 @@ impl Chooser {
 
     /// Like [`Chooser::failed`], for an attempt whose reservation is released.
     pub(crate) fn exclude(&self, fleet: &Fleet, worker: WorkerId, failure: Failure, attempts: &mut Attempts) {
-        attempts.excluded.push(worker);
+        attempts.record(worker, failure);
         let Some((_, worker)) = fleet.worker(worker) else {
             return;
         };
@@ -215,40 +281,6 @@ impl Chooser {
                     .extend(workers.filter(|other| is_short(other)).map(|other| other.id));
             }
             Failure::Errored | Failure::Empty | Failure::Overloaded { .. } | Failure::Stalled | Failure::Paused => {}
-        }
-    }
-
-    /// Whether a request has a better worker than a stalled one.
-    pub(crate) fn may_move(&self, request: &Prepared, from: WorkerId, attempts: &Attempts) -> bool {
-        let excluded = excluded(request, attempts);
-        self.routing
-            .lock()
-            .may_move(self.routing.now(), &request.routing.facts(&excluded), from, attempts)
-    }
-
-    /// Whether a request gets another attempt after [`Chooser::failed`]. That may take a check of its engines.
-    pub(crate) async fn retry(
-        &self,
-        request: &Prepared,
-        failed: (WorkerId, Failure),
-        attempts: &mut Attempts,
-    ) -> Retry {
-        let excluded = excluded(request, attempts);
-        loop {
-            let retry = self.routing.retry(&request.routing.facts(&excluded), failed, attempts);
-            let reason = match (retry, failed.1) {
-                (Retry::Later, _) => {
-                    tokio::time::sleep(CHECK_POLL).await;
-                    continue;
-                }
-                (Retry::FromBudget, _) | (Retry::Free, Failure::Overloaded { .. } | Failure::Stalled) => {
-                    failed.1.as_str()
-                }
-                (Retry::NoBudget, _) => "no_budget",
-                (Retry::Free | Retry::LimitReached | Retry::NoWorker | Retry::Quarantined, _) => return retry,
-            };
-            self.metrics.retries.get_or_create(&Reason { reason }).inc();
-            return retry;
         }
     }
 
@@ -329,11 +361,6 @@ impl Chooser {
 /// The engine from which others can read blocks of the request. Blocks of one variant are of no use to another.
 fn kv_source<'a>(routing: &'a RoutingRequest, endpoint: Endpoint, overlaps: &[WorkerOverlap]) -> Option<KvSource<'a>> {
     KvSource::find(&routing.pool, endpoint, overlaps).filter(|_| routing.variants.is_empty())
-}
-
-/// The workers that must not get a request's next attempt.
-fn excluded(request: &Prepared, attempts: &Attempts) -> Vec<WorkerId> {
-    [&request.routing.unsuitable[..], &attempts.excluded].concat()
 }
 
 /// Name of the worker that will send the response; empty if it was just removed.

@@ -6,29 +6,25 @@ pub(crate) mod target_headers;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use cairn_routing::{DISPATCH_INTERVAL, QueueId, WaitReason};
+use cairn_routing::{QueueId, RequestEvent, WaitReason, Waiting};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
 use crate::body::Endpoint;
 use crate::error::ApiError;
+use crate::fleet::Fleet;
 use crate::pipeline::aborts::Rollout;
 use crate::pipeline::choose::Chooser;
-use crate::pipeline::choose::routing_core::{Decided, Decision, Step};
+use crate::pipeline::choose::decision::{Decided, Decision};
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::wanted::Wanted;
-
-/// Number of decisions after which other tasks get the thread.
-const DECISIONS_PER_TURN: usize = 64;
 
 /// The waiting requests of a router.
 pub(crate) struct Queue {
     chooser: Arc<Chooser>,
     waiters: Mutex<HashMap<QueueId, Waiter>>,
-    added: Notify,
 }
 
 struct Waiter {
@@ -53,7 +49,6 @@ impl Queue {
         Self {
             chooser,
             waiters: Mutex::default(),
-            added: Notify::new(),
         }
     }
 
@@ -75,7 +70,7 @@ impl Queue {
             reply: sender,
         };
         self.waiters.lock().insert(id, waiter);
-        self.added.notify_one();
+        self.chooser.routing.wake_driver();
         Place {
             queue: Arc::clone(self),
             id,
@@ -84,48 +79,31 @@ impl Queue {
         }
     }
 
-    /// Lets requests go when it is their turn, for as long as the router runs.
-    pub(crate) async fn run(self: Arc<Self>) {
-        loop {
-            if self.waiters.lock().is_empty() {
-                self.added.notified().await;
-            }
-            if (0..DECISIONS_PER_TURN).all(|_| self.examine_next().is_some()) {
-                tokio::task::yield_now().await;
-                continue;
-            }
-            // The other routers take turns with this one, and count its waiting requests.
-            self.chooser.routing.want_frame();
-            tokio::select! {
-                () = self.added.notified() => {}
-                () = self.chooser.routing.room_changed() => {}
-                () = tokio::time::sleep(Duration::from_micros(DISPATCH_INTERVAL.0)) => {}
-            }
-        }
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiters.lock().is_empty()
     }
 
-    /// `None` if no request has its turn. One that is just joining has it after that.
-    fn examine_next(&self) -> Option<()> {
-        let routing = &self.chooser.routing;
-        let waiting = routing.lock().next_waiting(routing.now())?;
-        let id = waiting.id;
+    /// Has the routing core decide about a request that has its turn. `None` if it hasn't joined yet, or has just left.
+    pub(crate) fn give_turn(&self, waiting: &Waiting, fleet: &Fleet) -> Option<()> {
+        let (id, routing) = (waiting.id, &self.chooser.routing);
         let (request, endpoint, rollout) = self.waiters.lock().get_mut(&id).map(|waiter| {
-            let fleet = self.chooser.cluster.fleet();
-            waiter.wanted.refresh(Arc::make_mut(&mut waiter.request), &fleet);
+            waiter.wanted.refresh(Arc::make_mut(&mut waiter.request), fleet);
             (waiter.request.clone(), waiter.endpoint, waiter.rollout.clone())
         })?;
-        if rollout.is_some_and(|rollout| rollout.is_held(&request.pool.name)) {
-            return None;
+        if rollout.is_some_and(|rollout| rollout.is_aborted(&request.pool.name)) {
+            // Its own task is about to answer it.
+            routing.lock().withdraw(routing.now(), id);
+            return Some(());
         }
-        let decided = self
-            .chooser
-            .decide(&request, endpoint, &request.unsuitable, Step::Examine(&waiting));
+        // The driver belongs to no trace.
+        let (event, span) = (RequestEvent::Turn(waiting), tracing::Span::none());
+        let decided = self.chooser.decide(&request, endpoint, event, span);
         let mut waiters = self.waiters.lock();
         let result = match decided {
             Ok(Decided::Waits(_, WaitReason::Busy)) => return Some(()),
             Ok(Decided::Waits(_, reason)) => return waiters.get_mut(&id).map(|waiter| waiter.reason = reason),
             Ok(Decided::Goes(decision)) => Ok(decision),
-            Err(error) => Err(error),
+            Err(unsent) => Err(unsent.error(&request.pool.name)),
         };
         if let Some(waiter) = waiters.remove(&id) {
             // If the client has just left, the decision is dropped with its reservation.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use cairn_routing::{Claim, Exit, Micros, Refusal, WaitReason};
+use cairn_routing::{Claim, Exit, Micros, Refusal, RequestEvent, Setting, WaitReason};
 use http::StatusCode;
 
 use crate::body::Endpoint;
@@ -17,8 +17,8 @@ use crate::metrics::exits::Left;
 use crate::pipeline::aborts::Aborts;
 use crate::pipeline::aborts::answer::aborted;
 use crate::pipeline::admit::body_memory::HeldBody;
-use crate::pipeline::choose::routing_core::{Decided, Step, refused};
-use crate::pipeline::choose::{Chooser, Chosen, Waited, decision_span};
+use crate::pipeline::choose::decision::{Decided, refused};
+use crate::pipeline::choose::{Chooser, Chosen, Waited, decision_span, overlap_span};
 use crate::pipeline::prepare::{ExplainOptions, Parsed, Prepared, Preparer, Received, RequestHead};
 use crate::pipeline::queue::{Place, Queue, claim, settings};
 use crate::pipeline::track::Exchange;
@@ -106,7 +106,7 @@ impl WaitingRoom {
 
     /// Ends all waits, because the router stops. Requests go to engines if there are any, else their clients ask another router.
     pub(crate) fn stop(&self) {
-        self.chooser.routing.lock().set_queue(None);
+        self.chooser.routing.configure(Setting::Queue(None));
         self.is_stopping.store(true, Ordering::Release);
     }
 
@@ -267,7 +267,7 @@ impl WaitingRoom {
         let due = self.engine_due(claim, request.head.received.elapsed(), no_engine(pool));
         let Some(due) = due
             .ok()
-            .filter(|_| !self.chooser.routing.lock().has_usable_worker(pool))
+            .filter(|_| !self.chooser.routing.lock().status().has_usable_worker(pool))
         else {
             return false;
         };
@@ -324,7 +324,7 @@ impl WaitingRoom {
             .checked_duration_since(Instant::now())
             .ok_or_else(|| no_engine(pool))?;
         tokio::time::sleep(rest.min(POLL_INTERVAL)).await;
-        Ok(self.chooser.routing.lock().has_usable_worker(pool))
+        Ok(self.chooser.routing.lock().status().has_usable_worker(pool))
     }
 
     /// Has a request judged by its targets. Only the first call for a request with a target counts.
@@ -355,9 +355,6 @@ impl WaitingRoom {
             Ok(request) => request,
             Err(failed) => return Offered::Failed(failed.0, failed.1),
         };
-        if waited.is_none() {
-            self.chooser.routing.count_request();
-        }
         exchange.journal.prompt_tokens(request.routing.prompt_tokens);
         let fleet = match self.preparer.refresh(&mut request, &mut exchange.journal).await {
             Ok(fleet) => fleet,
@@ -369,16 +366,17 @@ impl WaitingRoom {
         request.routing.ignores_pause = is_light && self.aborts.is_some();
         let (head, routing, parsed, span) = (&request.head, &request.routing, &request.parsed, decision_span());
         self.time(exchange, &routing.pool.name, head, parsed);
-        let step = match is_light {
-            true => Step::AtOnce,
-            false => Step::Offer(Claim {
+        let event = match is_light {
+            true => RequestEvent::Light,
+            false => RequestEvent::Arrived(Claim {
                 waited: waited.map_or(Micros(0), Waited::micros),
                 is_unrecognised: routing.degraded == Some(crate::tokenize::Degraded::Budget),
                 ..parsed.claim
             }),
         };
         let received = head.received;
-        let offered = match span.in_scope(|| self.chooser.decide(routing, parsed.endpoint, &routing.unsuitable, step)) {
+        let lookup = span.in_scope(|| overlap_span(routing));
+        let offered = match span.in_scope(|| self.chooser.decide(routing, parsed.endpoint, event, lookup)) {
             Ok(Decided::Goes(decision)) => {
                 let chosen = self.chooser.adopt(fleet, &request, decision, waited, exchange, &span);
                 Offered::Chosen(request, chosen)
@@ -387,7 +385,8 @@ impl WaitingRoom {
                 let place = self.queue.join(id, reason, &request, exchange.rollout.clone());
                 Offered::Queued(request, place)
             }
-            Err(error) => {
+            Err(unsent) => {
+                let error = unsent.error(&routing.pool.name);
                 // A request that has waited is counted with its seat.
                 if let (Some(left @ (Left::Deadline | Left::Full)), None) = (error.left, waited) {
                     self.metrics.queue.count_exit(&routing.pool.name, left);

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::fleet::pool::Worker;
 use crate::front::read_body::ReadError;
-use crate::pipeline::choose::routing_core::Reservation;
+use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::engine_request::EngineRequest;
 use crate::pipeline::send::headers::{forwarded, strip_response};
 use crate::pipeline::track::reader::{Expected, ResponseReader};

@@ -14,7 +14,7 @@ use cairn_index::{EngineType, WorkerId};
 use crate::error::ApiError;
 use crate::metrics::features::Feature;
 use crate::metrics::{Metrics, Reason};
-use crate::pipeline::choose::routing_core::Reservation;
+use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::Attempt;
 use crate::proxy::forward::Outcome;
 use crate::proxy::upstream::Upstream;

@@ -110,7 +110,11 @@ impl Routing {
             if let Some(rest) = self.quarantined(now, request.fingerprint) {
                 return Action::Refuse(Refusal::Quarantined(rest));
             }
-            let mut budget = uses_budget.then(|| self.budget.clone()).unwrap_or_default();
+            let mut budget = if uses_budget {
+                self.budget.clone()
+            } else {
+                crate::RetryBudget::default()
+            };
             let excluded = attempts.excluded_of(request);
             match self.retry(now, &request.without(&excluded), failed, attempts, &mut budget) {
                 Retry::Later => return Action::Later(now.plus(CHECK_POLL)),

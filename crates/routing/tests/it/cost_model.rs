@@ -1,6 +1,6 @@
 //! Properties of the cost model and of the `kv` policy.
 
-use crate::fixtures::{core, request, whole, workers};
+use crate::fixtures::{Drive, core, request, whole, workers};
 use cairn_index::WorkerId;
 use cairn_routing::{DEFAULT_SPEEDS, Inputs, Micros, Reuse, Speeds};
 use proptest::prelude::*;
@@ -134,7 +134,7 @@ fn cpu_copy_wins_only_if_no_gpu_has_the_prefix() {
         cpu: if w.0 == 1 { 4_000 } else { 0 },
         ..Reuse::default()
     };
-    let choice = routing.decide(Micros(0), &request(4_100), &cpu_only).unwrap();
+    let choice = routing.choose(Micros(0), &request(4_100), &cpu_only).unwrap();
     assert_eq!(whole(&choice), WorkerId(1));
     assert!(choice.terms.fetch_us > 0 && choice.terms.new_tokens == 100);
     let gpu_too = |w: WorkerId| Reuse {
@@ -143,7 +143,7 @@ fn cpu_copy_wins_only_if_no_gpu_has_the_prefix() {
         ..Reuse::default()
     };
     assert_eq!(
-        whole(&routing.decide(Micros(0), &request(4_100), &gpu_too).unwrap()),
+        whole(&routing.choose(Micros(0), &request(4_100), &gpu_too).unwrap()),
         WorkerId(2)
     );
 }
@@ -157,7 +157,7 @@ fn only_fetched_blocks_of_other_workers_count_as_reused() {
             peer,
             ..Reuse::default()
         };
-        let choice = routing.decide(Micros(0), &request(prompt), &reuse).unwrap();
+        let choice = routing.choose(Micros(0), &request(prompt), &reuse).unwrap();
         assert_eq!(
             (choice.predicted.peer, choice.predicted.tokens()),
             (expected, 16 + expected)

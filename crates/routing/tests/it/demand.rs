@@ -1,22 +1,26 @@
 //! The number of workers that a pool needs, by role and for latency targets.
 
 use cairn_index::{Role, WorkerOverlap};
-use cairn_routing::{Admission, Claim, Ending, Micros, QueueLimits, RequestFacts, Routing, Targets};
+use cairn_routing::{
+    Action, Claim, Micros, QueueLimits, RequestEvent, RequestFacts, ResponseEvent, Routing, Sent, Setting, Targets,
+};
 
-use crate::fixtures::{POOL, core, keep, keys, named, request, workers};
+use crate::fixtures::{POOL, core, keep, keys, named, request, served, workers};
 
 const NOTHING_CACHED: &[WorkerOverlap] = &[];
 
 fn with_targets(name: &str) -> Routing {
     let mut routing = named(name, 1, &workers(4));
-    routing.set_queue(Some(QueueLimits {
-        targets: Targets {
-            first_token: Some(Micros::from_ms(5_000)),
-            output_token: None,
-            ..Targets::default()
-        },
-        ..QueueLimits::default()
-    }));
+    routing
+        .configure(Setting::Queue(Some(QueueLimits {
+            targets: Targets {
+                first_token: Some(Micros::from_ms(5_000)),
+                output_token: None,
+                ..Targets::default()
+            },
+            ..QueueLimits::default()
+        })))
+        .unwrap();
     routing
 }
 
@@ -27,14 +31,14 @@ fn serve(routing: &mut Routing, now: Micros, claim: Claim) -> bool {
         keys: &prompt,
         ..request(2_000)
     };
-    let Admission::Send(choice) = routing.offer(now, &facts, NOTHING_CACHED, claim) else {
+    let Action::Send(Sent { mut ticket, .. }) =
+        routing.handle_request(now, &facts, NOTHING_CACHED, RequestEvent::Arrived(claim))
+    else {
         return false;
     };
-    let mut ticket = routing.reserve(now, &choice, &facts).unwrap();
     let end = now.plus(Micros::from_ms(160));
-    routing.first_token(end, &mut ticket);
-    ticket.set_output(1);
-    routing.finish(end, ticket, Ending::Done { cached_tokens: None }, None);
+    routing.handle_response(end, &mut ticket, ResponseEvent::FirstToken);
+    routing.handle_end(end, ticket, served(1));
     true
 }
 
@@ -62,7 +66,7 @@ fn each_router_counts_the_requests_of_all_once() {
         assert!(serve(&mut routers[own], now, Claim::default()));
         let frame = routers[own].frame(now.plus(Micros::from_ms(160)));
         for _ in 0..2 {
-            routers[1 - own].on_router_frame(now.plus(Micros::from_ms(160)), &frame);
+            routers[1 - own].handle_frame(now.plus(Micros::from_ms(160)), &frame);
         }
     }
     routers.iter_mut().for_each(assert_needs_all_requests);
@@ -89,11 +93,16 @@ fn requests_that_wait_for_slots_need_decode_workers_also_without_a_prefill_worke
     (facts[0].role, facts[0].max_num_seqs, facts[0].decode_serves_whole) = (Role::Decode, 4, true);
     let (mut routing, now) = (core(1, &facts), Micros(1));
     for _ in 0..40 {
-        if let Admission::Send(choice) = routing.offer(now, &request(16), NOTHING_CACHED, Claim::default()) {
-            keep(routing.reserve(now, &choice, &request(16)).unwrap());
+        if let Action::Send(sent) = routing.handle_request(
+            now,
+            &request(16),
+            NOTHING_CACHED,
+            RequestEvent::Arrived(Claim::default()),
+        ) {
+            keep(sent.ticket);
         }
     }
-    assert!(routing.waiting() > 30);
+    assert!(routing.status(Micros(0)).waiting() > 30);
     let [prefill, decode] = routing.demand(now, POOL).workers_by_role.unwrap();
     assert!(
         prefill < 1.0 && (decode - 40.0 / 4.0 / 0.8).abs() < 0.01,

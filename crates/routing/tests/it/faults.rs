@@ -4,11 +4,11 @@
 
 use crate::fixtures;
 
-use crate::fixtures::{POOL, core, keys, request, whole, workers};
+use crate::fixtures::{Drive, POOL, core, keys, request, whole, workers};
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId};
 use cairn_routing::{
-    BreakerState, Ending, Failure, IneligibleReason, KeySource, LoadReport, Micros, Plan, Reason, RequestFacts, Reuse,
-    ViewState, WorkerFacts,
+    BreakerState, Ended, Ending, Failure, IneligibleReason, KeySource, LoadReport, Micros, Plan, Reason, RequestFacts,
+    ResponseEvent, Reuse, Setting, ViewState, WorkerEvent, WorkerFacts,
 };
 
 const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
@@ -28,35 +28,34 @@ fn aborts_at_every_stage_leave_no_load() {
             keys: &prompt,
             ..request(700)
         };
-        let choice = routing.decide(ms(i), &request, &NONE).unwrap();
-        let mut ticket = routing.reserve(ms(i), &choice, &request).unwrap();
+        let (_, mut ticket) = routing.send(ms(i), &request, &NONE);
         match i % 5 {
-            0 => routing.finish(ms(i), ticket, Ending::Cancelled, None),
+            0 => routing.end(ms(i), ticket, Ending::Cancelled),
             1 => {
-                routing.first_token(ms(i + 1), &mut ticket);
-                routing.finish(ms(i + 2), ticket, Ending::Cancelled, None);
+                routing.handle_response(ms(i + 1), &mut ticket, ResponseEvent::FirstToken);
+                routing.end(ms(i + 2), ticket, Ending::Cancelled);
             }
             2 => queued.push(ticket),
             3 => {
-                routing.first_token(ms(i + 1), &mut ticket);
-                routing.first_token(ms(i + 2), &mut ticket);
-                routing.finish(ms(i + 2), ticket, Ending::Failed(Failure::Unreachable), None);
+                routing.handle_response(ms(i + 1), &mut ticket, ResponseEvent::FirstToken);
+                routing.handle_response(ms(i + 2), &mut ticket, ResponseEvent::FirstToken);
+                routing.end(ms(i + 2), ticket, Ending::Failed(Failure::Unreachable));
                 for w in 0..4 {
-                    routing.set_worker(ms(i), WorkerFacts::new(WorkerId(w), POOL));
+                    routing.register(ms(i), WorkerFacts::new(WorkerId(w), POOL));
                 }
             }
-            _ => routing.finish(ms(i), ticket, Ending::Done { cached_tokens: Some(0) }, None),
+            _ => routing.end(ms(i), ticket, Ending::Done { cached_tokens: Some(0) }),
         }
     }
-    assert_eq!(routing.reservations(), 200);
+    assert_eq!(routing.status(Micros(0)).reservations(), 200);
     for ticket in queued {
-        routing.finish(ms(2_000), ticket, Ending::Cancelled, None);
+        routing.end(ms(2_000), ticket, Ending::Cancelled);
     }
-    assert_eq!(routing.reservations(), 0);
+    assert_eq!(routing.status(Micros(0)).reservations(), 0);
     for w in 0..4 {
-        assert_eq!(routing.load(ms(2_000), WorkerId(w)).in_flight(), 0);
+        assert_eq!(routing.status(ms(2_000)).load(WorkerId(w)).in_flight(), 0);
     }
-    assert_eq!(routing.released_twice(), 0);
+    assert_eq!(routing.status(Micros(0)).released_twice(), 0);
 }
 
 #[test]
@@ -64,14 +63,13 @@ fn health_changes_and_registrations_keep_the_load() {
     // R2
     let mut routing = core(1, &workers(1));
     for _ in 0..20 {
-        let choice = routing.decide(ms(0), &request(100), &NONE).unwrap();
-        fixtures::keep(routing.reserve(ms(0), &choice, &request(100)).unwrap());
+        fixtures::keep(routing.send(ms(0), &request(100), &NONE).1);
     }
     for cycle in 1..=3 {
-        routing.update_worker(WorkerId(0), |f| f.healthy = false);
-        routing.update_worker(WorkerId(0), |f| f.healthy = true);
-        routing.set_worker(ms(cycle * 1_000), WorkerFacts::new(WorkerId(0), POOL));
-        assert_eq!(routing.load(ms(cycle * 1_000), WorkerId(0)).own.requests, 20);
+        routing.change(WorkerId(0), |f| f.healthy = false);
+        routing.change(WorkerId(0), |f| f.healthy = true);
+        routing.register(ms(cycle * 1_000), WorkerFacts::new(WorkerId(0), POOL));
+        assert_eq!(routing.status(ms(cycle * 1_000)).load(WorkerId(0)).own.requests, 20);
     }
 }
 
@@ -81,27 +79,27 @@ fn expired_reports_never_make_load_negative() {
     let mut routing = core(1, &workers(4));
     let mut held = Vec::new();
     for _ in 0..20 {
-        let choice = routing.decide(ms(0), &request(100), &NONE).unwrap();
-        held.push((whole(&choice), routing.reserve(ms(0), &choice, &request(100)).unwrap()));
+        let (choice, ticket) = routing.send(ms(0), &request(100), &NONE);
+        held.push((whole(&choice), ticket));
     }
-    routing.on_load_report(
+    routing.handle_worker(
         ms(1),
         WorkerId(2),
-        &LoadReport {
+        WorkerEvent::Load(LoadReport {
             running: 5,
             waiting: 0,
             kv_usage: 0.1,
             age: ms(0),
             generated_tokens: None,
-        },
+        }),
     );
     for (worker, ticket) in held {
-        routing.finish(ms(60_000), ticket, Ending::Cancelled, None);
-        assert!(routing.load(ms(60_000), worker).in_flight() < 20);
+        routing.end(ms(60_000), ticket, Ending::Cancelled);
+        assert!(routing.status(ms(60_000)).load(worker).in_flight() < 20);
     }
     let mut share = [0u32; 4];
     for i in 0..100 {
-        share[whole(&routing.decide(ms(60_001 + i), &request(100), &NONE).unwrap()).0 as usize] += 1;
+        share[whole(&routing.send_and_cancel(ms(60_001 + i), &request(100), &NONE)).0 as usize] += 1;
     }
     assert_eq!(share, [25; 4]);
 }
@@ -113,8 +111,7 @@ fn absurd_report_makes_an_engine_look_busy() {
     let mut routing = core(1, &fleet);
     let request = request(100);
     for _ in 0..3 {
-        let choice = routing.decide(ms(0), &request, &NONE).unwrap();
-        fixtures::keep(routing.reserve(ms(0), &choice, &request).unwrap());
+        fixtures::keep(routing.send(ms(0), &request, &NONE).1);
     }
     let report = LoadReport {
         running: u32::MAX,
@@ -123,9 +120,9 @@ fn absurd_report_makes_an_engine_look_busy() {
         age: ms(0),
         generated_tokens: None,
     };
-    routing.on_load_report(ms(1), WorkerId(0), &report);
-    assert!(routing.load(ms(1), WorkerId(0)).in_flight() > 1_000_000);
-    assert_eq!(whole(&routing.decide(ms(1), &request, &NONE).unwrap()), WorkerId(1));
+    routing.handle_worker(ms(1), WorkerId(0), WorkerEvent::Load(report));
+    assert!(routing.status(ms(1)).load(WorkerId(0)).in_flight() > 1_000_000);
+    assert_eq!(whole(&routing.choose(ms(1), &request, &NONE).unwrap()), WorkerId(1));
 }
 
 #[test]
@@ -140,19 +137,19 @@ fn only_a_single_stale_report_is_penalized() {
         generated_tokens: None,
     };
     for w in 0..4 {
-        routing.on_load_report(ms(0), WorkerId(w), &report);
+        routing.handle_worker(ms(0), WorkerId(w), WorkerEvent::Load(report));
     }
     for w in 1..4 {
-        routing.on_load_report(ms(10_000), WorkerId(w), &report);
+        routing.handle_worker(ms(10_000), WorkerId(w), WorkerEvent::Load(report));
     }
     for _ in 0..9 {
-        let choice = routing.decide(ms(10_001), &request(100), &NONE).unwrap();
+        let choice = routing.send_and_cancel(ms(10_001), &request(100), &NONE);
         assert_ne!(whole(&choice), WorkerId(0));
     }
     let mut share = [0u32; 4];
     for i in 0..40 {
-        let choice = routing.decide(ms(60_000 + i), &request(100), &NONE).unwrap();
-        fixtures::keep(routing.reserve(ms(60_000 + i), &choice, &request(100)).unwrap());
+        let (choice, ticket) = routing.send(ms(60_000 + i), &request(100), &NONE);
+        fixtures::keep(ticket);
         share[whole(&choice).0 as usize] += 1;
     }
     assert_eq!(share, [10; 4]);
@@ -167,21 +164,21 @@ fn worker_with_full_kv_cache_is_avoided() {
     }
     let mut routing = core(1, &fleet);
     for (w, kv_usage) in [(0, 0.995), (1, 0.4)] {
-        routing.on_load_report(
+        routing.handle_worker(
             ms(0),
             WorkerId(w),
-            &LoadReport {
+            WorkerEvent::Load(LoadReport {
                 running: 10,
                 waiting: 0,
                 kv_usage,
                 age: ms(0),
                 generated_tokens: None,
-            },
+            }),
         );
     }
     for _ in 0..5 {
         assert_eq!(
-            whole(&routing.decide(ms(1), &request(4_000), &NONE).unwrap()),
+            whole(&routing.send_and_cancel(ms(1), &request(4_000), &NONE)),
             WorkerId(1)
         );
     }
@@ -198,25 +195,24 @@ fn missing_cached_tokens_are_corrected_in_twenty_requests() {
     let mut moved = None;
     for i in 0..40u64 {
         let now = ms(i * 5_000);
-        let choice = routing.decide(now, &request(1_000), &reuse).unwrap();
+        let choice = routing.choose(now, &request(1_000), &reuse).unwrap();
         if whole(&choice) == WorkerId(1) {
             moved.get_or_insert(i);
             continue;
         }
-        let mut ticket = routing.reserve(now, &choice, &request(1_000)).unwrap();
+        let mut ticket = routing.send(now, &request(1_000), &reuse).1;
         assert_eq!(ticket.predicted(), 992);
-        routing.first_token(now.plus(ms(30)), &mut ticket);
-        routing.finish(
+        routing.handle_response(now.plus(ms(30)), &mut ticket, ResponseEvent::FirstToken);
+        routing.end(
             now.plus(ms(40)),
             ticket,
             Ending::Done {
                 cached_tokens: Some(400),
             },
-            None,
         );
     }
     assert!(moved.is_some_and(|i| i <= 20), "{moved:?}");
-    let error = routing.prediction_error(WorkerId(0)).unwrap();
+    let error = routing.status(Micros(0)).prediction_error(WorkerId(0)).unwrap();
     assert!(error.over_tokens > 0 && error.compared > 0);
 }
 
@@ -228,35 +224,38 @@ fn faults_open_the_breaker_and_backpressure_pauses() {
         ..request(100)
     };
     for i in 0..3 {
-        let choice = routing.decide(ms(i), &only_first, &NONE).unwrap();
-        let ticket = routing.reserve(ms(i), &choice, &only_first).unwrap();
-        routing.finish(ms(i), ticket, Ending::Failed(Failure::Unreachable), None);
+        let (_, ticket) = routing.send(ms(i), &only_first, &NONE);
+        routing.end(ms(i), ticket, Ending::Failed(Failure::Unreachable));
     }
-    assert_eq!(routing.breaker(ms(3), WorkerId(0)), Some(BreakerState::Open));
+    assert_eq!(routing.status(ms(3)).breaker(WorkerId(0)), Some(BreakerState::Open));
     for i in 0..10 {
         assert_eq!(
-            whole(&routing.decide(ms(10 + i), &request(100), &NONE).unwrap()),
+            whole(&routing.send_and_cancel(ms(10 + i), &request(100), &NONE)),
             WorkerId(1)
         );
     }
     assert_eq!(
-        routing.decide(ms(20), &request(100), &NONE).unwrap().candidates()[0].ineligible_reason,
+        routing.choose(ms(20), &request(100), &NONE).unwrap().candidates()[0].ineligible_reason,
         Some(IneligibleReason::BreakerOpen)
     );
     let only_second = RequestFacts {
         excluded: &[WorkerId(0)],
         ..request(100)
     };
-    let choice = routing.decide(ms(5_000), &only_second, &NONE).unwrap();
-    let ticket = routing.reserve(ms(5_000), &choice, &only_second).unwrap();
-    routing.finish(
+    let (_, ticket) = routing.send(ms(5_000), &only_second, &NONE);
+    routing.end(
         ms(5_000),
         ticket,
         Ending::Failed(Failure::Overloaded { after: Some(ms(2_000)) }),
-        None,
     );
-    assert_eq!(routing.breaker(ms(6_999), WorkerId(1)), Some(BreakerState::Paused));
-    assert_eq!(routing.breaker(ms(7_000), WorkerId(1)), Some(BreakerState::Closed));
+    assert_eq!(
+        routing.status(ms(6_999)).breaker(WorkerId(1)),
+        Some(BreakerState::Paused)
+    );
+    assert_eq!(
+        routing.status(ms(7_000)).breaker(WorkerId(1)),
+        Some(BreakerState::Closed)
+    );
 }
 
 #[test]
@@ -268,16 +267,15 @@ fn removed_worker_leaves_no_load_or_prefixes() {
         keys: &prompt,
         ..request(1_610)
     };
-    let choice = routing.decide(ms(0), &facts, &NONE).unwrap();
-    let ticket = routing.reserve(ms(0), &choice, &facts).unwrap();
+    let (choice, ticket) = routing.send(ms(0), &facts, &NONE);
     let removed = whole(&choice);
-    routing.remove_worker(ms(1), removed);
-    assert_eq!(routing.load(ms(1), removed).in_flight(), 0);
-    routing.set_worker(ms(10_000), WorkerFacts::new(WorkerId(9), POOL));
-    routing.finish(ms(10_001), ticket, Ending::Done { cached_tokens: Some(0) }, None);
-    assert_eq!(routing.load(ms(10_001), WorkerId(9)).in_flight(), 0);
-    assert_eq!(routing.reservations(), 0);
-    let next = routing.decide(ms(10_002), &facts, &NONE).unwrap();
+    routing.handle_worker(ms(1), removed, WorkerEvent::Removed);
+    assert_eq!(routing.status(ms(1)).load(removed).in_flight(), 0);
+    routing.register(ms(10_000), WorkerFacts::new(WorkerId(9), POOL));
+    routing.end(ms(10_001), ticket, Ending::Done { cached_tokens: Some(0) });
+    assert_eq!(routing.status(ms(10_001)).load(WorkerId(9)).in_flight(), 0);
+    assert_eq!(routing.status(Micros(0)).reservations(), 0);
+    let next = routing.choose(ms(10_002), &facts, &NONE).unwrap();
     assert_eq!(next.speculative_tokens, 0);
 }
 
@@ -293,18 +291,17 @@ fn cache_is_estimated_without_events_or_view() {
             facts.sync_state = sync_state;
         }
         let mut routing = core(1, &fleet);
-        routing.set_view(view);
+        routing.configure(Setting::View(view)).unwrap();
         let prompt = keys(4, 100);
         let facts = RequestFacts {
             keys: &prompt,
             ..request(1_610)
         };
-        let first = routing.decide(ms(0), &facts, &NONE).unwrap();
-        let mut ticket = routing.reserve(ms(0), &first, &facts).unwrap();
-        routing.first_token(ms(200), &mut ticket);
-        routing.finish(ms(300), ticket, Ending::Done { cached_tokens: Some(0) }, None);
+        let (first, mut ticket) = routing.send(ms(0), &facts, &NONE);
+        routing.handle_response(ms(200), &mut ticket, ResponseEvent::FirstToken);
+        routing.end(ms(300), ticket, Ending::Done { cached_tokens: Some(0) });
         for i in 1..20 {
-            let again = routing.decide(ms(i * 20_000), &facts, &NONE).unwrap();
+            let again = routing.choose(ms(i * 20_000), &facts, &NONE).unwrap();
             assert_eq!(again.plan, first.plan);
             assert_eq!(again.predicted.gpu, 96 * 16);
         }
@@ -326,15 +323,12 @@ fn equal_text_finds_its_cache_without_tokenizer() {
             ..request(tokens)
         };
         // Overlap from the index must be ignored, since text keys don't match it.
-        let choice = routing
-            .decide(now, &facts, &|_: WorkerId| Reuse {
-                gpu: 4_000,
-                ..Reuse::default()
-            })
-            .unwrap();
-        let mut ticket = routing.reserve(now, &choice, &facts).unwrap();
-        routing.first_token(now.plus(ms(100)), &mut ticket);
-        routing.finish(now.plus(ms(200)), ticket, Ending::Done { cached_tokens: None }, None);
+        let (choice, mut ticket) = routing.send(now, &facts, &|_: WorkerId| Reuse {
+            gpu: 4_000,
+            ..Reuse::default()
+        });
+        routing.handle_response(now.plus(ms(100)), &mut ticket, ResponseEvent::FirstToken);
+        routing.end(now.plus(ms(200)), ticket, Ending::Done { cached_tokens: None });
         (whole(&choice), choice.predicted.gpu)
     };
     let system = "you are a helpful assistant who answers in verse; ".repeat(80);
@@ -370,19 +364,18 @@ fn splittable<'a>(tokens: u32) -> RequestFacts<'a> {
 fn request_is_split_only_if_that_costs_less() {
     let mut routing = core(1, &split_fleet());
     // A short prompt on idle decode workers: the transfer would take longer than the prefill.
-    let short = routing.decide(ms(0), &splittable(64), &NONE).unwrap();
+    let short = routing.choose(ms(0), &splittable(64), &NONE).unwrap();
     assert!(
         matches!(short.plan, Plan::Whole { worker } if worker.0 >= 2),
         "{short:?}"
     );
     // Busy decode workers: a long prefill would delay their responses more than the transfer takes.
     for _ in 0..40 {
-        let choice = routing.decide(ms(0), &request(200), &NONE).unwrap();
-        let mut ticket = routing.reserve(ms(0), &choice, &request(200)).unwrap();
-        routing.assume_first_token(ms(1), &mut ticket);
+        let (_, mut ticket) = routing.send(ms(0), &request(200), &NONE);
+        routing.handle_response(ms(1), &mut ticket, ResponseEvent::FirstTokenDue);
         fixtures::keep(ticket);
     }
-    let long = routing.decide(ms(2), &splittable(16_000), &NONE).unwrap();
+    let long = routing.choose(ms(2), &splittable(16_000), &NONE).unwrap();
     assert!(
         matches!(long.plan, Plan::Split { prefill, decode } if prefill.0 < 2 && decode.0 >= 2),
         "{long:?}"
@@ -393,9 +386,9 @@ fn request_is_split_only_if_that_costs_less() {
         gpu: if w.0 == 3 { 15_984 } else { 0 },
         ..Reuse::default()
     };
-    let warm = routing.decide(ms(3), &splittable(16_000), &held).unwrap();
+    let warm = routing.choose(ms(3), &splittable(16_000), &held).unwrap();
     assert_eq!(warm.plan, Plan::Whole { worker: WorkerId(3) });
-    let record = routing.record(ms(3), &warm, &splittable(16_000));
+    let record = routing.status(ms(3)).record(&warm, &splittable(16_000));
     assert_eq!(record.verify(), Ok(()));
 }
 
@@ -415,28 +408,35 @@ fn split_releases_both_workers_for_every_outcome() {
         for stage in 0..3 {
             let mut routing = core(1, &fleet);
             let facts = splittable(4_000);
-            let choice = routing.decide(ms(0), &facts, &NONE).unwrap();
+            let (choice, mut ticket) = routing.send(ms(0), &facts, &NONE);
             let Plan::Split { prefill, decode } = choice.plan else {
                 panic!("the request must be split, since decode workers can't serve whole requests")
             };
-            let mut ticket = routing.reserve(ms(0), &choice, &facts).unwrap();
             let load = |routing: &cairn_routing::Routing| {
                 (
-                    routing.load(ms(0), prefill).in_flight(),
-                    routing.load(ms(0), decode).in_flight(),
+                    routing.status(ms(0)).load(prefill).in_flight(),
+                    routing.status(ms(0)).load(decode).in_flight(),
                 )
             };
             assert_eq!(load(&routing), (1, 1));
             if stage > 0 {
-                routing.prefill_done(ms(1), &mut ticket);
+                routing.handle_response(ms(1), &mut ticket, ResponseEvent::PrefillDone);
                 assert_eq!(load(&routing), (0, 1));
             }
             if stage > 1 {
-                routing.first_token(ms(2), &mut ticket);
+                routing.handle_response(ms(2), &mut ticket, ResponseEvent::FirstToken);
             }
-            routing.finish(ms(3), ticket, ending, Some(decode));
+            let blamed = Some(decode);
+            routing.handle_end(
+                ms(3),
+                ticket,
+                Ended {
+                    blamed,
+                    ..ending.into()
+                },
+            );
             assert_eq!(load(&routing), (0, 0), "{ending:?} at {stage}");
-            assert_eq!(routing.released_twice(), 0);
+            assert_eq!(routing.status(Micros(0)).released_twice(), 0);
         }
     }
 }
@@ -448,9 +448,8 @@ fn pair_with_failing_transfers_is_avoided_for_a_while() {
     fleet.truncate(3);
     let mut routing = core(1, &fleet);
     for _ in 0..40 {
-        let choice = routing.decide(ms(0), &request(200), &NONE).unwrap();
-        let mut ticket = routing.reserve(ms(0), &choice, &request(200)).unwrap();
-        routing.assume_first_token(ms(1), &mut ticket);
+        let (_, mut ticket) = routing.send(ms(0), &request(200), &NONE);
+        routing.handle_response(ms(1), &mut ticket, ResponseEvent::FirstTokenDue);
         fixtures::keep(ticket);
     }
     let facts = splittable(16_000);
@@ -458,25 +457,25 @@ fn pair_with_failing_transfers_is_avoided_for_a_while() {
     let mut whole_at = None;
     for i in 0..20u64 {
         let now = ms(10 + i * 250);
-        let choice = routing.decide(now, &facts, &NONE).unwrap();
+        let choice = routing.choose(now, &facts, &NONE).unwrap();
         let Plan::Split { prefill, .. } = choice.plan else {
             whole_at = Some(now);
             break;
         };
         avoided.insert(prefill);
-        let ticket = routing.reserve(now, &choice, &facts).unwrap();
-        routing.transfer_failed(now, &ticket);
-        routing.finish(now, ticket, Ending::Cancelled, None);
+        let mut ticket = routing.send(now, &facts, &NONE).1;
+        routing.handle_response(now, &mut ticket, ResponseEvent::TransferFailed);
+        routing.end(now, ticket, Ending::Cancelled);
     }
     assert_eq!(avoided.len(), 2, "both prefill workers were tried");
     let at = whole_at.expect("a decode worker serves the whole request once both pairs are avoided");
     let record = {
-        let c = routing.decide(at, &facts, &NONE).unwrap();
-        routing.record(at, &c, &facts)
+        let c = routing.choose(at, &facts, &NONE).unwrap();
+        routing.status(at).record(&c, &facts)
     };
     assert_eq!(record.avoided.len(), 2);
     assert_eq!(record.verify(), Ok(()));
-    let later = routing.decide(at.plus(ms(31_000)), &facts, &NONE).unwrap();
+    let later = routing.choose(at.plus(ms(31_000)), &facts, &NONE).unwrap();
     assert!(
         matches!(later.plan, Plan::Split { .. }),
         "the pairs are used again after 30 s: {later:?}"
@@ -487,26 +486,25 @@ fn pair_with_failing_transfers_is_avoided_for_a_while() {
 fn slow_transfers_are_avoided_once_they_were_measured() {
     let mut routing = core(1, &split_fleet());
     for _ in 0..40 {
-        let choice = routing.decide(ms(0), &request(200), &NONE).unwrap();
-        let mut ticket = routing.reserve(ms(0), &choice, &request(200)).unwrap();
-        routing.assume_first_token(ms(1), &mut ticket);
+        let (_, mut ticket) = routing.send(ms(0), &request(200), &NONE);
+        routing.handle_response(ms(1), &mut ticket, ResponseEvent::FirstTokenDue);
         fixtures::keep(ticket);
     }
     let facts = splittable(16_000);
     let mut splits = 0;
     for i in 0..10 {
         let now = ms(2 + i * 10_000);
-        let choice = routing.decide(now, &facts, &NONE).unwrap();
+        let choice = routing.choose(now, &facts, &NONE).unwrap();
         if let Plan::Whole { .. } = choice.plan {
             break;
         }
         splits += 1;
-        let mut ticket = routing.reserve(now, &choice, &facts).unwrap();
+        let mut ticket = routing.send(now, &facts, &NONE).1;
         let prefilled = now.plus(ms(1_300));
-        routing.prefill_done(prefilled, &mut ticket);
-        routing.first_token(prefilled.plus(ms(5_000)), &mut ticket);
+        routing.handle_response(prefilled, &mut ticket, ResponseEvent::PrefillDone);
+        routing.handle_response(prefilled.plus(ms(5_000)), &mut ticket, ResponseEvent::FirstToken);
         let end = prefilled.plus(ms(6_000));
-        routing.finish(end, ticket, Ending::Done { cached_tokens: None }, None);
+        routing.end(end, ticket, Ending::Done { cached_tokens: None });
     }
     assert!((1..=6).contains(&splits), "{splits} requests were split");
 }
@@ -514,22 +512,21 @@ fn slow_transfers_are_avoided_once_they_were_measured() {
 #[test]
 fn assumed_first_token_ends_prefill_without_learning() {
     let mut routing = core(1, &workers(1));
-    let before = routing.speeds(WorkerId(0)).unwrap();
-    let choice = routing.decide(ms(0), &request(4_000), &NONE).unwrap();
-    let mut ticket = routing.reserve(ms(0), &choice, &request(4_000)).unwrap();
+    let before = routing.status(Micros(0)).speeds(WorkerId(0)).unwrap();
+    let (choice, mut ticket) = routing.send(ms(0), &request(4_000), &NONE);
     let due = Micros(0).plus(choice.terms.ttft());
-    routing.assume_first_token(due, &mut ticket);
-    let load = routing.load(due, WorkerId(0));
+    routing.handle_response(due, &mut ticket, ResponseEvent::FirstTokenDue);
+    let load = routing.status(due).load(WorkerId(0));
     assert_eq!((load.own.requests, load.own.waiting, load.own.prefill_work), (1, 0, 0));
     assert!(load.own.decode_tokens > 0);
-    routing.first_token(due.plus(ms(9_000)), &mut ticket);
+    routing.handle_response(due.plus(ms(9_000)), &mut ticket, ResponseEvent::FirstToken);
     assert_eq!(
-        routing.speeds(WorkerId(0)).unwrap(),
+        routing.status(Micros(0)).speeds(WorkerId(0)).unwrap(),
         before,
         "speeds aren't learned from an assumed first token"
     );
-    routing.finish(due.plus(ms(9_000)), ticket, Ending::Done { cached_tokens: None }, None);
-    assert_eq!(routing.load(due.plus(ms(9_000)), WorkerId(0)).in_flight(), 0);
+    routing.end(due.plus(ms(9_000)), ticket, Ending::Done { cached_tokens: None });
+    assert_eq!(routing.status(due.plus(ms(9_000))).load(WorkerId(0)).in_flight(), 0);
 }
 
 #[test]
@@ -539,18 +536,19 @@ fn prompts_that_end_in_one_step_teach_the_true_speed() {
     let mut now = ms(1);
     for step in 0..60 {
         let lengths = [200, 1_000 + step % 6 * 1_000];
-        let tickets = lengths.map(|tokens| {
-            let choice = routing.decide(now, &request(tokens), &NONE).unwrap();
-            routing.reserve(now, &choice, &request(tokens)).unwrap()
-        });
+        let tickets = lengths.map(|tokens| routing.send(now, &request(tokens), &NONE).1);
         now = now.plus(ms(20 + u64::from(lengths[0] + lengths[1]) / 5));
         for mut ticket in tickets {
             now = now.plus(Micros(300));
-            routing.first_token(now, &mut ticket);
-            routing.finish(now, ticket, Ending::Done { cached_tokens: None }, None);
+            routing.handle_response(now, &mut ticket, ResponseEvent::FirstToken);
+            routing.end(now, ticket, Ending::Done { cached_tokens: None });
         }
     }
-    let learned = routing.speeds(WorkerId(0)).unwrap().prefill_ns_per_token;
+    let learned = routing
+        .status(Micros(0))
+        .speeds(WorkerId(0))
+        .unwrap()
+        .prefill_ns_per_token;
     assert!((160_000..220_000).contains(&learned), "{learned}");
 }
 
@@ -566,7 +564,7 @@ fn adapter_length_and_role_make_workers_ineligible() {
         adapter: "a",
         ..request(2_000)
     };
-    let decision = routing.decide(ms(0), &adapter, &NONE).unwrap();
+    let decision = routing.choose(ms(0), &adapter, &NONE).unwrap();
     assert_eq!(whole(&decision), WorkerId(0));
     let why: Vec<_> = decision.candidates().iter().map(|c| c.ineligible_reason).collect();
     assert_eq!(
@@ -577,7 +575,7 @@ fn adapter_length_and_role_make_workers_ineligible() {
             Some(IneligibleReason::Role)
         ]
     );
-    let decision = routing.decide(ms(0), &request(2_000), &NONE).unwrap();
+    let decision = routing.choose(ms(0), &request(2_000), &NONE).unwrap();
     assert_eq!(whole(&decision), WorkerId(0));
     assert_eq!(
         decision.candidates()[1].ineligible_reason,

@@ -2,7 +2,10 @@
 
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
-use cairn_routing::{Choice, Micros, Plan, RequestFacts, RouterName, Routing, RoutingConfig, WorkerFacts};
+use cairn_routing::{
+    Action, Choice, ChoiceError, Claim, Decision, Ended, Ending, Micros, Plan, RequestEvent, RequestFacts,
+    ReuseByWorker, RouterName, Routing, RoutingConfig, Sent, Task, Ticket, Waiting, WorkerEvent, WorkerFacts,
+};
 
 pub const POOL: &str = "pool";
 
@@ -19,7 +22,7 @@ pub fn named(name: &str, seed: u64, workers: &[WorkerFacts]) -> Routing {
     };
     let mut routing = Routing::new(config).unwrap();
     for facts in workers {
-        routing.set_worker(Micros(0), facts.clone());
+        routing.register(Micros(0), facts.clone());
     }
     routing
 }
@@ -60,6 +63,80 @@ pub fn whole(choice: &Choice) -> WorkerId {
 }
 
 /// Keeps a request in flight until the end of the test.
-pub fn keep(ticket: cairn_routing::Ticket) {
+pub fn keep(ticket: Ticket) {
     let _ = ticket;
+}
+
+/// The end of a complete response with so many tokens.
+pub fn served(tokens: u32) -> Ended {
+    Ended {
+        output_tokens: Some(tokens),
+        ..Ending::Done { cached_tokens: None }.into()
+    }
+}
+
+/// Short forms of the events that many tests need.
+pub trait Drive {
+    /// What a request would get. It counts as no decision.
+    fn choose(
+        &mut self,
+        now: Micros,
+        request: &RequestFacts<'_>,
+        reuse: &impl ReuseByWorker,
+    ) -> Result<Decision, ChoiceError>;
+    /// Sends a request past the queue.
+    fn sent(&mut self, now: Micros, request: &RequestFacts<'_>, reuse: &impl ReuseByWorker) -> Sent;
+    fn send(&mut self, now: Micros, request: &RequestFacts<'_>, reuse: &impl ReuseByWorker) -> (Decision, Ticket) {
+        let sent = self.sent(now, request, reuse);
+        (sent.decision, sent.ticket)
+    }
+    /// Makes a decision that counts, and leaves no load.
+    fn send_and_cancel(&mut self, now: Micros, request: &RequestFacts<'_>, reuse: &impl ReuseByWorker) -> Decision {
+        let (decision, ticket) = self.send(now, request, reuse);
+        self.end(now, ticket, Ending::Cancelled);
+        decision
+    }
+    fn end(&mut self, now: Micros, ticket: Ticket, ending: Ending);
+    fn register(&mut self, now: Micros, facts: WorkerFacts);
+    fn change(&mut self, worker: WorkerId, change: impl Fn(&mut WorkerFacts));
+    /// Polls until a request has its turn, and ignores the other tasks.
+    fn next_turn(&mut self, now: Micros) -> Option<Waiting>;
+}
+
+impl Drive for Routing {
+    fn choose(
+        &mut self,
+        now: Micros,
+        request: &RequestFacts<'_>,
+        reuse: &impl ReuseByWorker,
+    ) -> Result<Decision, ChoiceError> {
+        Ok(self.explain(now, request, reuse, Claim::default())?.0)
+    }
+
+    fn sent(&mut self, now: Micros, request: &RequestFacts<'_>, reuse: &impl ReuseByWorker) -> Sent {
+        match self.handle_request(now, request, reuse, RequestEvent::Light) {
+            Action::Send(sent) => sent,
+            other => panic!("the request wasn't sent: {other:?}"),
+        }
+    }
+
+    fn end(&mut self, now: Micros, ticket: Ticket, ending: Ending) {
+        self.handle_end(now, ticket, ending.into());
+    }
+
+    fn register(&mut self, now: Micros, facts: WorkerFacts) {
+        self.handle_worker(now, facts.worker, WorkerEvent::Facts(facts));
+    }
+
+    fn change(&mut self, worker: WorkerId, change: impl Fn(&mut WorkerFacts)) {
+        self.handle_worker(Micros(0), worker, WorkerEvent::Changed(&change));
+    }
+
+    fn next_turn(&mut self, now: Micros) -> Option<Waiting> {
+        loop {
+            if let Task::Turn(waiting) = self.poll(now)? {
+                return Some(waiting);
+            }
+        }
+    }
 }

@@ -4,7 +4,7 @@ use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 use cairn_routing::{DrainPhase, Ending, Micros, Plan, RequestFacts, Reuse, Routing, WorkerFacts};
 
-use crate::fixtures::{keep, keys, named, request, whole, workers};
+use crate::fixtures::{Drive, keep, keys, named, request, whole, workers};
 
 const LEAVING: WorkerId = WorkerId(0);
 const TOKENS: u32 = 4_096;
@@ -36,14 +36,18 @@ fn cached(elsewhere: Reuse) -> impl Fn(WorkerId) -> Reuse {
 /// Serves the first turn of a conversation on a worker.
 fn begin(routing: &mut Routing, family: u64, on: WorkerId) {
     let keys = keys(family, u64::from(TOKENS / 16));
-    let others: Vec<WorkerId> = routing.workers().map(|w| w.worker).filter(|w| *w != on).collect();
+    let others: Vec<WorkerId> = routing
+        .status(at(1))
+        .workers()
+        .map(|w| w.worker)
+        .filter(|w| *w != on)
+        .collect();
     let first = RequestFacts {
         excluded: &others,
         ..turn(&keys)
     };
-    let decision = routing.decide(at(1), &first, &|_| Reuse::default()).unwrap();
-    let ticket = routing.reserve(at(1), &decision, &first).unwrap();
-    routing.finish(at(2), ticket, DONE, None);
+    let (_, ticket) = routing.send(at(1), &first, &|_| Reuse::default());
+    routing.end(at(2), ticket, DONE);
 }
 
 /// Three workers with room for three conversations each. The leaving one has conversation 1.
@@ -56,12 +60,12 @@ fn fleet(name: &str) -> Routing {
     begin(&mut routing, 1, LEAVING);
     // Each router has had that turn itself.
     routing.frame(at(2));
-    routing.update_worker(LEAVING, |facts| facts.draining = true);
+    routing.change(LEAVING, |facts| facts.draining = true);
     routing
 }
 
 fn stays(routing: &mut Routing, now: Micros, family: u64, elsewhere: Reuse) -> bool {
-    let decision = routing.decide(now, &turn(&keys(family, 270)), &cached(elsewhere));
+    let decision = routing.choose(now, &turn(&keys(family, 270)), &cached(elsewhere));
     whole(&decision.unwrap()) == LEAVING
 }
 
@@ -91,7 +95,7 @@ fn no_router_sends_a_turn_after_one_has_said_that_the_engine_may_stop() {
             if tenth % 10 == 0 && phases.last() != Some(&DrainPhase::Done) {
                 phases.push(asked.drain_progress(now, LEAVING, at(deadline).since(now)).phase);
             }
-            other.on_router_frame(now, &asked.frame(now));
+            other.handle_frame(now, &asked.frame(now));
             let is_kept = stays(&mut other, now, 1, Reuse::default());
             assert!(
                 !is_kept || phases.last() == Some(&DrainPhase::Moving),
@@ -117,17 +121,14 @@ fn no_router_sends_a_turn_after_one_has_said_that_the_engine_may_stop() {
 fn copy_goes_to_a_worker_with_free_cache_and_no_prefill() {
     let mut routing = fleet("a");
     (2..5).for_each(|family| begin(&mut routing, family, WorkerId(1)));
-    routing.update_worker(LEAVING, |facts| facts.draining = false);
+    routing.change(LEAVING, |facts| facts.draining = false);
     begin(&mut routing, 5, LEAVING);
-    routing.update_worker(LEAVING, |facts| facts.draining = true);
+    routing.change(LEAVING, |facts| facts.draining = true);
     routing.drain_progress(at(10), LEAVING, at(300));
     let mut copy_of = |family| {
         let (keys, reuse) = (keys(family, 270), cached(Reuse::default()));
-        let decision = routing.decide(at(10), &turn(&keys), &reuse).unwrap();
-        keep(routing.reserve(at(10), &decision, &turn(&keys)).unwrap());
-        routing
-            .reserve_copy(at(10), &decision, &turn(&keys), &reuse)
-            .map(|ticket| ticket.plan())
+        let sent = routing.sent(at(10), &turn(&keys), &reuse);
+        sent.copy.map(|ticket| ticket.plan())
     };
     assert_eq!(copy_of(1), Some(Plan::Whole { worker: WorkerId(2) }));
     assert_eq!(copy_of(5), None, "one worker is full, and the other one computes");
@@ -151,16 +152,15 @@ fn short_prefill_on_each_successor_prevents_no_copy() {
             excluded: &other,
             ..request(48)
         };
-        let decision = routing.decide(at(10), &short, &|_| Reuse::default()).unwrap();
-        keep(routing.reserve(at(10), &decision, &short).unwrap());
+        keep(routing.send(at(10), &short, &|_| Reuse::default()).1);
     }
     let (keys, reuse) = (keys(1, 270), cached(Reuse::default()));
-    let decision = routing.decide(at(10), &turn(&keys), &reuse).unwrap();
+    let sent = routing.sent(at(10), &turn(&keys), &reuse);
     assert!(
-        decision
+        sent.decision
             .candidates()
             .iter()
             .all(|c| c.worker == LEAVING || c.inputs.waiting == 1)
     );
-    keep(routing.reserve_copy(at(10), &decision, &turn(&keys), &reuse).unwrap());
+    assert!(sent.copy.is_some());
 }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::fixtures::{self, keys, request, workers};
+use crate::fixtures::{self, Drive, keys, request, workers};
 use cairn_index::Role;
-use cairn_routing::{MAX_FRAME_KEYS, Micros, RequestFacts};
+use cairn_routing::{MAX_FRAME_KEYS, Micros, RequestFacts, ResponseEvent};
 
 #[test]
 fn cold_prompts_use_all_idle_prefill_workers() {
@@ -23,20 +23,17 @@ fn cold_prompts_use_all_idle_prefill_workers() {
             may_split: true,
             ..request(3_210)
         };
-        let choice = routing
-            .decide(now, &facts, &|_| cairn_routing::Reuse::default())
-            .unwrap();
+        let (choice, mut ticket) = routing.send(now, &facts, &|_| cairn_routing::Reuse::default());
         let cairn_routing::Plan::Split { prefill, .. } = choice.plan else {
             panic!("{choice:?}")
         };
         *prefills.entry(prefill.0).or_default() += 1;
-        let mut ticket = routing.reserve(now, &choice, &facts).unwrap();
         // Engines of one kind differ by a few percent.
         let took = Micros::from_ms(250 + u64::from(prefill.0) * 3);
-        routing.prefill_done(now.plus(took), &mut ticket);
-        routing.first_token(now.plus(took), &mut ticket);
+        routing.handle_response(now.plus(took), &mut ticket, ResponseEvent::PrefillDone);
+        routing.handle_response(now.plus(took), &mut ticket, ResponseEvent::FirstToken);
         let done = cairn_routing::Ending::Done { cached_tokens: None };
-        routing.finish(now.plus(Micros::from_ms(1_000)), ticket, done, None);
+        routing.end(now.plus(Micros::from_ms(1_000)), ticket, done);
     }
     assert!(
         prefills.len() == 4 && prefills.values().all(|n| *n >= 4),
@@ -54,10 +51,7 @@ fn frames_have_at_most_the_maximum_number_of_keys() {
             keys: &prompt,
             ..request(128_000)
         };
-        let choice = routing
-            .decide(Micros(0), &facts, &|_| cairn_routing::Reuse::default())
-            .unwrap();
-        fixtures::keep(routing.reserve(Micros(0), &choice, &facts).unwrap());
+        fixtures::keep(routing.send(Micros(0), &facts, &|_| cairn_routing::Reuse::default()).1);
     }
     let frame = routing.frame(Micros::from_ms(1));
     let sent: usize = frame.prefixes.iter().map(|prefix| prefix.keys.len()).sum();
@@ -74,18 +68,16 @@ fn failed_request_removes_its_speculative_prefix() {
         ..request(8_010)
     };
     let nothing = |_| cairn_routing::Reuse::default();
-    let first = routing.decide(Micros(0), &facts, &nothing).unwrap();
-    let ticket = routing.reserve(Micros(0), &first, &facts).unwrap();
-    let second = routing.decide(Micros(0), &facts, &nothing).unwrap();
+    let (first, ticket) = routing.send(Micros(0), &facts, &nothing);
+    let second = routing.choose(Micros(0), &facts, &nothing).unwrap();
     assert_eq!(second.plan, first.plan);
     assert_eq!(second.speculative_tokens, 496 * 16);
-    routing.finish(
+    routing.end(
         Micros(1),
         ticket,
         cairn_routing::Ending::Failed(cairn_routing::Failure::Unreachable),
-        None,
     );
-    let third = routing.decide(Micros(2), &facts, &nothing).unwrap();
+    let third = routing.choose(Micros(2), &facts, &nothing).unwrap();
     assert_eq!(third.speculative_tokens, 0);
     assert_ne!(third.plan, first.plan, "other workers were chosen longer ago");
 }

@@ -1,11 +1,11 @@
 //! Engines, agents and other routers may report any number. Decisions must still be made.
 
-use crate::fixtures::{POOL, core, keys, request, workers};
+use crate::fixtures::{Drive, POOL, core, keys, request, workers};
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Claim, FrameOutcome, LoadReport, Micros, Phase, PolicyConfig, PoolQueue, RemoteReservation, RequestFacts, Reuse,
-    RouterFrame, RouterName, Turn,
+    Claim, FrameOutcome, LoadReport, Micros, Phase, PolicyConfig, PoolQueue, RemoteReservation, RequestEvent,
+    RequestFacts, Reuse, RouterFrame, RouterName, Setting, Turn, WorkerEvent,
 };
 
 #[test]
@@ -17,7 +17,9 @@ fn largest_numbers_of_all_reports_allow_decisions() {
         }
         let mut routing = core(1, &fleet);
         let policy_config = PolicyConfig::by_name(policy).unwrap();
-        routing.set_pool_policy(POOL, Some(policy_config)).unwrap();
+        routing
+            .configure(Setting::PoolPolicy(POOL, Some(policy_config)))
+            .unwrap();
         let report = LoadReport {
             running: u32::MAX,
             waiting: u32::MAX,
@@ -74,9 +76,9 @@ fn largest_numbers_of_all_reports_allow_decisions() {
                 workers: (0..8_000).map(reservation).collect(),
                 prefixes: Vec::new(),
             };
-            assert_eq!(routing.on_router_frame(Micros(1), &frame), FrameOutcome::Applied);
+            assert_eq!(routing.handle_frame(Micros(1), &frame), FrameOutcome::Applied);
         }
-        (0..3).for_each(|worker| routing.on_load_report(Micros(2), WorkerId(worker), &report));
+        (0..3).for_each(|worker| routing.handle_worker(Micros(2), WorkerId(worker), WorkerEvent::Load(report)));
         let prompt = keys(1, 120);
         let facts = RequestFacts {
             keys: &prompt,
@@ -89,9 +91,13 @@ fn largest_numbers_of_all_reports_allow_decisions() {
             peer: u32::MAX,
             shared: u32::MAX,
         };
-        let choice = routing.decide(Micros(3), &facts, &reuse).unwrap();
-        assert_eq!(routing.record(Micros(3), &choice, &facts).verify(), Ok(()), "{policy}");
-        routing.offer(Micros(300_000), &facts, &reuse, Claim::default());
+        let choice = routing.choose(Micros(3), &facts, &reuse).unwrap();
+        assert_eq!(
+            routing.status(Micros(3)).record(&choice, &facts).verify(),
+            Ok(()),
+            "{policy}"
+        );
+        let _ = routing.handle_request(Micros(300_000), &facts, &reuse, RequestEvent::Arrived(Claim::default()));
         assert!(routing.demand(Micros(300_000), POOL).saturation().is_finite());
     }
 }

@@ -1,6 +1,7 @@
 //! The integration tests of the crate, in one program.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod aborts;
 mod cost_model;
 mod demand;
 mod faults;
@@ -12,6 +13,7 @@ mod policies;
 mod prefix_replication;
 mod queue;
 mod record_format;
+mod retries;
 mod revisions;
 mod slack;
 mod wrong_estimates;

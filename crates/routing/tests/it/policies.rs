@@ -6,12 +6,12 @@ use crate::fixtures;
 
 use std::collections::BTreeSet;
 
-use crate::fixtures::{POOL, core, request, whole, workers};
+use crate::fixtures::{Drive, POOL, core, request, whole, workers};
 use cairn_index::WorkerId;
 use cairn_routing::policy::Prefix;
 use cairn_routing::{
     ChoiceError, Ending, Failure, IneligibleReason, Micros, Plan, PolicyConfig, PolicyError, Reason, RequestFacts,
-    Reuse, Routing,
+    ResponseEvent, Reuse, Routing, Setting,
 };
 
 const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
@@ -38,12 +38,12 @@ fn only_eligible_worker_always_gets_the_request() {
             let mut routing = core(1, &workers(4));
             for w in (0..4).filter(|w| *w != alive) {
                 match w % 3 {
-                    0 => routing.update_worker(WorkerId(w), |f| f.healthy = false),
-                    1 => routing.update_worker(WorkerId(w), |f| f.draining = true),
-                    _ => routing.update_worker(WorkerId(w), |f| f.asleep = true),
-                };
+                    0 => routing.change(WorkerId(w), |f| f.healthy = false),
+                    1 => routing.change(WorkerId(w), |f| f.draining = true),
+                    _ => routing.change(WorkerId(w), |f| f.asleep = true),
+                }
             }
-            let choice = routing.decide(Micros(0), &facts(policy, b"some text"), &NONE).unwrap();
+            let choice = routing.choose(Micros(0), &facts(policy, b"some text"), &NONE).unwrap();
             assert_eq!(whole(&choice), WorkerId(alive), "{policy}");
             assert_eq!(choice.reason, Reason::Only, "{policy}");
         }
@@ -57,11 +57,10 @@ fn failing_workers_are_used_as_last_resort() {
         let mut routing = core(1, &workers(2));
         for _ in 0..40 {
             let request = facts(policy, b"t");
-            let choice = routing.decide(Micros(0), &request, &NONE).unwrap();
-            let ticket = routing.reserve(Micros(0), &choice, &request).unwrap();
-            routing.finish(Micros(0), ticket, Ending::Failed(Failure::Unreachable), None);
+            let (_, ticket) = routing.send(Micros(0), &request, &NONE);
+            routing.end(Micros(0), ticket, Ending::Failed(Failure::Unreachable));
         }
-        let choice = routing.decide(Micros(1), &facts(policy, b"t"), &NONE).unwrap();
+        let choice = routing.choose(Micros(1), &facts(policy, b"t"), &NONE).unwrap();
         assert_eq!(choice.reason, Reason::LastResort, "{policy}");
     });
 }
@@ -73,18 +72,14 @@ fn excluded_worker_is_not_chosen() {
         let mut routing = core(3, &workers(4));
         for i in 0..50u32 {
             let text = format!("prompt {i}");
-            let first = whole(
-                &routing
-                    .decide(Micros(0), &facts(policy, text.as_bytes()), &NONE)
-                    .unwrap(),
-            );
+            let first = whole(&routing.send_and_cancel(Micros(0), &facts(policy, text.as_bytes()), &NONE));
             let excluded = [first];
             let again = RequestFacts {
                 excluded: &excluded,
                 ..facts(policy, text.as_bytes())
             };
             assert_ne!(
-                whole(&routing.decide(Micros(0), &again, &NONE).unwrap()),
+                whole(&routing.choose(Micros(0), &again, &NONE).unwrap()),
                 first,
                 "{policy}"
             );
@@ -100,7 +95,7 @@ fn error_names_the_reason_if_no_worker_is_eligible() {
             adapter: "absent",
             ..facts(policy, b"")
         };
-        let error = routing.decide(Micros(0), &wanting, &NONE).unwrap_err();
+        let error = routing.choose(Micros(0), &wanting, &NONE).unwrap_err();
         assert_eq!(
             error,
             ChoiceError::NoneEligible {
@@ -114,7 +109,7 @@ fn error_names_the_reason_if_no_worker_is_eligible() {
             ..facts(policy, b"")
         };
         assert_eq!(
-            routing.decide(Micros(0), &other, &NONE).unwrap_err(),
+            routing.choose(Micros(0), &other, &NONE).unwrap_err(),
             ChoiceError::EmptyPool
         );
     });
@@ -144,11 +139,10 @@ fn sequential_requests_are_spread_evenly() {
                 } else {
                     request
                 };
-                let choice = routing.decide(now, &request, &NONE).unwrap();
-                let mut ticket = routing.reserve(now, &choice, &request).unwrap();
+                let (choice, mut ticket) = routing.send(now, &request, &NONE);
                 let at = now.plus(choice.terms.ttft());
-                routing.first_token(at, &mut ticket);
-                routing.finish(at, ticket, Ending::Done { cached_tokens: Some(0) }, None);
+                routing.handle_response(at, &mut ticket, ResponseEvent::FirstToken);
+                routing.end(at, ticket, Ending::Done { cached_tokens: Some(0) });
                 share[whole(&choice).0 as usize] += 1;
             }
             let (low, high) = (n / 4 * 4 / 5, n / 4 * 6 / 5);
@@ -175,15 +169,15 @@ fn concurrent_requests_are_spread_by_load_aware_policies() {
         let mut share = [0u32; 4];
         for _ in 0..100 {
             let request = facts(policy, b"");
-            let choice = routing.decide(Micros(0), &request, &NONE).unwrap();
-            tickets.push(routing.reserve(Micros(0), &choice, &request).unwrap());
+            let (choice, ticket) = routing.send(Micros(0), &request, &NONE);
+            tickets.push(ticket);
             share[whole(&choice).0 as usize] += 1;
         }
         assert!(share.iter().all(|s| (20..=30).contains(s)), "{policy}: {share:?}");
         for ticket in tickets {
-            routing.finish(Micros(1), ticket, Ending::Cancelled, None);
+            routing.end(Micros(1), ticket, Ending::Cancelled);
         }
-        assert_eq!(routing.reservations(), 0);
+        assert_eq!(routing.status(Micros(0)).reservations(), 0);
     });
 }
 
@@ -196,7 +190,7 @@ fn decisions_depend_only_on_the_seed() {
             for i in 0..60u32 {
                 let text = format!("p{}", i % 7);
                 let request = facts(policy, text.as_bytes());
-                let choice = routing.decide(Micros(u64::from(i)), &request, &NONE).unwrap();
+                let choice = routing.send_and_cancel(Micros(u64::from(i)), &request, &NONE);
                 chosen.push(whole(&choice).0);
             }
             chosen
@@ -223,8 +217,8 @@ fn records_reproduce_every_decision() {
                 cpu: 32,
                 ..Reuse::default()
             };
-            let choice = routing.decide(Micros::from_ms(i * 7), &request, &reuse).unwrap();
-            let record = routing.record(Micros::from_ms(i * 7), &choice, &request);
+            let (choice, mut ticket) = routing.send(Micros::from_ms(i * 7), &request, &reuse);
+            let record = routing.status(Micros::from_ms(i * 7)).record(&choice, &request);
             let text = serde_json::to_string(&record).unwrap();
             let read: cairn_routing::DecisionRecord = serde_json::from_str(&text).unwrap();
             assert_eq!(read, record);
@@ -243,14 +237,12 @@ fn records_reproduce_every_decision() {
             let mut forged = read;
             forged.candidates[0].terms.queue_us += 1;
             assert!(forged.verify().is_err(), "{policy}");
-            let mut ticket = routing.reserve(Micros::from_ms(i * 7), &choice, &request).unwrap();
             if i % 2 == 0 {
-                routing.first_token(Micros::from_ms(i * 7 + 5), &mut ticket);
-                routing.finish(
+                routing.handle_response(Micros::from_ms(i * 7 + 5), &mut ticket, ResponseEvent::FirstToken);
+                routing.end(
                     Micros::from_ms(i * 7 + 6),
                     ticket,
                     Ending::Done { cached_tokens: Some(8) },
-                    None,
                 );
             } else {
                 fixtures::keep(ticket);
@@ -370,12 +362,14 @@ fn prefix_maps_prompts_by_prefix_and_overflows_at_its_threshold() {
     });
     let place = |n: u32, text: &str| {
         let mut routing = core(1, &workers(n));
-        routing.set_pool_policy(POOL, Some(config.clone())).unwrap();
+        routing
+            .configure(Setting::PoolPolicy(POOL, Some(config.clone())))
+            .unwrap();
         let request = RequestFacts {
             prefix: text.as_bytes(),
             ..request(800)
         };
-        whole(&routing.decide(Micros(0), &request, &NONE).unwrap())
+        whole(&routing.choose(Micros(0), &request, &NONE).unwrap())
     };
     let start = "s".repeat(1_024);
     assert_eq!(place(8, &format!("{start} one")), place(8, &format!("{start} another")));
@@ -388,7 +382,9 @@ fn prefix_maps_prompts_by_prefix_and_overflows_at_its_threshold() {
     );
 
     let mut routing = core(1, &workers(4));
-    routing.set_pool_policy(POOL, Some(config.clone())).unwrap();
+    routing
+        .configure(Setting::PoolPolicy(POOL, Some(config.clone())))
+        .unwrap();
     let request = RequestFacts {
         prefix: start.as_bytes(),
         ..request(800)
@@ -396,8 +392,8 @@ fn prefix_maps_prompts_by_prefix_and_overflows_at_its_threshold() {
     let mut chosen = Vec::new();
     let mut held = Vec::new();
     for _ in 0..12 {
-        let choice = routing.decide(Micros(0), &request, &NONE).unwrap();
-        held.push(routing.reserve(Micros(0), &choice, &request).unwrap());
+        let (choice, ticket) = routing.send(Micros(0), &request, &NONE);
+        held.push(ticket);
         chosen.push((whole(&choice), choice.reason));
     }
     let affine = chosen[0].0;
@@ -415,7 +411,7 @@ fn affinity_id_takes_precedence_over_text() {
             affinity: id.as_bytes(),
             ..facts("prefix", text.as_bytes())
         };
-        whole(&routing.decide(Micros(0), &request, &NONE).unwrap())
+        whole(&routing.send_and_cancel(Micros(0), &request, &NONE))
     };
     let home = at(&mut routing, "tenant-7", "a");
     for i in 0..20 {
@@ -429,8 +425,8 @@ fn chwbl_keeps_every_worker_within_its_load_limit() {
     let mut load = [0u32; 5];
     for i in 0..200u32 {
         let request = facts("chwbl", b"always the same prompt");
-        let choice = routing.decide(Micros(0), &request, &NONE).unwrap();
-        fixtures::keep(routing.reserve(Micros(0), &choice, &request).unwrap());
+        let (choice, ticket) = routing.send(Micros(0), &request, &NONE);
+        fixtures::keep(ticket);
         load[whole(&choice).0 as usize] += 1;
         let bound = (f64::from(i + 1) * 1.25 / 5.0).ceil() as u32;
         assert!(load.iter().all(|l| *l <= bound), "{load:?} exceeds {bound}");
@@ -441,18 +437,17 @@ fn chwbl_keeps_every_worker_within_its_load_limit() {
 /// flight, and each worker has cached other prefixes.
 fn with_history(policy: PolicyConfig, requests: u32) -> Routing {
     let mut routing = core(9, &workers(4));
-    routing.set_pool_policy(POOL, Some(policy)).unwrap();
+    routing.configure(Setting::PoolPolicy(POOL, Some(policy))).unwrap();
     for n in 0..requests {
         let now = Micros::from_ms(u64::from(n) * 40);
         let text = format!("earlier prompt {n}");
         let request = facts("prefix", text.as_bytes());
-        let choice = routing.decide(now, &request, &cached(n)).unwrap();
-        let ticket = routing.reserve(now, &choice, &request).unwrap();
+        let (_, ticket) = routing.send(now, &request, &cached(n));
         if n % 3 == 0 {
             fixtures::keep(ticket);
         } else {
             let ending = Ending::Done { cached_tokens: None };
-            routing.finish(now.plus(Micros(9_000)), ticket, ending, None);
+            routing.end(now.plus(Micros(9_000)), ticket, ending);
         }
     }
     routing
@@ -479,15 +474,15 @@ fn shadow_and_explained_policy_choose_like_the_live_one() {
             };
             let now = Micros::from_ms(2_000);
             let mut live = with_history(config.clone(), n);
-            let live = live.decide(now, &request, &cached(n)).unwrap().plan;
+            let live = live.send_and_cancel(now, &request, &cached(n)).plan;
             let mut other = with_history(PolicyConfig::default(), n);
             let named = RequestFacts {
                 policy: Some(policy),
                 ..request.clone()
             };
             let (explained, _) = other.explain(now, &named, &cached(n), Default::default()).unwrap();
-            let choice = other.decide(now, &request, &cached(n)).unwrap();
-            let shadow = other.shadow(now, &choice, &request, &config);
+            let choice = other.send_and_cancel(now, &request, &cached(n));
+            let shadow = other.status(now).shadow(&choice, &request, &config);
             assert_eq!((explained.plan, shadow), (live, Some(live)), "{policy}, request {n}");
             chosen.insert(format!("{live:?}"));
         }
@@ -502,10 +497,10 @@ fn named_policy_has_the_options_of_its_pool() {
         concurrency_threshold: 3,
     });
     let mut routing = core(1, &workers(4));
-    routing.set_pool_policy(POOL, Some(own.clone())).unwrap();
+    routing.configure(Setting::PoolPolicy(POOL, Some(own.clone()))).unwrap();
     let mut policy_of = |name| {
-        let decision = routing.decide(Micros(0), &facts(name, b"t"), &NONE).unwrap();
-        routing.record(Micros(0), &decision, &facts(name, b"t")).policy
+        let decision = routing.choose(Micros(0), &facts(name, b"t"), &NONE).unwrap();
+        routing.status(Micros(0)).record(&decision, &facts(name, b"t")).policy
     };
     assert_eq!(policy_of("prefix"), own);
     assert_eq!(policy_of("chwbl"), PolicyConfig::by_name("chwbl").unwrap());
@@ -520,14 +515,16 @@ fn shadow_policy_has_its_own_options() {
         })
     };
     let mut routing = core(1, &workers(4));
-    routing.set_pool_policy(POOL, Some(prefix(1_024))).unwrap();
+    routing
+        .configure(Setting::PoolPolicy(POOL, Some(prefix(1_024))))
+        .unwrap();
     let (mut live, mut shadow) = (BTreeSet::new(), BTreeSet::new());
     for n in 0..16 {
         let text = format!("{}{n}", "a".repeat(2_000));
         let request = facts("prefix", text.as_bytes());
-        let choice = routing.decide(Micros(0), &request, &NONE).unwrap();
+        let choice = routing.send_and_cancel(Micros(0), &request, &NONE);
         live.insert(whole(&choice));
-        let plan = routing.shadow(Micros(0), &choice, &request, &prefix(8_192));
+        let plan = routing.status(Micros(0)).shadow(&choice, &request, &prefix(8_192));
         shadow.insert(format!("{plan:?}"));
     }
     assert_eq!((live.len(), shadow.len() > 1), (1, true), "{shadow:?}");
@@ -541,11 +538,14 @@ fn shadow_policy_changes_nothing() {
         gpu: if w.0 == 2 { 512 } else { 0 },
         ..Reuse::default()
     };
-    let choice = routing.decide(Micros(0), &request, &reuse).unwrap();
+    let choice = routing.choose(Micros(0), &request, &reuse).unwrap();
     assert_eq!(whole(&choice), WorkerId(2));
-    let record = routing.record(Micros(0), &choice, &request);
+    let record = routing.status(Micros(0)).record(&choice, &request);
     let round_robin = PolicyConfig::by_name("round-robin").unwrap();
-    let shadow = routing.shadow(Micros(0), &choice, &request, &round_robin).unwrap();
+    let shadow = routing
+        .status(Micros(0))
+        .shadow(&choice, &request, &round_robin)
+        .unwrap();
     assert_eq!(shadow, Plan::Whole { worker: WorkerId(0) });
-    assert_eq!(routing.record(Micros(0), &choice, &request), record);
+    assert_eq!(routing.status(Micros(0)).record(&choice, &request), record);
 }

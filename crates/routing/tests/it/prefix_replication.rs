@@ -1,9 +1,9 @@
 //! Replication of hot prefixes to idle workers.
 
-use crate::fixtures::{core, keys, request, whole, workers};
+use crate::fixtures::{Drive, core, keys, request, served, whole, workers};
 use cairn_blocks::BlockKey;
 use cairn_index::{Role, WorkerId};
-use cairn_routing::{Ending, Micros, RequestFacts, Reuse, Routing, Ticket, WorkerFacts};
+use cairn_routing::{Ending, Micros, RequestFacts, ResponseEvent, Reuse, Routing, Ticket, WorkerFacts};
 
 const PREFIX_BLOCKS: u64 = 80;
 const PROMPT: u32 = 1_320;
@@ -27,8 +27,8 @@ fn run_burst(facts: &[WorkerFacts], gap: Micros, requests: u64) -> (Vec<(WorkerI
         let now = Micros(1_000_000 + i * gap.0);
         while let Some(at) = running.iter().position(|(end, _)| *end <= now) {
             let (end, mut ticket) = running.remove(at);
-            routing.first_token(end, &mut ticket);
-            routing.finish(end, ticket, Ending::Done { cached_tokens: None }, None);
+            routing.handle_response(end, &mut ticket, ResponseEvent::FirstToken);
+            routing.end(end, ticket, Ending::Done { cached_tokens: None });
         }
         let prompt = prompt(i);
         let facts = RequestFacts {
@@ -40,9 +40,8 @@ fn run_burst(facts: &[WorkerFacts], gap: Micros, requests: u64) -> (Vec<(WorkerI
             gpu: if held.contains(&w) { 1_280 } else { 0 },
             ..Reuse::default()
         };
-        let choice = routing.decide(now, &facts, &reuse).unwrap();
-        routing.record(now, &choice, &facts).verify().unwrap();
-        let ticket = routing.reserve(now, &choice, &facts).unwrap();
+        let (choice, ticket) = routing.send(now, &facts, &reuse);
+        routing.status(now).record(&choice, &facts).verify().unwrap();
         let worker = whole(&choice);
         let end = free[worker.0 as usize].max(now).plus(Micros(choice.terms.prefill_us));
         free[worker.0 as usize] = end;
@@ -106,22 +105,15 @@ fn trials_in_flight_count_for_the_comparison_of_workers() {
             keys: &prompt,
             ..request(PROMPT)
         };
-        let choice = routing.decide(now, &facts, &reuse).unwrap();
-        let mut ticket = routing.reserve(now, &choice, &facts).unwrap();
+        let (choice, mut ticket) = routing.send(now, &facts, &reuse);
         if whole(&choice).0 == 0 {
-            routing.first_token(now.plus(choice.terms.ttft()), &mut ticket);
+            routing.handle_response(now.plus(choice.terms.ttft()), &mut ticket, ResponseEvent::FirstToken);
         }
         (whole(&choice), choice.terms.replication_credit_us, ticket)
     };
     // One response shows that responses take long next to a copy of the prefix.
-    let (_, _, mut first) = send(&mut routing, Micros::from_ms(1_000));
-    first.set_output(100);
-    routing.finish(
-        Micros::from_ms(3_000),
-        first,
-        Ending::Done { cached_tokens: None },
-        None,
-    );
+    let (_, _, first) = send(&mut routing, Micros::from_ms(1_000));
+    routing.handle_end(Micros::from_ms(3_000), first, served(100));
 
     // Nothing waits on worker 0, and the others have shown nothing yet.
     let sent = (0..10).map(|i| send(&mut routing, Micros::from_ms(3_000 + 50 * i)));

@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use cairn_index::{WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Admission, Claim, DISPATCH_INTERVAL, Ending, LoadReport, Micros, QueueId, QueueLimits, Refusal, RequestFacts,
-    Routing, Ticket,
+    Action, Claim, DISPATCH_INTERVAL, Ending, LoadReport, Micros, QueueId, QueueLimits, Refusal, RequestEvent,
+    RequestFacts, ResponseEvent, Routing, Sent, Setting, Ticket, WorkerEvent,
 };
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::fixtures::{core, keep, request, whole, workers};
+use crate::fixtures::{Drive, core, keep, request, whole, workers};
 
 const NOTHING_CACHED: &[WorkerOverlap] = &[];
 const US_PER_TOKEN: u64 = 100;
@@ -40,7 +40,7 @@ struct Bench {
 impl Bench {
     fn new(engines: u32, limits: QueueLimits) -> Self {
         let mut routing = core(1, &workers(engines));
-        routing.set_queue(Some(limits));
+        routing.configure(Setting::Queue(Some(limits))).unwrap();
         Self {
             routing,
             now: Micros(1),
@@ -53,25 +53,26 @@ impl Bench {
 
     fn offer(&mut self, tokens: u32, claim: Claim) -> usize {
         self.requests.push((tokens, self.now));
-        let admission = self.routing.offer(self.now, &request(tokens), NOTHING_CACHED, claim);
-        self.follow(self.requests.len() - 1, admission);
+        let action =
+            self.routing
+                .handle_request(self.now, &request(tokens), NOTHING_CACHED, RequestEvent::Arrived(claim));
+        self.follow(self.requests.len() - 1, action);
         self.requests.len() - 1
     }
 
-    fn follow(&mut self, number: usize, admission: Admission) {
+    fn follow(&mut self, number: usize, action: Action) {
         let tokens = self.requests[number].0;
-        let how = match admission {
-            Admission::Wait(id, _) => return assert_eq!(self.waiting.insert(id, number), None),
-            Admission::Send(choice) => {
-                let ticket = self.routing.reserve(self.now, &choice, &request(tokens)).unwrap();
-                let engine = self.engines.entry(whole(&choice)).or_default();
+        let how = match action {
+            Action::Wait(id, _) => return assert_eq!(self.waiting.insert(id, number), None),
+            Action::Send(Sent { decision, ticket, .. }) => {
+                let engine = self.engines.entry(whole(&decision)).or_default();
                 let start = engine.back().map_or(self.now, |(end, _)| *end);
                 engine.push_back((start.plus(Micros(u64::from(tokens) * US_PER_TOKEN)), ticket));
                 Left::Sent
             }
-            Admission::Refuse(Refusal::Deadline(_) | Refusal::Shed(_)) => Left::Deadline,
-            Admission::Refuse(Refusal::Full(_)) => Left::Full,
-            Admission::Refuse(other @ (Refusal::NoWorker(_) | Refusal::Quarantined(_))) => panic!("{other:?}"),
+            Action::Refuse(Refusal::Deadline(_) | Refusal::Shed(_)) => Left::Deadline,
+            Action::Refuse(Refusal::Full(_)) => Left::Full,
+            other => panic!("{other:?}"),
         };
         assert_eq!(self.left.insert(number, (how, self.now)), None, "it left twice");
     }
@@ -82,22 +83,24 @@ impl Bench {
         for engine in self.engines.values_mut() {
             while engine.front().is_some_and(|(end, _)| *end <= self.now) {
                 let (_, mut ticket) = engine.pop_front().unwrap();
-                self.routing.first_token(self.now, &mut ticket);
                 self.routing
-                    .finish(self.now, ticket, Ending::Done { cached_tokens: None }, None);
+                    .handle_response(self.now, &mut ticket, ResponseEvent::FirstToken);
+                self.routing.end(self.now, ticket, Ending::Done { cached_tokens: None });
             }
         }
         self.dispatch();
     }
 
     fn dispatch(&mut self) {
-        while let Some(next) = self.routing.next_waiting(self.now) {
+        while let Some(next) = self.routing.next_turn(self.now) {
             let number = self.waiting.remove(&next.id).unwrap();
             let facts = request(self.requests[number].0);
-            let admission = self.routing.examine(self.now, &next, &facts, NOTHING_CACHED);
-            self.follow(number, admission);
+            let action = self
+                .routing
+                .handle_request(self.now, &facts, NOTHING_CACHED, RequestEvent::Turn(&next));
+            self.follow(number, action);
         }
-        assert_eq!(self.routing.waiting(), self.waiting.len());
+        assert_eq!(self.routing.status(self.now).waiting(), self.waiting.len());
     }
 
     fn run_until_empty(&mut self) {
@@ -157,7 +160,7 @@ fn every_request_leaves_exactly_once() {
             (0..random.random_range(0..3)).for_each(|_| bench.tick());
         }
         if random.random_bool(0.2) {
-            bench.routing.set_queue(None);
+            bench.routing.configure(Setting::Queue(None)).unwrap();
             bench.tick();
             assert_eq!(bench.waiting.len(), 0);
         }
@@ -301,9 +304,7 @@ fn short_requests_do_not_hold_a_long_prompt_back_from_an_engine_with_room() {
 fn long_prompt_waits_for_memory_where_short_ones_can_pass_it() {
     let mut bench = Bench::new(1, QueueLimits::default());
     let worker = WorkerId(0);
-    bench
-        .routing
-        .update_worker(worker, |facts| facts.capacity_tokens = 64_000);
+    bench.routing.change(worker, |facts| facts.capacity_tokens = 64_000);
     let report = |bench: &mut Bench, kv_usage| {
         let report = LoadReport {
             running: 1,
@@ -312,13 +313,17 @@ fn long_prompt_waits_for_memory_where_short_ones_can_pass_it() {
             age: Micros(0),
             generated_tokens: None,
         };
-        bench.routing.on_load_report(bench.now, worker, &report);
+        bench
+            .routing
+            .handle_worker(bench.now, worker, WorkerEvent::Load(report));
     };
     // A response that goes on.
     bench.offer(100, Claim::default());
     let (_, mut running) = bench.engines.get_mut(&worker).unwrap().pop_front().unwrap();
     bench.now = Micros::from_ms(30);
-    bench.routing.first_token(bench.now, &mut running);
+    bench
+        .routing
+        .handle_response(bench.now, &mut running, ResponseEvent::FirstToken);
     report(&mut bench, 0.9);
     let (long, short) = (bench.offer(8_000, Claim::default()), bench.offer(200, Claim::default()));
     (0..10).for_each(|_| bench.tick());
@@ -326,7 +331,7 @@ fn long_prompt_waits_for_memory_where_short_ones_can_pass_it() {
     report(&mut bench, 0.8);
     bench.tick();
     assert!(bench.left.contains_key(&long));
-    bench.routing.finish(bench.now, running, Ending::Cancelled, None);
+    bench.routing.end(bench.now, running, Ending::Cancelled);
 }
 
 #[test]
@@ -418,26 +423,36 @@ fn sheddable_request_is_refused_only_instead_of_waiting() {
 #[test]
 fn requests_for_a_busy_adapter_cause_no_decisions_and_delay_no_others() {
     let mut routing = core(1, &workers(500));
-    routing.update_worker(WorkerId(0), |facts| facts.adapters = vec!["sql".to_owned()]);
+    routing.change(WorkerId(0), |facts| facts.adapters = vec!["sql".to_owned()]);
     let pinned = RequestFacts {
         adapter: "sql",
         ..request(8_000)
     };
     for tenant in 0..1_000 {
-        if let Admission::Send(choice) = routing.offer(Micros(1), &pinned, NOTHING_CACHED, of_tenant(tenant, 1)) {
-            keep(routing.reserve(Micros(1), &choice, &pinned).unwrap());
+        if let Action::Send(sent) = routing.handle_request(
+            Micros(1),
+            &pinned,
+            NOTHING_CACHED,
+            RequestEvent::Arrived(of_tenant(tenant, 1)),
+        ) {
+            keep(sent.ticket);
         }
     }
-    assert!(routing.waiting() > 990);
+    assert!(routing.status(Micros(0)).waiting() > 990);
     for ms in 1..200 {
-        assert!(routing.next_waiting(Micros::from_ms(ms)).is_none());
+        assert!(routing.next_turn(Micros::from_ms(ms)).is_none());
     }
     let now = Micros::from_ms(200);
-    if let Admission::Wait(id, _) = routing.offer(now, &request(600), NOTHING_CACHED, of_tenant(999, 1)) {
-        let turn = routing.next_waiting(now).filter(|turn| turn.id == id).unwrap();
+    if let Action::Wait(id, _) = routing.handle_request(
+        now,
+        &request(600),
+        NOTHING_CACHED,
+        RequestEvent::Arrived(of_tenant(999, 1)),
+    ) {
+        let turn = routing.next_turn(now).filter(|turn| turn.id == id).unwrap();
         assert!(matches!(
-            routing.examine(now, &turn, &request(600), NOTHING_CACHED),
-            Admission::Send(_)
+            routing.handle_request(now, &request(600), NOTHING_CACHED, RequestEvent::Turn(&turn)),
+            Action::Send(_)
         ));
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId};
 use cairn_routing::{
     CandidateTerms, DecisionRecord, Ending, Failure, IneligibleReason, KeySource, LoadReport, Micros, PolicyConfig,
-    RequestFacts, Reuse, Routing, WorkerFacts,
+    RequestFacts, ResponseEvent, Reuse, Routing, Setting, WorkerEvent, WorkerFacts,
 };
 use cairn_testkit::golden;
 use rand::rngs::SmallRng;
@@ -13,7 +13,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::fixtures;
-use crate::fixtures::{POOL, core, keys, request, workers};
+use crate::fixtures::{Drive, POOL, core, keys, request, workers};
 
 fn ms(ms: u64) -> Micros {
     Micros::from_ms(ms)
@@ -27,10 +27,10 @@ fn entry(routing: &mut Routing, now: Micros, request: &RequestFacts<'_>) -> Valu
         peer: 32,
         shared: 16,
     };
-    let choice = routing.decide(now, request, &reuse).unwrap();
-    let record = routing.record(now, &choice, request);
+    let (choice, ticket) = routing.send(now, request, &reuse);
+    let record = routing.status(now).record(&choice, request);
     let candidates: Vec<CandidateTerms> = record.candidates.iter().map(CandidateTerms::from).collect();
-    fixtures::keep(routing.reserve(now, &choice, request).unwrap());
+    fixtures::keep(ticket);
     json!({ "record": record, "candidates": candidates })
 }
 
@@ -61,10 +61,9 @@ fn ineligible_workers() -> Routing {
             ..request(50)
         };
         for _ in 0..3 {
-            let choice = routing.decide(ms(1), &only, &|_: WorkerId| Reuse::default()).unwrap();
-            let ticket = routing.reserve(ms(1), &choice, &only).unwrap();
+            let (_, ticket) = routing.send(ms(1), &only, &|_: WorkerId| Reuse::default());
             match ending {
-                Some(ending) => routing.finish(ms(2), ticket, ending, None),
+                Some(ending) => routing.end(ms(2), ticket, ending),
                 None => fixtures::keep(ticket),
             }
         }
@@ -76,7 +75,7 @@ fn ineligible_workers() -> Routing {
         age: ms(10),
         generated_tokens: None,
     };
-    routing.on_load_report(ms(3), WorkerId(8), &report);
+    routing.handle_worker(ms(3), WorkerId(8), WorkerEvent::Load(report));
     routing
 }
 
@@ -92,11 +91,8 @@ fn prefill_and_decode_workers() -> Routing {
     }
     let mut routing = core(3, &fleet);
     for _ in 0..40 {
-        let choice = routing
-            .decide(ms(0), &request(200), &|_: WorkerId| Reuse::default())
-            .unwrap();
-        let mut ticket = routing.reserve(ms(0), &choice, &request(200)).unwrap();
-        routing.assume_first_token(ms(1), &mut ticket);
+        let (_, mut ticket) = routing.send(ms(0), &request(200), &|_: WorkerId| Reuse::default());
+        routing.handle_response(ms(1), &mut ticket, ResponseEvent::FirstTokenDue);
         fixtures::keep(ticket);
     }
     routing
@@ -105,13 +101,10 @@ fn prefill_and_decode_workers() -> Routing {
 /// Fails two transfers of the pair that the next split would use.
 fn fail_transfers(routing: &mut Routing, request: &RequestFacts<'_>) {
     for i in 0..2 {
-        let choice = routing
-            .decide(ms(2 + i), request, &|_: WorkerId| Reuse::default())
-            .unwrap();
-        let ticket = routing.reserve(ms(2 + i), &choice, request).unwrap();
-        routing.transfer_failed(ms(2 + i), &ticket);
-        routing.transfer_failed(ms(2 + i), &ticket);
-        routing.finish(ms(2 + i), ticket, Ending::Cancelled, None);
+        let (_, mut ticket) = routing.send(ms(2 + i), request, &|_: WorkerId| Reuse::default());
+        routing.handle_response(ms(2 + i), &mut ticket, ResponseEvent::TransferFailed);
+        routing.handle_response(ms(2 + i), &mut ticket, ResponseEvent::TransferFailed);
+        routing.end(ms(2 + i), ticket, Ending::Cancelled);
     }
 }
 
@@ -121,7 +114,7 @@ fn records() -> Vec<Value> {
     for policy in PolicyConfig::NAMES {
         let mut routing = core(5, &workers(3));
         routing
-            .set_pool_policy(POOL, Some(PolicyConfig::by_name(policy).unwrap()))
+            .configure(Setting::PoolPolicy(POOL, Some(PolicyConfig::by_name(policy).unwrap())))
             .unwrap();
         let facts = RequestFacts {
             keys: &prompt,

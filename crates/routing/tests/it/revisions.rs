@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{Micros, Plan, RequestFacts, Reuse, WorkerFacts};
 
-use crate::fixtures::{core, keep, request, workers};
+use crate::fixtures::{Drive, core, keep, request, workers};
 
 const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
 
@@ -39,7 +39,7 @@ fn request_is_split_within_a_revision_or_served_whole_or_refused() {
             ..request(16_000)
         };
         for _ in 0..4 {
-            let decision = match routing.decide(Micros(0), &facts, &NONE) {
+            let decision = match routing.choose(Micros(0), &facts, &NONE) {
                 Ok(decision) => decision,
                 Err(error) => {
                     assert!(!has_pair && !serves_whole, "seed {seed}: {error}");
@@ -56,8 +56,8 @@ fn request_is_split_within_a_revision_or_served_whole_or_refused() {
                     outcomes[2] += 1;
                 }
             }
-            assert_eq!(routing.record(Micros(0), &decision, &facts).verify(), Ok(()));
-            keep(routing.reserve(Micros(0), &decision, &facts).unwrap());
+            assert_eq!(routing.status(Micros(0)).record(&decision, &facts).verify(), Ok(()));
+            keep(routing.send(Micros(0), &facts, &NONE).1);
         }
     }
     assert!(outcomes.iter().all(|count| *count > 50), "{outcomes:?}");

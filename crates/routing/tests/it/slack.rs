@@ -2,10 +2,11 @@
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Admission, Claim, Ending, Fit, Micros, Obstacle, RequestFacts, Reuse, RouterName, Routing, Ticket,
+    Action, Claim, Ending, Fit, Micros, Obstacle, Reach, RequestEvent, RequestFacts, ResponseEvent, Reuse, RouterName,
+    Routing, Sent, Ticket,
 };
 
-use crate::fixtures::{core, request, workers};
+use crate::fixtures::{Drive, core, request, workers};
 
 const LONG: u32 = 30_000;
 
@@ -33,12 +34,13 @@ pub fn start(routing: &mut Routing, at_ms: u64, worker: u32, streamed: bool) -> 
         ..request(10)
     };
     let one = |_| {
-        let Admission::Send(choice) = routing.offer(ms(at_ms), &facts, &cold, with_targets()) else {
+        let Action::Send(Sent { mut ticket, .. }) =
+            routing.handle_request(ms(at_ms), &facts, &cold, RequestEvent::Arrived(with_targets()))
+        else {
             panic!("a short prompt waits")
         };
-        let mut ticket = routing.reserve(ms(at_ms), &choice, &facts).unwrap();
         if streamed {
-            routing.assume_first_token(ms(at_ms), &mut ticket);
+            routing.handle_response(ms(at_ms), &mut ticket, ResponseEvent::FirstTokenDue);
         }
         ticket
     };
@@ -62,7 +64,7 @@ fn long_prompt_pauses_many_old_responses_rather_than_few_young_ones() {
 
         let mut frame = routing.frame(ms(10_000));
         frame.router = RouterName("first".to_owned());
-        other.on_router_frame(ms(10_000), &frame);
+        other.handle_frame(ms(10_000), &frame);
         assert_eq!(chosen(&mut other, 10_000), 0);
         // An earlier release sends only the load.
         frame
@@ -70,7 +72,7 @@ fn long_prompt_pauses_many_old_responses_rather_than_few_young_ones() {
             .iter_mut()
             .for_each(|load| load.harm = cairn_routing::Harm::default());
         frame.n += 1;
-        other.on_router_frame(ms(10_000), &frame);
+        other.handle_frame(ms(10_000), &frame);
         assert_eq!(chosen(&mut other, 10_000), 1);
     }
 }
@@ -79,9 +81,14 @@ fn long_prompt_pauses_many_old_responses_rather_than_few_young_ones() {
 fn events_of_a_stream_correct_the_model() {
     for behind in [0, 1] {
         let mut routing = core(1, &workers(2));
-        let tickets = [0, 1].map(|worker| start(&mut routing, 0, worker, true));
-        for ticket in &tickets[behind] {
-            routing.on_events(ms(10_000), ticket, 250);
+        let mut tickets = [0, 1].map(|worker| start(&mut routing, 0, worker, true));
+        for ticket in &mut tickets[behind] {
+            let watch = ResponseEvent::Watch {
+                events: 250,
+                reach: &|_| Reach::Answers,
+                movable: None,
+            };
+            routing.handle_response(ms(10_000), ticket, watch);
         }
         assert_eq!(chosen(&mut routing, 10_000), 1 - behind as u32);
     }
@@ -130,7 +137,7 @@ fn harmful_prompt_waits_only_within_its_own_target() {
     }
     assert!(!waits(&mut routing, 65_000, LONG, background), "they have gained slack");
     for ticket in tickets.into_iter().chain(start(&mut routing, 65_000, 0, true)) {
-        routing.finish(ms(65_000), ticket, Ending::Cancelled, None);
+        routing.end(ms(65_000), ticket, Ending::Cancelled);
     }
     assert!(!waits(&mut routing, 65_000, LONG, with_targets()), "they have ended");
 }

@@ -1,9 +1,9 @@
 //! Observations that look like something else, and must not mislead a router for long.
 
 use cairn_index::WorkerId;
-use cairn_routing::{Ending, LoadReport, Micros, Phase, RequestFacts, Reuse, Routing};
+use cairn_routing::{Ending, LoadReport, Micros, Phase, RequestFacts, ResponseEvent, Reuse, Routing, WorkerEvent};
 
-use crate::fixtures::{core, keys, request, workers};
+use crate::fixtures::{Drive, core, keys, request, workers};
 
 const DONE: Ending = Ending::Done { cached_tokens: None };
 const PREFILL_US: f64 = 1.4e6;
@@ -15,21 +15,26 @@ fn serve(routing: &mut Routing, now: &mut Micros, worker: u32, share: f64, repor
         excluded: &excluded,
         ..request(16_000)
     };
-    let decision = routing.decide(*now, &facts, &|_| Reuse::default()).unwrap();
-    let mut ticket = routing.reserve(*now, &decision, &facts).unwrap();
+    let (_, mut ticket) = routing.send(*now, &facts, &|_| Reuse::default());
     *now = now.plus(Micros((PREFILL_US * share) as u64));
     if let Some(report) = report {
-        routing.on_load_report(*now, WorkerId(worker), report);
+        routing.handle_worker(*now, WorkerId(worker), WorkerEvent::Load(*report));
     }
-    routing.first_token(*now, &mut ticket);
-    routing.finish(*now, ticket, DONE, None);
+    routing.handle_response(*now, &mut ticket, ResponseEvent::FirstToken);
+    routing.end(*now, ticket, DONE);
 }
 
 #[test]
 fn worker_that_seemed_fast_is_like_its_peers_once_its_memory_is_crowded() {
     let (mut routing, mut now) = (core(1, &workers(4)), Micros::from_ms(1_000));
     let is_faster = |routing: &Routing| {
-        let [own, usual] = [0, 3].map(|worker| routing.speeds(WorkerId(worker)).unwrap().prefill_ns_per_token);
+        let [own, usual] = [0, 3].map(|worker| {
+            routing
+                .status(Micros(0))
+                .speeds(WorkerId(worker))
+                .unwrap()
+                .prefill_ns_per_token
+        });
         own < usual
     };
     (0..100).for_each(|at| serve(&mut routing, &mut now, at % 4, 1.0, None));
@@ -61,9 +66,8 @@ fn short_prompts_that_differ_only_at_their_end_have_lost_nothing() {
                 gpu: cached,
                 ..Reuse::default()
             };
-            let decision = routing.decide(now, &facts, &reuse).unwrap();
-            let ticket = routing.reserve(now, &decision, &facts).unwrap();
-            routing.finish(now, ticket, Ending::Cancelled, None);
+            let (_, ticket) = routing.send(now, &facts, &reuse);
+            routing.end(now, ticket, Ending::Cancelled);
         }
         let turns = routing.frame(Micros::from_ms(2_000)).turns;
         let last = turns.iter().rfind(|turn| turn.phase == Phase::Started).unwrap();

@@ -80,17 +80,11 @@ struct Cached {
 pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
     let listed: Vec<_> = fleet.workers().take(WORKERS_MAX).collect();
-    let now = operator.routing.now();
     // Each lock is held as briefly as possible, because every request needs them.
     let loads: Vec<(Load, Option<BreakerState>, Condition)> = {
-        let routing = operator.routing.lock();
-        let of = |id| {
-            (
-                routing.load(now, id),
-                routing.breaker(now, id),
-                routing.condition(now, id),
-            )
-        };
+        let locked = operator.routing.lock();
+        let routing = locked.status();
+        let of = |id| (routing.load(id), routing.breaker(id), routing.condition(id));
         listed.iter().map(|(_, worker)| of(worker.id)).collect()
     };
     let caches: Vec<Option<Cached>> = {

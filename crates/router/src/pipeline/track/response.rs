@@ -23,7 +23,7 @@ use crate::metrics::{Metrics, Reason};
 use crate::pipeline::aborts::Rollout;
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::choose::Chosen;
-use crate::pipeline::choose::routing_core::Reservation;
+use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::send::headers::REQUEST_ID;
 use crate::pipeline::track::fault::Fault;
@@ -206,9 +206,13 @@ impl TrackedResponse {
 
     /// Whether the engine has aborted the request. A trainer's queue hears of that.
     pub(crate) fn note_abort(&self) -> bool {
+        self.reservation.as_ref().is_some_and(|own| self.note_abort_of(own))
+    }
+
+    fn note_abort_of(&self, reservation: &Reservation) -> bool {
         let is_aborted = self.reader.fault() == Some(&Fault::ABORT);
         if let Some((rollout, worker)) = self.rollout.as_ref().zip(self.worker).filter(|_| is_aborted) {
-            rollout.on_aborted(worker);
+            rollout.on_aborted(worker, reservation);
         }
         is_aborted
     }
@@ -273,7 +277,7 @@ impl TrackedResponse {
         // An error status has been counted with the head.
         let (reason, has_failed) = match (ending.failure(), observed.end) {
             _ if observed.error.is_some() => ("failed", true),
-            _ if self.note_abort() => ("aborted", false),
+            _ if self.note_abort_of(reservation) => ("aborted", false),
             (Some(Failure::Empty), _) => ("empty", true),
             (_, Some(End::Cut | End::GivenUp | End::Unreachable)) => ("upstream_cut", true),
             _ if is_given_up => ("failed", true),

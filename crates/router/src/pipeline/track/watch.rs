@@ -5,11 +5,11 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use cairn_index::WorkerId;
-use cairn_routing::{Reach, Verdict, WATCH_INTERVAL};
+use cairn_routing::{Reach, WATCH_INTERVAL};
 
 use crate::fleet::engines::Engine;
 use crate::pipeline::choose::Chosen;
-use crate::pipeline::choose::routing_core::Reservation;
+use crate::pipeline::choose::reservation::{Movable, Reservation};
 use crate::runtime::timers::{CoarseTimers, Timer};
 
 const INTERVAL: Duration = Duration::from_micros(WATCH_INTERVAL.0);
@@ -25,8 +25,6 @@ pub(crate) struct Watch {
     first_token: Option<Instant>,
     /// The engines of the prefill and of the response. They may have left the fleet.
     engines: [Option<(WorkerId, Arc<Engine>)>; 2],
-    /// The progress of the response at the last look.
-    progress: u64,
 }
 
 impl Watch {
@@ -39,7 +37,6 @@ impl Watch {
             since,
             first_token: None,
             engines: [choice.prefill_worker(), choice.answering_worker()].map(engine_of),
-            progress: 0,
         }
     }
 
@@ -48,8 +45,14 @@ impl Watch {
         (self.first_token, self.timer) = (Instant::now().checked_add(within), None);
     }
 
-    /// Ready whenever the request shouldn't wait any longer; it may be polled again. `progress` rises with each output.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, reservation: &Reservation, progress: u64) -> Poll<Verdict> {
+    /// Ready with the worker that the request shouldn't wait for any longer. `progress` rises with each output.
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        reservation: &Reservation,
+        progress: u64,
+        movable: Option<Movable<'_>>,
+    ) -> Poll<WorkerId> {
         loop {
             let timer = self.timer.get_or_insert_with(|| {
                 let left = self
@@ -65,10 +68,8 @@ impl Watch {
                     reservation.first_token();
                 }
             }
-            let has_output = std::mem::replace(&mut self.progress, progress) != progress;
-            match reservation.watch(has_output, progress, |worker| self.reach(worker)) {
-                Verdict::Wait => {}
-                verdict @ (Verdict::Move(_) | Verdict::GiveUp(_)) => return Poll::Ready(verdict),
+            if let Some(worker) = reservation.watch(progress, &|worker| self.reach(worker), movable) {
+                return Poll::Ready(worker);
             }
         }
     }
@@ -80,11 +81,7 @@ impl Watch {
         reservation: &Reservation,
         progress: u64,
     ) -> Poll<WorkerId> {
-        loop {
-            if let Verdict::GiveUp(worker) = ready!(self.poll(cx, reservation, progress)) {
-                return Poll::Ready(worker);
-            }
-        }
+        self.poll(cx, reservation, progress, None)
     }
 
     fn reach(&self, worker: WorkerId) -> Reach {

@@ -12,7 +12,7 @@ use crate::metrics::Metrics;
 use crate::metrics::exits::Left;
 use crate::metrics::queue::QueueMetrics;
 use crate::pipeline::choose::Waited;
-use crate::pipeline::choose::routing_core::refused;
+use crate::pipeline::choose::decision::refused;
 use crate::pipeline::prepare::Parsed;
 use crate::pipeline::track::journal::Journal;
 

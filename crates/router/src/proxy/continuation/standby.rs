@@ -2,11 +2,10 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_index::{EngineType, WorkerId};
-use cairn_routing::{Attempts, Ending, Failure, Retry, RetryBudget};
+use cairn_routing::{Attempts, Ending, Failure, Refusal, Retry};
 use cairn_tokens::ModelTokens;
 use prometheus_client::metrics::gauge::Gauge;
 use tracing::Instrument;
@@ -18,7 +17,8 @@ use crate::body::EditPlan;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::pipeline::admit::body_memory::HeldBody;
-use crate::pipeline::choose::Chosen;
+use crate::pipeline::choose::decision::Unsent;
+use crate::pipeline::choose::{Cause, Chosen};
 use crate::pipeline::prepare::{ExplainOptions, Prepared, Received, RequestHead};
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::Exchange;
@@ -30,8 +30,6 @@ use crate::proxy::state::Proxy;
 
 /// Memory is counted in steps of this many bytes, so that most chunks change no shared number.
 const STEP_BYTES: usize = 4 << 10;
-/// Time between two looks while the failed engine is being checked.
-const CHECK_POLL: Duration = Duration::from_millis(10);
 
 /// One request's part of the memory for kept requests, until it is dropped.
 pub(crate) struct Share {
@@ -195,7 +193,6 @@ impl Standby {
         });
         let cut = finding.await.map_err(|_| Interruption::TextDiffers)??;
         let mut request = prepare(&proxy, head, body, &mut exchange).await?;
-        let mut failed = (worker, failure);
         loop {
             let fleet = proxy.preparer.refresh(&mut request, &mut exchange.journal).await;
             let fleet = fleet.map_err(|_| Interruption::NoEngine)?;
@@ -212,11 +209,14 @@ impl Standby {
             };
             let others = fleet.workers().map(|(_, other)| other.id);
             attempts.excluded.extend(others.filter(|id| !is_equal(&fleet, *id)));
-            permit(&proxy, &request, failed, &mut attempts).await?;
-            let chosen = proxy.chooser.choose_again(fleet, &request, &attempts, &mut exchange);
+            let choosing = proxy
+                .chooser
+                .retry(fleet, &request, &mut attempts, Cause::BrokenStream, &mut exchange);
+            let chosen = choosing.await.map_err(interruption_of)?;
             // A worker may have joined or restarted meanwhile.
-            let chosen = chosen.filter(|chosen| is_equal(&chosen.fleet, chosen.choice.answering_worker()));
-            let chosen = chosen.ok_or(Interruption::NoEngine)?;
+            if !is_equal(&chosen.fleet, chosen.choice.answering_worker()) {
+                return Err(Interruption::NoEngine);
+            }
             let mut watch = Watch::new(&proxy.tracker.timers, &chosen);
             let outcome = {
                 let sending = pin!(send(&proxy, &request, &exchange, &chosen, (&cut, &options)));
@@ -228,7 +228,6 @@ impl Standby {
             match (ending_of(&sent), sent) {
                 (Some(Ending::Failed(failure)), _) => {
                     proxy.chooser.failed(&chosen, worker, failure, &mut attempts);
-                    failed = (worker, failure);
                 }
                 (_, Ok(response)) if response.reader.has_events() => {
                     return Ok(Moved {
@@ -246,7 +245,8 @@ impl Standby {
 }
 
 fn variant_of(proxy: &Proxy, worker: WorkerId) -> Option<u64> {
-    proxy.chooser.routing.lock().worker(worker).map(|facts| facts.variant)
+    let routing = proxy.chooser.routing.lock();
+    routing.status().worker(worker).map(|facts| facts.variant)
 }
 
 /// Prepares the request again. Its keys and tokens aren't kept, because few streams need them.
@@ -269,28 +269,12 @@ async fn prepare(
     prepared.await.map_err(|_| Interruption::NoEngine)
 }
 
-/// Applies the rules of retries, except for their budget: the client's own retry would cause more work.
-async fn permit(
-    proxy: &Proxy,
-    request: &Prepared,
-    failed: (WorkerId, Failure),
-    attempts: &mut Attempts,
-) -> Result<(), Interruption> {
-    let (routing, excluded) = (
-        &proxy.chooser.routing,
-        [&request.routing.unsuitable[..], &attempts.excluded].concat(),
-    );
-    loop {
-        let facts = request.routing.facts(&excluded);
-        let retry = routing
-            .lock()
-            .retry(routing.now(), &facts, failed, attempts, &mut RetryBudget::default());
-        match retry {
-            Retry::Later => tokio::time::sleep(CHECK_POLL).await,
-            Retry::Free | Retry::FromBudget => return Ok(()),
-            Retry::NoWorker => return Err(Interruption::NoEngine),
-            Retry::NoBudget | Retry::LimitReached | Retry::Quarantined => return Err(Interruption::Attempts),
+fn interruption_of(unsent: Unsent) -> Interruption {
+    match unsent {
+        Unsent::GivenUp(Retry::NoWorker) | Unsent::Refused(Refusal::NoWorker(_)) | Unsent::AtLimit => {
+            Interruption::NoEngine
         }
+        Unsent::GivenUp(_) | Unsent::Refused(_) | Unsent::Later(_) => Interruption::Attempts,
     }
 }
 

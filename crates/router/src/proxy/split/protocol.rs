@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
-use crate::pipeline::choose::routing_core::Reservation;
+use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::reader::Expected;
 use crate::proxy::forward::{Outcome, Recipient, StartedResponse};

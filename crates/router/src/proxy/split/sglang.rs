@@ -6,7 +6,7 @@ use tracing::Instrument;
 use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body, recipient};
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
-use crate::pipeline::choose::routing_core::Reservation;
+use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::reader::Expected;
 use crate::proxy::forward::{self, Outcome, has_broken, outcome, status_of};

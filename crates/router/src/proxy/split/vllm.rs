@@ -12,7 +12,7 @@ use crate::error::ApiError;
 use crate::fleet::examine::survives;
 use crate::fleet::pool::Worker;
 use crate::pipeline::aborts::answer::aborted;
-use crate::pipeline::choose::routing_core::Reservation;
+use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::fault::Fault;
 use crate::pipeline::track::reader::Expected;
@@ -66,7 +66,7 @@ impl SplitProtocol for Vllm {
                     .exchange
                     .rollout
                     .iter()
-                    .for_each(|rollout| rollout.on_aborted(prefill.id));
+                    .for_each(|rollout| rollout.on_aborted(prefill.id, reservation));
                 if survives(attempt.fleet, &prefill.engine, upstream).await {
                     return Err(aborted(attempt.request.parsed.endpoint, &attempt.request.body));
                 }

@@ -1,6 +1,6 @@
 //! Limits, reservations and charges keep the order of the queue.
 
-use cairn_routing::{Fit, IneligibleReason, Obstacle};
+use cairn_routing::{Ended, Fit, IneligibleReason, Obstacle};
 
 use super::*;
 
@@ -80,14 +80,16 @@ fn long_prompt_reserves_one_worker_against_those_that_would_delay_it() {
     for worker in (0..4).map(WorkerId) {
         let change =
             |facts: &mut cairn_routing::WorkerFacts| (facts.capacity_tokens, facts.draining) = (24_000, worker.0 == 3);
-        bench.routing.update_worker(worker, change);
+        bench.routing.change(worker, change);
     }
     for _ in 0..3 {
         bench.offer(13_000, Claim::default());
     }
     bench.now = Micros::from_ms(1_300);
     for (_, mut answering) in std::mem::take(&mut bench.engines).into_values().flatten() {
-        bench.routing.first_token(bench.now, &mut answering);
+        bench
+            .routing
+            .handle_response(bench.now, &mut answering, ResponseEvent::FirstToken);
         keep(answering);
     }
     let (memory, never) = (Fit::Later(Obstacle::Memory), Fit::Never(IneligibleReason::Draining));
@@ -127,18 +129,24 @@ fn tenant_pays_for_retries_and_for_responses_that_it_leaves() {
                     ..of_tenant(tenant, 1)
                 },
             );
-            let Admission::Send(choice) = routing.offer(bench.now, &facts, NOTHING_CACHED, claim) else {
+            let Action::Send(Sent { ticket, .. }) =
+                routing.handle_request(bench.now, &facts, NOTHING_CACHED, RequestEvent::Arrived(claim))
+            else {
                 panic!("the engine is idle")
             };
-            let mut ticket = routing.reserve(bench.now, &choice, &facts).unwrap();
             if tenant == 0 {
-                ticket.set_output(200);
                 bench.now = bench.now.plus(Micros::from_ms(3_200));
-                routing.finish(bench.now, ticket, Ending::Done { cached_tokens: None }, None);
+                routing.handle_end(bench.now, ticket, crate::fixtures::served(200));
             } else {
-                ticket.set_events(events);
                 bench.now = bench.now.plus(Micros::from_ms(seconds * 1_000));
-                routing.finish(bench.now, ticket, Ending::Cancelled, None);
+                routing.handle_end(
+                    bench.now,
+                    ticket,
+                    Ended {
+                        events,
+                        ..Ending::Cancelled.into()
+                    },
+                );
             }
         }
         let [_, leaver, reader] = [2, 1, 0].map(|tenant| bench.offer(20_000, of_tenant(tenant, 1)));

@@ -1,0 +1,181 @@
+//! A request's load on its workers, and the events of its response.
+
+use std::sync::{Arc, OnceLock};
+
+use cairn_index::WorkerId;
+use cairn_routing::{Attempts, Ended, Ending, Plan, Reach, ResponseEvent, Speeds, Ticket, Times, Verdict};
+use parking_lot::Mutex;
+
+use crate::pipeline::choose::origin::Origin;
+use crate::pipeline::choose::routing_core::RoutingCore;
+use crate::pipeline::prepare::routing_request::RoutingRequest;
+
+/// A request that can still be sent to another worker, and its attempts.
+pub(crate) type Movable<'a> = (&'a RoutingRequest, &'a Attempts);
+
+/// A request's load on its workers, as the routing core counts it. Dropping it releases it as cancelled.
+pub(crate) struct Reservation {
+    core: Arc<RoutingCore>,
+    /// `None` once it is released.
+    ticket: Mutex<Option<Ticket>>,
+    usage: Mutex<Usage>,
+    /// `None` until the request has adopted the decision.
+    pub origin: Option<Origin>,
+    /// Gets the real times of a complete response, if the decision is kept.
+    pub times: Option<Arc<OnceLock<Times>>>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Usage {
+    /// Cached tokens that the prefill engine of a disaggregated request reported.
+    prefill_cached: Option<u64>,
+    output_tokens: Option<u32>,
+    events: u32,
+}
+
+impl Reservation {
+    pub(super) fn new(core: &Arc<RoutingCore>, ticket: Ticket, keeps_times: bool) -> Self {
+        Self {
+            core: Arc::clone(core),
+            ticket: Mutex::new(Some(ticket)),
+            usage: Mutex::default(),
+            origin: None,
+            times: keeps_times.then(Arc::default),
+        }
+    }
+
+    /// The first token arrived, or the whole response.
+    pub(crate) fn first_token(&self) {
+        self.change(ResponseEvent::FirstToken);
+    }
+
+    /// The first token is due. Used for responses that don't show when the prefill ends.
+    pub(crate) fn assume_first_token(&self) {
+        self.change(ResponseEvent::FirstTokenDue);
+    }
+
+    /// The prefill engine of a disaggregated request is done, and reported this number of cached tokens.
+    pub(crate) fn prefill_done(&self, cached: Option<u64>) {
+        self.usage.lock().prefill_cached = cached;
+        self.change(ResponseEvent::PrefillDone);
+    }
+
+    /// The transfer from the prefill engine to the decode engine failed.
+    pub(crate) fn transfer_failed(&self) {
+        self.handle(ResponseEvent::TransferFailed);
+    }
+
+    /// The engine has aborted the request.
+    pub(crate) fn aborted(&self) {
+        self.handle(ResponseEvent::Aborted);
+    }
+
+    /// The response has this many tokens.
+    pub(crate) fn set_output(&self, tokens: u32) {
+        self.usage.lock().output_tokens = Some(tokens);
+    }
+
+    /// Its stream has had this many events with output.
+    pub(crate) fn set_events(&self, events: u64) {
+        self.usage.lock().events = u32::try_from(events).unwrap_or(u32::MAX);
+    }
+
+    /// The worker that the request shouldn't wait for any longer. Its response has had so many `events` with output.
+    pub(crate) fn watch(
+        &self,
+        events: u64,
+        reach: &dyn Fn(WorkerId) -> Reach,
+        movable: Option<Movable<'_>>,
+    ) -> Option<WorkerId> {
+        let movable = movable.map(|(request, attempts)| (request.facts(&request.unsuitable), attempts));
+        let movable = movable.as_ref().map(|(facts, attempts)| (facts, *attempts));
+        match self.handle(ResponseEvent::Watch { events, reach, movable })? {
+            Verdict::Wait => None,
+            Verdict::Move(worker) | Verdict::GiveUp(worker) => Some(worker),
+        }
+    }
+
+    /// Whether the awaited worker shows no progress at the moment.
+    pub(crate) fn is_silent(&self) -> bool {
+        let is_silent = |ticket| self.core.lock().status().is_silent(ticket);
+        self.ticket.lock().as_ref().is_some_and(is_silent)
+    }
+
+    /// `None` if it is released.
+    fn handle(&self, event: ResponseEvent<'_>) -> Option<Verdict> {
+        let mut ticket = self.ticket.lock();
+        let ticket = ticket.as_mut()?;
+        Some(self.core.lock().handle_response(self.core.now(), ticket, event))
+    }
+
+    /// Applies an event that the other routers have to hear of.
+    fn change(&self, event: ResponseEvent<'_>) {
+        if self.handle(event).is_some() {
+            self.core.want_frame();
+        }
+    }
+
+    /// Prompt tokens that the worker that computed the prompt had cached. `reported` is the number in the response: that of
+    /// a disaggregated request counts all tokens that were transferred to the decode engine.
+    pub(crate) fn cached(&self, reported: Option<u64>) -> Option<u64> {
+        match self.plan() {
+            Some(Plan::Split { .. }) => self.usage.lock().prefill_cached,
+            Some(Plan::Whole { .. }) | None => reported,
+        }
+    }
+
+    /// Its workers; `None` once it is released.
+    pub(crate) fn plan(&self) -> Option<Plan> {
+        self.ticket.lock().as_ref().map(Ticket::plan)
+    }
+
+    /// Prompt tokens that the chosen worker had cached according to the view.
+    pub(crate) fn predicted(&self) -> u32 {
+        self.ticket.lock().as_ref().map_or(0, Ticket::predicted)
+    }
+
+    /// Releases the reservation, once. `blamed` is the worker that caused the ending. Returns the learned speeds of the
+    /// worker that computed the prompt.
+    pub(crate) fn finish(&self, ending: Ending, blamed: Option<WorkerId>) -> Option<Speeds> {
+        let ticket = self.ticket.lock().take()?;
+        let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = ticket.plan();
+        let ending = match (ending, &self.origin) {
+            (Ending::Cancelled, Some(origin)) if origin.has_gateway => Ending::Interrupted,
+            _ => ending,
+        };
+        let (usage, is_done) = (*self.usage.lock(), matches!(ending, Ending::Done { .. }));
+        let ended = Ended {
+            ending,
+            blamed,
+            output_tokens: usage.output_tokens,
+            events: usage.events,
+        };
+        let (core, request) = (&self.core, ticket.fingerprint());
+        let (mut routing, now) = (core.lock(), core.now());
+        let times = routing.handle_end(now, ticket, ended);
+        if let Some(kept) = self.times.as_ref().filter(|_| is_done) {
+            kept.get_or_init(|| times);
+        }
+        let status = (*routing).status(now);
+        if let Some(origin) = self.origin.as_ref().filter(|_| !is_done) {
+            if ending.failure().is_some() {
+                origin
+                    .engines()
+                    .for_each(|engine| engine.set_last_failed(origin.endpoint, origin.is_streamed));
+            }
+            if status.suspects_request(request) {
+                core.suspects.lock().insert(request, Arc::new(origin.clone()));
+            }
+        }
+        let speeds = status.speeds(worker);
+        drop(routing);
+        core.want_frame();
+        speeds
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.finish(Ending::Cancelled, None);
+    }
+}
