@@ -1,5 +1,30 @@
-//! The engine model, which replay, the simulations and the simulated engine process all run.
+//! The engine model, and a fleet of engines and routers in virtual time.
+//!
+//! | Part | Job |
+//! |---|---|
+//! | [`engine_model`] | one scheduler with its KV cache. The simulated engine process runs it in real time |
+//! | [`Engine`] | a worker that routers choose: one model, what it says about itself, and its faults |
+//! | [`Group`] | the engines that step together. No other simulation code steps a model |
+//! | [`Router`] | one routing core with its open requests. No other simulation code sends events to a core |
+//! | [`World`] | connects these parts by one heap of events. Its users bring the clients and change the fleet |
+//!
+//! The crate does no I/O, reads no clock and draws all randomness from a seed, so equal calls give equal results.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
+mod call;
+mod engine;
 pub mod engine_model;
+mod group;
+mod router;
+mod settings;
+mod store;
+mod view;
+mod world;
+
+pub use call::{Call, Outcome, POOL, Request, State, keys};
+pub use engine::{Engine, Report};
+pub use group::Group;
+pub use router::{Occasion, Router, Step, Work};
+pub use settings::{Caches, Settings, SplitRule};
+pub use world::{Choices, TICK, World};

@@ -21,9 +21,10 @@ mod tune;
 
 pub use autoscaler::Autoscaler;
 pub use cache_size::smallest_useful;
+pub use cairn_fleet::SplitRule;
 pub use generated::{Comparison, GeneratedLoad, Served};
 pub use latency::{Latency, time_per_output_token};
-pub use options::{ENGINES_MAX, InvalidOptions, Model, Options, ROUTERS_MAX, Scenario, SplitRule, reference_timing};
+pub use options::{ENGINES_MAX, InvalidOptions, Model, Options, ROUTERS_MAX, Scenario, reference_timing};
 pub use recorded_fleet::RecordedFleet;
 pub use report::{Difference, Goodput, Report, Run, Window};
 pub use run::{Conversations, ReplayError, run, run_until};

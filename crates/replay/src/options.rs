@@ -1,5 +1,6 @@
 //! Options of a replay: the fleet, the engine model and the scenario.
 
+use cairn_fleet::SplitRule;
 use cairn_index::Role;
 use cairn_routing::TargetShare;
 use serde::de::IntoDeserializer;
@@ -27,19 +28,6 @@ pub enum Model {
     Default,
     /// Runs one prefill at a time, with a fixed cost formula and no decode. Simple, and comparable with published work.
     Reference,
-}
-
-/// Which requests a fleet with prefill engines splits: a prefill engine computes the prompt, a decode engine generates
-/// the output.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum SplitRule {
-    /// Those for which the router expects a gain.
-    #[default]
-    Auto,
-    /// None: decode engines serve all requests.
-    Never,
-    /// Those with more than this many uncached tokens on the decode engine that would serve them whole.
-    Above(u32),
 }
 
 /// What happens to the fleet or the load during a replay.

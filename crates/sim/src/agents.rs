@@ -2,7 +2,6 @@
 
 use cairn_index::{HolderSpec, Incarnation, PoolSpec, Reach, Role, SourceId, SourceSpec, Tier, WorkerSpec};
 use cairn_ingest::{EventBatch, ReplayEnd, Served, Source, SourceConfig};
-use cairn_routing::{LoadReport, Micros};
 
 use crate::engines::block_size;
 use crate::model::{Event, FromAgent, Generation, ReplayResponse, ToNode};
@@ -314,7 +313,7 @@ impl World {
         let (now, engine) = (self.ms(), self.agents[agent].engine);
         let process = &self.engines[engine];
         if process.up {
-            let (start, computed, gauges) = (process.start, process.computed, process.model.gauges());
+            let (start, computed, report) = (process.start, process.computed, cairn_fleet::Report::of(&process.model));
             if let Some(source) = self.agents[agent].source.as_mut() {
                 source.process_started(now, start);
                 let served = Served {
@@ -323,14 +322,7 @@ impl World {
                 };
                 source.served(now, served);
             }
-            let report = LoadReport {
-                running: gauges.running as u32,
-                waiting: gauges.waiting as u32,
-                kv_usage: gauges.kv_usage as f32,
-                age: Micros(0),
-                generated_tokens: Some(process.model.counters().generation_tokens),
-            };
-            self.broadcast_load(engine, report);
+            self.broadcast_load(engine, &report);
         }
         if self.rng.percent(50) {
             let process = &mut self.agents[agent];

@@ -1,15 +1,16 @@
 //! What simulated routers do with responses and open requests: the proxy and the picker, on `cairn-routing`'s judgement.
 
+use cairn_fleet::Occasion;
 use cairn_index::WorkerId;
 use cairn_routing::{
-    BreakerState, End, Ending, Examination, Failure, Inquiry, Liveness, Observed, Probed, Reach, RequestFacts, Retry,
-    Verdict,
+    BreakerState, End, Ended, Ending, Examination, Failure, Inquiry, Liveness, Observed, Probed, Reach, ResponseEvent,
+    WorkerEvent, WorkerFacts,
 };
 
 use crate::model::{EngineResponse, Event, Generation, SentRequest};
 use crate::plan::Bug;
-use crate::requests::Stage;
-use crate::world::{POOL, World};
+use crate::requests::{Request, Stage};
+use crate::world::World;
 
 /// Time for which an engine that has closed its port may be silent, in microseconds.
 pub(crate) const SILENCE_US: u64 = 1_000_000;
@@ -29,10 +30,8 @@ impl World {
         }
         match response {
             EngineResponse::Token if entry.is_streamed => {
-                (entry.stage, entry.has_output) = (Stage::Streaming, true);
-                if let Some(ticket) = process.tickets.get_mut(&request) {
-                    process.routing.first_token(now, ticket);
-                }
+                (entry.stage, entry.events) = (Stage::Streaming, entry.events + 1);
+                process.core.on_response(now, request, ResponseEvent::FirstToken);
             }
             EngineResponse::Token => {}
             EngineResponse::Ended(mut observed) => {
@@ -43,7 +42,7 @@ impl World {
                 self.end_attempt(request, observed);
             }
         }
-        self.dispatch_queued(router);
+        self.poll_router(router);
     }
 
     fn end_attempt(&mut self, request: usize, observed: Observed) {
@@ -54,62 +53,69 @@ impl World {
         } else {
             ending
         };
-        self.release_reservation(request, ending);
-        let entry = &mut self.requests[request];
-        let (router, engine, attempt) = (entry.router, entry.engine, entry.attempt);
-        let process = &mut self.routers[router];
-        let can_repeat = !process.is_picker && entry.stage == Stage::Sent;
-        if let (Some(worker), Ending::Failed(Failure::Unreachable)) = (entry.worker, ending) {
-            process.routing.update_worker(worker, |facts| facts.healthy = false);
+        let entry = &self.requests[request];
+        let (router, engine, attempt, worker) = (entry.router, entry.engine, entry.attempt, entry.worker);
+        let repeatable = !self.routers[router].is_picker && entry.stage == Stage::Sent;
+        let ended = Ended {
+            ending,
+            blamed: worker,
+            output_tokens: observed.output_tokens,
+            events: entry.events,
+        };
+        let is_retried = self.release_reservation(request, ended, repeatable);
+        if let (Some(worker), Ending::Failed(Failure::Unreachable)) = (worker, ending) {
+            self.tell_router(router, worker, WorkerEvent::Changed(&|facts| facts.healthy = false));
         }
-        match (ending, entry.worker) {
-            (Ending::Done { cached_tokens }, _) => {
-                let cached = u64::from(cached_tokens.unwrap_or(0));
-                entry.stage = Stage::Completed;
-                self.check_state.predicted_tokens += u64::from(entry.predicted);
-                self.check_state.cached_tokens += cached;
-                return self.record("request completes", &[request as u64, cached]);
-            }
-            (Ending::Failed(failure), Some(worker)) if can_repeat => {
-                entry.attempts.excluded.push(worker);
-                entry.stage = Stage::Failing(worker, failure, process.generation);
-                self.retry(request);
-            }
-            (Ending::Failed(_) | Ending::Cancelled | Ending::Interrupted | Ending::Refused, _) => self.fail(request),
+        let entry = &mut self.requests[request];
+        if let Ending::Done { cached_tokens } = ending {
+            let cached = u64::from(cached_tokens.unwrap_or(0));
+            entry.stage = Stage::Completed;
+            self.check_state.predicted_tokens += u64::from(entry.predicted);
+            self.check_state.cached_tokens += cached;
+            return self.record("request completes", &[request as u64, cached]);
+        }
+        if is_retried {
+            entry.stage = Stage::Failing(self.routers[router].generation);
+            self.retry(request);
+        } else {
+            self.fail(request);
         }
         self.cancel_on_engine(engine, request, attempt);
-        self.examine(router);
+    }
+
+    /// Tells a router that an attempt has ended. Returns whether it has to decide about a retry.
+    pub(crate) fn release_reservation(&mut self, request: usize, ended: Ended, repeatable: bool) -> bool {
+        let (now, router) = (self.us(), self.requests[request].router);
+        let core = &mut self.routers[router].core;
+        if self.plan.bug == Some(Bug::AbortLeaks) && ended.ending == Ending::Cancelled {
+            return false;
+        }
+        if self.plan.bug == Some(Bug::DoubleRelease) && request.is_multiple_of(7) {
+            let is_twin = |other: &Request| other.router == router && other.reserved();
+            if let Some(twin) = self.requests[..request].iter().position(is_twin) {
+                core.end_attempt(now, twin, ended, false);
+            }
+        }
+        core.end_attempt(now, request, ended, repeatable)
     }
 
     /// Decides about the next attempt of a request that has failed at a proxy.
     pub(crate) fn retry(&mut self, request: usize) {
-        let (now, entry) = (self.us(), &mut self.requests[request]);
-        let Stage::Failing(worker, failure, generation) = entry.stage else {
+        let entry = &self.requests[request];
+        let Stage::Failing(generation) = entry.stage else {
             return;
         };
-        let process = &mut self.routers[entry.router];
-        if process.generation != generation {
-            return self.handle_router_crash(request);
-        }
-        let excluded = entry.attempts.excluded.clone();
-        let facts = RequestFacts {
-            pool: POOL,
-            excluded: &excluded,
-            fingerprint: entry.fingerprint,
-            ..RequestFacts::default()
-        };
-        let (attempts, budget) = (&mut entry.attempts, &mut process.budget);
-        match process.routing.retry(now, &facts, (worker, failure), attempts, budget) {
-            Retry::Later => self.after(10_000, Event::Retry { request }),
-            Retry::Free | Retry::FromBudget => self.route(request),
-            Retry::NoBudget | Retry::LimitReached | Retry::NoWorker | Retry::Quarantined => self.fail(request),
+        if self.routers[entry.router].generation == generation {
+            self.route(request, Occasion::Retry);
+        } else {
+            self.handle_router_crash(request);
         }
     }
 
     /// Starts the examinations that a router wants.
-    pub(crate) fn examine(&mut self, router: usize) {
-        let (now, generation) = (self.us(), self.routers[router].generation);
-        for (worker, examination) in self.routers[router].routing.examinations(now) {
+    pub(crate) fn examine(&mut self, router: usize, examinations: Vec<(WorkerId, Examination)>) {
+        let generation = self.routers[router].generation;
+        for (worker, examination) in examinations {
             let delay = 2 * self.delay();
             let event = Event::Examined {
                 router,
@@ -131,33 +137,38 @@ impl World {
         let Some(engine) = self.engine_of(router, worker) else {
             return;
         };
-        let (now, is_up, fault) = (self.us(), self.engines[engine].up, self.fault_of(engine));
-        let process = &mut self.routers[router];
-        if process.generation != generation {
+        if self.routers[router].generation != generation {
             return;
         }
-        match examination {
-            Examination::Check => {
-                let liveness = if is_up { Liveness::Alive } else { Liveness::Dead };
-                process.routing.on_checked(now, worker, liveness);
-            }
+        let event = match examination {
+            Examination::Check if self.engines[engine].up => WorkerEvent::Checked(Liveness::Alive),
+            Examination::Check => WorkerEvent::Checked(Liveness::Dead),
             Examination::Test => {
                 let status = if self.plan.bug == Some(Bug::FailureIsProof) {
                     500
                 } else {
                     200
                 };
-                let observed = fault.unwrap_or(Observed::with_status(status));
-                process
-                    .routing
-                    .on_tested(now, worker, observed.ending().expect("the test has ended"));
+                let observed = self.fault_of(engine).unwrap_or(Observed::with_status(status));
+                WorkerEvent::Tested(observed.ending().expect("the test has ended"))
             }
+        };
+        self.tell_router(router, worker, event);
+    }
+
+    /// Answers the probes of silent workers.
+    pub(crate) fn inquire(&mut self, router: usize, inquiries: Vec<(WorkerId, Inquiry)>) {
+        for (worker, _) in inquiries.into_iter().filter(|(_, inquiry)| *inquiry == Inquiry::Probe) {
+            let serves = self
+                .engine_of(router, worker)
+                .is_some_and(|engine| self.fault_of(engine).is_none());
+            let probed = if serves { Probed::Served } else { Probed::Refused };
+            self.tell_router(router, worker, WorkerEvent::Probed(probed));
         }
     }
 
-    /// Checks the engines' health, makes the inquiries about silent workers, and looks at each open request.
+    /// Checks the engines' health, and looks at each open request.
     pub(crate) fn watch(&mut self, router: usize) {
-        let now = self.us();
         for engine in 0..self.engines.len() {
             let (is_up, worker) = (self.engines[engine].up, self.view_worker(router, engine));
             let process = &mut self.routers[router];
@@ -165,54 +176,28 @@ impl World {
             process.closed_since[engine] = (!is_up).then(|| was_closed.unwrap_or(self.now));
             let Some(worker) = worker else { continue };
             let (accepts, fails_checks) = (is_up || self.plan.has_sidecars, !is_up);
-            let routing = &mut process.routing;
-            routing.update_worker(worker, |facts| {
-                (facts.healthy, facts.fails_checks) = (accepts, fails_checks)
-            });
+            let change = |facts: &mut WorkerFacts| (facts.healthy, facts.fails_checks) = (accepts, fails_checks);
+            self.tell_router(router, worker, WorkerEvent::Changed(&change));
             if was_closed.is_none() && !is_up {
-                routing.forget_cache(worker);
+                self.tell_router(router, worker, WorkerEvent::CacheLost);
             }
         }
-        for (worker, inquiry) in self.routers[router].routing.inquiries(now) {
-            let serves = self
-                .engine_of(router, worker)
-                .is_some_and(|engine| self.fault_of(engine).is_none());
-            if inquiry == Inquiry::Probe {
-                let probed = if serves { Probed::Served } else { Probed::Refused };
-                self.routers[router].routing.on_probed(now, worker, probed);
+        for request in 0..self.requests.len() {
+            if self.requests[request].router == router && self.requests[request].reserved() {
+                self.watch_request(router, request);
             }
-        }
-        for request in self.routers[router].tickets.keys().copied().collect::<Vec<_>>() {
-            self.watch_request(router, request);
         }
     }
 
     fn watch_request(&mut self, router: usize, request: usize) {
-        let (now, entry, process) = (self.us(), &mut self.requests[request], &mut self.routers[router]);
-        let Some(ticket) = process.tickets.get_mut(&request) else {
-            return;
-        };
+        let (now, entry, process) = (self.us(), &self.requests[request], &mut self.routers[router]);
         let closed_since = process.closed_since[entry.engine];
         let is_closed = closed_since.is_some() && self.plan.bug != Some(Bug::ClosedPortIgnored);
         let reach = |_| if is_closed { Reach::Closed } else { Reach::Answers };
-        let leaves = match process
-            .routing
-            .watch(now, ticket, std::mem::take(&mut entry.has_output), reach)
-        {
-            Verdict::Wait => false,
-            Verdict::GiveUp(_) => true,
-            Verdict::Move(worker) => {
-                let facts = RequestFacts {
-                    pool: POOL,
-                    excluded: &entry.attempts.excluded,
-                    ..RequestFacts::default()
-                };
-
-                !process.is_picker
-                    && entry.stage == Stage::Sent
-                    && process.routing.may_move(now, &facts, worker, &entry.attempts)
-            }
-        };
+        let movable = (!process.is_picker && entry.stage == Stage::Sent).then(|| entry.facts());
+        let leaves = process
+            .core
+            .gives_up(now, (request, entry.events), movable.as_ref(), &reach);
         let limit_us = ENDS_WITHIN_US + 3 * entry.expected_us;
         if let Some(since) = closed_since.map(|since| since.max(entry.sent_at)) {
             self.count_check("INV-17");
@@ -231,11 +216,11 @@ impl World {
     /// INV-16: a router begins to avoid a worker only while its engine has a fault.
     pub(crate) fn check_avoidance(&mut self, router: usize) {
         for engine in 0..self.engines.len() {
-            let routing = &self.routers[router].routing;
+            let routing = self.status(router);
             let is_avoided = self.view_worker(router, engine).is_some_and(|worker| {
-                let breaker = routing.breaker(self.us(), worker);
+                let breaker = routing.breaker(worker);
                 breaker.is_some_and(|state| state != BreakerState::Closed)
-                    || routing.condition(self.us(), worker).stalled.is_some()
+                    || routing.condition(worker).stalled.is_some()
             });
             let was_avoided = std::mem::replace(&mut self.routers[router].avoids[engine], is_avoided);
             let process = &self.engines[engine];

@@ -252,12 +252,10 @@ impl World {
     }
 
     /// INV-10: a router finds no worker only if no worker is eligible.
-    pub(crate) fn check_refusal(&mut self, router: usize, excluded: &[WorkerId]) {
+    pub(crate) fn check_refusal(&mut self, router: usize) {
         self.count_check("INV-10");
-        let able = |w: &&cairn_routing::WorkerFacts| {
-            w.pool == POOL && w.healthy && !w.draining && !w.asleep && !excluded.contains(&w.worker)
-        };
-        let worker = self.routers[router].routing.workers().find(able).map(|w| w.worker);
+        let able = |w: &&cairn_routing::WorkerFacts| w.pool == POOL && w.healthy && !w.draining && !w.asleep;
+        let worker = self.status(router).workers().find(able).map(|w| w.worker);
         if let Some(worker) = worker {
             self.violated(
                 "INV-10",
@@ -271,7 +269,7 @@ impl World {
     pub(crate) fn check_decision(&mut self, router: usize, choice: &Decision, record: Option<&DecisionRecord>) {
         self.count_check("INV-10");
         self.count_check("INV-11");
-        let routing = &self.routers[router].routing;
+        let routing = self.status(router);
         let worse = choice.candidates().iter().find_map(|c| {
             let mut more = c.inputs;
             more.gpu_tokens += 64;
@@ -329,7 +327,7 @@ impl World {
             } else {
                 0
             };
-            let routing = &self.routers[router].routing;
+            let routing = self.status(router);
             let (reserved, twice) = (routing.reservations(), routing.released_twice());
             if reserved != expected || twice > 0 {
                 let what = format!(
@@ -345,12 +343,14 @@ impl World {
         let mut expected = vec![0; self.routers.len()];
         let mut oldest = self.now;
         for request in &self.requests {
-            if let Stage::Queued(_, since) = request.stage {
+            if let Stage::Queued(since) = request.stage {
                 expected[request.router] += 1;
                 oldest = oldest.min(since);
             }
         }
-        let found: Vec<usize> = self.routers.iter().map(|router| router.routing.waiting()).collect();
+        let found: Vec<usize> = (0..self.routers.len())
+            .map(|router| self.status(router).waiting())
+            .collect();
         if found != expected {
             self.violated(
                 "INV-15",

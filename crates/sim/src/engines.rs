@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use cairn_fleet::Group;
 use cairn_fleet::engine_model::{
     CacheEvent, Completion, CpuTierConfig, EngineModel, Medium as ModelMedium, Micros, ModelConfig,
     Request as EngineRequest, RequestId, StepOutcome, Timing,
@@ -101,6 +102,12 @@ impl Engine {
     }
 }
 
+impl AsMut<EngineModel> for Engine {
+    fn as_mut(&mut self) -> &mut EngineModel {
+        &mut self.model
+    }
+}
+
 fn convert(event: CacheEvent, block_size: u32) -> EngineEvent {
     let hashes = |list: Vec<cairn_fleet::engine_model::EngineHash>| list.iter().map(|h| EngineHash(h.0)).collect();
     match event {
@@ -167,13 +174,33 @@ impl World {
 
     pub(crate) fn engine_wake(&mut self, engine: usize, generation: Generation) {
         if self.engines[engine].generation == generation && self.engines[engine].up {
+            self.groups[engine].wake(Micros(self.now), &mut self.engines, &mut self.outcomes);
             self.engine_pump(engine);
         }
     }
 
-    /// Runs the model up to the current time, publishes its events and sends its responses.
-    pub(crate) fn engine_pump(&mut self, engine: usize) {
-        let out: StepOutcome = self.engines[engine].model.step(Micros(self.now));
+    /// Changes the model. [`World::engine_pump`] has to follow.
+    fn change_model<R>(&mut self, engine: usize, change: impl FnOnce(&mut EngineModel, Micros) -> R) -> R {
+        self.groups[engine].change(
+            Micros(self.now),
+            (&mut self.engines, engine),
+            &mut self.outcomes,
+            change,
+        )
+    }
+
+    /// Sends what the model has done, and schedules its next step.
+    fn engine_pump(&mut self, engine: usize) {
+        while let Some((engine, outcome)) = self.outcomes.pop_front() {
+            self.send_outcome(engine, outcome);
+        }
+        if let Some(at) = self.groups[engine].next_wakeup() {
+            let generation = self.engines[engine].generation;
+            self.after(at.0 - self.now, Event::EngineWake { engine, generation });
+        }
+    }
+
+    fn send_outcome(&mut self, engine: usize, out: StepOutcome) {
         for batch in out.batches {
             self.publish(engine, batch.events);
         }
@@ -194,13 +221,6 @@ impl World {
                 };
                 self.end_response(engine, &sent, observed);
             }
-        }
-        if let Some(at) = out.next_wakeup {
-            let generation = self.engines[engine].generation;
-            self.after(
-                at.0.saturating_sub(self.now).max(1),
-                Event::EngineWake { engine, generation },
-            );
         }
     }
 
@@ -349,14 +369,15 @@ impl World {
         };
         let mut job = EngineRequest::new(RequestId(id), request.prompt.as_ref().clone(), output);
         job.salt = request.salt.as_deref().map(Arc::from);
-        if process.model.submit(Micros(self.now), job).is_err() {
-            return self.reject(engine, &sent);
+        if self.change_model(engine, |model, now| model.submit(now, job)).is_ok() {
+            self.record(
+                "engine accepts request",
+                &[engine as u64, sent.request as u64, u64::from(sent.attempt)],
+            );
+            self.engines[engine].jobs.insert(id, sent);
+        } else {
+            self.reject(engine, &sent);
         }
-        self.record(
-            "engine accepts request",
-            &[engine as u64, sent.request as u64, u64::from(sent.attempt)],
-        );
-        self.engines[engine].jobs.insert(id, sent);
         self.engine_pump(engine);
     }
 
@@ -383,9 +404,8 @@ impl World {
         if self.engines[engine].generation != generation || !self.engines[engine].up {
             return;
         }
-        self.engine_pump(engine);
         self.engines[engine].jobs.remove(&id);
-        self.engines[engine].model.cancel(Micros(self.now), RequestId(id));
+        self.change_model(engine, |model, now| model.cancel(now, RequestId(id)));
         self.engine_pump(engine);
     }
 
@@ -423,6 +443,7 @@ impl World {
         }
         self.end_jobs(engine, Observed::without_response(End::Cut));
         let fresh = model(&self.plan, engine, &mut self.rng);
+        self.groups[engine] = Group::new(engine..engine + 1);
         let unnoticed = self.plan.bug == Some(Bug::RestartUnnoticed);
         let process = &mut self.engines[engine];
         process.model = fresh;
@@ -442,10 +463,9 @@ impl World {
         if !self.engines[engine].up {
             return;
         }
-        self.engine_pump(engine);
-        if self.engines[engine].model.reset_prefix_cache(false) {
+        if self.change_model(engine, |model, _| model.reset_prefix_cache(false)) {
             self.record("engine resets its cache", &[engine as u64]);
-            self.engine_pump(engine);
         }
+        self.engine_pump(engine);
     }
 }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use cairn_index::{Batch, BatchOutcome, HolderId, Incarnation, RegisterOutcome, Seq, SourceId, SourceSpec, WorkerId};
 use cairn_ingest::{EventBatch, HolderAudit};
-use cairn_routing::{LoadReport, RouterFrame};
+use cairn_routing::RouterFrame;
 
 /// Counts the starts of a process. Messages and timers of an earlier generation are dropped.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -232,7 +232,7 @@ pub(crate) enum Event {
         router: usize,
         generation: Generation,
         source: usize,
-        report: LoadReport,
+        report: cairn_fleet::Report,
     },
     Arrive {
         request: usize,

@@ -2,12 +2,13 @@
 
 use std::rc::Rc;
 
+use cairn_fleet::Occasion;
 use cairn_index::WorkerId;
-use cairn_routing::{Attempts, Ending, Failure, Fingerprint, QueueId};
+use cairn_routing::{Ending, Fingerprint, RequestFacts};
 
 use crate::model::{Event, Generation};
 use crate::plan::Bug;
-use crate::world::World;
+use crate::world::{BLOCK, POOL, World};
 
 /// Number of prompt families. The prompts of a family share a prefix.
 const FAMILIES: u64 = 12;
@@ -32,14 +33,14 @@ pub(crate) enum Kind {
 pub(crate) enum Stage {
     /// Waits for a router or worker.
     Waiting,
-    /// Has had this place in its router's queue since this time.
-    Queued(QueueId, u64),
+    /// Has waited in its router's queue since this time.
+    Queued(u64),
     /// Sent to an engine, without output so far.
     Sent,
     /// Has at least one output token.
     Streaming,
-    /// Its attempt at this worker has failed, and this run of its router decides about another one.
-    Failing(WorkerId, Failure, Generation),
+    /// Its attempt has failed, and this run of its router decides about another one.
+    Failing(Generation),
     /// Completed.
     Completed,
     /// Failed.
@@ -58,18 +59,15 @@ pub(crate) struct Request {
     pub(crate) stage: Stage,
     /// Number of attempts over all routers.
     pub(crate) attempt: u32,
-    /// Number of attempts on earlier routers.
-    before: u32,
     pub(crate) engine: usize,
     pub(crate) worker: Option<WorkerId>,
     pub(crate) predicted: u32,
-    pub(crate) attempts: Attempts,
     pub(crate) waits: u32,
     pub(crate) kind: Kind,
     pub(crate) fingerprint: Fingerprint,
     pub(crate) is_streamed: bool,
-    /// Whether it has had output since its router last looked.
-    pub(crate) has_output: bool,
+    /// Events with output that its router has seen of the current attempt.
+    pub(crate) events: u32,
     /// Start of its current attempt.
     pub(crate) sent_at: u64,
     /// The router's estimate of the time of its response.
@@ -95,6 +93,20 @@ impl Request {
 
     pub(crate) fn has_head(&self) -> bool {
         self.stage == Stage::Streaming
+    }
+
+    /// What its router knows of it, apart from its keys.
+    pub(crate) fn facts(&self) -> RequestFacts<'static> {
+        RequestFacts {
+            pool: POOL,
+            prompt_tokens: self.prompt.len() as u32,
+            block_tokens: BLOCK.tokens(),
+            expected_output: self.output_tokens,
+            max_output: self.output_tokens,
+            streamed: self.is_streamed,
+            fingerprint: self.fingerprint,
+            ..RequestFacts::default()
+        }
     }
 
     /// Whether its router holds a reservation for it.
@@ -173,7 +185,7 @@ impl World {
             kind,
             fingerprint: Fingerprint(self.requests.len() as u64 + 1),
             is_streamed: self.rng.percent(75),
-            has_output: false,
+            events: 0,
             sent_at: 0,
             expected_us: 0,
             tries: 1,
@@ -184,11 +196,9 @@ impl World {
             router: self.rng.index(self.plan.routers),
             stage: Stage::Waiting,
             attempt: 0,
-            before: 0,
             engine: 0,
             worker: None,
             predicted: 0,
-            attempts: Attempts::default(),
             waits: 0,
         }
     }
@@ -210,12 +220,9 @@ impl World {
             }
             return;
         };
-        let now = self.us();
         self.requests[request].router = router;
-        if self.requests[request].attempt == self.requests[request].before {
-            self.routers[router].budget.on_request(now);
-        }
-        self.route(request);
+        self.route(request, Occasion::Arrival);
+        self.poll_router(router);
     }
 
     /// The client gets an error. It sends the request again, to any router.
@@ -230,7 +237,7 @@ impl World {
             entry.fingerprint.0 += 1 << 32;
         }
         entry.attempt += 1;
-        (entry.stage, entry.before, entry.attempts) = (Stage::Waiting, entry.attempt, Attempts::default());
+        entry.stage = Stage::Waiting;
         entry.router = self.rng.index(self.plan.routers);
         entry.tries += 1;
         let pause = 125_000 << entry.tries;
@@ -238,12 +245,10 @@ impl World {
     }
 
     pub(crate) fn abort(&mut self, request: usize) {
-        if let Stage::Queued(id, _) = self.requests[request].stage {
-            let now = self.us();
-            let process = &mut self.routers[self.requests[request].router];
-            process.queued.remove(&id);
+        if let Stage::Queued(_) = self.requests[request].stage {
             if self.plan.bug != Some(Bug::AbortStaysQueued) {
-                process.routing.withdraw(now, id);
+                let now = self.us();
+                self.routers[self.requests[request].router].core.cancel(now, request, 0);
             }
             self.requests[request].stage = Stage::Aborted;
         }
@@ -251,7 +256,7 @@ impl World {
             return;
         }
         self.record("client aborts", &[request as u64]);
-        self.release_reservation(request, Ending::Cancelled);
+        self.release_reservation(request, Ending::Cancelled.into(), false);
         let entry = &mut self.requests[request];
         entry.stage = Stage::Aborted;
         let (engine, attempt) = (entry.engine, entry.attempt);
@@ -267,8 +272,6 @@ impl World {
         let streaming = entry.stage == Stage::Streaming;
         entry.stage = if streaming { Stage::Failed } else { Stage::Waiting };
         entry.attempt += 1;
-        entry.before = entry.attempt;
-        entry.attempts = Attempts::default();
         self.cancel_on_engine(engine, request, attempt);
         if !streaming {
             self.after(50_000, Event::Arrive { request });

@@ -1,9 +1,11 @@
 //! The simulated cluster: its processes, the event heap and the event loop.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use cairn_blocks::{BlockSize, ClusterSeed};
+use cairn_fleet::Group;
+use cairn_fleet::engine_model::StepOutcome;
 
 use crate::agents::Agent;
 use crate::checks::{CheckState, Violation};
@@ -69,6 +71,10 @@ pub(crate) struct World {
     pub(crate) events: u64,
     pub(crate) trace: Trace,
     pub(crate) engines: Vec<Engine>,
+    /// Each engine steps by itself.
+    pub(crate) groups: Vec<Group>,
+    /// What engines have done and not yet sent.
+    pub(crate) outcomes: VecDeque<(usize, StepOutcome)>,
     pub(crate) agents: Vec<Agent>,
     pub(crate) cluster: Cluster,
     pub(crate) routers: Vec<Router>,
@@ -113,6 +119,8 @@ impl World {
             events: 0,
             trace,
             engines,
+            groups: (0..plan.engines).map(|i| Group::new(i..i + 1)).collect(),
+            outcomes: VecDeque::new(),
             agents,
             cluster,
             routers,

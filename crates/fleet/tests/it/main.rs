@@ -2,4 +2,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod engine_model;
+mod full_cache;
+mod group;
 mod reuse;
+mod world;

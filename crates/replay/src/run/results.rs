@@ -1,12 +1,13 @@
 //! Collects the result of each request, and summarises them as a [`Run`].
 
-use cairn_routing::PolicyConfig;
+use cairn_routing::{PolicyConfig, Reason};
 
 use super::Simulation;
 use crate::latency::{Latency, curve, quantile, time_per_output_token};
 use crate::report::{Goodput, Run, Window};
 use crate::trace::Row;
-use cairn_fleet::engine_model::{CachedTokens, Finish, Micros};
+use cairn_fleet::engine_model::Micros;
+use cairn_fleet::{Call, Engine};
 
 /// Result of one request.
 #[derive(Clone, Copy, Default)]
@@ -33,25 +34,18 @@ pub(super) struct RequestResult {
 }
 
 impl RequestResult {
-    /// Records that a request ended at `end`. Its client gets every token `overhead` later.
-    pub(super) fn set_finished(&mut self, engine: usize, finish: &Finish, end: Micros, overhead: Micros) {
-        let first = finish.first_token.unwrap_or(finish.arrived);
+    /// Records that a call was served at `end`. Its client gets every token `overhead` later.
+    pub(super) fn set_served(&mut self, call: &Call, end: Micros, overhead: Micros) {
+        let (first, cached) = (call.first_token.unwrap_or(end), call.cached.unwrap_or_default());
         self.done = true;
-        self.engine = engine as u16;
-        self.decode_engine = engine as u16;
-        self.prompt = finish.prompt_tokens;
-        self.cached = finish.cached.total();
-        self.fetched = finish.cached.cpu + finish.cached.remote;
-        self.wait_us = first.since(self.sent.unwrap_or(end)).plus(overhead).0;
-        self.decode_us = end.since(first).0;
-    }
-
-    /// Records that another engine computed the prompt, with `cached` tokens from caches.
-    pub(super) fn set_prefill(&mut self, prefill: usize, cached: CachedTokens) {
-        self.disaggregated = true;
-        self.engine = prefill as u16;
+        self.engine = call.prefill_engine as u16;
+        self.decode_engine = call.decode_engine as u16;
+        self.disaggregated = call.is_split();
+        self.prompt = call.request.tokens;
         self.cached = cached.total();
         self.fetched = cached.cpu + cached.remote;
+        self.wait_us = first.since(self.sent.unwrap_or(end)).plus(overhead).0;
+        self.decode_us = end.since(first).0;
     }
 
     fn wait_ms(&self) -> f64 {
@@ -80,7 +74,7 @@ struct WindowTotals {
 
 impl Simulation<'_> {
     pub(super) fn summarize(&self, policy: &PolicyConfig, seed: u64) -> Run {
-        let engines = self.fleet.len();
+        let engines = self.world.engines.len();
         let (mut requests, mut work) = (vec![0u64; engines], vec![0u64; engines]);
         let (mut cached, mut fetched, mut prompt) = (0u64, 0u64, 0u64);
         let mut end = 1;
@@ -143,6 +137,8 @@ impl Simulation<'_> {
             Some(_) => self.deployments.started_s,
             None => engines.max(1) as f64 * end as f64 / 1e6,
         };
+        let choices = &self.world.choices;
+        let busy = Micros(self.world.engines.iter().map(|engine| engine.busy().0).sum());
         Run {
             policy: policy.name().to_owned(),
             parameters: policy.clone(),
@@ -152,7 +148,7 @@ impl Simulation<'_> {
             oracle_fraction: if oracle > 0.0 { hit / oracle } else { 1.0 },
             fetched: fetched as f64 / prompt.max(1) as f64,
             split_share: self.results.iter().filter(|one| one.disaggregated).count() as f64 / count.max(1) as f64,
-            predicted_hit: self.routers.predicted as f64 / all,
+            predicted_hit: choices.predicted_tokens as f64 / all,
             ttft_ms: ttft_ms.unwrap_or_default(),
             ttft_curve_ms,
             tpot_ms,
@@ -160,13 +156,12 @@ impl Simulation<'_> {
             e2e_ms: e2e_ms.unwrap_or_default(),
             e2e_curve_ms,
             // Engines also decode after the last first token, which matters in short traces.
-            utilisation: (self.fleet.busy_s() / engine_s).min(1.0),
+            utilisation: (busy.as_seconds() / engine_s).min(1.0),
             throughput_rps: rate(&mut self.results.iter()),
             goodput,
             queued: self.results.iter().filter(|one| one.was_queued).count() as u64,
-            overflow: self.routers.overflow(),
-            reasons: self
-                .routers
+            overflow: choices.reasons.get(Reason::Overflow.as_str()).copied().unwrap_or(0),
+            reasons: choices
                 .reasons
                 .iter()
                 .map(|(reason, n)| ((*reason).to_owned(), *n))
@@ -176,7 +171,7 @@ impl Simulation<'_> {
             request_share: share(&requests),
             work_share: share(&work),
             work_max_over_mean: work.iter().max().copied().unwrap_or(0) as f64 / mean_work.max(f64::MIN_POSITIVE),
-            preemptions: self.fleet.preemptions(),
+            preemptions: self.world.engines.iter().map(Engine::preemptions).sum(),
             changes_s: self.changes.iter().map(|at| at.as_seconds()).collect(),
             scaling: self.options.autoscaler.map(|_| self.deployments.report()),
             windows: self.windows(),
@@ -195,7 +190,7 @@ impl Simulation<'_> {
 
     fn windows(&self) -> Vec<Window> {
         let length = self.options.window.0.max(1);
-        let engines = self.fleet.len();
+        let engines = self.world.engines.len();
         let mut windows: Vec<WindowTotals> = Vec::new();
         for (row, one) in self.trace.rows.iter().zip(&self.results) {
             let unsent = if self.options.users > 0 { Micros(0) } else { row.at };

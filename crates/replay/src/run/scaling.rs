@@ -3,14 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 
-use cairn_index::Role;
+use cairn_index::{Role, WorkerId};
 
-use super::engines::EngineRequest;
+use super::signal::Signal;
 use super::{Event, Simulation};
 use crate::autoscaler::Recommendations;
 use crate::options::Options;
 use crate::scaling_report::{RoleScaling, Scaling, ScalingStep};
-use cairn_fleet::engine_model::{EngineHash, HashedPrompt, Micros};
+use cairn_fleet::engine_model::Micros;
 
 /// As in the Pods of the examples: the time that a drained engine's conversations get to move, and that until it is killed.
 const HAND_OVER_TIME: Micros = Micros(300_000_000);
@@ -37,8 +37,6 @@ pub(super) struct Deployments {
     all: Vec<Deployment>,
     /// Engines with the start of their drain.
     draining: Vec<(usize, Micros)>,
-    /// Engines that have stopped. New ones take their numbers.
-    stopped: Vec<usize>,
     /// Seconds of all engines from their order to their stop, and of those that had started, as of `counted`.
     paid_s: f64,
     pub(super) started_s: f64,
@@ -65,7 +63,6 @@ impl Deployments {
         Self {
             all: roles.into_iter().filter_map(of_role).collect(),
             draining: Vec::new(),
-            stopped: Vec::new(),
             paid_s: 0.0,
             started_s: 0.0,
             counted: Micros(0),
@@ -80,10 +77,6 @@ impl Deployments {
         let started = sum(|of| of.serving.len()) + self.draining.len() as f64;
         self.paid_s += seconds * (started + sum(|of| of.starting.len()));
         self.started_s += seconds * started;
-    }
-
-    pub(super) fn is_stopped(&self, engine: usize) -> bool {
-        self.stopped.contains(&engine)
     }
 
     pub(super) fn report(&self) -> Scaling {
@@ -110,27 +103,27 @@ impl Simulation<'_> {
     /// One decision of the autoscaler for each role.
     pub(super) fn autoscale(&mut self) {
         let Some(rule) = self.options.autoscaler else { return };
-        let signal = self.routers.signal(self.now);
+        let signal = Signal::of_routers(&mut self.world);
         self.deployments.unreachable += u64::from(signal.is_unreachable);
         for at in 0..self.deployments.all.len() {
             let deployment = &mut self.deployments.all[at];
             let (needed, before) = (signal.of(deployment.role), deployment.replicas());
-            let replicas = deployment.recommendations.decide(&rule, self.now, needed, before);
+            let replicas = deployment.recommendations.decide(&rule, self.world.now, needed, before);
             deployment.steps.push(ScalingStep {
-                at_s: self.now.as_seconds(),
+                at_s: self.world.now.as_seconds(),
                 needed,
                 serving: deployment.serving.len() as u32,
                 replicas,
             });
             self.scale(at, replicas);
         }
-        self.schedule(self.now.plus(rule.period), Event::Autoscale);
+        self.schedule(self.world.now.plus(rule.period), Event::Autoscale);
     }
 
     /// Sets the replicas of a deployment. Engines that are still starting go first, then those whose caches are used the least.
     pub(super) fn scale(&mut self, at: usize, replicas: u32) {
-        self.deployments.count_time(self.now);
-        let ready = self.now.plus(self.options.engine_start());
+        self.deployments.count_time(self.world.now);
+        let ready = self.world.now.plus(self.options.engine_start());
         for _ in self.deployments.all[at].replicas()..replicas {
             self.deployments.all[at].starting.push_back(ready);
             self.schedule(ready, Event::EngineAdded(at));
@@ -140,11 +133,13 @@ impl Simulation<'_> {
             if deployment.starting.pop_back().is_some() {
                 continue;
             }
-            let loss = |engine: &usize| (self.routers.cache_in_use(self.now, *engine), Reverse(*engine));
+            // Each router knows the conversations of all.
+            let status = self.world.routers[0].status(self.world.now);
+            let loss = |engine: &usize| (status.cache_in_use(WorkerId(*engine as u32)), Reverse(*engine));
             if let Some(least) = deployment.serving.iter().copied().min_by_key(loss) {
                 deployment.serving.retain(|engine| *engine != least);
-                self.routers.drain(least);
-                self.deployments.draining.push((least, self.now));
+                self.world.change(least, |facts| facts.draining = true);
+                self.deployments.draining.push((least, self.world.now));
             }
         }
         // The first question about a drain begins its hand-over.
@@ -152,59 +147,44 @@ impl Simulation<'_> {
     }
 
     /// An engine of a deployment has started, unless it was removed meanwhile.
-    pub(super) fn add_engine(&mut self, at: usize) {
-        self.deployments.count_time(self.now);
+    pub(super) fn finish_start(&mut self, at: usize) {
+        self.deployments.count_time(self.world.now);
         let deployment = &mut self.deployments.all[at];
-        if deployment.starting.front().is_some_and(|ready| *ready <= self.now) {
+        if deployment
+            .starting
+            .front()
+            .is_some_and(|ready| *ready <= self.world.now)
+        {
             deployment.starting.pop_front();
-            let engine = self.deployments.stopped.pop().unwrap_or_else(|| self.fleet.add());
-            deployment.serving.push(engine);
-            self.routers
-                .add_worker(self.now, engine, self.fleet.config(), deployment.role);
+            let role = deployment.role;
+            let engine = self.add_engine(role);
+            self.deployments.all[at].serving.push(engine);
         }
     }
 
     /// Stops the drained engines that may stop. Their caches are gone, and so are requests that outlast the deadline.
     pub(super) fn stop_drained(&mut self) {
         for (engine, since) in self.deployments.draining.clone() {
-            if self.may_stop(engine, since) || self.now.since(since) >= DRAIN_DEADLINE {
-                self.deployments.count_time(self.now);
+            if self.may_stop(engine, since) || self.world.now.since(since) >= DRAIN_DEADLINE {
+                self.deployments.count_time(self.world.now);
                 self.deployments.draining.retain(|(other, _)| *other != engine);
-                self.deployments.stopped.push(engine);
-                self.restart_engine(engine);
-                self.routers.remove_worker(self.now, engine);
+                self.world.remove_engine(engine);
             }
         }
     }
 
     fn may_stop(&mut self, engine: usize, since: Micros) -> bool {
-        let time_left = since.plus(HAND_OVER_TIME).since(self.now);
+        let time_left = since.plus(HAND_OVER_TIME).since(self.world.now);
+        let (now, worker, calls) = (self.world.now, WorkerId(engine as u32), &self.world.calls);
         // A prefill engine also holds blocks that a decode engine has yet to pull.
-        let is_part_of_split = self.disaggregated.values().any(|split| split.prefill == engine);
-        self.routers.may_stop(self.now, engine, time_left) && !is_part_of_split
-    }
-
-    /// Copies have the ids after those of the trace's requests.
-    pub(super) fn is_copy(&self, id: usize) -> bool {
-        id >= self.trace.rows.len()
-    }
-
-    /// Lets an engine compute the prompt of a turn that stays on a draining one.
-    pub(super) fn send_copy(&mut self, id: usize, engine: usize, tokens: u32, hashes: &[EngineHash]) {
-        let request = EngineRequest {
-            prompt: HashedPrompt {
-                tokens,
-                hashes: hashes.to_vec(),
-            },
-            remote: 0,
-            output: 1,
-            hold: false,
-        };
-        let submitted = self.fleet.submit(engine, self.now, id, request);
-        let outcome = submitted.unwrap_or_else(|(_, outcome)| {
-            self.routers.finish_copy(self.now, id, false);
-            outcome
-        });
-        self.apply_outcome(engine, outcome);
+        let mut running = self.world.engines.iter().flat_map(|engine| &engine.calls);
+        let is_part_of_split = running.any(|id| calls[*id].is_split() && calls[*id].prefill_engine == engine);
+        // Each router has to be asked, or it ends the hand-over.
+        let answers = self
+            .world
+            .routers
+            .iter_mut()
+            .map(|router| router.is_drained(now, worker, time_left));
+        answers.filter(|is_drained| !is_drained).count() == 0 && !is_part_of_split
     }
 }

@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod autoscaling;
-mod full_cache;
 mod overload;
 mod replay;
 mod response_times;

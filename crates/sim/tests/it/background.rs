@@ -19,7 +19,9 @@ fn run(routers: usize, [tokens, output]: [u32; 2], token_target: Option<Micros>)
         gpu_blocks: 18_000,
         ..ModelConfig::default()
     };
-    (0..2).for_each(|_| world.add_engine(config, |facts| facts.capacity_tokens = 288_000));
+    for _ in 0..2 {
+        world.add_engine(config, |facts| facts.capacity_tokens = 288_000);
+    }
     let send = |world: &mut World, tokens, output, claim: Claim| {
         let keys = keys(1 + world.calls.len() as u64, tokens / 16);
         let request = Request {

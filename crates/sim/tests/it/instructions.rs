@@ -9,9 +9,12 @@ use std::collections::VecDeque;
 use std::hint::black_box;
 
 use cairn_blocks::{BlockKey, BlockSize, Chain, Depth, Token};
+use cairn_fleet::{Occasion, Router, Settings, Step};
 use cairn_index::{HolderId, Overlap, Residency, Stored as Outcome, Tier, WorkerId, WorkerOverlap};
 use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Millis, Removed, ReplayEnd, Source, Stored};
-use cairn_routing::{Ending, Micros, RequestFacts, RouterName, Routing, RoutingConfig, WorkerFacts};
+use cairn_routing::{
+    Claim, Ending, Micros, RequestFacts, ResponseEvent, RouterName, RoutingConfig, WorkerEvent, WorkerFacts,
+};
 use cairn_testkit::instructions::{Counter, counting};
 use cairn_testkit::{SplitMix, env_or, metric, rig, sources};
 
@@ -208,8 +211,14 @@ fn choose(counter: &mut Counter) -> (u64, u64) {
         seed: 1,
         identity_seed: 77,
     };
-    let mut routing = Routing::new(config).unwrap();
-    (0..64).for_each(|w| routing.set_worker(Micros(0), WorkerFacts::new(WorkerId(w), "pool")));
+    let settings = Settings {
+        queue: None,
+        ..Settings::default()
+    };
+    let mut router = Router::new(config, &settings);
+    for worker in (0..64).map(WorkerId) {
+        router.on_worker(Micros(0), worker, WorkerEvent::Facts(WorkerFacts::new(worker, "pool")));
+    }
     let prompts: Vec<_> = (0..16).map(|family| chain(family, 20, 500)).collect();
     let overlap = |w: u32| Overlap {
         gpu: w % 7 * 160,
@@ -222,25 +231,22 @@ fn choose(counter: &mut Counter) -> (u64, u64) {
             overlap: overlap(w),
         })
         .collect();
-    let mut held = VecDeque::new();
     counter.count(|| {
-        for i in 0..400u64 {
-            let now = Micros(i * 2_000);
+        for i in 0..400usize {
+            let now = Micros(i as u64 * 2_000);
             let facts = RequestFacts {
                 pool: "pool",
                 prompt_tokens: 8_010,
                 block_tokens: 16,
                 expected_output: 100,
-                keys: &prompts[i as usize % 16],
+                keys: &prompts[i % 16],
                 ..RequestFacts::default()
             };
-            let choice = routing.decide(now, &facts, &overlaps).unwrap();
-            held.push_back(routing.reserve(now, &choice, &facts).unwrap());
-            if held.len() > 64 {
-                let mut ticket = held.pop_front().unwrap();
-                routing.first_token(now, &mut ticket);
-                let ending = Ending::Done { cached_tokens: Some(0) };
-                routing.finish(now, ticket, ending, None);
+            let step = router.route(now, (i, Occasion::Arrival), (&facts, Claim::default()), &overlaps);
+            assert!(matches!(step, Step::Send(..)));
+            if let Some(earlier) = i.checked_sub(64) {
+                router.on_response(now, earlier, ResponseEvent::FirstToken);
+                router.end_attempt(now, earlier, Ending::Done { cached_tokens: Some(0) }.into(), false);
             }
         }
         400

@@ -29,7 +29,7 @@ const SEEDS: u64 = 100;
 /// Runs a plan, and shows `look` the world after the arrivals and after each tick.
 fn run(plan: &Plan, policy: &'static str, mut look: impl FnMut(&mut World, &Operator)) -> World {
     let mut world = World::new(&Settings {
-        policy,
+        policy: crate::world::policy(policy),
         ..plan.settings.clone()
     });
     let (mut operator, mut clients) = (Operator::new(plan, &mut world), Clients::new(plan));

@@ -104,7 +104,7 @@ impl Chats {
             output: 1,
             max_tokens: Some(1),
             streamed: true,
-            adapter: user.adapter,
+            adapter: user.adapter.to_owned(),
             claim: user.claim,
             ..Request::default()
         };

@@ -24,6 +24,7 @@ impl Job {
             seed,
             routers: random.random_range(1..=2),
             has_agents: random.random(),
+            is_training: true,
             ..Settings::default()
         });
         let config = ModelConfig {

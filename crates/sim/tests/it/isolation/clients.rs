@@ -100,7 +100,7 @@ impl User {
             output,
             max_tokens: client.names_limit.then_some(client.output),
             streamed: client.streams,
-            adapter: client.adapter,
+            adapter: client.adapter.to_owned(),
             claim: Claim {
                 bytes: BYTES_PER_TOKEN * u64::from(self.tokens),
                 ..client.claim
@@ -108,6 +108,7 @@ impl User {
             body: (client.prompts == Prompts::Repeated).then_some(own_text),
             leaves_after: client.reads_percent.map(|percent| (output * percent / 100).max(1)),
             timeout: client.timeout_s.map(seconds),
+            ..Request::default()
         }
     }
 }

@@ -5,10 +5,11 @@ use cairn_routing::Micros;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::world::{Call, REPORT_INTERVAL, Request, Settings, TICK, World, keys, seconds};
+use crate::world::{Call, Request, Settings, TICK, World, keys, seconds};
 
 const BLOCK: u32 = 16;
 const PREFIX_TOKENS: u32 = 2_000;
+const LOOK_INTERVAL: Micros = Micros::from_ms(250);
 const DURATION: Micros = seconds(180);
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -107,7 +108,7 @@ impl<'a> Scenario<'a> {
         let mut world = World::new(&Settings {
             seed: plan.seed,
             routers: plan.routers,
-            policy,
+            policy: crate::world::policy(policy),
             has_agents: plan.has_agents,
             ..Settings::default()
         });
@@ -172,7 +173,7 @@ impl<'a> Scenario<'a> {
             self.apply_faults();
         }
         let world = &self.world;
-        for router in world.routers.iter().filter(|_| world.is_due(REPORT_INTERVAL)) {
+        for router in world.routers.iter().filter(|_| world.is_due(LOOK_INTERVAL)) {
             let avoided = world
                 .engines
                 .iter()

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use cairn_fleet::engine_model::EngineHash;
-use cairn_fleet::engine_model::hash::LookupMap;
+use crate::engine_model::EngineHash;
+use crate::engine_model::hash::LookupMap;
 
 struct Entry {
     stamp: u64,
@@ -16,7 +16,7 @@ struct Entry {
 
 /// A change of the store's content, reported to the index.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum StoreChange {
+pub(crate) enum StoreChange {
     /// Blocks were added after `parent`, which is at `depth`; `None` and 0 at the start of a chain.
     Stored {
         parent: Option<EngineHash>,
@@ -28,7 +28,7 @@ pub(super) enum StoreChange {
 }
 
 /// The shared store. If it has a block, it also has all blocks before it, so every stored block can be found.
-pub(super) struct SharedStore {
+pub(crate) struct SharedStore {
     blocks: usize,
     entries: LookupMap<EngineHash, Entry>,
     /// Blocks that no other block follows, least recently used first.
@@ -38,7 +38,7 @@ pub(super) struct SharedStore {
 
 impl SharedStore {
     /// Creates an empty store with a capacity of `blocks` blocks.
-    pub(super) fn new(blocks: u64) -> Self {
+    pub(crate) fn new(blocks: u64) -> Self {
         Self {
             blocks: usize::try_from(blocks).unwrap_or(usize::MAX),
             entries: LookupMap::default(),
@@ -48,14 +48,14 @@ impl SharedStore {
     }
 
     /// Number of leading blocks of a chain that are stored.
-    pub(super) fn cached_prefix(&self, chain: &[EngineHash]) -> u32 {
+    pub(crate) fn cached_prefix(&self, chain: &[EngineHash]) -> u32 {
         let cached = chain.iter().take_while(|hash| self.entries.contains_key(*hash));
         cached.count() as u32
     }
 
     /// Marks the stored blocks of a chain as used. Engines look up every prompt. The start of the chain becomes the
     /// most recently used block.
-    pub(super) fn touch(&mut self, chain: &[EngineHash]) {
+    pub(crate) fn touch(&mut self, chain: &[EngineHash]) {
         let cached = self.cached_prefix(chain) as usize;
         for hash in chain[..cached].iter().rev() {
             self.clock += 1;
@@ -70,7 +70,7 @@ impl SharedStore {
     }
 
     /// Adds blocks that an engine stored after `parent`. Does nothing if the store no longer has `parent`.
-    pub(super) fn store(&mut self, parent: Option<EngineHash>, hashes: &[EngineHash], changes: &mut Vec<StoreChange>) {
+    pub(crate) fn store(&mut self, parent: Option<EngineHash>, hashes: &[EngineHash], changes: &mut Vec<StoreChange>) {
         let known = hashes
             .iter()
             .take_while(|hash| self.entries.contains_key(*hash))

@@ -2,55 +2,70 @@
 
 use cairn_blocks::{BlockKey, Depth};
 use cairn_index::{HolderId, Residency, Stored};
+use cairn_routing::Reuse;
 
-use crate::run::shared_store::StoreChange;
-use cairn_fleet::engine_model::hash::{self, LookupMap};
-use cairn_fleet::engine_model::{CacheEvent, EngineHash, Medium};
+use crate::engine_model::hash::{self, LookupMap};
+use crate::engine_model::{CacheEvent, EngineHash, Medium};
+use crate::store::StoreChange;
 
-/// The blocks of one engine in one medium, as its agent tracks them.
+/// The blocks of one engine, as its agent tracks them.
 #[derive(Default)]
-struct Mirror {
-    /// (depth, number of copies) of each block.
-    blocks: LookupMap<EngineHash, (u32, u32)>,
+pub(crate) struct Mirror {
+    /// (depth, number of copies) of each block, on the GPU and in host memory.
+    blocks: [LookupMap<EngineHash, (u32, u32)>; 2],
+}
+
+impl Mirror {
+    /// The leading blocks of a prompt that it has, as tokens.
+    pub(crate) fn reuse(&self, keys: &[BlockKey], block_tokens: u32) -> Reuse {
+        let leading = |medium, keys: &[BlockKey]| {
+            let blocks = &self.blocks[slot(medium)];
+            keys.iter()
+                .take_while(|key| blocks.contains_key(&EngineHash(key.0)))
+                .count()
+        };
+        let gpu = leading(Medium::Gpu, keys);
+        Reuse {
+            gpu: gpu as u32 * block_tokens,
+            cpu: leading(Medium::Cpu, &keys[gpu..]) as u32 * block_tokens,
+            ..Reuse::default()
+        }
+    }
 }
 
 /// The cache view that all routers share.
-pub(super) struct CacheView {
+pub(crate) struct CacheView {
     view: Residency,
-    mirrors: Vec<Mirror>,
-    /// Parent of all first blocks. It is the same for every engine, because the engines of a replay use the same block
-    /// hashes.
+    /// Parent of all first blocks. It is the same for every engine, because requests bring their block hashes.
     root: EngineHash,
     depths: Vec<u32>,
 }
 
 impl CacheView {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new(has_shared_store: bool) -> Self {
+        let mut view = Residency::new();
+        if has_shared_store {
+            view.add_holder(SHARED);
+        }
         Self {
-            view: Residency::new(),
-            mirrors: Vec::new(),
+            view,
             root: hash::root(1),
             depths: Vec::new(),
         }
     }
 
-    /// Adds the shared store as a holder.
-    pub(super) fn add_shared(&mut self) {
-        self.view.add_holder(SHARED);
-    }
-
     /// Number of leading blocks that the shared store has, as of the last [`CacheView::match_prefix`].
-    pub(super) fn shared_depth(&self) -> u32 {
+    pub(crate) fn shared_depth(&self) -> u32 {
         self.depths.get(SHARED.0 as usize).copied().unwrap_or(0)
     }
 
     /// Applies changes of the shared store.
-    pub(super) fn apply_shared(&mut self, changes: &[StoreChange]) {
+    pub(crate) fn apply_shared(&mut self, changes: &[StoreChange]) {
         self.apply_store(SHARED, changes);
     }
 
     /// Applies changes of a tier that several engines share. It takes the place of the first one's host memory.
-    pub(super) fn apply_host_tier(&mut self, first_engine: usize, changes: &[StoreChange]) {
+    pub(crate) fn apply_host_tier(&mut self, first_engine: usize, changes: &[StoreChange]) {
         self.apply_store(holder(first_engine, Medium::Cpu), changes);
     }
 
@@ -70,56 +85,51 @@ impl CacheView {
     }
 
     /// Adds an engine as two holders: its GPU cache and its host memory.
-    pub(super) fn add_engine(&mut self, engine: usize) {
+    pub(crate) fn add_engine(&mut self, engine: usize) {
         self.view.add_holder(holder(engine, Medium::Gpu));
         self.view.add_holder(holder(engine, Medium::Cpu));
-        let mirrors = self.mirrors.len().max(2 * (engine + 1));
-        self.mirrors.resize_with(mirrors, Mirror::default);
-    }
-
-    pub(super) fn engines(&self) -> usize {
-        self.mirrors.len() / 2
     }
 
     /// Removes all blocks of an engine.
-    pub(super) fn clear(&mut self, engine: usize) {
+    pub(crate) fn clear(&mut self, engine: usize, mirror: &mut Mirror) {
         for medium in [Medium::Gpu, Medium::Cpu] {
             self.view.clear(holder(engine, medium));
-            self.mirrors[slot(engine, medium)].blocks = LookupMap::default();
         }
+        *mirror = Mirror::default();
     }
 
     /// Finds the number of leading blocks of a prompt that each holder has; read the result with [`CacheView::depth`].
-    pub(super) fn match_prefix(&mut self, keys: &[BlockKey]) {
+    pub(crate) fn match_prefix(&mut self, keys: &[BlockKey]) {
         self.view.match_prefix(keys, &mut self.depths);
     }
 
     /// Number of leading blocks that an engine has in one medium, as of the last [`CacheView::match_prefix`].
-    pub(super) fn depth(&self, engine: usize, medium: Medium) -> u32 {
+    pub(crate) fn depth(&self, engine: usize, medium: Medium) -> u32 {
         self.depths.get(holder(engine, medium).0 as usize).copied().unwrap_or(0)
     }
 
-    pub(super) fn stored(&mut self, engine: usize, medium: Medium, parent: Option<EngineHash>, hashes: &[EngineHash]) {
+    fn stored(
+        &mut self,
+        (engine, mirror): (usize, &mut Mirror),
+        medium: Medium,
+        parent: Option<EngineHash>,
+        hashes: &[EngineHash],
+    ) {
         let place = holder(engine, medium);
         let depth = match parent {
             None => 0,
             Some(parent) => {
-                let known = |medium| {
-                    self.mirrors[slot(engine, medium)]
-                        .blocks
-                        .get(&parent)
-                        .map(|block| block.0)
-                };
+                let known = |medium| mirror.blocks[slot(medium)].get(&parent).map(|block| block.0);
                 match known(medium).or_else(|| known(Medium::Gpu)) {
                     Some(depth) => depth,
                     None => return,
                 }
             }
         };
-        let mirror = &mut self.mirrors[slot(engine, medium)];
+        let blocks = &mut mirror.blocks[slot(medium)];
         let mut fresh = Vec::with_capacity(hashes.len());
         for (at, hash) in hashes.iter().enumerate() {
-            let entry = mirror.blocks.entry(*hash).or_insert((depth + at as u32 + 1, 0));
+            let entry = blocks.entry(*hash).or_insert((depth + at as u32 + 1, 0));
             entry.1 += 1;
             if entry.1 == 1 {
                 fresh.push(BlockKey(hash.0));
@@ -141,33 +151,33 @@ impl CacheView {
         );
     }
 
-    pub(super) fn removed(&mut self, engine: usize, medium: Medium, hashes: &[EngineHash]) {
+    fn removed(&mut self, (engine, mirror): (usize, &mut Mirror), medium: Medium, hashes: &[EngineHash]) {
         let place = holder(engine, medium);
         for hash in hashes {
-            let mirror = &mut self.mirrors[slot(engine, medium)];
-            let Some(entry) = mirror.blocks.get_mut(hash) else {
+            let blocks = &mut mirror.blocks[slot(medium)];
+            let Some(entry) = blocks.get_mut(hash) else {
                 continue;
             };
             entry.1 -= 1;
             let (depth, copies) = *entry;
             if copies == 0 {
-                mirror.blocks.remove(hash);
+                blocks.remove(hash);
                 self.view.remove(place, BlockKey(hash.0), Depth(depth), 1);
             }
         }
     }
 
     /// Applies an engine's events; returns `true` if the engine cleared its cache.
-    pub(super) fn apply_events(&mut self, engine: usize, events: &[CacheEvent]) -> bool {
+    pub(crate) fn apply_events(&mut self, engine: usize, mirror: &mut Mirror, events: &[CacheEvent]) -> bool {
         let mut cleared = false;
         for event in events {
             match event {
                 CacheEvent::Stored {
                     hashes, parent, medium, ..
-                } => self.stored(engine, *medium, *parent, hashes),
-                CacheEvent::Removed { hashes, medium } => self.removed(engine, *medium, hashes),
+                } => self.stored((engine, mirror), *medium, *parent, hashes),
+                CacheEvent::Removed { hashes, medium } => self.removed((engine, mirror), *medium, hashes),
                 CacheEvent::Cleared => {
-                    self.clear(engine);
+                    self.clear(engine, mirror);
                     cleared = true;
                 }
             }
@@ -181,13 +191,13 @@ const SHARED: HolderId = HolderId(0);
 
 /// Holder id of an engine's medium.
 fn holder(engine: usize, medium: Medium) -> HolderId {
-    HolderId(slot(engine, medium) as u32 + 1)
+    HolderId((2 * engine + slot(medium)) as u32 + 1)
 }
 
-/// Index of an engine's medium in `mirrors`.
-fn slot(engine: usize, medium: Medium) -> usize {
+/// Index of a medium in a [`Mirror`].
+fn slot(medium: Medium) -> usize {
     match medium {
-        Medium::Gpu | Medium::GpuWindow => 2 * engine,
-        Medium::Cpu => 2 * engine + 1,
+        Medium::Gpu | Medium::GpuWindow => 0,
+        Medium::Cpu => 1,
     }
 }

@@ -1,0 +1,250 @@
+//! A client's request, and the record of what happened to it.
+
+use cairn_blocks::BlockKey;
+use cairn_routing::{Claim, Failure, Fingerprint, Micros, Refusal, RequestFacts, Terms};
+
+use crate::engine_model::hash::mix;
+use crate::engine_model::{CachedTokens, RequestId};
+use crate::world::Fetch;
+
+/// The pool of engines and requests that name no other.
+pub const POOL: &str = "pool";
+/// The length that a router assumes for a response, unless the request's limit is lower.
+const EXPECTED_OUTPUT: u32 = 256;
+
+/// The keys of a text's first blocks. Different texts have none in common.
+#[must_use]
+pub fn keys(text: u64, blocks: u32) -> Vec<BlockKey> {
+    let first = mix(text);
+    (0..blocks)
+        .map(|block| BlockKey(mix(first ^ u64::from(block))))
+        .collect()
+}
+
+/// What a client sends, and how it behaves afterwards.
+#[derive(Clone, Debug)]
+pub struct Request {
+    /// The caller's number for its sender.
+    pub client: usize,
+    /// The pool that serves its model.
+    pub pool: &'static str,
+    /// One for each full block of the prompt. Equal keys mean equal prefixes for the same adapter.
+    pub keys: Vec<BlockKey>,
+    /// Tokens of the prompt.
+    pub tokens: u32,
+    /// Tokens of the whole response. Routers know only `max_tokens`.
+    pub output: u32,
+    /// The client's limit for the response.
+    pub max_tokens: Option<u32>,
+    /// Whether its router and its client see each token.
+    pub streamed: bool,
+    /// Empty for the base model.
+    pub adapter: String,
+    /// Its class, tenant and targets.
+    pub claim: Claim,
+    /// The name of its session, if it has one.
+    pub affinity: Vec<u8>,
+    /// The beginning of its text, for policies that read it.
+    pub prefix: Vec<u8>,
+    /// Equal for the repetitions of a request; `None` if it is unique.
+    pub body: Option<u64>,
+    /// The client closes its stream after so many tokens. The engine has to report every token for that.
+    pub leaves_after: Option<u32>,
+    /// The client leaves after this time.
+    pub timeout: Option<Micros>,
+}
+
+impl Default for Request {
+    fn default() -> Self {
+        Self {
+            client: 0,
+            pool: POOL,
+            keys: Vec::new(),
+            tokens: 0,
+            output: 0,
+            max_tokens: None,
+            streamed: false,
+            adapter: String::new(),
+            claim: Claim::default(),
+            affinity: Vec::new(),
+            prefix: Vec::new(),
+            body: None,
+            leaves_after: None,
+            timeout: None,
+        }
+    }
+}
+
+/// How a call has ended for its client.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Outcome {
+    /// The client has the whole response.
+    Served {
+        /// Prompt tokens that no engine had to compute.
+        cached_tokens: u32,
+    },
+    /// The client has left.
+    Left,
+    /// Its engine has aborted it, or its router has after all engines aborted theirs.
+    Aborted,
+    /// Its router has refused it.
+    Refused(Refusal),
+    /// Its last attempt has failed, or its router has died.
+    Failed,
+}
+
+/// Where a call is.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub enum State {
+    /// Its router is deciding about its first or next attempt.
+    #[default]
+    Undecided,
+    /// In its router's queue.
+    Waiting,
+    /// On this engine.
+    Running(usize),
+    /// Nowhere any more.
+    Ended(Outcome),
+}
+
+/// A request on its way, or after its end.
+#[derive(Debug, Default)]
+pub struct Call {
+    /// Its position in [`crate::World::calls`].
+    pub id: usize,
+    /// The router that got it.
+    pub router: usize,
+    /// What its client has sent.
+    pub request: Request,
+    /// Where it is.
+    pub state: State,
+    /// Whether a router has made it, to move a conversation.
+    pub is_copy: bool,
+    /// When its router got it.
+    pub arrived: Micros,
+    /// Whether it has waited in its router's queue.
+    pub was_queued: bool,
+    /// When its first attempt began, and on which engine.
+    pub sent: Option<(Micros, usize)>,
+    /// When its client got the first byte of the response.
+    pub first_byte: Option<Micros>,
+    /// When it has ended.
+    pub ended: Option<Micros>,
+    /// Number of attempts that an engine has answered with an error.
+    pub errors: u32,
+    /// How the latest of its failed attempts has ended.
+    pub failure: Option<Failure>,
+    /// Engine time of all attempts: their prefills, and their shares of later steps. Only engines that report every token count it.
+    pub engine_s: f64,
+    /// What its router expected of the latest attempt. The further fields also describe that attempt.
+    pub estimate: Terms,
+    /// The engine that computes the prompt.
+    pub prefill_engine: usize,
+    /// The engine that generates the output. It is another one if the request is split.
+    pub decode_engine: usize,
+    /// Prompt tokens that the first of these hadn't cached, as far as routers knew.
+    pub new_tokens: u32,
+    /// Prompt tokens that it really found in caches; set when it has done its part.
+    pub cached: Option<CachedTokens>,
+    /// When the first output token was generated. Without a stream, neither router nor client see that.
+    pub first_token: Option<Micros>,
+    /// Output tokens so far.
+    pub generated: u32,
+    /// Unique among all calls, even if its id is used again.
+    pub(crate) number: u64,
+    /// Unique among all attempts. Its lower half is the id.
+    pub(crate) job: u64,
+    pub(crate) fetch: Option<Fetch>,
+}
+
+impl Call {
+    /// `None` while it is open.
+    #[must_use]
+    pub fn outcome(&self) -> Option<&Outcome> {
+        match &self.state {
+            State::Ended(outcome) => Some(outcome),
+            State::Undecided | State::Waiting | State::Running(_) => None,
+        }
+    }
+
+    /// Whether its client has the whole response.
+    #[must_use]
+    pub fn is_served(&self) -> bool {
+        matches!(self.outcome(), Some(Outcome::Served { .. }))
+    }
+
+    /// Whether two engines share its latest attempt.
+    #[must_use]
+    pub fn is_split(&self) -> bool {
+        self.prefill_engine != self.decode_engine
+    }
+
+    /// When it stopped waiting in its router.
+    #[must_use]
+    pub fn waited_until(&self) -> Micros {
+        self.sent.map(|(at, _)| at).or(self.ended).unwrap_or(Micros(u64::MAX))
+    }
+
+    /// Its times and its outcome, in one line.
+    #[must_use]
+    pub fn history(&self) -> String {
+        let [sent, first_byte, ended] = [self.sent.map(|(at, _)| at), self.first_byte, self.ended]
+            .map(|at| at.map_or("-".to_owned(), |at| format!("{:.2}", at.as_seconds())));
+        let (engine, outcome) = (self.sent.map(|(_, engine)| engine), self.outcome());
+        format!(
+            "sent {sent} to {engine:?}, first byte {first_byte}, end {ended}, used {:.2} s, {outcome:?}",
+            self.engine_s
+        )
+    }
+
+    /// The id of the call that an engine knows by this name.
+    pub(crate) fn id_of(job: RequestId) -> usize {
+        job.0 as u32 as usize
+    }
+
+    /// Whether it is with the prefill engine of a split.
+    pub(crate) fn is_prefilling(&self) -> bool {
+        self.is_split() && self.cached.is_none()
+    }
+
+    /// The events with output that its router has seen.
+    pub(crate) fn events(&self) -> u32 {
+        if self.request.streamed { self.generated } else { 0 }
+    }
+
+    /// What its router knows of it.
+    pub(crate) fn facts(&self, block_tokens: u32, may_split: bool) -> RequestFacts<'_> {
+        let request = &self.request;
+        RequestFacts {
+            pool: request.pool,
+            adapter: &request.adapter,
+            prompt_tokens: request.tokens,
+            block_tokens,
+            keys: &request.keys,
+            affinity: &request.affinity,
+            prefix: &request.prefix,
+            expected_output: request.max_tokens.unwrap_or(EXPECTED_OUTPUT).min(EXPECTED_OUTPUT),
+            max_output: request.max_tokens.unwrap_or(0),
+            streamed: request.streamed,
+            may_split,
+            fingerprint: Fingerprint(request.body.map_or(self.number, |body| !body)),
+            ..RequestFacts::default()
+        }
+    }
+}
+
+impl std::fmt::Display for Call {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Request {
+            client, tokens, claim, ..
+        } = &self.request;
+        write!(
+            f,
+            "call {} (client {client}, class {}, {tokens} tokens, at router {} since {} s)",
+            self.id,
+            claim.class,
+            self.router,
+            self.arrived.as_seconds()
+        )
+    }
+}

@@ -1,0 +1,180 @@
+//! A worker that routers choose: the engine model, what it says about itself, and the ways in which it can fail.
+
+use std::collections::BTreeSet;
+
+use cairn_index::WorkerId;
+use cairn_routing::{Counters, LoadReport, Micros, Reuse, WorkerFacts};
+
+use crate::engine_model::hash::mix;
+use crate::engine_model::{EngineModel, ModelConfig};
+use crate::view::Mirror;
+use crate::{Call, POOL, Request};
+
+/// What an engine with a full queue answers.
+pub(crate) const QUEUE_FULL: u16 = 503;
+
+/// One scheduler with its own costs, cache and role. Its [`crate::Group`] steps it.
+pub struct Engine {
+    /// Its scheduler and its caches.
+    pub model: EngineModel,
+    /// What routers know of it. [`crate::World::change`] changes that.
+    pub facts: WorkerFacts,
+    /// Whether its scheduler stands still, and with it those of its group.
+    pub hangs: bool,
+    /// Whether it doesn't even answer requests for its metrics.
+    pub is_frozen: bool,
+    /// The status with which it fails a share of all requests.
+    pub errors: Option<(u16, f64)>,
+    /// The calls that it has now.
+    pub calls: BTreeSet<usize>,
+    /// Number of attempts so far.
+    pub received: u32,
+    /// When its facts last changed, or a call left it.
+    pub changed: Micros,
+    pub(crate) group: usize,
+    /// Number of its earlier models.
+    pub(crate) incarnation: u32,
+    pub(crate) mirror: Mirror,
+    /// Preemptions and busy microseconds of its earlier models.
+    past: (u64, u64),
+    random: u64,
+}
+
+impl Engine {
+    /// Whether it takes new requests like this one.
+    #[must_use]
+    pub fn suits(&self, request: &Request) -> bool {
+        !self.facts.draining && self.can_serve(request)
+    }
+
+    /// For how long it has had nothing to do.
+    #[must_use]
+    pub fn idle_for(&self, now: Micros) -> Micros {
+        if self.calls.is_empty() {
+            now.since(self.changed)
+        } else {
+            Micros(0)
+        }
+    }
+
+    /// What the index says that it has in its own caches. The last token of a prompt is always computed.
+    #[must_use]
+    pub fn reuse(&self, request: &Request) -> Reuse {
+        let block = self.model.config().block_size;
+        let blocks = (request.tokens.saturating_sub(1) / block) as usize;
+        self.mirror.reuse(&request.keys[..blocks], block)
+    }
+
+    /// Preemptions so far, including those before restarts.
+    #[must_use]
+    pub fn preemptions(&self) -> u64 {
+        self.past.0 + self.model.counters().preemptions
+    }
+
+    /// Time of all its steps so far, including those before restarts.
+    #[must_use]
+    pub fn busy(&self) -> Micros {
+        Micros(self.past.1 + self.model.counters().busy_us)
+    }
+
+    pub(crate) fn new(number: usize, group: usize, config: ModelConfig, seed: u64) -> Self {
+        Self {
+            model: model(config),
+            facts: WorkerFacts::new(WorkerId(number as u32), POOL),
+            hangs: false,
+            is_frozen: false,
+            errors: None,
+            calls: BTreeSet::new(),
+            received: 0,
+            changed: Micros(0),
+            group,
+            incarnation: 0,
+            mirror: Mirror::default(),
+            past: (0, 0),
+            random: mix(seed) ^ number as u64,
+        }
+    }
+
+    /// Replaces its model with an empty one.
+    pub(crate) fn reset(&mut self, config: ModelConfig) {
+        self.past = (self.preemptions(), self.busy().0);
+        self.model = model(config);
+        self.incarnation += 1;
+    }
+
+    pub(crate) fn can_serve(&self, request: &Request) -> bool {
+        let has_adapter = request.adapter.is_empty() || self.facts.adapters.contains(&request.adapter);
+        self.facts.healthy && self.facts.pool == request.pool && has_adapter
+    }
+
+    /// The status with which it fails its next request; `None` if that reaches the scheduler.
+    pub(crate) fn next_error(&mut self) -> Option<u16> {
+        let (status, share) = self.errors?;
+        self.random = mix(self.random);
+        (((self.random >> 11) as f64) < share * (1u64 << 53) as f64).then_some(status)
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.model.gauges().waiting >= self.model.config().waiting_max as usize
+    }
+
+    /// The engine time of a call's next token.
+    pub(crate) fn token_s(&self, call: &Call) -> f64 {
+        let (timing, tokens) = (&self.model.config().timing, call.request.tokens);
+        let own_s = match (call.generated, call.cached) {
+            (0, None) => timing.prefill_s((tokens - call.new_tokens).into(), call.new_tokens.into()),
+            (generated, _) => timing.decode_s((tokens + generated).into()),
+        };
+        own_s + timing.step_base_s / self.model.gauges().running.max(1) as f64
+    }
+}
+
+impl AsMut<EngineModel> for Engine {
+    fn as_mut(&mut self) -> &mut EngineModel {
+        &mut self.model
+    }
+}
+
+/// What an agent reads from an engine's metrics.
+#[derive(Clone, Debug)]
+pub struct Report {
+    /// Its requests and its memory.
+    pub load: LoadReport,
+    /// Prompt and output tokens so far.
+    pub(crate) counters: Counters,
+    /// Its number of adapter slots, or 0 without a limit.
+    pub(crate) adapter_slots: u32,
+    pub(crate) running_adapters: Vec<String>,
+}
+
+impl Report {
+    /// Reads the metrics of a model now.
+    #[must_use]
+    pub fn of(model: &EngineModel) -> Self {
+        let (gauges, counted, adapter_slots) = (model.gauges(), model.counters(), model.config().max_loras);
+        let running = (adapter_slots > 0).then(|| model.running_adapters());
+        Self {
+            load: LoadReport {
+                running: gauges.running as u32,
+                waiting: (gauges.waiting + gauges.loading) as u32,
+                kv_usage: gauges.kv_usage as f32,
+                age: Micros(0),
+                generated_tokens: Some(counted.generation_tokens),
+            },
+            counters: Counters {
+                tokens: counted.prompt_tokens + counted.generation_tokens,
+                kv_usage: gauges.kv_usage as f32,
+            },
+            adapter_slots,
+            running_adapters: running.iter().flatten().map(|name| name.to_string()).collect(),
+        }
+    }
+}
+
+fn model(config: ModelConfig) -> EngineModel {
+    let config = ModelConfig {
+        tokens_in_events: false,
+        ..config
+    };
+    EngineModel::new(config).expect("the caller has validated the engine's configuration")
+}

@@ -1,0 +1,318 @@
+//! Routers and engines in virtual time, connected by one heap of events.
+//!
+//! A router learns only what a live one would: responses, health checks, load reports, KV events after a delay, and the frames of
+//! other routers.
+
+mod attempts;
+mod caches;
+mod changes;
+mod decisions;
+mod monitoring;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+
+use cairn_routing::{Micros, RouterName, RoutingConfig, WaitReason};
+
+use crate::engine_model::hash::SPLIT_MIX_STEP;
+use crate::engine_model::{EngineModel, StepOutcome};
+use crate::{Call, Engine, Group, Occasion, Outcome, Request, Router, Settings, State};
+pub(crate) use caches::Fetch;
+use caches::Tiers;
+
+/// The time that [`World::tick`] lets pass. Events happen at their own times within it.
+pub const TICK: Micros = Micros::from_ms(10);
+/// Time between two frames of a router.
+const FRAME_INTERVAL: Micros = Micros::from_ms(50);
+
+/// A fleet. The caller adds engines, sends requests, lets time pass, and reads the calls.
+pub struct World {
+    /// The time. Only the world changes it.
+    pub now: Micros,
+    /// The engines. An engine's position is its worker id.
+    pub engines: Vec<Engine>,
+    /// The routers.
+    pub routers: Vec<Router>,
+    /// All requests so far, unless [`World::recycle`] has freed their places. A call's id is its position.
+    pub calls: Vec<Call>,
+    /// The calls that haven't ended.
+    pub open: BTreeSet<usize>,
+    /// The calls that a router has sent or refused for the first time, in that order. The caller may empty the list.
+    pub decided: Vec<usize>,
+    /// The calls that have ended, in that order. The caller may empty the list.
+    pub ended: Vec<usize>,
+    /// When a router first didn't stop examining its waiting requests.
+    pub spun: Option<Micros>,
+    /// Number of further attempts that threw output away, or went to an engine that hangs.
+    pub wasted: usize,
+    /// What the routers have chosen.
+    pub choices: Choices,
+    settings: Settings,
+    /// (time, sequence number, event). The sequence number gives simultaneous events a fixed order.
+    heap: BinaryHeap<Reverse<(Micros, u64, Event)>>,
+    /// The last number that an event, a call or an attempt got.
+    numbers: Numbers,
+    groups: Vec<Group>,
+    /// What engines have done, and [`World::deliver`] hasn't passed on yet.
+    outcomes: VecDeque<(usize, StepOutcome)>,
+    tiers: Tiers,
+    /// Places in `calls` and `engines` that are free for new ones.
+    free_calls: Vec<usize>,
+    free_engines: Vec<usize>,
+    /// Whether there are decode engines.
+    may_split: bool,
+    /// The router that has last taken a request out of its queue.
+    last_dispatched: usize,
+    /// Routers that spin aren't polled before this time.
+    rests_until: Micros,
+    is_watching: bool,
+}
+
+/// Sums over the decisions of all routers, including those for retries.
+#[derive(Debug, Default)]
+pub struct Choices {
+    /// Prompt tokens that they expected to be cached or fetched.
+    pub predicted_tokens: u64,
+    /// Their number, by the name of their reason.
+    pub reasons: BTreeMap<&'static str, u64>,
+}
+
+#[derive(Default)]
+struct Numbers {
+    event: u64,
+    call: u64,
+    attempt: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Event {
+    /// This group has to step.
+    Wake(usize),
+    /// Changes of caches reach the routers' view.
+    ViewUpdate,
+    /// The KV transfer for this attempt has finished.
+    TransferDone(u64),
+    /// Agents report to the routers.
+    Reports,
+    /// Routers exchange their frames.
+    Frames,
+    /// Routers look at their open requests.
+    Watch,
+    /// An engine answers the probe of a router, unless it hangs.
+    Probe { router: u32, engine: u32 },
+    /// A router decides about what follows this failed attempt.
+    Retry(u64),
+    /// The client of a call leaves, if the call at that place still has this number.
+    Timeout { id: u32, number: u64 },
+}
+
+impl World {
+    /// A world without engines, at time 0.
+    #[must_use]
+    pub fn new(settings: &Settings) -> Self {
+        let router = |number: usize| {
+            let config = RoutingConfig {
+                router: RouterName(format!("router-{number}")),
+                boot: 1,
+                seed: settings.seed.wrapping_mul(SPLIT_MIX_STEP) ^ number as u64,
+                identity_seed: settings.seed,
+            };
+            Router::new(config, settings)
+        };
+        let mut world = Self {
+            now: Micros(0),
+            engines: Vec::new(),
+            routers: (0..settings.routers).map(router).collect(),
+            calls: Vec::new(),
+            open: BTreeSet::new(),
+            decided: Vec::new(),
+            ended: Vec::new(),
+            spun: None,
+            wasted: 0,
+            choices: Choices::default(),
+            settings: settings.clone(),
+            heap: BinaryHeap::new(),
+            numbers: Numbers::default(),
+            groups: Vec::new(),
+            outcomes: VecDeque::new(),
+            tiers: Tiers::new(settings.caches),
+            free_calls: Vec::new(),
+            free_engines: Vec::new(),
+            may_split: false,
+            last_dispatched: 0,
+            rests_until: Micros(0),
+            is_watching: false,
+        };
+        if settings.has_agents {
+            world.schedule(settings.report_interval, Event::Reports);
+        }
+        if settings.finds_stalls {
+            world.begin_watching();
+        }
+        if settings.routers > 1 {
+            world.schedule(FRAME_INTERVAL, Event::Frames);
+        }
+        world
+    }
+
+    /// Gives a request to a router, and returns the id of its call.
+    pub fn send(&mut self, router: usize, request: Request) -> usize {
+        if request.streamed && request.claim.token_target.is_some() {
+            self.begin_watching();
+        }
+        let id = self.add_call(router, request);
+        self.route(id, Occasion::Arrival);
+        self.deliver();
+        id
+    }
+
+    /// Gives a request to an engine, and returns the id of its call. Routers see it only in the engine's reports.
+    pub fn send_directly(&mut self, engine: usize, request: Request) -> usize {
+        let id = self.add_call(0, request);
+        self.start(id, (engine, engine), Fetch::default());
+        self.deliver();
+        id
+    }
+
+    /// Frees the place of a call that has ended. A later call gets its id, so a long run needs memory only for its open calls.
+    pub fn recycle(&mut self, id: usize) {
+        assert!(self.calls[id].ended.is_some(), "{} is still open", self.calls[id]);
+        self.free_calls.push(id);
+    }
+
+    /// Does the next thing that is due by `end`. If there is none, it sets the time to `end` and returns `false`.
+    pub fn step(&mut self, end: Micros) -> bool {
+        let poll = self.routers.iter().map(Router::poll_timeout).min();
+        let poll = poll.unwrap_or(Micros(u64::MAX)).max(self.rests_until).max(self.now);
+        let event = self.heap.peek().map_or(Micros(u64::MAX), |Reverse((at, ..))| *at);
+        if poll.min(event) > end {
+            self.now = self.now.max(end);
+            return false;
+        }
+        self.now = poll.min(event);
+        if poll <= event {
+            self.poll_routers();
+        } else if let Some(Reverse((_, _, event))) = self.heap.pop() {
+            self.handle(event);
+            self.deliver();
+        }
+        true
+    }
+
+    /// Lets time pass.
+    pub fn run(&mut self, span: Micros) {
+        let end = self.now.plus(span);
+        while self.step(end) {}
+    }
+
+    /// Runs until the next multiple of [`TICK`].
+    pub fn tick(&mut self) {
+        self.run(Micros(TICK.0 - self.now.0 % TICK.0));
+    }
+
+    /// Runs until all calls have ended, for `most` at most. Returns whether they have, and no router counts any.
+    #[must_use]
+    pub fn settles_within(&mut self, most: Micros) -> bool {
+        let end = self.now.plus(most);
+        while !self.open.is_empty() && self.now < end {
+            self.tick();
+        }
+        self.open.is_empty() && self.routers.iter().all(Router::is_empty)
+    }
+
+    /// Whether something is due now that happens at this interval.
+    #[must_use]
+    pub fn is_due(&self, interval: Micros) -> bool {
+        self.now.0.is_multiple_of(interval.0)
+    }
+
+    /// The calls that wait in a router, the oldest first.
+    pub fn waiting(&self, router: usize) -> impl Iterator<Item = &Call> {
+        self.routers[router].waiting().map(|id| &self.calls[id])
+    }
+
+    /// Whether a call waits for room in the working set, as its router says.
+    #[must_use]
+    pub fn is_held(&self, call: &Call) -> bool {
+        call.state == State::Waiting
+            && self.routers[call.router].wait_reason(self.now, call.request.pool, call.id)
+                == Some(WaitReason::WorkingSet)
+    }
+
+    fn schedule(&mut self, at: Micros, event: Event) {
+        self.numbers.event += 1;
+        self.heap.push(Reverse((at.max(self.now), self.numbers.event, event)));
+    }
+
+    fn handle(&mut self, event: Event) {
+        match event {
+            Event::Wake(group) => {
+                self.note_hang(group);
+                self.groups[group].wake(self.now, &mut self.engines, &mut self.outcomes);
+                self.schedule_wakeup(group);
+            }
+            Event::ViewUpdate => self.update_view(),
+            Event::TransferDone(job) => self.end_transfer(job),
+            Event::Reports => self.report(),
+            Event::Frames => self.exchange_frames(),
+            Event::Watch => self.watch(),
+            Event::Probe { router, engine } => self.answer_probe(router, engine),
+            Event::Retry(job) => self.retry_later(job),
+            Event::Timeout { id, number } => {
+                let call = &self.calls[id as usize];
+                if call.number == number && call.ended.is_none() {
+                    self.cancel(call.id, Outcome::Left);
+                }
+            }
+        }
+    }
+
+    fn add_call(&mut self, router: usize, request: Request) -> usize {
+        self.numbers.call += 1;
+        let (id, number) = (self.free_calls.pop().unwrap_or(self.calls.len()), self.numbers.call);
+        if let Some(timeout) = request.timeout {
+            self.schedule(self.now.plus(timeout), Event::Timeout { id: id as u32, number });
+        }
+        let call = Call {
+            id,
+            number,
+            router,
+            request,
+            arrived: self.now,
+            ..Call::default()
+        };
+        match self.calls.get_mut(id) {
+            Some(place) => *place = call,
+            None => self.calls.push(call),
+        }
+        self.open.insert(id);
+        id
+    }
+
+    /// Changes an engine's model, which gets its own time. [`World::deliver`] has to follow.
+    fn operate<R>(&mut self, engine: usize, change: impl FnOnce(&mut EngineModel, Micros) -> R) -> R {
+        let group = self.engines[engine].group;
+        self.note_hang(group);
+        let result = self.groups[group].change(self.now, (&mut self.engines, engine), &mut self.outcomes, change);
+        self.schedule_wakeup(group);
+        result
+    }
+
+    fn note_hang(&mut self, group: usize) {
+        let group = &mut self.groups[group];
+        group.set_hanging(self.now, self.engines[group.ranks()].iter().any(|engine| engine.hangs));
+    }
+
+    fn schedule_wakeup(&mut self, group: usize) {
+        if let Some(at) = self.groups[group].next_wakeup() {
+            self.schedule(at, Event::Wake(group));
+        }
+    }
+
+    /// The block size of all engines.
+    fn block_tokens(&self) -> u32 {
+        self.engines
+            .first()
+            .map_or(1, |engine| engine.model.config().block_size)
+    }
+}

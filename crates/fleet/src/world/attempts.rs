@@ -1,0 +1,232 @@
+//! Carries attempts to engines, and their outputs back, until their calls end.
+//!
+//! In a split attempt, a prefill engine computes the prompt and holds its blocks. A decode engine then pulls them and generates the
+//! output.
+
+use cairn_routing::{Cause, Ended, Ending, Observed, ResponseEvent};
+
+use super::{Event, Fetch, World};
+use crate::engine::QUEUE_FULL;
+use crate::engine_model::{self, Completion, EngineHash, Finish, HashedPrompt, Output, RequestId, SubmitError};
+use crate::{Call, Occasion, Outcome, State};
+
+impl World {
+    /// Begins an attempt.
+    pub(super) fn start(&mut self, id: usize, (prefill, decode): (usize, usize), fetch: Fetch) {
+        let call = &mut self.calls[id];
+        self.wasted += usize::from(call.sent.is_some() && (call.generated > 0 || self.engines[prefill].hangs));
+        call.sent.get_or_insert((self.now, prefill));
+        (call.prefill_engine, call.decode_engine) = (prefill, decode);
+        self.restart_attempt(id);
+        self.submit(id, prefill, fetch);
+    }
+
+    /// Gives an attempt a new name, so that all that engines have done for it is lost.
+    pub(super) fn restart_attempt(&mut self, id: usize) {
+        self.numbers.attempt = self.numbers.attempt.wrapping_add(1);
+        let call = &mut self.calls[id];
+        call.job = u64::from(self.numbers.attempt) << 32 | id as u64;
+        (call.cached, call.first_token, call.generated, call.fetch) = (None, None, 0, None);
+    }
+
+    /// Gives an engine its part of an attempt.
+    pub(super) fn submit(&mut self, id: usize, engine: usize, fetch: Fetch) {
+        self.calls[id].state = State::Running(engine);
+        self.engines[engine].calls.insert(id);
+        self.engines[engine].received += 1;
+        if let Some(status) = self.engines[engine].next_error() {
+            return self.fail(id, Observed::with_status(status));
+        }
+        let request = self.engine_request(id, engine, fetch);
+        let observed = match self.operate(engine, |model, now| model.submit(now, request)) {
+            Ok(()) => return,
+            Err(SubmitError::QueueFull(_)) => Observed::with_status(QUEUE_FULL),
+            Err(SubmitError::TooLong { .. }) => Observed {
+                cause: Some(Cause::TooLong),
+                ..Observed::with_status(400)
+            },
+            Err(SubmitError::EmptyPrompt | SubmitError::DuplicateId(_)) => Observed::with_status(400),
+        };
+        self.fail(id, observed);
+    }
+
+    fn engine_request(&mut self, id: usize, engine: usize, fetch: Fetch) -> engine_model::Request {
+        let call = &mut self.calls[id];
+        let (request, hold) = (&call.request, call.is_prefilling());
+        let prompt = HashedPrompt {
+            tokens: request.tokens,
+            hashes: request.keys.iter().map(|key| EngineHash(key.0)).collect(),
+        };
+        let remote_tokens = if call.cached.is_some() {
+            call.fetch = None;
+            request.tokens
+        } else {
+            let fetch = self.tiers.available(fetch, &self.engines, engine, &prompt.hashes);
+            call.fetch = Some(fetch).filter(|fetch| fetch.end() > 0);
+            fetch.end()
+        };
+        let completion = Completion::Seeded {
+            seed: call.number,
+            len: if hold { 1 } else { request.output },
+        };
+        engine_model::Request {
+            adapter: (!request.adapter.is_empty()).then(|| request.adapter.as_str().into()),
+            remote_tokens,
+            hold,
+            ..engine_model::Request::from_hashes(RequestId(call.job), prompt, completion)
+        }
+    }
+
+    /// Passes on what engines have done.
+    pub(super) fn deliver(&mut self) {
+        while let Some((engine, outcome)) = self.outcomes.pop_front() {
+            for batch in outcome.batches {
+                self.publish(engine, batch.events);
+            }
+            for transfer in outcome.transfers {
+                let timing = &self.engines[engine].model.config().timing;
+                let call = &mut self.calls[Call::id_of(transfer.id)];
+                let fetch = call.fetch.take_if(|_| call.job == transfer.id.0);
+                let span = fetch.map_or(transfer.span, |fetch| fetch.duration(transfer.tokens, timing));
+                self.schedule(transfer.at.plus(span), Event::TransferDone(transfer.id.0));
+            }
+            for output in outcome.outputs {
+                self.on_output(engine, output);
+            }
+        }
+    }
+
+    pub(super) fn end_transfer(&mut self, job: u64) {
+        let call = &self.calls[Call::id_of(RequestId(job))];
+        if let (State::Running(engine), true) = (&call.state, call.job == job) {
+            let engine = *engine;
+            self.release_held_blocks(call.id);
+            self.operate(engine, |model, now| model.transfer_done(now, RequestId(job), true));
+        }
+    }
+
+    fn on_output(&mut self, engine: usize, output: Output) {
+        let id = Call::id_of(output.id);
+        let call = &mut self.calls[id];
+        if call.job != output.id.0 || call.state != State::Running(engine) {
+            return;
+        }
+        if self.engines[engine].model.config().every_token {
+            call.engine_s += self.engines[engine].token_s(call);
+        }
+        if call.is_prefilling() {
+            return output
+                .finish
+                .into_iter()
+                .for_each(|finish| self.start_decode(id, &finish));
+        }
+        call.generated += 1;
+        if call.first_token.is_none() {
+            call.first_token = Some(output.at);
+            if call.request.streamed {
+                call.first_byte.get_or_insert(output.at);
+                self.routers[call.router].on_response(self.now, id, ResponseEvent::FirstToken);
+            }
+        }
+        if let Some(finish) = output.finish {
+            self.complete(id, &finish);
+        } else if call.request.streamed && call.request.leaves_after == Some(call.generated) {
+            self.cancel(id, Outcome::Left);
+        }
+    }
+
+    fn start_decode(&mut self, id: usize, finish: &Finish) {
+        self.leave_engine(id);
+        let call = &mut self.calls[id];
+        call.cached = Some(finish.cached);
+        self.routers[call.router].on_response(self.now, id, ResponseEvent::PrefillDone);
+        let engine = call.decode_engine;
+        self.submit(id, engine, Fetch::default());
+    }
+
+    fn complete(&mut self, id: usize, finish: &Finish) {
+        self.leave_engine(id);
+        // A decode engine that had the whole prompt has pulled nothing.
+        self.release_held_blocks(id);
+        let call = &mut self.calls[id];
+        let cached_tokens = call.cached.get_or_insert(finish.cached).total();
+        call.first_byte.get_or_insert(self.now);
+        call.generated = finish.output_tokens;
+        let done = Ending::Done {
+            cached_tokens: Some(cached_tokens),
+        };
+        let ended = Ended {
+            output_tokens: Some(call.generated),
+            events: call.events(),
+            ..done.into()
+        };
+        self.routers[call.router].end_attempt(self.now, id, ended, false);
+        self.end(id, Outcome::Served { cached_tokens });
+    }
+
+    /// The attempt of a running call ends without its whole response. Its router may retry it.
+    pub(super) fn fail(&mut self, id: usize, observed: Observed) {
+        let ending = observed.ending().expect("the attempt has ended");
+        let blamed = self.close_connections(id).map(|at| self.engines[at].facts.worker);
+        let call = &mut self.calls[id];
+        call.errors += u32::from(observed.status.is_some_and(|status| status >= 400));
+        call.failure = ending.failure().or(call.failure);
+        let (router, events) = (&mut self.routers[call.router], call.events());
+        if observed.is_aborted {
+            router.on_response(self.now, id, ResponseEvent::Aborted);
+        }
+        let ended = Ended {
+            blamed,
+            events,
+            ..ending.into()
+        };
+        if router.end_attempt(self.now, id, ended, call.first_byte.is_none()) {
+            self.route(id, Occasion::Retry);
+        } else if observed.is_aborted {
+            self.end(id, Outcome::Aborted);
+        } else {
+            self.end(id, Outcome::Failed);
+        }
+    }
+
+    /// The connection between client and router closes.
+    pub(super) fn cancel(&mut self, id: usize, outcome: Outcome) {
+        self.close_connections(id);
+        let call = &self.calls[id];
+        self.routers[call.router].cancel(self.now, id, call.events());
+        self.end(id, outcome);
+    }
+
+    pub(super) fn end(&mut self, id: usize, outcome: Outcome) {
+        let call = &mut self.calls[id];
+        (call.state, call.ended) = (State::Ended(outcome), Some(self.now));
+        assert!(self.open.remove(&id), "{call} ends twice");
+        self.ended.push(id);
+    }
+
+    /// Makes engines drop a call. Returns the engine that was running it.
+    fn close_connections(&mut self, id: usize) -> Option<usize> {
+        let (engine, job) = (self.leave_engine(id)?, RequestId(self.calls[id].job));
+        self.operate(engine, |model, now| model.cancel(now, job));
+        self.release_held_blocks(id);
+        Some(engine)
+    }
+
+    fn leave_engine(&mut self, id: usize) -> Option<usize> {
+        let State::Running(engine) = std::mem::take(&mut self.calls[id].state) else {
+            return None;
+        };
+        self.engines[engine].calls.remove(&id);
+        self.engines[engine].changed = self.now;
+        Some(engine)
+    }
+
+    /// Frees the blocks that the prefill engine of a split holds for the decode engine.
+    fn release_held_blocks(&mut self, id: usize) {
+        let call = &self.calls[id];
+        let (engine, job) = (call.prefill_engine, RequestId(call.job));
+        if call.is_split() && self.engines[engine].model.holds(job) {
+            self.operate(engine, |model, now| model.release_held(now, job));
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! The tiers that engines share, what routers know of all caches, and the blocks that a request fetches.
+
+use std::collections::VecDeque;
+
+use cairn_index::WorkerId;
+use cairn_routing::{Decision, Micros, Reuse, WorkerEvent};
+
+use super::{Event, World};
+use crate::engine_model::{CacheEvent, EngineHash, Medium, Timing};
+use crate::store::{SharedStore, StoreChange};
+use crate::view::CacheView;
+use crate::{Caches, Engine, Request};
+
+/// The leading tokens of a prompt that an engine can fetch, by source. It may have some of them already.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Fetch {
+    host_end: u32,
+    /// Another engine, if `peer_end` isn't 0.
+    peer: usize,
+    peer_end: u32,
+    shared_end: u32,
+}
+
+impl Fetch {
+    pub(super) fn end(self) -> u32 {
+        self.host_end.max(self.peer_end).max(self.shared_end)
+    }
+
+    pub(super) fn has_source(self) -> bool {
+        self.end() > 0
+    }
+
+    /// The time that the last `tokens` take. Each source provides what the nearer ones lack.
+    pub(super) fn duration(self, tokens: u32, timing: &Timing) -> Micros {
+        let had = self.end().saturating_sub(tokens);
+        let of_host = self.host_end.saturating_sub(had);
+        let of_peer = self.peer_end.saturating_sub(had.max(self.host_end));
+        let of_store = tokens.saturating_sub(of_host + of_peer);
+        let time = |tokens: u32, load: fn(&Timing, u64) -> Micros| match tokens {
+            0 => Micros(0),
+            tokens => load(timing, tokens.into()),
+        };
+        time(of_host, Timing::host_load)
+            .plus(time(of_peer, Timing::transfer))
+            .plus(time(of_store, Timing::shared_load))
+    }
+}
+
+/// Changes of a cache on their way to the routers' view.
+enum Published {
+    /// (engine, its incarnation, events).
+    Engine(usize, u32, Vec<CacheEvent>),
+    Shared(Vec<StoreChange>),
+    /// (host, changes of its tier).
+    Host(usize, Vec<StoreChange>),
+}
+
+pub(super) struct Tiers {
+    settings: Caches,
+    shared: Option<SharedStore>,
+    /// By host; empty if each engine has its own tier or none.
+    hosts: Vec<SharedStore>,
+    /// In order, each with the time at which it reaches the view.
+    published: VecDeque<(Micros, Published)>,
+    batches: u64,
+    pub(super) view: CacheView,
+    /// The results of the latest [`Tiers::look_up`]: what each engine could reuse, and the best sources for the others.
+    reuse: Vec<(WorkerId, Reuse)>,
+    sources: Fetch,
+}
+
+impl Tiers {
+    pub(super) fn new(settings: Caches) -> Self {
+        Self {
+            settings,
+            shared: settings.shared_blocks.map(SharedStore::new),
+            hosts: Vec::new(),
+            published: VecDeque::new(),
+            batches: 0,
+            view: CacheView::new(settings.shared_blocks.is_some()),
+            reuse: Vec::new(),
+            sources: Fetch::default(),
+        }
+    }
+
+    pub(super) fn add_engine(&mut self, engine: usize) {
+        self.view.add_engine(engine);
+        self.reuse.push((WorkerId(engine as u32), Reuse::default()));
+        if engine.is_multiple_of(self.settings.engines_per_host) {
+            self.hosts.extend(self.settings.host_blocks.map(SharedStore::new));
+        }
+    }
+
+    /// Finds what the view says about a prompt with blocks of `size` tokens.
+    pub(super) fn look_up(&mut self, request: &Request, size: u32) {
+        self.view.match_prefix(&request.keys);
+        let most = request.tokens.saturating_sub(1) / size * size;
+        let mut sources = Fetch {
+            shared_end: (self.view.shared_depth() * size).min(most),
+            ..Fetch::default()
+        };
+        let per_tier = self.settings.host_blocks.map_or(1, |_| self.settings.engines_per_host);
+        for (engine, (_, reuse)) in self.reuse.iter_mut().enumerate() {
+            reuse.gpu = (self.view.depth(engine, Medium::Gpu) * size).min(most);
+            let in_tier = (self.view.depth(engine - engine % per_tier, Medium::Cpu) * size).min(most);
+            reuse.cpu = in_tier.saturating_sub(reuse.gpu);
+            if self.settings.peer_fetch && reuse.gpu > sources.peer_end {
+                (sources.peer, sources.peer_end) = (engine, reuse.gpu);
+            }
+        }
+        for (_, reuse) in &mut self.reuse {
+            reuse.peer = sources.peer_end.saturating_sub(reuse.gpu + reuse.cpu);
+            reuse.shared = sources.shared_end.saturating_sub(reuse.gpu + reuse.cpu + reuse.peer);
+        }
+        self.sources = sources;
+    }
+
+    /// What each engine could reuse of the prompt that was last looked up.
+    pub(super) fn reuse(&self) -> &[(WorkerId, Reuse)] {
+        &self.reuse
+    }
+
+    /// The tokens of that prompt that aren't in an engine's own caches.
+    pub(super) fn new_tokens(&self, request: &Request, engine: usize) -> u32 {
+        let (_, reuse) = self.reuse[engine];
+        request.tokens - reuse.gpu - reuse.cpu
+    }
+
+    /// What a router's decision about that prompt tells `engine` to fetch.
+    pub(super) fn fetch_of(&self, decision: &Decision, engine: usize) -> Fetch {
+        let (sources, fetches) = (self.sources, decision.terms.fetch_us > 0);
+        let uses_peer = fetches && decision.predicted.peer > 0 && sources.peer != engine;
+        let uses_store = fetches && decision.predicted.shared > 0;
+        Fetch {
+            peer_end: if uses_peer { sources.peer_end } else { 0 },
+            shared_end: if uses_store { sources.shared_end } else { 0 },
+            ..sources
+        }
+    }
+
+    /// Limits a fetch to what its sources have now. An engine always looks into its host's tier.
+    pub(super) fn available(
+        &mut self,
+        fetch: Fetch,
+        engines: &[Engine],
+        engine: usize,
+        hashes: &[EngineHash],
+    ) -> Fetch {
+        let block = engines[engine].model.config().block_size;
+        let tokens_in = |store: &mut SharedStore| {
+            store.touch(hashes);
+            store.cached_prefix(hashes) * block
+        };
+        let wanted = hashes.len().min((fetch.peer_end / block) as usize);
+        let host = self.hosts.get_mut(engine / self.settings.engines_per_host);
+        Fetch {
+            host_end: host.map_or(0, tokens_in),
+            peer: fetch.peer,
+            peer_end: engines[fetch.peer].model.gpu_blocks_of(&hashes[..wanted]) as u32 * block,
+            shared_end: self.shared.as_mut().map_or(0, tokens_in).min(fetch.shared_end),
+        }
+    }
+}
+
+impl World {
+    /// Writes the blocks that an engine has stored to the shared tiers, and sends all changes to the view.
+    pub(super) fn publish(&mut self, engine: usize, events: Vec<CacheEvent>) {
+        let tiers = &mut self.tiers;
+        let (seen, host) = (
+            self.now.plus(tiers.settings.index_lag),
+            engine / tiers.settings.engines_per_host,
+        );
+        let of_host = tiers.hosts.get_mut(host).and_then(|tier| store(tier, &events));
+        let of_all = tiers.shared.as_mut().and_then(|shared| store(shared, &events));
+        let changes = [
+            of_host.map(|changes| Published::Host(host, changes)),
+            of_all.map(Published::Shared),
+            Some(Published::Engine(engine, self.engines[engine].incarnation, events)),
+        ];
+        tiers
+            .published
+            .extend(changes.into_iter().flatten().map(|change| (seen, change)));
+        self.schedule(seen, Event::ViewUpdate);
+    }
+
+    pub(super) fn update_view(&mut self) {
+        while self.tiers.published.front().is_some_and(|(at, _)| *at <= self.now) {
+            let tiers = &mut self.tiers;
+            match tiers.published.pop_front().map(|(_, published)| published) {
+                None => return,
+                Some(Published::Shared(changes)) => tiers.view.apply_shared(&changes),
+                Some(Published::Host(host, changes)) => {
+                    let first_engine = host * tiers.settings.engines_per_host;
+                    tiers.view.apply_host_tier(first_engine, &changes);
+                }
+                Some(Published::Engine(at, incarnation, events)) => {
+                    tiers.batches += 1;
+                    let engine = &mut self.engines[at];
+                    let arrives =
+                        engine.incarnation == incarnation && !tiers.batches.is_multiple_of(tiers.settings.lost_one_in);
+                    if arrives && tiers.view.apply_events(at, &mut engine.mirror, &events) {
+                        self.tell_routers(at, || WorkerEvent::CacheLost);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns the changes of the store, if there are any.
+fn store(store: &mut SharedStore, events: &[CacheEvent]) -> Option<Vec<StoreChange>> {
+    let mut changes = Vec::new();
+    for event in events {
+        match event {
+            CacheEvent::Stored { hashes, parent, .. } => store.store(*parent, hashes, &mut changes),
+            CacheEvent::Removed { .. } | CacheEvent::Cleared => {}
+        }
+    }
+    Some(changes).filter(|changes| !changes.is_empty())
+}

@@ -1,0 +1,118 @@
+//! What routers learn apart from responses: reports, frames, and the answers to their own questions.
+
+use cairn_index::WorkerId;
+use cairn_routing::{
+    End, Ending, Examination, FrameOutcome, Inquiry, Liveness, Micros, Observed, Probed, Reach, WATCH_INTERVAL,
+    WorkerEvent,
+};
+
+use super::{Event, FRAME_INTERVAL, TICK, World};
+use crate::engine::QUEUE_FULL;
+use crate::{Call, Engine, Report};
+
+impl World {
+    pub(super) fn report(&mut self) {
+        let answers = |engine: &&Engine| engine.facts.healthy && !engine.is_frozen;
+        for engine in self.engines.iter().filter(answers) {
+            let report = Report::of(&engine.model);
+            for router in &mut self.routers {
+                router.on_report(self.now, engine.facts.worker, &report);
+            }
+        }
+        self.schedule(self.now.plus(self.settings.report_interval), Event::Reports);
+    }
+
+    pub(super) fn exchange_frames(&mut self) {
+        let frames: Vec<_> = self.routers.iter_mut().map(|router| router.frame(self.now)).collect();
+        for (to, router) in self.routers.iter_mut().enumerate() {
+            for (_, frame) in frames.iter().enumerate().filter(|(from, _)| *from != to) {
+                assert_eq!(router.on_frame(self.now, frame), FrameOutcome::Applied);
+            }
+        }
+        self.schedule(self.now.plus(FRAME_INTERVAL), Event::Frames);
+    }
+
+    pub(super) fn begin_watching(&mut self) {
+        if !std::mem::replace(&mut self.is_watching, true) {
+            self.schedule_watch();
+        }
+    }
+
+    fn schedule_watch(&mut self) {
+        let at = (self.now.0 / WATCH_INTERVAL.0 + 1) * WATCH_INTERVAL.0;
+        self.schedule(Micros(at), Event::Watch);
+    }
+
+    /// Routers look at their open requests, and end those whose engines are silent.
+    pub(super) fn watch(&mut self) {
+        let (finds_stalls, mut watched) = (self.settings.finds_stalls, Vec::new());
+        for engine in &self.engines {
+            for (job, tokens) in engine.model.generated() {
+                let call = &mut self.calls[Call::id_of(job)];
+                call.generated = tokens;
+                if !finds_stalls && call.events() > 0 && call.request.claim.token_target.is_some() {
+                    watched.push(call.id);
+                }
+            }
+            if finds_stalls {
+                watched.extend(&engine.calls);
+            }
+        }
+        let (block, engines) = (self.block_tokens(), &self.engines);
+        let reach = |worker: WorkerId| match &engines[worker.0 as usize] {
+            engine if engine.facts.healthy => Reach::Answers,
+            engine if engine.is_frozen => Reach::Frozen,
+            _ => Reach::Closed,
+        };
+        watched.retain(|id| {
+            let call = &self.calls[*id];
+            let movable = call.first_byte.is_none().then(|| call.facts(block, self.may_split));
+            self.routers[call.router].gives_up(self.now, (*id, call.events()), movable.as_ref(), &reach)
+        });
+        for id in watched {
+            self.fail(id, Observed::without_response(End::GivenUp));
+        }
+        self.schedule_watch();
+    }
+
+    /// A router asks silent workers.
+    pub(super) fn inquire(&mut self, router: usize, inquiries: Vec<(WorkerId, Inquiry)>) {
+        for (worker, inquiry) in inquiries {
+            let engine = &self.engines[worker.0 as usize];
+            match inquiry {
+                Inquiry::Counters if !engine.is_frozen => {
+                    let (counters, age) = (Report::of(&engine.model).counters, Micros(0));
+                    self.routers[router].on_worker(self.now, worker, WorkerEvent::Counters { counters, age });
+                }
+                Inquiry::Probe => self.answer_probe(router as u32, worker.0),
+                Inquiry::Counters | Inquiry::Events => {}
+            }
+        }
+    }
+
+    pub(super) fn answer_probe(&mut self, router: u32, engine: u32) {
+        if self.engines[engine as usize].hangs {
+            self.schedule(self.now.plus(TICK), Event::Probe { router, engine });
+        } else if let Some(router) = self.routers.get_mut(router as usize) {
+            router.on_worker(self.now, WorkerId(engine), WorkerEvent::Probed(Probed::Served));
+        }
+    }
+
+    /// A router examines the workers on which requests have failed.
+    pub(super) fn examine(&mut self, router: usize, examinations: Vec<(WorkerId, Examination)>) {
+        for (worker, examination) in examinations {
+            let engine = &mut self.engines[worker.0 as usize];
+            let event = match examination {
+                Examination::Check if engine.facts.healthy => WorkerEvent::Checked(Liveness::Alive),
+                Examination::Check => WorkerEvent::Checked(Liveness::Dead),
+                Examination::Test if engine.hangs => WorkerEvent::Tested(Ending::Cancelled),
+                Examination::Test => {
+                    let error = engine.next_error().or(engine.is_full().then_some(QUEUE_FULL));
+                    let observed = Observed::with_status(error.unwrap_or(200));
+                    WorkerEvent::Tested(observed.ending().expect("the test has ended"))
+                }
+            };
+            self.routers[router].on_worker(self.now, worker, event);
+        }
+    }
+}
