@@ -1,7 +1,9 @@
 //! The workers that a router knows, with their facts and what it has learned about them.
 
+mod expected;
 mod learning;
 pub(crate) mod suitability;
+mod targets;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -52,6 +54,8 @@ pub(crate) struct WorkerState {
     pub(crate) cached_since: Micros,
     /// Like `prediction_error`, for tokens that were only expected because the conversation was here before.
     pub(crate) conversation_error: PredictionError,
+    /// The classes and targets of the expected responses for which it keeps room.
+    expected: Vec<(i32, Micros)>,
 }
 
 impl WorkerState {
@@ -93,6 +97,7 @@ struct Pool {
     utilization: Utilization,
     model: PoolModel,
     gate: Gate,
+    expected: expected::Expected,
 }
 
 /// The workers of all pools.
@@ -300,6 +305,7 @@ impl Fleet {
             recent_tokens: RecentWork::default(),
             cached_since: now,
             conversation_error: PredictionError::default(),
+            expected: Vec::new(),
         };
         let slot = self.free_slot(now, ledger);
         self.slots[slot.at()] = Some(state);

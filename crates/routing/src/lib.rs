@@ -60,7 +60,7 @@ pub use load::ledger::{
     MAX_WORKERS_PER_FRAME, PoolQueue, REPORT_TTL, RemoteReservation, Reserved, RouterFrame, SpeculativePrefix,
 };
 pub use model::accuracy::{Accuracy, Errors, Times};
-pub use model::slack::{Harm, ONE_MISS};
+pub use model::slack::{Harm, ONE_MISS, Slack};
 pub use model::speeds::{DEFAULT_SPEEDS, Speeds};
 pub use queue::claim::{Claim, Exit, QueueId, Refusal, WaitReason};
 pub use queue::limits::{Occupancy, QueueLimits};

@@ -11,5 +11,6 @@ pub(crate) mod lengths;
 pub(crate) mod pace;
 pub(crate) mod slack;
 pub(crate) mod speeds;
+pub(crate) mod stakes;
 pub(crate) mod step;
 pub(crate) mod transfer;

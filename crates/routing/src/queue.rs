@@ -3,25 +3,30 @@
 //! | File | Job |
 //! |---|---|
 //! | `claim`, `entry`, `limits` | what a request may wait for, what it needs, and how many may wait |
-//! | `line` | their order |
-//! | `view`, `fit`, `allowance` | what a queue sees of the fleet, and whether a request fits a worker |
-//! | `look`, `pool` | who has the turn, and how it leaves |
+//! | `line`, `overdue` | their order, and its exception |
+//! | `view`, `fit`, `allowance`, `ahead` | what a queue sees of the fleet, and whether a request fits a worker |
+//! | `look`, `room`, `hint` | who has the turn, and when a request is worth a new decision |
+//! | `pool` | how a request leaves |
 //! | `working_set`, `traffic`, `pauses`, `retention` | estimators: conversations in use, their turns and pauses, what caches keep |
 //! | `controller` | how many conversations serve the most, as a function of those estimates |
 //! | `gate` | connects them, and lets new conversations begin |
 
+pub(crate) mod ahead;
 mod allowance;
 pub(crate) mod claim;
 pub(crate) mod controller;
 pub(crate) mod entry;
 pub(crate) mod fit;
 pub(crate) mod gate;
+mod hint;
 pub(crate) mod limits;
 pub(crate) mod line;
 pub(crate) mod look;
+mod overdue;
 mod pauses;
 pub(crate) mod pool;
 mod retention;
+mod room;
 mod traffic;
 pub(crate) mod view;
 mod working_set;
@@ -67,6 +72,17 @@ impl Queues {
     pub(crate) fn lines(&self) -> impl Iterator<Item = (&str, &Line)> {
         let all = self.by_pool.values().map(|queue| (&*queue.pool, queue.line()));
         all.filter(|(_, line)| !line.is_empty())
+    }
+
+    /// The pools whose queues are about to read all their workers.
+    pub(crate) fn beginning_looks(&self, now: Micros) -> impl Iterator<Item = &str> {
+        let queues = self.by_pool.values().filter(move |queue| queue.begins_look(now));
+        queues.map(|queue| &*queue.pool)
+    }
+
+    /// Call when a worker has got a request. It may serve several pools.
+    pub(crate) fn on_sent(&mut self, view: View<'_>, worker: cairn_index::WorkerId) {
+        self.by_pool.values_mut().for_each(|queue| queue.on_sent(view, worker));
     }
 
     /// The summaries that are sent to the other routers.
@@ -117,7 +133,7 @@ impl Queues {
         let Some(limits) = self.limits else {
             let (_, line) = self.lines().next()?;
             return Some(Waiting::new(
-                line.find(&mut BTreeMap::new(), |_, _| true)?.id,
+                line.find(&mut line::Cursor::default(), |_, _| true)?.id,
                 Some(Exit::Shutdown),
             ));
         };

@@ -35,6 +35,8 @@ pub const QUEUES_MAX: usize = 1024;
 pub const TURNS_MAX: usize = 4096;
 /// Numbers in the harm of one reservation.
 pub const HARMS_MAX: usize = 32;
+/// Classes in the slack of one reservation.
+pub const SLACK_CLASSES_MAX: usize = 64;
 /// Deaths in one router frame.
 pub const DEATHS_MAX: usize = 4096;
 /// Adapters in one load report.

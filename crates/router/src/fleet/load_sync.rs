@@ -3,6 +3,8 @@
 //! Load reports of agents and reservations of other routers arrive through the feed. This router's own reservations are
 //! sent to one index node, which relays them.
 
+mod slack;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +15,8 @@ use cairn_proto::limits::MESSAGE_BYTES_MAX;
 use cairn_proto::v1;
 use cairn_proto::v1::soft_client::SoftClient;
 use cairn_routing::{
-    Counters, Death, Fingerprint, Harm, LoadReport, Micros, Phase, PoolQueue, RemoteReservation, RouterFrame,
-    RouterName, Setting, SpeculativePrefix, ViewState, WorkerEvent,
+    Counters, Death, Fingerprint, LoadReport, Micros, Phase, PoolQueue, RemoteReservation, RouterFrame, RouterName,
+    Setting, SpeculativePrefix, ViewState, WorkerEvent,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -272,7 +274,7 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
                 worker: WorkerId(w.worker),
                 requests: w.requests,
                 prefill_work: w.prefill_tokens,
-                harm: w.harm.try_into().map(Harm).unwrap_or_default(),
+                slack: slack::from_proto(w.harm, w.slack),
                 waiting: w.waiting,
                 prefill_tokens: w.waiting_tokens,
                 sent_work: w.sent_work,
@@ -350,11 +352,8 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
                 worker: w.worker.0,
                 requests: w.requests,
                 prefill_tokens: w.prefill_work,
-                harm: if w.harm == Harm::default() {
-                    Vec::new()
-                } else {
-                    w.harm.0.into()
-                },
+                harm: slack::total_harm(&w.slack),
+                slack: w.slack.iter().map(slack::to_proto).collect(),
                 waiting: w.waiting,
                 waiting_tokens: w.prefill_tokens,
                 sent_work: w.sent_work,

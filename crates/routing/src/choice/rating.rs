@@ -9,14 +9,13 @@ use crate::cache::replication::credit_comparison;
 use crate::choice::batch::{Costs, Response};
 use crate::choice::cost::{self, Inputs, NEVER_CHOSEN};
 use crate::choice::policy::Candidate;
-use crate::choice::risk::{Aim, Risk};
+use crate::choice::risk::{Aim, Effect};
 use crate::choice::selection::is_last_resort;
 use crate::fleet::suitability::Requirements;
 use crate::ids::Slot;
 use crate::load::adapter_slots::Adapter;
-use crate::model::speeds::time_us;
-use crate::queue::{fit::Ahead, gate::Gate};
-use crate::{IneligibleReason, KeySource, Load, Micros, ONE_MISS, RequestFacts, Reuse, ViewState, WorkerFacts};
+use crate::queue::{ahead::Ahead, gate::Gate};
+use crate::{IneligibleReason, KeySource, Load, Micros, RequestFacts, Reuse, Terms, ViewState, WorkerFacts};
 use crate::{cache::Caches, fleet::Fleet, load::ledger::Ledger};
 
 /// What was found for one request.
@@ -94,7 +93,8 @@ impl Rater<'_> {
         let is_new = |slot: &Slot| reuse_of(*slot).gpu <= half || speculative.blocks(*slot) * block > half;
         let is_copied =
             cold || (in_flight_tokens > half && slots.iter().any(computes_half) && slots.iter().all(is_new));
-        let has_goals = self.aim.goal.is_some() || self.ledger.has_goals();
+        let has_goals = self.aim.goal.is_some() || fleet.has_targets(slots, self.aim.class, self.ledger);
+        let has_stakes = has_goals || fleet.expects_responses(request.pool);
         let load_penalty_percent = cost::load_penalty_percent(fleet.utilization(request.pool), cold, has_goals);
         let gate = fleet.gate(request.pool);
         let mut candidates = Vec::with_capacity(slots.len());
@@ -115,7 +115,7 @@ impl Rater<'_> {
                     u64::from(tokens) * u64::from(state.conversation_error.trust()) / u64::from(cost::TRUST_FULL);
                 cached.gpu = cached.gpu.max(trusted as u32);
             }
-            let (passed, ahead) = self.ahead.work_for(state.facts.worker);
+            let (passed, ahead) = self.ahead.work_for(state.facts.worker, self.aim.class);
             let is_trial = state.pace.factor > 1.0 && load.in_flight() == 0 && state.pace.is_trial_due(now);
             let (mut speeds, slowdown) = match is_trial {
                 true => (state.speeds.times(1.0 / state.pace.factor), 1.0),
@@ -188,24 +188,25 @@ impl Rater<'_> {
                 memory_ns_per_token: costs.memory_ns_per_token,
                 // Evictions matter if conversations depend on the caches, and no store keeps their blocks.
                 copies_cost: cached.peer > 0 && cached.shared == 0 && gate.is_some_and(Gate::has_valuable_caches),
-                risk: Risk {
-                    left_us: u32::try_from(self.aim.left.0).unwrap_or(0),
-                    ..Risk::default()
-                },
+                risk: self.aim.risk(),
                 speeds,
             };
-            if has_goals {
-                let (harm, step_us) = (self.ledger.harm(slot), batch.later_step_us);
-                let of_pause = |work| harm.of_pause(time_us(work, speeds.prefill_ns_per_token));
-                inputs.risk.paused = of_pause(ahead + inputs.terms().new_work).saturating_sub(of_pause(ahead));
-                let added_us = speeds.batch_us(1.0, response.context.into());
-                inputs.risk.slowed = harm.of_slower_steps(added_us / step_us.max(1.0));
-                let goal = self.aim.goal.filter(|_| state.facts.role != Role::Prefill);
-                inputs.risk.own =
-                    ONE_MISS * u32::from(goal.is_some_and(|goal| step_us + added_us > goal.token.0 as f64));
+            let mut terms = inputs.terms();
+            if has_stakes {
+                let effect = Effect {
+                    load: &load,
+                    speeds: &speeds,
+                    ahead_work: ahead,
+                    work: terms.new_work,
+                    step_us: batch.later_step_us,
+                    response: Some(&response).filter(|_| state.facts.role != Role::Prefill),
+                };
+                let stakes = state.stakes(self.aim.class, slot, self.ledger);
+                inputs.risk = self.aim.risk_of(&effect, &stakes);
+                terms.risk_us = inputs.risk.cost_us(terms.ttft());
             }
             let reason = needs.ineligible_reason(now, state, &load);
-            candidates.push(candidate(&state.facts, reason, inputs));
+            candidates.push(candidate(&state.facts, reason, inputs, terms));
         }
         if let Some((keeper, previous)) = needs.keeper.zip(conversation) {
             move_if_cached(keeper, &previous, &mut candidates);
@@ -245,7 +246,7 @@ fn freed_tokens(facts: &WorkerFacts, load: &Load) -> u64 {
     used.checked_div(u64::from(running)).unwrap_or(0)
 }
 
-fn candidate(facts: &WorkerFacts, reason: Option<IneligibleReason>, inputs: Inputs) -> Candidate {
+fn candidate(facts: &WorkerFacts, reason: Option<IneligibleReason>, inputs: Inputs, terms: Terms) -> Candidate {
     let (serves_whole, _) = facts.parts(false);
     let eligible = reason.is_none();
     Candidate {
@@ -257,7 +258,7 @@ fn candidate(facts: &WorkerFacts, reason: Option<IneligibleReason>, inputs: Inpu
         },
         prefill_leg: eligible && facts.role == Role::Prefill,
         decode_leg: eligible && facts.role == Role::Decode,
-        terms: inputs.terms(),
+        terms,
         inputs,
     }
 }

@@ -2,30 +2,91 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::batch::Response;
 use crate::model::slack::{Goal, ONE_MISS};
-use crate::{Claim, Micros, RequestFacts};
+use crate::model::speeds::time_us;
+use crate::model::stakes::{Stakes, of_delay};
+use crate::{Claim, Load, Micros, RequestFacts, Speeds};
 
 /// A missed target costs as much as this wait for a first token.
 const MISS_US: u64 = 60_000_000;
+/// A choice that would be refused costs more than any that is served.
+const REFUSAL_US: u64 = 1_000_000_000_000;
+/// A pause of a higher class costs at least this. The request would have to wait there, however small the harm.
+const HIGHER_PAUSE_MIN: u32 = ONE_MISS / 20;
 
 /// The targets of a request at the moment of a decision.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Aim {
     /// Time that is left for its first token; 0 if it has no such target, or has missed it.
     pub(crate) left: Micros,
+    /// Time that is left until its deadline, if it has one.
+    pub(crate) deadline: Option<Micros>,
+    pub(crate) class: i32,
     pub(crate) goal: Option<Goal>,
+}
+
+/// What a request would do on one worker.
+pub(crate) struct Effect<'a> {
+    pub(crate) load: &'a Load,
+    pub(crate) speeds: &'a Speeds,
+    /// The prefill work of requests that go there first, and its own.
+    pub(crate) ahead_work: u64,
+    pub(crate) work: u64,
+    /// The time of a step without it.
+    pub(crate) step_us: f64,
+    /// `None` if the worker only computes its prompt.
+    pub(crate) response: Option<&'a Response>,
 }
 
 impl Aim {
     pub(crate) fn of(request: &RequestFacts<'_>, claim: &Claim, waited: Micros) -> Self {
-        let limit = request.max_output;
+        let (limit, class) = (request.max_output, claim.class);
         Self {
             left: claim.target.unwrap_or_default().since(waited),
+            // Nothing refuses a retry for its deadline.
+            deadline: claim.deadline.filter(|_| !claim.is_retry).map(|all| all.since(waited)),
+            class,
             goal: claim
                 .token_target
                 .filter(|_| limit != 1)
-                .map(|token| Goal { token, limit }),
+                .map(|token| Goal { token, limit, class }),
         }
+    }
+
+    /// The risk of a worker on which no response has a target.
+    pub(crate) fn risk(&self) -> Risk {
+        Risk {
+            left_us: u32::try_from(self.left.0).unwrap_or(0),
+            deadline_us: self.deadline.map_or(0, |left| left.0.max(1)),
+            ..Risk::default()
+        }
+    }
+
+    /// The risk of a worker with these `stakes`.
+    pub(crate) fn risk_of(&self, effect: &Effect<'_>, stakes: &Stakes) -> Risk {
+        let (speeds, mut risk) = (effect.speeds, self.risk());
+        let harm = stakes.own_class.combine(&stakes.higher, u32::saturating_add);
+        let [before_us, after_us] =
+            [effect.ahead_work, effect.ahead_work + effect.work].map(|work| time_us(work, speeds.prefill_ns_per_token));
+        risk.paused = harm.of_pause(after_us).saturating_sub(harm.of_pause(before_us));
+        if risk.paused < HIGHER_PAUSE_MIN && stakes.pauses_higher_class(after_us - before_us) {
+            risk.paused = HIGHER_PAUSE_MIN;
+        }
+        risk.late_paused = of_delay(stakes.late, (after_us - before_us) as f64);
+        let Some(response) = effect.response else { return risk };
+        let added_us = speeds.batch_us(1.0, response.context.into());
+        risk.slowed = harm.of_slower_steps(added_us / effect.step_us.max(1.0));
+        if stakes.crowds_higher_class(effect.load, speeds, response.context) {
+            risk.slowed = risk.slowed.max(ONE_MISS);
+        }
+        let behind_us = self
+            .goal
+            .map_or(0.0, |goal| effect.step_us + added_us - goal.token.0 as f64);
+        risk.own = ONE_MISS * u32::from(behind_us > 0.0);
+        risk.late_slowed = of_delay(stakes.late, response.steps * added_us)
+            .saturating_add(of_delay(risk.own, response.steps * behind_us));
+        risk
     }
 }
 
@@ -40,6 +101,15 @@ pub struct Risk {
     pub own: u32,
     /// Time that is left for its first token; 0 if it has no such target, or has missed it.
     pub left_us: u32,
+    /// What it counts as that its prefill pauses responses that are late anyway. This and the following fields are 0 before version 9.
+    #[serde(default)]
+    pub late_paused: u32,
+    /// The same for slower steps of late responses, including its own.
+    #[serde(default)]
+    pub late_slowed: u32,
+    /// Time that is left until its deadline; 0 if it has none.
+    #[serde(default)]
+    pub deadline_us: u64,
 }
 
 impl Risk {
@@ -51,6 +121,7 @@ impl Risk {
     pub(crate) fn with_decode(self, decode: Self) -> Self {
         Self {
             paused: self.paused,
+            late_paused: self.late_paused,
             ..decode
         }
     }
@@ -73,7 +144,10 @@ impl Risk {
     }
 
     pub(crate) fn cost_us(&self, first_token: Micros) -> u64 {
-        let misses = [self.paused, self.slowed, self.own, self.late(first_token)].map(u64::from);
-        misses.iter().sum::<u64>() * (MISS_US / u64::from(ONE_MISS))
+        let own = [self.own, self.late(first_token)];
+        let others = [self.paused, self.slowed, self.late_paused, self.late_slowed];
+        let misses: u64 = own.into_iter().chain(others).map(u64::from).sum();
+        let is_refused = (1..first_token.0).contains(&self.deadline_us);
+        misses * (MISS_US / u64::from(ONE_MISS)) + u64::from(is_refused) * REFUSAL_US
     }
 }

@@ -232,6 +232,7 @@ impl Fleet {
             self.observe(now, slot, sample, &span, ledger);
         }
         self.update_slots(worker, ledger);
+        self.sample_use(now, slot, ledger);
     }
 
     /// Takes a worker's slots from its facts, else from its counters, else from its peers unless it has run more.
@@ -246,21 +247,6 @@ impl Fleet {
         let known = [state.facts.max_num_seqs, learns * state.counters.slots, learns * shared];
         state.slots = known.into_iter().find(|slots| *slots > 0).unwrap_or(0);
         ledger.set_slots(slot, state.slots);
-    }
-
-    /// Brings the harm to each worker's responses up to date.
-    pub(crate) fn sum_up_responses(&self, now: Micros, ledger: &mut Ledger) {
-        let has_goals = ledger.has_goals();
-        for pool in self.pools.values().take_while(|_| has_goals) {
-            for &slot in &pool.slots {
-                if let Some(load) = ledger.load_to_sum_up(now, slot)
-                    && let Some(state) = self.get(slot)
-                {
-                    let step_us = state.batch(&state.speeds, &load, 0.0).later_step_us;
-                    ledger.sum_up(now, slot, &load, (&state.speeds, step_us), &pool.model.survival);
-                }
-            }
-        }
     }
 
     /// Notes that a time on a worker says nothing about its pace.

@@ -24,13 +24,22 @@ impl Adapter {
     }
 }
 
+/// The requests in flight of one adapter.
+#[derive(Clone, Copy, Debug)]
+struct Sent {
+    adapter: Adapter,
+    requests: u32,
+    /// Those that found no slot, and have had no token since.
+    stalled: u32,
+}
+
 /// The adapters of one worker.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AdapterSlots {
     /// Number of slots; 0 if it is unknown.
     slots: usize,
-    /// Adapters that this router has sent, the latest last, with their requests in flight.
-    sent: Vec<(Adapter, u32)>,
+    /// Adapters that this router has sent, the latest last.
+    sent: Vec<Sent>,
     /// Adapters that run according to the engine, for any router.
     reported: Vec<Adapter>,
 }
@@ -43,27 +52,55 @@ impl AdapterSlots {
         self.reported.extend(named.filter_map(|name| Adapter::named(name)));
     }
 
-    pub(crate) fn on_sent(&mut self, adapter: Adapter) {
-        let known = self.sent.iter().position(|(other, _)| *other == adapter);
-        let requests = known.map_or(0, |at| self.sent.remove(at).1);
+    /// `is_stalled`: the request will wait for a slot.
+    pub(crate) fn on_sent(&mut self, adapter: Adapter, is_stalled: bool) {
+        let known = self.sent.iter().position(|sent| sent.adapter == adapter);
+        let known = known.map(|at| self.sent.remove(at));
         if self.sent.len() == ADAPTERS_MAX {
             self.sent.remove(0);
         }
-        self.sent.push((adapter, requests + 1));
+        self.sent.push(Sent {
+            adapter,
+            requests: known.map_or(0, |sent| sent.requests) + 1,
+            stalled: known.map_or(0, |sent| sent.stalled) + u32::from(is_stalled),
+        });
     }
 
-    pub(crate) fn on_ended(&mut self, adapter: Adapter) {
-        if let Some((_, requests)) = self.sent.iter_mut().find(|(other, _)| *other == adapter) {
-            *requests = requests.saturating_sub(1);
+    /// A stalled request has had a token, or ends.
+    pub(crate) fn on_unstalled(&mut self, adapter: Adapter) {
+        if let Some(sent) = self.sent.iter_mut().find(|sent| sent.adapter == adapter) {
+            sent.stalled = sent.stalled.saturating_sub(1);
         }
     }
 
-    /// Adapters that run or wait for a slot, each once.
-    fn active(&self) -> impl Iterator<Item = Adapter> {
-        let own = self.sent.iter().filter(|(_, requests)| *requests > 0);
-        let own = own.map(|(adapter, _)| *adapter);
+    pub(crate) fn on_ended(&mut self, adapter: Adapter) {
+        if let Some(sent) = self.sent.iter_mut().find(|sent| sent.adapter == adapter) {
+            sent.requests = sent.requests.saturating_sub(1);
+        }
+    }
+
+    /// The adapters that the engine reports, and those of this router that `counts` selects, each once.
+    fn adapters(&self, counts: impl Fn(&&Sent) -> bool) -> impl Iterator<Item = Adapter> {
+        let own = self.sent.iter().filter(counts).map(|sent| sent.adapter);
         own.filter(|adapter| !self.reported.contains(adapter))
             .chain(self.reported.iter().copied())
+    }
+
+    /// Adapters that run or wait for a slot.
+    fn active(&self) -> impl Iterator<Item = Adapter> {
+        self.adapters(|sent| sent.requests > 0)
+    }
+
+    /// Whether other adapters run in all slots.
+    pub(crate) fn lacks_slot(&self, adapter: Adapter) -> bool {
+        let running = || self.adapters(|sent| sent.requests > sent.stalled);
+        self.slots > 0 && running().count() >= self.slots && !running().any(|other| other == adapter)
+    }
+
+    /// Whether a request should wait in the router. The engine needs only one request of an adapter to give it the next free slot.
+    pub(crate) fn refuses(&self, adapter: Adapter) -> bool {
+        let stalled = || self.sent.iter().filter(|sent| sent.stalled > 0);
+        (stalled().count() >= self.slots || stalled().any(|sent| sent.adapter == adapter)) && self.lacks_slot(adapter)
     }
 
     /// Number of adapters that wait for a slot.
@@ -86,14 +123,15 @@ impl AdapterSlots {
         }
         let active = self.active().count();
         if self.active().any(|other| other == adapter) {
-            return u64::from(active > self.slots) * service_us / CONTESTED_DIVISOR;
+            let divisor = if self.lacks_slot(adapter) { 1 } else { CONTESTED_DIVISOR };
+            return u64::from(active > self.slots) * service_us / divisor;
         }
         if active >= self.slots {
             return service_us.saturating_mul((active + 1 - self.slots) as u64);
         }
         // Engines replace the adapter that was used longest ago.
         let mut resident = self.sent.iter().rev().take(self.slots);
-        if resident.any(|(other, _)| *other == adapter) {
+        if resident.any(|sent| sent.adapter == adapter) {
             return 0;
         }
         // A slot that was never used is better than that of an adapter that may return.

@@ -55,6 +55,7 @@ pub(crate) struct Goal {
     pub(crate) token: Micros,
     /// The client's limit in tokens; 0 if there is none.
     pub(crate) limit: u32,
+    pub(crate) class: i32,
 }
 
 /// How far a response has come.
@@ -91,11 +92,25 @@ impl Standing {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Harm(pub [u32; 1 + PAUSES]);
 
-impl Harm {
+/// The responses of one class that have a target for each token, on one worker.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Slack {
+    /// Their class.
+    pub class: i32,
+    /// What a further request would do to their targets.
+    pub harm: Harm,
+    /// How many are expected to miss their targets anyway, in units of 1/[`ONE_MISS`].
+    pub late: u32,
+    /// The tightest of their targets that the worker can reach. Nothing is gained by waiting for other targets.
+    pub token: Option<Micros>,
+}
+
+impl Slack {
     /// Adds `count` responses like this one.
     pub(crate) fn add(&mut self, count: f64, standing: &Standing, lengths: &Survival, step_us: f64) {
         let before = standing.risk(lengths, 0.0, step_us);
-        for (at, sum) in self.0.iter_mut().enumerate() {
+        self.late = self.late.saturating_add((count * before * f64::from(ONE_MISS)) as u32);
+        for (at, sum) in self.harm.0.iter_mut().enumerate() {
             let after = match at {
                 0 => standing.risk(lengths, 0.0, step_us * (1.0 + SLOWER_SHARE)),
                 _ => standing.risk(lengths, (SHORTEST_PAUSE_US << (at - 1)) as f64, step_us),
@@ -103,8 +118,12 @@ impl Harm {
             *sum = sum.saturating_add((count * (after - before) * f64::from(ONE_MISS)) as u32);
         }
     }
+}
 
-    pub(crate) fn combine(self, other: &Self, with: impl Fn(u32, u32) -> u32) -> Self {
+impl Harm {
+    /// Combines two harms number by number.
+    #[must_use]
+    pub fn combine(self, other: &Self, with: impl Fn(u32, u32) -> u32) -> Self {
         Self(std::array::from_fn(|at| with(self.0[at], other.0[at])))
     }
 

@@ -4,6 +4,7 @@ use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 
 use super::fit::LOOKAHEAD;
+use super::hint::Hint;
 use super::line::{FlowKey, LaneId};
 use crate::{Claim, Decision, Micros, QueueId};
 
@@ -85,9 +86,7 @@ pub(crate) struct Entry {
     pub(super) late_from: Micros,
     pub(crate) size: Size,
     pub(crate) hold: Hold,
-    /// The worker that it waits for by its latest decision, and until when it takes no other.
-    pub(super) worker: WorkerId,
-    pub(super) pinned_until: Micros,
+    pub(super) hint: Hint,
     /// The mark and the worker of the turn that it continues.
     pub(crate) previous: Option<(BlockKey, WorkerId)>,
     /// It isn't examined again before this time.
@@ -117,8 +116,7 @@ impl Entry {
             late_from: arrived.plus(claim.target.map_or(Micros::NEVER, |target| target.since(needed))),
             size,
             hold: if begins { Hold::Possible } else { Hold::None },
-            worker: choice.prefill_worker(),
-            pinned_until: now,
+            hint: Hint::any(choice.prefill_worker()),
             previous: previous.map(|previous| (previous.mark, previous.worker)),
             next_turn: now,
             yielded: None,

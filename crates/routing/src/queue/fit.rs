@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 
 use cairn_index::WorkerId;
 
-use super::allowance::Allowance;
+use super::ahead::Ahead;
+use super::allowance::UNLIMITED;
 use super::entry::Size;
 use super::view::Worker;
+use crate::model::speeds::time_us;
+use crate::model::stakes::Stakes;
 use crate::{IneligibleReason, Micros};
 
 /// A worker has room while its prefills take less than this, or than a few of its steps. The next prompt then arrives before it has
@@ -48,15 +51,18 @@ pub enum Obstacle {
     Prefills,
     /// Its responses, which would miss their targets.
     Responses,
+    /// Room in its steps, which a higher class needs for its target.
+    Steps,
+    /// A slot for the request's adapter.
+    AdapterSlot,
     /// A request that ranks before this one and waits for the worker.
     Reserved,
 }
 
 /// What a worker is to do for a request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Part {
     /// Any short prompt.
-    #[default]
     Any,
     Prompt,
     /// An overdue prompt that higher classes keep passing. It can't reserve a step of its own against them.
@@ -65,16 +71,45 @@ pub(super) enum Part {
     Response,
 }
 
+/// Whose targets a request has to respect.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Rank {
+    pub(super) class: i32,
+    /// Whether it uses the share of requests that have waited for too long. Only they may spend the slack of higher classes.
+    pub(super) is_starved: bool,
+}
+
 /// A request, as far as it decides whether it fits.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Ask {
     pub(super) part: Part,
     pub(super) size: Size,
-    pub(super) class: i32,
+    pub(super) rank: Rank,
     /// Whether it has to wait for room in the working set.
     pub(super) is_held: bool,
-    /// The harm that it may do to the targets of running responses; `None` for any.
-    pub(super) allowance: Option<Allowance>,
+    /// The harm that it may do to the targets of its own class.
+    pub(super) allowance: u32,
+}
+
+impl Ask {
+    /// The smallest request of a rank. No other fits where this one doesn't.
+    pub(super) fn least(part: Part, rank: Rank) -> Self {
+        Self {
+            part,
+            size: Size::default(),
+            rank,
+            is_held: false,
+            allowance: UNLIMITED,
+        }
+    }
+
+    /// Whether its prefill would spend slack that it may not: any of a higher class, or too much of its own class.
+    pub(super) fn overdraws_slack(&self, stakes: &Stakes, prefill_ns_per_token: u32) -> bool {
+        let work = if self.part == Part::Response { 0 } else { self.size.work };
+        let pause_us = time_us(work, prefill_ns_per_token);
+        (self.allowance != UNLIMITED && stakes.own_class.of_pause(pause_us) > self.allowance)
+            || (!self.rank.is_starved && stakes.pauses_higher_class(pause_us))
+    }
 }
 
 /// The workers for whose memory a request of this router waits, with its class, and since when one has.
@@ -94,110 +129,153 @@ pub(super) struct Contest<'a> {
     pub(super) leaves_room: bool,
 }
 
-/// The requests that were passed over, by the one worker that each reserves, and with what they wait for there.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Ahead(pub(super) BTreeMap<WorkerId, Vec<(Ask, Obstacle)>>);
-
-impl Ahead {
-    pub(crate) const NONE: &Self = &Self(BTreeMap::new());
-
-    /// Those that reserve a worker against a class.
-    pub(super) fn against(&self, worker: WorkerId, class: i32) -> impl Iterator<Item = &(Ask, Obstacle)> {
-        let all = self.0.get(&worker).into_iter().flatten();
-        all.filter(move |(first, _)| first.class >= class)
-    }
-
-    /// The workers for whose memory a request waits, with the highest such class.
-    pub(super) fn for_memory(&self) -> impl Iterator<Item = (WorkerId, i32)> {
-        let class =
-            |(ask, awaited): &(Ask, _)| (ask.size.is_bulky && *awaited == Obstacle::Memory).then_some(ask.class);
-        (self.0.iter()).filter_map(move |(id, all)| Some((*id, all.iter().filter_map(class).max()?)))
-    }
-
-    /// The number of requests that reserve a worker, and their prefill work.
-    pub(crate) fn work_for(&self, worker: WorkerId) -> (u32, u64) {
-        let all = self.against(worker, i32::MIN);
-        all.fold((0, 0), |(count, sum), (first, _)| (count + 1, sum + first.size.work))
-    }
-}
-
 /// Whether a request fits a worker now, later or never, and why.
-pub(super) fn fit(ask: &Ask, worker: &Worker<'_>, contest: &Contest<'_>, ahead: &Ahead) -> Fit {
+pub(super) fn fit(ask: &Ask, worker: &Worker, contest: &Contest<'_>, ahead: &Ahead) -> Fit {
     if let Some(reason) = worker.unsuitable {
         return Fit::Never(reason);
     }
-    let is_delayed = |(first, awaited): &(Ask, Obstacle)| match awaited {
-        Obstacle::Memory => takes_memory(ask, worker) || ask.size.new_tokens > first.size.new_tokens / 2,
-        Obstacle::Slots | Obstacle::Prefills => true,
-        Obstacle::Responses => ask.size.work > first.size.work / 2,
-        Obstacle::Reserved | Obstacle::WorkingSet => false,
-    };
-    match lack(ask, worker, contest) {
-        _ if ask.is_held => Fit::Later(Obstacle::WorkingSet),
-        _ if ask.allowance.is_some_and(|own| own.is_exceeded(ask, worker)) => Fit::Later(Obstacle::Responses),
+    match (Case { ask, worker, contest }).obstacle() {
         Some(obstacle) => Fit::Later(obstacle),
-        None if ahead.against(worker.id, ask.class).any(is_delayed) => Fit::Later(Obstacle::Reserved),
+        None if ahead.is_delayed_by(ask, worker) => Fit::Later(Obstacle::Reserved),
         None => Fit::Now,
     }
 }
 
-/// Whether a request would delay one that waits for memory. That is freed by whole requests, so half of one is left over on average.
-fn takes_memory(ask: &Ask, worker: &Worker<'_>) -> bool {
-    let left_over = worker.used_tokens() / u64::from(2 * worker.load.in_flight().max(1));
-    ask.size.is_bulky || u64::from(ask.size.memory_tokens) > left_over
+/// One request at one worker.
+struct Case<'a> {
+    ask: &'a Ask,
+    worker: &'a Worker,
+    contest: &'a Contest<'a>,
 }
 
-/// What the worker itself lacks for a request.
-fn lack(ask: &Ask, worker: &Worker<'_>, contest: &Contest<'_>) -> Option<Obstacle> {
-    let (load, speeds) = (&worker.load, worker.speeds);
-    let is_long = ask.size.is_long() && ask.part != Part::Response;
-    // A bulky prompt would wait there for memory, and no request could pass it. So routers wait in line for that, by class.
-    let is_bulky = ask.size.is_bulky && ask.part != Part::Response;
-    let own_since = contest.awaited.get(&worker.id).map_or(Micros::NEVER, |own| own.1);
-    let is_awaited = worker
-        .awaited
-        .is_some_and(|(class, since)| (class, own_since) > (ask.class, since));
-    let is_full =
-        is_bulky && load.own.requests + load.others.requests > 0 && worker.lacks_memory(ask.size.new_tokens.into());
-    let is_further = load.own.requests > 0 && ask.part != Part::Response && takes_memory(ask, worker);
-    if is_full || (is_awaited && (is_bulky || is_further)) {
-        return Some(Obstacle::Memory);
-    }
-    // Each router may always have one request waiting there, so that others can't crowd it out. If its queue has grown beyond theirs,
-    // it may have as many as they. Nothing else would even out the waits of routers.
-    let has_none = load.own.waiting + load.own.transferring == 0;
-    let (routers, theirs) = (contest.other_routers, u64::from(load.others.waiting));
-    let is_behind = 2 * contest.own_queue * routers > 3 * (contest.other_queues + routers);
-    if (has_none && !is_long) || (is_behind && theirs > (u64::from(load.own.waiting) * routers).max(1)) {
-        return None;
-    }
-    let whole_us = speeds.prefill_us(load.own.prefill_work + load.others.prefill_work);
-    let rest_us = whole_us.saturating_sub(load.head_done_us(speeds) + u64::from(speeds.prefill_start_us));
-    let mut lookahead_us = LOOKAHEAD.0.max(LOOKAHEAD_STEPS * u64::from(speeds.prefill_start_us));
-    let patience = if contest.leaves_room { CONTESTED_PROMPTS } else { 1 };
-    if has_none && load.waiting() > 0 && load.own_idle.0 / patience >= ask.size.prefill_us {
-        return None;
-    }
-    if is_long && ask.part != Part::Outranked {
-        // The engine would compute it in one step with a request that waits there, and answer neither before its end.
-        if contest.workers <= SMALL_POOL && load.own.waiting + load.others.waiting > 1 && whole_us > lookahead_us {
-            return Some(Obstacle::Prefills);
+impl Case<'_> {
+    /// The first obstacle counts. A router that is owed a place ignores the later ones.
+    fn obstacle(&self) -> Option<Obstacle> {
+        let (ask, worker) = (self.ask, self.worker);
+        match () {
+            () if ask.is_held => Some(Obstacle::WorkingSet),
+            () if worker.refuses_adapter => Some(Obstacle::AdapterSlot),
+            () if self.crowds_higher_class() => Some(Obstacle::Steps),
+            () if ask.overdraws_slack(&worker.stakes, worker.speeds.prefill_ns_per_token) => Some(Obstacle::Responses),
+            () if self.prompt_exceeds_memory() || self.memory_is_promised() => Some(Obstacle::Memory),
+            () if self.router_is_owed_a_place() => None,
+            () if self.would_share_a_step() => Some(Obstacle::Prefills),
+            () if self.slots_are_taken() => Some(Obstacle::Slots),
+            () if self.memory_is_full() => Some(Obstacle::Memory),
+            () if self.has_enough_prefills() => Some(Obstacle::Prefills),
+            () => None,
         }
-        lookahead_us >>= u8::from(contest.leaves_room);
-        // Routers take turns. Otherwise, all would see the same room at the same time.
-        lookahead_us >>= u8::from(!has_none && contest.other_queues > 0);
     }
-    if has_none {
-        return (rest_us >= lookahead_us && ask.part != Part::Outranked).then_some(Obstacle::Prefills);
+
+    /// Its response would make the steps too slow for a higher class.
+    fn crowds_higher_class(&self) -> bool {
+        let Worker {
+            stakes, load, speeds, ..
+        } = self.worker;
+        !self.ask.rank.is_starved && stakes.crowds_higher_class(load, speeds, self.ask.size.memory_tokens)
     }
-    if ask.part != Part::Any && contest.workers > SMALL_POOL {
-        lookahead_us += (contest.workers * SLACK_US_PER_WORKER).min(LOOKAHEAD.0);
+
+    /// A bulky prompt would wait in the engine for memory, and no request could pass it there.
+    fn prompt_exceeds_memory(&self) -> bool {
+        let (size, load) = (self.ask.size, &self.worker.load);
+        self.computes_prompt()
+            && size.is_bulky
+            && load.own.requests + load.others.requests > 0
+            && self.worker.lacks_memory(size.new_tokens.into())
     }
-    if worker.slots > 0 && load.in_flight() > worker.slots.saturating_add(worker.slots / 16) {
-        Some(Obstacle::Slots)
-    } else if worker.lacks_memory(0) {
-        Some(Obstacle::Memory)
-    } else {
-        (ask.part != Part::Response && load.own.waiting > 0 && rest_us >= lookahead_us).then_some(Obstacle::Prefills)
+
+    /// Another router waits for this memory, with a higher class or for longer. Each router may still run one small request.
+    fn memory_is_promised(&self) -> bool {
+        let (size, worker) = (self.ask.size, self.worker);
+        let Some(theirs) = worker.awaited else { return false };
+        let own_since = self.contest.awaited.get(&worker.id).map_or(Micros::NEVER, |own| own.1);
+        let takes_it = size.is_bulky || (worker.load.own.requests > 0 && worker.is_much_memory(size));
+        self.computes_prompt() && takes_it && (theirs.0, own_since) > (self.ask.rank.class, theirs.1)
+    }
+
+    /// Other routers must not crowd this one out. So it may always have one request waiting in the engine, and more if it has fallen
+    /// behind them. A long prompt first waits for those of the others.
+    fn router_is_owed_a_place(&self) -> bool {
+        let is_outranked = self.ask.part == Part::Outranked;
+        (self.is_routers_first() && (!self.is_long() || is_outranked || self.has_waited_for_others()))
+            || self.router_is_behind()
+    }
+
+    /// The worker has spent as much time on the prompts of other routers as this one takes.
+    fn has_waited_for_others(&self) -> bool {
+        let (load, prompts) = (
+            &self.worker.load,
+            if self.contest.leaves_room { CONTESTED_PROMPTS } else { 1 },
+        );
+        load.waiting() > 0 && load.own_idle.0 / prompts >= self.ask.size.prefill_us
+    }
+
+    /// This router's queue is half as long again as those of the others, and it has fewer requests waiting in the engine. Nothing
+    /// else would even out the waits of routers.
+    fn router_is_behind(&self) -> bool {
+        let (contest, load, routers) = (self.contest, &self.worker.load, self.contest.other_routers);
+        2 * contest.own_queue * routers > 3 * (contest.other_queues + routers)
+            && u64::from(load.others.waiting) > (u64::from(load.own.waiting) * routers).max(1)
+    }
+
+    /// The engine would compute a long prompt in one step with one that waits there, and answer neither before its end.
+    fn would_share_a_step(&self) -> bool {
+        let load = &self.worker.load;
+        self.needs_own_step()
+            && self.contest.workers <= SMALL_POOL
+            && load.own.waiting + load.others.waiting > 1
+            && self.prefills_us() > self.lookahead_us()
+    }
+
+    /// A few requests beyond the slots wait in the engine, so that it can fill a slot without the router.
+    fn slots_are_taken(&self) -> bool {
+        let slots = self.worker.slots;
+        !self.is_routers_first() && slots > 0 && self.worker.load.in_flight() > slots.saturating_add(slots / 16)
+    }
+
+    /// The requests that the worker has take all its memory.
+    fn memory_is_full(&self) -> bool {
+        !self.is_routers_first() && self.worker.lacks_memory(0)
+    }
+
+    /// The worker stays busy with its prompts until the router can send the next one.
+    fn has_enough_prefills(&self) -> bool {
+        let (worker, contest, mut enough_us) = (self.worker, self.contest, self.lookahead_us());
+        if self.needs_own_step() {
+            enough_us >>= u8::from(contest.leaves_room);
+            // Routers take turns. Otherwise, all would see the same room at the same time.
+            enough_us >>= u8::from(!self.is_routers_first() && contest.other_queues > 0);
+        }
+        if self.ask.part != Part::Any && contest.workers > SMALL_POOL {
+            enough_us += (contest.workers * SLACK_US_PER_WORKER).min(LOOKAHEAD.0);
+        }
+        let done_us = worker.load.head_done_us(&worker.speeds) + u64::from(worker.speeds.prefill_start_us);
+        self.computes_prompt() && self.prefills_us().saturating_sub(done_us) >= enough_us
+    }
+
+    fn computes_prompt(&self) -> bool {
+        self.ask.part != Part::Response
+    }
+
+    fn is_long(&self) -> bool {
+        self.computes_prompt() && self.ask.size.is_long()
+    }
+
+    fn needs_own_step(&self) -> bool {
+        self.is_long() && self.ask.part != Part::Outranked
+    }
+
+    /// Whether no request of this router waits in the engine.
+    fn is_routers_first(&self) -> bool {
+        self.worker.load.own.waiting + self.worker.load.own.transferring == 0
+    }
+
+    fn prefills_us(&self) -> u64 {
+        let load = &self.worker.load;
+        (self.worker.speeds).prefill_us(load.own.prefill_work + load.others.prefill_work)
+    }
+
+    fn lookahead_us(&self) -> u64 {
+        (LOOKAHEAD_STEPS * u64::from(self.worker.speeds.prefill_start_us)).max(LOOKAHEAD.0)
     }
 }

@@ -11,6 +11,8 @@ use crate::{Micros, WorkerFacts};
 /// Engines that only compute first turns end no response, so nothing shows that those are conversations. When they fill half of the
 /// caches, the gate therefore closes once for this long, and for as long again if turns return meanwhile.
 const FIRST_LOOK: Micros = Micros::from_ms(3_000);
+/// It opens sooner when later turns have repeated this share of the caches. Engines would be idle, and little more would be learned.
+const SEEN_ENOUGH: f64 = 1.0 / 8.0;
 /// The router whose new conversations have waited longest has each place to itself for this long. The others hear in time that it took it.
 const HEAD_START: Micros = Micros(2 * BUCKET.0);
 /// A prompt below this share of a mean conversation needs no room.
@@ -128,7 +130,8 @@ impl Gate {
             self.first_look.get_or_insert(now);
         }
         let look = Micros(FIRST_LOOK.0 * (1 + u64::from(self.plan.is_some())));
-        self.is_looking = self.first_look.is_some_and(|since| now.since(since) < look);
+        let has_seen_enough = self.traffic.repeated_tokens() > SEEN_ENOUGH * supply.capacity_tokens as f64;
+        self.is_looking = !has_seen_enough && self.first_look.is_some_and(|since| now.since(since) < look);
         let (limit, tokens) = (self.limit(), self.set.tokens() as f64);
         if limit.is_some_and(|plan| tokens > plan.retention * self.capacity_tokens as f64) {
             self.overrun = Some(now);

@@ -39,6 +39,14 @@ pub(super) struct LaneId(u64);
 /// The lanes that can't move, each with the highest class for which that holds.
 pub(super) type Closed = BTreeMap<LaneId, i32>;
 
+/// How far a walk through the line has come.
+#[derive(Debug, Default)]
+pub(super) struct Cursor {
+    pub(super) closed: Closed,
+    /// For each flow and lane, the first request that hasn't been passed over.
+    next: BTreeMap<(FlowKey, LaneId), (Micros, QueueId)>,
+}
+
 /// The requests of one flow in one lane, and their prefill time.
 #[derive(Debug, Default)]
 struct Ranks {
@@ -71,6 +79,8 @@ pub(crate) struct Line {
     entries: BTreeMap<QueueId, Entry>,
     lanes: BTreeMap<LaneId, (Needs, BTreeSet<QueueId>)>,
     lane_ids: BTreeMap<Needs, LaneId>,
+    /// No id is used twice, because a look remembers lanes.
+    last_lane: LaneId,
     flows: BTreeMap<FlowKey, Flow>,
     /// Flows with waiting requests, in the order of their turns.
     turns: BTreeSet<Place>,
@@ -149,8 +159,8 @@ impl Line {
     /// Adds a request to the lane with these `needs`.
     pub(super) fn insert(&mut self, mut entry: Entry, needs: Needs) -> LaneId {
         *self.backlog.count_of(entry.hold != Hold::None) += 1;
-        let unused = LaneId(self.lanes.last_key_value().map_or(0, |(last, _)| last.0 + 1));
-        entry.lane = *self.lane_ids.entry(needs.clone()).or_insert(unused);
+        self.last_lane.0 += 1;
+        entry.lane = *self.lane_ids.entry(needs.clone()).or_insert(self.last_lane);
         let (_, ids) = self.lanes.entry(entry.lane).or_insert((needs, BTreeSet::new()));
         ids.insert(entry.id);
         self.occupancy.add(&entry.claim);
@@ -214,28 +224,35 @@ impl Line {
         }
     }
 
-    /// Shows `look` the requests in the order of their turns, until it has found one. Leaves out what is `closed`.
+    /// Shows `look` the requests in the order of their turns, until it has found one. Leaves out the closed lanes, and the requests
+    /// that the `cursor` has passed.
     pub(super) fn find(
         &self,
-        closed: &mut Closed,
+        cursor: &mut Cursor,
         mut look: impl FnMut(&Entry, &mut Closed) -> bool,
     ) -> Option<&Entry> {
-        let mut heads = Vec::new();
+        let (Cursor { closed, next }, mut heads) = (cursor, Vec::new());
         for (key, flow) in self.waiting_flows() {
             let is_open = |lane: &LaneId, closed: &Closed| closed.get(lane) < Some(&key.level.0.0);
             if !self.lanes.keys().any(|lane| is_open(lane, closed)) {
                 break;
             }
             heads.clear();
-            heads.extend(flow.by_lane.iter().map(|(lane, ranks)| (lane, ranks.waiting.iter())));
-            while let Some((_, rest)) = heads
+            heads.extend(flow.by_lane.iter().map(|(lane, ranks)| {
+                let from = next.get(&(key, *lane)).copied().unwrap_or_default();
+                let mut rest = ranks.waiting.range(from..);
+                (*lane, rest.next(), rest)
+            }));
+            while let Some((lane, head, rest)) = heads
                 .iter_mut()
-                .filter(|(lane, rest)| rest.len() > 0 && is_open(lane, closed))
-                .min_by_key(|(_, rest)| rest.clone().next())
+                .filter(|(lane, head, _)| head.is_some() && is_open(lane, closed))
+                .min_by_key(|(_, head, _)| *head)
             {
-                if let Some(entry) = self.get(rest.next()?.1).filter(|entry| look(entry, closed)) {
+                let &(rank, id) = std::mem::replace(head, rest.next())?;
+                if let Some(entry) = self.get(id).filter(|entry| look(entry, closed)) {
                     return Some(entry);
                 }
+                next.insert((key, *lane), (rank, QueueId(id.0 + 1)));
             }
         }
         None

@@ -1,16 +1,29 @@
 //! Finds the request that has its turn: the first one in order that fits a worker. Each that is passed over reserves one worker.
+//!
+//! To send a request only takes room away. So a look goes on where it has stopped, and a long one serves many turns. The next look
+//! begins after a time that is proportional to the work of this one. That bounds the share of a CPU that waiting requests take.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use cairn_index::WorkerId;
+
+use super::ahead::Ahead;
 use super::entry::{Entry, Hold};
-use super::fit::{Ahead, Ask, Contest, Fit, Obstacle, Part, fit};
-use super::line::{Closed, LaneId};
+use super::fit::{Ask, Contest, Fit, Obstacle, Rank, fit};
+use super::line::{Closed, Cursor, LaneId};
 use super::pool::Queue;
+use super::room::Room;
 use super::view::{View, Worker};
-use crate::{Exit, QueueId};
+use crate::{Exit, Micros, QueueId};
 
-/// A look passes over one request of a lane for each worker, and so many more. That bounds its time, as `bf_max_job_test` does in Slurm.
-const BACKFILL_DEPTH: usize = 32;
+/// The work of a look is counted in tries of one request at one worker. To read a worker or a request takes as long as so many.
+const READ: u64 = 4;
+/// A look lasts for this time for each so many tries, which take about a 200th of it. Shorter looks begin again at each turn.
+const LASTS: Micros = Micros::from_ms(2);
+const TRIES: u64 = 512;
+/// Workers stay busy for longer than this with the prompts that they have.
+const LASTS_MAX: Micros = Micros::from_ms(200);
 
 /// A waiting request that is to be examined.
 #[derive(Clone, Debug, Default)]
@@ -21,9 +34,7 @@ pub struct Waiting {
     pub(super) exit: Option<Exit>,
     /// Whether a more urgent request has taken its place in a full queue.
     pub(super) is_displaced: bool,
-    pub(crate) ahead: Ahead,
-    /// The workers that it fits, and that another tenant or class could take instead. Sorted.
-    pub(crate) contested: Vec<cairn_index::WorkerId>,
+    pub(crate) ahead: Arc<Ahead>,
 }
 
 impl Waiting {
@@ -36,70 +47,112 @@ impl Waiting {
     }
 }
 
-/// The room that a lane has.
-struct Room<'a> {
-    is_served: bool,
-    /// The workers that could compute a short prompt now.
-    free: Vec<Worker<'a>>,
-    /// Most new tokens of a conversation that begins.
-    tokens: u64,
-    /// The number of requests that have fitted none of these workers, and the last one that has tried them all.
-    misfits: usize,
-    misfit: Option<Ask>,
+/// One look at a queue.
+#[derive(Debug, Default)]
+pub(super) struct Look {
+    began: Micros,
+    tries: u64,
+    rooms: BTreeMap<(LaneId, Rank), Room>,
+    pub(super) ahead: Arc<Ahead>,
+    cursor: Cursor,
+    /// The overdue requests that it has passed over.
+    overdue: BTreeSet<QueueId>,
+    /// The highest class in which a request is held for the working set.
+    held: Option<i32>,
+    has_gone_on: bool,
+    /// Whether it has found that all further requests have to wait.
+    pub(super) is_complete: bool,
 }
 
-/// One look at a queue.
-pub(super) struct Look<'a> {
+/// What a look reads.
+struct Scene<'a> {
     queue: &'a Queue,
     view: View<'a>,
     contest: Contest<'a>,
-    rooms: BTreeMap<LaneId, Room<'a>>,
-    pub(super) ahead: Ahead,
-    /// The highest class in which a request is held for the working set.
-    held: Option<i32>,
 }
 
-impl<'a> Look<'a> {
-    pub(super) fn new(queue: &'a Queue, view: View<'a>) -> Self {
+impl Look {
+    pub(super) fn new(now: Micros) -> Self {
         Self {
-            queue,
-            view,
-            contest: queue.contest(view),
-            rooms: BTreeMap::new(),
-            ahead: Ahead::default(),
-            held: None,
+            began: now,
+            ..Self::default()
         }
     }
 
-    pub(super) fn next(&mut self) -> Option<Waiting> {
-        let (line, mut closed) = (self.queue.line(), Closed::new());
-        let overdue: BTreeSet<QueueId> = self.queue.overdue(self.view.now).collect();
-        let mut oldest = overdue.iter().filter_map(|id| line.get(*id));
-        let first = oldest.find(|entry| self.has_turn(entry, Exit::Overdue, &mut closed));
-        let exit = first.map_or(Exit::Turn, |_| Exit::Overdue);
-        let has_turn = |entry: &Entry, closed: &mut Closed| {
-            !overdue.contains(&entry.id) && self.has_turn(entry, Exit::Turn, closed)
-        };
-        let entry = first.or_else(|| line.find(&mut closed, has_turn))?;
-        let mut ahead = std::mem::take(&mut self.ahead);
-        for waiting in ahead.0.values_mut() {
-            waiting.retain(|(ask, _)| ask.class >= entry.claim.class);
+    /// Whether its findings still count.
+    pub(super) fn lasts(&self, now: Micros) -> bool {
+        now.since(self.began) < Micros(self.tries / TRIES * LASTS.0).min(LASTS_MAX)
+    }
+
+    /// A worker has got a request.
+    pub(super) fn on_sent(&mut self, view: View<'_>, contest: &Contest<'_>, worker: WorkerId) {
+        for room in self.rooms.values_mut() {
+            room.refresh(view, contest, worker);
         }
-        let (ask, has_rivals) = (self.queue.ask(self.view.now, entry, exit, u64::MAX), line.has_rivals());
-        let free = self.rooms[&entry.lane].free.iter().take_while(|_| has_rivals);
-        let fitting = free.filter(|worker| fit(&ask, worker, &self.contest, &ahead) == Fit::Now);
-        Some(Waiting {
-            contested: fitting.map(|worker| worker.id).collect(),
-            ahead,
+    }
+
+    /// Whether every waiting request that ranks before this class has had the chance to take a worker.
+    pub(super) fn has_offered(&self, worker: WorkerId, class: i32) -> bool {
+        let was_free = |room: &Room| room.position(worker).is_some();
+        let mut rooms = self.rooms.iter().filter(|((_, rank), _)| rank.class >= class);
+        self.is_complete && rooms.all(|(_, room)| was_free(room) && !room.is_exhausted())
+    }
+
+    /// Whether it has found a worker free for a rank.
+    pub(super) fn has_free(&self, rank: Rank, worker: WorkerId) -> bool {
+        (self.rooms.iter()).any(|((_, own), room)| *own == rank && room.position(worker).is_some())
+    }
+
+    /// The next request that has its turn.
+    pub(super) fn next(&mut self, queue: &Queue, view: View<'_>) -> Option<Waiting> {
+        if self.is_complete {
+            return None;
+        }
+        let (line, contest, mut cursor) = (queue.line(), queue.contest(view), std::mem::take(&mut self.cursor));
+        let scene = Scene { queue, view, contest };
+        let overdue: BTreeSet<QueueId> = queue.overdue(view.now, &scene.contest).collect();
+        let first = overdue.iter().filter_map(|id| line.get(*id)).find(|entry| {
+            let goes =
+                !self.overdue.contains(&entry.id) && self.has_turn(&scene, entry, Exit::Overdue, &mut cursor.closed);
+            self.overdue.extend((!goes).then_some(entry.id));
+            goes
+        });
+        let has_turn = |entry: &Entry, closed: &mut Closed| {
+            !self.overdue.contains(&entry.id) && self.has_turn(&scene, entry, Exit::Turn, closed)
+        };
+        let exit = first.map_or(Exit::Turn, |_| Exit::Overdue);
+        let entry = first.or_else(|| line.find(&mut cursor, has_turn));
+        let turn = entry.map(|entry| Waiting {
+            ahead: if self.goes_first(exit) {
+                Arc::default()
+            } else {
+                self.ahead.clone()
+            },
             ..Waiting::new(entry.id, Some(exit))
-        })
+        });
+        (self.cursor, self.has_gone_on, self.is_complete) = (cursor, true, turn.is_none());
+        turn
+    }
+
+    /// Whether a request ranks before all that have reserved a worker: it has become overdue during the look.
+    fn goes_first(&self, exit: Exit) -> bool {
+        exit == Exit::Overdue && self.has_gone_on
     }
 
     /// Whether a request may have a worker now. Closes its lane if none behind it can.
-    fn has_turn(&mut self, entry: &Entry, exit: Exit, closed: &mut Closed) -> bool {
-        let (queue, view, contest, class) = (self.queue, self.view, &self.contest, entry.claim.class);
-        let room = self.rooms.entry(entry.lane);
-        let room = room.or_insert_with(|| Room::of(queue, view, contest, entry));
+    fn has_turn(&mut self, scene: &Scene<'_>, entry: &Entry, exit: Exit, closed: &mut Closed) -> bool {
+        let (queue, view, class) = (scene.queue, scene.view, entry.claim.class);
+        let ahead = if self.goes_first(exit) {
+            Ahead::NONE
+        } else {
+            &self.ahead
+        };
+        let rank = Queue::rank(view.now, entry, exit);
+        let room = self.rooms.entry((entry.lane, rank)).or_insert_with(|| {
+            self.tries += READ * scene.contest.workers;
+            Room::of(queue, view, &scene.contest, entry, rank)
+        });
+        self.tries += READ;
         let is_due = view.now >= entry.next_turn;
         if !room.is_served {
             // Its decision names the error.
@@ -107,70 +160,81 @@ impl<'a> Look<'a> {
         }
         let mut ask = queue.ask(view.now, entry, exit, room.tokens);
         ask.is_held &= entry.hold == Hold::Possible || (exit == Exit::Turn && self.held >= Some(class));
-        if ask.is_held || room.free.is_empty() || room.misfits >= room.free.len() + BACKFILL_DEPTH {
+        if ask.is_held || room.is_exhausted() {
             closed.insert(entry.lane, class);
         }
         if ask.is_held {
             self.held = self.held.max(Some(class));
             return false;
         }
-        let fit_of = |worker: &Worker<'_>| fit(&ask, worker, contest, &self.ahead);
-        let own = view.worker(entry.worker);
-        let awaited = if view.now < entry.pinned_until && own.is_some() {
-            let equals = queue.equals.get(&entry.id).map_or(&[][..], Vec::as_slice);
-            let mut free = room.free.iter().take_while(|_| !equals.is_empty());
-            (free.find(|w| equals.binary_search(&w.id).is_ok() && fit_of(w) == Fit::Now)).or(own.as_ref())
-        } else {
-            let may_fit = !room.misfit.is_some_and(|misfit| is_harder(&ask, &misfit));
-            let fitting = may_fit.then(|| room.free.iter().find(|worker| fit_of(worker) == Fit::Now));
-            fitting.flatten().or_else(|| {
-                (room.misfits, room.misfit) = (room.misfits + 1, may_fit.then_some(ask).or(room.misfit));
-                // It will fit a free worker sooner than a busy one.
-                let is_free = room.free.binary_search_by_key(&entry.worker, |w| w.id).is_ok();
-                let others = room.free.iter().skip(room.misfits - 1);
-                let mut workers = own.iter().filter(|_| is_free).chain(others).chain(&own);
-                workers.find(|worker| self.ahead.against(worker.id, class).next().is_none())
-            })
+        let Some((worker, fit)) = scene.awaited(entry, &ask, room, ahead, &mut self.tries) else {
+            return false;
         };
-        let Some(worker) = awaited else { return false };
-        let obstacle = match fit_of(worker) {
+        let obstacle = match fit {
             Fit::Now if is_due && !room.free.is_empty() => return true,
             Fit::Now | Fit::Never(_) => Obstacle::Prefills,
             Fit::Later(obstacle) => obstacle,
         };
-        self.ahead.0.entry(worker.id).or_default().push((ask, obstacle));
+        Arc::make_mut(&mut self.ahead).reserve(worker, &ask, obstacle);
         false
     }
 }
 
-/// Whether a request fits nowhere if the `other` one doesn't.
-fn is_harder(ask: &Ask, other: &Ask) -> bool {
-    let (own, theirs) = (ask.size, other.size);
-    let has_more_tokens = own.new_tokens >= theirs.new_tokens && own.memory_tokens >= theirs.memory_tokens;
-    let may_do_less = other
-        .allowance
-        .is_none_or(|theirs| ask.allowance.is_some_and(|own| own <= theirs));
-    may_do_less
-        && ask.part == other.part
-        && ask.class <= other.class
-        && has_more_tokens
-        && own.prefill_us >= theirs.prefill_us
+impl Scene<'_> {
+    /// A worker that a request fits, or else the one that it reserves; `None` if all are reserved already.
+    fn awaited(
+        &self,
+        entry: &Entry,
+        ask: &Ask,
+        room: &mut Room,
+        ahead: &Ahead,
+        tries: &mut u64,
+    ) -> Option<(WorkerId, Fit)> {
+        let (hint, own) = (entry.hint, room.read(self.view, entry.hint.worker));
+        let fit_of = |ask: &Ask, worker: &Worker| (worker.id, fit(ask, worker, &self.contest, ahead));
+        let at_own = |own: &Worker| {
+            fit_of(
+                &Ask {
+                    part: hint.part(ask.part),
+                    ..*ask
+                },
+                own,
+            )
+        };
+        let reservers = |worker| ahead.work_for(worker, ask.rank.class).0;
+        let mut fits = |worker: &Worker| {
+            *tries += 1;
+            Some(fit_of(ask, worker)).filter(|(_, fit)| *fit == Fit::Now)
+        };
+        let free = if room.rules_out(ask) { &[][..] } else { &room.free };
+        if let Some(own) = own
+            .as_ref()
+            .filter(|own| hint.holds(self.view.now, reservers(own.id), self.contest.workers))
+        {
+            let equals = self.queue.equals.get(&entry.id).map_or(&[][..], Vec::as_slice);
+            let mut free_equals = among(free, equals);
+            return Some(free_equals.find_map(&mut fits).unwrap_or_else(|| at_own(own)));
+        }
+        if let Some(fitting) = free.iter().find_map(fits) {
+            return Some(fitting);
+        }
+        // It will fit a free worker sooner than a busy one.
+        let earlier = room.count_misfit(ask);
+        let preferred = own.iter().filter(|own| room.position(own.id).is_some());
+        let mut workers = preferred.chain(room.free.iter().skip(earlier)).chain(&own);
+        let reserved = workers.find(|worker| reservers(worker.id) == 0)?;
+        Some(if reserved.id == hint.worker {
+            at_own(reserved)
+        } else {
+            fit_of(ask, reserved)
+        })
+    }
 }
 
-impl<'a> Room<'a> {
-    fn of(queue: &Queue, view: View<'a>, contest: &Contest<'_>, entry: &Entry) -> Self {
-        let mut free = view.workers(&queue.pool, queue.line().needs(entry.lane));
-        let fit_of = |part, worker: &Worker<'_>| fit(&Ask { part, ..Ask::default() }, worker, contest, Ahead::NONE);
-        let is_served = free.iter().any(|worker| worker.unsuitable.is_none());
-        let tokens = queue.room_to_begin(view, entry, &free);
-        let answers = free.iter().any(|w| w.parts.1 && fit_of(Part::Response, w) == Fit::Now);
-        free.retain(|worker| answers && worker.parts.0 && fit_of(Part::Any, worker) == Fit::Now);
-        Self {
-            is_served,
-            free,
-            tokens,
-            misfits: 0,
-            misfit: None,
-        }
-    }
+/// The `workers` with one of these `ids`. Both are sorted, and the time depends on the shorter one.
+fn among<'a>(workers: &'a [Worker], ids: &'a [WorkerId]) -> impl Iterator<Item = &'a Worker> {
+    (0..workers.len().min(ids.len())).filter_map(|at| match workers.len() <= ids.len() {
+        true => Some(&workers[at]).filter(|worker| ids.binary_search(&worker.id).is_ok()),
+        false => workers.get(workers.binary_search_by_key(&ids[at], |worker| worker.id).ok()?),
+    })
 }

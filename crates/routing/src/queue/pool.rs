@@ -5,24 +5,23 @@ use std::sync::Arc;
 
 use cairn_index::WorkerId;
 
-use super::allowance::{Allowance, Protected};
-use super::entry::{Entry, Hold, Size, TIME_MAX_US};
-use super::fit::{Ahead, Ask, Awaited, Contest, Fit, Obstacle, Part, fit};
+use super::ahead::Ahead;
+use super::allowance::{UNLIMITED, allowance};
+use super::entry::{Entry, Hold, Needs, Size};
+use super::fit::{Ask, Awaited, Contest, Fit, Obstacle, Part, Rank, fit};
+use super::hint::Hint;
 use super::line::{FlowKey, Line};
 use super::look::{Look, Waiting};
+use super::overdue::OverdueShare;
 use super::view::{View, Worker};
 use crate::{Claim, DISPATCH_INTERVAL, Decision, Exit, Micros, PoolQueue, QueueId, Refusal, RequestFacts};
 
 /// A request is overdue when it has waited for this long, or is late for its target.
 const PATIENCE: Micros = Micros::from_ms(30_000);
-/// Overdue requests go first with one of so many parts of the engines' time.
-const OVERDUE_PARTS: u64 = 10;
 /// Some prompts need no room in the working set, for one of so many parts of the engines' time.
 const SPARED_PARTS: u64 = 32;
 /// Other routers hear of a request within this time.
 const HEAD_START: Micros = Micros::from_ms(100);
-/// Time after which a request that waits for one worker is compared with the others again.
-const PIN_TIME: Micros = Micros::from_ms(250);
 
 /// A request with the workers that are best for it now.
 type Proposal<'a> = (&'a RequestFacts<'a>, &'a Decision);
@@ -46,16 +45,16 @@ pub(crate) struct Queue {
     /// Whether the router has more requests than its limits allow, and refuses none. Nothing is held for the working set then.
     is_overfull: bool,
     line: Line,
-    /// Engine time that requests get before the next overdue one goes first.
-    overdue_debt_us: u64,
-    protected: Protected,
+    overdue: OverdueShare,
+    /// The look that is under way, or has found that all have to wait.
+    look: Option<Look>,
     /// The tenant of the last request that left, and until when the pool counts as shared by several.
     last_tenant: Option<u64>,
     shared_until: Micros,
     /// Until when the spared requests have used up their share.
     spared_until: Micros,
     awaited: Awaited,
-    /// Further workers that a pinned request takes before a rival does.
+    /// Further workers that a request with a hint takes before a rival does.
     pub(super) equals: BTreeMap<QueueId, Vec<WorkerId>>,
 }
 
@@ -79,15 +78,53 @@ impl Queue {
         let expired = self.line.advance(view.now).map(|id| Waiting::new(id, None));
         if expired.is_some() || self.line.is_empty() {
             self.awaited.retain(|_, _| expired.is_some());
+            self.look.take_if(|_| expired.is_none());
             return expired;
         }
-        let mut look = Look::new(self, view);
-        let (turn, ahead) = (look.next(), look.ahead);
-        if turn.is_none() {
+        let mut look = (self.look.take().filter(|look| look.lasts(view.now))).unwrap_or_else(|| Look::new(view.now));
+        let (was_complete, turn) = (look.is_complete, look.next(self, view));
+        if look.is_complete && !was_complete {
             let since = |worker| self.awaited.get(&worker).map_or(view.now, |(_, since)| *since);
-            self.awaited = ahead.for_memory().map(|(id, class)| (id, (class, since(id)))).collect();
+            let for_memory = look.ahead.for_memory();
+            self.awaited = for_memory.map(|(id, class)| (id, (class, since(id)))).collect();
         }
+        self.look = Some(look);
         turn
+    }
+
+    /// Whether [`Queue::next`] will read all workers.
+    pub(super) fn begins_look(&self, now: Micros) -> bool {
+        !self.line.is_empty() && !self.look.as_ref().is_some_and(|look| look.lasts(now))
+    }
+
+    /// Call when a worker has got a request.
+    pub(super) fn on_sent(&mut self, view: View<'_>, worker: WorkerId) {
+        if let Some(mut look) = self.look.take().filter(|look| look.lasts(view.now)) {
+            look.on_sent(view, &self.contest(view), worker);
+            self.look = Some(look);
+        }
+    }
+
+    /// The turn of a request that isn't in the line, and fits its `worker` apart from the others; `None` if one of those is first.
+    fn turn_of(&mut self, view: View<'_>, entry: Entry, needs: Needs, worker: WorkerId) -> Option<Waiting> {
+        let look = self.look.as_ref().filter(|look| look.lasts(view.now));
+        if let Some(look) = look.filter(|_| !view.is_limited(&self.pool))
+            && look.has_offered(worker, entry.claim.class)
+            && look.ahead.work_for(worker, entry.claim.class).0 == 0
+        {
+            let (ahead, id) = (look.ahead.clone(), entry.id);
+            return Some(Waiting {
+                ahead,
+                ..Waiting::new(id, Some(Exit::Turn))
+            });
+        }
+        self.line.insert(entry, needs);
+        let turn = Look::new(view.now).next(self, view);
+        self.line.remove(entry.id);
+        // It would otherwise wait for a request that only the next look finds.
+        self.look
+            .take_if(|look| look.is_complete && turn.as_ref().is_some_and(|turn| turn.id != entry.id));
+        turn.filter(|turn| turn.id == entry.id)
     }
 
     pub(super) fn summary(&self, now: Micros) -> PoolQueue {
@@ -120,26 +157,28 @@ impl Queue {
         entry.size = Size::of(choice);
         let needs = |entry: &Entry| view.needs(request, choice.keeper(), entry.hold);
         let room = match entry.hold != Hold::None && view.is_limited(&self.pool) {
-            true => self.room_to_begin(view, &entry, &view.workers(&self.pool, &needs(&entry))),
+            true => self.room_to_begin(
+                view,
+                &entry,
+                &view.workers(&self.pool, entry.claim.class, &needs(&entry)),
+            ),
             false => u64::MAX,
         };
         if entry.hold == Hold::Possible && u64::from(entry.size.new_tokens) > room && self.spares(view, &entry) {
             entry.hold = Hold::Ended;
         }
         let mut exit = waiting.and_then(|waiting| waiting.exit);
-        let mut obstacle = self.obstacle(view, &entry, choice, waiting, room);
+        let mut obstacle = self.obstacle(view, &entry, (request, choice), waiting, room);
         if exit.is_none() && obstacle.is_none() {
             exit = Some(Exit::Turn);
             if !self.line.is_empty() {
-                self.line.insert(entry, needs(&entry));
-                let turn = Look::new(self, view).next().filter(|turn| turn.id == entry.id);
-                self.line.remove(entry.id);
-                obstacle = self.obstacle(view, &entry, choice, turn.as_ref(), room);
+                let turn = self.turn_of(view, entry, needs(&entry), choice.prefill_worker());
+                obstacle = self.obstacle(view, &entry, (request, choice), turn.as_ref(), room);
                 exit = turn.and_then(|turn| turn.exit);
             }
         }
-        let (first_token, deadline) = (now.since(entry.arrived).plus(choice.terms.ttft()), entry.claim.deadline);
-        let misses_deadline = |wait| deadline.is_some_and(|deadline| first_token.plus(wait) > deadline);
+        let (waited, deadline) = (now.since(entry.arrived), entry.claim.deadline);
+        let misses_deadline = |further| deadline.is_some_and(|deadline| waited.plus(further) > deadline);
         let is_admitted = u64::from(entry.size.new_tokens) <= room;
         let is_shed = || entry.claim.is_sheddable && now >= entry.late_from && !choice.has_idle_worker();
         if exit.is_some() && obstacle.is_none() && entry.size.is_bulky {
@@ -153,7 +192,7 @@ impl Queue {
         match (exit, obstacle) {
             (Some(Exit::Shutdown), _) => return Ok(Some(self.pass(now, &entry, Exit::Shutdown, is_admitted))),
             _ if waiting.is_some_and(|own| own.is_displaced) => return Err(Refusal::Full(self.time_to_empty(view))),
-            _ if misses_deadline(Micros(0)) => return Err(Refusal::Deadline(self.time_to_empty(view))),
+            _ if misses_deadline(choice.terms.ttft()) => return Err(Refusal::Deadline(self.time_to_empty(view))),
             (Some(Exit::Turn), None) if !is_admitted => {
                 return Ok(Some(self.pass(now, &entry, Exit::HoldEnded, false)));
             }
@@ -165,15 +204,19 @@ impl Queue {
         if let Some(waiting) = waiting {
             self.line.age(now, &mut entry);
             let full = obstacle.filter(|(_, obstacle)| waiting.exit.is_some() && *obstacle != Obstacle::WorkingSet);
-            (entry.worker, entry.pinned_until) =
-                full.map_or((choice.prefill_worker(), now), |(id, _)| (id, now.plus(PIN_TIME)));
+            entry.hint = match full {
+                Some((id, _)) if id == choice.prefill_worker() => entry.hint.only(now, id, Part::Prompt),
+                Some((id, _)) => entry.hint.only(now, id, Part::Response),
+                None => Hint::any(choice.prefill_worker()),
+            };
             entry.next_turn = entry.next_turn.max(now.plus(DISPATCH_INTERVAL));
             if self.line.has_rivals() && !request.may_split {
                 self.equals.insert(entry.id, choice.equals().collect());
             }
         }
         entry.lane = self.line.insert(entry, needs(&entry));
-        if waiting.is_none() && deadline.is_some() && misses_deadline(self.expected_wait(view, &entry)) {
+        let first_token = || self.expected_wait(view, &entry).plus(choice.soonest_first_token());
+        if waiting.is_none() && deadline.is_some() && misses_deadline(first_token()) {
             self.line.remove(entry.id);
             return Err(Refusal::Deadline(self.time_to_empty(view)));
         }
@@ -197,21 +240,46 @@ impl Queue {
         &self,
         view: View<'_>,
         entry: &Entry,
-        choice: &Decision,
+        (request, choice): Proposal<'_>,
         turn: Option<&Waiting>,
         room: u64,
     ) -> Option<(WorkerId, Obstacle)> {
-        let (exit, ahead) = turn.map_or((None, Ahead::NONE), |turn| (turn.exit, &turn.ahead));
+        let (exit, ahead) = turn.map_or((None, Ahead::NONE), |turn| (turn.exit, &*turn.ahead));
         let mut prompt = self.ask(view.now, entry, exit.unwrap_or(Exit::Turn), room);
         prompt.is_held &= entry.hold == Hold::Possible;
         let (computing, answering) = (choice.prefill_worker(), choice.answering_worker());
         let mut contest = self.contest(view);
         contest.own_queue += 1;
-        let at = |id, part| match fit(&Ask { part, ..prompt }, &view.worker(id)?, &contest, ahead) {
+        let worker = |id| view.worker(id, entry.claim.class, request.adapter);
+        let at = |id, part| match fit(&Ask { part, ..prompt }, &worker(id)?, &contest, ahead) {
             Fit::Later(obstacle) => Some((id, obstacle)),
             Fit::Now | Fit::Never(_) => None,
         };
         at(computing, prompt.part).or_else(|| (answering != computing).then(|| at(answering, Part::Response))?)
+    }
+
+    /// The workers that a request takes instead of its best one: it doesn't fit that now, and a rival would get these. Only its cache
+    /// is a reason to leave a worker to those behind it. The result is sorted.
+    pub(crate) fn substitutes(
+        &self,
+        view: View<'_>,
+        entry: &Entry,
+        (request, choice): Proposal<'_>,
+        waiting: &Waiting,
+    ) -> Vec<WorkerId> {
+        let Some(exit) = waiting.exit.filter(|_| self.line.has_rivals() && !request.may_split) else {
+            return Vec::new();
+        };
+        let (ask, contest) = (self.ask(view.now, entry, exit, u64::MAX), self.contest(view));
+        let fits = |id: &WorkerId| {
+            let worker = view.worker(*id, entry.claim.class, request.adapter);
+            worker.is_some_and(|worker| fit(&ask, &worker, &contest, &waiting.ahead) == Fit::Now)
+        };
+        if fits(&choice.prefill_worker()) {
+            return Vec::new();
+        }
+        let was_free = |id: &WorkerId| self.look.as_ref().is_none_or(|look| look.has_free(ask.rank, *id));
+        choice.equals().filter(was_free).filter(fits).collect()
     }
 
     /// How a new request would fit each worker, behind all that wait in its class or a higher one.
@@ -221,27 +289,28 @@ impl Queue {
         entry: &Entry,
         (request, choice): Proposal<'_>,
     ) -> BTreeMap<WorkerId, Fit> {
-        let workers = view.workers(&self.pool, &view.needs(request, choice.keeper(), entry.hold));
+        let needs = view.needs(request, choice.keeper(), entry.hold);
+        let workers = view.workers(&self.pool, entry.claim.class, &needs);
         let ask = self.ask(view.now, entry, Exit::Turn, self.room_to_begin(view, entry, &workers));
-        let (mut look, contest) = (Look::new(self, view), self.contest(view));
-        let ahead = look.next().map_or(look.ahead, |turn| turn.ahead);
-        let fit_of = |worker: &Worker<'_>| {
+        let (mut look, contest) = (Look::new(view.now), self.contest(view));
+        look.next(self, view);
+        let fit_of = |worker: &Worker| {
             let part = if worker.parts.0 { ask.part } else { Part::Response };
-            (worker.id, fit(&Ask { part, ..ask }, worker, &contest, &ahead))
+            (worker.id, fit(&Ask { part, ..ask }, worker, &contest, &look.ahead))
         };
         workers.iter().map(fit_of).collect()
     }
 
     /// How long a new request in the line will wait at least. Only lanes count that compete for all of its workers.
     fn expected_wait(&self, view: View<'_>, entry: &Entry) -> Micros {
-        let (contest, is_limited) = (self.contest(view), view.is_limited(&self.pool));
+        let is_limited = view.is_limited(&self.pool);
         if is_limited && entry.hold != Hold::None {
             return self.line.wait_in_flow(view.now, entry);
         }
         let workers_of = |lane| -> Vec<WorkerId> {
-            let fits = |w: &Worker<'_>| !matches!(fit(&Ask::default(), w, &contest, Ahead::NONE), Fit::Never(_));
-            let workers = view.workers(&self.pool, self.line.needs(lane));
-            workers.into_iter().filter(fits).map(|worker| worker.id).collect()
+            let workers = view.workers(&self.pool, entry.claim.class, self.line.needs(lane));
+            let suitable = workers.into_iter().filter(|worker| worker.unsuitable.is_none());
+            suitable.map(|worker| worker.id).collect()
         };
         let own = workers_of(entry.lane);
         let wait_us = |first: &Entry| {
@@ -256,12 +325,10 @@ impl Queue {
     fn pass(&mut self, now: Micros, entry: &Entry, exit: Exit, is_admitted: bool) -> Pass {
         let (claim, flow, size) = (entry.claim, entry.flow, entry.size);
         self.line.on_turn(flow, claim.weight, size.engine_us);
-        self.overdue_debt_us += u64::from(exit == Exit::Overdue) * OVERDUE_PARTS * size.engine_us;
-        self.overdue_debt_us = self.overdue_debt_us.saturating_sub(size.engine_us);
+        self.overdue.on_sent(now, exit == Exit::Overdue, size.engine_us);
         if *self.last_tenant.get_or_insert(claim.tenant) != claim.tenant {
             (self.last_tenant, self.shared_until) = (Some(claim.tenant), now.plus(PATIENCE));
         }
-        self.protected.on_sent(now, &claim);
         Pass {
             pool: self.pool.clone(),
             exit,
@@ -274,30 +341,35 @@ impl Queue {
     }
 
     /// Replaces the estimate for a request that has ended by the engine time that it has used.
-    pub(crate) fn settle(&mut self, pass: &Pass, engine_us: u64) {
+    pub(crate) fn settle(&mut self, now: Micros, pass: &Pass, engine_us: u64) {
         self.line.charge(pass.flow, pass.weight, pass.size.engine_us, engine_us);
-        let more_us = u64::from(pass.exit == Exit::Overdue) * engine_us.saturating_sub(pass.size.engine_us);
-        self.overdue_debt_us += (OVERDUE_PARTS - 1) * more_us.min(TIME_MAX_US);
+        if pass.exit == Exit::Overdue {
+            self.overdue
+                .on_excess(now, engine_us.saturating_sub(pass.size.engine_us));
+        }
+    }
+
+    pub(super) fn rank(now: Micros, entry: &Entry, exit: Exit) -> Rank {
+        Rank {
+            class: entry.claim.class,
+            is_starved: exit == Exit::Overdue && now.since(entry.arrived) >= PATIENCE,
+        }
     }
 
     /// `room` is that of the working set.
     pub(super) fn ask(&self, now: Micros, entry: &Entry, exit: Exit, room: u64) -> Ask {
-        let (class, size) = (entry.claim.class, entry.size);
-        let part = match exit {
-            Exit::Overdue if self.line.highest_class() > Some(class) => Part::Outranked,
-            _ => Part::Prompt,
-        };
-        let is_held = u64::from(size.new_tokens) > room && !self.is_overfull;
+        let is_overdue = exit == Exit::Overdue;
+        let is_outranked = is_overdue && self.line.highest_class() > Some(entry.claim.class);
         Ask {
-            part,
-            size,
-            class,
-            is_held,
-            allowance: Allowance::of(now, entry, self.protected).filter(|_| exit != Exit::Overdue),
+            part: if is_outranked { Part::Outranked } else { Part::Prompt },
+            size: entry.size,
+            rank: Self::rank(now, entry, exit),
+            is_held: u64::from(entry.size.new_tokens) > room && !self.is_overfull,
+            allowance: if is_overdue { UNLIMITED } else { allowance(now, entry) },
         }
     }
 
-    pub(super) fn room_to_begin(&self, view: View<'_>, entry: &Entry, workers: &[Worker<'_>]) -> u64 {
+    pub(super) fn room_to_begin(&self, view: View<'_>, entry: &Entry, workers: &[Worker]) -> u64 {
         if entry.hold == Hold::None {
             return u64::MAX;
         }
@@ -314,11 +386,14 @@ impl Queue {
         )
     }
 
-    /// The requests that may go before their turn now.
-    pub(super) fn overdue(&self, now: Micros) -> impl Iterator<Item = QueueId> {
-        let oldest = self.line.oldest().filter(|_| self.overdue_debt_us == 0);
-        oldest
-            .filter_map(move |first| (first.flow.is_late() || now.since(first.arrived) >= PATIENCE).then_some(first.id))
+    /// The requests that may go before their turn now. A missed target is no reason to pass a higher class.
+    pub(super) fn overdue(&self, now: Micros, contest: &Contest<'_>) -> impl Iterator<Item = QueueId> {
+        let (has_share, highest) = (self.overdue.is_available(now, contest), self.line.highest_class());
+        let is_overdue = move |first: &&Entry| {
+            now.since(first.arrived) >= PATIENCE || (first.flow.is_late() && Some(first.claim.class) == highest)
+        };
+        let oldest = self.line.oldest().take_while(move |_| has_share);
+        oldest.filter(is_overdue).map(|first| first.id)
     }
 
     pub(crate) fn time_to_empty(&self, view: View<'_>) -> Micros {

@@ -101,6 +101,11 @@ impl Traffic {
         self.by_tokens.paused_since(since)
     }
 
+    /// Own tokens that later turns have lately repeated.
+    pub(crate) fn repeated_tokens(&self) -> f64 {
+        self.sums.repeated
+    }
+
     /// The share of prefill time that isn't for lost prefixes.
     pub(crate) fn useful_share(&self) -> f64 {
         1.0 - self.sums.lost_us / self.sums.prefill_us.max(1.0)

@@ -2,14 +2,16 @@
 
 use cairn_index::WorkerId;
 
-use super::entry::{Hold, Needs};
+use super::entry::{Hold, Needs, Size};
 use super::fit::{Awaited, Contest};
 use super::gate::Gate;
 use crate::choice::selection::is_last_resort;
 use crate::fleet::Fleet;
 use crate::fleet::suitability::Requirements;
+use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{Backlog, Ledger};
-use crate::{Harm, IneligibleReason, Load, Micros, RequestFacts, Speeds};
+use crate::model::stakes::Stakes;
+use crate::{IneligibleReason, Load, Micros, RequestFacts, Speeds};
 
 #[derive(Clone, Copy)]
 pub(crate) struct View<'a> {
@@ -18,29 +20,38 @@ pub(crate) struct View<'a> {
     ledger: &'a Ledger,
 }
 
-/// A worker at one moment.
-pub(super) struct Worker<'a> {
+/// A worker at one moment, for requests of one class and adapter.
+#[derive(Debug)]
+pub(super) struct Worker {
     pub(super) id: WorkerId,
     /// Why a decision wouldn't choose it.
     pub(super) unsuitable: Option<IneligibleReason>,
     /// Whether it would compute prompts, and whether it would generate responses.
     pub(super) parts: (bool, bool),
     pub(super) load: Load,
-    pub(super) speeds: &'a Speeds,
+    pub(super) speeds: Speeds,
     /// Both are 0 if they are unknown.
     pub(super) slots: u32,
     pub(super) capacity_tokens: u64,
-    pub(super) harm: Harm,
+    pub(super) stakes: Stakes,
+    /// Whether the adapter has no slot, and enough requests wait for one in the engine.
+    pub(super) refuses_adapter: bool,
     /// The class with which another router waits for its memory, and since when.
     pub(super) awaited: Option<(i32, Micros)>,
 }
 
-impl Worker<'_> {
+impl Worker {
+    /// Whether a request would delay one that waits for memory. That is freed by whole requests, so half of one is left over on average.
+    pub(super) fn is_much_memory(&self, size: Size) -> bool {
+        let left_over = self.used_tokens() / u64::from(2 * self.load.in_flight().max(1));
+        size.is_bulky || u64::from(size.memory_tokens) > left_over
+    }
+
     pub(super) fn lacks_memory(&self, tokens: u64) -> bool {
         (1..=self.used_tokens() + tokens).contains(&self.capacity_tokens)
     }
 
-    pub(super) fn used_tokens(&self) -> u64 {
+    fn used_tokens(&self) -> u64 {
         self.load.running_tokens(self.capacity_tokens) + self.load.own.prefill_tokens + self.load.others.prefill_tokens
     }
 }
@@ -51,23 +62,24 @@ impl<'a> View<'a> {
     }
 
     /// A worker that a decision has chosen.
-    pub(super) fn worker(self, id: WorkerId) -> Option<Worker<'a>> {
+    pub(super) fn worker(self, id: WorkerId, class: i32, adapter: &str) -> Option<Worker> {
         let slot = self.fleet.slot(id)?;
         self.fleet.get(slot).map(|state| Worker {
             id,
             unsuitable: None,
             parts: (true, true),
             load: self.ledger.load(self.now, slot),
-            speeds: &state.speeds,
+            speeds: state.speeds,
             slots: state.slots,
             capacity_tokens: state.facts.capacity_tokens,
-            harm: self.ledger.harm(slot),
+            stakes: state.stakes(class, slot, self.ledger),
+            refuses_adapter: Adapter::named(adapter).is_some_and(|adapter| state.adapter_slots.refuses(adapter)),
             awaited: self.ledger.awaited(self.now, &state.facts.pool, id),
         })
     }
 
     /// All workers, sorted by id. As in a decision, the last resorts are suitable if no others can serve a request.
-    pub(super) fn workers(self, pool: &str, needs: &Needs) -> Vec<Worker<'a>> {
+    pub(super) fn workers(self, pool: &str, class: i32, needs: &Needs) -> Vec<Worker> {
         let slots = self.fleet.slots_of(pool, &needs.other_pools);
         let requirements = Requirements {
             adapter: &needs.adapter,
@@ -79,7 +91,7 @@ impl<'a> View<'a> {
         };
         let judge = |slot: &_| {
             let state = self.fleet.get(*slot)?;
-            let mut worker = self.worker(state.facts.worker)?;
+            let mut worker = self.worker(state.facts.worker, class, &needs.adapter)?;
             let reason = requirements.ineligible_reason(self.now, state, &worker.load);
             worker.parts = state.facts.parts(needs.may_split && reason.is_none());
             worker.unsuitable = reason.or((worker.parts == (false, false)).then_some(IneligibleReason::Role));
@@ -131,8 +143,8 @@ impl<'a> View<'a> {
     pub(super) fn racing(self, pool: &str, id: WorkerId, tokens: u32, own: &Awaited) -> u64 {
         let since = own.values().map(|(_, since)| *since).min().unwrap_or(self.now);
         let routers = self.ledger.routers_awaiting(self.now, pool, self.now.since(since));
-        let is_tight = |worker: Worker<'_>| worker.lacks_memory((1 + routers) * u64::from(tokens));
-        routers * u64::from(!own.contains_key(&id) && self.worker(id).is_some_and(is_tight))
+        let is_tight = |worker: Worker| worker.lacks_memory((1 + routers) * u64::from(tokens));
+        routers * u64::from(!own.contains_key(&id) && self.worker(id, i32::MAX, "").is_some_and(is_tight))
     }
 
     /// Whether a pool's new conversations may have to wait.
@@ -141,7 +153,7 @@ impl<'a> View<'a> {
     }
 
     /// Tokens of the largest conversation that may begin. Routers go first whose new conversations have `waited` longer.
-    pub(super) fn room_to_begin(self, pool: &str, workers: &[Worker<'_>], waited: Micros) -> u64 {
+    pub(super) fn room_to_begin(self, pool: &str, workers: &[Worker], waited: Micros) -> u64 {
         let suitable = workers.iter().filter(|worker| worker.unsuitable.is_none());
         let facts = suitable.filter_map(|worker| Some(&self.fleet.by_id(worker.id)?.facts));
         let room = |gate: &Gate| gate.room(self.now, self.ledger.routers_ahead(self.now, pool, waited), facts);

@@ -9,8 +9,8 @@ use cairn_index::WorkerId;
 
 use super::{Decision, Routing};
 use crate::choice::risk::Aim;
+use crate::queue::ahead::Ahead;
 use crate::queue::entry::{Entry, Hold};
-use crate::queue::fit::Ahead;
 use crate::queue::view::View;
 use crate::{
     ChoiceError, Claim, Fit, Micros, Phase, PolicyConfig, QueueId, QueueLimits, Refusal, RequestFacts, ReuseByWorker,
@@ -95,7 +95,9 @@ impl Routing {
             self.fleet
                 .update_gate(now, pool, || self.queues.backlog(now, pool, &self.ledger));
         }
-        self.fleet.sum_up_responses(now, &mut self.ledger);
+        for pool in self.queues.beginning_looks(now) {
+            self.fleet.sum_up_responses(now, pool, &mut self.ledger);
+        }
         let view = View::new(now, &self.fleet, &self.ledger);
         self.queues.next(view, |pool| self.aborts.holds(pool))
     }
@@ -114,13 +116,10 @@ impl Routing {
         let aim = Aim::of(request, &entry.claim, now.since(entry.arrived));
         let proposed = self.propose(now, request, reuse, &waiting.ahead, aim);
         let admission = proposed.and_then(|mut choice| {
-            if let Some(excluded) = choice.all_but_equals(&waiting.contested).filter(|_| !request.may_split) {
-                // Only its cache is a reason to leave a worker to those behind it.
-                let mut narrowed = request.clone();
-                narrowed.excluded = &excluded;
-                choice = self
-                    .consider(now, &narrowed, reuse, &waiting.ahead, aim)
-                    .unwrap_or(choice);
+            let (queue, view) = (self.queues.of(request.pool), View::new(now, &self.fleet, &self.ledger));
+            let substitutes = queue.substitutes(view, &entry, (request, &choice), waiting);
+            if !substitutes.is_empty() {
+                choice = (self.choose_among(now, request, choice, &substitutes)).map_err(Refusal::NoWorker)?;
             }
             if entry.previous.is_some() && choice.begins {
                 // It has lost its place in the working set meanwhile.

@@ -10,10 +10,10 @@ use crate::choice::revisions::{may_be_equal, within_revisions};
 use crate::choice::risk::Aim;
 use crate::choice::seeded_random;
 use crate::choice::selection::{PairRule, Selection, choose};
-use crate::queue::{fit::Ahead, gate::Gate, pool::Pass};
+use crate::queue::{ahead::Ahead, gate::Gate, pool::Pass};
 use crate::{
-    Candidate, Choice, ChoiceError, DecisionRecord, Micros, Plan, PolicyConfig, RequestFacts, Reuse, ReuseByWorker,
-    Terms, WorkerFacts,
+    Candidate, Choice, ChoiceError, DecisionRecord, IneligibleReason, Micros, Plan, PolicyConfig, RequestFacts, Reuse,
+    ReuseByWorker, Terms, WorkerFacts,
 };
 
 /// A [`Choice`] with its candidates.
@@ -98,16 +98,17 @@ impl Decision {
     /// The workers that have as much cached as the chosen one, but for a few tokens.
     pub(crate) fn equals(&self) -> impl Iterator<Item = WorkerId> {
         let least = self.candidate(self.prefill_worker()).map_or(0, reused);
-        let is_equal = move |c: &&Candidate| reused(c) >= least.saturating_sub(256);
+        let chosen = self.candidate(self.prefill_worker()).and_then(|c| c.ineligible_reason);
+        let is_equal = move |c: &&Candidate| {
+            reused(c) >= least.saturating_sub(256) && (c.ineligible_reason.is_none() || c.ineligible_reason == chosen)
+        };
         self.candidates().iter().filter(is_equal).map(|c| c.worker)
     }
 
-    /// The candidates other than the `free` equals. `None` if the chosen one is free, or no equal is.
-    pub(super) fn all_but_equals(&self, free: &[WorkerId]) -> Option<Vec<WorkerId>> {
-        let equals: Vec<_> = self.equals().filter(|id| free.binary_search(id).is_ok()).collect();
-        let workers = self.candidates().iter().map(|c| c.worker);
-        let others = workers.filter(|id| equals.binary_search(id).is_err());
-        (!equals.is_empty() && !equals.contains(&self.prefill_worker())).then(|| others.collect())
+    /// The least time to the first token, on the chosen workers or on any other.
+    pub(crate) fn soonest_first_token(&self) -> Micros {
+        let eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
+        eligible.map(|c| c.terms.ttft()).fold(self.terms.ttft(), Micros::min)
     }
 
     /// Whether a worker without any request could serve it.
@@ -155,7 +156,9 @@ impl Routing {
         self.fleet.observe_utilization(now, request.pool, &self.ledger);
         self.fleet.update_speeds(now, request.pool, &self.ledger);
         self.update_gate(now, request.pool);
-        self.fleet.sum_up_responses(now, &mut self.ledger);
+        for pool in std::iter::once(request.pool).chain(request.other_pools.iter().map(String::as_str)) {
+            self.fleet.sum_up_responses(now, pool, &mut self.ledger);
+        }
         let rater = Rater {
             fleet: &self.fleet,
             ledger: &self.ledger,
@@ -165,7 +168,27 @@ impl Routing {
             ahead,
             aim: self.queues.limits.map(|_| aim).unwrap_or_default(),
         };
-        let mut rated = rater.rate(now, request, &|worker| reuse.reuse(worker));
+        let rated = rater.rate(now, request, &|worker| reuse.reuse(worker));
+        self.conclude(now, request, rated)
+    }
+
+    /// Chooses again among some sorted `workers` of a decision, without rating them again. One of them must be eligible.
+    pub(super) fn choose_among(
+        &self,
+        now: Micros,
+        request: &RequestFacts<'_>,
+        decision: Decision,
+        workers: &[WorkerId],
+    ) -> Result<Decision, ChoiceError> {
+        let mut rated = decision.rated;
+        for other in (rated.candidates.iter_mut()).filter(|c| workers.binary_search(&c.worker).is_err()) {
+            other.ineligible_reason = Some(IneligibleReason::Excluded);
+        }
+        self.conclude(now, request, rated)
+    }
+
+    /// Selects among the rated workers.
+    fn conclude(&self, now: Micros, request: &RequestFacts<'_>, mut rated: Rated) -> Result<Decision, ChoiceError> {
         let (ordinal, draw) = (self.ordinal, seeded_random::hash_pair(self.config.seed, self.ordinal));
         let revision = |worker| self.worker(worker).map_or(0, WorkerFacts::revision);
         let selection = within_revisions(revision, &mut rated.candidates, request.may_split, |candidates| {

@@ -43,7 +43,7 @@ pub(super) fn apply(routing: &mut Routing, now: Micros, frame: &RouterFrame) -> 
 pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
     routing.caches.speculative.expire(now);
     routing.frame_n += 1;
-    routing.fleet.sum_up_responses(now, &mut routing.ledger);
+    routing.fleet.sum_up_all_responses(now, &mut routing.ledger);
     let own = routing.ledger.take_own();
     let id_of = |slot| routing.fleet.get(slot).map(|w| w.facts.worker);
     let workers = own.into_iter().filter_map(|(slot, sent_work)| {
@@ -60,7 +60,7 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
             sent_work,
             context_tokens: own.context_tokens,
             coming_tokens: own.coming_tokens,
-            harm: routing.ledger.own_harm(slot),
+            slack: routing.ledger.own_slack(slot).to_vec(),
         })
     });
     let mut room = MAX_FRAME_KEYS;

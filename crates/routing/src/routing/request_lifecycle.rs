@@ -11,7 +11,7 @@ use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{Demand, Progressed};
 use crate::load::utilization::RECENT_PREFILL;
 use crate::model::speeds::pairs;
-use crate::queue::fit::Ahead;
+use crate::queue::{ahead::Ahead, view::View};
 use crate::{Ending, Failure, KeySource, Micros, Phase, Plan, Reason, RequestFacts, Slot, Turn, ViewState};
 
 /// Lifetime of a speculative prefix after its request's first token. The blocks exist by then, and the view shows them
@@ -39,14 +39,22 @@ impl Routing {
             Plan::Whole { .. } => None,
             Plan::Split { decode, .. } => Some(self.fleet.slot(decode)?),
         };
+        let (adapter, adapter_slots) = (Adapter::named(request.adapter), &self.fleet.get(slot)?.adapter_slots);
+        // The engine computes later prompts first while the adapter has no slot.
+        let is_stalled = adapter.is_some_and(|adapter| adapter_slots.lacks_slot(adapter));
+        let (new_tokens, new_work) = if is_stalled {
+            (0, 0)
+        } else {
+            (terms.new_tokens, terms.new_work)
+        };
         let demand = Demand {
-            new_tokens: terms.new_tokens,
-            new_work: terms.new_work,
-            new_pairs: pairs(terms.new_tokens, request.prompt_tokens.saturating_sub(terms.new_tokens)),
+            new_tokens,
+            new_work,
+            new_pairs: pairs(new_tokens, request.prompt_tokens.saturating_sub(new_tokens)),
             memory_tokens: split.map_or(terms.new_tokens.saturating_add(output), |_| 0),
             context_tokens: split.map_or(context_tokens, |_| 0),
             done_work: self.ledger.load(now, slot).head_done_work(&inputs.speeds),
-            is_opaque: request.fetches || self.fleet.get(slot)?.adapter_slots.may_delay(request.adapter),
+            is_opaque: request.fetches || adapter_slots.may_delay(request.adapter),
         };
         let prefill = self.ledger.reserve(now, slot, demand)?;
         let decode = split.and_then(|to| self.ledger.reserve_transfer(now, to, context_tokens));
@@ -60,7 +68,6 @@ impl Routing {
         if let Some(model) = self.fleet.model_of(choice.prefill_worker()) {
             model.lengths.on_sent(choice.rated.output_tokens);
         }
-        let adapter = Adapter::named(request.adapter);
         let mut found_sound = true;
         for to in [Some(slot), split].into_iter().flatten() {
             if let Some(state) = self.fleet.get_mut(to) {
@@ -68,7 +75,7 @@ impl Routing {
                 state.circuit_breaker.on_sent(now);
                 state.pace.on_sent(now);
                 if let Some(adapter) = adapter {
-                    state.adapter_slots.on_sent(adapter);
+                    state.adapter_slots.on_sent(adapter, is_stalled && to == slot);
                 }
             }
         }
@@ -110,6 +117,9 @@ impl Routing {
             .filter(|previous| !is_exact && previous.worker == choice.prefill_worker());
         let turn = self.start_turn(now, choice, request);
         self.sizer(now).count_sent(choice, request.prompt_tokens, turn.as_ref());
+        for worker in [choice.prefill_worker(), choice.answering_worker()] {
+            self.queues.on_sent(View::new(now, &self.fleet, &self.ledger), worker);
+        }
         Some(Ticket {
             prompt_tokens: request.prompt_tokens,
             turn,
@@ -136,6 +146,7 @@ impl Routing {
             is_overdue: false,
             awaited,
             adapter,
+            lacks_adapter_slot: is_stalled,
             output_tokens: None,
             fingerprint: request.fingerprint,
             fetches: request.fetches,
@@ -271,7 +282,19 @@ impl Routing {
         }
     }
 
-    fn on_prefill(&mut self, now: Micros, ticket: &Ticket) {
+    /// A request no longer waits for its adapter's slot, if it did.
+    fn unstall(&mut self, ticket: &mut Ticket) {
+        if let Some(adapter) = ticket
+            .adapter
+            .filter(|_| std::mem::take(&mut ticket.lacks_adapter_slot))
+            && let Some(state) = self.fleet.by_id_mut(ticket.prefill_worker())
+        {
+            state.adapter_slots.on_unstalled(adapter);
+        }
+    }
+
+    fn on_prefill(&mut self, now: Micros, ticket: &mut Ticket) {
+        self.unstall(ticket);
         let slot = self.fleet.slot(ticket.prefill_worker());
         if let Some((prefills, slot)) = self.ledger.first_token(now, ticket.prefill).zip(slot)
             && !self.was_paused(ticket)
@@ -375,13 +398,14 @@ impl Routing {
         let outcome = ticket.outcome(now, ending, &speeds, self.load(now, awaited).in_flight());
         self.learn(&mut ticket, &outcome);
         if let Some(pass) = &ticket.pass {
-            self.queues.of(&pass.pool).settle(pass, outcome.engine_us);
+            self.queues.of(&pass.pool).settle(now, pass, outcome.engine_us);
         }
         let was_answered = outcome.by == EndedBy::Engine && ending != Ending::Failed(Failure::Stalled);
         self.fleet.stop_awaiting(now, awaited, was_answered);
         if let Some(turn) = ticket.turn {
             self.report_turn(now, Turn::later(turn.mark, turn.worker, Phase::Ended));
         }
+        self.unstall(&mut ticket);
         let workers = [Some(prefill_worker), decode_worker];
         for (worker, adapter) in workers.into_iter().filter_map(|worker| worker.zip(ticket.adapter)) {
             if let Some(state) = self.fleet.by_id_mut(worker) {

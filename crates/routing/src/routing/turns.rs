@@ -5,7 +5,7 @@ use cairn_index::WorkerId;
 use super::{Decision, Routing, Ticket};
 use crate::cache::conversations::{Phase, Turn, mark_of, marked_tokens};
 use crate::choice::risk::Aim;
-use crate::queue::fit::Ahead;
+use crate::queue::ahead::Ahead;
 use crate::{DrainProgress, HandOver, KeySource, Micros, Plan, RequestFacts, ReuseByWorker, ViewState};
 
 impl Routing {

@@ -37,7 +37,12 @@ fn largest_numbers_of_all_reports_allow_decisions() {
             sent_work: u64::MAX,
             context_tokens: u64::MAX,
             coming_tokens: u64::MAX,
-            harm: cairn_routing::Harm(std::array::from_fn(|at| u32::MAX >> (at % 2 * 20))),
+            slack: Vec::from_iter((-20..20).map(|class| cairn_routing::Slack {
+                class: class / 2,
+                harm: cairn_routing::Harm(std::array::from_fn(|at| u32::MAX >> (at % 2 * 20))),
+                late: u32::MAX,
+                token: Some(Micros(u64::MAX >> (worker % 2 * 63))),
+            })),
         };
         let turn = |number: u64, phase| Turn {
             mark: BlockKey(number),

@@ -159,10 +159,10 @@ fn records() -> Vec<Value> {
 fn records_keep_their_json_form() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let written: String = records().iter().map(|record| format!("{record}\n")).collect();
-    golden(folder.join("decision_records_v8.jsonl"), &written);
+    golden(folder.join("decision_records_v9.jsonl"), &written);
     // Written by earlier releases.
     let read = |version| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
-    let older = read(4) + &read(5) + &read(6) + &read(7);
+    let older = read(4) + &read(5) + &read(6) + &read(7) + &read(8);
     for line in written.lines().chain(older.lines()) {
         let entry: Value = serde_json::from_str(line).unwrap();
         let record: DecisionRecord = serde_json::from_value(entry["record"].clone()).unwrap();

@@ -67,10 +67,7 @@ fn long_prompt_pauses_many_old_responses_rather_than_few_young_ones() {
         other.handle_frame(ms(10_000), &frame);
         assert_eq!(chosen(&mut other, 10_000), 0);
         // An earlier release sends only the load.
-        frame
-            .workers
-            .iter_mut()
-            .for_each(|load| load.harm = cairn_routing::Harm::default());
+        frame.workers.iter_mut().for_each(|load| load.slack.clear());
         frame.n += 1;
         other.handle_frame(ms(10_000), &frame);
         assert_eq!(chosen(&mut other, 10_000), 1);
@@ -140,4 +137,99 @@ fn harmful_prompt_waits_only_within_its_own_target() {
         routing.end(ms(65_000), ticket, Ending::Cancelled);
     }
     assert!(!waits(&mut routing, 65_000, LONG, with_targets()), "they have ended");
+}
+
+/// Why a new request can't go to worker 0; `None` if it can.
+fn obstacle(routing: &mut Routing, at_ms: u64, request: &RequestFacts<'_>, claim: Claim) -> Option<Obstacle> {
+    let (_, fits) = routing.explain(ms(at_ms), request, &cold, claim).unwrap();
+    match fits[&WorkerId(0)] {
+        Fit::Later(obstacle) => Some(obstacle),
+        Fit::Now | Fit::Never(_) => None,
+    }
+}
+
+#[test]
+fn slack_binds_lower_classes_and_never_higher_ones() {
+    let (mut routing, mut other) = (core(1, &workers(1)), core(2, &workers(1)));
+    let _young = start(&mut routing, 60_000, 0, true);
+    let mut frame = routing.frame(ms(60_000));
+    frame.router = RouterName("first".to_owned());
+    other.handle_frame(ms(60_000), &frame);
+    let late = Claim {
+        target: Some(ms(1)),
+        ..with_targets()
+    };
+    for routing in [&mut routing, &mut other] {
+        for claim in [Claim::default(), with_targets(), late] {
+            for tokens in [3_800, LONG] {
+                let mut of_class = |class| obstacle(routing, 60_000, &request(tokens), Claim { class, ..claim });
+                assert_eq!([of_class(-1), of_class(1)], [Some(Obstacle::Responses), None]);
+            }
+        }
+        let higher = Claim {
+            class: 1,
+            ..Claim::default()
+        };
+        let (decision, _) = routing.explain(ms(60_000), &request(LONG), &cold, higher).unwrap();
+        assert_eq!(decision.terms.risk_us, 0);
+    }
+}
+
+#[test]
+fn targets_of_one_pool_change_nothing_in_another() {
+    let terms = |has_targets: bool| {
+        let mut fleet = workers(4);
+        (fleet[2].pool, fleet[3].pool) = ("other".to_owned(), "other".to_owned());
+        let mut routing = core(1, &fleet);
+        let _tickets = has_targets.then(|| start(&mut routing, 0, 0, true));
+        let facts = RequestFacts {
+            pool: "other",
+            ..request(LONG)
+        };
+        let sent = [0, 1_000, 2_000, 3_000].map(|at| routing.send(ms(at), &facts, &cold));
+        let mut costs = Vec::from_iter(sent.map(|(decision, _)| decision.terms));
+        costs.push(routing.choose(ms(4_000), &facts, &cold).unwrap().terms);
+        costs
+    };
+    assert_eq!(terms(true), terms(false));
+}
+
+#[test]
+fn choice_that_would_be_refused_loses() {
+    let mut routing = core(1, &workers(2));
+    let _young: Vec<_> = (0..8).map(|_| start(&mut routing, 60_000, 0, true)).collect();
+    let cached = |worker: WorkerId| Reuse {
+        gpu: if worker.0 == 0 { LONG - 3_000 } else { 0 },
+        ..Reuse::default()
+    };
+    for (deadline, expected) in [(None, 1), (Some(ms(60_000)), 1), (Some(ms(2_000)), 0)] {
+        let claim = Claim {
+            deadline,
+            ..with_targets()
+        };
+        let (decision, _) = routing.explain(ms(60_000), &request(LONG), &cached, claim).unwrap();
+        assert_eq!(decision.prefill_worker().0, expected, "{deadline:?}");
+    }
+}
+
+#[test]
+fn target_out_of_reach_holds_no_lower_class() {
+    let mut routing = core(1, &workers(1));
+    let claim = Claim {
+        token_target: Some(ms(1)),
+        ..Claim::default()
+    };
+    let Action::Send(Sent { mut ticket, .. }) =
+        routing.handle_request(ms(0), &request(10), &cold, RequestEvent::Arrived(claim))
+    else {
+        panic!("a short prompt waits")
+    };
+    routing.handle_response(ms(30), &mut ticket, ResponseEvent::FirstTokenDue);
+    let lower = Claim {
+        class: -1,
+        ..Claim::default()
+    };
+    assert_eq!(obstacle(&mut routing, 500, &request(LONG), lower), None);
+    let (decision, _) = routing.explain(ms(500), &request(LONG), &cold, lower).unwrap();
+    assert!(decision.terms.risk_us > 0, "delaying it further still costs something");
 }

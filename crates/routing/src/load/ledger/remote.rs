@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 
+use super::responses::CLASSES_MAX;
 use super::{Ledger, REQUESTS_MAX, Reserved};
 use crate::ids::{RouterName, Slot};
-use crate::{Harm, Micros};
+use crate::{Micros, Slack};
 
 /// Lifetime of a frame. Routers send one every 50 ms.
 pub const FRAME_TTL: Micros = Micros::from_ms(1_000);
@@ -23,10 +24,9 @@ pub const MAX_FRAME_QUEUES: usize = 1_024;
 
 /// Limits numbers of tokens to far more than an engine can have, so that no frame can overflow the sums.
 pub(super) const TOKENS_MAX: u64 = 1 << 36;
-const HARM_MAX: u32 = u32::MAX / MAX_REMOTE_ROUTERS as u32;
 
 /// Another router's reservations on one worker.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RemoteReservation {
     /// The worker.
     pub worker: WorkerId,
@@ -46,8 +46,8 @@ pub struct RemoteReservation {
     pub context_tokens: u64,
     /// The same for the others, once they run.
     pub coming_tokens: u64,
-    /// What a further request would do to the targets of these.
-    pub harm: Harm,
+    /// The slack of those with a target for each token, the highest class first.
+    pub slack: Vec<Slack>,
 }
 
 /// A prefix of a request in flight.
@@ -142,15 +142,25 @@ struct RemoteRouter {
     boot: u64,
     n: u64,
     received_at: Micros,
-    has_harms: bool,
-    loads: Vec<(Slot, Reserved, Harm)>,
+    has_slack: bool,
+    loads: Vec<(Slot, Reserved)>,
+    /// Marks its entries in [`Sum::slack`].
+    mark: u64,
     queues: Vec<PoolQueue>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct RemoteRouters {
     routers: BTreeMap<RouterName, RemoteRouter>,
-    sums: Vec<(Reserved, Harm)>,
+    sums: Vec<Sum>,
+    frames: u64,
+}
+
+/// What all other routers have on one worker.
+#[derive(Clone, Debug, Default)]
+struct Sum {
+    load: Reserved,
+    slack: Vec<(u64, Slack)>,
 }
 
 impl Ledger {
@@ -163,7 +173,7 @@ impl Ledger {
         self.remote_routers
             .sums
             .get(slot.at())
-            .map(|sum| sum.0)
+            .map(|sum| sum.load)
             .unwrap_or_default()
     }
 
@@ -205,22 +215,25 @@ impl Ledger {
 
     /// Removes routers that stopped sending frames.
     pub(crate) fn expire(&mut self, now: Micros) {
-        let RemoteRouters { routers, sums } = &mut self.remote_routers;
+        let RemoteRouters { routers, sums, .. } = &mut self.remote_routers;
         routers.retain(|_, router| {
             let has_expired = now.since(router.received_at) > FRAME_TTL;
-            subtract(sums, if has_expired { &router.loads } else { &[] });
+            if has_expired {
+                subtract(sums, router);
+            }
             !has_expired
         });
     }
 }
 
 impl RemoteRouters {
-    pub(super) fn has_harms(&self) -> bool {
-        self.routers.values().any(|router| router.has_harms)
+    pub(super) fn has_slack(&self) -> bool {
+        self.routers.values().any(|router| router.has_slack)
     }
 
-    pub(super) fn harm(&self, slot: Slot) -> Harm {
-        self.sums.get(slot.at()).map(|sum| sum.1).unwrap_or_default()
+    pub(super) fn slack(&self, slot: Slot) -> impl Iterator<Item = &Slack> {
+        let all = self.sums.get(slot.at()).map_or(&[][..], |sum| &sum.slack);
+        all.iter().map(|(_, slack)| slack)
     }
 
     pub(super) fn apply(
@@ -232,10 +245,10 @@ impl RemoteRouters {
         match self.routers.get(&frame.router) {
             Some(known) if (frame.boot, frame.n) <= (known.boot, known.n) => return FrameOutcome::Ignored,
             None if self.routers.len() >= MAX_REMOTE_ROUTERS => return FrameOutcome::TooManyRouters,
-            Some(known) => subtract(&mut self.sums, &known.loads),
+            Some(known) => subtract(&mut self.sums, known),
             None => {}
         }
-        let mut loads: Vec<(Slot, Reserved, Harm)> = Vec::with_capacity(frame.workers.len().min(MAX_WORKERS_PER_FRAME));
+        let mut loads = Vec::with_capacity(frame.workers.len().min(MAX_WORKERS_PER_FRAME));
         for entry in frame.workers.iter().take(MAX_WORKERS_PER_FRAME) {
             let Some(slot) = slot_of(entry.worker) else { continue };
             let has_prefills = entry.prefill_work > 0;
@@ -260,25 +273,28 @@ impl RemoteRouters {
                 },
                 coming_tokens: entry.coming_tokens.min(TOKENS_MAX),
             };
-            loads.push((slot, load, Harm(entry.harm.0.map(|misses| misses.min(HARM_MAX)))));
+            loads.push((slot, load, &entry.slack));
         }
         // A frame has one entry for each worker. More could overflow the sums.
         loads.sort_by_key(|(slot, ..)| slot.at());
         loads.dedup_by_key(|(slot, ..)| slot.at());
-        for &(slot, load, harm) in &loads {
+        self.frames += 1;
+        for &(slot, load, slack) in &loads {
             if self.sums.len() <= slot.at() {
-                self.sums.resize(slot.at() + 1, Default::default());
+                self.sums.resize(slot.at() + 1, Sum::default());
             }
             let sum = &mut self.sums[slot.at()];
-            sum.0 += load;
-            sum.1 = sum.1.combine(&harm, u32::saturating_add);
+            sum.load += load;
+            let classes = slack.iter().take(CLASSES_MAX);
+            sum.slack.extend(classes.map(|slack| (self.frames, *slack)));
         }
         let remote = RemoteRouter {
             boot: frame.boot,
             n: frame.n,
             received_at: now,
-            has_harms: loads.iter().any(|(.., harm)| *harm != Harm::default()),
-            loads,
+            has_slack: loads.iter().any(|(.., slack)| !slack.is_empty()),
+            loads: loads.into_iter().map(|(slot, load, _)| (slot, load)).collect(),
+            mark: self.frames,
             queues: frame.queues.iter().take(MAX_FRAME_QUEUES).cloned().collect(),
         };
         self.routers.insert(frame.router.clone(), remote);
@@ -286,10 +302,10 @@ impl RemoteRouters {
     }
 }
 
-fn subtract(sums: &mut [(Reserved, Harm)], loads: &[(Slot, Reserved, Harm)]) {
-    for (slot, load, harm) in loads {
+fn subtract(sums: &mut [Sum], router: &RemoteRouter) {
+    for (slot, load) in &router.loads {
         let sum = &mut sums[slot.at()];
-        sum.0 -= *load;
-        sum.1 = sum.1.combine(harm, u32::saturating_sub);
+        sum.load -= *load;
+        sum.slack.retain(|(mark, _)| *mark != router.mark);
     }
 }

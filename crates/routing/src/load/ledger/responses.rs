@@ -5,14 +5,16 @@
 use super::{Ledger, ReservationId, Stage};
 use crate::ids::Slot;
 use crate::load::meter::Reading;
-use crate::model::slack::{Goal, Harm, Standing, Survival};
+use crate::model::slack::{Goal, Slack, Standing, Survival};
 use crate::model::speeds::{STEP_TOKENS, time_us};
 use crate::{Load, Micros, Speeds};
 
 /// A summary is made again after this time, and when the worker's requests have changed.
 const LIFETIME: Micros = Micros::from_ms(100);
-/// It is made of at most so many responses, evenly spread over their ages.
+/// It is made of at most so many responses of each class, evenly spread over their ages.
 const SAMPLES: usize = 32;
+/// It has so many of the highest classes at most. That bounds a frame.
+pub(super) const CLASSES_MAX: usize = 16;
 
 #[derive(Clone, Copy, Debug)]
 struct Response {
@@ -22,11 +24,11 @@ struct Response {
     seen: (Reading, f64),
 }
 
-/// The responses of one worker, the oldest first.
+/// The responses of one worker: the highest class first, and within a class the oldest.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Responses {
     all: Vec<Response>,
-    pub(super) harm: Harm,
+    slack: Vec<Slack>,
     /// When that ends, and the numbers of requests for which it holds.
     valid: (Micros, [u32; 2]),
 }
@@ -44,7 +46,8 @@ impl Ledger {
     pub(crate) fn follow(&mut self, id: ReservationId, goal: Goal) {
         let (slot, seen) = (self.entries[id].slot, Default::default());
         let responses = &mut self.workers[slot.at()].responses;
-        responses.all.push(Response { id, goal, seen });
+        let at = responses.all.partition_point(|other| other.goal.class >= goal.class);
+        responses.all.insert(at, Response { id, goal, seen });
         responses.valid = Default::default();
         self.followed += 1;
     }
@@ -53,14 +56,15 @@ impl Ledger {
         let responses = &mut self.workers[slot.at()].responses;
         if let Some(at) = responses.all.iter().position(|response| response.id == id) {
             responses.all.remove(at);
-            (responses.harm, responses.valid) = Default::default();
+            responses.slack.retain(|_| !responses.all.is_empty());
+            responses.valid = Default::default();
             self.followed -= 1;
         }
     }
 
     /// Whether a response of any router has a goal.
     pub(crate) fn has_goals(&self) -> bool {
-        self.followed > 0 || self.remote_routers.has_harms()
+        self.followed > 0 || self.remote_routers.has_slack()
     }
 
     /// A stream has had so many tokens.
@@ -73,18 +77,14 @@ impl Ledger {
         }
     }
 
-    /// The harm to this router's responses on a worker.
-    pub(crate) fn own_harm(&self, slot: Slot) -> Harm {
-        self.workers
-            .get(slot.at())
-            .map(|w| w.responses.harm)
-            .unwrap_or_default()
+    /// The slack of this router's responses on a worker.
+    pub(crate) fn own_slack(&self, slot: Slot) -> &[Slack] {
+        self.workers.get(slot.at()).map_or(&[], |w| &w.responses.slack)
     }
 
-    /// The harm to the responses of all routers.
-    pub(crate) fn harm(&self, slot: Slot) -> Harm {
-        self.own_harm(slot)
-            .combine(&self.remote_routers.harm(slot), u32::saturating_add)
+    /// The slack of the responses of all routers. A class can occur several times.
+    pub(crate) fn slack(&self, slot: Slot) -> impl Iterator<Item = &Slack> {
+        self.own_slack(slot).iter().chain(self.remote_routers.slack(slot))
     }
 
     /// The load of a worker, if its summary is out of date.
@@ -103,11 +103,38 @@ impl Ledger {
         (speeds, step_us): (&Speeds, f64),
         lengths: &Survival,
     ) {
-        let (done, all) = (load.head_done_work(speeds), &self.workers[slot.at()].responses.all);
+        let mut slack = std::mem::take(&mut self.workers[slot.at()].responses.slack);
+        let all = &self.workers[slot.at()].responses.all;
+        let classes = all.chunk_by(|one, other| one.goal.class == other.goal.class);
+        slack.clear();
+        slack.extend((classes.take(CLASSES_MAX)).map(|class| {
+            let mut slack = Slack {
+                class: class[0].goal.class,
+                token: tightest_in_reach(class, speeds),
+                ..Slack::default()
+            };
+            for (count, standing) in self.standings(now, (slot, load), class, speeds) {
+                slack.add(count, &standing, lengths, step_us);
+            }
+            slack
+        }));
+        let responses = &mut self.workers[slot.at()].responses;
+        (responses.slack, responses.valid) = (slack, (now.plus(LIFETIME), [load.own.waiting, load.others.waiting]));
+    }
+
+    /// How far samples of a worker's `responses` have come, each with the number of responses that it stands for.
+    fn standings(
+        &self,
+        now: Micros,
+        (slot, load): (Slot, &Load),
+        responses: &[Response],
+        speeds: &Speeds,
+    ) -> impl Iterator<Item = (f64, Standing)> {
+        let done = load.head_done_work(speeds);
         let pause_us = |work: u64| time_us(work, speeds.prefill_ns_per_token) as f64;
         let backlog_us = pause_us((load.own.prefill_work + load.others.prefill_work).saturating_sub(done));
-        let (reading, mut behind_us, mut harm) = (self.reading(now, slot).after(done), 0.0, Harm::default());
-        for alike in all.rchunks(all.len().div_ceil(SAMPLES)) {
+        let (reading, mut behind_us) = (self.reading(now, slot).after(done), 0.0);
+        responses.rchunks(responses.len().div_ceil(SAMPLES)).map(move |alike| {
             let Response { id, goal, seen } = alike[alike.len() / 2];
             let found = &self.entries[id];
             let (tokens, spent_us) = if found.stage == Stage::Decode {
@@ -122,14 +149,14 @@ impl Ledger {
                 behind_us += own_us;
                 (1.0, behind_us - own_us)
             };
-            harm.add(
-                alike.len() as f64,
-                &Standing { goal, tokens, spent_us },
-                lengths,
-                step_us,
-            );
-        }
-        let responses = &mut self.workers[slot.at()].responses;
-        (responses.harm, responses.valid) = (harm, (now.plus(LIFETIME), [load.own.waiting, load.others.waiting]));
+            (alike.len() as f64, Standing { goal, tokens, spent_us })
+        })
     }
+}
+
+/// The tightest target of these responses that a worker would meet for a response that runs alone.
+fn tightest_in_reach(responses: &[Response], speeds: &Speeds) -> Option<Micros> {
+    let alone_us = f64::from(speeds.step_us) + speeds.batch_us(1.0, 0.0);
+    let targets = responses.iter().map(|response| response.goal.token);
+    targets.filter(|token| token.0 as f64 > alone_us).min()
 }

@@ -32,7 +32,7 @@ fn frame(name: &str, boot: u64, n: u64, loads: &[(u32, u32, u64)]) -> RouterFram
             sent_work: 0,
             context_tokens: 0,
             coming_tokens: 0,
-            harm: crate::Harm::default(),
+            slack: Vec::new(),
         });
     RouterFrame {
         queues: Vec::new(),

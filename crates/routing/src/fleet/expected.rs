@@ -1,0 +1,125 @@
+//! Keeps room for the responses that a pool expects: those of each class and target that have lately run there (ADR 26).
+//!
+//! Without that, lower classes would fill every step between two responses of a higher class. The room is proportional to the use.
+//! It lasts for a multiple of the time that such responses have run, on as many workers as they have run on.
+
+use crate::ids::Slot;
+use crate::{Micros, Slack};
+
+/// Each second in which responses run keeps their room for so many seconds, up to the limit.
+const KEPT_PER_USE: u64 = 10;
+const KEPT_MAX: Micros = Micros::from_ms(60_000);
+/// Time between two samples.
+const SAMPLE_INTERVAL: Micros = Micros::from_ms(100);
+/// A sample stands for this time at most. Nothing is known about a longer gap.
+const SAMPLE_MAX: Micros = Micros::from_ms(250);
+/// The number of workers is a mean over about this time of use.
+const AVERAGING_US: f64 = 5e6;
+/// Maximum number of pairs of a class and a target. The highest classes come first.
+const KINDS_MAX: usize = 32;
+
+/// Responses of one class and target.
+#[derive(Debug)]
+struct Kind {
+    class: i32,
+    token: Micros,
+    until: Micros,
+    /// Mean number of workers on which they run, while they run at all.
+    width: f64,
+    /// The workers that keep room. They have run on the first ones most recently.
+    workers: Vec<Slot>,
+}
+
+/// The expected responses of one pool.
+#[derive(Debug, Default)]
+pub(super) struct Expected {
+    kinds: Vec<Kind>,
+    sampled: Micros,
+}
+
+impl Expected {
+    pub(super) fn is_due(&self, now: Micros) -> bool {
+        now.since(self.sampled) >= SAMPLE_INTERVAL
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.kinds.is_empty()
+    }
+
+    /// Takes a sample of the responses that run on the pool's workers.
+    pub(super) fn sample<'a>(&mut self, now: Micros, running: impl Iterator<Item = (Slot, &'a Slack)>) {
+        let span = now.since(self.sampled).min(SAMPLE_MAX);
+        self.sampled = now;
+        self.kinds.retain(|kind| now < kind.until);
+        let with_target = running.filter_map(|(slot, slack)| Some((slack.class, slack.token?, slot.0)));
+        let mut running: Vec<_> = with_target.collect();
+        running.sort_unstable_by_key(|&(class, token, slot)| (std::cmp::Reverse(class), token, slot));
+        running.dedup();
+        for alike in running.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1)).take(KINDS_MAX) {
+            let (class, token, _) = alike[0];
+            let known = self.kinds.iter().position(|k| (k.class, k.token) == (class, token));
+            let at = known.unwrap_or_else(|| {
+                self.kinds.push(Kind {
+                    class,
+                    token,
+                    until: now,
+                    width: 1.0,
+                    workers: Vec::new(),
+                });
+                self.kinds.len() - 1
+            });
+            self.kinds[at].on_use(now, span, alike.iter().map(|(.., slot)| Slot(*slot)).collect());
+        }
+        self.kinds.sort_by_key(|k| std::cmp::Reverse((k.class, k.until)));
+        self.kinds.truncate(KINDS_MAX);
+    }
+
+    /// Each worker that keeps room, with the class and the target.
+    pub(super) fn rooms(&self) -> impl Iterator<Item = (Slot, (i32, Micros))> {
+        (self.kinds.iter()).flat_map(|kind| kind.workers.iter().map(|slot| (*slot, (kind.class, kind.token))))
+    }
+}
+
+impl Kind {
+    /// They have run on these sorted `workers` for a `span`.
+    fn on_use(&mut self, now: Micros, span: Micros, mut workers: Vec<Slot>) {
+        self.until = self.until.plus(Micros(KEPT_PER_USE * span.0)).min(now.plus(KEPT_MAX));
+        self.width += (workers.len() as f64 - self.width) * span.0 as f64 / AVERAGING_US;
+        let has_left = |slot: &Slot| workers.binary_search_by_key(&slot.0, |slot| slot.0).is_err();
+        self.workers.retain(has_left);
+        workers.append(&mut self.workers);
+        workers.truncate(self.width.round() as usize);
+        self.workers = workers;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The workers that keep room `later_s` after responses have run on `workers` for `used_ms`.
+    fn kept(workers: u32, used_ms: u64, later_s: u64) -> usize {
+        let slack = Slack {
+            token: Some(Micros::from_ms(25)),
+            ..Slack::default()
+        };
+        let mut expected = Expected::default();
+        for ms in (100..=used_ms).step_by(100) {
+            // They move to other workers all the time.
+            let slots = (0..workers).map(|at| (Slot(ms as u32 + at), &slack));
+            expected.sample(Micros::from_ms(ms), slots);
+        }
+        expected.sample(Micros::from_ms(used_ms + 1_000 * later_s), [].into_iter());
+        expected.rooms().count()
+    }
+
+    #[test]
+    fn room_is_proportional_to_the_use() {
+        assert_eq!([kept(1, 100, 0), kept(1, 100, 2)], [1, 0]);
+        assert_eq!([kept(1, 1_000, 8), kept(1, 1_000, 10)], [1, 0]);
+        assert_eq!(
+            [kept(1, 300_000, 59), kept(5, 300_000, 59), kept(5, 300_000, 61)],
+            [1, 5, 0]
+        );
+    }
+}

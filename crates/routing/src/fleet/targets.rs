@@ -1,0 +1,82 @@
+//! Keeps the slack of each worker's responses, and its room for expected ones, up to date. Pools don't affect each other.
+
+use super::{Fleet, Pool, WorkerState};
+use crate::Micros;
+use crate::ids::Slot;
+use crate::load::ledger::Ledger;
+use crate::model::stakes::Stakes;
+
+impl WorkerState {
+    /// What is at stake for a request of this class.
+    pub(crate) fn stakes(&self, class: i32, slot: Slot, ledger: &Ledger) -> Stakes {
+        Stakes::of(class, ledger.slack(slot), &self.expected)
+    }
+}
+
+impl Fleet {
+    /// Brings the slack of a pool up to date.
+    pub(crate) fn sum_up_responses(&mut self, now: Micros, pool: &str, ledger: &mut Ledger) {
+        if let Some(pool) = self.pools.get_mut(pool) {
+            pool.sum_up(now, &mut self.slots, ledger);
+        }
+    }
+
+    /// The same for all pools.
+    pub(crate) fn sum_up_all_responses(&mut self, now: Micros, ledger: &mut Ledger) {
+        for pool in self.pools.values_mut() {
+            pool.sum_up(now, &mut self.slots, ledger);
+        }
+    }
+
+    /// Follows the use of a worker's pool also while no decision is made.
+    pub(super) fn sample_use(&mut self, now: Micros, slot: Slot, ledger: &mut Ledger) {
+        let state = self.slots[slot.at()].as_ref().filter(|_| ledger.has_goals());
+        let pool = state.and_then(|state| self.pools.get_mut(&state.facts.pool));
+        if let Some(pool) = pool.filter(|pool| pool.expected.is_due(now)) {
+            pool.sum_up(now, &mut self.slots, ledger);
+        }
+    }
+
+    /// Whether responses of this class or a higher one have a target for each token on one of these workers.
+    pub(crate) fn has_targets(&self, slots: &[Slot], class: i32, ledger: &Ledger) -> bool {
+        let is_running = |slot: &Slot| ledger.slack(*slot).any(|slack| slack.class >= class);
+        ledger.has_goals() && slots.iter().any(is_running)
+    }
+
+    /// Whether a pool keeps room for expected responses.
+    pub(crate) fn expects_responses(&self, pool: &str) -> bool {
+        self.pools.get(pool).is_some_and(|pool| !pool.expected.is_empty())
+    }
+}
+
+impl Pool {
+    fn sum_up(&mut self, now: Micros, workers: &mut [Option<WorkerState>], ledger: &mut Ledger) {
+        if !ledger.has_goals() && self.expected.is_empty() {
+            return;
+        }
+        for &slot in &self.slots {
+            if let Some(load) = ledger.load_to_sum_up(now, slot)
+                && let Some(state) = &workers[slot.at()]
+            {
+                let step_us = state.batch(&state.speeds, &load, 0.0).later_step_us;
+                ledger.sum_up(now, slot, &load, (&state.speeds, step_us), &self.model.survival);
+            }
+        }
+        if self.expected.is_due(now) {
+            self.expect(now, workers, ledger);
+        }
+    }
+
+    fn expect(&mut self, now: Micros, workers: &mut [Option<WorkerState>], ledger: &Ledger) {
+        let slack_of = |slot: &Slot| std::iter::repeat(*slot).zip(ledger.slack(*slot));
+        self.expected.sample(now, self.slots.iter().flat_map(slack_of));
+        for slot in &self.slots {
+            workers[slot.at()].iter_mut().for_each(|state| state.expected.clear());
+        }
+        for (slot, room) in self.expected.rooms() {
+            workers[slot.at()]
+                .iter_mut()
+                .for_each(|state| state.expected.push(room));
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The targets that a request of one class has to respect on one worker (ADR 26). Those of lower classes aren't among them.
+
+use super::slack::{Harm, Slack};
+use crate::{Load, Micros, Speeds};
+
+/// Lower classes may fill this share of the time between an empty step and a target for each token. The rest is for pauses, and for
+/// further responses of the higher class.
+const LOWER_SHARE: f64 = 0.5;
+/// To delay a late response by this much counts as one more miss. Without it, a worker whose responses are all late would get every
+/// further request.
+const DELAY_PER_MISS_US: f64 = 10e6;
+
+/// What is at stake for a request on a worker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Stakes {
+    /// The harm to responses of its own class, and to those of higher ones.
+    pub(crate) own_class: Harm,
+    pub(crate) higher: Harm,
+    has_higher: bool,
+    /// Late responses of all these classes, and those of higher classes that could catch up.
+    pub(crate) late: u32,
+    higher_late: u32,
+    /// The tightest target of higher classes that run on the worker, or are expected there.
+    pace: Option<Micros>,
+}
+
+/// The misses that it counts as to delay so many `late` responses. Both have the unit of [`Harm`].
+pub(crate) fn of_delay(late: u32, delay_us: f64) -> u32 {
+    (f64::from(late) * delay_us / DELAY_PER_MISS_US) as u32
+}
+
+impl Stakes {
+    /// `expected` has the classes and targets for which the worker keeps room.
+    pub(crate) fn of<'a>(class: i32, running: impl Iterator<Item = &'a Slack>, expected: &[(i32, Micros)]) -> Self {
+        let higher = expected.iter().filter(|(theirs, _)| *theirs > class);
+        let mut stakes = Self {
+            pace: higher.map(|(_, token)| *token).min(),
+            ..Self::default()
+        };
+        for slack in running.filter(|slack| slack.class >= class) {
+            stakes.late = stakes.late.saturating_add(slack.late);
+            if slack.class == class {
+                stakes.own_class = stakes.own_class.combine(&slack.harm, u32::saturating_add);
+                continue;
+            }
+            stakes.has_higher = true;
+            stakes.higher = stakes.higher.combine(&slack.harm, u32::saturating_add);
+            if let Some(token) = slack.token {
+                stakes.higher_late = stakes.higher_late.saturating_add(slack.late);
+                stakes.pace = Some(stakes.pace.map_or(token, |pace| pace.min(token)));
+            }
+        }
+        stakes
+    }
+
+    /// No more is at stake than on either of two workers, as far as pauses are concerned.
+    pub(crate) fn least(self, other: &Self) -> Self {
+        Self {
+            own_class: self.own_class.combine(&other.own_class, u32::min),
+            higher: self.higher.combine(&other.higher, u32::min),
+            has_higher: self.has_higher && other.has_higher,
+            higher_late: self.higher_late.min(other.higher_late),
+            ..Self::default()
+        }
+    }
+
+    /// Whether a pause would put a response of a higher class at risk, or delay a late one.
+    pub(crate) fn pauses_higher_class(&self, pause_us: u64) -> bool {
+        self.has_higher && (self.higher.of_pause(pause_us) > 0 || of_delay(self.higher_late, pause_us as f64) > 0)
+    }
+
+    /// Whether one more response with so many tokens of `context` would take the room that higher classes need in each step.
+    pub(crate) fn crowds_higher_class(&self, load: &Load, speeds: &Speeds, context: u32) -> bool {
+        self.pace.filter(|_| load.in_flight() > 0).is_some_and(|pace| {
+            let [own, others] = [load.own, load.others].map(|all| all.context_tokens + all.coming_tokens);
+            let (sequences, context) = (f64::from(load.in_flight()) + 1.0, own + others + u64::from(context));
+            let room_us = pace.0.saturating_sub(speeds.step_us.into());
+            room_us > 0 && speeds.batch_us(sequences, context as f64) > LOWER_SHARE * room_us as f64
+        })
+    }
+}

@@ -1,0 +1,83 @@
+//! The requests that a look has passed over. Each reserves one worker, against its own class and lower ones.
+
+use std::collections::BTreeMap;
+
+use cairn_index::WorkerId;
+
+use super::fit::{Ask, Obstacle};
+use super::view::Worker;
+
+/// The requests of one class that reserve one worker. The size doesn't depend on their number.
+#[derive(Clone, Copy, Debug, Default)]
+struct Reservers {
+    class: i32,
+    requests: u32,
+    work: u64,
+    /// Whether one waits for something that every request takes, such as a slot.
+    needs_next_place: bool,
+    /// The least prefill work of those that wait for slack, and the fewest new tokens of those that wait for memory.
+    work_for_slack: Option<u64>,
+    tokens_for_memory: Option<u32>,
+    is_bulky_for_memory: bool,
+}
+
+/// The reservations by worker.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Ahead(BTreeMap<WorkerId, Vec<Reservers>>);
+
+impl Ahead {
+    pub(crate) const NONE: &Self = &Self(BTreeMap::new());
+
+    /// A request waits for a worker because of an `obstacle`.
+    pub(super) fn reserve(&mut self, worker: WorkerId, ask: &Ask, obstacle: Obstacle) {
+        let (all, class, size) = (self.0.entry(worker).or_default(), ask.rank.class, ask.size);
+        let at = all.iter().position(|own| own.class == class).unwrap_or_else(|| {
+            all.push(Reservers {
+                class,
+                ..Reservers::default()
+            });
+            all.len() - 1
+        });
+        let own = &mut all[at];
+        own.requests += 1;
+        // The engine computes other prompts first while an adapter has no slot.
+        own.work += u64::from(obstacle != Obstacle::AdapterSlot) * size.work;
+        match obstacle {
+            Obstacle::Slots | Obstacle::Prefills | Obstacle::Steps => own.needs_next_place = true,
+            Obstacle::Responses => own.work_for_slack = Some(size.work.min(own.work_for_slack.unwrap_or(u64::MAX))),
+            Obstacle::Memory => {
+                own.tokens_for_memory = Some(size.new_tokens.min(own.tokens_for_memory.unwrap_or(u32::MAX)));
+                own.is_bulky_for_memory |= size.is_bulky;
+            }
+            Obstacle::AdapterSlot | Obstacle::Reserved | Obstacle::WorkingSet => {}
+        }
+    }
+
+    fn against(&self, worker: WorkerId, class: i32) -> impl Iterator<Item = &Reservers> {
+        let all = self.0.get(&worker).into_iter().flatten();
+        all.filter(move |first| first.class >= class)
+    }
+
+    /// Whether a request would delay one that reserves the worker. A much smaller prompt needs little of what that waits for.
+    pub(super) fn is_delayed_by(&self, ask: &Ask, worker: &Worker) -> bool {
+        let size = ask.size;
+        self.against(worker.id, ask.rank.class).any(|first| {
+            let takes_their_memory = |tokens: u32| worker.is_much_memory(size) || size.new_tokens > tokens / 2;
+            first.needs_next_place
+                || first.work_for_slack.is_some_and(|work| size.work > work / 2)
+                || first.tokens_for_memory.is_some_and(takes_their_memory)
+        })
+    }
+
+    /// The workers for whose memory a bulky prompt waits, with the highest such class.
+    pub(super) fn for_memory(&self) -> impl Iterator<Item = (WorkerId, i32)> {
+        let class = |first: &Reservers| first.is_bulky_for_memory.then_some(first.class);
+        (self.0.iter()).filter_map(move |(id, all)| Some((*id, all.iter().filter_map(class).max()?)))
+    }
+
+    /// The number of requests that reserve a worker against a class, and their prefill work.
+    pub(crate) fn work_for(&self, worker: WorkerId, class: i32) -> (u32, u64) {
+        let all = self.against(worker, class);
+        all.fold((0, 0), |(count, sum), first| (count + first.requests, sum + first.work))
+    }
+}
