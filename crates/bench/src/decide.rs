@@ -1,5 +1,5 @@
 //! `cairn bench decide`: time of one routing decision, from token ids to the reservation, while the view changes. Then the
-//! time of a dispatch from a long queue.
+//! time of a dispatch from a long queue, without and with latency targets.
 
 mod dispatch;
 mod feed;
@@ -56,23 +56,30 @@ pub fn run(args: &DecideBenchArgs) -> anyhow::Result<()> {
             progress.add(1);
         }
     }
-    let dispatch = (!interrupt.is_requested())
-        .then(|| dispatch::measure(WORKERS[3], QUEUED, args.decisions as usize))
-        .transpose()?;
+    let dispatch = |has_targets| {
+        let measure = || dispatch::measure(WORKERS[3], QUEUED, args.decisions as usize, has_targets);
+        (!interrupt.is_requested()).then(measure).transpose()
+    };
+    let (dispatch, with_targets) = (dispatch(false)?, dispatch(true)?);
     progress.clear();
     if args.json {
-        crate::version::print_json(&json!({ "rows": rows, "dispatch": dispatch }))?;
+        crate::version::print_json(
+            &json!({ "rows": rows, "dispatch": dispatch, "dispatch_with_targets": with_targets }),
+        )?;
     } else {
         crate::version::print()?;
         rows.iter().for_each(print);
-        if let Some(row) = dispatch {
-            output::line(format!(
-                "{QUEUED:>7} queued, {:>5} workers: a dispatch takes {:.1} us and {:.2} choices, a decision without the queue {:.1} us",
-                row.workers, row.dispatch_us, row.choices, row.decision_us
-            ));
-        }
+        dispatch.iter().chain(&with_targets).for_each(print_dispatch);
     }
     interrupt.check()
+}
+
+fn print_dispatch(row: &dispatch::Dispatch) {
+    let targets = if row.has_targets { ", with targets" } else { "" };
+    output::line(format!(
+        "{QUEUED:>7} queued, {:>5} workers{targets}: a dispatch takes {:.1} us and {:.2} choices, a decision without the queue {:.1} us",
+        row.workers, row.dispatch_us, row.choices, row.decision_us
+    ));
 }
 
 fn print(row: &Row) {

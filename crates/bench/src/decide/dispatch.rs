@@ -1,9 +1,10 @@
 //! Times the dispatch of waiting requests, and decisions without a queue on the same fleet.
 //!
-//! Time is virtual. Each worker computes one prompt after the other, and a new request arrives for each one that is sent.
+//! Time is virtual. Each worker computes one prompt after the other, and a new request arrives for each one that is sent. With
+//! targets, each response runs for some seconds after its first token, so that long prompts wait for slack.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::time::Duration;
 
 use anyhow::bail;
@@ -23,6 +24,10 @@ use super::workload::{self, POOL, PROMPTS, chain_root};
 const KNOWN_TOKENS: usize = 4_000;
 const NEW_TOKENS_MAX: usize = 8_000;
 const TENANTS: usize = 16;
+/// With targets: those of each request, and the real time for each of its tokens.
+const TARGETS: [Micros; 2] = [Micros::from_ms(10_000), Micros::from_ms(50)];
+const TOKEN: Micros = Micros::from_ms(40);
+const OUTPUT_TOKENS: u32 = 100;
 
 /// Mean CPU times for each request that is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -31,6 +36,8 @@ pub struct Dispatch {
     pub workers: u32,
     /// Requests that wait all the time.
     pub queued: usize,
+    /// Whether they have latency targets.
+    pub has_targets: bool,
     /// Block keys, overlap, choice and reservation, without a queue.
     pub decision_us: f64,
     /// All looks at the queue, overlaps and choices, also those that send nothing, and the reservation.
@@ -51,6 +58,9 @@ struct Fleet {
     busy_until: BTreeMap<WorkerId, Micros>,
     ends: BinaryHeap<Reverse<(Micros, u64)>>,
     tickets: BTreeMap<u64, Ticket>,
+    has_targets: bool,
+    /// The responses that run, with their ends.
+    running: VecDeque<(Micros, Ticket)>,
 }
 
 /// The CPU time that this thread has used.
@@ -58,12 +68,12 @@ fn cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
-fn facts(chain: &Chain) -> RequestFacts<'_> {
+fn facts(chain: &Chain, has_targets: bool) -> RequestFacts<'_> {
     RequestFacts {
         pool: POOL,
         prompt_tokens: chain.keys.len() as u32 * 16,
         block_tokens: 16,
-        expected_output: 1,
+        expected_output: if has_targets { OUTPUT_TOKENS } else { 1 },
         keys: &chain.keys,
         streamed: true,
         ..RequestFacts::default()
@@ -71,7 +81,7 @@ fn facts(chain: &Chain) -> RequestFacts<'_> {
 }
 
 impl Fleet {
-    fn new(workers: u32) -> anyhow::Result<Self> {
+    fn new(workers: u32, has_targets: bool) -> anyhow::Result<Self> {
         let prompts: Vec<_> = (0..PROMPTS as u32).map(|n| workload::prompt(n, KNOWN_TOKENS)).collect();
         let (state, ..) = workload::index(workers, &prompts)?;
         Ok(Self {
@@ -85,6 +95,8 @@ impl Fleet {
             busy_until: BTreeMap::new(),
             ends: BinaryHeap::new(),
             tickets: BTreeMap::new(),
+            has_targets,
+            running: VecDeque::new(),
         })
     }
 
@@ -92,7 +104,7 @@ impl Fleet {
         let query = Query {
             pool: POOL,
             keys: &chain.keys,
-            prompt_tokens: facts(chain).prompt_tokens,
+            prompt_tokens: facts(chain, self.has_targets).prompt_tokens,
             block_size: BlockSize::DEFAULT,
             chunks: &[],
         };
@@ -109,14 +121,19 @@ impl Fleet {
         );
         let claim = Claim {
             tenant: (self.arrived / PROMPTS % TENANTS) as u64,
+            target: self.has_targets.then_some(TARGETS[0]),
+            token_target: self.has_targets.then_some(TARGETS[1]),
             ..Claim::default()
         };
         let start = cpu_time();
         let chain = Chain::new(chain_root(), BlockSize::DEFAULT, &tokens, &[]);
         self.look_up(&chain);
-        let action =
-            self.routing
-                .handle_request(self.now, &facts(&chain), &self.overlaps, RequestEvent::Arrived(claim));
+        let action = self.routing.handle_request(
+            self.now,
+            &facts(&chain, self.has_targets),
+            &self.overlaps,
+            RequestEvent::Arrived(claim),
+        );
         self.follow(action, chain)?;
         Ok(cpu_time().saturating_sub(start))
     }
@@ -148,9 +165,15 @@ impl Fleet {
             if let Some(mut ticket) = self.tickets.remove(&ordinal) {
                 self.routing
                     .handle_response(self.now, &mut ticket, ResponseEvent::FirstToken);
-                self.routing
-                    .handle_end(self.now, ticket, Ending::Done { cached_tokens: None }.into());
+                let later_tokens = u64::from(self.has_targets) * u64::from(OUTPUT_TOKENS - 1);
+                (self.running).push_back((self.now.plus(Micros(later_tokens * TOKEN.0)), ticket));
             }
+        }
+        while self.running.front().is_some_and(|(end, _)| *end <= self.now)
+            && let Some((_, ticket)) = self.running.pop_front()
+        {
+            let ended = Ending::Done { cached_tokens: None }.into();
+            self.routing.handle_end(self.now, ticket, ended);
         }
     }
 
@@ -169,9 +192,12 @@ impl Fleet {
                     bail!("the queue named a request that doesn't wait");
                 };
                 self.look_up(&chain);
-                let action =
-                    self.routing
-                        .handle_request(self.now, &facts(&chain), &self.overlaps, RequestEvent::Turn(&next));
+                let action = self.routing.handle_request(
+                    self.now,
+                    &facts(&chain, self.has_targets),
+                    &self.overlaps,
+                    RequestEvent::Turn(&next),
+                );
                 sent += usize::from(self.follow(action, chain)?);
                 choices += 1;
             }
@@ -182,8 +208,8 @@ impl Fleet {
 }
 
 /// Measures `requests` decisions and as many dispatches.
-pub fn measure(workers: u32, queued: usize, requests: usize) -> anyhow::Result<Dispatch> {
-    let (mut direct, mut fleet) = (Fleet::new(workers)?, Fleet::new(workers)?);
+pub fn measure(workers: u32, queued: usize, requests: usize, has_targets: bool) -> anyhow::Result<Dispatch> {
+    let (mut direct, mut fleet) = (Fleet::new(workers, has_targets)?, Fleet::new(workers, has_targets)?);
     direct.routing.configure(Setting::Queue(None))?;
     let mut decisions = Duration::ZERO;
     for n in 0..workers as usize + requests {
@@ -194,12 +220,13 @@ pub fn measure(workers: u32, queued: usize, requests: usize) -> anyhow::Result<D
             decisions += direct.arrive()?;
         }
     }
-    // At first, all workers become free at about the same time.
-    fleet.dispatch(queued, 2 * workers as usize)?;
+    // At first, all workers become free at about the same time, and few responses run.
+    fleet.dispatch(queued, if has_targets { 12 } else { 2 } * workers as usize)?;
     let (dispatch_us, choices) = fleet.dispatch(queued, requests)?;
     Ok(Dispatch {
         workers,
         queued,
+        has_targets,
         decision_us: decisions.as_secs_f64() * 1e6 / requests as f64,
         dispatch_us,
         choices,
@@ -212,7 +239,9 @@ mod tests {
 
     #[test]
     fn long_queue_needs_few_choices_for_each_request() {
-        let dispatch = measure(1_000, 2_000, 500).unwrap();
-        assert!((1.0..2.0).contains(&dispatch.choices), "{dispatch:?}");
+        for (workers, has_targets) in [(1_000, false), (256, true)] {
+            let dispatch = measure(workers, 2_000, 500, has_targets).unwrap();
+            assert!((1.0..2.0).contains(&dispatch.choices), "{dispatch:?}");
+        }
     }
 }
