@@ -21,7 +21,7 @@ from urllib.request import Request, urlopen
 import pyte
 import pytest
 from axe_playwright_python.sync_playwright import Axe
-from client import post
+from client import get, post
 from cluster import LOG, chat, engine
 from made_up import fleet, history, queue
 from playwright.sync_api import Browser, Locator, Page, Route, expect, sync_playwright
@@ -192,10 +192,11 @@ def test_share_within_targets_is_the_first_figure(browser: Browser, start, tmp_p
     watched.check()
 
 
-def test_decisions_show_targets_and_outcomes(browser: Browser, start, tmp_path: Path, engines: list[Role]) -> None:
-    queue = "queue = { trust_headers = true, classes = { voice = 10, batch = -10 } }"
+def test_decisions_show_targets_and_outcomes(browser: Browser, start, tmp_path: Path) -> None:
+    own = start(engine(tmp_path, "engine"))
+    queue = "queue = { trust_headers = true, wait_for_engine_ms = 60000, classes = { voice = 10, batch = -10 } }"
     (tmp_path / "router.toml").write_text(f'listen = "127.0.0.1:0"\n{queue}')
-    url = start(Role("router", "--config", tmp_path / "router.toml", "--engine", engines[1].ready["http"])).ready["http"]
+    url = start(Role("router", "--config", tmp_path / "router.toml", "--engine", own.ready["http"])).ready["http"]
     body = {"prompt": "a", "max_tokens": 2}
     watched = Watched(browser, url)
     assert post(f"{url}/v1/completions", body, {"x-request-id": "plain"}).status == 200
@@ -205,22 +206,24 @@ def test_decisions_show_targets_and_outcomes(browser: Browser, start, tmp_path: 
 
     voice = {"x-cairn-class": "voice", "x-llm-d-slo-ttft-ms": "600000", "x-llm-d-slo-tpot-ms": "60000"}
     assert post(f"{url}/v1/completions", body, voice | {"x-request-id": "met"}).status == 200
-    # A busy engine can't meet the target of a class that is shed.
-    endless = json.dumps({"prompt": "a", "max_tokens": 30_000, "ignore_eos": True, "stream": True}).encode()
-    with urlopen(Request(f"{url}/v1/completions", endless, voice | {"content-type": "application/json", "x-request-id": "endless"}), timeout=HANG_SECONDS):
-        batch = {"x-request-id": "shed", "x-cairn-class": "batch", "x-llm-d-slo-ttft-ms": "1"}
-        assert post(f"{url}/v1/completions", body | {"prompt": [7] * 10_000}, batch).status == 429
-        expect(row(page, "met")).to_contain_text(re.compile(r"voice \(10\)\s*10 min\s*60.0 s\s*In time"))
-        expect(row(page, "shed")).to_contain_text(re.compile(r"429 deadline.*batch \(-10\).*Unserved"))
-        page.screenshot(path=tmp_path / "list.png")
-        watched.check()
+    expect(row(page, "met")).to_contain_text(re.compile(r"voice \(10\)\s*10 min\s*60.0 s\s*In time"))
+    endless = json.dumps(body | {"max_tokens": 30_000, "ignore_eos": True, "stream": True}).encode()
+    headers = voice | {"content-type": "application/json", "x-request-id": "endless"}
+    with urlopen(Request(f"{url}/v1/completions", endless, headers), timeout=HANG_SECONDS):
         row(page, "endless").click()
         expect(page.locator(".facts")).to_contain_text(re.compile(r"TTFT 10 min, TPOT 60.0 s\s*Outcome\s*Running"))
     # The open decision follows its request, whose client has now left.
     expect(page.locator(".facts")).to_contain_text("Not judged")
-    page.screenshot(path=tmp_path / "decision.png")
     watched.check()
+
+    # A class that is shed doesn't wait for an engine.
+    own.process.kill()
+    wait_until("the router has no engine", lambda: get(f"{url}/readyz").status != 200)
+    batch = {"x-request-id": "shed", "x-cairn-class": "batch", "x-llm-d-slo-ttft-ms": "1"}
+    assert post(f"{url}/v1/completions", body, batch).status == 429
     page.keyboard.press("Escape")
+    expect(row(page, "shed")).to_contain_text(re.compile(r"429 deadline.*batch \(-10\).*Unserved"))
+    watched.check()
     row(page, "shed").click()
     expect(page.locator(".facts")).to_contain_text(re.compile(r"Unserved\s*Ended with\s*429 deadline"))
     watched.check()

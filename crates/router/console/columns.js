@@ -54,7 +54,7 @@ const plainDecisionColumns = [
   cells("cost_ms", "Cost", "Estimated time to first token, with the delay for other requests", "92px", duration),
 ];
 
-const target = (key, label, hint) => ({ key, label, hint, width: "96px", number: true, value: (row) => row.targets?.[key], cell: (row) => duration(row.targets?.[key]) });
+const target = (key, label, hint) => ({ key, label, hint, width: "108px", number: true, value: (row) => row.targets?.[key], cell: (row) => duration(row.targets?.[key]) });
 
 const targetColumns = [
   { key: "class", label: "Class", width: "96px", value: (row) => row.targets?.class, cell: (row) => (row.targets ? classOf(row.targets) : NONE) },
@@ -62,7 +62,7 @@ const targetColumns = [
   target("tpot_ms", "TPOT target", "Target for each later token"),
   { key: "outcome", label: "Outcome", width: "128px", value: (row) => row.targets && outcomeOf(row.targets), cell: (row) => (row.targets ? html`<${Badge} table=${OUTCOMES} name=${outcomeOf(row.targets)} />` : NONE) },
 ];
-const NARROWER = { request_id: "150px", pool: "106px", chosen: "180px", reason: "140px" };
+const NARROWER = { request_id: "140px", pool: "106px", chosen: "176px", reason: "130px" };
 const allDecisionColumns = [...plainDecisionColumns.map((column) => ({ ...column, width: NARROWER[column.key] ?? column.width })), ...targetColumns];
 
 /** `rows`: decisions, and requests that never got a worker. Targets have columns only if a row has any. */

@@ -161,11 +161,13 @@ async fn client_that_leaves_has_an_outcome_once_its_token_is_late() {
 #[tokio::test]
 async fn refused_request_is_listed_without_a_decision() {
     let engine = Engine::start("m").await;
-    let router = trusting(&engine, |_| {}).await;
-    engine.set(Mode::Hold { after: 1 });
-    let _busy = open(router.addr, post("/v1/completions", STREAMED)).await;
-    let long = json!({"model": "m", "prompt": vec![7; 1_000], "stream": true}).to_string();
-    let request = post("/v1/completions", long)
+    let router = trusting(&engine, |config| config.queue.wait_for_engine_ms = 60_000).await;
+    engine.kill();
+    eventually("no engine", async || {
+        send(router.addr, get("/ready")).await.status != 200
+    })
+    .await;
+    let request = post("/v1/completions", STREAMED)
         .with("x-request-id", "shed")
         .with(TTFT, "1");
     let response = send(router.addr, request.with("x-llm-d-inference-objective", "batch")).await;
