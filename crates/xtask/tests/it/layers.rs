@@ -203,10 +203,15 @@ const IO_LIBRARIES: [&str; 12] = [
 ];
 
 /// Runs `cargo` and returns its standard output.
-pub fn cargo(args: &[&str]) -> String {
+fn cargo(args: &[&str]) -> String {
     let output = Command::new(env!("CARGO")).args(args).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
+}
+
+/// The crates of the workspace, as cargo describes them.
+pub fn metadata() -> Value {
+    serde_json::from_str(&cargo(&["metadata", "--no-deps", "--format-version", "1"])).unwrap()
 }
 
 /// Whether this is chrono without the features that read a clock.
@@ -219,7 +224,7 @@ fn only_parses_dates(dependency: &Value) -> bool {
 
 /// The dependencies of each crate, without dev-dependencies.
 fn crates() -> BTreeMap<String, Vec<String>> {
-    let metadata: Value = serde_json::from_str(&cargo(&["metadata", "--no-deps", "--format-version", "1"])).unwrap();
+    let metadata = metadata();
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let packages = metadata["packages"].as_array().unwrap().iter();
     packages
@@ -259,9 +264,24 @@ fn crates_depend_only_on_lower_layers() {
 /// A model or a mock that shared code with the simulated engines would agree with them even where both are wrong.
 #[test]
 fn learned_model_and_mocks_are_independent_of_the_fleet() {
+    let (crates, metadata) = (crates(), metadata());
     for name in ["cairn-routing", "cairn-testkit"] {
-        let tree = cargo(&["tree", "--locked", "--all-features", "--prefix", "none", "-p", name]);
-        assert!(!tree.contains("cairn-fleet "), "{name} must not depend on cairn-fleet");
+        let mut packages = metadata["packages"].as_array().unwrap().iter();
+        let own = &packages.find(|package| package["name"] == name).unwrap()["dependencies"];
+        // They include those of its tests.
+        let own = own.as_array().unwrap().iter();
+        let mut open: Vec<&str> = own.map(|dependency| dependency["name"].as_str().unwrap()).collect();
+        let mut reached = BTreeSet::new();
+        while let Some(next) = open.pop() {
+            if reached.insert(next) {
+                open.extend(crates.get(next).into_iter().flatten().map(String::as_str));
+            }
+        }
+        assert!(reached.contains("cairn-blocks"), "{reached:?}");
+        assert!(
+            !reached.contains("cairn-fleet"),
+            "{name} must not depend on cairn-fleet"
+        );
     }
 }
 

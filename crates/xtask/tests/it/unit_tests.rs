@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::layers::cargo;
+use crate::layers::metadata;
 
 /// The binary has about 180 lines: two for each subcommand, their help, and the allocator.
 const BINARY_LINES_MAX: usize = 250;
 
 /// The targets of all crates in the workspace.
 fn targets() -> Vec<Value> {
-    let metadata: Value = serde_json::from_str(&cargo(&["metadata", "--no-deps", "--format-version", "1"])).unwrap();
+    let metadata = metadata();
     let packages = metadata["packages"].as_array().unwrap().iter();
     packages
         .flat_map(|package| package["targets"].as_array().unwrap().clone())
