@@ -1,8 +1,20 @@
 //! Routing core: chooses a worker for each request.
 //!
 //! The crate does no I/O: callers pass the time as [`Micros`], and random numbers come from a seed. Each router owns
-//! one [`Routing`] and keeps it informed about workers, their load and other routers. For each request it calls
-//! [`Routing::decide`], [`Routing::reserve`], [`Routing::first_token`] and [`Routing::finish`].
+//! one [`Routing`]. It takes events and returns actions (ADR 29).
+//!
+//! | The caller has | It calls | It gets |
+//! |---|---|---|
+//! | a [`Setting`] | [`Routing::configure`] | |
+//! | a [`WorkerEvent`] | [`Routing::handle_worker`] | |
+//! | another router's frame | [`Routing::handle_frame`] | |
+//! | a [`RequestEvent`] | [`Routing::handle_request`] | an [`Action`]; a request that goes has a [`Ticket`] |
+//! | a waiting request whose client has left | [`Routing::withdraw`] | |
+//! | a [`ResponseEvent`] of a ticket | [`Routing::handle_response`] | a [`Verdict`] |
+//! | the end of an attempt | [`Routing::handle_end`] | |
+//! | reached [`Routing::poll_timeout`] | [`Routing::poll`], until it gets `None` | a [`Task`] |
+//! | a turn to send to the other routers | [`Routing::frame`] | its own frame |
+//! | a question | [`Routing::status`], [`Routing::explain`], [`Routing::demand`], [`Routing::drain_progress`] | the answer |
 //!
 //! | Folder | Job |
 //! |---|---|
@@ -13,6 +25,7 @@
 //! | `queue` | requests that wait in the router |
 //! | `scaling` | the number of workers that meets latency targets |
 //! | `health` | failures, and whose fault they are |
+//! | `aborts` | whether a trainer has aborted all requests |
 //! | `fleet`, `routing` | the state of workers and pools, and the calls that connect these parts |
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
@@ -50,7 +63,7 @@ pub use health::circuit_breaker::{BreakerState, CircuitBreaker};
 pub use health::outcome::{Cause, End, Ending, Failure, Observed};
 pub use health::progress::{Counters, Inquiry, Probed};
 pub use health::quarantine::{Death, Fingerprint, MAX_FRAME_DEATHS};
-pub use health::retry_budget::{RETRY_FLOOR, RETRY_PERCENT, RetryBudget};
+pub use health::retry_budget::{RETRY_FLOOR, RETRY_PERCENT};
 pub use health::suspicion::{Examination, Liveness};
 pub use health::transfer_health::TransferHealth;
 pub use health::watch::{Condition, Reach, Verdict, WATCH_INTERVAL};
@@ -66,12 +79,13 @@ pub use queue::claim::{Claim, Exit, QueueId, Refusal, WaitReason};
 pub use queue::limits::{Occupancy, QueueLimits};
 pub use queue::{DISPATCH_INTERVAL, fit::Fit, fit::Obstacle, look::Waiting};
 pub use routing::{
-    Action, Admission, CONFIRMATION_TTL, Decision, Ended, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, RequestEvent,
-    ResponseEvent, Routing, RoutingConfig, Sent, Setting, Status, Task, Ticket, WorkerEvent,
+    Action, CONFIRMATION_TTL, Decision, Ended, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, RequestEvent, ResponseEvent,
+    Routing, RoutingConfig, Sent, Setting, Status, Task, Ticket, WorkerEvent,
 };
 pub use scaling::demand::{Demand, IN_USE_FOR};
 pub use scaling::share::{InvalidShare, TargetShare};
 pub use scaling::sizing::{Sizing, Targets};
 pub use time::Micros;
 
+use health::retry_budget::RetryBudget;
 use ids::Slot;

@@ -13,8 +13,8 @@ use crate::policy::Policies;
 use crate::queue::Queues;
 use crate::scaling::{arrivals::Arrivals, sizer::Sizer};
 use crate::{
-    Accuracy, BreakerState, Demand, FrameOutcome, Load, LoadReport, Micros, PolicyConfig, PolicyError, PredictionError,
-    QueueLimits, RetryBudget, ReusedPrefix, RouterFrame, RouterName, Speeds, ViewState, WorkerFacts,
+    Demand, FrameOutcome, Load, LoadReport, Micros, PolicyConfig, PolicyError, PredictionError, QueueLimits,
+    RetryBudget, RouterFrame, RouterName, Speeds, WorkerFacts,
 };
 
 mod admission;
@@ -30,7 +30,7 @@ mod turns;
 mod watch;
 mod workers;
 
-pub use admission::Admission;
+use admission::Admission;
 pub use decision::Decision;
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
 pub use request_lifecycle::CONFIRMATION_TTL;
@@ -56,7 +56,7 @@ pub struct RoutingConfig {
     pub identity_seed: u64,
 }
 
-/// Connects the parts of one router process. The caller provides the lock.
+/// Takes the events of one router process, and returns its actions. The caller provides the lock.
 #[derive(Debug)]
 pub struct Routing {
     config: RoutingConfig,
@@ -100,14 +100,14 @@ impl Routing {
     }
 
     /// Adds a worker or replaces its facts. Its load stays as it is.
-    pub fn set_worker(&mut self, now: Micros, facts: WorkerFacts) {
+    fn set_worker(&mut self, now: Micros, facts: WorkerFacts) {
         self.fleet.set(now, facts, &mut self.ledger);
     }
 
-    /// Changes a worker's facts in place; returns `false` if the worker is unknown.
-    pub fn update_worker(&mut self, worker: WorkerId, change: impl FnOnce(&mut WorkerFacts)) -> bool {
+    /// Changes a worker's facts in place.
+    fn update_worker(&mut self, worker: WorkerId, change: impl FnOnce(&mut WorkerFacts)) {
         let Some(state) = self.fleet.by_id_mut(worker) else {
-            return false;
+            return;
         };
         let (id, pool) = (state.facts.worker, state.facts.pool.clone());
         change(&mut state.facts);
@@ -117,11 +117,10 @@ impl Routing {
         state.facts.pool = pool;
         state.on_facts();
         self.fleet.update_slots(worker, &mut self.ledger);
-        true
     }
 
     /// Removes a worker. Its requests in flight still have to be finished.
-    pub fn remove_worker(&mut self, now: Micros, worker: WorkerId) {
+    fn remove_worker(&mut self, now: Micros, worker: WorkerId) {
         if let Some(slot) = self.fleet.remove(now, worker) {
             self.caches.forget(slot);
             self.health.transfers.remove(worker);
@@ -130,7 +129,7 @@ impl Routing {
 
     /// Drops everything that was assumed about a worker's cache, because the engine restarted, was reset or went to
     /// sleep.
-    pub fn forget_cache(&mut self, worker: WorkerId) {
+    fn forget_cache(&mut self, worker: WorkerId) {
         if let Some(slot) = self.fleet.slot(worker) {
             self.caches.forget(slot);
             if let Some(state) = self.fleet.get_mut(slot) {
@@ -141,26 +140,8 @@ impl Routing {
     }
 
     /// The facts of a worker.
-    #[must_use]
-    pub fn worker(&self, worker: WorkerId) -> Option<&WorkerFacts> {
+    fn worker(&self, worker: WorkerId) -> Option<&WorkerFacts> {
         self.fleet.by_id(worker).map(|w| &w.facts)
-    }
-
-    /// The facts of all workers.
-    pub fn workers(&self) -> impl Iterator<Item = &WorkerFacts> {
-        self.fleet.workers().map(|(_, w)| &w.facts)
-    }
-
-    /// Whether a pool has a worker that is healthy, awake and not draining.
-    #[must_use]
-    pub fn has_usable_worker(&self, pool: &str) -> bool {
-        self.fleet.states(self.fleet.pool(pool)).any(|state| state.is_usable())
-    }
-
-    /// How much its conversations would lose without a worker: their own tokens, with a half-life of 40 seconds.
-    #[must_use]
-    pub fn cache_in_use(&self, now: Micros, worker: WorkerId) -> u64 {
-        self.fleet.by_id(worker).map_or(0, |w| w.recent_tokens.work(now))
     }
 
     /// The demand on a pool. It contains the requests of all routers.
@@ -182,8 +163,7 @@ impl Routing {
     }
 
     /// The load of a worker, separated by source.
-    #[must_use]
-    pub fn load(&self, now: Micros, worker: WorkerId) -> Load {
+    fn load(&self, now: Micros, worker: WorkerId) -> Load {
         self.fleet
             .slot(worker)
             .map(|slot| self.ledger.load(now, slot))
@@ -191,69 +171,12 @@ impl Routing {
     }
 
     /// The learned speeds of a worker.
-    #[must_use]
-    pub fn speeds(&self, worker: WorkerId) -> Option<Speeds> {
+    fn speeds(&self, worker: WorkerId) -> Option<Speeds> {
         self.fleet.by_id(worker).map(|w| w.speeds)
     }
 
-    /// A worker's sequence slots, as named or learned; `None` if they are unknown.
-    #[must_use]
-    pub fn slots(&self, worker: WorkerId) -> Option<u32> {
-        self.fleet.by_id(worker).map(|w| w.slots).filter(|slots| *slots > 0)
-    }
-
-    /// Number of measured times from which the speeds of a pool were learned.
-    #[must_use]
-    pub fn observations(&self, pool: &str) -> u32 {
-        self.fleet.model(pool).map_or(0, |model| model.observations)
-    }
-
-    /// How well the model of a pool has predicted this router's latest responses.
-    #[must_use]
-    pub fn accuracy(&self, pool: &str) -> Accuracy {
-        self.fleet.model(pool).map_or_else(Accuracy::default, |model| Accuracy {
-            first_token: model.first_token_errors.errors(),
-            output_token: model.output_token_errors.errors(),
-        })
-    }
-
-    /// Predicted against actual cached tokens of a worker.
-    #[must_use]
-    pub fn prediction_error(&self, worker: WorkerId) -> Option<PredictionError> {
-        self.fleet.by_id(worker).map(|w| w.prediction_error)
-    }
-
-    /// The state of a worker's circuit breaker.
-    #[must_use]
-    pub fn breaker(&self, now: Micros, worker: WorkerId) -> Option<BreakerState> {
-        self.fleet.by_id(worker).map(|w| w.circuit_breaker.state(now))
-    }
-
-    /// The prefixes that saved the most prompt tokens on this router's requests, at most `limit`.
-    #[must_use]
-    pub fn most_reused_prefixes(&self, limit: usize) -> Vec<ReusedPrefix> {
-        self.caches.hot_prefixes.most_reused(limit)
-    }
-
-    /// Number of reservations that haven't been released.
-    #[must_use]
-    pub fn reservations(&self) -> usize {
-        self.ledger.live()
-    }
-
-    /// How often a reservation was released again.
-    #[must_use]
-    pub fn released_twice(&self) -> u64 {
-        self.ledger.released_twice
-    }
-
-    /// Sets whether the view of the index is up to date.
-    pub fn set_view(&mut self, view: ViewState) {
-        self.caches.view = view;
-    }
-
     /// Sets the policy of a pool; `None` for the default policy.
-    pub fn set_pool_policy(&mut self, pool: &str, policy: Option<PolicyConfig>) -> Result<(), PolicyError> {
+    fn set_pool_policy(&mut self, pool: &str, policy: Option<PolicyConfig>) -> Result<(), PolicyError> {
         policy.as_ref().map(PolicyConfig::build).transpose()?;
         self.policies
             .by_pool
@@ -262,7 +185,7 @@ impl Routing {
     }
 
     /// Applies a load report of an engine.
-    pub fn on_load_report(&mut self, now: Micros, worker: WorkerId, report: &LoadReport) {
+    fn on_load_report(&mut self, now: Micros, worker: WorkerId, report: &LoadReport) {
         if let Some(slot) = self.fleet.slot(worker) {
             self.catch_up(now);
             self.ledger.on_report(now, slot, report);
@@ -271,7 +194,7 @@ impl Routing {
     }
 
     /// Applies the load and the prefixes that another router sent.
-    pub fn on_router_frame(&mut self, now: Micros, frame: &RouterFrame) -> FrameOutcome {
+    pub fn handle_frame(&mut self, now: Micros, frame: &RouterFrame) -> FrameOutcome {
         self.catch_up(now);
         frames::apply(self, now, frame)
     }

@@ -198,7 +198,7 @@ impl Chooser {
         let reason = match (retry, failure) {
             (Retry::FromBudget, _) | (Retry::Free, Failure::Overloaded { .. } | Failure::Stalled) => failure.as_str(),
             (Retry::NoBudget, _) => "no_budget",
-            (Retry::Free | Retry::Later | Retry::LimitReached | Retry::NoWorker | Retry::Quarantined, _) => return,
+            (Retry::Free | Retry::Later | Retry::LimitReached | Retry::NoWorker, _) => return,
         };
         self.metrics.retries.get_or_create(&Reason { reason }).inc();
     }

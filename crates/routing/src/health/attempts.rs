@@ -26,8 +26,6 @@ pub enum Retry {
     LimitReached,
     /// No: no worker is left for it.
     NoWorker,
-    /// No: engines have died with it.
-    Quarantined,
     /// That depends on whether the engines that it failed on are alive, which is being checked.
     Later,
 }

@@ -79,7 +79,7 @@ impl WorkerState {
 }
 
 impl Health {
-    /// `blamed` is as for [`crate::Routing::finish`].
+    /// `blamed` is as in [`crate::Ended`].
     pub(crate) fn judge(&mut self, fleet: &mut Fleet, ticket: &Ticket, outcome: &Outcome, blamed: Option<WorkerId>) {
         let (now, ending) = (outcome.at, outcome.ending);
         let (worker, other) = match (ticket.plan(), blamed) {

@@ -16,7 +16,7 @@ const BUCKET: Micros = Micros::from_ms(1_000);
 
 /// Counts requests and retries of the last minute.
 #[derive(Clone, Debug)]
-pub struct RetryBudget {
+pub(crate) struct RetryBudget {
     requests: [u32; BUCKETS],
     retries: [u32; BUCKETS],
     /// Index of the newest bucket, counted from time 0.
@@ -46,7 +46,7 @@ impl RetryBudget {
     }
 
     /// Counts a request's first attempt.
-    pub fn on_request(&mut self, now: Micros) {
+    pub(crate) fn on_request(&mut self, now: Micros) {
         let at = self.advance(now);
         self.requests[at] = self.requests[at].saturating_add(1);
     }

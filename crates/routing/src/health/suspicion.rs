@@ -20,9 +20,9 @@ const OVERLOAD_KNOWN_FOR: Micros = Micros::from_ms(60_000);
 /// A request of the router's own to a worker on which a request has failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Examination {
-    /// Find out, without the engine's scheduler, whether it is alive. The answer goes to [`crate::Routing::on_checked`].
+    /// Find out, without the engine's scheduler, whether it is alive. The answer is [`crate::WorkerEvent::Checked`].
     Check,
-    /// Let it generate one token, in the API of the failed request. The answer goes to [`crate::Routing::on_tested`].
+    /// Let it generate one token, in the API of the failed request. The answer is [`crate::WorkerEvent::Tested`].
     Test,
 }
 

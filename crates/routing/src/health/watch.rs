@@ -5,7 +5,7 @@ use cairn_index::WorkerId;
 use super::{blame::Health, quarantine::Kind};
 use crate::{Inquiry, Micros, Plan, Ticket, fleet::Fleet};
 
-/// How often the caller asks [`crate::Routing::watch`] about each open request, and [`crate::Routing::inquiries`] about the workers.
+/// Time between two [`crate::ResponseEvent::Watch`] of each open request, and between two [`crate::Task::Inquire`].
 pub const WATCH_INTERVAL: Micros = Micros::from_ms(500);
 
 /// What the health checks say about an engine.
@@ -26,9 +26,9 @@ type Reaches<'a> = &'a dyn Fn(WorkerId) -> Reach;
 pub enum Verdict {
     /// Keep waiting.
     Wait,
-    /// The request waits behind a stall of this worker. Send it to another one if that is possible, else keep waiting.
+    /// The request waits behind a stall of this worker, and has a better one. End the attempt as stalled, and retry it.
     Move(WorkerId),
-    /// This worker won't answer.
+    /// This worker won't answer. End the attempt as stalled.
     GiveUp(WorkerId),
 }
 

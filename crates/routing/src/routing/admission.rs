@@ -1,7 +1,4 @@
 //! Connects the choice of a worker with the queue. A request's worker is chosen again whenever it has its turn.
-//!
-//! The caller gives each new request to [`Routing::offer`]. After every change, and every [`crate::DISPATCH_INTERVAL`] while
-//! requests wait, it calls [`Routing::next_waiting`] and [`Routing::examine`] until the first returns `None`.
 
 use std::collections::BTreeMap;
 
@@ -13,15 +10,15 @@ use crate::queue::ahead::Ahead;
 use crate::queue::entry::{Entry, Hold};
 use crate::queue::view::View;
 use crate::{
-    ChoiceError, Claim, Fit, Micros, Phase, PolicyConfig, QueueId, QueueLimits, Refusal, RequestFacts, ReuseByWorker,
-    Turn, WaitReason, Waiting,
+    ChoiceError, Claim, Fit, Micros, Phase, PolicyConfig, QueueId, Refusal, RequestFacts, ReuseByWorker, Turn,
+    WaitReason, Waiting,
 };
 
 /// What happens with a request now.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
-pub enum Admission {
-    /// It goes to these workers. The caller calls [`Routing::reserve`] next.
+pub(super) enum Admission {
+    /// It goes to these workers. They aren't reserved yet.
     Send(Decision),
     /// It waits.
     Wait(QueueId, WaitReason),
@@ -30,25 +27,8 @@ pub enum Admission {
 }
 
 impl Routing {
-    /// Turns the queue on or off. Without it, the waiting requests all go, in their order.
-    pub fn set_queue(&mut self, limits: Option<QueueLimits>) {
-        self.queues.limits = limits;
-    }
-
-    /// Sizes a pool for other targets than those of [`Routing::set_queue`].
-    pub fn set_pool_targets(&mut self, pool: &str, targets: crate::Targets) {
-        self.queues.targets.insert(pool.to_owned(), targets);
-    }
-
-    /// Number of requests that wait, in all pools.
-    #[must_use]
-    pub fn waiting(&self) -> usize {
-        self.queues.lines().map(|(_, line)| line.backlog.all() as usize).sum()
-    }
-
     /// Why a request waits now; `None` if it has left.
-    #[must_use]
-    pub fn wait_reason(&self, pool: &str, id: QueueId) -> Option<WaitReason> {
+    pub(super) fn wait_reason(&self, pool: &str, id: QueueId) -> Option<WaitReason> {
         match self.queues.line(pool)?.get(id)?.hold != Hold::None && self.fleet.limit(pool).is_some() {
             true => Some(WaitReason::WorkingSet),
             false => Some(WaitReason::Busy),
@@ -56,7 +36,7 @@ impl Routing {
     }
 
     /// Decides about a new request, or about its retry.
-    pub fn offer(
+    pub(super) fn offer(
         &mut self,
         now: Micros,
         request: &RequestFacts<'_>,
@@ -88,7 +68,7 @@ impl Routing {
     }
 
     /// The waiting request to examine next; `None` if all have to wait further.
-    pub fn next_waiting(&mut self, now: Micros) -> Option<Waiting> {
+    pub(super) fn next_waiting(&mut self, now: Micros) -> Option<Waiting> {
         self.catch_up(now);
         self.ledger.expire(now);
         for (pool, _) in self.queues.lines() {
@@ -103,7 +83,7 @@ impl Routing {
     }
 
     /// Decides about the request that [`Routing::next_waiting`] has just named.
-    pub fn examine(
+    pub(super) fn examine(
         &mut self,
         now: Micros,
         waiting: &Waiting,

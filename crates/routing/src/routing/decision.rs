@@ -130,7 +130,7 @@ impl Decision {
 
 impl Routing {
     /// Chooses a worker.
-    pub fn decide(
+    pub(super) fn decide(
         &mut self,
         now: Micros,
         request: &RequestFacts<'_>,
@@ -265,15 +265,8 @@ impl Routing {
         )
     }
 
-    /// A decision with all its inputs, for logs and for [`DecisionRecord::verify`].
-    #[must_use]
-    pub fn record(&self, now: Micros, decision: &Decision, request: &RequestFacts<'_>) -> DecisionRecord {
-        self.record_of(now, decision, request, decision.candidates())
-    }
-
-    /// Like [`Routing::record`], but only with some of the candidates. It explains the decision, and can't repeat it.
-    #[must_use]
-    pub fn record_of(
+    /// The record of a decision with these candidates.
+    pub(super) fn record_of(
         &self,
         now: Micros,
         decision: &Decision,
@@ -308,8 +301,7 @@ impl Routing {
     }
 
     /// What `policy`, whose options must be valid, would have chosen from the candidates of a decision.
-    #[must_use]
-    pub fn shadow(
+    pub(super) fn shadow(
         &self,
         now: Micros,
         decision: &Decision,

@@ -30,7 +30,7 @@ const APPROXIMATE_TTL: Micros = Micros::from_ms(600_000);
 impl Routing {
     /// Reserves load for a decision. Returns `None` if there are too many reservations or the worker was
     /// removed.
-    pub fn reserve(&mut self, now: Micros, choice: &Decision, request: &RequestFacts<'_>) -> Option<Ticket> {
+    pub(super) fn reserve(&mut self, now: Micros, choice: &Decision, request: &RequestFacts<'_>) -> Option<Ticket> {
         let slot = self.fleet.slot(choice.prefill_worker())?;
         let (terms, inputs) = (&choice.terms, &choice.candidate(choice.prefill_worker())?.inputs);
         let output = choice.rated.output_tokens / 2;
@@ -172,7 +172,7 @@ impl Routing {
     }
 
     /// Call when the prefill worker of a split request has responded; its KV can now be transferred.
-    pub fn prefill_done(&mut self, now: Micros, ticket: &mut Ticket) {
+    pub(super) fn prefill_done(&mut self, now: Micros, ticket: &mut Ticket) {
         if ticket.decode.is_none() || ticket.prefill_done.is_some() {
             return;
         }
@@ -214,7 +214,7 @@ impl Routing {
     }
 
     /// Call at the first token of a stream.
-    pub fn first_token(&mut self, now: Micros, ticket: &mut Ticket) {
+    pub(super) fn first_token(&mut self, now: Micros, ticket: &mut Ticket) {
         if ticket.first_token.is_some() {
             return;
         }
@@ -249,7 +249,7 @@ impl Routing {
     }
 
     /// Call every [`crate::WATCH_INTERVAL`] with the number of a stream's events that had output.
-    pub fn on_events(&mut self, now: Micros, ticket: &Ticket, events: u32) {
+    pub(super) fn on_events(&mut self, now: Micros, ticket: &Ticket, events: u32) {
         if events > 0
             && ticket.is_streamed
             && self.ledger.has_goals()
@@ -264,7 +264,7 @@ impl Routing {
 
     /// Call when the first token must exist although it wasn't seen. The request then no longer counts as a waiting prefill. A
     /// request that one worker serves without a stream needs no such call.
-    pub fn assume_first_token(&mut self, now: Micros, ticket: &mut Ticket) {
+    pub(super) fn assume_first_token(&mut self, now: Micros, ticket: &mut Ticket) {
         self.catch_up(now);
         if self.ledger.is_waiting(ticket.prefill) {
             self.ledger.assume_first_token(now, ticket.prefill);
@@ -380,7 +380,7 @@ impl Routing {
     }
 
     /// Call before [`Routing::finish`] if the KV transfer between the two workers of a split request failed.
-    pub fn transfer_failed(&mut self, now: Micros, ticket: &Ticket) {
+    pub(super) fn transfer_failed(&mut self, now: Micros, ticket: &Ticket) {
         if let (Plan::Split { prefill, decode }, false) = (ticket.plan, ticket.fetches) {
             self.health.transfers.observe(now, prefill, decode, false);
         }
@@ -388,7 +388,7 @@ impl Routing {
 
     /// Releases a request. `blamed` is the worker that the ending comes from. With `None`, that is the worker that sends the
     /// response, or either worker of a split whose prefill wasn't seen to end.
-    pub fn finish(&mut self, now: Micros, mut ticket: Ticket, ending: Ending, blamed: Option<WorkerId>) {
+    pub(super) fn finish(&mut self, now: Micros, mut ticket: Ticket, ending: Ending, blamed: Option<WorkerId>) {
         let (prefill_worker, decode_worker) = ticket.plan.workers();
         self.catch_up(now);
         let slot = self.ledger.slot_of(ticket.prefill);

@@ -110,19 +110,11 @@ impl Routing {
             if let Some(rest) = self.quarantined(now, request.fingerprint) {
                 return Action::Refuse(Refusal::Quarantined(rest));
             }
-            let mut budget = if uses_budget {
-                self.budget.clone()
-            } else {
-                crate::RetryBudget::default()
-            };
             let excluded = attempts.excluded_of(request);
-            match self.retry(now, &request.without(&excluded), failed, attempts, &mut budget) {
+            match self.retry(now, &request.without(&excluded), failed, attempts, uses_budget) {
                 Retry::Later => return Action::Later(now.plus(CHECK_POLL)),
                 retry if retry.is_granted() => (granted, attempts.failed) = (Some(retry), None),
                 retry => return Action::GiveUp(retry),
-            }
-            if uses_budget {
-                self.budget = budget;
             }
         }
         // A retry after a stall has excluded further workers.

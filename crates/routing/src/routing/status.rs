@@ -128,7 +128,8 @@ impl Status<'_> {
     /// Number of requests that wait, in all pools.
     #[must_use]
     pub fn waiting(self) -> usize {
-        self.routing.waiting()
+        let lines = self.routing.queues.lines();
+        lines.map(|(_, line)| line.backlog.all() as usize).sum()
     }
 
     /// Why a request waits now; `None` if it has left.

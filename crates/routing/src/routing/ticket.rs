@@ -13,9 +13,9 @@ use crate::{Ending, Fingerprint, Micros, Plan, Speeds, Times, Turn};
 /// A response that isn't streamed takes at most this time on an engine that has closed its port.
 const UNSEEN_RESPONSE_MAX: Micros = Micros::from_ms(900_000);
 
-/// A reserved request. It isn't `Clone`, so that it is given back to [`crate::Routing::finish`] exactly once (INV-13).
+/// A reserved request. It isn't `Clone`, so that it is given back to [`crate::Routing::handle_end`] exactly once (INV-13).
 #[derive(Debug)]
-#[must_use = "the request counts as load until its ticket is given back to `finish`"]
+#[must_use = "the request counts as load until its ticket is given back to `handle_end`"]
 pub struct Ticket {
     pub(super) plan: Plan,
     pub(super) prefill: ReservationId,
@@ -73,19 +73,8 @@ pub(crate) struct Awaited {
 }
 
 impl Ticket {
-    /// Records the length of the response, from the engine's usage report.
-    pub fn set_output(&mut self, tokens: u32) {
-        self.output_tokens = Some(tokens);
-    }
-
-    /// Records how many events with output its stream has had.
-    pub fn set_events(&mut self, events: u32) {
-        self.events = events;
-    }
-
     /// The real times of a response that ends `now`.
-    #[must_use]
-    pub fn times(&self, now: Micros) -> Times {
+    pub(super) fn times(&self, now: Micros) -> Times {
         let later = self.output_tokens.map_or(0, |tokens| tokens.saturating_sub(1));
         Times {
             first_token: self.first_token.map(|first| first.since(self.sent)),

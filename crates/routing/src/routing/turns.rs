@@ -96,7 +96,7 @@ impl Routing {
 
     /// Reserves a worker for a copy of a request with one output token, if the request stays on a draining worker. The conversation
     /// then moves there with its next turn.
-    pub fn reserve_copy(
+    pub(super) fn reserve_copy(
         &mut self,
         now: Micros,
         decision: &Decision,

@@ -5,38 +5,24 @@ use cairn_index::WorkerId;
 use super::{Routing, Ticket};
 use crate::{
     Attempts, BreakerState, Condition, Counters, Ending, Examination, Failure, Fingerprint, Inquiry, Liveness, Micros,
-    Probed, Reach, RequestFacts, Retry, RetryBudget, TimeLimits, Verdict,
+    Probed, Reach, RequestFacts, Retry, RetryBudget, Verdict,
 };
 
 impl Routing {
-    /// Sets the time limits.
-    pub fn set_time_limits(&mut self, limits: TimeLimits) {
-        self.health.limits = limits;
-    }
-
     /// For how much longer a request is refused because engines died with it; `None` if it isn't.
-    #[must_use]
-    pub fn quarantined(&self, now: Micros, request: Fingerprint) -> Option<Micros> {
+    pub(super) fn quarantined(&self, now: Micros, request: Fingerprint) -> Option<Micros> {
         let until = self.health.quarantine.refused_since(request)?;
         let until = until.plus(self.health.limits.quarantine);
         (now < until).then(|| until.since(now))
     }
 
-    /// Whether a request has lately failed, or was on an engine that died.
-    #[must_use]
-    pub fn suspects_request(&self, request: Fingerprint) -> bool {
-        self.health.quarantine.knows(request)
-    }
-
     /// Whether [`Routing::examinations`] will have more.
-    #[must_use]
-    pub fn has_suspects(&self) -> bool {
+    pub(super) fn has_suspects(&self) -> bool {
         !self.health.suspects.is_empty()
     }
 
-    /// The requests of its own that the router should send now. Call it after each failure, and regularly while there are
-    /// suspects.
-    pub fn examinations(&mut self, now: Micros) -> Vec<(WorkerId, Examination)> {
+    /// The requests of its own that the router should send now.
+    pub(super) fn examinations(&mut self, now: Micros) -> Vec<(WorkerId, Examination)> {
         let mut due = Vec::new();
         self.health.suspects.retain(|worker| {
             self.fleet.by_id_mut(*worker).is_some_and(|state| {
@@ -48,7 +34,7 @@ impl Routing {
     }
 
     /// Call at the end of a check.
-    pub fn on_checked(&mut self, now: Micros, worker: WorkerId, liveness: Liveness) {
+    pub(super) fn on_checked(&mut self, now: Micros, worker: WorkerId, liveness: Liveness) {
         if let Some(state) = self.fleet.by_id_mut(worker) {
             if liveness == Liveness::Alive {
                 self.health.quarantine.on_alive(state.suspicion.checked(), worker);
@@ -67,7 +53,7 @@ impl Routing {
     }
 
     /// Call at the end of a test. One that got no answer in time is [`Ending::Cancelled`].
-    pub fn on_tested(&mut self, now: Micros, worker: WorkerId, ending: Ending) {
+    pub(super) fn on_tested(&mut self, now: Micros, worker: WorkerId, ending: Ending) {
         let may_eject = self.fleet.may_eject(now, worker);
         if let Some(state) = self.fleet.by_id_mut(worker) {
             state.on_tested(now, ending, may_eject);
@@ -78,7 +64,7 @@ impl Routing {
     }
 
     /// Call when a worker shows progress that no request of this router shows, such as a KV event.
-    pub fn on_progress(&mut self, now: Micros, worker: WorkerId) {
+    pub(super) fn on_progress(&mut self, now: Micros, worker: WorkerId) {
         self.on_progress_since(now, worker, now);
     }
 
@@ -90,7 +76,7 @@ impl Routing {
     }
 
     /// Applies a worker's counters, which were read `age` ago.
-    pub fn on_counters(&mut self, now: Micros, worker: WorkerId, counters: Counters, age: Micros) {
+    pub(super) fn on_counters(&mut self, now: Micros, worker: WorkerId, counters: Counters, age: Micros) {
         let state = self.fleet.by_id_mut(worker);
         if let Some(since) = state.and_then(|state| state.progress.on_counters(now.since(age), counters)) {
             self.on_progress_since(now, worker, since);
@@ -98,14 +84,14 @@ impl Routing {
     }
 
     /// Applies a worker's number of adapter slots, and the adapters that run in them.
-    pub fn on_adapter_slots(&mut self, worker: WorkerId, slots: u32, running: &[String]) {
+    pub(super) fn on_adapter_slots(&mut self, worker: WorkerId, slots: u32, running: &[String]) {
         if let Some(state) = self.fleet.by_id_mut(worker) {
             state.adapter_slots.on_report(slots, running);
         }
     }
 
     /// Call at the end of a probe.
-    pub fn on_probed(&mut self, now: Micros, worker: WorkerId, probed: Probed) {
+    pub(super) fn on_probed(&mut self, now: Micros, worker: WorkerId, probed: Probed) {
         if let Some(state) = self.fleet.by_id_mut(worker) {
             state.progress.on_probe_ended(now, probed);
         }
@@ -114,24 +100,8 @@ impl Routing {
         }
     }
 
-    /// Whether the worker that a request waits for shows no progress at the moment, so that the request may still have to move.
-    #[must_use]
-    pub fn is_silent(&self, now: Micros, ticket: &Ticket) -> bool {
-        let state = self.fleet.by_id(ticket.awaited.worker);
-        state.is_some_and(|state| !state.facts.asleep && !state.progress.is_recent(now))
-    }
-
-    /// Whether a worker has certainly made progress after a time.
-    #[must_use]
-    pub fn has_progressed_since(&self, worker: WorkerId, time: Micros) -> bool {
-        self.fleet
-            .by_id(worker)
-            .is_some_and(|state| state.progress.has_progressed_since(time))
-    }
-
     /// What the outcomes of requests say about a worker.
-    #[must_use]
-    pub fn condition(&self, now: Micros, worker: WorkerId) -> Condition {
+    pub(super) fn condition(&self, now: Micros, worker: WorkerId) -> Condition {
         let Some(state) = self.fleet.by_id(worker) else {
             return Condition::default();
         };
@@ -171,13 +141,13 @@ impl Routing {
         }
     }
 
-    /// What the caller should find out about silent workers. It reports the end of each probe to [`Routing::on_probed`].
-    pub fn inquiries(&mut self, now: Micros) -> Vec<(WorkerId, Inquiry)> {
+    /// What the caller should find out about silent workers.
+    pub(super) fn inquiries(&mut self, now: Micros) -> Vec<(WorkerId, Inquiry)> {
         self.health.inquiries(now, &mut self.fleet)
     }
 
     /// Judges an open request. `has_output`: it has had output since the last call.
-    pub fn watch(
+    pub(super) fn watch(
         &mut self,
         now: Micros,
         ticket: &mut Ticket,
@@ -195,7 +165,13 @@ impl Routing {
     }
 
     /// Whether a request has a better worker than the one that [`Verdict::Move`] names.
-    pub fn may_move(&mut self, now: Micros, request: &RequestFacts<'_>, from: WorkerId, attempts: &Attempts) -> bool {
+    pub(super) fn may_move(
+        &mut self,
+        now: Micros,
+        request: &RequestFacts<'_>,
+        from: WorkerId,
+        attempts: &Attempts,
+    ) -> bool {
         let excluded = &self.fleet.no_better_than(now, request, from);
         let spare = self.spare(
             now,
@@ -208,18 +184,15 @@ impl Routing {
     }
 
     /// Decides whether a request gets another attempt after it has failed at `worker`, and [`Routing::finish`] was called.
-    /// `request` excludes the workers of its earlier attempts. After [`Retry::Later`], call again in a moment.
-    pub fn retry(
+    /// `request` excludes the workers of its earlier attempts.
+    pub(super) fn retry(
         &mut self,
         now: Micros,
         request: &RequestFacts<'_>,
         (worker, failure): (WorkerId, Failure),
         attempts: &mut Attempts,
-        budget: &mut RetryBudget,
+        uses_budget: bool,
     ) -> Retry {
-        if self.quarantined(now, request.fingerprint).is_some() {
-            return Retry::Quarantined;
-        }
         let awaits_check = |worker| self.fleet.by_id(worker).is_some_and(|w| w.suspicion.awaits_check());
         let is_at_risk = self.health.limits.quarantine > Micros(0)
             && self
@@ -248,7 +221,8 @@ impl Routing {
             attempts.excluded = self.fleet.no_better_than(now, request, worker);
         }
         match self.spare(now, request) {
-            Some(spare) => attempts.retry(now, failure, spare, budget),
+            Some(spare) if uses_budget => attempts.retry(now, failure, spare, &mut self.budget),
+            Some(spare) => attempts.retry(now, failure, spare, &mut RetryBudget::default()),
             None => Retry::NoWorker,
         }
     }

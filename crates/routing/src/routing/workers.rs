@@ -1,11 +1,11 @@
-//! The settings, and the events of workers and other routers.
+//! The settings, and the events of workers.
 
 use cairn_index::WorkerId;
 
 use super::Routing;
 use crate::{
-    Counters, Ending, FrameOutcome, Liveness, LoadReport, Micros, PolicyConfig, PolicyError, Probed, QueueLimits,
-    RouterFrame, Targets, TimeLimits, ViewState, WorkerFacts,
+    Counters, Ending, Liveness, LoadReport, Micros, PolicyConfig, PolicyError, Probed, QueueLimits, Targets,
+    TimeLimits, ViewState, WorkerFacts,
 };
 
 /// A setting that can change while a router runs.
@@ -66,10 +66,10 @@ impl Routing {
     pub fn configure(&mut self, setting: Setting<'_>) -> Result<(), PolicyError> {
         match setting {
             Setting::Queue(limits) => {
-                self.set_queue(limits);
+                self.queues.limits = limits;
                 self.timers.on_room();
             }
-            Setting::PoolTargets(pool, targets) => self.set_pool_targets(pool, targets),
+            Setting::PoolTargets(pool, targets) => _ = self.queues.targets.insert(pool.to_owned(), targets),
             Setting::PoolPolicy(pool, policy) => self.set_pool_policy(pool, policy)?,
             Setting::TimeLimits(limits) => self.health.limits = limits,
             Setting::View(view) => self.caches.view = view,
@@ -82,7 +82,7 @@ impl Routing {
     pub fn handle_worker(&mut self, now: Micros, worker: WorkerId, event: WorkerEvent<'_>) {
         match event {
             WorkerEvent::Facts(facts) => self.set_worker(now, WorkerFacts { worker, ..facts }),
-            WorkerEvent::Changed(change) => _ = self.update_worker(worker, change),
+            WorkerEvent::Changed(change) => self.update_worker(worker, change),
             WorkerEvent::Removed => self.remove_worker(now, worker),
             WorkerEvent::CacheLost => self.forget_cache(worker),
             WorkerEvent::Load(report) => self.on_load_report(now, worker, &report),
@@ -93,10 +93,5 @@ impl Routing {
             WorkerEvent::Checked(liveness) => self.on_checked(now, worker, liveness),
             WorkerEvent::Tested(ending) => self.on_tested(now, worker, ending),
         }
-    }
-
-    /// Applies the load and the prefixes that another router sent.
-    pub fn handle_frame(&mut self, now: Micros, frame: &RouterFrame) -> FrameOutcome {
-        self.on_router_frame(now, frame)
     }
 }
