@@ -152,7 +152,7 @@ impl Report {
     #[must_use]
     pub fn of(model: &EngineModel) -> Self {
         let (gauges, counted, adapter_slots) = (model.gauges(), model.counters(), model.config().max_loras);
-        let running = (adapter_slots > 0).then(|| model.running_adapters());
+        let running = (adapter_slots > 0).then(|| model.listed_adapters());
         Self {
             load: LoadReport {
                 running: gauges.running as u32,

@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use cairn_index::{ByWorker, Role, WorkerId};
+use smallvec::SmallVec;
 
 use crate::cache::prediction_error::PredictionError;
 use crate::health::circuit_breaker::{BreakerState, CircuitBreaker};
@@ -55,7 +56,7 @@ pub(crate) struct WorkerState {
     /// Like `prediction_error`, for tokens that were only expected because the conversation was here before.
     pub(crate) conversation_error: PredictionError,
     /// The classes and targets of the expected responses for which it keeps room.
-    expected: Vec<(i32, Micros)>,
+    expected: SmallVec<[(i32, Micros); 1]>,
 }
 
 impl WorkerState {
@@ -305,7 +306,7 @@ impl Fleet {
             recent_tokens: RecentWork::default(),
             cached_since: now,
             conversation_error: PredictionError::default(),
-            expected: Vec::new(),
+            expected: SmallVec::new(),
         };
         let slot = self.free_slot(now, ledger);
         self.slots[slot.at()] = Some(state);

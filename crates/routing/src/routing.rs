@@ -188,6 +188,15 @@ impl Routing {
     fn on_load_report(&mut self, now: Micros, worker: WorkerId, report: &LoadReport) {
         if let Some(slot) = self.fleet.slot(worker) {
             self.catch_up(now);
+            // Requests that wait for an adapter's slot don't show that the engine is full.
+            let has_adapter_wait = self
+                .fleet
+                .get(slot)
+                .is_some_and(|state| state.adapter_slots.waiting() > 0);
+            let report = &LoadReport {
+                waiting: if has_adapter_wait { 0 } else { report.waiting },
+                ..*report
+            };
             self.ledger.on_report(now, slot, report);
             self.fleet.observe_report(now, slot, report, &mut self.ledger);
         }

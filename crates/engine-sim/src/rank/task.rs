@@ -247,7 +247,7 @@ impl Task {
                 let _ = reply.send(Snapshot {
                     counters: self.model.counters(),
                     gauges: self.model.gauges(),
-                    running_adapters: self.model.running_adapters(),
+                    running_adapters: self.model.listed_adapters(),
                     histograms: self.histograms.clone(),
                     next_seq: self.events.as_ref().map_or(0, Publisher::next_seq),
                     dropped_batches: self.losses.dropped.load(Ordering::Relaxed),

@@ -132,11 +132,20 @@ impl EngineModel {
         self.waiting.iter().copied().enumerate().find(|(_, id)| has_slot(id))
     }
 
-    /// The adapters of the running requests, each once.
+    fn running_adapters(&self) -> Vec<std::sync::Arc<str>> {
+        self.adapters_of(self.running.iter())
+    }
+
+    /// The adapters that vLLM lists as running: those of all its requests, also of the waiting ones.
     #[must_use]
-    pub fn running_adapters(&self) -> Vec<std::sync::Arc<str>> {
-        let running = self.running.iter().filter_map(|id| self.sequences.get(&id.0));
-        let mut adapters: Vec<_> = running.filter_map(|sequence| sequence.adapter.clone()).collect();
+    pub fn listed_adapters(&self) -> Vec<std::sync::Arc<str>> {
+        self.adapters_of(self.running.iter().chain(&self.waiting))
+    }
+
+    /// Each adapter of these requests once.
+    fn adapters_of<'a>(&self, requests: impl Iterator<Item = &'a RequestId>) -> Vec<std::sync::Arc<str>> {
+        let sequences = requests.filter_map(|id| self.sequences.get(&id.0));
+        let mut adapters: Vec<_> = sequences.filter_map(|sequence| sequence.adapter.clone()).collect();
         adapters.sort_unstable();
         adapters.dedup();
         adapters

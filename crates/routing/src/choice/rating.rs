@@ -100,7 +100,7 @@ impl Rater<'_> {
         let mut candidates = Vec::with_capacity(slots.len());
         for &slot in slots {
             let Some(state) = fleet.get(slot) else { continue };
-            let load = self.ledger.load(now, slot);
+            let load = (self.ledger.load(now, slot)).without(state.adapter_slots.stalled_requests());
             let mut cached = reuse_of(slot);
             if text || self.caches.view != ViewState::Current || state.facts.is_approximate() {
                 cached.gpu = cached.gpu.max(approximate.blocks(slot) * block);

@@ -13,6 +13,10 @@ const NEW_SLOT_DIVISOR: u64 = 8;
 /// leaves, and one that doesn't stays.
 const CONTESTED_DIVISOR: u64 = 4;
 
+/// So many requests of one adapter wait in an engine for its slot. The router can't see a response begin that isn't streamed, so
+/// they may in fact run.
+const STALLED_MAX: u32 = 8;
+
 /// An adapter's name as a number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Adapter(u64);
@@ -29,8 +33,8 @@ impl Adapter {
 struct Sent {
     adapter: Adapter,
     requests: u32,
-    /// Those that found no slot, and have had no token since.
-    stalled: u32,
+    /// Whether the first of them found a slot, or one has had output since.
+    has_slot: bool,
 }
 
 /// The adapters of one worker.
@@ -40,7 +44,7 @@ pub(crate) struct AdapterSlots {
     slots: usize,
     /// Adapters that this router has sent, the latest last.
     sent: Vec<Sent>,
-    /// Adapters that run according to the engine, for any router.
+    /// Adapters that have requests according to the engine, of any router. vLLM lists those that wait too.
     reported: Vec<Adapter>,
 }
 
@@ -52,24 +56,24 @@ impl AdapterSlots {
         self.reported.extend(named.filter_map(|name| Adapter::named(name)));
     }
 
-    /// `is_stalled`: the request will wait for a slot.
-    pub(crate) fn on_sent(&mut self, adapter: Adapter, is_stalled: bool) {
+    pub(crate) fn on_sent(&mut self, adapter: Adapter) {
+        let has_slot = !self.lacks_slot(adapter);
         let known = self.sent.iter().position(|sent| sent.adapter == adapter);
-        let known = known.map(|at| self.sent.remove(at));
+        let requests = known.map_or(0, |at| self.sent.remove(at).requests) + 1;
         if self.sent.len() == ADAPTERS_MAX {
             self.sent.remove(0);
         }
         self.sent.push(Sent {
             adapter,
-            requests: known.map_or(0, |sent| sent.requests) + 1,
-            stalled: known.map_or(0, |sent| sent.stalled) + u32::from(is_stalled),
+            requests,
+            has_slot,
         });
     }
 
-    /// A stalled request has had a token, or ends.
-    pub(crate) fn on_unstalled(&mut self, adapter: Adapter) {
+    /// A request has had output, so its adapter has a slot.
+    pub(crate) fn on_output(&mut self, adapter: Adapter) {
         if let Some(sent) = self.sent.iter_mut().find(|sent| sent.adapter == adapter) {
-            sent.stalled = sent.stalled.saturating_sub(1);
+            sent.has_slot = true;
         }
     }
 
@@ -79,28 +83,34 @@ impl AdapterSlots {
         }
     }
 
-    /// The adapters that the engine reports, and those of this router that `counts` selects, each once.
-    fn adapters(&self, counts: impl Fn(&&Sent) -> bool) -> impl Iterator<Item = Adapter> {
-        let own = self.sent.iter().filter(counts).map(|sent| sent.adapter);
-        own.filter(|adapter| !self.reported.contains(adapter))
+    /// Adapters that run or wait for a slot, each once.
+    fn active(&self) -> impl Iterator<Item = Adapter> {
+        let own = self.sent.iter().filter(|sent| sent.requests > 0);
+        own.map(|sent| sent.adapter)
+            .filter(|adapter| !self.reported.contains(adapter))
             .chain(self.reported.iter().copied())
     }
 
-    /// Adapters that run or wait for a slot.
-    fn active(&self) -> impl Iterator<Item = Adapter> {
-        self.adapters(|sent| sent.requests > 0)
-    }
-
-    /// Whether other adapters run in all slots.
+    /// Whether other adapters run in all slots, as far as the router knows.
     pub(crate) fn lacks_slot(&self, adapter: Adapter) -> bool {
-        let running = || self.adapters(|sent| sent.requests > sent.stalled);
-        self.slots > 0 && running().count() >= self.slots && !running().any(|other| other == adapter)
+        let is_running = |sent: &Sent| sent.adapter == adapter && sent.requests > 0 && sent.has_slot;
+        let is_reported = self.reported.len() <= self.slots && self.reported.contains(&adapter);
+        let others = || self.active().filter(|other| *other != adapter).take(self.slots).count();
+        self.slots > 0 && !is_reported && !self.sent.iter().any(is_running) && others() >= self.slots
     }
 
-    /// Whether a request should wait in the router. The engine needs only one request of an adapter to give it the next free slot.
+    /// This router's requests that wait for a slot. They delay no others, because the engine passes over them.
+    pub(crate) fn stalled_requests(&self) -> u32 {
+        let without_slot = self.sent.iter().filter(|sent| sent.requests > 0 && !sent.has_slot);
+        let stalled = without_slot.filter(|sent| self.lacks_slot(sent.adapter));
+        stalled.map(|sent| sent.requests).sum()
+    }
+
+    /// Whether a request has to wait in the router, because the engine has enough requests to fill its next free slots.
     pub(crate) fn refuses(&self, adapter: Adapter) -> bool {
-        let stalled = || self.sent.iter().filter(|sent| sent.stalled > 0);
-        (stalled().count() >= self.slots || stalled().any(|sent| sent.adapter == adapter)) && self.lacks_slot(adapter)
+        let is_full = |sent: &Sent| sent.adapter == adapter && sent.requests >= STALLED_MAX;
+        let all_are_full = || self.stalled_requests() as usize > STALLED_MAX as usize * self.slots;
+        self.lacks_slot(adapter) && (self.sent.iter().any(is_full) || all_are_full())
     }
 
     /// Number of adapters that wait for a slot.

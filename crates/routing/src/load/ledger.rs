@@ -114,6 +114,13 @@ pub struct Load {
 }
 
 impl Load {
+    /// The load without so many of this router's requests that don't run.
+    pub(crate) fn without(mut self, requests: u32) -> Self {
+        self.own.requests = self.own.requests.saturating_sub(requests);
+        self.own.waiting = self.own.waiting.saturating_sub(requests);
+        self
+    }
+
     /// KV memory of the running requests, by the engine's report or by the reservations.
     pub(crate) fn running_tokens(&self, capacity_tokens: u64) -> u64 {
         (capacity_tokens * u64::from(self.kv_usage) / 1024).max(self.own.decode_tokens + self.others.decode_tokens)

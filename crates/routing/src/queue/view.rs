@@ -68,7 +68,7 @@ impl<'a> View<'a> {
             id,
             unsuitable: None,
             parts: (true, true),
-            load: self.ledger.load(self.now, slot),
+            load: (self.ledger.load(self.now, slot)).without(state.adapter_slots.stalled_requests()),
             speeds: state.speeds,
             slots: state.slots,
             capacity_tokens: state.facts.capacity_tokens,

@@ -47,7 +47,8 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
     let own = routing.ledger.take_own();
     let id_of = |slot| routing.fleet.get(slot).map(|w| w.facts.worker);
     let workers = own.into_iter().filter_map(|(slot, sent_work)| {
-        let load = routing.ledger.load(now, slot);
+        let stalled = routing.fleet.get(slot)?.adapter_slots.stalled_requests();
+        let load = routing.ledger.load(now, slot).without(stalled);
         let (own, done) = (load.own, load.head_done_work(&routing.fleet.get(slot)?.speeds));
         Some(RemoteReservation {
             worker: id_of(slot)?,

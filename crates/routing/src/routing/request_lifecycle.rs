@@ -75,7 +75,7 @@ impl Routing {
                 state.circuit_breaker.on_sent(now);
                 state.pace.on_sent(now);
                 if let Some(adapter) = adapter {
-                    state.adapter_slots.on_sent(adapter, is_stalled && to == slot);
+                    state.adapter_slots.on_sent(adapter);
                 }
             }
         }
@@ -146,7 +146,6 @@ impl Routing {
             is_overdue: false,
             awaited,
             adapter,
-            lacks_adapter_slot: is_stalled,
             output_tokens: None,
             fingerprint: request.fingerprint,
             fetches: request.fetches,
@@ -233,6 +232,7 @@ impl Routing {
                 }
                 self.health.transfers.observe(now, prefill, to, true);
                 self.on_worker_success(now, to);
+                self.on_adapter_output(to, ticket);
             }
             (_, Plan::Whole { .. } | Plan::Split { .. }) => {
                 self.on_prefill(now, ticket);
@@ -282,19 +282,18 @@ impl Routing {
         }
     }
 
-    /// A request no longer waits for its adapter's slot, if it did.
-    fn unstall(&mut self, ticket: &mut Ticket) {
-        if let Some(adapter) = ticket
+    /// A worker has computed something for a request, so its adapter has a slot there.
+    fn on_adapter_output(&mut self, worker: WorkerId, ticket: &Ticket) {
+        if let Some((adapter, state)) = ticket
             .adapter
-            .filter(|_| std::mem::take(&mut ticket.lacks_adapter_slot))
-            && let Some(state) = self.fleet.by_id_mut(ticket.prefill_worker())
+            .and_then(|adapter| Some((adapter, self.fleet.by_id_mut(worker)?)))
         {
-            state.adapter_slots.on_unstalled(adapter);
+            state.adapter_slots.on_output(adapter);
         }
     }
 
-    fn on_prefill(&mut self, now: Micros, ticket: &mut Ticket) {
-        self.unstall(ticket);
+    fn on_prefill(&mut self, now: Micros, ticket: &Ticket) {
+        self.on_adapter_output(ticket.prefill_worker(), ticket);
         let slot = self.fleet.slot(ticket.prefill_worker());
         if let Some((prefills, slot)) = self.ledger.first_token(now, ticket.prefill).zip(slot)
             && !self.was_paused(ticket)
@@ -405,7 +404,6 @@ impl Routing {
         if let Some(turn) = ticket.turn {
             self.report_turn(now, Turn::later(turn.mark, turn.worker, Phase::Ended));
         }
-        self.unstall(&mut ticket);
         let workers = [Some(prefill_worker), decode_worker];
         for (worker, adapter) in workers.into_iter().filter_map(|worker| worker.zip(ticket.adapter)) {
             if let Some(state) = self.fleet.by_id_mut(worker) {
@@ -433,6 +431,7 @@ impl Routing {
         self.health.judge(&mut self.fleet, &ticket, &outcome, blamed);
         if let Ending::Done { cached_tokens } = ending {
             self.on_progress(now, decode_worker.unwrap_or(prefill_worker));
+            self.on_adapter_output(decode_worker.unwrap_or(prefill_worker), &ticket);
             self.compare_prediction(slot, prefill_worker, &ticket, cached_tokens);
         }
     }

@@ -38,8 +38,6 @@ pub struct Ticket {
     pub(super) is_overdue: bool,
     pub(crate) awaited: Awaited,
     pub(super) adapter: Option<Adapter>,
-    /// Whether it was sent while its adapter had no slot, and has had no token yet.
-    pub(super) lacks_adapter_slot: bool,
     pub(super) output_tokens: Option<u32>,
     pub(super) events: u32,
     /// The number of events at the last look.

@@ -2,6 +2,8 @@
 //!
 //! A stream shows its tokens twice a second. In between, and without a stream, the worker's meter says how many steps it has made.
 
+use smallvec::SmallVec;
+
 use super::{Ledger, ReservationId, Stage};
 use crate::ids::Slot;
 use crate::load::meter::Reading;
@@ -28,7 +30,8 @@ struct Response {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Responses {
     all: Vec<Response>,
-    slack: Vec<Slack>,
+    /// Each decision reads it for every worker, and most pools have one class.
+    slack: SmallVec<[Slack; 1]>,
     /// When that ends, and the numbers of requests for which it holds.
     valid: (Micros, [u32; 2]),
 }
