@@ -90,6 +90,14 @@ pub fn table(rows: &[Vec<String>]) {
     }
 }
 
+/// A number with its noun, such as `1 engine` or `1,200 requests`.
+pub fn counted(count: impl Into<u64>, noun: &str) -> String {
+    match count.into() {
+        1 => format!("1 {noun}"),
+        count => format!("{} {noun}s", cairn_page::grouped(count)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -97,13 +105,5 @@ mod tests {
     #[test]
     fn control_sequences_are_escaped() {
         assert_eq!(printable("a\tü\n\u{1b}[2J\u{9b}1m"), "a\tü\n\\u{1b}[2J\\u{9b}1m");
-    }
-}
-
-/// A number with its noun, such as `1 engine` or `1,200 requests`.
-pub fn counted(count: impl Into<u64>, noun: &str) -> String {
-    match count.into() {
-        1 => format!("1 {noun}"),
-        count => format!("{} {noun}s", cairn_page::grouped(count)),
     }
 }
