@@ -162,7 +162,8 @@ def test_sign_in(browser: Browser, start, tmp_path: Path, engines: list[Role]) -
     engine_url = engines[1].ready["http"]
     (tmp_path / "token").write_text(TOKEN)
     config = tmp_path / "router.toml"
-    config.write_text(f'listen = "127.0.0.1:0"\noperator_token_file = "{tmp_path}/token"\ndata_dir = "{tmp_path}/router"\n[[engine]]\nurl = "{engine_url}"\n{LOG}')
+    files = f'operator_token_file = "{tmp_path}/token"\ndata_dir = "{tmp_path}/router"'
+    config.write_text(f'listen = "127.0.0.1:0"\n{files}\n[[engine]]\nurl = "{engine_url}"\n{LOG}')
     router = start(Role("router", "--config", config))
     watched = Watched(browser, router.ready["http"])
     page = watched.open()
