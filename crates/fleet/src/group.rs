@@ -44,9 +44,11 @@ impl Group {
     }
 
     /// Says whether it hangs from now on.
+    #[inline]
     pub fn set_hanging(&mut self, now: Micros, hangs: bool) {
-        let since = std::mem::replace(&mut self.hung_at, hangs.then_some(now));
-        self.lost = self.lost.plus(now.since(since.unwrap_or(now)));
+        if let Some(since) = std::mem::replace(&mut self.hung_at, hangs.then_some(now)) {
+            self.lost = self.lost.plus(now.since(since));
+        }
     }
 
     /// Call at each time that [`Group::next_wakeup`] has named. A wakeup that a later call has replaced does nothing.
@@ -95,7 +97,8 @@ impl Group {
         for rank in self.ranks() {
             let mut outcome = ranks[rank].as_mut().step(now.since(self.lost));
             let wanted = outcome.next_wakeup.take().map(|at| at.plus(self.lost));
-            self.wanted = self.wanted.into_iter().chain(wanted).min();
+            // The earlier of the two times, or the only one.
+            self.wanted = self.wanted.min(wanted).or(self.wanted).or(wanted);
             if outcome.batches.is_empty() && outcome.outputs.is_empty() && outcome.transfers.is_empty() {
                 continue;
             }

@@ -52,6 +52,7 @@ pub fn next(parent: EngineHash, tokens: &[Token], adapter: Option<&str>, salt: O
 
 /// The output of SplitMix64 for `state` (Steele, Lea, Flood 2014).
 #[must_use]
+#[inline]
 pub fn mix(state: u64) -> u64 {
     let mut z = state.wrapping_add(SPLIT_MIX_STEP);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

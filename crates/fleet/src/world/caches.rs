@@ -172,19 +172,26 @@ impl World {
         );
         let of_host = tiers.hosts.get_mut(host).and_then(|tier| store(tier, &events));
         let of_all = tiers.shared.as_mut().and_then(|shared| store(shared, &events));
-        let changes = [
-            of_host.map(|changes| Published::Host(host, changes)),
-            of_all.map(Published::Shared),
-            Some(Published::Engine(engine, self.engines[engine].incarnation, events)),
-        ];
-        tiers
-            .published
-            .extend(changes.into_iter().flatten().map(|change| (seen, change)));
-        self.schedule(seen, Event::ViewUpdate);
+        let is_scheduled = !tiers.published.is_empty();
+        if let Some(changes) = of_host {
+            tiers.published.push_back((seen, Published::Host(host, changes)));
+        }
+        if let Some(changes) = of_all {
+            tiers.published.push_back((seen, Published::Shared(changes)));
+        }
+        let of_engine = Published::Engine(engine, self.engines[engine].incarnation, events);
+        tiers.published.push_back((seen, of_engine));
+        if !is_scheduled {
+            self.schedule(seen, Event::ViewUpdate);
+        }
     }
 
+    /// Applies the changes that have arrived. Only the first of the others has an event, which keeps the heap small.
     pub(super) fn update_view(&mut self) {
-        while self.tiers.published.front().is_some_and(|(at, _)| *at <= self.now) {
+        while let Some(&(seen, _)) = self.tiers.published.front() {
+            if seen > self.now {
+                return self.schedule(seen, Event::ViewUpdate);
+            }
             let tiers = &mut self.tiers;
             match tiers.published.pop_front().map(|(_, published)| published) {
                 None => return,
