@@ -15,6 +15,8 @@ struct Job {
     world: World,
     random: SmallRng,
     seed: u64,
+    /// The calls that were waiting in the router when all engines aborted theirs.
+    due_aborts: Vec<usize>,
 }
 
 impl Job {
@@ -41,7 +43,12 @@ impl Job {
         for _ in 0..random.random_range(2..=6) {
             world.add_engine(config, |facts| facts.max_num_seqs = config.max_num_seqs);
         }
-        Self { world, random, seed }
+        Self {
+            world,
+            random,
+            seed,
+            due_aborts: Vec::new(),
+        }
     }
 
     fn send(&mut self, rollouts: usize, most_tokens: u32) {
@@ -80,6 +87,10 @@ impl Job {
             (self.random.random(), 1 << self.random.random_range(0..7));
         self.send(rollouts, 400);
         self.wait(8_000);
+        // A router sees the wave only in its own responses, and each of several may have none on some engines.
+        if aborts && self.world.routers.len() == 1 {
+            self.due_aborts.extend(self.world.waiting(0).map(|call| call.id));
+        }
         self.on_each_engine(800, |world, engine| {
             if aborts {
                 world.abort(engine);
@@ -132,7 +143,10 @@ impl Job {
             .iter()
             .filter(|engine| is_blamed(engine.facts.worker))
             .count();
-        (repeated + lost + blamed > 0).then(|| format!("{repeated} repeated, {lost} lost, {blamed} blamed"))
+        let is_kept = |id: &&usize| world.calls[**id].outcome() != Some(&Outcome::Aborted);
+        let kept = self.due_aborts.iter().filter(is_kept).count();
+        (repeated + lost + blamed + kept > 0)
+            .then(|| format!("{repeated} repeated, {lost} lost, {blamed} blamed, {kept} not aborted"))
     }
 
     fn hang(&mut self) -> Option<String> {
