@@ -1,4 +1,4 @@
-//! A simulated vLLM-compatible inference engine, based on the engine model of `cairn-replay`.
+//! A simulated vLLM-compatible inference engine, based on the engine model of `cairn-fleet`.
 //!
 //! One process simulates one engine. It has OpenAI endpoints, load and cache metrics, KV events over ZMQ in the format
 //! of a selectable engine version, prefill/decode transfers and fault injection. [`cairn_fleet::engine_model`]
