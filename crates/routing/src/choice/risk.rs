@@ -47,10 +47,12 @@ impl Aim {
             // Nothing refuses a retry for its deadline.
             deadline: claim.deadline.filter(|_| !claim.is_retry).map(|all| all.since(waited)),
             class,
-            goal: claim
-                .token_target
-                .filter(|_| limit != 1)
-                .map(|token| Goal { token, limit, class }),
+            goal: claim.token_target.filter(|_| limit != 1).map(|token| Goal {
+                token,
+                limit,
+                class,
+                is_borrowed: false,
+            }),
         }
     }
 
@@ -80,12 +82,14 @@ impl Aim {
         if stakes.crowds_higher_class(effect.load, speeds, response.context) {
             risk.slowed = risk.slowed.max(ONE_MISS);
         }
-        let behind_us = self
-            .goal
-            .map_or(0.0, |goal| effect.step_us + added_us - goal.token.0 as f64);
-        risk.own = ONE_MISS * u32::from(behind_us > 0.0);
-        risk.late_slowed = of_delay(stakes.late, response.steps * added_us)
-            .saturating_add(of_delay(risk.own, response.steps * behind_us));
+        risk.late_slowed = of_delay(stakes.late, response.steps * added_us);
+        if let Some(target_us) = self.goal.map(|goal| goal.token.0 as f64)
+            && effect.step_us + added_us > target_us
+        {
+            let lateness = (effect.step_us + added_us) / target_us.max(speeds.step_us.into()).max(1.0);
+            risk.own = ONE_MISS;
+            risk.late_slowed = (risk.late_slowed).saturating_add(((lateness - 1.0) * f64::from(ONE_MISS)) as u32);
+        }
         risk
     }
 }

@@ -51,7 +51,8 @@ impl Expected {
         let span = now.since(self.sampled).min(SAMPLE_MAX);
         self.sampled = now;
         self.kinds.retain(|kind| now < kind.until);
-        let with_target = running.filter_map(|(slot, slack)| Some((slack.class, slack.token?, slot.0)));
+        let own = running.filter(|(_, slack)| !slack.is_borrowed);
+        let with_target = own.filter_map(|(slot, slack)| Some((slack.class, slack.token?, slot.0)));
         let mut running: Vec<_> = with_target.collect();
         running.sort_unstable_by_key(|&(class, token, slot)| (std::cmp::Reverse(class), token, slot));
         running.dedup();
@@ -72,6 +73,12 @@ impl Expected {
         }
         self.kinds.sort_by_key(|k| std::cmp::Reverse((k.class, k.until)));
         self.kinds.truncate(KINDS_MAX);
+    }
+
+    /// The highest class below this one that has lately had a target, and that target.
+    pub(super) fn highest_below(&self, class: i32) -> Option<(i32, Micros)> {
+        let kind = self.kinds.iter().find(|kind| kind.class < class)?;
+        Some((kind.class, kind.token))
     }
 
     /// Each worker that keeps room, with the class and the target.

@@ -4,12 +4,16 @@ use super::{Fleet, Pool, WorkerState};
 use crate::Micros;
 use crate::ids::Slot;
 use crate::load::ledger::Ledger;
+use crate::model::slack::{Goal, Outlook};
 use crate::model::stakes::Stakes;
+
+/// Stands in for the length of responses until one has ended.
+const USUAL_TOKENS: f64 = 256.0;
 
 impl WorkerState {
     /// What is at stake for a request of this class.
     pub(crate) fn stakes(&self, class: i32, slot: Slot, ledger: &Ledger) -> Stakes {
-        Stakes::of(class, ledger.slack(slot), &self.expected)
+        Stakes::of(class, ledger.slack(slot), &self.expected, &self.speeds)
     }
 }
 
@@ -43,6 +47,17 @@ impl Fleet {
         ledger.has_goals() && slots.iter().any(is_running)
     }
 
+    /// The goal of a response without a target, if a lower class in its pool has one. `limit` is the client's.
+    pub(crate) fn borrowed_goal(&self, pool: &str, class: i32, limit: u32) -> Option<Goal> {
+        let (class, token) = self.pools.get(pool)?.expected.highest_below(class)?;
+        (limit != 1).then_some(Goal {
+            token,
+            limit,
+            class,
+            is_borrowed: true,
+        })
+    }
+
     /// Whether a pool keeps room for expected responses.
     pub(crate) fn expects_responses(&self, pool: &str) -> bool {
         self.pools.get(pool).is_some_and(|pool| !pool.expected.is_empty())
@@ -58,8 +73,13 @@ impl Pool {
             if let Some(load) = ledger.load_to_sum_up(now, slot)
                 && let Some(state) = &workers[slot.at()]
             {
-                let step_us = state.batch(&state.speeds, &load, 0.0).later_step_us;
-                ledger.sum_up(now, slot, &load, (&state.speeds, step_us), &self.model.survival);
+                let outlook = Outlook {
+                    lengths: &self.model.survival,
+                    usual_tokens: self.model.lengths.running().unwrap_or(USUAL_TOKENS),
+                    step_us: state.batch(&state.speeds, &load, 0.0).later_step_us,
+                    empty_step_us: state.speeds.step_us.into(),
+                };
+                ledger.sum_up(now, slot, &load, &state.speeds, &outlook);
             }
         }
         if self.expected.is_due(now) {

@@ -11,6 +11,8 @@ const SHORTEST_PAUSE_US: u64 = 62_500;
 const SLOWER_SHARE: f64 = 1.0 / 16.0;
 /// A response may count on this share of the time that it gains with each step. The rest is left for later prefills.
 const OWN_GAIN: f64 = 0.7;
+/// A late response counts as at most so many times too slow.
+const LATENESS_MAX: f64 = 4.0;
 /// Lengths are counted in four bins for each doubling, up to 65,536 tokens.
 const BINS: usize = 64;
 /// About so many of the latest responses count.
@@ -56,6 +58,26 @@ pub(crate) struct Goal {
     /// The client's limit in tokens; 0 if there is none.
     pub(crate) limit: u32,
     pub(crate) class: i32,
+    /// Whether the response has no target, and these are those of a lower class. It is then spared like a response of that
+    /// class. Otherwise, the requests that mustn't pause the lower class would all pause the higher one.
+    pub(crate) is_borrowed: bool,
+}
+
+impl Goal {
+    /// Responses of one kind share a [`Slack`].
+    pub(crate) fn kind(&self) -> (i32, bool) {
+        (self.class, self.is_borrowed)
+    }
+}
+
+/// What the responses of a worker can expect.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Outlook<'a> {
+    pub(crate) lengths: &'a Survival,
+    pub(crate) usual_tokens: f64,
+    /// The time of their further steps, and that of an empty one.
+    pub(crate) step_us: f64,
+    pub(crate) empty_step_us: f64,
 }
 
 /// How far a response has come.
@@ -85,6 +107,16 @@ impl Standing {
         };
         if gain_us > 0.0 { 1.0 - outlasts } else { outlasts }
     }
+
+    /// The misses that each further second counts as if it is late: one for the time that its target allows, and more the later it
+    /// is. Without them, a worker whose responses are all late would get every further request.
+    fn misses_per_s(&self, outlook: &Outlook<'_>) -> f64 {
+        let limit = if self.goal.limit > 0 { self.goal.limit } else { u32::MAX };
+        let tokens = outlook.usual_tokens.min(limit.into()).max(self.tokens);
+        let allowed_us = tokens * outlook.empty_step_us.max(self.goal.token.0 as f64).max(1.0);
+        let lateness = (self.spent_us + (tokens - self.tokens) * outlook.step_us) / allowed_us;
+        lateness.clamp(1.0, LATENESS_MAX).powi(2) * 1e6 / allowed_us
+    }
 }
 
 /// How many responses of a worker would miss their targets because of slower steps, and then because of each of ten pauses. Its
@@ -99,17 +131,23 @@ pub struct Slack {
     pub class: i32,
     /// What a further request would do to their targets.
     pub harm: Harm,
-    /// How many are expected to miss their targets anyway, in units of 1/[`ONE_MISS`].
+    /// The misses that a delay of one second counts as for those that are late anyway, in units of 1/[`ONE_MISS`].
     pub late: u32,
-    /// The tightest of their targets that the worker can reach. Nothing is gained by waiting for other targets.
+    /// The tightest of their targets; `None` if an earlier release doesn't name it.
     pub token: Option<Micros>,
+    /// Whether they belong to higher classes, and have no target of their own.
+    pub is_borrowed: bool,
 }
 
 impl Slack {
     /// Adds `count` responses like this one.
-    pub(crate) fn add(&mut self, count: f64, standing: &Standing, lengths: &Survival, step_us: f64) {
+    pub(crate) fn add(&mut self, count: f64, standing: &Standing, outlook: &Outlook<'_>) {
+        let (lengths, step_us) = (outlook.lengths, outlook.step_us);
         let before = standing.risk(lengths, 0.0, step_us);
-        self.late = self.late.saturating_add((count * before * f64::from(ONE_MISS)) as u32);
+        if before > 0.0 {
+            let late = count * before * standing.misses_per_s(outlook) * f64::from(ONE_MISS);
+            self.late = self.late.saturating_add(late as u32);
+        }
         for (at, sum) in self.harm.0.iter_mut().enumerate() {
             let after = match at {
                 0 => standing.risk(lengths, 0.0, step_us * (1.0 + SLOWER_SHARE)),

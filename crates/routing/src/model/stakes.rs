@@ -6,9 +6,9 @@ use crate::{Load, Micros, Speeds};
 /// Lower classes may fill this share of the time between an empty step and a target for each token. The rest is for pauses, and for
 /// further responses of the higher class.
 const LOWER_SHARE: f64 = 0.5;
-/// To delay a late response by this much counts as one more miss. Without it, a worker whose responses are all late would get every
-/// further request.
-const DELAY_PER_MISS_US: f64 = 10e6;
+/// If even an empty step seems to miss the target, this share of a step stands in for that time. A router that has only seen large
+/// batches overestimates the empty step, and needs smaller ones to learn better.
+const LEAST_ROOM: f64 = 0.25;
 
 /// What is at stake for a request on a worker.
 #[derive(Clone, Copy, Debug, Default)]
@@ -17,21 +17,26 @@ pub(crate) struct Stakes {
     pub(crate) own_class: Harm,
     pub(crate) higher: Harm,
     has_higher: bool,
-    /// Late responses of all these classes, and those of higher classes that could catch up.
+    /// [`Slack::late`] of all these classes, and of the higher ones whose target is in reach.
     pub(crate) late: u32,
     higher_late: u32,
     /// The tightest target of higher classes that run on the worker, or are expected there.
     pace: Option<Micros>,
 }
 
-/// The misses that it counts as to delay so many `late` responses. Both have the unit of [`Harm`].
+/// The misses that a delay counts as, by [`Slack::late`].
 pub(crate) fn of_delay(late: u32, delay_us: f64) -> u32 {
-    (f64::from(late) * delay_us / DELAY_PER_MISS_US) as u32
+    (f64::from(late) * delay_us * 1e-6) as u32
 }
 
 impl Stakes {
     /// `expected` has the classes and targets for which the worker keeps room.
-    pub(crate) fn of<'a>(class: i32, running: impl Iterator<Item = &'a Slack>, expected: &[(i32, Micros)]) -> Self {
+    pub(crate) fn of<'a>(
+        class: i32,
+        running: impl Iterator<Item = &'a Slack>,
+        expected: &[(i32, Micros)],
+        speeds: &Speeds,
+    ) -> Self {
         let higher = expected.iter().filter(|(theirs, _)| *theirs > class);
         let mut stakes = Self {
             pace: higher.map(|(_, token)| *token).min(),
@@ -46,7 +51,8 @@ impl Stakes {
             stakes.has_higher = true;
             stakes.higher = stakes.higher.combine(&slack.harm, u32::saturating_add);
             if let Some(token) = slack.token {
-                stakes.higher_late = stakes.higher_late.saturating_add(slack.late);
+                let is_in_reach = token.0 > speeds.step_us.into();
+                stakes.higher_late = stakes.higher_late.saturating_add(u32::from(is_in_reach) * slack.late);
                 stakes.pace = Some(stakes.pace.map_or(token, |pace| pace.min(token)));
             }
         }
@@ -74,8 +80,11 @@ impl Stakes {
         self.pace.filter(|_| load.in_flight() > 0).is_some_and(|pace| {
             let [own, others] = [load.own, load.others].map(|all| all.context_tokens + all.coming_tokens);
             let (sequences, context) = (f64::from(load.in_flight()) + 1.0, own + others + u64::from(context));
-            let room_us = pace.0.saturating_sub(speeds.step_us.into());
-            room_us > 0 && speeds.batch_us(sequences, context as f64) > LOWER_SHARE * room_us as f64
+            let room_us = match pace.0.saturating_sub(speeds.step_us.into()) {
+                0 => LEAST_ROOM * f64::from(speeds.step_us),
+                room_us => room_us as f64,
+            };
+            speeds.batch_us(sequences, context as f64) > LOWER_SHARE * room_us
         })
     }
 }

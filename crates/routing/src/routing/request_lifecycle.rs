@@ -62,7 +62,9 @@ impl Routing {
             self.ledger.release(now, prefill);
             return None;
         }
-        if let Some(goal) = choice.rated.aim.goal {
+        let aim = choice.rated.aim;
+        let borrowed = || self.fleet.borrowed_goal(request.pool, aim.class, request.max_output);
+        if let Some(goal) = aim.goal.or_else(borrowed) {
             self.ledger.follow(decode.unwrap_or(prefill), goal);
         }
         if let Some(model) = self.fleet.model_of(choice.prefill_worker()) {

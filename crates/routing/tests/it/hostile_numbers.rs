@@ -41,6 +41,7 @@ fn largest_numbers_of_all_reports_allow_decisions() {
                 class: class / 2,
                 harm: cairn_routing::Harm(std::array::from_fn(|at| u32::MAX >> (at % 2 * 20))),
                 late: u32::MAX,
+                is_borrowed: class % 3 == 0,
                 token: Some(Micros(u64::MAX >> (worker % 2 * 63))),
             })),
         };

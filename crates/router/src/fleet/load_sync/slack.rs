@@ -13,6 +13,7 @@ pub(super) fn from_proto(total: Vec<u32>, classes: Vec<v1::ClassSlack>) -> Vec<S
         class: slack.class,
         harm: slack.harm.try_into().map(Harm).unwrap_or_default(),
         late: slack.late,
+        is_borrowed: slack.is_borrowed,
         token: (slack.token_us > 0).then_some(Micros(slack.token_us.into())),
     };
     classes.into_iter().chain(unnamed).map(convert).collect()
@@ -23,6 +24,7 @@ pub(super) fn to_proto(slack: &Slack) -> v1::ClassSlack {
         class: slack.class,
         harm: numbers(slack.harm),
         late: slack.late,
+        is_borrowed: slack.is_borrowed,
         token_us: slack
             .token
             .map_or(0, |token| u32::try_from(token.0).unwrap_or(u32::MAX)),
@@ -52,6 +54,7 @@ mod tests {
             class,
             harm: Harm([3; 11]),
             late: 7,
+            is_borrowed: class < 0,
             token: Some(Micros(25_000)),
         });
         assert_eq!(from_proto(total_harm(&sent), sent.iter().map(to_proto).collect()), sent);

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use super::{Ledger, ReservationId, Stage};
 use crate::ids::Slot;
 use crate::load::meter::Reading;
-use crate::model::slack::{Goal, Slack, Standing, Survival};
+use crate::model::slack::{Goal, Outlook, Slack, Standing};
 use crate::model::speeds::{STEP_TOKENS, time_us};
 use crate::{Load, Micros, Speeds};
 
@@ -49,7 +49,7 @@ impl Ledger {
     pub(crate) fn follow(&mut self, id: ReservationId, goal: Goal) {
         let (slot, seen) = (self.entries[id].slot, Default::default());
         let responses = &mut self.workers[slot.at()].responses;
-        let at = responses.all.partition_point(|other| other.goal.class >= goal.class);
+        let at = responses.all.partition_point(|other| other.goal.kind() >= goal.kind());
         responses.all.insert(at, Response { id, goal, seen });
         responses.valid = Default::default();
         self.followed += 1;
@@ -97,27 +97,21 @@ impl Ledger {
         (now >= until || waiting != [worker.own.waiting, self.others(slot).waiting]).then(|| self.load(now, slot))
     }
 
-    /// Makes the summary of a worker whose later steps take `step_us`.
-    pub(crate) fn sum_up(
-        &mut self,
-        now: Micros,
-        slot: Slot,
-        load: &Load,
-        (speeds, step_us): (&Speeds, f64),
-        lengths: &Survival,
-    ) {
+    /// Makes the summary of a worker.
+    pub(crate) fn sum_up(&mut self, now: Micros, slot: Slot, load: &Load, speeds: &Speeds, outlook: &Outlook<'_>) {
         let mut slack = std::mem::take(&mut self.workers[slot.at()].responses.slack);
         let all = &self.workers[slot.at()].responses.all;
-        let classes = all.chunk_by(|one, other| one.goal.class == other.goal.class);
+        let classes = all.chunk_by(|one, other| one.goal.kind() == other.goal.kind());
         slack.clear();
         slack.extend((classes.take(CLASSES_MAX)).map(|class| {
             let mut slack = Slack {
                 class: class[0].goal.class,
-                token: tightest_in_reach(class, speeds),
+                token: class.iter().map(|response| response.goal.token).min(),
+                is_borrowed: class[0].goal.is_borrowed,
                 ..Slack::default()
             };
             for (count, standing) in self.standings(now, (slot, load), class, speeds) {
-                slack.add(count, &standing, lengths, step_us);
+                slack.add(count, &standing, outlook);
             }
             slack
         }));
@@ -155,11 +149,4 @@ impl Ledger {
             (alike.len() as f64, Standing { goal, tokens, spent_us })
         })
     }
-}
-
-/// The tightest target of these responses that a worker would meet for a response that runs alone.
-fn tightest_in_reach(responses: &[Response], speeds: &Speeds) -> Option<Micros> {
-    let alone_us = f64::from(speeds.step_us) + speeds.batch_us(1.0, 0.0);
-    let targets = responses.iter().map(|response| response.goal.token);
-    targets.filter(|token| token.0 as f64 > alone_us).min()
 }
