@@ -10,5 +10,6 @@ mod isolation;
 mod queue;
 mod seeds;
 mod sick_fleets;
+mod targets;
 mod training;
 mod world;

@@ -1,0 +1,180 @@
+//! The rules of targets. Each compares a run with a twin, which lacks the one thing that must do no harm.
+//!
+//! Twins send the same requests, but any difference changes all later choices. So the bounds leave room for chance.
+
+use std::ops::Range;
+
+use cairn_routing::Micros;
+
+use super::clients::{Arrivals, Client};
+use super::plan::{Kind, Plan};
+use super::run::{Run, Sample};
+use crate::world::{Call, seconds};
+
+/// The requests that arrive in these seconds count. Before, routers learn the engines' speeds, and what they sent meanwhile ends.
+/// Afterwards, the last responses have 20 s to end.
+const JUDGED_S: Range<u64> = 20..60;
+/// Medians and shares of fewer requests say too little.
+const SAMPLE_MIN: usize = 12;
+/// After this wait, a request may use a tenth of the engines' time, whatever its class.
+const OVERDUE: Micros = seconds(30);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Rule {
+    /// The targets of lower classes don't make a class wait longer or get fewer responses.
+    LowerTargets,
+    /// A class that keeps its pace without lower classes keeps it next to them.
+    Pace,
+    /// A class that has hardly been used throttles nobody.
+    RareClass,
+    /// Targets cause no refusals.
+    Refusals,
+    /// Targets don't make the longest responses of a peak much longer.
+    Peak,
+}
+
+impl Rule {
+    pub const ALL: [Self; 5] = [
+        Self::LowerTargets,
+        Self::Pace,
+        Self::RareClass,
+        Self::Refusals,
+        Self::Peak,
+    ];
+}
+
+/// How a rule turned out for one client.
+pub struct Finding {
+    pub rule: Rule,
+    pub client: usize,
+    pub holds: bool,
+    pub figures: String,
+}
+
+/// Whether a rule holds, and the figures. `None` if the twin shows that it doesn't apply.
+type Verdict = Option<(bool, String)>;
+
+/// Applies all rules to all clients.
+pub fn check(plan: &Plan, run: &Run) -> Vec<Finding> {
+    let (mut findings, mut twins) = (Vec::new(), Vec::<(Plan, Run)>::new());
+    for (rule, client) in Rule::ALL
+        .into_iter()
+        .flat_map(|rule| (0..plan.clients.len()).map(move |at| (rule, at)))
+    {
+        let Some(twin) = twin_for(rule, plan, client).filter(|twin| twin != plan) else {
+            continue;
+        };
+        let at = twins.iter().position(|(known, _)| *known == twin).unwrap_or_else(|| {
+            twins.push((twin.clone(), twin.run()));
+            twins.len() - 1
+        });
+        let (own, twin) = (run.arrived(client, JUDGED_S), twins[at].1.arrived(client, JUDGED_S));
+        let verdict = match rule {
+            _ if twin.served() < SAMPLE_MIN => None,
+            Rule::LowerTargets | Rule::RareClass => is_no_worse_off(plan, &own, &twin),
+            Rule::Pace => keeps_pace(plan, run, &own, &twin),
+            Rule::Refusals => is_not_refused(&own, &twin),
+            Rule::Peak => is_not_sacrificed(&own, &twin),
+        };
+        findings.extend(verdict.map(|(holds, figures)| Finding {
+            rule,
+            client,
+            holds,
+            figures,
+        }));
+    }
+    findings
+}
+
+/// The plan with which a rule compares, if it applies to this client.
+fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
+    let (kind, claim) = (plan.kinds[client], plan.clients[client].claim);
+    let all = || plan.kinds.iter().zip(&plan.clients);
+    let higher = || all().filter(|(kind, other)| other.claim.class > claim.class && **kind != Kind::Rare);
+    // Such a client gets only what is left, and that may be little.
+    let yields = higher().any(|(_, other)| other.claim.token_target.is_some());
+    let without_targets = |client: &mut Client| (client.claim.target, client.claim.token_target) = (None, None);
+    let change_lower = |change: &dyn Fn(&mut Client)| {
+        plan.twin(|_, other| {
+            if other.claim.class < claim.class {
+                change(other);
+            }
+        })
+    };
+    match rule {
+        _ if kind == Kind::Rare => None,
+        Rule::LowerTargets => (!yields).then(|| change_lower(&without_targets)),
+        Rule::Pace => {
+            // Higher classes may spend its slack, and so may the long prompts of its own class.
+            let mut rivals = all().filter(|(_, other)| other.claim.class >= claim.class);
+            let is_calm = rivals.all(|(kind, _)| matches!(kind, Kind::Streams | Kind::Rare | Kind::Peak));
+            (is_calm && claim.token_target.is_some()).then(|| change_lower(&|other| other.arrivals = Arrivals::NONE))
+        }
+        Rule::RareClass => (!yields).then(|| {
+            plan.twin(|kind, other| {
+                if kind == Kind::Rare {
+                    other.arrivals = Arrivals::NONE;
+                }
+            })
+        }),
+        Rule::Refusals => (!yields && claim.deadline.is_some()).then(|| plan.twin(|_, any| without_targets(any))),
+        Rule::Peak => (!yields && kind == Kind::Peak).then(|| plan.twin(|_, any| without_targets(any))),
+    }
+}
+
+/// Chance decides whether a request meets a long prompt on its engine, so the median may differ by half of one.
+fn is_no_worse_off(plan: &Plan, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
+    let longest = plan.clients.iter().map(|client| client.prompt[1]).max()?;
+    let chance_s = 0.3 + plan.engine.timing.prefill_s(0, longest.into()) / 2.0;
+    let [own, twin] = [own, twin].map(|calls| (calls.served(), calls.first_token_s(0.5)));
+    let holds = 10 * own.0 >= 7 * twin.0 && own.1 <= 1.5 * twin.1 + chance_s;
+    Some((
+        holds,
+        format!("served and median first token {own:.2?}, in the twin {twin:.2?}"),
+    ))
+}
+
+/// Applies if nearly all responses of the twin have a tenth of their target to spare. Overdue requests may take another tenth. They
+/// take it in whole prefills, which no response can catch up with, so those are excused.
+fn keeps_pace(plan: &Plan, run: &Run, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
+    let claim = twin.calls[0].request.claim;
+    let target_s = claim.token_target?.ms() / 1e3;
+    if twin.share_in_pace(0.9 * target_s, |_| 0.0) < 0.95 {
+        return None;
+    }
+    let overdue = |call: &Call| {
+        let (sent, engine) = call.sent.filter(|(sent, _)| sent.since(call.arrived) >= OVERDUE)?;
+        Some((engine, sent, plan.engine.timing.prefill_s(0, call.new_tokens.into())))
+    };
+    let overdue: Vec<_> = run.calls().filter_map(overdue).collect();
+    let excused_s = |call: &Call| {
+        let pauses = overdue.iter().filter(|(engine, sent, prefill_s)| {
+            let is_meanwhile = sent.ms() + 1e3 * prefill_s > call.arrived.ms() && call.ended > Some(*sent);
+            is_meanwhile && call.sent.is_some_and(|(_, own)| own == *engine)
+        });
+        pauses.map(|(.., prefill_s)| *prefill_s).fold(0.0, f64::max)
+    };
+    let share = own.share_in_pace(target_s / 0.9, excused_s);
+    let [own_ms, twin_ms] = [own, twin].map(|calls| 1e3 * calls.token_s(0.5));
+    let figures = format!("{share:.2} in pace with a median of {own_ms:.1} ms per token, in the twin {twin_ms:.1} ms");
+    Some((share >= 0.8, figures))
+}
+
+/// Applies if the twin is far from its deadline. Chance can still put a few requests behind a long prompt.
+fn is_not_refused(own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
+    let deadline_s = twin.calls[0].request.claim.deadline?.ms() / 1e3;
+    let (refused, all) = (own.refused(), own.calls.len());
+    (twin.refused() == 0 && twin.first_token_s(0.99) <= deadline_s / 2.0).then(|| {
+        (
+            refused <= 1 + all / 50,
+            format!("{refused} of {all} refused, in the twin none"),
+        )
+    })
+}
+
+/// A router may favour the responses that can still be in time, but not at any price for the others.
+fn is_not_sacrificed(own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
+    let [own_s, twin_s] = [own, twin].map(|calls| calls.whole_s(0.99));
+    let figures = format!("p99 of whole responses {own_s:.1} s, in the twin {twin_s:.1} s");
+    Some((own_s <= 1.5 * twin_s, figures))
+}
