@@ -44,7 +44,7 @@ pub struct Plan {
     engines: usize,
     pub engine: ModelConfig,
     /// Whether the routers have seen some requests before the clients come.
-    is_taught: bool,
+    pub is_taught: bool,
     pub kinds: Vec<Kind>,
     pub clients: Vec<Client>,
 }

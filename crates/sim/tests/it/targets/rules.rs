@@ -71,7 +71,7 @@ pub fn check(plan: &Plan, run: &Run) -> Vec<Finding> {
         let (own, twin) = (run.arrived(client, JUDGED_S), twins[at].1.arrived(client, JUDGED_S));
         let verdict = match rule {
             _ if twin.served() < SAMPLE_MIN => None,
-            Rule::LowerTargets | Rule::RareClass => is_no_worse_off(plan, &own, &twin),
+            Rule::LowerTargets | Rule::RareClass => is_no_worse_off(plan, client, &own, &twin),
             Rule::Pace => keeps_pace(plan, run, &own, &twin),
             Rule::Refusals => is_not_refused(&own, &twin),
             Rule::Peak => is_not_sacrificed(&own, &twin),
@@ -122,16 +122,20 @@ fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
     }
 }
 
-/// Chance decides whether a request meets a long prompt on its engine, so the median may differ by half of one.
-fn is_no_worse_off(plan: &Plan, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
-    let longest = plan.clients.iter().map(|client| client.prompt[1]).max()?;
-    let chance_s = 0.3 + plan.engine.timing.prefill_s(0, longest.into()) / 2.0;
-    let [own, twin] = [own, twin].map(|calls| (calls.served(), calls.first_token_s(0.5)));
-    let holds = 10 * own.0 >= 7 * twin.0 && own.1 <= 1.5 * twin.1 + chance_s;
-    Some((
-        holds,
-        format!("served and median first token {own:.2?}, in the twin {twin:.2?}"),
-    ))
+/// Chance decides whether a request meets a long prompt on its engine, so the median may differ by half of one. It also decides whether
+/// a long prompt waits for the slack of its own class. That takes up to eight times its prefill, and the median may differ by half.
+fn is_no_worse_off(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
+    let prefill_s = |client: &Client| plan.engine.timing.prefill_s(0, client.prompt[1].into());
+    let (longest_s, client) = (
+        plan.clients.iter().map(prefill_s).fold(0.0, f64::max),
+        &plan.clients[client],
+    );
+    let own_slack_s = client.claim.token_target.map_or(0.0, |_| 8.0 * prefill_s(client));
+    let chance_s = 0.3 + (longest_s + own_slack_s) / 2.0;
+    let [own, twin] = [own, twin].map(|calls| (calls.served(), [0.25, 0.5, 0.75].map(|at| calls.first_token_s(at))));
+    let holds = 10 * own.0 >= 7 * twin.0 && own.1[1] <= 1.5 * twin.1[1] + chance_s;
+    let figures = format!("served and quartiles of first tokens {own:.2?}, in the twin {twin:.2?}");
+    Some((holds, figures))
 }
 
 /// Applies if nearly all responses of the twin have a tenth of their target to spare. Overdue requests may take another tenth. They
@@ -154,7 +158,9 @@ fn keeps_pace(plan: &Plan, run: &Run, own: &Sample<'_>, twin: &Sample<'_>) -> Ve
         });
         pauses.map(|(.., prefill_s)| *prefill_s).fold(0.0, f64::max)
     };
-    let share = own.share_in_pace(target_s / 0.9, excused_s);
+    // Routers that have seen only steady batches can't tell an empty step from the sequences in it. They may err for a minute.
+    let error = if plan.is_taught { 1.0 } else { 1.25 };
+    let share = own.share_in_pace(error * target_s / 0.9, excused_s);
     let [own_ms, twin_ms] = [own, twin].map(|calls| 1e3 * calls.token_s(0.5));
     let figures = format!("{share:.2} in pace with a median of {own_ms:.1} ms per token, in the twin {twin_ms:.1} ms");
     Some((share >= 0.8, figures))
