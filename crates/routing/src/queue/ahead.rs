@@ -15,7 +15,7 @@ struct Reservers {
     work: u64,
     /// Whether one waits for something that every request takes, such as a slot.
     needs_next_place: bool,
-    /// The least prefill work of those that wait for slack, and the fewest new tokens of those that wait for memory.
+    /// The least prefill work of those that wait for slack, and the least memory of those that wait for it.
     work_for_slack: Option<u64>,
     tokens_for_memory: Option<u32>,
     is_bulky_for_memory: bool,
@@ -30,15 +30,7 @@ impl Ahead {
 
     /// A request waits for a worker because of an `obstacle`.
     pub(super) fn reserve(&mut self, worker: WorkerId, ask: &Ask, obstacle: Obstacle) {
-        let (all, class, size) = (self.0.entry(worker).or_default(), ask.rank.class, ask.size);
-        let at = all.iter().position(|own| own.class == class).unwrap_or_else(|| {
-            all.push(Reservers {
-                class,
-                ..Reservers::default()
-            });
-            all.len() - 1
-        });
-        let own = &mut all[at];
+        let (own, size) = (self.of(worker, ask.rank.class), ask.size);
         own.requests += 1;
         // The engine computes other prompts first while an adapter has no slot.
         own.work += u64::from(obstacle != Obstacle::AdapterSlot) * size.work;
@@ -46,11 +38,30 @@ impl Ahead {
             Obstacle::Slots | Obstacle::Prefills | Obstacle::Steps => own.needs_next_place = true,
             Obstacle::Responses => own.work_for_slack = Some(size.work.min(own.work_for_slack.unwrap_or(u64::MAX))),
             Obstacle::Memory => {
-                own.tokens_for_memory = Some(size.new_tokens.min(own.tokens_for_memory.unwrap_or(u32::MAX)));
+                own.tokens_for_memory = Some(size.start_tokens.min(own.tokens_for_memory.unwrap_or(u32::MAX)));
                 own.is_bulky_for_memory |= size.is_bulky;
             }
             Obstacle::AdapterSlot | Obstacle::Reserved | Obstacle::WorkingSet => {}
         }
+    }
+
+    /// Keeps all classes below this one from a worker.
+    pub(super) fn close_below(&mut self, worker: WorkerId, class: i32) {
+        if let Some(lower) = class.checked_sub(1) {
+            self.of(worker, lower).needs_next_place = true;
+        }
+    }
+
+    fn of(&mut self, worker: WorkerId, class: i32) -> &mut Reservers {
+        let all = self.0.entry(worker).or_default();
+        let at = all.iter().position(|own| own.class == class).unwrap_or_else(|| {
+            all.push(Reservers {
+                class,
+                ..Reservers::default()
+            });
+            all.len() - 1
+        });
+        &mut all[at]
     }
 
     fn against(&self, worker: WorkerId, class: i32) -> impl Iterator<Item = &Reservers> {
@@ -62,7 +73,7 @@ impl Ahead {
     pub(super) fn is_delayed_by(&self, ask: &Ask, worker: &Worker) -> bool {
         let size = ask.size;
         self.against(worker.id, ask.rank.class).any(|first| {
-            let takes_their_memory = |tokens: u32| worker.is_much_memory(size) || size.new_tokens > tokens / 2;
+            let takes_their_memory = |tokens: u32| worker.is_much_memory(size) || size.start_tokens > tokens / 2;
             first.needs_next_place
                 || first.work_for_slack.is_some_and(|work| size.work > work / 2)
                 || first.tokens_for_memory.is_some_and(takes_their_memory)

@@ -27,7 +27,7 @@ pub(super) fn allowance(now: Micros, entry: &Entry) -> u32 {
         .saturating_sub(prefill_us + LOOKAHEAD.0)
         .min(PREFILLS_MAX * prefill_us);
     let waited_us = now.since(entry.arrived).0;
-    if waited_us >= spare_us || !entry.size.is_long() {
+    if waited_us >= spare_us || !entry.size.is_long {
         return UNLIMITED;
     }
     let misses = AT_FIRST + (AT_LAST - AT_FIRST) * waited_us as f64 / spare_us as f64;

@@ -12,6 +12,9 @@ use crate::{Claim, Decision, Micros, QueueId};
 /// no request is overtaken for longer by those of its tenant and class.
 const WORK_WEIGHT: f64 = 10.0;
 const OVERTAKEN_MAX: Micros = Micros::from_ms(90_000);
+/// So much of the fixed time of a prefill counts towards a long prompt. A router learns a larger one if its requests wait for the
+/// steps of others, and would then take every prompt for a long one.
+const START_MAX_US: u64 = 100_000;
 /// Limits estimates to far more than any request takes, so that no sum can overflow.
 pub(super) const TIME_MAX_US: u64 = 1 << 40;
 
@@ -46,32 +49,40 @@ pub(crate) struct Size {
     pub(crate) new_tokens: u32,
     pub(crate) work: u64,
     pub(crate) prefill_us: u64,
+    /// The free KV memory that it needs to start.
+    pub(crate) start_tokens: u32,
     /// KV memory and engine time until its response ends.
     pub(crate) memory_tokens: u32,
     pub(crate) engine_us: u64,
+    /// Whether its prompt takes longer than the [`LOOKAHEAD`].
+    pub(crate) is_long: bool,
     /// Whether its prompt is long, or takes an eighth of the memory.
     pub(crate) is_bulky: bool,
 }
 
 impl Size {
-    pub(super) fn of(choice: &Decision) -> Self {
+    /// `takes_prefix`: no running request holds its cached prefix, so that needs memory too.
+    pub(super) fn of(choice: &Decision, takes_prefix: bool) -> Self {
         let (terms, output) = (&choice.terms, choice.rated.output_tokens);
         let prefill_us = terms.prefill_us.saturating_add(terms.fetch_us).min(TIME_MAX_US);
         let inputs = choice.candidate(choice.answering_worker()).map(|c| &c.inputs);
         let decode_us = inputs.map_or(0, |i| i.speeds.response_us(i.prompt_tokens, output, i.in_flight + 1));
+        let computing = choice.candidate(choice.prefill_worker());
+        let start_us = computing.map_or(0, |c| u64::from(c.inputs.speeds.prefill_start_us));
+        let is_long = prefill_us > LOOKAHEAD.0 + start_us.saturating_sub(START_MAX_US);
+        let start_tokens = inputs
+            .filter(|_| takes_prefix)
+            .map_or(terms.new_tokens, |i| i.prompt_tokens);
         Self {
             new_tokens: terms.new_tokens,
             work: terms.new_work,
             prefill_us,
+            start_tokens,
             memory_tokens: inputs.map_or(0, |i| i.prompt_tokens.saturating_add(output)),
             engine_us: prefill_us + decode_us.min(TIME_MAX_US),
-            is_bulky: prefill_us > LOOKAHEAD.0
-                || inputs.is_some_and(|i| (1..8 * u64::from(terms.new_tokens)).contains(&i.capacity_tokens)),
+            is_long,
+            is_bulky: is_long || inputs.is_some_and(|i| (1..8 * u64::from(start_tokens)).contains(&i.capacity_tokens)),
         }
-    }
-
-    pub(crate) fn is_long(self) -> bool {
-        self.prefill_us > LOOKAHEAD.0
     }
 }
 
@@ -99,7 +110,7 @@ pub(crate) struct Entry {
 
 impl Entry {
     pub(super) fn new(now: Micros, id: QueueId, flow: FlowKey, choice: &Decision, claim: Claim) -> Self {
-        let (size, arrived) = (Size::of(choice), now.since(claim.waited));
+        let (size, arrived) = (Size::of(choice, false), now.since(claim.waited));
         let begins = choice.begins && !claim.is_unrecognised;
         let previous = choice.rated.conversation;
         let previous = previous.filter(|previous| !begins && !previous.is_continued && previous.ended.is_some());

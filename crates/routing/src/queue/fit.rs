@@ -20,8 +20,6 @@ const LOOKAHEAD_STEPS: u64 = 4;
 /// In a large pool, a request's best worker takes it so much earlier for each worker, up to twice the lookahead. There, the
 /// best worker is rarely the one that has just got room, and to choose again is expensive.
 const SLACK_US_PER_WORKER: u64 = 1_000;
-/// Between tenants, a router sends a long prompt without room only after it has waited for so many like it of other routers.
-const CONTESTED_PROMPTS: u64 = 3;
 /// In larger pools, long prompts don't wait for a step of their own. Each would need several choices among all workers.
 const SMALL_POOL: u64 = 64;
 
@@ -181,7 +179,7 @@ impl Case<'_> {
         self.computes_prompt()
             && size.is_bulky
             && load.own.requests + load.others.requests > 0
-            && self.worker.lacks_memory(size.new_tokens.into())
+            && self.worker.lacks_memory(size.start_tokens.into())
     }
 
     /// Another router waits for this memory, with a higher class or for longer. Each router may still run one small request.
@@ -203,11 +201,8 @@ impl Case<'_> {
 
     /// The worker has spent as much time on the prompts of other routers as this one takes.
     fn has_waited_for_others(&self) -> bool {
-        let (load, prompts) = (
-            &self.worker.load,
-            if self.contest.leaves_room { CONTESTED_PROMPTS } else { 1 },
-        );
-        load.waiting() > 0 && load.own_idle.0 / prompts >= self.ask.size.prefill_us
+        let load = &self.worker.load;
+        load.waiting() > 0 && load.own_idle.0 >= self.ask.size.prefill_us
     }
 
     /// This router's queue is half as long again as those of the others, and it has fewer requests waiting in the engine. Nothing
@@ -258,7 +253,7 @@ impl Case<'_> {
     }
 
     fn is_long(&self) -> bool {
-        self.computes_prompt() && self.ask.size.is_long()
+        self.computes_prompt() && self.ask.size.is_long
     }
 
     fn needs_own_step(&self) -> bool {

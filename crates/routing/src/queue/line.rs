@@ -113,6 +113,13 @@ impl Line {
         &self.lanes[&lane].0
     }
 
+    /// The lane that the requests of this one join when their longest wait is over, if it has any.
+    pub(super) fn lane_after_hold(&self, lane: LaneId) -> Option<LaneId> {
+        let needs = Some(self.needs(lane)).filter(|needs| needs.hold == Hold::Possible)?;
+        let hold = Hold::Ended;
+        self.lane_ids.get(&Needs { hold, ..needs.clone() }).copied()
+    }
+
     /// Whether the pool has had several tenants or classes.
     pub(super) fn has_rivals(&self) -> bool {
         let mut clients = self.flows.keys().map(|key| (key.level.0, key.tenant));

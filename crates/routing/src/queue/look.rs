@@ -142,12 +142,7 @@ impl Look {
     /// Whether a request may have a worker now. Closes its lane if none behind it can.
     fn has_turn(&mut self, scene: &Scene<'_>, entry: &Entry, exit: Exit, closed: &mut Closed) -> bool {
         let (queue, view, class) = (scene.queue, scene.view, entry.claim.class);
-        let ahead = if self.goes_first(exit) {
-            Ahead::NONE
-        } else {
-            &self.ahead
-        };
-        let rank = Queue::rank(view.now, entry, exit);
+        let (goes_first, rank) = (self.goes_first(exit), Queue::rank(view.now, entry, exit));
         let room = self.rooms.entry((entry.lane, rank)).or_insert_with(|| {
             self.tries += READ * scene.contest.workers;
             Room::of(queue, view, &scene.contest, entry, rank)
@@ -167,6 +162,16 @@ impl Look {
             self.held = self.held.max(Some(class));
             return false;
         }
+        if room.is_exhausted() && exit == Exit::Turn {
+            // The look leaves out the rest of the lane. Those that rank after it in other lanes must not pass it.
+            if let Some(lane) = queue.line().lane_after_hold(entry.lane) {
+                closed.entry(lane).or_insert(class);
+            }
+            for worker in &room.free {
+                Arc::make_mut(&mut self.ahead).close_below(worker.id, class);
+            }
+        }
+        let ahead = if goes_first { Ahead::NONE } else { &self.ahead };
         let Some((worker, fit)) = scene.awaited(entry, &ask, room, ahead, &mut self.tries) else {
             return false;
         };

@@ -12,7 +12,7 @@ pub(super) struct OverdueShare {
     /// When the last overdue request went, and the engine time that pays for it.
     taken: Micros,
     price_us: u64,
-    /// Engine time of this router's requests since then.
+    /// Engine time of this router's requests that have ended since then.
     paid_us: u64,
 }
 
@@ -24,20 +24,25 @@ impl OverdueShare {
         self.paid_us.max(passed_us) >= self.price_us
     }
 
-    /// A request goes to an engine, which is expected to spend this time on it.
-    pub(super) fn on_sent(&mut self, now: Micros, is_overdue: bool, engine_us: u64) {
-        if is_overdue {
-            (self.taken, self.price_us, self.paid_us) = (now, PARTS * engine_us, 0);
-        }
-        self.paid_us = self.paid_us.saturating_add(engine_us);
+    /// An overdue request goes to an engine, which is expected to spend this time on it.
+    pub(super) fn on_taken(&mut self, now: Micros, engine_us: u64) {
+        (self.taken, self.price_us, self.paid_us) = (now, PARTS * engine_us, 0);
     }
 
-    /// An overdue request has used this much more time than expected.
-    pub(super) fn on_excess(&mut self, now: Micros, excess_us: u64) {
-        if excess_us > 0 {
+    /// A request that had its turn has ended. Its estimate can't pay, because a client that leaves early uses a small part of that.
+    pub(super) fn on_ended(&mut self, used_us: u64) {
+        self.paid_us = self.paid_us.saturating_add(used_us);
+    }
+
+    /// An overdue request has ended. The time that it has used replaces its estimate.
+    pub(super) fn on_overdue_ended(&mut self, now: Micros, expected_us: u64, used_us: u64) {
+        self.on_ended(used_us.min(expected_us));
+        if used_us > expected_us {
             let owed_us = self.price_us.saturating_sub(self.paid_us);
             (self.taken, self.paid_us) = (now, 0);
-            self.price_us = owed_us.saturating_add((PARTS - 1) * excess_us.min(TIME_MAX_US));
+            self.price_us = owed_us.saturating_add((PARTS - 1) * (used_us - expected_us).min(TIME_MAX_US));
+        } else {
+            self.price_us = self.price_us.saturating_sub(PARTS * (expected_us - used_us));
         }
     }
 }

@@ -154,7 +154,8 @@ impl Queue {
             return Ok(Some(self.pass(now, &entry, Exit::Turn, true)));
         }
         self.is_overfull &= waiting.is_some() || !self.line.is_empty();
-        entry.size = Size::of(choice);
+        // A later turn without memory for its prefix blocks the engine's queue. That matters if a rival could have gone first.
+        entry.size = Size::of(choice, entry.previous.is_some() && self.line.has_rivals());
         let needs = |entry: &Entry| view.needs(request, choice.keeper(), entry.hold);
         let room = match entry.hold != Hold::None && view.is_limited(&self.pool) {
             true => self.room_to_begin(
@@ -183,7 +184,7 @@ impl Queue {
         let is_shed = || entry.claim.is_sheddable && now >= entry.late_from && !choice.has_idle_worker();
         if exit.is_some() && obstacle.is_none() && entry.size.is_bulky {
             let id = choice.prefill_worker();
-            let racing = view.racing(&self.pool, id, entry.size.new_tokens, &self.awaited);
+            let racing = view.racing(&self.pool, id, entry.size.start_tokens, &self.awaited);
             if racing > 0 && entry.yielded.replace(id) != Some(id) {
                 (obstacle, entry.next_turn) = (Some((id, Obstacle::Memory)), now.plus(Micros(racing * HEAD_START.0)));
             }
@@ -248,8 +249,7 @@ impl Queue {
         let mut prompt = self.ask(view.now, entry, exit.unwrap_or(Exit::Turn), room);
         prompt.is_held &= entry.hold == Hold::Possible;
         let (computing, answering) = (choice.prefill_worker(), choice.answering_worker());
-        let mut contest = self.contest(view);
-        contest.own_queue += 1;
+        let contest = self.contest_with_one_more(view);
         let worker = |id| view.worker(id, entry.claim.class, request.adapter);
         let at = |id, part| match fit(&Ask { part, ..prompt }, &worker(id)?, &contest, ahead) {
             Fit::Later(obstacle) => Some((id, obstacle)),
@@ -270,7 +270,10 @@ impl Queue {
         let Some(exit) = waiting.exit.filter(|_| self.line.has_rivals() && !request.may_split) else {
             return Vec::new();
         };
-        let (ask, contest) = (self.ask(view.now, entry, exit, u64::MAX), self.contest(view));
+        let (ask, contest) = (
+            self.ask(view.now, entry, exit, u64::MAX),
+            self.contest_with_one_more(view),
+        );
         let fits = |id: &WorkerId| {
             let worker = view.worker(*id, entry.claim.class, request.adapter);
             worker.is_some_and(|worker| fit(&ask, &worker, &contest, &waiting.ahead) == Fit::Now)
@@ -325,7 +328,9 @@ impl Queue {
     fn pass(&mut self, now: Micros, entry: &Entry, exit: Exit, is_admitted: bool) -> Pass {
         let (claim, flow, size) = (entry.claim, entry.flow, entry.size);
         self.line.on_turn(flow, claim.weight, size.engine_us);
-        self.overdue.on_sent(now, exit == Exit::Overdue, size.engine_us);
+        if exit == Exit::Overdue {
+            self.overdue.on_taken(now, size.engine_us);
+        }
         if *self.last_tenant.get_or_insert(claim.tenant) != claim.tenant {
             (self.last_tenant, self.shared_until) = (Some(claim.tenant), now.plus(PATIENCE));
         }
@@ -344,8 +349,9 @@ impl Queue {
     pub(crate) fn settle(&mut self, now: Micros, pass: &Pass, engine_us: u64) {
         self.line.charge(pass.flow, pass.weight, pass.size.engine_us, engine_us);
         if pass.exit == Exit::Overdue {
-            self.overdue
-                .on_excess(now, engine_us.saturating_sub(pass.size.engine_us));
+            self.overdue.on_overdue_ended(now, pass.size.engine_us, engine_us);
+        } else {
+            self.overdue.on_ended(engine_us);
         }
     }
 
@@ -384,6 +390,13 @@ impl Queue {
             view.now < self.shared_until,
             &self.awaited,
         )
+    }
+
+    /// For a request that is out of the line while it is examined. It has to fit the same workers as in a look.
+    fn contest_with_one_more(&self, view: View<'_>) -> Contest<'_> {
+        let mut contest = self.contest(view);
+        contest.own_queue += 1;
+        contest
     }
 
     /// The requests that may go before their turn now. A missed target is no reason to pass a higher class.

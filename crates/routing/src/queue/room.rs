@@ -101,7 +101,7 @@ fn is_harder(ask: &Ask, other: &Ask) -> bool {
     let (own, theirs) = (ask.size, other.size);
     ask.part == other.part
         && ask.allowance <= other.allowance
-        && own.new_tokens >= theirs.new_tokens
+        && own.start_tokens >= theirs.start_tokens
         && own.memory_tokens >= theirs.memory_tokens
         && own.prefill_us >= theirs.prefill_us
 }
