@@ -1,16 +1,20 @@
 //! Random fleets, queue settings and clients: the queue keeps its order, and no client can starve another.
 //!
-//! The checks see what clients, engines and operators see. `CAIRN_QUEUE_FIRST` and `CAIRN_QUEUE_SEEDS` select the seeds, and
-//! `CAIRN_QUEUE_TRACE=true` prints all calls.
+//! The checks see what clients, engines and operators see. `CAIRN_QUEUE_FIRST` and `CAIRN_QUEUE_SEEDS` select a range of seeds,
+//! `CAIRN_QUEUE_ONLY=7,19` selects single ones, and `CAIRN_QUEUE_TRACE=true` prints all calls.
 #![expect(clippy::print_stdout, reason = "the trace is for whoever repeats a seed")]
 
+mod accounts;
+mod cases;
 mod clients;
 mod draw;
 mod findings;
+mod light;
 mod operator;
 mod order;
 mod plan;
 mod refusals;
+mod routers;
 mod shares;
 mod waits;
 
@@ -19,9 +23,11 @@ use cairn_testkit::env_or;
 use crate::world::{Settings, World, seconds};
 use clients::Clients;
 use findings::{Findings, Rule};
+use light::Conditions;
 use operator::Operator;
 use order::Order;
 use plan::{DURATION, Plan};
+use shares::Shares;
 use waits::Waits;
 
 const SEEDS: u64 = 100;
@@ -45,15 +51,26 @@ fn run(plan: &Plan, policy: &'static str, mut look: impl FnMut(&mut World, &Oper
 
 fn check(plan: &Plan) -> Findings {
     let (mut findings, mut waits, mut order) = (Findings::default(), Waits::default(), Order::default());
+    let (mut shares, mut conditions) = (Shares::default(), [Conditions::default(), Conditions::default()]);
     let mut world = run(plan, "kv", |world, operator| {
+        conditions[0].look(plan, world);
         waits.look(plan, world, &mut findings);
-        for id in std::mem::take(&mut world.decided) {
-            order.look(plan, world, &waits, &world.calls[id]);
-            refusals::check(plan, world, &waits, operator, &world.calls[id], &mut findings);
+        let decided = std::mem::take(&mut world.decided);
+        for (at, id) in decided.iter().enumerate() {
+            let call = &world.calls[*id];
+            waits.on_decided(plan, call);
+            shares.look(world, call);
+            order.look(plan, world, &waits, call);
+            refusals::check(plan, world, &waits, operator, &decided[at..], &mut findings);
         }
     });
-    let baseline = run(plan, "least-requests", |_, _| {});
-    shares::check_light_clients(plan, &world, &baseline, &mut findings);
+    let baseline = run(plan, "least-requests", |world, _| conditions[1].look(plan, world));
+    light::check(
+        plan,
+        (&world, &conditions[0]),
+        (&baseline, &conditions[1]),
+        &mut findings,
+    );
     if plan.flushes {
         world.routers[0].flush_queue();
     }
@@ -68,13 +85,13 @@ fn check(plan: &Plan) -> Findings {
         || "a router examines its requests without end".to_owned(),
     );
     if env_or("CAIRN_QUEUE_TRACE", false) {
-        world
-            .calls
-            .iter()
-            .for_each(|call| println!("{call}: {}", call.history()));
+        println!("{plan}");
+        for (policy, world) in [("kv", &world), ("least-requests", &baseline)] {
+            (world.calls.iter()).for_each(|call| println!("{policy}: {call}: {}", call.history()));
+        }
     }
-    order.check(&world, &mut findings);
-    shares::check_tenants(plan, &world, &waits, &mut findings);
+    order.check(plan, &world, &mut findings);
+    shares.check(plan, &world, &waits, &mut findings);
     findings
 }
 
@@ -91,17 +108,24 @@ fn same_seed_gives_the_same_run() {
     }
 }
 
+fn selected_seeds() -> Vec<u64> {
+    let (first, count) = (env_or("CAIRN_QUEUE_FIRST", 1), env_or("CAIRN_QUEUE_SEEDS", SEEDS));
+    match env_or("CAIRN_QUEUE_ONLY", String::new()).as_str() {
+        "" => (first..first + count).collect(),
+        list => list.split(',').map(|seed| seed.trim().parse().unwrap()).collect(),
+    }
+}
+
 #[test]
 fn no_seed_breaks_a_rule_of_the_queue() {
-    let (first, seeds) = (env_or("CAIRN_QUEUE_FIRST", 1), env_or("CAIRN_QUEUE_SEEDS", SEEDS));
-    let (mut failed, mut applied) = (Vec::new(), Vec::new());
-    for seed in first..first + seeds {
+    let (seeds, mut failed, mut applied) = (selected_seeds(), Vec::new(), Vec::new());
+    for &seed in &seeds {
         let plan = Plan::draw(seed);
         let findings = check(&plan);
-        for violation in findings.violations() {
-            println!("seed {seed}: {violation}");
+        for finding in findings.violations().chain(findings.near_misses()) {
+            println!("seed {seed}: {finding}");
         }
-        if findings.broken().next().is_some() {
+        if findings.violations().next().is_some() {
             println!("{plan}");
             failed.push(seed);
         }
@@ -111,10 +135,10 @@ fn no_seed_breaks_a_rule_of_the_queue() {
     println!("seeds in which each rule applied: {applied:?}");
     assert!(
         failed.is_empty(),
-        "repeat one of {failed:?} with CAIRN_QUEUE_FIRST=<seed> CAIRN_QUEUE_SEEDS=1"
+        "repeat some of {failed:?} with CAIRN_QUEUE_ONLY=<seeds>"
     );
     assert!(
-        seeds < SEEDS || applied.iter().all(|(_, seeds)| *seeds > 0),
+        seeds.len() < SEEDS as usize || applied.iter().all(|(_, seeds)| *seeds > 0),
         "a rule never applied"
     );
 }

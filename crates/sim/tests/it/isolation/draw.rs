@@ -7,6 +7,10 @@ use rand::{Rng, SeedableRng};
 use super::plan::{ADAPTER, Change, Client, Fleet, Plan, Prompts, Scarce, Stop};
 use crate::world::{Settings, seconds};
 
+const CLASSES: [i32; 3] = [-10, 0, 10];
+/// Targets for each token have random numbers of their own, so that a change to them leaves the rest of each world as it is.
+const TARGET_STREAM: u64 = 1 << 63;
+
 struct Dice(SmallRng);
 
 impl Dice {
@@ -32,6 +36,11 @@ impl Plan {
             .map(|at| Client::draw(dice, &settings, &fleet, at >= heavy))
             .collect();
         draw_claims(dice, &settings, &mut clients);
+        draw_token_targets(
+            &mut Dice(SmallRng::seed_from_u64(seed ^ TARGET_STREAM)),
+            &settings,
+            &mut clients,
+        );
         Self {
             changes: changes(dice, fleet.engines),
             flushes: dice.chance(0.3),
@@ -143,7 +152,7 @@ impl Client {
 
 /// A light client is a tenant of its own, and no heavy client has a higher class.
 fn draw_claims(dice: &mut Dice, settings: &Settings, clients: &mut [Client]) {
-    let classes: &[i32] = if dice.chance(0.5) { &[-10, 0, 10] } else { &[0] };
+    let classes: &[i32] = if dice.chance(0.5) { &CLASSES } else { &[0] };
     let weights: &[u32] = if dice.chance(0.4) { &[1, 2, 4] } else { &[1] };
     let weights: Vec<u32> = clients.iter().map(|_| dice.pick(weights)).collect();
     let (has_tenants, has_owners, trusts_headers) = (dice.chance(0.7), dice.chance(0.8), dice.chance(0.2));
@@ -168,13 +177,22 @@ fn draw_claims(dice: &mut Dice, settings: &Settings, clients: &mut [Client]) {
             weight: weights[tenant],
             class,
             target: own_target.or(settings.queue.unwrap().targets.first_token),
-            // The lowest class uses the slack that is left.
-            token_target: settings.queue.unwrap().targets.output_token.filter(|_| class >= 0),
             is_sheddable: class < 0 && own_target.is_some(),
             deadline,
             max_wait: seconds(if client.streams { max_wait_s } else { max_silent_wait_s }),
             ..Claim::default()
         };
+    }
+}
+
+/// Each class has the pool's target for each token, or one of its own, or none. A lower class may have the tighter one.
+fn draw_token_targets(dice: &mut Dice, settings: &Settings, clients: &mut [Client]) {
+    let (of_pool, has_own) = (settings.queue.unwrap().targets.output_token, dice.chance(0.4));
+    for class in CLASSES {
+        let own = dice.maybe(0.5, &[35, 70, 200]).map(Micros::from_ms);
+        for client in clients.iter_mut().filter(|client| client.claim.class == class) {
+            client.claim.token_target = if has_own { own } else { of_pool };
+        }
     }
 }
 

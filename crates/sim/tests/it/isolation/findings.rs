@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 
 use cairn_routing::Micros;
 
+/// A run is reported if it uses more than this share of a bound.
+const NEAR: f64 = 0.7;
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Rule {
     /// No request passes one that ranks before it and could use the same worker.
@@ -18,6 +21,8 @@ pub enum Rule {
     IdleEngine,
     /// A waiting request reserves one worker at most, and none against higher classes.
     Reservation,
+    /// A request never waits for the target of a lower class, and for that of a higher class only until it is overdue.
+    Slack,
     /// A deadline refuses no request that an idle engine could serve in time.
     Deadline,
     /// A full queue refuses only if it is set to, and then the lowest class and the largest tenant.
@@ -33,13 +38,14 @@ pub enum Rule {
 }
 
 impl Rule {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Order,
         Self::OverdueShare,
         Self::FairShare,
         Self::LightClient,
         Self::IdleEngine,
         Self::Reservation,
+        Self::Slack,
         Self::Deadline,
         Self::FullQueue,
         Self::Quarantine,
@@ -49,29 +55,51 @@ impl Rule {
     ];
 }
 
-/// For each rule that applied: how often it was broken, and how at first.
+/// What a run has shown about each rule that applied.
 #[derive(Default)]
-pub struct Findings(BTreeMap<Rule, (u32, String)>);
+pub struct Findings(BTreeMap<Rule, Finding>);
+
+#[derive(Default)]
+struct Finding {
+    /// How often the rule was broken, and how at first.
+    broken: u32,
+    first: String,
+    /// The largest share of a bound that was used, and how.
+    nearest: (f64, String),
+}
 
 impl Findings {
     pub fn check(&mut self, rule: Rule, at: Micros, holds: bool, describe: impl FnOnce() -> String) {
-        let (count, first) = self.0.entry(rule).or_default();
-        if !holds && *count == 0 {
-            *first = format!("{} s: {}", at.ms() / 1e3, describe());
+        let finding = self.0.entry(rule).or_default();
+        if !holds && finding.broken == 0 {
+            finding.first = format!("{} s: {}", at.ms() / 1e3, describe());
         }
-        *count += u32::from(!holds);
+        finding.broken += u32::from(!holds);
+    }
+
+    /// Checks that a `value` is at `most` its bound, and remembers how near it came.
+    pub fn bound(&mut self, rule: Rule, at: Micros, value: f64, most: f64, describe: impl Fn() -> String) {
+        self.check(rule, at, value <= most, &describe);
+        let nearest = &mut self.0.entry(rule).or_default().nearest;
+        if value / most > nearest.0 {
+            *nearest = (value / most, format!("{} s: {}", at.ms() / 1e3, describe()));
+        }
     }
 
     pub fn applied(&self) -> impl Iterator<Item = Rule> {
         self.0.keys().copied()
     }
 
-    pub fn broken(&self) -> impl Iterator<Item = Rule> {
-        self.applied().filter(|rule| self.0[rule].0 > 0)
+    pub fn violations(&self) -> impl Iterator<Item = String> {
+        let broken = self.0.iter().filter(|(_, finding)| finding.broken > 0);
+        broken.map(|(rule, Finding { broken, first, .. })| format!("{rule:?} broken {broken} times, first at {first}"))
     }
 
-    pub fn violations(&self) -> impl Iterator<Item = String> {
-        let broken = self.0.iter().filter(|(_, (count, _))| *count > 0);
-        broken.map(|(rule, (count, first))| format!("{rule:?} broken {count} times, first at {first}"))
+    /// The bounds that held, but not by much. Many of them mean that other seeds will break one.
+    pub fn near_misses(&self) -> impl Iterator<Item = String> {
+        let near = (self.0.iter()).filter(|(_, finding)| finding.broken == 0 && finding.nearest.0 > NEAR);
+        near.map(|(rule, Finding { nearest, .. })| {
+            format!("{rule:?} uses {:.0} % of its bound at {}", 100.0 * nearest.0, nearest.1)
+        })
     }
 }

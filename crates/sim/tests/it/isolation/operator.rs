@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_routing::Micros;
 
-use super::plan::{ADAPTER, Change, Plan, Stop};
+use super::plan::{Change, Plan, Stop};
 use crate::world::{World, seconds};
 
 /// An engine that has closed its port is killed after this time.
@@ -27,7 +27,7 @@ enum Phase {
 
 impl<'a> Operator<'a> {
     pub fn new(plan: &'a Plan, world: &mut World) -> Self {
-        (0..plan.fleet.engines).for_each(|_| add_engine(plan, world));
+        (0..plan.fleet.engines).for_each(|_| plan.fleet.add_engine(world));
         Self {
             plan,
             phases: BTreeMap::new(),
@@ -78,7 +78,7 @@ impl<'a> Operator<'a> {
 
     fn begin(&mut self, world: &mut World, change: Change) {
         match change {
-            Change::Join => add_engine(self.plan, world),
+            Change::Join => self.plan.fleet.add_engine(world),
             Change::Stop { engine, .. } | Change::Errors { engine, .. } if self.phases.contains_key(&engine) => {}
             Change::Errors { engine, for_s } => {
                 world.engines[engine].errors = Some((500, 1.0 / 3.0));
@@ -116,14 +116,4 @@ impl<'a> Operator<'a> {
                 .insert((engine, *self.stops.entry(engine).or_default()));
         }
     }
-}
-
-fn add_engine(plan: &Plan, world: &mut World) {
-    let fleet = &plan.fleet;
-    let has_adapter = world.engines.len() < fleet.with_adapter;
-    world.add_engine(fleet.model(), |facts| {
-        facts.adapters.extend(has_adapter.then(|| ADAPTER.to_owned()));
-        facts.max_num_seqs = if fleet.names_slots { fleet.slots } else { 0 };
-        (facts.capacity_tokens, facts.max_model_len) = (fleet.memory_tokens.into(), fleet.memory_tokens);
-    });
 }

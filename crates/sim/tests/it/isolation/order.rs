@@ -2,6 +2,9 @@
 //!
 //! Routers rank by their own estimates. So one request ranks before another here only if any reasonable estimate says so.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
 use cairn_routing::Micros;
 
 use super::findings::{Findings, Rule};
@@ -10,16 +13,18 @@ use super::shares::{Usage, windows};
 use super::waits::{Waits, is_as_good_as_any};
 use crate::world::{Call, World, seconds};
 
-const OVERDUE_AFTER: Micros = seconds(30);
+pub const OVERDUE_AFTER: Micros = seconds(30);
 const OVERTAKEN_MAX: Micros = seconds(90);
 /// A request that leaves within this time after another one hasn't been passed.
 const SAME_MOMENT: Micros = Micros::from_ms(100);
 /// Twice the share of overdue requests, because routers only estimate engine time.
-pub const OVERDUE_SHARE_MAX: f64 = 0.2;
+const OVERDUE_SHARE_MAX: f64 = 0.2;
 
 #[derive(Default)]
 pub struct Order {
     passes: Vec<Pass>,
+    /// The classes and tenants that each router has seen.
+    senders: BTreeMap<usize, BTreeSet<(i32, u64)>>,
 }
 
 /// A request went to an engine while others waited.
@@ -33,12 +38,27 @@ struct Pass {
 impl Order {
     /// Looks at a call that its router has just sent or refused.
     pub fn look(&mut self, plan: &Plan, world: &World, waits: &Waits, call: &Call) {
+        let senders = self.senders.entry(call.router).or_default();
+        senders.extend(call.sent.map(|_| (call.request.claim.class, call.request.claim.tenant)));
         let Some((sent, engine)) = call.sent.filter(|_| world.waiting(call.router).next().is_some()) else {
             return;
         };
+        // While a pool has one tenant and one class, a request may wait for any worker that costs less.
+        let may_prefer_another = |other: &Call| {
+            let claim = &other.request.claim;
+            senders.iter().all(|sender| *sender == (claim.class, claim.tenant))
+                && world.engines.iter().filter(|e| e.suits(&other.request)).count() > 1
+        };
         let could_go = |other: &Call| {
+            // The slack of a higher class may suffice only for the shorter of two short prompts.
+            let short = if plan.has_token_target_above(other.request.claim.class) {
+                0
+            } else {
+                SHORT_PROMPT
+            };
             other.arrived < sent
-                && other.request.tokens <= call.new_tokens.max(SHORT_PROMPT)
+                && other.request.tokens <= call.new_tokens.max(short)
+                && !may_prefer_another(other)
                 && !waits.is_held(world, other)
                 && is_as_good_as_any(world, &world.engines[engine], other)
         };
@@ -53,7 +73,7 @@ impl Order {
     }
 
     /// Judges the passes after the run, when the engine time of each request is known.
-    pub fn check(&self, world: &World, findings: &mut Findings) {
+    pub fn check(&self, plan: &Plan, world: &World, findings: &mut Findings) {
         let mut overdue = Vec::new();
         for pass in &self.passes {
             let call = &world.calls[pass.call];
@@ -68,7 +88,7 @@ impl Order {
             findings.check(Rule::Order, sent, passed.is_none(), || {
                 let (other, why) = passed.map(|(other, why)| (&world.calls[other], why)).unwrap();
                 let further_s = other.waited_until().since(sent).ms() / 1e3;
-                format!("{call} goes to engine {engine} before {other}, which {why} and waits {further_s} s more")
+                format!("{call} goes to engine {engine} before {other}, which {why} and waits {further_s:.2} s more")
             });
         }
         for window in windows().filter(|_| !overdue.is_empty()) {
@@ -76,8 +96,8 @@ impl Order {
                 Usage::of(world.calls.iter(), &window),
                 Usage::of(overdue.iter().copied(), &window),
             );
-            let most_s = OVERDUE_SHARE_MAX * all.total_s + 2.0 * world.routers.len() as f64 * passing.largest_s;
-            findings.check(Rule::OverdueShare, window.start, passing.total_s <= most_s, || {
+            let most_s = overdue_max_s(plan, &all, &overdue, &window) + world.routers.len() as f64 * passing.largest_s;
+            findings.bound(Rule::OverdueShare, window.start, passing.total_s, most_s, || {
                 format!(
                     "overdue requests go out of order with {:.1} of {:.1} s",
                     passing.total_s, all.total_s
@@ -85,6 +105,17 @@ impl Order {
             });
         }
     }
+}
+
+/// The engine time that the `overdue` requests may take within a window. It is a share of the engines' time, whether `all` requests
+/// together use that or not.
+pub fn overdue_max_s(plan: &Plan, all: &Usage, overdue: &[&Call], window: &Range<Micros>) -> f64 {
+    let engines_s = plan.engines_until(window.end) as f64 * window.end.since(window.start).ms() / 1e3;
+    // No router knows the length of a response before it ends. It pays for those that were still running in a later window.
+    let sent = overdue.iter().map(|call| call.waited_until());
+    let last = sent.filter(|at| window.contains(at)).max();
+    let running = overdue.iter().copied().filter(|call| call.ended > last);
+    OVERDUE_SHARE_MAX * all.total_s.max(engines_s) + Usage::of(running, window).total_s
 }
 
 /// Why a `waiting` call ranks before one that was `sent`. The order between tenants shows in their shares.

@@ -3,7 +3,7 @@
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_routing::{Claim, Micros};
 
-use crate::world::{Settings, seconds};
+use crate::world::{Settings, World, seconds};
 
 /// Twice the longest time limit.
 pub const DURATION: Micros = seconds(240);
@@ -104,8 +104,31 @@ pub struct Client {
     pub claim: Claim,
 }
 
+impl Plan {
+    /// The number of engines, with those that have joined before a time.
+    pub fn engines_until(&self, time: Micros) -> usize {
+        let has_joined = |(second, change): &&(u64, Change)| matches!(change, Change::Join) && seconds(*second) < time;
+        self.fleet.engines + self.changes.iter().filter(has_joined).count()
+    }
+
+    /// Whether a higher class has a target for each token.
+    pub fn has_token_target_above(&self, class: i32) -> bool {
+        let mut claims = self.clients.iter().map(|client| &client.claim);
+        claims.any(|claim| claim.class > class && claim.token_target.is_some())
+    }
+}
+
 impl Fleet {
-    pub fn model(&self) -> ModelConfig {
+    pub fn add_engine(&self, world: &mut World) {
+        let has_adapter = world.engines.len() < self.with_adapter;
+        world.add_engine(self.model(), |facts| {
+            facts.adapters.extend(has_adapter.then(|| ADAPTER.to_owned()));
+            facts.max_num_seqs = if self.names_slots { self.slots } else { 0 };
+            (facts.capacity_tokens, facts.max_model_len) = (self.memory_tokens.into(), self.memory_tokens);
+        });
+    }
+
+    fn model(&self) -> ModelConfig {
         ModelConfig {
             block_size: BLOCK,
             gpu_blocks: self.memory_tokens / BLOCK + 1,

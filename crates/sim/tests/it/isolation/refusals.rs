@@ -12,8 +12,16 @@ use crate::world::{Call, Engine, Outcome, World};
 /// All routers know within this time that an engine is idle.
 const KNOWN_WITHIN: Micros = Micros::from_ms(500);
 
-/// Looks at a call that its router has just sent or refused.
-pub fn check(plan: &Plan, world: &World, waits: &Waits, operator: &Operator, call: &Call, findings: &mut Findings) {
+/// Looks at the first of the calls that routers have just sent or refused. The others were `decided` after it.
+pub fn check(
+    plan: &Plan,
+    world: &World,
+    waits: &Waits,
+    operator: &Operator,
+    decided: &[usize],
+    findings: &mut Findings,
+) {
+    let call = &world.calls[decided[0]];
     let (now, claim) = (world.now, &call.request.claim);
     let refusal = match call.outcome() {
         Some(Outcome::Refused(refusal)) if call.sent.is_none() => Some(refusal),
@@ -35,7 +43,7 @@ pub fn check(plan: &Plan, world: &World, waits: &Waits, operator: &Operator, cal
             });
         }
         Some(Refusal::Full(_)) => {
-            let objection = objection_to_full(plan, world, call);
+            let objection = objection_to_full(plan, world, call, &decided[1..]);
             findings.check(Rule::FullQueue, now, objection.is_none(), || {
                 format!("{call} is refused although {}", objection.unwrap())
             });
@@ -54,16 +62,18 @@ pub fn check(plan: &Plan, world: &World, waits: &Waits, operator: &Operator, cal
     }
 }
 
-/// Why a full queue shouldn't have refused a call.
-fn objection_to_full(plan: &Plan, world: &World, call: &Call) -> Option<String> {
+/// Why a full queue shouldn't have refused a call. Those that have left `later` in the same tick were still in the queue then.
+fn objection_to_full(plan: &Plan, world: &World, call: &Call, later: &[usize]) -> Option<String> {
     let (limits, claim) = (plan.settings.queue.unwrap(), &call.request.claim);
     if !limits.refuses {
         return Some("the queue is set to refuse nothing".to_owned());
     }
     let earlier = || {
-        world
+        let left = later.iter().map(|id| &world.calls[*id]);
+        let all = world
             .waiting(call.router)
-            .filter(|other| Some(other.arrived) < call.ended)
+            .chain(left.filter(|other| other.router == call.router));
+        all.filter(|other| Some(other.arrived) < call.ended || other.id < call.id)
     };
     // Requests and bytes, with the refused call.
     let size = |counts: &dyn Fn(&Call) -> bool| {

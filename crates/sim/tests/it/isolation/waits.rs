@@ -1,10 +1,11 @@
 //! Checks that each waiting request has a reason to wait.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_routing::Micros;
 
 use super::findings::{Findings, Rule};
+use super::order::{OVERDUE_AFTER, may_be_overdue};
 use super::plan::{Plan, SHORT_PROMPT};
 use crate::world::{Call, Engine, World};
 
@@ -21,6 +22,8 @@ pub struct Waits {
     limited: Option<Micros>,
     /// Since when calls have waited without a reason.
     needless: BTreeMap<(Rule, usize), Micros>,
+    /// The routers that may have used their share for overdue requests.
+    has_sent_overdue: BTreeSet<usize>,
 }
 
 impl Waits {
@@ -43,7 +46,8 @@ impl Waits {
             .iter()
             .filter(|engine| has_room(plan, world, engine))
             .collect();
-        for rule in [Rule::IdleEngine, Rule::Reservation] {
+        let slack = plan.has_token_target_above(i32::MIN).then_some(Rule::Slack);
+        for rule in [Rule::IdleEngine, Rule::Reservation].into_iter().chain(slack) {
             if !with_room.is_empty() && world.waiting(0).next().is_some() {
                 findings.check(rule, now, true, String::new);
             }
@@ -52,10 +56,10 @@ impl Waits {
             if may_be_held(world, call) {
                 self.held.insert(call.id, now);
                 self.limited = Some(now);
-            } else if let Some((rule, engine)) = unused_engine(world, &with_room, call) {
+            } else if let Some((rule, engine)) = self.unused_engine(plan, world, &with_room, call) {
                 let since = before.get(&(rule, call.id)).copied().unwrap_or(now);
                 self.needless.insert((rule, call.id), since);
-                findings.check(rule, now, now.since(since) <= AT_ONCE, || {
+                findings.bound(rule, now, now.since(since).ms(), AT_ONCE.ms(), || {
                     format!(
                         "{call} waits although {:?} has room, with {} requests",
                         engine.facts.worker,
@@ -64,6 +68,49 @@ impl Waits {
                 });
             }
         }
+    }
+
+    /// Looks at a call that its router has just sent or refused.
+    pub fn on_decided(&mut self, plan: &Plan, call: &Call) {
+        if call.sent.is_some() && may_be_overdue(plan, call) {
+            self.has_sent_overdue.insert(call.router);
+        }
+    }
+
+    /// An engine that a waiting call should get, and the rule that says so.
+    fn unused_engine<'a>(
+        &self,
+        plan: &Plan,
+        world: &World,
+        with_room: &[&'a Engine],
+        call: &Call,
+    ) -> Option<(Rule, &'a Engine)> {
+        let (is_short, class) = (call.request.tokens <= SHORT_PROMPT, call.request.claim.class);
+        let usable = || (with_room.iter().copied()).filter(|engine| is_as_good_as_any(world, engine, call));
+        let mut idle = with_room.iter().copied().filter(|engine| engine.calls.is_empty());
+        if let Some(idle) = idle.find(|engine| is_as_good_as_any(world, engine, call)) {
+            return Some((Rule::IdleEngine, idle));
+        }
+        if !is_short {
+            // Its own class counts too, because a long prompt may wait for the slack of that.
+            let has_no_reason =
+                !plan.has_token_target_above(class - 1) && fits_everywhere(plan, world, with_room, call);
+            return Some((Rule::Slack, usable().take_while(|_| has_no_reason).next()?));
+        }
+        if plan.has_token_target_above(class) {
+            let has_share = world.now.since(call.arrived) >= OVERDUE_AFTER
+                && !self.has_sent_overdue.contains(&call.router)
+                && world.waiting(call.router).all(|other| other.id >= call.id);
+            return Some((Rule::Slack, usable().take_while(|_| has_share).next()?));
+        }
+        usable().next()?;
+        let may_reserve = |other: &&Call| other.request.tokens > SHORT_PROMPT && other.request.claim.class >= class;
+        let reserved = world
+            .waiting(call.router)
+            .filter(may_reserve)
+            .take(with_room.len())
+            .count();
+        Some((Rule::Reservation, usable().nth(reserved)?))
     }
 
     /// Whether a call is held for the working set, or was a moment ago.
@@ -119,32 +166,30 @@ fn may_be_held(world: &World, call: &Call) -> bool {
     is_held(call) || (world.is_held(call) && world.waiting(call.router).any(is_held))
 }
 
-/// Whether an engine would begin a short prompt with its next step.
+/// Whether an engine would begin a short prompt with its next step, and routers can know that.
 fn has_room(plan: &Plan, world: &World, engine: &Engine) -> bool {
     let gauges = engine.model.gauges();
+    // Without a stream, no router sees the first token. It has to assume that the prefill lasts as long as it has estimated.
+    let is_past_prefill = |call: &Call| {
+        call.generated > 0 && (call.request.streamed || world.now >= call.waited_until().plus(call.estimate.ttft()))
+    };
     gauges.waiting == 0
         && gauges.running < plan.fleet.slots as usize
         && gauges.kv_usage < 0.8
-        && engine.calls.iter().all(|id| world.calls[*id].generated > 0)
+        && engine.calls.iter().all(|id| is_past_prefill(&world.calls[*id]))
 }
 
-/// An engine that a waiting call should get, and the rule that says so.
-fn unused_engine<'a>(world: &World, with_room: &[&'a Engine], call: &Call) -> Option<(Rule, &'a Engine)> {
-    let is_short = call.request.tokens <= SHORT_PROMPT;
-    let usable = with_room
+/// Whether each engine that suits a long prompt has room and plenty of memory for it, and only lower classes wait beside it.
+fn fits_everywhere(plan: &Plan, world: &World, with_room: &[&Engine], call: &Call) -> bool {
+    let share = f64::from(call.request.tokens) / f64::from(plan.fleet.memory_tokens);
+    let fits = |engine: &Engine| {
+        with_room.iter().any(|other| std::ptr::eq(*other, engine)) && engine.model.gauges().kv_usage + share < 0.5
+    };
+    let mut waiting = (0..world.routers.len()).flat_map(|router| world.waiting(router));
+    world
+        .engines
         .iter()
-        .copied()
-        .filter(|engine| (is_short || engine.calls.is_empty()) && is_as_good_as_any(world, engine, call));
-    if let Some(idle) = usable.clone().find(|engine| engine.calls.is_empty()) {
-        return Some((Rule::IdleEngine, idle));
-    }
-    usable.clone().next()?;
-    let may_reserve =
-        |other: &&Call| other.request.tokens > SHORT_PROMPT && other.request.claim.class >= call.request.claim.class;
-    let reserved = world
-        .waiting(call.router)
-        .filter(may_reserve)
-        .take(with_room.len())
-        .count();
-    Some((Rule::Reservation, usable.clone().nth(reserved)?))
+        .filter(|engine| engine.suits(&call.request))
+        .all(fits)
+        && waiting.all(|other| other.id == call.id || other.request.claim.class < call.request.claim.class)
 }
