@@ -114,3 +114,24 @@ fn slow_steps_make_no_prompt_a_long_one() {
     let short = send(world, paced(9, 400, 4), 0);
     assert!(world.calls[short].sent.is_some());
 }
+
+#[test]
+fn clients_that_leave_early_do_not_enlarge_the_overdue_share() {
+    let world = &mut world_with(&Fleet { slots: 2, ..FLEET });
+    let low: Vec<_> = (0..100).map(|text| send(world, request(0, text, 50, 50), 0)).collect();
+    // They keep the engine busy, but use a small part of what the router expects.
+    let impatient = |text| Request {
+        timeout: Some(Micros::from_ms(300)),
+        ..request(10, text, 50, 200)
+    };
+    while world.now < seconds(90) {
+        while world.waiting(0).filter(|call| call.request.claim.class == 10).count() < 4 {
+            world.send(0, impatient(world.calls.len() as u64));
+        }
+        world.tick();
+    }
+    let calls = low.iter().map(|id| &world.calls[*id]);
+    let overdue = calls.filter(|call| call.waited_until() >= seconds(30));
+    let share = overdue.map(|call| call.engine_s).sum::<f64>() / 60.0;
+    assert!((0.05..0.2).contains(&share), "{share}");
+}
