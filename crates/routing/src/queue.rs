@@ -80,6 +80,11 @@ impl Queues {
         queues.map(|queue| &*queue.pool)
     }
 
+    /// Whether a queue still works with the workers as it has read them earlier.
+    pub(crate) fn has_lasting_look(&self, now: Micros) -> bool {
+        self.by_pool.values().any(|queue| queue.has_lasting_look(now))
+    }
+
     /// Call when a worker has got a request. It may serve several pools.
     pub(crate) fn on_sent(&mut self, view: View<'_>, worker: cairn_index::WorkerId) {
         self.by_pool.values_mut().for_each(|queue| queue.on_sent(view, worker));

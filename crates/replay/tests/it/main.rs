@@ -10,4 +10,5 @@ mod splits;
 mod targets;
 mod trace_fields;
 mod trace_files;
+mod waiting;
 mod whole_responses;

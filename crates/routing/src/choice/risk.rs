@@ -68,7 +68,7 @@ impl Aim {
     /// The risk of a worker with these `stakes`.
     pub(crate) fn risk_of(&self, effect: &Effect<'_>, stakes: &Stakes) -> Risk {
         let (speeds, mut risk) = (effect.speeds, self.risk());
-        let harm = stakes.own_class.combine(&stakes.higher, u32::saturating_add);
+        let harm = stakes.harm();
         let [before_us, after_us] =
             [effect.ahead_work, effect.ahead_work + effect.work].map(|work| time_us(work, speeds.prefill_ns_per_token));
         risk.paused = harm.of_pause(after_us).saturating_sub(harm.of_pause(before_us));

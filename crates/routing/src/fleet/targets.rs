@@ -1,6 +1,6 @@
 //! Keeps the slack of each worker's responses, and its room for expected ones, up to date. Pools don't affect each other.
 
-use super::{Fleet, Pool, WorkerState};
+use super::{Fleet, Pool, PoolModel, WorkerState};
 use crate::Micros;
 use crate::ids::Slot;
 use crate::load::ledger::Ledger;
@@ -15,6 +15,19 @@ impl WorkerState {
     pub(crate) fn stakes(&self, class: i32, slot: Slot, ledger: &Ledger) -> Stakes {
         Stakes::of(class, ledger.slack(slot), &self.expected, &self.speeds)
     }
+
+    /// Brings the slack of its responses up to date.
+    fn sum_up(&self, now: Micros, slot: Slot, model: &PoolModel, ledger: &mut Ledger) {
+        if let Some(load) = ledger.load_to_sum_up(now, slot) {
+            let outlook = Outlook {
+                lengths: &model.survival,
+                usual_tokens: model.lengths.running().unwrap_or(USUAL_TOKENS),
+                step_us: self.batch(&self.speeds, &load, 0.0).later_step_us,
+                empty_step_us: self.speeds.step_us.into(),
+            };
+            ledger.sum_up(now, slot, &load, &self.speeds, &outlook);
+        }
+    }
 }
 
 impl Fleet {
@@ -22,6 +35,15 @@ impl Fleet {
     pub(crate) fn sum_up_responses(&mut self, now: Micros, pool: &str, ledger: &mut Ledger) {
         if let Some(pool) = self.pools.get_mut(pool) {
             pool.sum_up(now, &mut self.slots, ledger);
+        }
+    }
+
+    /// The same for one worker.
+    pub(crate) fn sum_up_worker(&self, now: Micros, slot: Slot, ledger: &mut Ledger) {
+        if let Some(state) = self.get(slot)
+            && let Some(model) = self.model(&state.facts.pool)
+        {
+            state.sum_up(now, slot, model, ledger);
         }
     }
 
@@ -70,16 +92,8 @@ impl Pool {
             return;
         }
         for &slot in &self.slots {
-            if let Some(load) = ledger.load_to_sum_up(now, slot)
-                && let Some(state) = &workers[slot.at()]
-            {
-                let outlook = Outlook {
-                    lengths: &self.model.survival,
-                    usual_tokens: self.model.lengths.running().unwrap_or(USUAL_TOKENS),
-                    step_us: state.batch(&state.speeds, &load, 0.0).later_step_us,
-                    empty_step_us: state.speeds.step_us.into(),
-                };
-                ledger.sum_up(now, slot, &load, &state.speeds, &outlook);
+            if let Some(state) = &workers[slot.at()] {
+                state.sum_up(now, slot, &self.model, ledger);
             }
         }
         if self.expected.is_due(now) {

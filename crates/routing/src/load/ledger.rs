@@ -193,6 +193,8 @@ struct WorkerLoad {
     /// Ends of the linked list of reservations that wait for their first token.
     oldest: Option<ReservationId>,
     newest: Option<ReservationId>,
+    /// The start and the work of the oldest. Each decision reads them for every worker.
+    head: Option<(Micros, u64)>,
     /// Last time at which the worker finished one of this router's prefills.
     last_first_token: Option<Micros>,
     reported: Reported,
@@ -274,6 +276,7 @@ impl Ledger {
         worker.own.prefill_work += demand.new_work;
         let older = worker.newest.replace(id);
         worker.oldest.get_or_insert(id);
+        worker.head.get_or_insert((now, demand.new_work));
         if let Some(older) = older {
             self.entries[older].newer = Some(id);
         }
@@ -434,7 +437,13 @@ impl Ledger {
     fn unlink(&mut self, found: &Reservation) {
         match found.older {
             Some(older) => self.entries[older].newer = found.newer,
-            None => self.workers[found.slot.at()].oldest = found.newer,
+            None => {
+                let (worker, next) = (
+                    &mut self.workers[found.slot.at()],
+                    found.newer.map(|id| &self.entries[id]),
+                );
+                (worker.oldest, worker.head) = (found.newer, next.map(|r| (r.since, r.demand.new_work)));
+            }
         }
         match found.newer {
             Some(newer) => self.entries[newer].older = found.older,
@@ -484,10 +493,11 @@ impl Ledger {
                 ..Load::default()
             };
         };
-        let head = worker.oldest.map(|id| &self.entries[id]);
-        let (head_age, head_work) = head.map_or((Micros(0), 0), |r| {
-            let since = worker.last_first_token.map_or(r.since, |last| last.max(r.since));
-            (now.since(since), r.demand.new_work)
+        let (head_age, head_work) = worker.head.map_or((Micros(0), 0), |(sent, work)| {
+            (
+                now.since(worker.last_first_token.map_or(sent, |last| last.max(sent))),
+                work,
+            )
         });
         let fresh = worker.reported.fresh(now);
         Load {

@@ -166,15 +166,24 @@ impl Harm {
     }
 
     pub(crate) fn of_pause(&self, pause_us: u64) -> u32 {
+        if pause_us == 0 {
+            return 0;
+        }
         let at = (pause_us / SHORTEST_PAUSE_US)
             .checked_ilog2()
             .map_or(0, |log| log as usize + 1);
         if at >= PAUSES {
             return self.0[PAUSES];
         }
-        let to_us = SHORTEST_PAUSE_US << at;
-        let (from_us, from) = if at == 0 { (0, 0) } else { (to_us / 2, self.0[at]) };
-        from + (u64::from(self.0[at + 1].saturating_sub(from)) * (pause_us - from_us) / (to_us - from_us)) as u32
+        // Each span is as long as all before it.
+        let doublings = at.saturating_sub(1);
+        let (from_us, from) = if at == 0 {
+            (0, 0)
+        } else {
+            (SHORTEST_PAUSE_US << doublings, self.0[at])
+        };
+        let rise = u64::from(self.0[at + 1].saturating_sub(from)) * (pause_us - from_us);
+        from + ((rise >> doublings) / SHORTEST_PAUSE_US) as u32
     }
 
     /// The harm of steps that take this `share` longer.

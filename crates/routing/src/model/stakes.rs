@@ -15,7 +15,7 @@ const LEAST_ROOM: f64 = 0.25;
 pub(crate) struct Stakes {
     /// The harm to responses of its own class, and to those of higher ones.
     pub(crate) own_class: Harm,
-    pub(crate) higher: Harm,
+    higher: Harm,
     has_higher: bool,
     /// [`Slack::late`] of all these classes, and of the higher ones whose target is in reach.
     pub(crate) late: u32,
@@ -57,6 +57,14 @@ impl Stakes {
             }
         }
         stakes
+    }
+
+    /// The harm to all these classes.
+    pub(crate) fn harm(&self) -> Harm {
+        match self.has_higher {
+            true => self.own_class.combine(&self.higher, u32::saturating_add),
+            false => self.own_class,
+        }
     }
 
     /// No more is at stake than on either of two workers, as far as pauses are concerned.

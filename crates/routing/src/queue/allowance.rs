@@ -1,8 +1,8 @@
 //! How much harm a request may do to the targets of responses of its own class. Those gain slack or end while it waits (ADR 26).
 
-use super::entry::Entry;
+use super::entry::{Entry, Size};
 use super::fit::LOOKAHEAD;
-use crate::{Micros, ONE_MISS};
+use crate::{Claim, Micros, ONE_MISS};
 
 /// The expected misses that a request may cause when it arrives, and just before its time is up.
 const AT_FIRST: f64 = 0.01;
@@ -17,19 +17,20 @@ const UNNAMED_TARGET: Micros = Micros::from_ms(10_000);
 /// Any harm is allowed.
 pub(super) const UNLIMITED: u32 = u32::MAX;
 
-/// The misses that a request may cause, in units of 1/[`ONE_MISS`]. Short prompts don't wait: that would multiply their time for
-/// little gain.
-pub(super) fn allowance(now: Micros, entry: &Entry) -> u32 {
-    let (claim, prefill_us) = (&entry.claim, entry.size.prefill_us);
+/// For how long a request of this size may wait for slack. Short prompts don't wait: that would multiply their time for little gain.
+pub(super) fn spare_time(claim: &Claim, size: Size) -> Micros {
     let limit = claim.target.into_iter().chain(claim.deadline).min();
     let planned_us = (TARGET_SHARE * limit.unwrap_or(UNNAMED_TARGET).0 as f64) as u64;
-    let spare_us = planned_us
-        .saturating_sub(prefill_us + LOOKAHEAD.0)
-        .min(PREFILLS_MAX * prefill_us);
-    let waited_us = now.since(entry.arrived).0;
-    if waited_us >= spare_us || !entry.size.is_long {
+    let spare_us = planned_us.saturating_sub(size.prefill_us + LOOKAHEAD.0);
+    Micros(u64::from(size.is_long) * spare_us.min(PREFILLS_MAX * size.prefill_us))
+}
+
+/// The misses that a request may cause now, in units of 1/[`ONE_MISS`].
+pub(super) fn allowance(now: Micros, entry: &Entry) -> u32 {
+    let waited = now.since(entry.arrived);
+    if waited >= entry.spare_time {
         return UNLIMITED;
     }
-    let misses = AT_FIRST + (AT_LAST - AT_FIRST) * waited_us as f64 / spare_us as f64;
+    let misses = AT_FIRST + (AT_LAST - AT_FIRST) * waited.0 as f64 / entry.spare_time.0 as f64;
     (misses * f64::from(ONE_MISS)) as u32
 }

@@ -3,6 +3,7 @@
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 
+use super::allowance::spare_time;
 use super::fit::LOOKAHEAD;
 use super::hint::Hint;
 use super::line::{FlowKey, LaneId};
@@ -96,6 +97,8 @@ pub(crate) struct Entry {
     /// From this time it can't meet its target.
     pub(super) late_from: Micros,
     pub(crate) size: Size,
+    /// Its longest wait for the slack of its own class. It never grows, so a request that has had its turn for it doesn't wait again.
+    pub(super) spare_time: Micros,
     pub(crate) hold: Hold,
     pub(super) hint: Hint,
     /// The mark and the worker of the turn that it continues.
@@ -126,6 +129,7 @@ impl Entry {
             rank: arrived.plus(delay),
             late_from: arrived.plus(claim.target.map_or(Micros::NEVER, |target| target.since(needed))),
             size,
+            spare_time: spare_time(&claim, size),
             hold: if begins { Hold::Possible } else { Hold::None },
             hint: Hint::any(choice.prefill_worker()),
             previous: previous.map(|previous| (previous.mark, previous.worker)),

@@ -20,7 +20,7 @@ const LOOKAHEAD_STEPS: u64 = 4;
 /// In a large pool, a request's best worker takes it so much earlier for each worker, up to twice the lookahead. There, the
 /// best worker is rarely the one that has just got room, and to choose again is expensive.
 const SLACK_US_PER_WORKER: u64 = 1_000;
-/// In larger pools, long prompts don't wait for a step of their own. Each would need several choices among all workers.
+/// In larger pools, decisions are expensive. The queue then avoids waits that would need further ones.
 const SMALL_POOL: u64 = 64;
 
 /// Whether a request fits a worker.
@@ -127,6 +127,12 @@ pub(super) struct Contest<'a> {
     pub(super) leaves_room: bool,
 }
 
+impl Contest<'_> {
+    pub(super) fn is_large(&self) -> bool {
+        self.workers > SMALL_POOL
+    }
+}
+
 /// Whether a request fits a worker now, later or never, and why.
 pub(super) fn fit(ask: &Ask, worker: &Worker, contest: &Contest<'_>, ahead: &Ahead) -> Fit {
     if let Some(reason) = worker.unsuitable {
@@ -217,7 +223,7 @@ impl Case<'_> {
     fn would_share_a_step(&self) -> bool {
         let load = &self.worker.load;
         self.needs_own_step()
-            && self.contest.workers <= SMALL_POOL
+            && !self.contest.is_large()
             && load.own.waiting + load.others.waiting > 1
             && self.prefills_us() > self.lookahead_us()
     }
@@ -241,7 +247,7 @@ impl Case<'_> {
             // Routers take turns. Otherwise, all would see the same room at the same time.
             enough_us >>= u8::from(!self.is_routers_first() && contest.other_queues > 0);
         }
-        if self.ask.part != Part::Any && contest.workers > SMALL_POOL {
+        if self.ask.part != Part::Any && contest.is_large() {
             enough_us += (contest.workers * SLACK_US_PER_WORKER).min(LOOKAHEAD.0);
         }
         let done_us = worker.load.head_done_us(&worker.speeds) + u64::from(worker.speeds.prefill_start_us);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use cairn_index::WorkerId;
 
 use super::ahead::Ahead;
+use super::allowance::UNLIMITED;
 use super::entry::{Entry, Hold};
 use super::fit::{Ask, Contest, Fit, Obstacle, Rank, fit};
 use super::line::{Closed, Cursor, LaneId};
@@ -195,6 +196,7 @@ impl Scene<'_> {
         ahead: &Ahead,
         tries: &mut u64,
     ) -> Option<(WorkerId, Fit)> {
+        room.reads_left = room.reads_left.saturating_sub(1);
         let (hint, own) = (entry.hint, room.read(self.view, entry.hint.worker));
         let fit_of = |ask: &Ask, worker: &Worker| (worker.id, fit(ask, worker, &self.contest, ahead));
         let at_own = |own: &Worker| {
@@ -212,13 +214,17 @@ impl Scene<'_> {
             Some(fit_of(ask, worker)).filter(|(_, fit)| *fit == Fit::Now)
         };
         let free = if room.rules_out(ask) { &[][..] } else { &room.free };
-        if let Some(own) = own
-            .as_ref()
-            .filter(|own| hint.holds(self.view.now, reservers(own.id), self.contest.workers))
-        {
-            let equals = self.queue.equals.get(&entry.id).map_or(&[][..], Vec::as_slice);
-            let mut free_equals = among(free, equals);
-            return Some(free_equals.find_map(&mut fits).unwrap_or_else(|| at_own(own)));
+        if let Some(own) = &own {
+            let (equals, awaited) = (self.queue.equals.get(&entry.id), at_own(own));
+            // In a large pool, some worker always has slack. It is rarely worth the loss of a cache, and this wait ends by itself.
+            let keeps_cache = self.contest.is_large()
+                && equals.is_some()
+                && ask.allowance != UNLIMITED
+                && matches!(awaited.1, Fit::Later(Obstacle::Responses | Obstacle::Reserved));
+            if keeps_cache || hint.holds(self.view.now, reservers(own.id), self.contest.workers) {
+                let mut free_equals = among(free, equals.map_or(&[], Vec::as_slice));
+                return Some(free_equals.find_map(&mut fits).unwrap_or(awaited));
+            }
         }
         if let Some(fitting) = free.iter().find_map(fits) {
             return Some(fitting);

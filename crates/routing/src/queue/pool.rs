@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cairn_index::WorkerId;
 
 use super::ahead::Ahead;
-use super::allowance::{UNLIMITED, allowance};
+use super::allowance::{UNLIMITED, allowance, spare_time};
 use super::entry::{Entry, Hold, Needs, Size};
 use super::fit::{Ask, Awaited, Contest, Fit, Obstacle, Part, Rank, fit};
 use super::hint::Hint;
@@ -54,7 +54,7 @@ pub(crate) struct Queue {
     /// Until when the spared requests have used up their share.
     spared_until: Micros,
     awaited: Awaited,
-    /// Further workers that a request with a hint takes before a rival does.
+    /// Further workers that a request takes while it waits for one.
     pub(super) equals: BTreeMap<QueueId, Vec<WorkerId>>,
 }
 
@@ -94,7 +94,11 @@ impl Queue {
 
     /// Whether [`Queue::next`] will read all workers.
     pub(super) fn begins_look(&self, now: Micros) -> bool {
-        !self.line.is_empty() && !self.look.as_ref().is_some_and(|look| look.lasts(now))
+        !self.line.is_empty() && !self.has_lasting_look(now)
+    }
+
+    pub(super) fn has_lasting_look(&self, now: Micros) -> bool {
+        self.look.as_ref().is_some_and(|look| look.lasts(now))
     }
 
     /// Call when a worker has got a request.
@@ -156,6 +160,7 @@ impl Queue {
         self.is_overfull &= waiting.is_some() || !self.line.is_empty();
         // A later turn without memory for its prefix blocks the engine's queue. That matters if a rival could have gone first.
         entry.size = Size::of(choice, entry.previous.is_some() && self.line.has_rivals());
+        entry.spare_time = entry.spare_time.min(spare_time(&entry.claim, entry.size));
         let needs = |entry: &Entry| view.needs(request, choice.keeper(), entry.hold);
         let room = match entry.hold != Hold::None && view.is_limited(&self.pool) {
             true => self.room_to_begin(
@@ -211,9 +216,6 @@ impl Queue {
                 None => Hint::any(choice.prefill_worker()),
             };
             entry.next_turn = entry.next_turn.max(now.plus(DISPATCH_INTERVAL));
-            if self.line.has_rivals() && !request.may_split {
-                self.equals.insert(entry.id, choice.equals().collect());
-            }
         }
         entry.lane = self.line.insert(entry, needs(&entry));
         let first_token = || self.expected_wait(view, &entry).plus(choice.soonest_first_token());
@@ -221,7 +223,20 @@ impl Queue {
             self.line.remove(entry.id);
             return Err(Refusal::Deadline(self.time_to_empty(view)));
         }
+        if self.takes_equals(view, request) {
+            // A new request without a cache of its own takes any worker anyway.
+            let equals: Vec<_> = choice.equals().collect();
+            if waiting.is_some() || 2 * equals.len() <= choice.candidates().len() {
+                self.equals.insert(entry.id, equals);
+            }
+        }
         Ok(None)
+    }
+
+    /// Whether a request takes any worker that has as much of its prompt as the best one. Otherwise, a rival would get that worker,
+    /// or a large pool would need a further decision.
+    fn takes_equals(&self, view: View<'_>, request: &RequestFacts<'_>) -> bool {
+        !request.may_split && (self.line.has_rivals() || self.contest(view).is_large())
     }
 
     /// Whether a request is spared its hold: its tenant is light, or it has a target and the pool is barely at its limit.
@@ -258,8 +273,8 @@ impl Queue {
         at(computing, prompt.part).or_else(|| (answering != computing).then(|| at(answering, Part::Response))?)
     }
 
-    /// The workers that a request takes instead of its best one: it doesn't fit that now, and a rival would get these. Only its cache
-    /// is a reason to leave a worker to those behind it. The result is sorted.
+    /// The workers that a request takes instead of its best one: it doesn't fit that now. Only its cache is a reason to leave a
+    /// worker to those behind it. The result is sorted.
     pub(crate) fn substitutes(
         &self,
         view: View<'_>,
@@ -267,7 +282,7 @@ impl Queue {
         (request, choice): Proposal<'_>,
         waiting: &Waiting,
     ) -> Vec<WorkerId> {
-        let Some(exit) = waiting.exit.filter(|_| self.line.has_rivals() && !request.may_split) else {
+        let Some(exit) = waiting.exit.filter(|_| self.takes_equals(view, request)) else {
             return Vec::new();
         };
         let (ask, contest) = (
@@ -276,6 +291,12 @@ impl Queue {
         );
         let fits = |id: &WorkerId| {
             let worker = view.worker(*id, entry.claim.class, request.adapter);
+            // Its best worker may be another one than before, with less of its prompt.
+            let work = choice.candidate(*id).map_or(ask.size.work, |c| c.terms.new_work);
+            let ask = Ask {
+                size: Size { work, ..ask.size },
+                ..ask
+            };
             worker.is_some_and(|worker| fit(&ask, &worker, &contest, &waiting.ahead) == Fit::Now)
         };
         if fits(&choice.prefill_worker()) {

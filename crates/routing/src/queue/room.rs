@@ -11,6 +11,9 @@ use crate::model::stakes::Stakes;
 
 /// A look passes over one request of a lane for each worker, and so many more. That bounds its time, as `bf_max_job_test` does in Slurm.
 const BACKFILL_DEPTH: usize = 32;
+/// Requests that wait for one worker are no misfits. A look reads so many of them for each worker. More wait only if the free workers
+/// are of no use to anybody, for example if all decode workers are full.
+const READS_PER_WORKER: u64 = 16;
 
 #[derive(Debug)]
 pub(super) struct Room {
@@ -25,6 +28,8 @@ pub(super) struct Room {
     /// The number of requests that have fitted none of them, and the last one that has tried them all.
     misfits: usize,
     misfit: Option<Ask>,
+    /// The number of requests that the look may still read.
+    pub(super) reads_left: u64,
     adapter: String,
     rank: Rank,
 }
@@ -47,6 +52,7 @@ impl Room {
             free,
             misfits: 0,
             misfit: None,
+            reads_left: READS_PER_WORKER * contest.workers + BACKFILL_DEPTH as u64,
             adapter: needs.adapter.clone(),
             rank,
         }
@@ -72,7 +78,7 @@ impl Room {
 
     /// Whether no further request of the lane is worth a try.
     pub(super) fn is_exhausted(&self) -> bool {
-        self.free.is_empty() || self.misfits >= self.free.len() + BACKFILL_DEPTH
+        self.free.is_empty() || self.misfits >= self.free.len() + BACKFILL_DEPTH || self.reads_left == 0
     }
 
     /// Whether a request fits none of the free workers, as far as that shows without trying each.

@@ -119,8 +119,13 @@ impl Routing {
             .filter(|previous| !is_exact && previous.worker == choice.prefill_worker());
         let turn = self.start_turn(now, choice, request);
         self.sizer(now).count_sent(choice, request.prompt_tokens, turn.as_ref());
-        for worker in [choice.prefill_worker(), choice.answering_worker()] {
-            self.queues.on_sent(View::new(now, &self.fleet, &self.ledger), worker);
+        if self.queues.has_lasting_look(now) {
+            for to in [Some(slot), split].into_iter().flatten() {
+                self.fleet.sum_up_worker(now, to, &mut self.ledger);
+            }
+            for worker in [choice.prefill_worker(), choice.answering_worker()] {
+                self.queues.on_sent(View::new(now, &self.fleet, &self.ledger), worker);
+            }
         }
         Some(Ticket {
             prompt_tokens: request.prompt_tokens,

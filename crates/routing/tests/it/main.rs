@@ -2,12 +2,14 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod aborts;
+mod adapter_slots;
 mod cost_model;
 mod demand;
 mod faults;
 mod fixtures;
 mod hand_over;
 mod herd;
+mod hints;
 mod hostile_numbers;
 mod policies;
 mod prefix_replication;
