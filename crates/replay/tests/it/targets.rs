@@ -7,6 +7,10 @@ use cairn_routing::PolicyConfig;
 use cairn_routing::policy::{Prefix, Sticky};
 use cairn_testkit::fixture;
 
+/// The P90 of `lmetric` in 0.3.0 with the reference model: on the conversations, and on the shared prefixes at 40 times their speed.
+/// `lmetric` has since become a tenth faster on both, so the margins against it are smaller. `kv` keeps its earlier margins against these.
+const EARLIER_LMETRIC_P90_MS: [f64; 2] = [3_047.0, 95.0];
+
 /// A public trace.
 pub fn data(file: &str) -> Trace {
     let opened = std::fs::File::open(fixture("CAIRN_DATA").join(file)).unwrap();
@@ -110,6 +114,7 @@ fn kv_beats_tuned_policies_on_conversation_trace_needs_data() {
     for fetching in [peers, shared] {
         let run = one(&trace, &named("kv"), &fetching);
         assert!(run.oracle_fraction >= 0.95 && run.ttft_ms.p90 < 0.8 * best_p90);
+        assert!(run.ttft_ms.p90 < 0.75 * EARLIER_LMETRIC_P90_MS[0]);
     }
 }
 
@@ -122,6 +127,7 @@ fn kv_beats_other_policies_on_half_idle_shared_prefix_trace_needs_data() {
         for options in [reference(), Options::default()] {
             let tau = tau.clone().faster(speed);
             let kv = one(&tau, &named("kv"), &options).ttft_ms;
+            assert!(speed != 40.0 || kv.p90 <= 0.9 * EARLIER_LMETRIC_P90_MS[1]);
             for other in ["lmetric", "sticky", "least-tokens"] {
                 let theirs = one(&tau, &named(other), &options).ttft_ms;
                 assert!(kv.p50 <= 1.02 * theirs.p50 && kv.p90 <= 1.02 * theirs.p90 && kv.p99 <= 1.02 * theirs.p99);
