@@ -98,6 +98,7 @@ def test_wait_ends_with_the_timeout_that_the_sdk_names(today):
 def test_stopping_router_loses_no_waiting_request(today):
     router = today.router([today.engine(timing={"speed": 0.3})])
     connections = flood(today, router, 16)
+    today.eventually("all have arrived", 0, lambda: total(router, "cairn_router_decisions_total") + waiting(router) == 16)
     router.role.signal(signal.SIGTERM)
     for connection in connections:
         response = connection.getresponse()
