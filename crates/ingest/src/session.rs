@@ -173,6 +173,8 @@ impl Session {
     pub(crate) fn disconnected(&mut self) {
         self.clear_buffer();
         self.outstanding = 0;
+        // Their process may have ended with the connection, so the next start time says nothing about them.
+        self.unattributed = Unattributed::default();
         self.phase = Phase::Disconnected;
     }
 

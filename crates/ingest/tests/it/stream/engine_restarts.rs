@@ -112,6 +112,22 @@ fn restart_without_replay_counts_once_and_keeps_new_blocks() {
 }
 
 #[test]
+fn messages_of_a_broken_connection_do_not_belong_to_the_next_process() {
+    let mut rig = without_replay();
+    rig.live(0, link(0));
+    reconnect(&mut rig);
+    rig.live(0, batch(1, vec![store(&[100], None, &tokens(5_000, 16), 16)]));
+    rig.settle();
+    assert_eq!(rig.hit(&tokens(5_000, 16)), (16, 0));
+    // The metrics show the next process before the subscription is back.
+    rig.members[0].source.disconnected(rig.now);
+    rig.members[0].source.process_started(rig.now, 101);
+    rig.members[0].source.connected(rig.now);
+    rig.settle();
+    assert_eq!(rig.hit(&tokens(5_000, 16)), (0, 0));
+}
+
+#[test]
 fn restart_without_replay_that_continues_the_numbers_keeps_new_blocks() {
     let mut rig = without_replay();
     let now = rig.now;
