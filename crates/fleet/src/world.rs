@@ -100,7 +100,7 @@ enum Event {
     Watch,
     /// An engine answers the probe of a router, unless it hangs.
     Probe { router: u32, engine: u32 },
-    /// A router decides about what follows this failed attempt.
+    /// A router decides what happens after this failed attempt.
     Retry(u64),
     /// The client of a call leaves, if the call at that place still has this number.
     Timeout { id: u32, number: u64 },

@@ -179,7 +179,7 @@ fn has_room(plan: &Plan, world: &World, engine: &Engine) -> bool {
         && engine.calls.iter().all(|id| is_past_prefill(&world.calls[*id]))
 }
 
-/// Whether each engine that suits a long prompt has room and plenty of memory for it, and only lower classes wait beside it.
+/// Whether each engine that suits a long prompt has room and plenty of memory for it, and only lower classes wait with it.
 fn fits_everywhere(plan: &Plan, world: &World, with_room: &[&Engine], call: &Call) -> bool {
     let share = f64::from(call.request.tokens) / f64::from(plan.fleet.memory_tokens);
     let fits = |engine: &Engine| {
