@@ -152,8 +152,11 @@ impl<F: Fn(WorkerId) -> Reuse> ReuseByWorker for F {
 pub struct WorkerFacts {
     /// The worker's id.
     pub worker: WorkerId,
-    /// Equal for the ranks of one engine, which die together, and on all routers.
+    /// Equal for the ranks of one engine, which die together, and on all routers. A group in lockstep is one engine, also if it
+    /// has several API servers.
     pub engine: u64,
+    /// Whether the ranks of its engine make each step together.
+    pub lockstep: bool,
     /// Name of its pool.
     pub pool: String,
     /// Whether it serves prefill, decode or both.
@@ -196,6 +199,7 @@ impl WorkerFacts {
         Self {
             worker,
             engine: worker.0.into(),
+            lockstep: false,
             pool: pool.to_owned(),
             role: Role::Both,
             decode_serves_whole: true,
