@@ -385,6 +385,7 @@ impl Config {
             eagle: self.cache.eagle,
             sliding_window: self.cache.sliding_window,
             timing,
+            prefill_hold: false,
             tokens_in_events: true,
             every_token: true,
             hash_seed,

@@ -150,6 +150,8 @@ pub struct Call {
     pub first_token: Option<Micros>,
     /// Output tokens so far.
     pub generated: u32,
+    /// The steps that have generated them. A stream has one event for each.
+    pub output_steps: u32,
     /// Unique among all calls, even if its id is used again.
     pub(crate) number: u64,
     /// Unique among all attempts. Its lower half is the id.
@@ -209,7 +211,7 @@ impl Call {
 
     /// The events with output that its router has seen.
     pub(crate) fn events(&self) -> u32 {
-        if self.request.streamed { self.generated } else { 0 }
+        if self.request.streamed { self.output_steps } else { 0 }
     }
 
     /// What its router knows of it.

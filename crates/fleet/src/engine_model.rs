@@ -19,6 +19,8 @@
 //! - With EAGLE or MTP, the last block of every hit is computed again.
 //! - Sliding-window layers have their own blocks, and limit where a hit can end.
 //! - The host-memory tier stores and loads whole chunks.
+//! - With speculation, a step verifies drafts, and one output has all tokens that it accepts.
+//! - Ranks in lockstep make each step together; see [`step_together`]. A pipeline has several batches under way.
 
 mod complete;
 mod config;
@@ -26,12 +28,16 @@ pub mod constants;
 mod cpu_tier;
 mod events;
 pub mod hash;
+mod loads;
 mod pool;
+mod prefill_hold;
 mod profile;
 mod request;
 mod schedule;
 mod stats;
+mod steps;
 mod timing;
+mod timing_file;
 mod windows;
 
 use std::collections::VecDeque;
@@ -45,10 +51,13 @@ pub use pool::{BlockId, BlockPool};
 pub use profile::{Profile, UnknownProfile};
 pub use request::{Completion, HashedPrompt, Request, RequestId};
 pub use stats::{Counters, Gauges};
-pub use timing::{Micros, Timing};
+pub use steps::step_together;
+pub use timing::{InvalidTiming, Micros, Timing};
+pub use timing_file::{InvalidTimingFile, TimingFile};
 
 use cpu_tier::CpuTier;
 use hash::LookupMap;
+use prefill_hold::PrefillHold;
 use request::{Phase, Sequence};
 
 /// Why a request was rejected.
@@ -84,10 +93,21 @@ struct Held {
     until: Micros,
 }
 
-/// The step that is running.
+/// A batch that is under way.
 struct InFlight {
     ends: Micros,
-    items: Vec<RequestId>,
+    /// `None` for a dummy batch.
+    samples: Option<Vec<Sample>>,
+}
+
+/// A sequence whose last token is in a batch, so that it gets its next tokens when the batch ends.
+#[derive(Clone, Copy)]
+struct Sample {
+    id: RequestId,
+    /// Its length when the batch began.
+    len: u32,
+    /// Whether the batch decodes it. Only then does it have drafts.
+    decodes: bool,
 }
 
 /// One engine core; the module documentation describes how to drive it.
@@ -101,15 +121,27 @@ pub struct EngineModel {
     running: Vec<RequestId>,
     loading: Vec<RequestId>,
     held: VecDeque<Held>,
-    in_flight: Option<InFlight>,
+    /// The oldest first.
+    in_flight: VecDeque<InFlight>,
+    /// The batch that is about to begin.
+    planned: Option<Vec<Sample>>,
+    /// When each stage has done the batches so far. Of ranks in lockstep, the first one keeps this and `hold` for all.
+    stages_free: Vec<Micros>,
+    hold: PrefillHold,
     /// The empty list of an earlier step, to save allocations.
-    spare_items: Vec<RequestId>,
+    spare_samples: Vec<Sample>,
     /// Cache events since the last published batch.
     events: Vec<CacheEvent>,
     counters: Counters,
     slowdown: f64,
     clock: Micros,
     host_link_free: Micros,
+}
+
+impl AsMut<Self> for EngineModel {
+    fn as_mut(&mut self) -> &mut Self {
+        self
+    }
 }
 
 impl EngineModel {
@@ -126,8 +158,11 @@ impl EngineModel {
             running: Vec::new(),
             loading: Vec::new(),
             held: VecDeque::new(),
-            in_flight: None,
-            spare_items: Vec::new(),
+            in_flight: VecDeque::new(),
+            planned: None,
+            stages_free: vec![Micros(0); config.timing.stages as usize],
+            hold: PrefillHold::default(),
+            spare_samples: Vec::new(),
             events: Vec::new(),
             counters: Counters::default(),
             slowdown: 1.0,
@@ -224,7 +259,7 @@ impl EngineModel {
         self.counters.transfers_failed += 1;
         let mut sequence = self.sequences.remove(&id.0)?;
         self.pool.release(sequence.take_blocks());
-        Some(self.final_output(sequence, now, None, FinishReason::TransferFailed, Vec::new()))
+        Some(self.final_output(sequence, now, 0, FinishReason::TransferFailed, Vec::new()))
     }
 
     /// Clears the prefix cache; the event is published with the next step. Returns `false` and does nothing if any
@@ -261,36 +296,7 @@ impl EngineModel {
     /// Completes steps that ended by `now`, and starts new ones if there is work.
     pub fn step(&mut self, now: Micros) -> StepOutcome {
         let mut out = StepOutcome::default();
-        for _ in 0..constants::STEPS_PER_CALL_MAX {
-            if let Some(step) = &self.in_flight {
-                if step.ends > now {
-                    out.next_wakeup = Some(step.ends);
-                    return out;
-                }
-                self.complete(&mut out);
-            }
-            let Some(start) = self.next_start() else {
-                out.next_wakeup = None;
-                return out;
-            };
-            if start > now {
-                out.next_wakeup = Some(start);
-                return out;
-            }
-            self.clock = start;
-            if !self.begin(start, &mut out) {
-                let Some(later) = self.next_change(start) else {
-                    out.next_wakeup = None;
-                    return out;
-                };
-                if later > now {
-                    out.next_wakeup = Some(later);
-                    return out;
-                }
-                self.clock = later;
-            }
-        }
-        out.next_wakeup = Some(now);
+        out.next_wakeup = step_together(std::slice::from_mut(self), now, std::slice::from_mut(&mut out));
         out
     }
 
@@ -305,10 +311,10 @@ impl EngineModel {
         counters
     }
 
-    /// The running requests, with the number of tokens that each has generated.
-    pub fn generated(&self) -> impl Iterator<Item = (RequestId, u32)> {
+    /// The running requests, with the number of tokens that each has generated, and of the steps in which it did.
+    pub fn generated(&self) -> impl Iterator<Item = (RequestId, u32, u32)> {
         let running = self.running.iter().filter_map(|id| self.sequences.get(&id.0));
-        running.map(|sequence| (sequence.id, (sequence.len - sequence.prompt_len) as u32))
+        running.map(|sequence| (sequence.id, sequence.output_len() as u32, sequence.output_steps))
     }
 
     /// Current state.
@@ -362,7 +368,7 @@ impl EngineModel {
 
     /// Advances the clock of an idle engine to `now`, so that no step starts before the driver's current call.
     fn idle_until(&mut self, now: Micros) {
-        if self.in_flight.is_none() {
+        if self.has_free_stage() {
             self.clock = self.clock.max(now);
         }
     }

@@ -3,18 +3,20 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use crate::engine_model::{EngineModel, Micros, StepOutcome};
+use crate::engine_model::{EngineModel, Micros, StepOutcome, step_together};
 
 /// A group that hangs looks so often whether it may go on.
 const HANG_POLL: Micros = Micros::from_ms(10);
 
-/// The ranks that have one clock and one wakeup, and that hang together.
+/// The ranks of one engine. They make each step together, and hang together.
 ///
 /// Routers choose a rank, and each rank has its own model. Only the group knows when they step. Its methods take the ranks of the whole
 /// fleet, and add what happens to each of its own to `outcomes`, with the rank's position and with the fleet's times.
 #[derive(Debug)]
 pub struct Group {
     ranks: Range<usize>,
+    /// One for each rank; empty between two calls.
+    outcomes: Vec<StepOutcome>,
     /// When it needs its next step, and the wakeup that its driver knows of.
     wanted: Option<Micros>,
     scheduled: Option<Micros>,
@@ -29,6 +31,7 @@ impl Group {
     #[must_use]
     pub fn new(ranks: Range<usize>) -> Self {
         Self {
+            outcomes: vec![StepOutcome::default(); ranks.len()],
             ranks,
             wanted: None,
             scheduled: None,
@@ -93,12 +96,9 @@ impl Group {
             self.wanted = Some(self.scheduled.unwrap_or(now.plus(HANG_POLL)));
             return;
         }
-        self.wanted = None;
-        for rank in self.ranks() {
-            let mut outcome = ranks[rank].as_mut().step(now.since(self.lost));
-            let wanted = outcome.next_wakeup.take().map(|at| at.plus(self.lost));
-            // The earlier of the two times, or the only one.
-            self.wanted = self.wanted.min(wanted).or(self.wanted).or(wanted);
+        let wanted = step_together(&mut ranks[self.ranks.clone()], now.since(self.lost), &mut self.outcomes);
+        self.wanted = wanted.map(|at| at.plus(self.lost));
+        for (rank, outcome) in self.ranks.clone().zip(&mut self.outcomes) {
             if outcome.batches.is_empty() && outcome.outputs.is_empty() && outcome.transfers.is_empty() {
                 continue;
             }
@@ -108,7 +108,7 @@ impl Group {
             for at in batches.chain(outputs).chain(transfers) {
                 *at = at.plus(self.lost);
             }
-            outcomes.push_back((rank, outcome));
+            outcomes.push_back((rank, std::mem::take(outcome)));
         }
     }
 }

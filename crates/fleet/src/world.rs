@@ -29,7 +29,7 @@ const FRAME_INTERVAL: Micros = Micros::from_ms(50);
 pub struct World {
     /// The time. Only the world changes it.
     pub now: Micros,
-    /// The engines. An engine's position is its worker id.
+    /// The ranks of all engines. A rank's position is its worker id, and those of one engine follow each other.
     pub engines: Vec<Engine>,
     /// The routers.
     pub routers: Vec<Router>,
@@ -296,6 +296,11 @@ impl World {
         let result = self.groups[group].change(self.now, (&mut self.engines, engine), &mut self.outcomes, change);
         self.schedule_wakeup(group);
         result
+    }
+
+    /// Whether a rank stands still, because it or another one of its group hangs.
+    fn hangs(&self, engine: usize) -> bool {
+        self.engines[self.ranks_of(engine)].iter().any(|rank| rank.hangs)
     }
 
     fn note_hang(&mut self, group: usize) {

@@ -107,16 +107,20 @@ const OVERLOAD_WAITING: u32 = 32;
 /// The fleet to simulate.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Options {
-    /// Number of engines at the start.
+    /// Number of engines at the start. The ranks that [`Options::timing`] has in lockstep are one engine.
     pub engines: u32,
-    /// Capacity of each engine's GPU KV cache, in tokens.
+    /// Capacity of each rank's GPU KV cache, in tokens.
     pub capacity_tokens: u64,
     /// Tokens per engine block. 0: the trace's own block size, limited to 16 to 128 for the default model.
     pub block_size: u32,
-    /// Most requests that an engine of the default model runs at the same time.
+    /// Most requests that a rank of the default model runs at the same time.
     pub max_num_seqs: u32,
     /// Whether routers know that limit. SGLang reports it, and vLLM doesn't.
     pub slots_known: bool,
+    /// Whether routers know which ranks step together.
+    pub lockstep_known: bool,
+    /// Whether those ranks gather their prefills, like vLLM with `--enable-prefill-hold`.
+    pub prefill_hold: bool,
     /// Whether responses are streamed. If not, routers see only their end.
     pub streamed: bool,
     /// Engine model.
@@ -126,7 +130,7 @@ pub struct Options {
     pub timing: Option<Timing>,
     /// Time that every response takes outside the steps of its engine.
     pub request_overhead: Micros,
-    /// Capacity of each engine's host-memory tier, in KV tokens; 0 for none.
+    /// Capacity of each rank's host-memory tier, in KV tokens; 0 for none.
     pub cpu_tokens: u64,
     /// Number of engines on each host. If it is above 1, they share one host-memory tier, which is as large as theirs would be
     /// together.
@@ -186,6 +190,8 @@ impl Default for Options {
             block_size: 0,
             max_num_seqs: ModelConfig::default().max_num_seqs,
             slots_known: false,
+            lockstep_known: true,
+            prefill_hold: false,
             streamed: true,
             model: Model::Default,
             timing: None,
@@ -326,6 +332,15 @@ impl Options {
         self.timing.unwrap_or_else(Timing::llama_70b_8gpu)
     }
 
+    /// Number of ranks in each engine.
+    #[must_use]
+    pub fn ranks(&self) -> u32 {
+        match self.model {
+            Model::Default => self.default_timing().ranks,
+            Model::Reference => 1,
+        }
+    }
+
     /// Role of an engine.
     #[must_use]
     pub fn role(&self, engine: usize) -> Role {
@@ -338,7 +353,9 @@ impl Options {
 
     /// Capacity of a host-memory tier that several engines share, in KV tokens; `None` if each has its own or none.
     pub(crate) fn host_tier_tokens(&self) -> Option<u64> {
-        let tokens = self.cpu_tokens.saturating_mul(self.engines_per_host.into());
+        let tokens = self
+            .cpu_tokens
+            .saturating_mul(u64::from(self.engines_per_host) * u64::from(self.ranks()));
         (tokens > 0 && self.engines_per_host > 1).then_some(tokens)
     }
 
@@ -379,6 +396,7 @@ impl Options {
                 store: CpuStorePolicy::default(),
             }),
             timing: self.default_timing(),
+            prefill_hold: self.prefill_hold,
             waiting_max: match self.scenario {
                 Scenario::Overload => OVERLOAD_WAITING,
                 _ => constants::WAITING_MAX,
@@ -415,6 +433,7 @@ pub fn reference_timing() -> Timing {
         transfer_token_s: constants::LLAMA_70B_KV_BYTES / constants::HOST_LINK_BYTES_PER_S,
         shared_load_base_s: 0.0,
         shared_load_token_s: constants::LLAMA_70B_KV_BYTES / constants::HOST_LINK_BYTES_PER_S,
+        ..Timing::PLAIN
     }
 }
 

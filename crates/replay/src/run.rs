@@ -117,7 +117,7 @@ fn settings(options: &Options, policy: &PolicyConfig, seed: u64) -> Settings {
             peer_fetch: options.peer_fetch,
             shared_blocks: (options.shared_tokens > 0).then(|| blocks(options.shared_tokens)),
             host_blocks: options.host_tier_tokens().map(blocks),
-            engines_per_host: options.engines_per_host as usize,
+            engines_per_host: options.engines_per_host as usize * options.ranks() as usize,
         },
         ..Settings::default()
     }
@@ -151,7 +151,7 @@ struct Simulation<'a> {
     trace: &'a Trace,
     options: &'a Options,
     world: World,
-    /// The configuration of each engine.
+    /// The configuration of each rank.
     engine: ModelConfig,
     requests: Requests<'a>,
     /// (time, sequence number, event); the sequence number gives simultaneous events a fixed order.
@@ -256,7 +256,7 @@ impl Simulation<'_> {
             Event::FleetChange => self.change_fleet(),
             Event::Autoscale => self.autoscale(),
             Event::EngineRestarted(engine) => {
-                self.world.change(engine, |facts| facts.healthy = true);
+                self.world.change_ranks(engine, |facts| facts.healthy = true);
                 self.mark_change();
             }
             Event::EngineAdded(deployment) => {
@@ -292,7 +292,7 @@ impl Simulation<'_> {
         let result = &mut self.results[index];
         result.retries = result.retries.saturating_add(call.errors as u8);
         if call.is_served() {
-            result.set_served(call, now, self.options.request_overhead);
+            result.set_served(call, now, self.options);
         } else if call.outcome() == Some(&Outcome::Failed) && call.failure == Some(Failure::Broken) {
             // The client sends a request again whose engine has restarted.
             return self.send(index);
@@ -313,6 +313,7 @@ impl Simulation<'_> {
         let names_slots = options.slots_known && options.model != Model::Reference;
         self.world.add_engine(config, |facts| {
             facts.role = role;
+            facts.lockstep &= options.lockstep_known;
             facts.max_num_seqs = if names_slots { config.max_num_seqs } else { 0 };
             facts.capacity_tokens = u64::from(config.gpu_blocks - 1) * u64::from(config.block_size);
             facts.has_tier = options.cpu_tokens > 0 || options.shared_tokens > 0;
@@ -331,7 +332,9 @@ impl Simulation<'_> {
                 let back = self.world.now.plus(self.options.engine_start());
                 self.schedule(back, Event::EngineRestarted(0));
             }
-            Scenario::Cold => (0..engines as usize).for_each(|engine| self.world.restart(engine)),
+            Scenario::Cold => (0..self.world.engines.len())
+                .step_by(self.options.ranks() as usize)
+                .for_each(|engine| self.world.restart(engine)),
         }
     }
 

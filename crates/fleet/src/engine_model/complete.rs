@@ -2,18 +2,21 @@
 
 use super::events::{EventBatch, Finish, FinishReason, Output, StepOutcome};
 use super::pool::BlockId;
-use super::request::{RequestId, Sequence};
+use super::request::Sequence;
 use super::timing::Micros;
 use super::windows::NULL;
-use super::{EngineModel, Held};
-use cairn_blocks::Token;
+use super::{EngineModel, Held, InFlight, Sample};
 
 impl EngineModel {
-    /// Completes the step in flight.
+    /// Completes the oldest batch that is under way.
     pub(super) fn complete(&mut self, out: &mut StepOutcome) {
-        let Some(step) = self.in_flight.take() else { return };
-        let at = step.ends;
-        self.clock = at;
+        let Some(InFlight {
+            ends: at,
+            samples: Some(mut samples),
+        }) = self.in_flight.pop_front()
+        else {
+            return;
+        };
         self.counters.steps += 1;
         if !self.events.is_empty() {
             out.batches.push(EventBatch {
@@ -21,37 +24,39 @@ impl EngineModel {
                 events: std::mem::take(&mut self.events),
             });
         }
-        let mut items = step.items;
-        for id in items.drain(..) {
-            self.advance(id, at, out);
+        for sample in samples.drain(..) {
+            self.advance(sample, at, out);
         }
-        self.spare_items = items;
+        self.spare_samples = samples;
     }
 
-    /// Generates the next token of a request, if all its tokens so far are computed.
-    fn advance(&mut self, id: RequestId, at: Micros, out: &mut StepOutcome) {
-        let (root, block_size) = (self.root, self.config.block_size as usize);
+    /// Generates the next tokens of a request, unless it was cancelled or preempted during the step.
+    fn advance(&mut self, sample: Sample, at: Micros, out: &mut StepOutcome) {
+        let (id, root, block_size) = (sample.id, self.root, self.config.block_size as usize);
         let Some(sequence) = self.sequences.get_mut(&id.0) else {
             return;
         };
-        if sequence.computed < sequence.len {
+        if sequence.computed < sequence.len || sequence.len != sample.len as usize {
             return;
         }
-        let is_first = sequence.first_token.is_none();
-        let token = sequence.generate();
-        if token.is_some() {
-            self.counters.generation_tokens += 1;
+        let (is_first, timing) = (sequence.first_token.is_none(), &self.config.timing);
+        let mut gain = 1;
+        if sample.decodes && timing.drafts > 0 {
+            gain = sequence.accept(timing.accepted);
+            self.counters.draft_rounds += 1;
+            self.counters.draft_tokens += u64::from(timing.drafts);
+            self.counters.accepted_draft_tokens += gain as u64 - 1;
+        }
+        let tokens = sequence.generate(gain);
+        if tokens > 0 {
+            self.counters.generation_tokens += tokens as u64;
+            sequence.output_steps += 1;
             sequence.first_token.get_or_insert(at);
             sequence.hash_full_blocks(root, block_size);
         }
         if sequence.output_len() < sequence.completion.len() {
             if is_first || self.config.every_token {
-                out.outputs.push(Output {
-                    id,
-                    at,
-                    token,
-                    finish: None,
-                });
+                out.outputs.push(sequence.output(at, tokens));
             }
             return;
         }
@@ -79,16 +84,16 @@ impl EngineModel {
             self.pool.release(blocks.iter().rev().copied());
             Vec::new()
         };
-        let output = self.final_output(sequence, at, token, reason, held);
+        let output = self.final_output(sequence, at, tokens, reason, held);
         out.outputs.push(output);
     }
 
-    /// Builds the final output of a request.
+    /// Builds the final output of a request, with its last `tokens` tokens.
     pub(super) fn final_output(
         &self,
         sequence: Sequence,
         at: Micros,
-        token: Option<Token>,
+        tokens: usize,
         reason: FinishReason,
         held: Vec<BlockId>,
     ) -> Output {
@@ -96,6 +101,7 @@ impl EngineModel {
             reason,
             prompt_tokens: sequence.prompt_len as u32,
             output_tokens: sequence.output_len() as u32,
+            output_steps: sequence.output_steps,
             cached: sequence.cached.unwrap_or_default(),
             arrived: sequence.arrived,
             scheduled: sequence.scheduled.unwrap_or(at),
@@ -104,10 +110,8 @@ impl EngineModel {
             held,
         };
         Output {
-            id: sequence.id,
-            at,
-            token,
             finish: Some(finish),
+            ..sequence.output(at, tokens)
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::timing::Timing;
+use super::timing::{InvalidTiming, Timing};
 
 /// When blocks are copied to the host-memory tier.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -55,8 +55,10 @@ pub struct ModelConfig {
     pub cpu: Option<CpuTierConfig>,
     /// Blocks that the host-memory tier stores and loads at once.
     pub cpu_chunk: u32,
-    /// Step costs.
+    /// Step costs, with the ranks, stages and drafts that they are for.
     pub timing: Timing,
+    /// Whether ranks in lockstep gather their prefills, like vLLM with `--enable-prefill-hold`.
+    pub prefill_hold: bool,
     /// Whether store events contain the tokens. Replay doesn't need them, because it computes block keys itself.
     pub tokens_in_events: bool,
     /// Whether every token is an output. Replay needs only the first and the last one of each request.
@@ -83,6 +85,7 @@ impl Default for ModelConfig {
             cpu: None,
             cpu_chunk: 1,
             timing: Timing::default(),
+            prefill_hold: false,
             tokens_in_events: true,
             every_token: true,
             hash_seed: 0,
@@ -104,6 +107,9 @@ pub enum InvalidModel {
         /// The accepted values, in words.
         range: &'static str,
     },
+    /// The costs, or the shape that they describe, are impossible.
+    #[error(transparent)]
+    Timing(#[from] InvalidTiming),
     /// A request of the maximum length doesn't fit into the cache, so it would wait forever.
     #[error(
         "a request of max_model_len = {max_model_len} tokens needs {needed} blocks of {block_size} tokens, but the cache has only {usable} usable ones; raise gpu_blocks or lower max_model_len"
@@ -126,6 +132,7 @@ impl ModelConfig {
 
     /// Checks that all values are within their ranges, and that the longest request fits into the cache.
     pub fn validate(&self) -> Result<(), InvalidModel> {
+        self.timing.validate()?;
         let ranges: [(&'static str, u64, u64, u64, &'static str); 7] = [
             ("block_size", self.block_size.into(), 1, 4096, "1 to 4096 tokens"),
             (

@@ -68,3 +68,10 @@ pub const ENGINE_START_S: f64 = 215.0;
 pub const WAITING_MAX: u32 = 100_000;
 /// Maximum number of steps per call of `step`, so that an engine with zero costs returns to its driver.
 pub const STEPS_PER_CALL_MAX: usize = 256;
+
+/// Most ranks in lockstep. The limit only protects memory.
+pub const RANKS_MAX: u32 = 512;
+/// Most pipeline stages. A stage has at least one layer, and large models have about so many.
+pub const STAGES_MAX: u32 = 64;
+/// Most draft tokens for a sequence in a step; servers use up to about 16.
+pub const DRAFTS_MAX: u32 = 64;

@@ -98,6 +98,8 @@ pub struct Finish {
     pub prompt_tokens: u32,
     /// Number of generated tokens.
     pub output_tokens: u32,
+    /// Number of steps that generated them. A stream has one event for each.
+    pub output_steps: u32,
     /// Prompt tokens that were cached when the request was first scheduled.
     pub cached: CachedTokens,
     /// Time of submission.
@@ -112,17 +114,26 @@ pub struct Finish {
     pub held: Vec<BlockId>,
 }
 
-/// A token of a request, or its end.
+/// The tokens that a request has gained in one step, or its end.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Output {
     /// Id of the request.
     pub id: RequestId,
     /// End of the step that produced it.
     pub at: Micros,
-    /// The token; `None` for requests that generate nothing, and for failed ones.
+    /// The first token; `None` for requests that generate nothing, and for failed ones.
     pub token: Option<Token>,
+    /// The tokens after it. Only an engine that speculates has any.
+    pub further: Vec<Token>,
     /// Statistics, on the last output only.
     pub finish: Option<Finish>,
+}
+
+impl Output {
+    /// All its tokens.
+    pub fn tokens(&self) -> impl Iterator<Item = Token> {
+        self.token.into_iter().chain(self.further.iter().copied())
+    }
 }
 
 /// A KV transfer that the driver has to carry out. It reports the result with `transfer_done`.

@@ -119,6 +119,7 @@ static PROFILES: [Profile; 9] = [
             transfer_token_s: 3.28e-6,
             shared_load_base_s: 0.005,
             shared_load_token_s: 2.62e-5,
+            ..Timing::PLAIN
         },
     },
     Profile {
@@ -140,6 +141,7 @@ static PROFILES: [Profile; 9] = [
             transfer_token_s: 3.28e-6,
             shared_load_base_s: 0.005,
             shared_load_token_s: 5.24e-5,
+            ..Timing::PLAIN
         },
     },
     Profile {
@@ -161,6 +163,7 @@ static PROFILES: [Profile; 9] = [
             transfer_token_s: 1.02e-6,
             shared_load_base_s: 0.005,
             shared_load_token_s: 3.28e-5,
+            ..Timing::PLAIN
         },
     },
     Profile {
@@ -182,6 +185,7 @@ static PROFILES: [Profile; 9] = [
             transfer_token_s: 1.02e-6,
             shared_load_base_s: 0.005,
             shared_load_token_s: 6.55e-5,
+            ..Timing::PLAIN
         },
     },
     Profile {
@@ -203,6 +207,7 @@ static PROFILES: [Profile; 9] = [
             transfer_token_s: 9.22e-7,
             shared_load_base_s: 0.005,
             shared_load_token_s: 1.47e-5,
+            ..Timing::PLAIN
         },
     },
     Profile {
@@ -224,6 +229,7 @@ static PROFILES: [Profile; 9] = [
             transfer_token_s: 6.02e-7,
             shared_load_base_s: 0.005,
             shared_load_token_s: 3.85e-5,
+            ..Timing::PLAIN
         },
     },
     Profile {
@@ -245,6 +251,7 @@ static PROFILES: [Profile; 9] = [
             transfer_token_s: 8.78e-7,
             shared_load_base_s: 0.005,
             shared_load_token_s: 7.03e-6,
+            ..Timing::PLAIN
         },
     },
 ];

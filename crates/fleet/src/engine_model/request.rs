@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cairn_blocks::Token;
 
 use super::cpu_tier::Content;
-use super::events::{CachedTokens, FinishReason};
+use super::events::{CachedTokens, FinishReason, Output};
 use super::hash::{self, EngineHash};
 use super::pool::BlockId;
 use super::timing::Micros;
@@ -175,6 +175,10 @@ pub(crate) struct Sequence {
     pub(crate) scheduled: Option<Micros>,
     pub(crate) first_token: Option<Micros>,
     pub(crate) preemptions: u32,
+    /// Number of steps in which it has generated tokens.
+    pub(crate) output_steps: u32,
+    /// The fraction of a token that its steps have left over; see [`Sequence::accept`].
+    carry: f64,
 }
 
 impl Sequence {
@@ -208,6 +212,8 @@ impl Sequence {
             scheduled: None,
             first_token: None,
             preemptions: 0,
+            output_steps: 0,
+            carry: 0.5,
         };
         sequence.hash_full_blocks(root, block_size);
         sequence
@@ -231,29 +237,61 @@ impl Sequence {
         }
     }
 
-    /// Whether the next step decodes one token into a block that stays partial.
-    pub(crate) fn continues_block(&self, block_size: usize) -> bool {
+    /// Whether the next step decodes one token and its drafts into a block that stays partial.
+    pub(crate) fn continues_block(&self, block_size: usize, drafts: usize) -> bool {
         self.len == self.computed + 1
             && self.computed >= self.prompt_len
-            && self.len < self.blocks.len() * block_size
+            && self.len + drafts < self.blocks.len() * block_size
             && self.len / block_size <= self.cached_blocks
+    }
+
+    /// Whether computing the next `count` tokens is decoding.
+    pub(crate) fn is_decode(&self, count: usize) -> bool {
+        count == 1 && self.computed >= self.prompt_len
+    }
+
+    /// Whether it has more to compute than its last token, and no other engine provides that.
+    pub(crate) fn needs_prefill(&self) -> bool {
+        self.computed.max(self.remote_tokens as usize) + 1 < self.len
+    }
+
+    /// The whole number of tokens that a step gains, so that all steps gain `mean` on average.
+    pub(crate) fn accept(&mut self, mean: f64) -> usize {
+        let sum = self.carry + mean;
+        let tokens = sum as usize;
+        self.carry = sum - tokens as f64;
+        tokens
     }
 
     pub(crate) fn output_len(&self) -> usize {
         self.len - self.prompt_len
     }
 
-    /// Generates the next output token; `None` if the output is complete.
-    pub(crate) fn generate(&mut self) -> Option<Token> {
-        let index = self.output_len();
-        (index < self.completion.len()).then(|| {
-            let token = self.completion.token(index);
-            self.len += 1;
-            if self.has_tokens {
-                self.tokens.push(token);
-            }
-            token
-        })
+    /// Generates up to `most` output tokens, and returns their number. All but the last were drafts, which have their KV.
+    pub(crate) fn generate(&mut self, most: usize) -> usize {
+        let first = self.output_len();
+        let count = most.min(self.completion.len() - first);
+        self.len += count;
+        self.computed += count.saturating_sub(1);
+        if self.has_tokens {
+            let completion = &self.completion;
+            self.tokens
+                .extend((first..first + count).map(|index| completion.token(index)));
+        }
+        count
+    }
+
+    /// An output with its latest `count` tokens.
+    pub(crate) fn output(&self, at: Micros, count: usize) -> Output {
+        let end = self.output_len();
+        let mut tokens = (end - count..end).map(|index| self.completion.token(index));
+        Output {
+            id: self.id,
+            at,
+            token: tokens.next(),
+            further: tokens.collect(),
+            finish: None,
+        }
     }
 
     /// Tokens of the blocks `first..end`; empty if the tokens aren't known.

@@ -1,20 +1,43 @@
 //! The start of a step: schedules running sequences first, then loads and waiting requests, within one token budget.
 
-use super::events::{CacheEvent, CachedTokens, Medium, StepOutcome, TransferStart};
-use super::hash::EngineHash;
+use super::events::{CacheEvent, CachedTokens, Medium, StepOutcome};
 use super::request::{Phase, RequestId, Sequence};
 use super::timing::Micros;
-use super::{EngineModel, InFlight};
+use super::{EngineModel, Sample};
 
 /// The work of the step being planned.
 struct Plan {
-    items: Vec<RequestId>,
-    seconds: f64,
+    samples: Vec<Sample>,
+    work: Work,
     budget: usize,
+    /// Whether prefills have to wait.
+    holds: bool,
+}
+
+/// What a rank adds to a step.
+#[derive(Default)]
+pub(super) struct Work {
+    /// The time that it takes by itself.
+    pub(super) own_s: f64,
+    /// Its tokens, including drafts.
+    pub(super) tokens: usize,
+}
+
+impl Plan {
+    fn add(&mut self, tokens: usize, own_s: f64) {
+        self.work.own_s += own_s;
+        self.work.tokens += tokens;
+        self.budget = self.budget.saturating_sub(tokens);
+    }
+
+    fn sample(&mut self, sequence: &Sequence, decodes: bool) {
+        let (id, len) = (sequence.id, sequence.len as u32);
+        self.samples.push(Sample { id, len, decodes });
+    }
 }
 
 /// Result of trying to schedule a waiting request.
-enum Admission {
+pub(super) enum Admission {
     /// It was added to the batch.
     Scheduled,
     /// Its KV blocks are being loaded.
@@ -24,8 +47,12 @@ enum Admission {
 }
 
 impl EngineModel {
-    /// Starts a step at `start`; returns `false` if there is nothing to compute or publish.
-    pub(super) fn begin(&mut self, start: Micros, out: &mut StepOutcome) -> bool {
+    /// Plans the batch of a step that begins at `start`; `None` if there is nothing to compute or publish.
+    pub(super) fn plan(&mut self, start: Micros, holds: bool, out: &mut StepOutcome) -> Option<Work> {
+        // Most ranks of a group with little load are idle.
+        if self.sequences.is_empty() && self.held.is_empty() && self.cpu.is_none() {
+            return None;
+        }
         self.expire_held(start);
         self.finish_host_loads(start);
         let offloaded = match &mut self.cpu {
@@ -33,47 +60,46 @@ impl EngineModel {
             None => false,
         };
         let mut plan = Plan {
-            items: std::mem::take(&mut self.spare_items),
-            seconds: 0.0,
+            samples: std::mem::take(&mut self.spare_samples),
+            work: Work::default(),
+            holds,
             budget: self.config.max_batched_tokens as usize,
         };
         // If the only running sequence preempted itself, no later step would admit the waiting ones.
         if self.schedule_running(&mut plan) || self.running.is_empty() {
             self.schedule_waiting(start, &mut plan, out);
-            while plan.items.is_empty() && self.running.is_empty() && self.reclaim_loaded() {
+            while plan.work.tokens == 0 && self.running.is_empty() && self.reclaim_loaded() {
                 self.schedule_waiting(start, &mut plan, out);
             }
         }
-        if plan.items.is_empty() && !offloaded {
-            self.spare_items = plan.items;
-            return false;
+        if plan.work.tokens == 0 && !offloaded {
+            self.spare_samples = plan.samples;
+            return None;
         }
-        let seconds = (self.config.timing.step_base_s + plan.seconds) * self.slowdown;
-        let span = Micros::from_seconds(seconds);
-        self.counters.busy_us += span.0;
-        self.in_flight = Some(InFlight {
-            ends: start.plus(span),
-            items: plan.items,
-        });
-        true
+        self.planned = Some(plan.samples);
+        Some(plan.work)
     }
 
     /// Schedules the next tokens of every running sequence. Returns `false` if one had to be preempted; no waiting
     /// request is admitted then.
     fn schedule_running(&mut self, plan: &mut Plan) -> bool {
         let mut undisturbed = true;
-        let mut at = 0;
+        let (mut at, drafts) = (0, self.config.timing.drafts as usize);
         while at < self.running.len() && plan.budget > 0 {
             let id = self.running[at];
             let Some(sequence) = self.sequences.get_mut(&id.0) else {
                 break;
             };
-            if self.config.sliding_window == 0 && sequence.continues_block(self.config.block_size as usize) {
+            if self.config.sliding_window == 0 && sequence.continues_block(self.config.block_size as usize, drafts) {
                 // Most tokens of a replay take this short path: no block is allocated or becomes full.
-                plan.seconds += self.config.timing.decode_s(sequence.computed as u64);
+                plan.add(1 + drafts, self.config.timing.decode_s(sequence.computed as u64));
                 sequence.computed += 1;
-                plan.items.push(id);
-                plan.budget -= 1;
+                plan.sample(sequence, true);
+                at += 1;
+                continue;
+            }
+            // In a pipeline, its last token may still be under way.
+            if sequence.computed == sequence.len || (plan.holds && sequence.needs_prefill()) {
                 at += 1;
                 continue;
             }
@@ -171,7 +197,7 @@ impl EngineModel {
         let Some(sequence) = self.sequences.get(&id.0) else {
             return Admission::Blocked;
         };
-        if sequence.arrived > start {
+        if sequence.arrived > start || (plan.holds && sequence.needs_prefill()) {
             return Admission::Blocked;
         }
         if sequence.phase == Phase::Waiting {
@@ -228,7 +254,7 @@ impl EngineModel {
     }
 
     /// Number of leading blocks in the GPU cache. At least the last token is left to compute.
-    fn gpu_hits(&self, sequence: &Sequence) -> usize {
+    pub(super) fn gpu_hits(&self, sequence: &Sequence) -> usize {
         if !self.config.prefix_caching {
             return 0;
         }
@@ -245,135 +271,7 @@ impl EngineModel {
             .saturating_sub(usize::from(self.config.eagle))
     }
 
-    /// Number of tokens after the GPU cache hits that another engine or the host-memory tier can provide.
-    fn external_tokens(&self, sequence: &Sequence, hits: usize) -> usize {
-        let size = self.config.block_size as usize;
-        let offered = (sequence.remote_tokens as usize).min(sequence.prompt_len);
-        if offered > hits * size {
-            return offered - hits * size;
-        }
-        let Some(cpu) = &self.cpu else { return 0 };
-        // Whole chunks, from the one in which the GPU's blocks end. EAGLE leaves out the last one.
-        let chunk = self.config.cpu_chunk as usize;
-        let first = hits / chunk;
-        let last_blocks = sequence.hashes.iter().skip(chunk - 1).step_by(chunk);
-        let run = last_blocks.skip(first).take_while(|hash| cpu.contains(**hash)).count();
-        let end = (first + run.saturating_sub(usize::from(self.config.eagle))) * chunk;
-        if end < hits + chunk { 0 } else { (end - hits) * size }
-    }
-
-    fn start_load(
-        &mut self,
-        id: RequestId,
-        hits: usize,
-        external: usize,
-        start: Micros,
-        out: &mut StepOutcome,
-    ) -> Admission {
-        let size = self.config.block_size as usize;
-        let Some(sequence) = self.sequences.get(&id.0) else {
-            return Admission::Blocked;
-        };
-        let remote = sequence.remote_tokens > 0;
-        let new = (hits * size + external).div_ceil(size) - hits;
-        if !self.can_allocate(sequence, hits, new) {
-            return Admission::Blocked;
-        }
-        self.take_hits(id, hits);
-        self.allocate(id, new);
-        let span = if remote {
-            self.config.timing.transfer(external as u64)
-        } else {
-            self.config.timing.host_load(external as u64)
-        };
-        let span = Micros::from_seconds(span.as_seconds() * self.slowdown);
-        let loaded = hits * size + external;
-        let mut cached = CachedTokens {
-            gpu: (hits * size) as u32,
-            ..CachedTokens::default()
-        };
-        let phase = if remote {
-            out.transfers.push(TransferStart {
-                id,
-                at: start,
-                tokens: external as u32,
-                span,
-            });
-            Phase::LoadingRemote
-        } else {
-            self.host_link_free = self.host_link_free.max(start).plus(span);
-            Phase::LoadingHost(self.host_link_free)
-        };
-        let Some(sequence) = self.sequences.get_mut(&id.0) else {
-            return Admission::Blocked;
-        };
-        sequence.phase = phase;
-        sequence.loading = external;
-        sequence.computed = loaded.min(sequence.len - 1);
-        let brought = (sequence.computed - hits * size) as u32;
-        if remote {
-            cached.remote = brought;
-        } else {
-            cached.cpu = brought;
-            let hashes: Vec<EngineHash> = sequence.hashes[hits..loaded / size].to_vec();
-            if let Some(cpu) = &mut self.cpu {
-                hashes.into_iter().for_each(|hash| cpu.pin(hash));
-            }
-        }
-        self.record_first_schedule(id, start, cached);
-        Admission::Loading
-    }
-
-    fn finish_host_loads(&mut self, now: Micros) {
-        let done: Vec<RequestId> = self
-            .loading
-            .iter()
-            .copied()
-            .filter(|id| {
-                self.sequences
-                    .get(&id.0)
-                    .is_some_and(|s| matches!(s.phase, Phase::LoadingHost(at) if at <= now))
-            })
-            .collect();
-        self.loading.retain(|id| !done.contains(id));
-        // Iterate in reverse, because the last request pushed to the front runs first.
-        for id in done.into_iter().rev() {
-            if let Some(sequence) = self.sequences.remove(&id.0) {
-                self.unpin_loaded(&sequence);
-                self.sequences.insert(id.0, sequence);
-            }
-            self.loaded(id);
-        }
-    }
-
-    /// Publishes the loaded blocks as stored on the GPU, and puts the request back into the waiting queue.
-    pub(super) fn loaded(&mut self, id: RequestId) {
-        let size = self.config.block_size as usize;
-        if let Some(sequence) = self.sequences.get_mut(&id.0) {
-            sequence.phase = Phase::Loaded;
-            sequence.remote_tokens = 0;
-            let full = (sequence.cached_blocks * size + sequence.loading) / size;
-            sequence.loading = 0;
-            self.waiting.push_front(id);
-            self.cache_up_to(id, full);
-        }
-    }
-
-    /// Unpins the host-memory blocks that a load was reading.
-    pub(super) fn unpin_loaded(&mut self, sequence: &Sequence) {
-        let size = self.config.block_size as usize;
-        let first = sequence.cached_blocks;
-        let last = (first * size + sequence.loading) / size;
-        if let Some(cpu) = &mut self.cpu
-            && matches!(sequence.phase, Phase::LoadingHost(_))
-        {
-            sequence.hashes[first..last.min(sequence.hashes.len())]
-                .iter()
-                .for_each(|hash| cpu.unpin(*hash));
-        }
-    }
-
-    fn record_first_schedule(&mut self, id: RequestId, start: Micros, cached: CachedTokens) {
+    pub(super) fn record_first_schedule(&mut self, id: RequestId, start: Micros, cached: CachedTokens) {
         let Some(sequence) = self.sequences.get_mut(&id.0) else {
             return;
         };
@@ -394,13 +292,19 @@ impl EngineModel {
     }
 
     fn blocks_needed(&self, sequence: &Sequence, count: usize) -> usize {
-        (sequence.computed + count)
+        let drafts = if sequence.is_decode(count) {
+            self.config.timing.drafts as usize
+        } else {
+            0
+        };
+        (sequence.computed + count + drafts)
+            .min(sequence.prompt_len + sequence.completion.len())
             .div_ceil(self.config.block_size as usize)
             .saturating_sub(sequence.blocks.len())
     }
 
     /// Whether `new` blocks are free, not counting hit blocks that are in the free queue.
-    fn can_allocate(&self, sequence: &Sequence, hits: usize, new: usize) -> bool {
+    pub(super) fn can_allocate(&self, sequence: &Sequence, hits: usize, new: usize) -> bool {
         let queued_windows = self.queued_window_blocks(sequence, hits);
         let queued = sequence.hashes[..hits]
             .iter()
@@ -409,7 +313,7 @@ impl EngineModel {
         self.physical(new) + queued + queued_windows <= self.pool.free()
     }
 
-    fn take_hits(&mut self, id: RequestId, hits: usize) {
+    pub(super) fn take_hits(&mut self, id: RequestId, hits: usize) {
         if self.has_windows() {
             self.take_window_hits(id, hits);
         }
@@ -430,7 +334,7 @@ impl EngineModel {
     }
 
     /// Allocates `needed` new blocks; the caller has checked that they are free.
-    fn allocate(&mut self, id: RequestId, needed: usize) {
+    pub(super) fn allocate(&mut self, id: RequestId, needed: usize) {
         let Some(sequence) = self.sequences.get_mut(&id.0) else {
             return;
         };
@@ -456,22 +360,23 @@ impl EngineModel {
             return;
         };
         let context = sequence.computed as u64;
-        let decoding = count == 1 && sequence.computed >= sequence.prompt_len;
+        let (decoding, timing) = (sequence.is_decode(count), &self.config.timing);
         sequence.computed += count;
         let full = sequence.computed / self.config.block_size as usize;
-        plan.items.push(id);
-        plan.budget -= count;
-        plan.seconds += if decoding {
-            self.config.timing.decode_s(context)
+        if sequence.computed == sequence.len {
+            plan.sample(sequence, decoding);
+        }
+        if decoding {
+            plan.add(1 + timing.drafts as usize, timing.decode_s(context));
         } else {
             self.counters.computed_tokens += count as u64;
-            self.config.timing.prefill_s(context, count as u64)
-        };
+            plan.add(count, timing.prefill_s(context, count as u64));
+        }
         self.cache_up_to(id, full);
     }
 
     /// Caches the sequence's blocks before index `full`, and publishes them in one event.
-    fn cache_up_to(&mut self, id: RequestId, full: usize) {
+    pub(super) fn cache_up_to(&mut self, id: RequestId, full: usize) {
         let Some(sequence) = self.sequences.get(&id.0) else {
             return;
         };

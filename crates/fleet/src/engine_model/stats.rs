@@ -3,14 +3,20 @@
 /// Counters since the core was created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counters {
-    /// Completed steps.
+    /// Completed steps, without dummy batches.
     pub steps: u64,
-    /// Time spent in steps, in microseconds.
+    /// Time spent in steps, in microseconds. In a pipeline, that of one stage.
     pub busy_us: u64,
     /// Prompt tokens of scheduled requests.
     pub prompt_tokens: u64,
     /// Generated tokens.
     pub generation_tokens: u64,
+    /// Number of times that a step verified the drafts of a sequence.
+    pub draft_rounds: u64,
+    /// Tokens of those drafts.
+    pub draft_tokens: u64,
+    /// Those of them that were accepted.
+    pub accepted_draft_tokens: u64,
     /// Prefill tokens that were computed, including recomputation after preemption.
     pub computed_tokens: u64,
     /// Tokens looked up in the GPU prefix cache.

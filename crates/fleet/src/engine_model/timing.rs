@@ -5,7 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use super::constants as c;
 
-/// The costs of one engine, in seconds.
+/// The costs of one engine in seconds, and the ranks, stages and drafts that it has.
+///
+/// Saved costs name the last five fields only if the engine has such a shape, so older releases can read the others.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Timing {
@@ -20,12 +22,16 @@ pub struct Timing {
     /// Per context token that a decoding sequence reads in a step.
     pub decode_context_s: f64,
     /// Per load from host memory.
+    #[serde(default = "host_load_base_s")]
     pub host_load_base_s: f64,
     /// Per token loaded from host memory.
+    #[serde(default = "host_load_token_s")]
     pub host_load_token_s: f64,
     /// Per transfer from another engine.
+    #[serde(default = "transfer_base_s")]
     pub transfer_base_s: f64,
     /// Per token transferred from another engine.
+    #[serde(default = "transfer_token_s")]
     pub transfer_token_s: f64,
     /// Per load from the shared store.
     #[serde(default = "shared_load_base_s")]
@@ -33,9 +39,57 @@ pub struct Timing {
     /// Per token loaded from the shared store.
     #[serde(default = "shared_load_token_s")]
     pub shared_load_token_s: f64,
+    /// Per token of any rank in a step: the time of the experts, which all ranks share.
+    #[serde(default, skip_serializing_if = "is::<0, _>")]
+    pub expert_token_s: f64,
+    /// Number of ranks in lockstep. Each has its own cache and batch. All costs but the base and the experts' are a rank's own.
+    #[serde(default = "one", skip_serializing_if = "is::<1, _>")]
+    pub ranks: u32,
+    /// Number of pipeline stages. The costs are those of all stages together.
+    #[serde(default = "one", skip_serializing_if = "is::<1, _>")]
+    pub stages: u32,
+    /// Draft tokens that a step verifies for each decoding sequence. Each counts like a further sequence without context.
+    #[serde(default, skip_serializing_if = "is::<0, _>")]
+    pub drafts: u32,
+    /// Tokens that a decoding sequence gains in a step, on average.
+    #[serde(default = "one", skip_serializing_if = "is::<1, _>")]
+    pub accepted: f64,
 }
 
-/// Default for saved costs without the shared-store fields: that of a 70B model.
+/// A value of a [`Timing`] that no engine can have.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{field} is {value}; give {range}")]
+pub struct InvalidTiming {
+    field: &'static str,
+    value: String,
+    range: String,
+}
+
+fn one<T: From<u8>>() -> T {
+    1.into()
+}
+
+fn is<const USUAL: u8, T: From<u8> + PartialEq>(value: &T) -> bool {
+    *value == USUAL.into()
+}
+
+// Saved costs without those of loads and transfers get those of a 70B model.
+const fn host_load_base_s() -> f64 {
+    c::HOST_LOAD_BASE_S
+}
+
+const fn host_load_token_s() -> f64 {
+    c::LLAMA_70B_KV_BYTES / c::HOST_LINK_BYTES_PER_S
+}
+
+const fn transfer_base_s() -> f64 {
+    c::TRANSFER_BASE_S
+}
+
+const fn transfer_token_s() -> f64 {
+    c::LLAMA_70B_KV_BYTES / c::TRANSFER_BYTES_PER_S
+}
+
 const fn shared_load_base_s() -> f64 {
     c::SHARED_LOAD_BASE_S
 }
@@ -45,6 +99,26 @@ const fn shared_load_token_s() -> f64 {
 }
 
 impl Timing {
+    /// One rank with one stage and no drafts, for which nothing takes any time.
+    pub const PLAIN: Self = Self {
+        step_base_s: 0.0,
+        prefill_token_s: 0.0,
+        prefill_pair_s: 0.0,
+        decode_sequence_s: 0.0,
+        decode_context_s: 0.0,
+        host_load_base_s: 0.0,
+        host_load_token_s: 0.0,
+        transfer_base_s: 0.0,
+        transfer_token_s: 0.0,
+        shared_load_base_s: 0.0,
+        shared_load_token_s: 0.0,
+        expert_token_s: 0.0,
+        ranks: 1,
+        stages: 1,
+        drafts: 0,
+        accepted: 1.0,
+    };
+
     /// Llama-3.1-8B on one H100; the default.
     #[must_use]
     pub const fn llama_8b_h100() -> Self {
@@ -62,6 +136,7 @@ impl Timing {
             transfer_token_s: c::LLAMA_8B_KV_BYTES / c::TRANSFER_BYTES_PER_S,
             shared_load_base_s: c::SHARED_LOAD_BASE_S,
             shared_load_token_s: c::LLAMA_8B_KV_BYTES / c::SHARED_BYTES_PER_S,
+            ..Self::PLAIN
         }
     }
 
@@ -81,13 +156,14 @@ impl Timing {
             transfer_token_s: c::LLAMA_70B_KV_BYTES / c::TRANSFER_BYTES_PER_S,
             shared_load_base_s: shared_load_base_s(),
             shared_load_token_s: shared_load_token_s(),
+            ..Self::PLAIN
         }
     }
 
     /// No step or load takes any time. For studying the cache alone.
     #[must_use]
     pub fn instant() -> Self {
-        Self::default().faster(f64::INFINITY)
+        Self::PLAIN
     }
 
     /// Returns the costs of an engine that does everything `speed` times as fast.
@@ -105,7 +181,38 @@ impl Timing {
             transfer_token_s: self.transfer_token_s / speed,
             shared_load_base_s: self.shared_load_base_s / speed,
             shared_load_token_s: self.shared_load_token_s / speed,
+            expert_token_s: self.expert_token_s / speed,
+            ..self
         }
+    }
+
+    /// Checks that an engine can have this shape.
+    pub fn validate(&self) -> Result<(), InvalidTiming> {
+        let ranges = [
+            ("ranks", self.ranks.into(), 1, c::RANKS_MAX, ""),
+            ("stages", self.stages.into(), 1, c::STAGES_MAX, ""),
+            ("drafts", self.drafts.into(), 0, c::DRAFTS_MAX, ""),
+            (
+                "accepted",
+                self.accepted,
+                1,
+                self.drafts.saturating_add(1),
+                ", or more drafts",
+            ),
+            ("expert_token_s", self.expert_token_s, 0, u32::MAX, " seconds"),
+        ];
+        for (field, value, low, high, rest) in ranges {
+            if !(f64::from(low)..=f64::from(high)).contains(&value) {
+                let range = match high {
+                    u32::MAX => format!("{low} or more{rest}"),
+                    _ if high == low => format!("{low}{rest}"),
+                    _ => format!("{low} to {high}{rest}"),
+                };
+                let value = value.to_string();
+                return Err(InvalidTiming { field, value, range });
+            }
+        }
+        Ok(())
     }
 
     /// Seconds that prefilling `tokens` tokens on top of `context` cached tokens adds to a step.
@@ -115,10 +222,10 @@ impl Timing {
         self.prefill_token_s * tokens + self.prefill_pair_s * tokens * (context + tokens / 2.0)
     }
 
-    /// Seconds that decoding one sequence with `context` tokens adds to a step.
+    /// Seconds that decoding one sequence with `context` tokens and its drafts adds to a rank's own time.
     #[must_use]
     pub fn decode_s(&self, context: u64) -> f64 {
-        self.decode_sequence_s + self.decode_context_s * context as f64
+        self.decode_sequence_s * f64::from(1 + self.drafts) + self.decode_context_s * context as f64
     }
 
     /// Duration of loading `tokens` tokens from host memory.

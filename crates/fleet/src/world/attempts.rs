@@ -13,8 +13,9 @@ use crate::{Call, Occasion, Outcome, State};
 impl World {
     /// Begins an attempt.
     pub(super) fn start(&mut self, id: usize, (prefill, decode): (usize, usize), fetch: Fetch) {
+        let hangs = self.hangs(prefill);
         let call = &mut self.calls[id];
-        self.wasted += usize::from(call.sent.is_some() && (call.generated > 0 || self.engines[prefill].hangs));
+        self.wasted += usize::from(call.sent.is_some() && (call.generated > 0 || hangs));
         call.sent.get_or_insert((self.now, prefill));
         (call.prefill_engine, call.decode_engine) = (prefill, decode);
         self.restart_attempt(id);
@@ -27,6 +28,7 @@ impl World {
         let call = &mut self.calls[id];
         call.job = u64::from(self.numbers.attempt) << 32 | id as u64;
         (call.cached, call.first_token, call.generated, call.fetch) = (None, None, 0, None);
+        call.output_steps = 0;
     }
 
     /// Gives an engine its part of an attempt.
@@ -120,7 +122,9 @@ impl World {
                 .into_iter()
                 .for_each(|finish| self.start_decode(id, &finish));
         }
-        call.generated += 1;
+        let before = call.generated;
+        call.generated += 1 + output.further.len() as u32;
+        call.output_steps += 1;
         if call.first_token.is_none() {
             call.first_token = Some(output.at);
             if call.request.streamed {
@@ -130,7 +134,12 @@ impl World {
         }
         if let Some(finish) = output.finish {
             self.complete(id, &finish);
-        } else if call.request.streamed && call.request.leaves_after == Some(call.generated) {
+        } else if call.request.streamed
+            && call
+                .request
+                .leaves_after
+                .is_some_and(|most| (before + 1..=call.generated).contains(&most))
+        {
             self.cancel(id, Outcome::Left);
         }
     }
@@ -151,7 +160,7 @@ impl World {
         let call = &mut self.calls[id];
         let cached_tokens = call.cached.get_or_insert(finish.cached).total();
         call.first_byte.get_or_insert(self.now);
-        call.generated = finish.output_tokens;
+        (call.generated, call.output_steps) = (finish.output_tokens, finish.output_steps);
         let done = Ending::Done {
             cached_tokens: Some(cached_tokens),
         };

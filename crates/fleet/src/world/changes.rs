@@ -1,5 +1,7 @@
 //! What operators, trainers and accidents do to engines and routers.
 
+use std::ops::Range;
+
 use cairn_index::Role;
 use cairn_routing::{End, Observed, Setting, WorkerEvent, WorkerFacts};
 
@@ -8,43 +10,69 @@ use crate::engine_model::ModelConfig;
 use crate::{Engine, Group, Outcome, POOL};
 
 impl World {
-    /// Starts an engine that steps by itself, and returns its position. `describe` fills in what it says about itself.
+    /// Starts an engine with the ranks that its timing has, and returns the position of the first. `describe` fills in what each
+    /// rank says about itself.
     ///
     /// # Panics
     /// If the configuration or the world's policy is invalid, or if the block size differs from that of the other engines.
-    pub fn add_engine(&mut self, config: ModelConfig, describe: impl FnOnce(&mut WorkerFacts)) -> usize {
-        let at = self.free_engines.pop().unwrap_or(self.engines.len());
-        if let Some(engine) = self.engines.get_mut(at) {
-            engine.reset(config);
-            engine.facts = WorkerFacts::new(engine.facts.worker, POOL);
-        } else {
-            let engine = Engine::new(at, self.groups.len(), config, self.settings.seed);
-            self.engines.push(engine);
-            self.groups.push(Group::new(at..at + 1));
-            self.tiers.add_engine(at);
+    pub fn add_engine(&mut self, config: ModelConfig, describe: impl Fn(&mut WorkerFacts)) -> usize {
+        let count = config.timing.ranks as usize;
+        let free = self
+            .free_engines
+            .iter()
+            .rposition(|at| self.ranks_of(*at).len() == count);
+        let first = free.map_or(self.engines.len(), |free| self.free_engines.remove(free));
+        for at in first..first + count {
+            if let Some(engine) = self.engines.get_mut(at) {
+                engine.reset(config);
+                engine.facts = WorkerFacts::new(engine.facts.worker, POOL);
+            } else {
+                let engine = Engine::new(at, self.groups.len(), config, self.settings.seed);
+                self.engines.push(engine);
+                self.tiers.add_engine(at);
+            }
+        }
+        if free.is_none() {
+            self.groups.push(Group::new(first..first + count));
         }
         assert_eq!(
             config.block_size,
             self.block_tokens(),
             "engines differ in their block size"
         );
-        self.change(at, describe);
+        self.change_ranks(first, |facts| {
+            (facts.engine, facts.lockstep) = (first as u64, count > 1);
+            describe(facts);
+        });
         for router in &mut self.routers {
             let policy = Some(self.settings.policy.clone());
-            router.configure(Setting::PoolPolicy(&self.engines[at].facts.pool, policy));
+            router.configure(Setting::PoolPolicy(&self.engines[first].facts.pool, policy));
         }
-        at
+        first
     }
 
-    /// Stops an engine, and routers forget it. The next new engine takes its position.
+    /// The positions of the ranks that step together with this one, including its own.
+    #[must_use]
+    pub fn ranks_of(&self, engine: usize) -> Range<usize> {
+        self.groups[self.engines[engine].group].ranks()
+    }
+
+    /// Stops an engine with all its ranks, and routers forget it. The next new engine of its size takes its positions.
     pub fn remove_engine(&mut self, engine: usize) {
         self.restart(engine);
-        self.engines[engine].facts.healthy = false;
-        self.free_engines.push(engine);
-        self.tell_routers(engine, || WorkerEvent::Removed);
+        self.free_engines.push(self.ranks_of(engine).start);
+        for rank in self.ranks_of(engine) {
+            self.engines[rank].facts.healthy = false;
+            self.tell_routers(rank, || WorkerEvent::Removed);
+        }
     }
 
-    /// Changes an engine's facts in all routers.
+    /// Like [`World::change`], for all ranks of an engine.
+    pub fn change_ranks(&mut self, engine: usize, change: impl Fn(&mut WorkerFacts)) {
+        self.ranks_of(engine).for_each(|rank| self.change(rank, &change));
+    }
+
+    /// Changes the facts of one rank in all routers.
     pub fn change(&mut self, engine: usize, change: impl FnOnce(&mut WorkerFacts)) {
         change(&mut self.engines[engine].facts);
         self.engines[engine].changed = self.now;
@@ -66,15 +94,20 @@ impl World {
         self.deliver();
     }
 
-    /// Restarts an engine in no time. It loses its cache, and its connections break.
+    /// Restarts an engine with all its ranks in no time. It loses its caches, and its connections break.
     pub fn restart(&mut self, engine: usize) {
-        self.replace_model(engine, *self.engines[engine].model.config());
-        self.fail_all(engine, Observed::without_response(End::Cut));
+        let ranks = self.ranks_of(engine);
+        // A retry may reach another rank of the new engine, and lives on there.
+        let calls = Vec::from_iter(ranks.clone().flat_map(|rank| self.engines[rank].calls.clone()));
+        for rank in ranks {
+            self.replace_model(rank, *self.engines[rank].model.config());
+        }
+        self.fail_all(calls, Observed::without_response(End::Cut));
     }
 
-    /// Kills an engine. It is back when its facts say that it is healthy.
+    /// Kills an engine with all its ranks. It is back when its facts say that it is healthy.
     pub fn kill(&mut self, engine: usize) {
-        self.change(engine, |facts| facts.healthy = false);
+        self.change_ranks(engine, |facts| facts.healthy = false);
         self.restart(engine);
     }
 
@@ -85,7 +118,7 @@ impl World {
             expects_output: true,
             ..Observed::with_status(200)
         };
-        self.fail_all(engine, observed);
+        self.fail_all(self.engines[engine].calls.clone(), observed);
     }
 
     /// Kills the last router. Its calls fail, and the other routers hear no more of it.
@@ -111,8 +144,8 @@ impl World {
         self.tell_routers(engine, || WorkerEvent::CacheLost);
     }
 
-    fn fail_all(&mut self, engine: usize, observed: Observed) {
-        for id in self.engines[engine].calls.clone() {
+    fn fail_all(&mut self, calls: impl IntoIterator<Item = usize>, observed: Observed) {
+        for id in calls {
             self.fail(id, observed);
         }
         self.deliver();

@@ -47,9 +47,9 @@ impl World {
     pub(super) fn watch(&mut self) {
         let (finds_stalls, mut watched) = (self.settings.finds_stalls, Vec::new());
         for engine in &self.engines {
-            for (job, tokens) in engine.model.generated() {
+            for (job, tokens, steps) in engine.model.generated() {
                 let call = &mut self.calls[Call::id_of(job)];
-                call.generated = tokens;
+                (call.generated, call.output_steps) = (tokens, steps);
                 if !finds_stalls && call.events() > 0 && call.request.claim.token_target.is_some() {
                     watched.push(call.id);
                 }
@@ -91,7 +91,7 @@ impl World {
     }
 
     pub(super) fn answer_probe(&mut self, router: u32, engine: u32) {
-        if self.engines[engine as usize].hangs {
+        if self.hangs(engine as usize) {
             self.schedule(self.now.plus(TICK), Event::Probe { router, engine });
         } else if let Some(router) = self.routers.get_mut(router as usize) {
             router.on_worker(self.now, WorkerId(engine), WorkerEvent::Probed(Probed::Served));
@@ -101,11 +101,12 @@ impl World {
     /// A router examines the workers on which requests have failed.
     pub(super) fn examine(&mut self, router: usize, examinations: Vec<(WorkerId, Examination)>) {
         for (worker, examination) in examinations {
+            let hangs = self.hangs(worker.0 as usize);
             let engine = &mut self.engines[worker.0 as usize];
             let event = match examination {
                 Examination::Check if engine.facts.healthy => WorkerEvent::Checked(Liveness::Alive),
                 Examination::Check => WorkerEvent::Checked(Liveness::Dead),
-                Examination::Test if engine.hangs => WorkerEvent::Tested(Ending::Cancelled),
+                Examination::Test if hangs => WorkerEvent::Tested(Ending::Cancelled),
                 Examination::Test => {
                     let error = engine.next_error().or(engine.is_full().then_some(QUEUE_FULL));
                     let observed = Observed::with_status(error.unwrap_or(200));

@@ -17,7 +17,7 @@ impl AsMut<EngineModel> for Rank {
 fn ends(hang: Micros) -> Vec<(usize, Micros)> {
     let mut ranks = [(); 3].map(|()| Rank(EngineModel::new(ModelConfig::default()).unwrap()));
     let (mut group, mut outcomes) = (Group::new(1..3), VecDeque::new());
-    group.set_hanging(Micros(0), hang > Micros(0));
+    group.set_hanging(Micros(0), true);
     for (rank, len) in [(1, 9), (2, 3)] {
         let request = Request::new(RequestId(1), vec![7; 100], Completion::Seeded { seed: 1, len });
         let submit = |model: &mut EngineModel, now| model.submit(now, request).unwrap();
@@ -36,8 +36,10 @@ fn ends(hang: Micros) -> Vec<(usize, Micros)> {
 
 #[test]
 fn all_ranks_step_and_hang_with_their_group() {
-    let (usual, hang) = (ends(Micros(0)), Micros::from_ms(1_000));
+    // A short hang lets both requests join the first step.
+    let (short, hang) = (Micros::from_ms(10), Micros::from_ms(1_000));
+    let usual = ends(short);
     assert_eq!(Vec::from_iter(usual.iter().map(|(rank, _)| *rank)), [2, 1]);
     let delayed = usual.iter().map(|(rank, at)| (*rank, at.plus(hang)));
-    assert_eq!(ends(hang), Vec::from_iter(delayed));
+    assert_eq!(ends(short.plus(hang)), Vec::from_iter(delayed));
 }

@@ -5,4 +5,5 @@ mod engine_model;
 mod full_cache;
 mod group;
 mod reuse;
+mod shapes;
 mod world;

@@ -40,18 +40,24 @@ pub struct ReplayArgs {
     /// The policy that routes these requests today, such as least-requests. Default: the recorded one.
     #[arg(long, value_name = "POLICY")]
     present_policy: Option<String>,
-    /// Number of engines at the start. Default: the recorded number, or else 8.
+    /// Number of engines at the start; ranks in lockstep are one engine. Default: the recorded number, or else 8.
     #[arg(long, value_name = "N")]
     pub engines: Option<u32>,
-    /// GPU cache size of each engine, in KV tokens. Default: that of the profile in --timing, the recorded one, or else 3000000.
+    /// GPU cache size of each engine, or of each of its ranks, in KV tokens. Default: that in --timing, the recorded one, or else 3000000.
     #[arg(long, value_name = "TOKENS")]
     pub capacity_tokens: Option<u64>,
-    /// Sequence slots of each engine: the most requests that it runs at the same time. Default: the recorded number, or else 256.
+    /// Sequence slots of each engine, or of each of its ranks: the most requests that it runs at the same time. Default: the recorded number, or else 256.
     #[arg(long, value_name = "N")]
     pub max_num_seqs: Option<u32>,
     /// Tell the routers the number of slots, as SGLang does. Otherwise they learn it, as with vLLM.
     #[arg(long)]
     slots_known: bool,
+    /// Don't tell the routers that the ranks in --timing step together, as with `lockstep = false` in the agent.
+    #[arg(long)]
+    hide_lockstep: bool,
+    /// Let ranks in lockstep gather their prefills themselves, like vLLM with --enable-prefill-hold.
+    #[arg(long)]
+    prefill_hold: bool,
     /// Send requests that aren't streamed. Routers then see only the end of each response.
     #[arg(long)]
     no_stream: bool,
@@ -119,7 +125,7 @@ pub struct ReplayArgs {
     /// Use only the requests of this model, if the trace has several.
     #[arg(long, value_name = "NAME")]
     trace_model: Option<String>,
-    /// CPU cache size of each engine, in KV tokens; 0: none.
+    /// CPU cache size of each engine, or of each of its ranks, in KV tokens; 0: none.
     #[arg(long, value_name = "TOKENS", default_value_t = 0)]
     cpu_tokens: u64,
     /// Number of engines that share one CPU cache, because they run on one host. It is as large as theirs would be together.
@@ -299,6 +305,8 @@ impl ReplayArgs {
             block_size: self.block_size.unwrap_or(0),
             max_num_seqs: self.max_num_seqs.unwrap_or(defaults.max_num_seqs),
             slots_known: self.slots_known,
+            lockstep_known: !self.hide_lockstep,
+            prefill_hold: self.prefill_hold,
             streamed: !self.no_stream,
             model: match self.model {
                 ModelName::Default => Model::Default,
@@ -326,6 +334,16 @@ impl ReplayArgs {
             duration: self.duration,
             ..defaults
         };
+        for (option, is_given) in [
+            ("--hide-lockstep", self.hide_lockstep),
+            ("--prefill-hold", self.prefill_hold),
+        ] {
+            if is_given && options.ranks() == 1 {
+                bail!(
+                    "{option} needs ranks in lockstep; give --timing with such a profile, or with a file that has `ranks`"
+                );
+            }
+        }
         match fleet.recording() {
             Some(recording) => options
                 .validate()

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use cairn_cli::config_file;
-use cairn_fleet::engine_model::{Micros, Profile, Timing};
+use cairn_fleet::engine_model::{Micros, Profile, TimingFile};
 use cairn_replay::{Options, RecordedFleet};
 use cairn_routing::PolicyConfig;
 use serde_json::{Value, json};
@@ -24,8 +24,8 @@ pub struct Fleet {
 pub enum Hardware {
     Unknown,
     Profile(Profile),
-    /// A file of `cairn calibrate`, with its name.
-    Calibrated(String, Timing),
+    /// A file of `cairn calibrate` or of a user, with its name.
+    Calibrated(String, TimingFile),
     Recorded(Recording),
 }
 
@@ -78,10 +78,14 @@ impl Fleet {
         }
     }
 
-    /// The size of an engine's cache, if a source has it.
+    /// The size of a rank's cache, if a source has it.
     pub fn capacity_tokens(&self) -> Option<u64> {
-        let of_profile = self.profile().and_then(|profile| profile.capacity_tokens);
-        of_profile.or_else(|| self.recordings().find_map(|recording| recording.fleet.capacity_tokens))
+        let of_timing = match &self.hardware {
+            Hardware::Profile(profile) => profile.capacity_tokens,
+            Hardware::Calibrated(_, file) => file.capacity_tokens,
+            Hardware::Unknown | Hardware::Recorded(_) => None,
+        };
+        of_timing.or_else(|| self.recordings().find_map(|recording| recording.fleet.capacity_tokens))
     }
 
     /// The options that apply unless the command line has others.
@@ -95,7 +99,9 @@ impl Fleet {
             max_num_seqs: slots.unwrap_or(defaults.max_num_seqs),
             timing: match &self.hardware {
                 Hardware::Unknown => None,
-                Hardware::Profile(Profile { timing, .. }) | Hardware::Calibrated(_, timing) => Some(*timing),
+                Hardware::Profile(Profile { timing, .. }) | Hardware::Calibrated(_, TimingFile { timing, .. }) => {
+                    Some(*timing)
+                }
                 Hardware::Recorded(recording) => recording.fleet.timing,
             },
             request_overhead: match &self.hardware {
@@ -146,7 +152,7 @@ impl Hardware {
             let value: Value = serde_json::from_str(&text)?;
             match value.get("version") {
                 Some(_) => Recording::parse(file, value).map(Self::Recorded),
-                None => Ok(Self::Calibrated(name.clone(), serde_json::from_value(value)?)),
+                None => Ok(Self::Calibrated(name.clone(), value.try_into()?)),
             }
         };
         parse().with_context(|| {

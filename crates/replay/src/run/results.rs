@@ -4,6 +4,7 @@ use cairn_routing::{PolicyConfig, Reason};
 
 use super::Simulation;
 use crate::latency::{Latency, curve, quantile, time_per_output_token};
+use crate::options::Options;
 use crate::report::{Goodput, Run, Window};
 use crate::trace::Row;
 use cairn_fleet::engine_model::Micros;
@@ -34,12 +35,13 @@ pub(super) struct RequestResult {
 }
 
 impl RequestResult {
-    /// Records that a call was served at `end`. Its client gets every token `overhead` later.
-    pub(super) fn set_served(&mut self, call: &Call, end: Micros, overhead: Micros) {
+    /// Records that a call was served at `end`. Its client gets every token later by the request overhead.
+    pub(super) fn set_served(&mut self, call: &Call, end: Micros, options: &Options) {
+        let (overhead, ranks) = (options.request_overhead, options.ranks() as usize);
         let (first, cached) = (call.first_token.unwrap_or(end), call.cached.unwrap_or_default());
         self.done = true;
-        self.engine = call.prefill_engine as u16;
-        self.decode_engine = call.decode_engine as u16;
+        self.engine = (call.prefill_engine / ranks) as u16;
+        self.decode_engine = (call.decode_engine / ranks) as u16;
         self.disaggregated = call.is_split();
         self.prompt = call.request.tokens;
         self.cached = cached.total();
@@ -74,7 +76,7 @@ struct WindowTotals {
 
 impl Simulation<'_> {
     pub(super) fn summarize(&self, policy: &PolicyConfig, seed: u64) -> Run {
-        let engines = self.world.engines.len();
+        let engines = self.engines();
         let (mut requests, mut work) = (vec![0u64; engines], vec![0u64; engines]);
         let (mut cached, mut fetched, mut prompt) = (0u64, 0u64, 0u64);
         let mut end = 1;
@@ -138,7 +140,8 @@ impl Simulation<'_> {
             None => engines.max(1) as f64 * end as f64 / 1e6,
         };
         let choices = &self.world.choices;
-        let busy = Micros(self.world.engines.iter().map(|engine| engine.busy().0).sum());
+        let busy =
+            Micros(self.world.engines.iter().map(|rank| rank.busy().0).sum::<u64>() / u64::from(self.options.ranks()));
         Run {
             policy: policy.name().to_owned(),
             parameters: policy.clone(),
@@ -178,6 +181,11 @@ impl Simulation<'_> {
         }
     }
 
+    /// The most engines that the fleet has had.
+    fn engines(&self) -> usize {
+        self.world.engines.len() / self.options.ranks() as usize
+    }
+
     /// Summary and curve of a time of the finished requests. `ms` gets a request with its number of output tokens.
     fn distribution(&self, ms: impl Fn(&RequestResult, u64) -> Option<f64>) -> (Option<Latency>, Vec<f64>) {
         let finished = self.results.iter().zip(&self.trace.rows).filter(|(one, _)| one.done);
@@ -190,7 +198,7 @@ impl Simulation<'_> {
 
     fn windows(&self) -> Vec<Window> {
         let length = self.options.window.0.max(1);
-        let engines = self.world.engines.len();
+        let engines = self.engines();
         let mut windows: Vec<WindowTotals> = Vec::new();
         for (row, one) in self.trace.rows.iter().zip(&self.results) {
             let unsent = if self.options.users > 0 { Micros(0) } else { row.at };

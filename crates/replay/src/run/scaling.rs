@@ -21,6 +21,7 @@ struct Deployment {
     role: Role,
     /// When each engine that is starting will accept requests, in order.
     starting: VecDeque<Micros>,
+    /// The first rank of each engine.
     serving: Vec<usize>,
     recommendations: Recommendations,
     steps: Vec<ScalingStep>,
@@ -50,6 +51,7 @@ impl Deployments {
         let of_role = |role| {
             let serving: Vec<usize> = (0..options.engines as usize)
                 .filter(|engine| options.role(*engine) == role)
+                .map(|engine| engine * options.ranks() as usize)
                 .collect();
             (!serving.is_empty()).then(|| Deployment {
                 role,
@@ -135,10 +137,11 @@ impl Simulation<'_> {
             }
             // Each router knows the conversations of all.
             let status = self.world.routers[0].status(self.world.now);
-            let loss = |engine: &usize| (status.cache_in_use(WorkerId(*engine as u32)), Reverse(*engine));
+            let in_use = |rank: usize| status.cache_in_use(WorkerId(rank as u32));
+            let loss = |engine: &usize| (self.world.ranks_of(*engine).map(in_use).sum::<u64>(), Reverse(*engine));
             if let Some(least) = deployment.serving.iter().copied().min_by_key(loss) {
                 deployment.serving.retain(|engine| *engine != least);
-                self.world.change(least, |facts| facts.draining = true);
+                self.world.change_ranks(least, |facts| facts.draining = true);
                 self.deployments.draining.push((least, self.world.now));
             }
         }
@@ -175,16 +178,17 @@ impl Simulation<'_> {
 
     fn may_stop(&mut self, engine: usize, since: Micros) -> bool {
         let time_left = since.plus(HAND_OVER_TIME).since(self.world.now);
-        let (now, worker, calls) = (self.world.now, WorkerId(engine as u32), &self.world.calls);
+        let (now, ranks, calls) = (self.world.now, self.world.ranks_of(engine), &self.world.calls);
         // A prefill engine also holds blocks that a decode engine has yet to pull.
         let mut running = self.world.engines.iter().flat_map(|engine| &engine.calls);
-        let is_part_of_split = running.any(|id| calls[*id].is_split() && calls[*id].prefill_engine == engine);
-        // Each router has to be asked, or it ends the hand-over.
-        let answers = self
-            .world
-            .routers
-            .iter_mut()
-            .map(|router| router.is_drained(now, worker, time_left));
-        answers.filter(|is_drained| !is_drained).count() == 0 && !is_part_of_split
+        let is_part_of_split = running.any(|id| calls[*id].is_split() && ranks.contains(&calls[*id].prefill_engine));
+        // Each router has to be asked about each rank, or it ends the hand-over.
+        let mut is_drained = true;
+        for router in &mut self.world.routers {
+            for rank in ranks.clone() {
+                is_drained &= router.is_drained(now, WorkerId(rank as u32), time_left);
+            }
+        }
+        is_drained && !is_part_of_split
     }
 }
