@@ -14,6 +14,8 @@ use crate::support::{self, Cluster, chat, explain, get_json, items, metric_at, p
 
 /// Requests per second.
 const RATE: u64 = 50;
+/// Number of prompts that only the engine with lost events has cached.
+const OWN_PROMPTS: u64 = 4;
 
 fn soak() -> bool {
     std::env::var_os("CAIRN_SOAK").is_some()
@@ -233,6 +235,8 @@ fn lost_events_are_replayed_or_reported_as_degraded() {
         lose_batches(&engine, batches, false);
         wait_until_exact(&cluster);
     }
+    (0..OWN_PROMPTS).for_each(|n| send_long_prompt(&engine, 3_000 + n));
+    wait_until_exact(&cluster);
     lose_batches(&engine, if soak() { 50_000 } else { 2_000 }, true);
     std::thread::sleep(load_phase());
     let summary = load.stop();
@@ -250,7 +254,9 @@ fn lost_events_are_replayed_or_reported_as_degraded() {
         predicted <= cached * 1.01,
         "predicted {predicted} cached tokens, engines reported {cached}"
     );
-    // The cached tokens that engines report verify blocks, long before the whole cache is replaced.
+    // The cached tokens that engines report verify blocks, long before the whole cache is replaced. The load may have
+    // moved to the other engines during the loss, so these prompts are ones that only this engine had.
+    (0..OWN_PROMPTS).for_each(|n| send_long_prompt(&cluster.router(0), 3_000 + n));
     eventually_blocking("an unverified block is confirmed or removed", || {
         let agents = texts(&cluster.ready["agents"]);
         let counted = |name| agents.iter().any(|ops| metric_at(&format!("http://{ops}"), name) > 0.0);
@@ -261,17 +267,21 @@ fn lost_events_are_replayed_or_reported_as_degraded() {
     cluster.stop();
 }
 
+fn send_long_prompt(to: &str, n: u64) {
+    let tokens: Vec<u64> = (0..4_000)
+        .map(|t| (n * 6_271 + t * 7_907 + t * t * n) % 3_900 + 10)
+        .collect();
+    let body = json!({"model": "cairn-demo", "prompt": tokens, "max_tokens": 1});
+    assert_eq!(post(&format!("{to}/v1/completions"), &body).0, 200);
+}
+
 /// Sends new prompts until they have replaced the whole cache of the engine; then every worker must be exact again.
 fn replace_cache_until_exact(cluster: &Cluster, engine: &str) {
     let mut n = 0u64;
     eventually_blocking("the worker is exact after its cache was replaced", || {
         for _ in 0..16 {
             n += 1;
-            let tokens: Vec<u64> = (0..4_000)
-                .map(|t| (n * 6_271 + t * 7_907 + t * t * n) % 3_900 + 10)
-                .collect();
-            let body = json!({"model": "cairn-demo", "prompt": tokens, "max_tokens": 1});
-            assert_eq!(post(&format!("{engine}/v1/completions"), &body).0, 200);
+            send_long_prompt(engine, n);
         }
         let status = std::panic::catch_unwind(|| cluster.status()).ok()?;
         let workers = status["workers"].as_array()?;
