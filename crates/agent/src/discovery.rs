@@ -1,6 +1,7 @@
 //! Discovers what an engine is: type, models, block size, ranks and the event sockets of each rank.
 
 pub mod kubernetes;
+mod lockstep;
 mod sglang;
 mod vllm;
 
@@ -16,6 +17,7 @@ use crate::engine_http::{EngineHttp, EngineHttpError};
 use crate::engine_metrics::{CpuReaders, EngineMetrics};
 use crate::zmtp::{Endpoint, InvalidEndpoint};
 
+pub use lockstep::Stepping;
 pub(crate) use sglang::{server_argument, server_info};
 
 /// Model and adapter names that are kept per engine.
@@ -71,6 +73,8 @@ pub struct EngineFacts {
     pub is_prefill: Option<bool>,
     /// Whether the engine reports that it can't take a part of a split request.
     pub serves_only_whole: bool,
+    /// Which of its ranks step together.
+    pub stepping: Stepping,
     /// Event sockets by rank.
     pub events: EventSources,
     /// Why events are missing and what to do about it, for the log and the status page.
@@ -203,6 +207,7 @@ pub async fn discover(http: &EngineHttp, config: &EngineConfig) -> Result<Engine
         bootstrap_port: None,
         is_prefill: None,
         serves_only_whole: false,
+        stepping: Stepping::Unknown,
         events: BTreeMap::new(),
         events_note: None,
         start_time: metrics.start_time,

@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::advertise::Advertiser;
 use crate::clock::Backoff;
 use crate::config::EngineConfig;
-use crate::discovery::{DiscoveryError, EngineFacts, discover};
+use crate::discovery::{DiscoveryError, EngineFacts, Stepping, discover};
 use crate::engine_http::{EngineHttp, EngineHttpError};
 use crate::engine_metrics::{EngineMetrics, RankMetrics};
 use crate::load_sync::LoadPublisher;
@@ -266,7 +266,7 @@ impl EngineTask {
 
     async fn discovered(&mut self, found: Result<Found, DiscoveryError>) {
         self.is_unreachable = matches!(&found, Err(DiscoveryError::Http { source, .. }) if source.is_unreachable());
-        let found = match found {
+        let mut found = match found {
             Ok(found) => found,
             Err(error) => {
                 self.next_discovery = Instant::now() + self.backoff.delay();
@@ -281,6 +281,9 @@ impl EngineTask {
             }
         };
         self.backoff.reset();
+        if let (Stepping::Unanswered, Some(old)) = (&found.facts.stepping, &self.found) {
+            found.facts.stepping = old.facts.stepping.clone();
+        }
         self.next_discovery = Instant::now() + Duration::from_millis(self.context.poll.discovery_interval_ms);
         let note = &found.facts.events_note;
         let known = self.found.as_ref().and_then(|old| old.facts.events_note.as_ref());

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cairn_proto::v1::soft_frame::Frame;
-use cairn_proto::v1::{Finding, PoolEngine, Reused, RouterNotes, SoftFrame, SoftFrames};
+use cairn_proto::v1::{Finding, LockstepGroup, PoolEngine, Reused, RouterNotes, SoftFrame, SoftFrames};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
@@ -149,6 +149,14 @@ impl LoadHub {
         let table = self.table.lock();
         let latest = table.findings.values().max_by_key(|(at, _)| *at);
         latest.map(|(_, notes)| notes.least_used.clone()).unwrap_or_default()
+    }
+
+    /// The groups in lockstep, by the latest notes that have any. Routers of earlier releases know none.
+    pub(crate) fn lockstep_groups(&self) -> Vec<LockstepGroup> {
+        let table = self.table.lock();
+        let with_groups = table.findings.values().filter(|(_, notes)| !notes.groups.is_empty());
+        let latest = with_groups.max_by_key(|(at, _)| *at);
+        latest.map(|(_, notes)| notes.groups.clone()).unwrap_or_default()
     }
 
     /// A receiver for later frames from clients of this node.

@@ -12,6 +12,7 @@ mod feature_level;
 mod hint;
 mod ids;
 mod leaving;
+mod lockstep;
 mod op;
 pub mod oracle;
 mod overlap;
@@ -29,6 +30,7 @@ pub use engine_type::EngineType;
 pub use feature_level::FeatureLevel;
 pub use hint::prefetch;
 pub use ids::{ByWorker, HolderId, Incarnation, LogIndex, Seq, SourceId, WorkerId};
+pub use lockstep::{Lockstep, LockstepSetting};
 pub use op::{Batch, DegradedReason, Op, SyncState};
 pub use overlap::{Overlap, Query, WorkerOverlap};
 pub use registry::{

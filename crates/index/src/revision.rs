@@ -10,7 +10,7 @@ use crate::{EngineType, Role, WorkerSpec};
 
 const PARAMETER: &str = "revision=";
 /// Characters of a value that are kept. With all parts, the engine's type stays below its limit of 1,024 bytes.
-const VALUE_CHARS_MAX: usize = 120;
+pub(crate) const VALUE_CHARS_MAX: usize = 120;
 
 /// What is known about an engine's revision. Empty parts are left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -77,7 +77,7 @@ impl fmt::Display for Revision {
 }
 
 /// A value without separators, of bounded length. If it had to be changed, a hash keeps it apart from others.
-fn plain(value: &str) -> String {
+pub(crate) fn plain(value: &str) -> String {
     let is_plain = |c: &char| (c.is_ascii_graphic() || *c == ' ') && !matches!(c, ';' | ',');
     let kept: String = value.trim().chars().filter(is_plain).take(VALUE_CHARS_MAX).collect();
     if kept == value {
@@ -91,19 +91,30 @@ impl WorkerSpec {
     /// The text of its revision; `None` if its agent doesn't say.
     #[must_use]
     pub fn revision(&self) -> Option<&str> {
+        self.parameter(PARAMETER)
+    }
+
+    /// The value of the parameter that begins with `prefix`.
+    pub(crate) fn parameter(&self, prefix: &str) -> Option<&str> {
         let fields = [Some(&self.engine_kind), self.bootstrap.as_ref()].into_iter().flatten();
         let mut parameters = fields.flat_map(|field| field.split(';').skip(1));
-        parameters.find_map(|parameter| parameter.trim().strip_prefix(PARAMETER))
+        parameters.find_map(|parameter| parameter.trim().strip_prefix(prefix))
     }
 
     /// Adds the revision.
     pub fn set_revision(&mut self, revision: &Revision) {
+        self.field_of_parameters().push_str(&format!("; {PARAMETER}{revision}"));
+    }
+
+    /// The field to which parameters are added.
+    pub(crate) fn field_of_parameters(&mut self) -> &mut String {
         if (self.engine_type(), self.role) == (EngineType::Sglang, Role::Decode) {
             // Routers of the first release would send whole requests to such a worker if its type had a parameter. No release
             // reads its bootstrap address.
-            self.bootstrap = Some(format!("; {PARAMETER}{revision}"));
+            self.bootstrap.take_if(|address| !address.starts_with(';'));
+            self.bootstrap.get_or_insert_default()
         } else {
-            self.engine_kind = format!("{}; {PARAMETER}{revision}", self.engine_kind);
+            &mut self.engine_kind
         }
     }
 

@@ -138,6 +138,11 @@ pub struct EngineConfig {
     /// Number of data-parallel ranks.
     #[serde(default = "one")]
     pub ranks: u32,
+    /// Whether these ranks make each step together, as with a model with experts: `true`, `false`, or the name of a group that has
+    /// several API servers. `auto`: what SGLang or the model says.
+    #[serde(default)]
+    #[schemars(with = "serde_json::Value")]
+    pub lockstep: cairn_index::LockstepSetting,
     /// Name of its pool; empty for the name of its model.
     #[serde(default)]
     pub pool: String,
@@ -165,6 +170,7 @@ impl EngineConfig {
             url: url.into(),
             role: both(),
             ranks: 1,
+            lockstep: cairn_index::LockstepSetting::Auto,
             pool: String::new(),
             allow_link_local: false,
             api_key_file: String::new(),

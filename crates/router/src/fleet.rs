@@ -10,6 +10,7 @@ pub(crate) mod edit_tests;
 pub(crate) mod edits;
 pub(crate) mod engines;
 pub(crate) mod examine;
+pub(crate) mod groups;
 pub(crate) mod health_checks;
 pub(crate) mod listed;
 pub(crate) mod load_sync;
@@ -32,10 +33,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cairn_blocks::ClusterSeed;
-use cairn_index::{ByWorker, DegradedReason, Registry, Source, SyncState, WorkerId};
+use cairn_index::{ByWorker, DegradedReason, Lockstep, Registry, Source, SyncState, WorkerId};
 
 use crate::fleet::engines::{Engine, Engines};
-use crate::fleet::pool::{Pool, Worker};
+use crate::fleet::pool::{Group, Pool, Worker};
 use crate::fleet::revision::Revision;
 use crate::fleet::target::Target;
 use adapter_versions::Kept;
@@ -120,6 +121,11 @@ impl Fleet {
         Some((pool, &pool.workers[worker]))
     }
 
+    /// The ranks of a group.
+    pub(crate) fn ranks_of(&self, group: &Group) -> impl Iterator<Item = &Worker> {
+        group.workers.iter().filter_map(|id| Some(self.worker(*id)?.1))
+    }
+
     pub(crate) fn pool(&self, name: &str) -> Option<&Arc<Pool>> {
         self.pools.iter().find(|pool| pool.name == name)
     }
@@ -160,6 +166,7 @@ impl Fleet {
         listed: &[Listed],
         kept: &Kept,
         engines: &Engines,
+        has_experts: impl Fn(&str) -> Option<bool>,
     ) -> (Self, Vec<Arc<Engine>>) {
         let mut pools = registered_pools(registry);
         let mut added = Vec::new();
@@ -183,6 +190,11 @@ impl Fleet {
                 id,
                 adapters: adapters_of(&worker.spec.adapters, &engine),
                 revision: worker.spec.revision().map(|text| Revision::present(text, &engine)),
+                // Agents of earlier releases don't say it.
+                lockstep: Some(worker.spec.lockstep())
+                    .filter(|registered| *registered != Lockstep::default())
+                    .unwrap_or_else(|| engine.lockstep(worker.spec.rank, worker.spec.ranks)),
+                group: None,
                 engine,
                 spec: Arc::new(worker.spec.without_revision()),
                 draining: worker.draining,
@@ -211,6 +223,7 @@ impl Fleet {
         for pool in &mut pools {
             kept.hide_outdated(pool);
             pool.name_revisions();
+            groups::form(pool, has_experts(&pool.name));
             pool.complete();
         }
         pools.sort_by(|a, b| a.name.cmp(&b.name));

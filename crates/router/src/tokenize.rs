@@ -2,6 +2,7 @@
 
 mod audit;
 pub(crate) mod engine_check;
+pub(crate) mod experts;
 mod find;
 pub(crate) mod from_engine;
 pub(crate) mod hub;

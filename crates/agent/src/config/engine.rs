@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use cairn_blocks::BlockSize;
-use cairn_index::{EngineType, Role};
+use cairn_index::{EngineType, LockstepSetting, Role};
 use cairn_net::security::names_link_local;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -56,6 +56,14 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(example = ["10.0.0.9", "10.0.0.10"])]
     pub rank_hosts: Vec<String>,
+    /// Whether its data-parallel ranks make each step together, as with a model with experts: `true`, `false`, or the name of a
+    /// group that has several API servers. `auto`: what the engine, its model and its Pod say.
+    #[serde(default)]
+    #[schemars(with = "serde_json::Value")]
+    pub lockstep: LockstepSetting,
+    /// The group of a `LeaderWorkerSet` that its Pod belongs to; empty if there is none.
+    #[serde(skip)]
+    pub pod_group: String,
     /// Whether prompts may contain images or other media.
     #[serde(default)]
     pub multimodal: bool,
@@ -241,6 +249,8 @@ impl EngineConfig {
             engine_block_size: None,
             ranks: None,
             rank_hosts: Vec::new(),
+            lockstep: LockstepSetting::Auto,
+            pod_group: String::new(),
             multimodal: false,
             api_key_file: None,
             ca_file: None,

@@ -182,6 +182,12 @@ impl KubernetesConfig {
                 "must have neither advertise nor rank_hosts: they would be the same for all Pods",
             ));
         }
+        if matches!(self.engine.lockstep, cairn_index::LockstepSetting::Named(_)) {
+            return Err(field(
+                "kubernetes.engine.lockstep",
+                "must not be a name: all Pods would be one group; write true, or give each group's Pods the label cairn/lockstep",
+            ));
+        }
         if matches!(&self.engine.events, EventsConfig::At(at) if at.bind) {
             return Err(field(
                 "kubernetes.engine.events.bind",
@@ -235,6 +241,7 @@ mod tests {
         check("api_server = \"http://10.0.0.1:6443\"", "kubernetes.api_server");
         check("engine = { url = \"http://x:1\" }", "kubernetes.engine.url");
         check("engine = { advertise = \"http://x:1\" }", "neither advertise");
+        check("engine = { lockstep = \"a\" }", "cairn/lockstep");
         check("engine = { block_size = 0 }", "kubernetes.engine.block_size");
         check(
             "engine = { events = { endpoint = \"tcp://127.0.0.1:1\", bind = true } }",

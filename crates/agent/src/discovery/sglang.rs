@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use cairn_index::Revision;
+use cairn_index::{Lockstep, Revision};
 use serde_json::Value;
 
 use super::{
-    Completion, Discovery, DiscoveryError, EngineFacts, EventSources, configured_sources, sources_by_rank,
+    Completion, Discovery, DiscoveryError, EngineFacts, EventSources, Stepping, configured_sources, sources_by_rank,
     without_events,
 };
 use crate::config::{EngineConfig, EventsAt};
@@ -94,6 +94,8 @@ async fn complete(
         Some("null") => facts.serves_only_whole = true,
         _ => {}
     }
+    let is_set = |field: &str| server_argument(&info, field).is_some_and(|value| *value == true);
+    facts.stepping = Stepping::Together(Lockstep::ranks_of_sglang(number, is_set));
     let last_seen = ranks_seen.last().map_or(0, |last| *last);
     let size = config
         .ranks

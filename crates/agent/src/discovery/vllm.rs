@@ -3,15 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_index::Revision;
+use cairn_index::{LockstepSetting, Revision};
 use serde_json::Value;
 
 use super::{
-    Completion, Discovery, DiscoveryError, EngineFacts, EventSource, EventSources, configured_sources, event_hosts,
-    without_events,
+    Completion, Discovery, DiscoveryError, EngineFacts, EventSource, EventSources, Stepping, configured_sources,
+    event_hosts, without_events,
 };
 use crate::config::EngineConfig;
-use crate::engine_http::EngineHttp;
+use crate::engine_http::{EngineHttp, EngineHttpError};
 use crate::engine_metrics::MAX_RANKS;
 use crate::zmtp::Endpoint;
 
@@ -29,7 +29,22 @@ impl Discovery for Vllm {
         ranks_seen: &'a BTreeSet<u32>,
         facts: &'a mut EngineFacts,
     ) -> Completion<'a> {
-        Box::pin(complete(http, config, ranks_seen, facts))
+        Box::pin(async move {
+            complete(http, config, ranks_seen, facts).await?;
+            if matches!(config.lockstep, LockstepSetting::Auto | LockstepSetting::Fixed(true)) {
+                facts.stepping = stepping(http, facts.ranks()).await;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Only the development mode has this route. Its first reply can take long, because vLLM then examines its host.
+async fn stepping(http: &EngineHttp, ranks: u32) -> Stepping {
+    match http.json("/server_info?config_format=json").await {
+        Ok(info) => Stepping::of_vllm(&info, ranks),
+        Err(EngineHttpError::Failed { .. }) => Stepping::Unanswered,
+        Err(_) => Stepping::Unknown,
     }
 }
 

@@ -190,6 +190,8 @@ impl Ranks {
                 .collect(),
         };
         spec.worker.set_revision(&facts.revision);
+        spec.worker
+            .set_lockstep(&facts.lockstep(&self.config, advertised, number));
         spec
     }
 

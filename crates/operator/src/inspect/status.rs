@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use cairn_cli::{block_on, output};
-use cairn_proto::v1::{Finding, Member, Role, StatusReply, StatusRequest, StoreStatus, Tier, WorkerStatus};
+use cairn_proto::v1::{
+    Finding, LockstepGroup, Member, Role, StatusReply, StatusRequest, StoreStatus, Tier, WorkerStatus,
+};
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -45,16 +47,22 @@ pub fn members_json(members: &[Member]) -> Value {
         .collect()
 }
 
-fn worker_json(worker: &WorkerStatus) -> Value {
+fn worker_json(worker: &WorkerStatus, groups: &[LockstepGroup]) -> Value {
+    let group = groups.iter().find(|group| group.workers.contains(&worker.worker));
     json!({
         "worker": worker.worker, "engine_url": worker.engine_url, "rank": worker.rank, "pool": worker.pool,
         "role": role_name(worker), "source": worker.source, "agent": worker.agent,
         "incarnation": worker.incarnation, "seq": worker.seq, "exact": worker.exact, "reason": reason(&worker.reason),
-        "lease_live": worker.lease_live, "draining": worker.draining,
+        "lease_live": worker.lease_live, "draining": worker.draining, "group": group.map(|group| &group.name),
         "revision": (!worker.revision.is_empty()).then_some(&worker.revision),
         "blocks": {"gpu": worker.gpu_blocks, "cpu": worker.cpu_blocks, "shared": worker.shared_blocks},
         "lag_ms": last_heartbeat_ms(worker.lag_ms),
     })
+}
+
+fn group_json(group: &LockstepGroup) -> Value {
+    json!({"group": group.name, "pool": group.pool, "engine_urls": group.engine_urls, "workers": group.workers,
+        "draining": group.draining})
 }
 
 fn store_json(store: &StoreStatus) -> Value {
@@ -72,7 +80,8 @@ fn to_json(status: &StatusReply) -> Value {
         "feature_level": status.feature_level, "feature_level_max": status.feature_level_max,
         "held_back_by": status.held_back_by,
         "members": members_json(&status.members),
-        "workers": status.workers.iter().map(worker_json).collect::<Value>(),
+        "workers": status.workers.iter().map(|worker| worker_json(worker, &status.groups)).collect::<Value>(),
+        "groups": status.groups.iter().map(group_json).collect::<Value>(),
         "stores": status.stores.iter().map(store_json).collect::<Value>(),
         "least_used": status.least_used.iter().map(|of| json!({"pool": of.pool, "engine_url": of.engine_url})).collect::<Value>(),
         "findings": status.findings.iter().map(finding_json).collect::<Value>(),
@@ -214,6 +223,7 @@ fn print(status: &StatusReply) {
     if status.workers.is_empty() {
         output::line("no workers; check that an agent is running and can reach this index");
     }
+    print_groups(&status.groups);
     print_revisions(&status.workers);
     if !status.stores.is_empty() {
         output::line("");
@@ -231,6 +241,29 @@ fn print(status: &StatusReply) {
     for found in &status.findings {
         output::line(format!("{}: {}: {}", found.severity, place_of(found), found.problem));
     }
+}
+
+/// Prints the groups in lockstep, if there are any.
+fn print_groups(groups: &[LockstepGroup]) {
+    if groups.is_empty() {
+        return;
+    }
+    let mut rows = vec![
+        ["LOCKSTEP GROUP", "POOL", "RANKS", "STATE", "API SERVERS"]
+            .map(String::from)
+            .to_vec(),
+    ];
+    rows.extend(groups.iter().map(|group| {
+        vec![
+            group.name.clone(),
+            group.pool.clone(),
+            group.workers.len().to_string(),
+            if group.draining { "draining" } else { "in use" }.to_owned(),
+            group.engine_urls.join(", "),
+        ]
+    }));
+    output::line("");
+    output::table(&rows);
 }
 
 /// Prints the revisions of each pool, unless none is known.

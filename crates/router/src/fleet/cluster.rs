@@ -20,6 +20,7 @@ use crate::fleet::store_check::StoreCheck;
 use crate::fleet::view::View;
 use crate::proxy::upstream::Upstream;
 use crate::runtime::fresh::Fresh;
+use crate::tokenize::experts::Experts;
 
 /// Shortest time between two readings that requests cause, and what each engine adds in a large fleet.
 const READ_INTERVAL: Duration = Duration::from_millis(250);
@@ -37,6 +38,7 @@ pub(crate) struct Cluster {
     store_check: StoreCheck,
     pub memory: Memory,
     pub listed: List,
+    pub experts: Experts,
     reading: Fresh<()>,
     /// Whether the router has been able to use an engine, or has known that there is none.
     pub has_started: std::sync::OnceLock<()>,
@@ -55,6 +57,7 @@ impl Cluster {
             store_check: StoreCheck::default(),
             memory: Memory::default(),
             listed: List::of(config),
+            experts: Experts::default(),
             reading: Fresh::default(),
             has_started: std::sync::OnceLock::new(),
             changed,
@@ -80,7 +83,9 @@ impl Cluster {
     /// in it. Requests use the fleet after [`Cluster::set_fleet`].
     pub(crate) fn build_fleet(&self, registry: &Registry, config: &Config) -> (Fleet, Vec<Arc<Engine>>) {
         let (began, kept) = (Instant::now(), Kept::of(&self.memory.adapters()));
-        let (mut fleet, added) = Fleet::build(registry, &self.listed.all(), &kept, &self.engines);
+        let has_experts = |pool: &str| self.experts.of(pool);
+        let (mut fleet, added) = Fleet::build(registry, &self.listed.all(), &kept, &self.engines, has_experts);
+        self.experts.retain(|pool| fleet.pool(pool).is_some());
         (fleet.built, fleet.is_training) = (Some(began), config.training.enabled);
         let served = fleet
             .pools

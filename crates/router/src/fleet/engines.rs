@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize,
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use cairn_index::EngineType;
+use cairn_index::{EngineType, Lockstep};
 use cairn_routing::Reach;
 use dashmap::DashMap;
 use parking_lot::Mutex;
@@ -315,6 +315,14 @@ impl Engine {
     /// `None` until they were read.
     pub(crate) fn settings(&self) -> Option<Arc<Settings>> {
         self.settings.lock().clone()
+    }
+
+    /// What its settings say about the lockstep of one of its `ranks`.
+    pub(crate) fn lockstep(&self, rank: u32, ranks: u32) -> Lockstep {
+        match self.settings().map_or(0, |settings| settings.together) {
+            0 => Lockstep::default(),
+            together => Lockstep::of_rank(&self.url, rank, ranks, together),
+        }
     }
 
     /// Returns whether they changed.

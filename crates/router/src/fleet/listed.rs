@@ -119,6 +119,8 @@ impl Listed {
             engine: Arc::clone(engine),
             spec: Arc::new(WorkerSpec { rank, ..first.clone() }),
             revision: None,
+            lockstep: configured.lockstep.apply(engine.lockstep(rank, first.ranks)),
+            group: None,
             draining: false,
             sync_state: SyncState::Degraded(DegradedReason::NoEvents),
             source: String::new(),

@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
+use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::view::LoadSink;
 use crate::metrics::{Metrics, Reason};
@@ -210,6 +211,7 @@ impl LoadSink for LoadSync {
                     {
                         self.cluster.rebuild();
                     }
+                    name_groups(&self.cluster.fleet(), &mut frame.deaths);
                     routing.handle_frame(now, &from_proto(frame));
                 }
                 Some(v1::soft_frame::Frame::Reused(_)) | None => {}
@@ -220,6 +222,20 @@ impl LoadSink for LoadSync {
     fn on_view_state(&self, state: ViewState) {
         tracing::info!(?state, "the state of the view changed");
         self.routing.configure(Setting::View(state));
+    }
+}
+
+/// Routers of earlier releases name the API server that has died, and not its group.
+fn name_groups(fleet: &Fleet, deaths: &mut [v1::Death]) {
+    if deaths.is_empty() {
+        return;
+    }
+    let ids = fleet
+        .workers()
+        .map(|(_, worker)| (worker.engine.tag, worker.engine_id()));
+    let ids: std::collections::HashMap<u64, u64> = ids.collect();
+    for death in deaths {
+        death.engine = ids.get(&death.engine).copied().unwrap_or(death.engine);
     }
 }
 

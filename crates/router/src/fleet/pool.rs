@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use cairn_blocks::{BlockSize, ChunkRule};
-use cairn_index::{EngineType, Role, SyncState, WorkerId, WorkerSpec};
+use cairn_index::{EngineType, Lockstep, Role, SyncState, WorkerId, WorkerSpec};
 
 use crate::body::Endpoint;
 use crate::fleet::engines::Engine;
@@ -58,7 +58,11 @@ pub(crate) struct Worker {
     pub spec: Arc<WorkerSpec>,
     /// `None` without an agent, or with one of an earlier release.
     pub revision: Option<Revision>,
-    /// Whether it is being drained and takes no new requests.
+    /// What its setting, its engine and its Pod say about lockstep.
+    pub lockstep: Lockstep,
+    /// The ranks that it steps with; see [`Worker::group`].
+    pub(super) group: Option<Arc<Group>>,
+    /// Whether it or its group is being drained, so that it takes no new requests.
     pub draining: bool,
     /// Whether the index knows its blocks exactly.
     pub sync_state: SyncState,
@@ -70,7 +74,35 @@ pub(crate) struct Worker {
     pub adapters: Vec<String>,
 }
 
+/// Ranks in lockstep.
+#[derive(Debug)]
+pub(crate) struct Group {
+    /// Unique in its pool. Without another name, the URL of its API server.
+    pub name: String,
+    /// See [`Worker::engine_id`].
+    pub id: u64,
+    /// Its ranks. There may be only one while the others start or stop.
+    pub workers: Vec<WorkerId>,
+    /// URLs of its API servers, that of the first rank first.
+    pub servers: Vec<String>,
+}
+
 impl Worker {
+    /// Its group in lockstep. A group of one rank is none.
+    pub(crate) fn group(&self) -> Option<&Arc<Group>> {
+        self.group.as_ref().filter(|group| group.workers.len() > 1)
+    }
+
+    /// Equal for the ranks of one engine on all routers. A group in lockstep is one engine, also with several API servers.
+    pub(crate) fn engine_id(&self) -> u64 {
+        self.group.as_ref().map_or(self.engine.tag, |group| group.id)
+    }
+
+    /// Its number among the ranks of all API servers of its engine.
+    pub(crate) fn number(&self) -> u32 {
+        self.lockstep.first_rank.saturating_add(self.spec.rank)
+    }
+
     /// `None` if its revision is unknown.
     pub(crate) fn revision_id(&self) -> Option<std::num::NonZeroU32> {
         self.revision.as_ref().map(|revision| revision.id)
@@ -189,6 +221,12 @@ impl Pool {
                 worker.revision = revision.map(|revision| Revision::new(&revision.to_string()));
             }
         }
+    }
+
+    /// Its groups in lockstep.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = &Arc<Group>> {
+        let workers = self.workers.iter();
+        workers.filter_map(|worker| worker.group().filter(|group| group.workers[0] == worker.id))
     }
 
     /// Whether KV blocks move between its engines.

@@ -11,15 +11,16 @@ use cairn_routing::{Routing, Setting, WorkerEvent, WorkerFacts};
 use tokio::task::JoinSet;
 
 use crate::config::Config;
-use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::engines::Health;
 use crate::fleet::health_checks::CheckTimes;
 use crate::fleet::pool::{Pool, Worker, variants_of};
+use crate::fleet::{Fleet, groups};
 use crate::pipeline::choose::policies::pool_policy;
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::proxy::split::decode_serves_whole;
 use crate::proxy::upstream::Upstream;
+use crate::tokenize::Sources;
 use crate::tokenize::hub::Hub;
 use crate::tokenize::pools::Tokenizers;
 
@@ -69,6 +70,7 @@ pub(crate) async fn sync(parts: Arc<Followers>, last_registry: Registry) {
         rebuild(&parts, registry, &mut incarnations, &mut tasks);
         load_tokenizers(&parts, &hub, &mut tasks);
         verify_tokenizers(&parts, &mut tasks);
+        find_experts(&parts, &hub, &mut tasks);
         parts.cluster.memory.save();
         if view.applied() > 0 && saved.is_none_or(|(saved, at)| saved != version && at.elapsed() >= SAVE_INTERVAL) {
             save(&parts, &current);
@@ -177,7 +179,8 @@ fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool) -> WorkerFacts {
     let spec = &worker.spec;
     let tokenizer = variants_of(pool).iter().find(|variant| variant.has(worker.id));
     WorkerFacts {
-        engine: worker.engine.tag,
+        engine: worker.engine_id(),
+        lockstep: worker.group().is_some(),
         role: spec.role,
         decode_serves_whole: decode_serves_whole(spec.engine_type()),
         healthy: !worker.engine.is_down(),
@@ -197,6 +200,36 @@ fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool) -> WorkerFacts {
     }
 }
 
+/// Where the files of a pool's model are searched.
+fn sources_of(config: &Config, pool: &Pool) -> Sources {
+    let own = config.pool.iter().find(|own| own.name == pool.name);
+    let own = own
+        .map(|own| own.tokenizer.as_str())
+        .filter(|directory| !directory.is_empty());
+    let configured = own.unwrap_or(&config.tokenizer).to_owned();
+    (configured, pool.model_root.clone(), pool.models.clone())
+}
+
+/// Starts reading the configurations of the models that decide whether ranks are in lockstep.
+fn find_experts(parts: &Followers, hub: &Arc<Hub>, tasks: &mut JoinSet<()>) {
+    let fleet = parts.cluster.fleet();
+    for pool in fleet
+        .pools
+        .iter()
+        .filter(|pool| pool.is_known() && groups::depend_on_model(pool))
+    {
+        let sources = sources_of(&parts.config, pool);
+        if parts.cluster.experts.search_is_due(&pool.name, &sources) {
+            let (cluster, hub, pool) = (parts.cluster.clone(), Arc::clone(hub), Arc::clone(pool));
+            tasks.spawn(async move {
+                if cluster.experts.search(&pool.name, &sources, &hub).await {
+                    cluster.rebuild();
+                }
+            });
+        }
+    }
+}
+
 /// Starts loading the tokenizers of pools that have none yet.
 fn load_tokenizers(parts: &Followers, hub: &Arc<Hub>, tasks: &mut JoinSet<()>) {
     let config = &parts.config;
@@ -204,11 +237,7 @@ fn load_tokenizers(parts: &Followers, hub: &Arc<Hub>, tasks: &mut JoinSet<()>) {
     for pool in fleet.pools.iter().filter(|pool| pool.is_known()).flat_map(variants_of) {
         let tokenizer = parts.tokenizers.of(pool);
         let pool_config = config.pool.iter().find(|own| own.name == pool.name);
-        let own = pool_config
-            .map(|own| own.tokenizer.as_str())
-            .filter(|directory| !directory.is_empty());
-        let configured = own.unwrap_or(&config.tokenizer).to_owned();
-        let sources = (configured, pool.model_root.clone(), pool.models.clone());
+        let sources = sources_of(config, pool);
         if !tokenizer.load_is_due(&sources) {
             continue;
         }

@@ -1,5 +1,6 @@
 //! The settings with which an engine was started.
 
+use cairn_index::Lockstep;
 use serde_json::Value;
 
 /// Numbers are 0 if they are unknown.
@@ -12,6 +13,8 @@ pub(crate) struct Settings {
     /// Its `--revision`.
     pub revision: String,
     pub ranks: u32,
+    /// How many successive ranks step together.
+    pub together: u32,
     /// The cache size and the sequence slots of each rank.
     pub capacity_tokens: u64,
     pub slots: u32,
@@ -34,6 +37,7 @@ impl Settings {
             truncates: get("allow_auto_truncate") == true,
             revision: get("revision").as_str().unwrap_or_default().to_owned(),
             ranks: count("dp_size").max(count("attn_dp_size")).unwrap_or(0),
+            together: Lockstep::ranks_of_sglang(|name| get(name).as_u64(), |name| get(name) == true),
             capacity_tokens: get("max_total_num_tokens").as_u64().unwrap_or(0),
             slots: count("effective_max_running_requests_per_dp")
                 .or(count("max_running_requests"))

@@ -279,6 +279,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
                 "id": worker.id.0,
                 "engine_url": worker.spec.engine_url,
                 "rank": worker.spec.rank,
+                "group": worker.group().map(|group| &group.name),
                 "eligible": ineligible_reason.is_none(),
                 "why_not": ineligible_reason,
                 "pool": pool.name,

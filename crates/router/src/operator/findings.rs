@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_index::SyncState;
-use cairn_proto::v1::{Finding, RouterNotes};
+use cairn_proto::v1::{Finding, LockstepGroup, RouterNotes};
 use cairn_routing::TRUST_FULL;
 use cairn_routing::{Condition, PredictionError};
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::config::Config;
 use crate::fleet::Fleet;
 use crate::fleet::edits::Edit;
-use crate::fleet::pool::{Pool, Worker};
+use crate::fleet::pool::{Group, Pool, Worker};
 use crate::metrics::{FindingLabels, PoolLabel};
 use crate::operator::{Operator, credentials};
 use list::{ERROR, Findings, NOTE, WARNING};
@@ -61,7 +61,22 @@ pub(crate) fn notes(operator: &Operator) -> RouterNotes {
         findings: find(operator).into_iter().take(FINDINGS_MAX).collect(),
         adapters: operator.cluster.memory.adapters(),
         least_used: crate::operator::demand::least_used(operator),
+        groups: described_groups(&operator.cluster.fleet()),
     }
+}
+
+fn described_groups(fleet: &Fleet) -> Vec<LockstepGroup> {
+    let describe = |pool: &Pool, group: &Group| LockstepGroup {
+        pool: pool.name.clone(),
+        name: group.name.clone(),
+        engine_urls: group.servers.clone(),
+        workers: group.workers.iter().map(|worker| worker.0).collect(),
+        draining: fleet.ranks_of(group).all(|rank| rank.draining),
+    };
+    let pools = fleet.pools.iter();
+    pools
+        .flat_map(|pool| pool.groups().map(move |group| describe(pool, group)))
+        .collect()
 }
 
 /// The findings for operators' pages.

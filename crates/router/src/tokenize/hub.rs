@@ -152,13 +152,32 @@ impl Hub {
 
     /// The same, but other files than the tokenizer's own may be missing.
     pub(crate) fn snapshots(&self, repository: &Repository) -> impl Iterator<Item = PathBuf> {
+        self.directories(repository).filter(|dir| dir.join(TOKENIZER).is_file())
+    }
+
+    /// Where the local caches have the repository's files, if any.
+    pub(crate) fn directories(&self, repository: &Repository) -> impl Iterator<Item = PathBuf> {
         self.caches.iter().filter_map(|cache| {
-            let dir = repository
-                .directory(cache)
-                .join("snapshots")
-                .join(repository.commit_in(cache)?);
-            dir.join(TOKENIZER).is_file().then_some(dir)
+            let snapshots = repository.directory(cache).join("snapshots");
+            Some(snapshots.join(repository.commit_in(cache)?))
         })
+    }
+
+    /// Downloads one file, without storing it.
+    pub(crate) async fn file(&self, repository: &Repository, name: &str) -> Result<Vec<u8>, String> {
+        if let Some(setting) = self.turned_off_by {
+            return Err(format!("{setting} turns downloads off"));
+        }
+        let _downloading = self.downloading.lock().await;
+        let client = tokio::task::spawn_blocking(client)
+            .await
+            .map_err(|error| error.to_string())??;
+        let path = repository.path_of(&repository.revision, name);
+        let (mut response, _) = self.send(&client, Method::GET, &path).await?;
+        match response.status {
+            StatusCode::OK => Ok(response.bytes().await.map_err(|error| error.to_string())?.to_vec()),
+            status => Err(format!("the hub answers {} for {name}", status.as_u16())),
+        }
     }
 
     /// Downloads the files of a tokenizer, all of one commit. Returns their directory.

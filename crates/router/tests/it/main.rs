@@ -33,14 +33,7 @@ pub fn config(engines: &[&Engine]) -> Config {
 }
 
 pub fn config_for(urls: impl Iterator<Item = String>) -> Config {
-    let engine = |url| EngineConfig {
-        url,
-        role: "both".into(),
-        ranks: 1,
-        pool: String::new(),
-        allow_link_local: false,
-        api_key_file: String::new(),
-    };
+    let engine = |url: String| EngineConfig::at(&url);
     Config {
         listen: "127.0.0.1:0".into(),
         health_check_interval_ms: 100,

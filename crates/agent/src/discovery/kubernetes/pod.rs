@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use cairn_index::LockstepSetting;
 use serde::Deserialize;
 
 use super::ports::{PodPorts, Port};
@@ -12,6 +13,13 @@ use crate::config::{EngineConfig, KubernetesConfig, RoleConfig};
 const ROLE_LABEL: &str = "llm-d.ai/role";
 /// Labels that name the revision of an engine: Cairn's own, and the one by which llm-d pairs prefill and decode engines.
 const REVISION_LABELS: [&str; 2] = ["cairn/revision", "disaggregatedset.x-k8s.io/revision"];
+/// Label with the setting `lockstep` for a Pod's engines.
+const LOCKSTEP_LABEL: &str = "cairn/lockstep";
+/// Labels that are equal for the Pods of one group of a `LeaderWorkerSet`.
+const SET_LABELS: [&str; 2] = [
+    "leaderworkerset.sigs.k8s.io/name",
+    "leaderworkerset.sigs.k8s.io/group-index",
+];
 /// Label that takes a Pod out of service, with the value `true`.
 const DRAIN_LABEL: &str = "cairn/drain";
 /// Among equal Pods, a `ReplicaSet` removes the one with the lowest number in this annotation.
@@ -200,10 +208,28 @@ impl Pod {
         let labelled = REVISION_LABELS.into_iter().filter_map(|label| self.label(label));
         let names = [config.engine.revision.as_str()].into_iter().chain(labelled);
         engine.revision = names.filter(|name| !name.is_empty()).collect::<Vec<_>>().join("+");
+        if let [Some(set), Some(group)] = SET_LABELS.map(|label| self.label(label)) {
+            engine.pod_group = format!("{}/{set}-{group}", self.metadata.namespace);
+        }
+        engine.lockstep = self.lockstep()?.unwrap_or(engine.lockstep);
         engine
             .validate("kubernetes.engine")
             .map_err(|error| error.to_string())?;
         Ok(engine)
+    }
+
+    /// The setting in its label, if it has one. A name holds within its namespace.
+    fn lockstep(&self) -> Result<Option<LockstepSetting>, String> {
+        let label = self.label(LOCKSTEP_LABEL).filter(|value| !value.is_empty());
+        let setting = label.map(str::parse).transpose();
+        Ok(
+            match setting.map_err(|error| format!("in its label {LOCKSTEP_LABEL}, {error}"))? {
+                Some(LockstepSetting::Named(name)) => {
+                    Some(LockstepSetting::Named(format!("{}/{name}", self.metadata.namespace)))
+                }
+                other => other,
+            },
+        )
     }
 
     /// The role in llm-d's label; `Auto` without the label.
@@ -317,6 +343,17 @@ mod tests {
         assert_eq!(revision(json!({"disaggregatedset.x-k8s.io/revision": "7f3a"})), "7f3a");
         let both = json!({"disaggregatedset.x-k8s.io/revision": "7f3a", "cairn/revision": "v2"});
         assert_eq!(revision(both), "v2+7f3a");
+    }
+
+    #[test]
+    fn labels_name_the_group() {
+        let of = |labels: Value| engine(|p| p["metadata"]["labels"] = labels).map(|e| (e.lockstep, e.pod_group));
+        let in_set = json!({SET_LABELS[0]: "wide", SET_LABELS[1]: "2"});
+        assert_eq!(of(in_set), Ok((LockstepSetting::Auto, "ml/wide-2".into())));
+        let labelled = |value: &str| of(json!({LOCKSTEP_LABEL: value})).map(|(setting, _)| setting);
+        assert_eq!(labelled("false"), Ok(LockstepSetting::Fixed(false)));
+        assert_eq!(labelled("a"), Ok(LockstepSetting::Named("ml/a".into())));
+        assert!(labelled("yes").unwrap_err().contains(LOCKSTEP_LABEL));
     }
 
     #[test]

@@ -51,6 +51,8 @@ struct WorkerRow<'a> {
     id: u32,
     pool: &'a str,
     host: &'a str,
+    /// Name of its group in lockstep.
+    group: Option<&'a str>,
     engine: &'static str,
     role: &'static str,
     state: &'static str,
@@ -101,6 +103,7 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
             id: worker.id.0,
             pool: &pool.name,
             host: &worker.spec.host,
+            group: worker.group().map(|group| group.name.as_str()),
             engine: worker.spec.engine_type().as_str(),
             role: match worker.spec.role {
                 Role::Prefill => "prefill",

@@ -1,0 +1,163 @@
+//! What is known of whether a worker makes each step together with other data-parallel ranks.
+//!
+//! It is registered as parameters of the engine's type, which the state machine and earlier releases ignore. Routers form the
+//! groups from it.
+
+use std::fmt::Write;
+
+use serde::{Deserialize, Serialize};
+
+use crate::WorkerSpec;
+use crate::revision::{VALUE_CHARS_MAX, plain};
+
+const IS_ON: &str = "lockstep=";
+const GROUP: &str = "group=";
+const FIRST_RANK: &str = "first_rank=";
+const AUTO: &str = "auto";
+
+/// What a setting, the engine or its Pod says about one worker.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Lockstep {
+    /// Whether it is in lockstep with the other ranks of its engine; `None` if nobody says.
+    pub is_on: Option<bool>,
+    /// Equal for the ranks of its engine. Empty: those behind its API server, unless the numbers of ranks show more.
+    pub group: String,
+    /// The engine's number for the first rank behind its API server. Above 0, the engine has further API servers.
+    pub first_rank: u32,
+}
+
+impl Lockstep {
+    /// One of the `ranks` at `url`, of which each `together` successive ones are a group.
+    #[must_use]
+    pub fn of_rank(url: &str, rank: u32, ranks: u32, together: u32) -> Self {
+        Self {
+            is_on: (ranks > 1).then_some(together > 1),
+            group: match (2..ranks).contains(&together) {
+                true => format!("{url}#{}", rank - rank % together),
+                false => String::new(),
+            },
+            first_rank: 0,
+        }
+    }
+
+    /// How many successive ranks of SGLang step together. `number` and `is_set` read its `/server_info`.
+    pub fn ranks_of_sglang(number: impl Fn(&str) -> Option<u64>, is_set: impl Fn(&str) -> bool) -> u32 {
+        let size = |name| number(name).and_then(|n| u32::try_from(n).ok()).filter(|n| *n > 1);
+        // With DWDP, each rank fetches the experts' weights and waits for no other.
+        if size("dwdp_size").is_some() {
+            return 1;
+        }
+        let older = || size("dp_size").filter(|_| is_set("enable_dp_attention"));
+        size("attn_dp_size").or_else(older).unwrap_or(1)
+    }
+}
+
+impl WorkerSpec {
+    /// What its registration says about lockstep.
+    #[must_use]
+    pub fn lockstep(&self) -> Lockstep {
+        Lockstep {
+            is_on: self.parameter(IS_ON).and_then(|value| value.parse().ok()),
+            group: self.parameter(GROUP).unwrap_or_default().to_owned(),
+            first_rank: self.parameter(FIRST_RANK).and_then(|n| n.parse().ok()).unwrap_or(0),
+        }
+    }
+
+    /// Adds what is known about lockstep.
+    pub fn set_lockstep(&mut self, lockstep: &Lockstep) {
+        let mut field = String::new();
+        // Writing to a string can't fail.
+        if let Some(is_on) = lockstep.is_on {
+            let _ = write!(field, "; {IS_ON}{is_on}");
+        }
+        if !lockstep.group.is_empty() {
+            let _ = write!(field, "; {GROUP}{}", plain(&lockstep.group));
+        }
+        if lockstep.first_rank > 0 {
+            let _ = write!(field, "; {FIRST_RANK}{}", lockstep.first_rank);
+        }
+        if !field.is_empty() {
+            self.field_of_parameters().push_str(&field);
+        }
+    }
+}
+
+/// The setting `lockstep` of an engine.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum LockstepSetting {
+    /// What the engine, its model and its Pod say.
+    #[default]
+    Auto,
+    /// Its ranks are in lockstep, or are independent.
+    Fixed(bool),
+    /// Its ranks are in lockstep with those of all API servers that have this name.
+    Named(String),
+}
+
+impl LockstepSetting {
+    /// Overrides what was `found` without the setting.
+    #[must_use]
+    pub fn apply(&self, found: Lockstep) -> Lockstep {
+        let (is_on, group) = match self {
+            Self::Auto => return found,
+            Self::Fixed(true) => (true, found.group),
+            Self::Fixed(false) => (false, String::new()),
+            Self::Named(name) => (true, name.clone()),
+        };
+        Lockstep {
+            is_on: Some(is_on),
+            group,
+            first_rank: found.first_rank,
+        }
+    }
+}
+
+impl std::str::FromStr for LockstepSetting {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
+        match text.to_ascii_lowercase().as_str() {
+            AUTO => Ok(Self::Auto),
+            "true" => Ok(Self::Fixed(true)),
+            "false" => Ok(Self::Fixed(false)),
+            // As names, these would put all engines into one group.
+            "yes" | "no" | "on" | "off" | "none" => Err(format!("lockstep is {text:?}; write true or false")),
+            _ if (1..=VALUE_CHARS_MAX).contains(&text.len()) && text.chars().all(is_allowed) => {
+                Ok(Self::Named(text.to_owned()))
+            }
+            _ => Err(format!(
+                "lockstep is {text:?}; write true, false, \"{AUTO}\", or a group's name of up to {VALUE_CHARS_MAX} letters, \
+                 digits and -_.:/"
+            )),
+        }
+    }
+}
+
+impl Serialize for LockstepSetting {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Auto => serializer.serialize_str(AUTO),
+            Self::Fixed(is_on) => serializer.serialize_bool(*is_on),
+            Self::Named(name) => serializer.serialize_str(name),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for LockstepSetting {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        #[serde(
+            untagged,
+            expecting = "lockstep must be true, false, \"auto\" or a group's name in quotes"
+        )]
+        enum Written {
+            Fixed(bool),
+            Text(String),
+        }
+        match Written::deserialize(deserializer)? {
+            Written::Fixed(is_on) => Ok(Self::Fixed(is_on)),
+            Written::Text(text) => text.parse().map_err(serde::de::Error::custom),
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Forms the groups of a pool: ranks that make each step together, and fail and stop together.
+//!
+//! Each worker brings what its setting, its engine and its Pod say ([`Lockstep`]). vLLM usually says nothing. Its ranks are in
+//! lockstep exactly if the model has experts, and the numbers of its ranks show which API servers may belong together.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use cairn_index::{EngineType, Lockstep, Role};
+use sha2::{Digest, Sha256};
+
+use super::pool::{Group, Pool, Worker};
+
+/// Positions of workers in their pool, by the name of their engine.
+type ByName = BTreeMap<String, Vec<usize>>;
+
+/// Gives the workers of a pool their groups. `has_experts` is `None` if the model's configuration is unknown.
+pub(super) fn form(pool: &mut Pool, has_experts: Option<bool>) {
+    let is_alone = |worker: &Worker| worker.spec.ranks < 2 && worker.lockstep == Lockstep::default();
+    if pool.workers.iter().all(is_alone) {
+        return;
+    }
+    for (name, mut members) in engines(pool) {
+        members.sort_by_key(|at| (pool.workers[*at].number(), &pool.workers[*at].engine.url));
+        let ranks: Vec<&Worker> = members.iter().map(|at| &pool.workers[*at]).collect();
+        if !are_in_lockstep(&ranks, has_experts) {
+            continue;
+        }
+        let (group, is_draining) = (
+            Arc::new(Group::new(&pool.name, name, &ranks)),
+            has_drained_server(&ranks),
+        );
+        for at in members {
+            pool.workers[at].group = Some(Arc::clone(&group));
+            pool.workers[at].draining |= is_draining;
+        }
+    }
+}
+
+/// Whether the groups of a pool depend on whether its model has experts.
+pub(super) fn depend_on_model(pool: &Pool) -> bool {
+    pool.workers.iter().any(|worker| {
+        let has_siblings = worker.spec.ranks > 1 || worker.lockstep.first_rank > 0;
+        is_vllm(worker) && has_siblings && worker.lockstep.is_on.is_none()
+    })
+}
+
+impl Group {
+    fn new(pool: &str, name: String, ranks: &[&Worker]) -> Self {
+        let (mut seen, urls) = (BTreeSet::new(), ranks.iter().map(|rank| &rank.engine.url));
+        let hash = Sha256::digest(format!("{pool}\n{name}")).into_iter().take(8);
+        Self {
+            id: match ranks.first().filter(|first| first.engine.url == name) {
+                Some(first) => first.engine.tag,
+                None => hash.fold(0, |number, byte| number << 8 | u64::from(byte)),
+            },
+            workers: ranks.iter().map(|rank| rank.id).collect(),
+            servers: urls.filter(|url| seen.insert(*url)).cloned().collect(),
+            name,
+        }
+    }
+}
+
+/// The ranks of each engine, except those that are known to be independent.
+fn engines(pool: &Pool) -> ByName {
+    let workers = &pool.workers;
+    let mut named = ByName::new();
+    for (at, worker) in workers.iter().enumerate() {
+        if worker.lockstep.is_on != Some(false) {
+            named.entry(worker.lockstep.group.clone()).or_default().push(at);
+        }
+    }
+    let mut rest = named.remove("").unwrap_or_default();
+    // The Pods of a LeaderWorkerSet's group may also run several engines.
+    named.retain(|_, members| {
+        let is_certain = members.iter().any(|at| workers[*at].lockstep.is_on == Some(true));
+        let is_one = is_certain || have_distinct_numbers(members.iter().map(|at| &workers[*at]));
+        rest.extend(members.iter().filter(|_| !is_one));
+        is_one
+    });
+    // No number occurs twice in an engine. So servers without a name belong together if they continue each other's numbers.
+    let scopes: [&dyn Fn(&Worker) -> String; 2] = [&|_| String::new(), &|worker| {
+        format!(" on {}", worker.engine.origin.hostname())
+    }];
+    for scope in scopes {
+        let mut found = ByName::new();
+        for at in rest.extract_if(.., |at| is_vllm(&workers[*at])) {
+            let name = format!("{}{}", servers_of(workers[at].spec.role), scope(&workers[at]));
+            found.entry(name).or_default().push(at);
+        }
+        for (name, members) in found {
+            let ranks = members.iter().map(|at| &workers[*at]);
+            if ranks.clone().any(|rank| rank.lockstep.first_rank > 0) && have_distinct_numbers(ranks) {
+                named.insert(name, members);
+            } else {
+                rest.extend(members);
+            }
+        }
+    }
+    for at in rest.into_iter().filter(|at| workers[*at].spec.ranks > 1) {
+        named.entry(workers[at].engine.url.clone()).or_default().push(at);
+    }
+    named
+}
+
+/// A name that no setting can have.
+fn servers_of(role: Role) -> &'static str {
+    match role {
+        Role::Prefill => "prefill servers",
+        Role::Decode => "decode servers",
+        Role::Both | Role::Store => "all servers",
+    }
+}
+
+fn is_vllm(worker: &Worker) -> bool {
+    worker.spec.engine_type() == EngineType::Vllm
+}
+
+fn have_distinct_numbers<'a>(mut ranks: impl Iterator<Item = &'a Worker>) -> bool {
+    let mut seen = BTreeSet::new();
+    ranks.all(|rank| seen.insert(rank.number()))
+}
+
+fn are_in_lockstep(ranks: &[&Worker], has_experts: Option<bool>) -> bool {
+    let shows_it = |rank: &&Worker| {
+        let is_part = rank.lockstep.first_rank > 0;
+        // vLLM refuses an API server for each rank unless the model has experts. Other models have no use for a LeaderWorkerSet
+        // with several API servers either.
+        let (is_external, is_in_set) = (rank.spec.ranks == 1, !rank.lockstep.group.is_empty());
+        has_experts == Some(true) || (is_part && (is_external || (is_in_set && has_experts.is_none())))
+    };
+    let is_on = |rank: &&Worker| rank.lockstep.is_on.unwrap_or_else(|| is_vllm(rank) && shows_it(rank));
+    ranks.iter().any(is_on)
+}
+
+/// Whether a whole API server drains. Its end would stop the group, so all ranks drain. One that has ended already doesn't count:
+/// it may be left over from the group's previous run.
+fn has_drained_server(ranks: &[&Worker]) -> bool {
+    let mut drains: BTreeMap<&str, bool> = BTreeMap::new();
+    for rank in ranks.iter().filter(|rank| !rank.engine.is_down()) {
+        *drains.entry(&rank.engine.url).or_insert(true) &= rank.draining;
+    }
+    drains.into_values().any(|all| all)
+}
