@@ -10,6 +10,7 @@ mod metrics;
 mod models;
 mod prompts;
 mod request;
+mod server_info;
 mod sglang_chat;
 pub(crate) mod stream;
 mod tokenize;
@@ -159,8 +160,9 @@ async fn route(engine: &Arc<Engine>, call: &Call) -> Result<Reply, Failure> {
             Ok(cache::sources(engine))
         }
         "/server_info" | "/get_server_info" if get && engine.config.events.event_format.is_sglang() => {
-            Ok(cache::server_info(engine).await)
+            Ok(server_info::sglang(engine).await)
         }
+        "/server_info" if get && engine.config.server_info => Ok(server_info::vllm(engine, call)),
         "/reset_prefix_cache" | "/flush_cache" if post => cache::reset(engine, call).await,
         "/sleep" if post => cache::sleep(engine, true).await,
         "/wake_up" if post => cache::sleep(engine, false).await,

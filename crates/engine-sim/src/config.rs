@@ -1,17 +1,19 @@
 //! Configuration of a simulated engine process.
 
 mod default;
+mod timing;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use cairn_fleet::engine_model::{CpuStorePolicy, CpuTierConfig, InvalidModel, ModelConfig, Profile, Timing};
+use cairn_fleet::engine_model::{CpuStorePolicy, CpuTierConfig, InvalidModel, InvalidTiming, ModelConfig};
 use cairn_net::security::{Security, SecurityError};
 use cairn_telemetry::TelemetryConfig;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::events::{EventFormat, HashFormat};
+pub use timing::TimingConfig;
 
 /// Maximum number of data-parallel ranks. vLLM deployments use up to 64 in one process group.
 pub const RANKS_MAX: u32 = 64;
@@ -56,8 +58,15 @@ pub struct Config {
     pub scale_out: bool,
     /// Maximum length of prompt plus output, in tokens.
     pub max_model_len: u32,
-    /// Number of data-parallel ranks. Each has its own cache and event stream.
-    pub ranks: u32,
+    /// Number of data-parallel ranks. Each has its own cache and event stream. Unset: the `ranks` of the costs in `[timing]`, or 1.
+    #[schemars(example = 8)]
+    pub ranks: Option<u32>,
+    /// Whether they make each step together, as with a model with experts. Unset: they do if the costs have `ranks`, or if
+    /// `events.event_format` is SGLang's.
+    #[schemars(example = true)]
+    pub lockstep: Option<bool>,
+    /// Whether `/server_info` shows the parallel configuration, as in vLLM with `VLLM_SERVER_DEV_MODE=1`. SGLang always has that route.
+    pub server_info: bool,
     /// Number of the first rank in events, metrics and ports. Behind an external or hybrid load balancer, each of vLLM's API servers
     /// has only some of the ranks.
     pub first_rank: u32,
@@ -91,7 +100,7 @@ pub struct Config {
 pub struct CacheConfig {
     /// Block size in tokens.
     pub block_size: u32,
-    /// GPU blocks, including the null block. Unset: the cache size of `timing.profile`, or 8193 if it has none.
+    /// GPU blocks, including the null block. Unset: the cache size of the profile or file in `[timing]`, or 8193 if it has none.
     #[schemars(example = GPU_BLOCKS)]
     pub gpu_blocks: Option<u32>,
     /// Blocks of the host-memory tier. 0: no such tier.
@@ -119,20 +128,8 @@ pub struct SchedulerConfig {
     pub max_num_seqs: u32,
     /// Maximum number of LoRA adapters in the running batch (vLLM's `--max-loras`); 0 for no limit.
     pub max_loras: u32,
-}
-
-/// Speed of the simulated hardware.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, default)]
-pub struct TimingConfig {
-    /// Model and GPUs to simulate, such as `llama-70b-fp8-4xh100`. `cairn replay --list-profiles` lists all.
-    #[schemars(with = "String")]
-    pub profile: Profile,
-    /// Speed relative to that hardware. 0: responses take no time.
-    pub speed: f64,
-    /// Costs in seconds that replace those of the profile.
-    #[schemars(with = "serde_json::Value", example = Timing::llama_8b_h100())]
-    pub custom: Option<Timing>,
+    /// Whether ranks in lockstep hold prefills back until several can share a step (vLLM's `--enable-prefill-hold`).
+    pub prefill_hold: bool,
 }
 
 /// Length and content of responses.
@@ -147,6 +144,8 @@ pub struct ResponsesConfig {
     pub prompt_tokens_details: bool,
     /// Whether streams have a usage event unless the request declines it (SGLang's `--stream-response-default-include-usage`).
     pub default_include_usage: bool,
+    /// Least number of tokens in the events of a stream, except in the first and the last one (`--stream-interval`).
+    pub stream_interval: u32,
 }
 
 /// KV event publishing.
@@ -222,9 +221,28 @@ pub enum ConfigError {
     /// The cache and scheduler settings contradict each other.
     #[error("[cache] or [scheduler]: {0}")]
     Model(#[from] InvalidModel),
+    /// The costs describe no possible engine.
+    #[error("timing.custom: {0}")]
+    Timing(#[from] InvalidTiming),
+    /// The file with the costs is unreadable or invalid.
+    #[error("can't use the costs in timing.file, {}: {source}", path.display())]
+    CostsFile {
+        /// The configured path.
+        path: PathBuf,
+        /// The cause.
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
     /// A non-loopback listener has no protection, or the TLS settings are incomplete.
     #[error(transparent)]
     Security(#[from] SecurityError),
+}
+
+fn field(field: &'static str, value: impl ToString, range: &'static str) -> ConfigError {
+    ConfigError::Field {
+        field,
+        value: value.to_string(),
+        range,
+    }
 }
 
 impl Config {
@@ -237,18 +255,8 @@ impl Config {
 
     /// Checks value ranges, listener addresses, and that the longest request fits into the cache.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        fn field(field: &'static str, value: impl ToString, range: &'static str) -> ConfigError {
-            ConfigError::Field {
-                field,
-                value: value.to_string(),
-                range,
-            }
-        }
         if self.model.is_empty() || self.model.len() > 256 {
             return Err(field("model", &self.model, "a name of 1 to 256 bytes"));
-        }
-        if !(1..=RANKS_MAX).contains(&self.ranks) {
-            return Err(field("ranks", self.ranks, "1 to 64"));
         }
         if self.first_rank > FIRST_RANK_MAX {
             return Err(field("first_rank", self.first_rank, "0 to 1024"));
@@ -256,9 +264,8 @@ impl Config {
         if self.adapters.len() > ADAPTERS_MAX {
             return Err(field("adapters", self.adapters.len(), "at most 1024 adapters"));
         }
-        let speed = self.timing.speed;
-        if !speed.is_finite() || !(0.0..=1e6).contains(&speed) {
-            return Err(field("timing.speed", speed, "0 (no delays) or a factor up to 1000000"));
+        if self.responses.stream_interval == 0 {
+            return Err(field("responses.stream_interval", 0, "1 or more tokens"));
         }
         let (low, high) = (self.responses.tokens_min, self.responses.tokens_max);
         if low == 0 || low > high || high > 1 << 20 {
@@ -307,8 +314,7 @@ impl Config {
                 self.check_endpoint("events.replay_endpoint", &self.events.replay_endpoint, true)?;
             }
         }
-        self.model_config(1).validate()?;
-        Ok(())
+        self.check_model()
     }
 
     fn check_endpoint(&self, name: &'static str, endpoint: &str, bind: bool) -> Result<(), ConfigError> {
@@ -349,24 +355,24 @@ impl Config {
     /// GPU blocks of each rank, including the null block.
     #[must_use]
     pub fn gpu_blocks(&self) -> u32 {
-        let of_profile = || {
-            let usable = self
-                .timing
-                .profile
-                .capacity_tokens?
-                .checked_div(self.cache.block_size.into())?;
-            u32::try_from(usable + 1).ok()
-        };
-        self.cache.gpu_blocks.or_else(of_profile).unwrap_or(GPU_BLOCKS)
+        let of_profile = self.blocks_for(self.timing.profile.capacity_tokens);
+        self.cache.gpu_blocks.or(of_profile).unwrap_or(GPU_BLOCKS)
+    }
+
+    /// The blocks of a cache of this size, with the null block.
+    fn blocks_for(&self, tokens: Option<u64>) -> Option<u32> {
+        let usable = tokens?.checked_div(self.cache.block_size.into())?;
+        Some(u32::try_from(usable).unwrap_or(u32::MAX).saturating_add(1))
     }
 
     /// Configuration of the engine model for one rank.
     #[must_use]
     pub fn model_config(&self, hash_seed: u64) -> ModelConfig {
+        let timing = self.timing.costs();
         let timing = if self.timing.speed == 0.0 {
-            Timing::instant()
+            timing.faster(f64::INFINITY)
         } else {
-            self.timing.custom.unwrap_or(self.timing.profile.timing)
+            timing
         };
         ModelConfig {
             block_size: self.cache.block_size,
@@ -385,7 +391,7 @@ impl Config {
             eagle: self.cache.eagle,
             sliding_window: self.cache.sliding_window,
             timing,
-            prefill_hold: false,
+            prefill_hold: self.scheduler.prefill_hold,
             tokens_in_events: true,
             every_token: true,
             hash_seed,
@@ -396,6 +402,8 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
+    use cairn_fleet::engine_model::Profile;
+
     use super::*;
 
     /// Checks that a field can be set under its `old` and its `new` name. `file`

@@ -121,7 +121,7 @@ impl Engine {
         generator: TextGenerator,
         side_channel: Option<SocketAddr>,
     ) -> Result<Self, StartRanksError> {
-        let losses: Vec<Arc<Losses>> = (0..config.ranks).map(|_| Arc::default()).collect();
+        let losses: Vec<Arc<Losses>> = (0..config.ranks()).map(|_| Arc::default()).collect();
         let hosts = AdmittedHosts::default();
         let incarnation = start_ranks(&config, &losses, &hosts, None).await?;
         Ok(Self {
@@ -221,7 +221,7 @@ async fn start_ranks(
 ) -> Result<Incarnation, StartRanksError> {
     let shutdown = CancellationToken::new();
     let seed = if config.seed == 0 { rand::random() } else { config.seed };
-    let mut ranks = Vec::with_capacity(config.ranks as usize);
+    let mut setups = Vec::with_capacity(losses.len());
     for (index, losses) in losses.iter().enumerate() {
         let number = config.first_rank + index as u32;
         let old = before.and_then(|incarnation| incarnation.ranks.get(index));
@@ -250,14 +250,17 @@ async fn start_ranks(
         } else {
             None
         };
-        ranks.push(rank::spawn(RankSetup {
+        setups.push(RankSetup {
             model: config.model_config(seed),
-            speed: config.timing.speed,
             events,
             bind_events: config.events.bind,
             losses: losses.clone(),
-            shutdown: shutdown.clone(),
-        })?);
+        });
+    }
+    let (mut ranks, together) = (Vec::new(), if config.is_lockstep() { setups.len() } else { 1 });
+    while !setups.is_empty() {
+        let group = setups.drain(..together).collect();
+        ranks.extend(rank::spawn(group, config.timing.speed, shutdown.clone())?);
     }
     let engine_id = uuid::Uuid::new_v4().to_string();
     Ok(Incarnation {

@@ -1,5 +1,6 @@
-//! A data-parallel rank: a task that owns an engine model and its event publisher, and the handle that endpoints use.
+//! A data-parallel rank: the handle by which endpoints reach its engine model and its event publisher.
 
+mod scheduler;
 mod task;
 
 use std::collections::HashMap;
@@ -13,9 +14,10 @@ use crate::events::Publisher;
 use crate::histogram::Histograms;
 use crate::transfer::RemoteKv;
 
-pub(crate) use task::{RankSetup, spawn};
+pub(crate) use scheduler::RankSetup;
+pub(crate) use task::spawn;
 
-/// Capacity of a rank's command queue. Senders wait while it is full.
+/// Capacity of a task's command queue. Senders wait while it is full.
 const COMMANDS_MAX: usize = 4_096;
 
 /// A command to the task of a rank.
@@ -92,10 +94,13 @@ pub(crate) struct Snapshot {
     pub(crate) dropped_batches: u64,
 }
 
-/// Handle to a rank's task.
+/// Handle to a rank.
 #[derive(Clone)]
 pub(crate) struct Rank {
-    commands: mpsc::Sender<Command>,
+    /// Leads to its task, which ranks in lockstep share.
+    commands: mpsc::Sender<(usize, Command)>,
+    /// Its position in that task.
+    at: usize,
     /// Number of requests in progress. New requests go to the rank with the fewest.
     pub(crate) in_flight: Arc<AtomicUsize>,
     /// Endpoint of the live event stream.
@@ -111,7 +116,7 @@ pub(crate) struct RankStopped;
 
 impl Rank {
     pub(crate) async fn send(&self, command: Command) -> Result<(), RankStopped> {
-        self.commands.send(command).await.map_err(|_| RankStopped)
+        self.commands.send((self.at, command)).await.map_err(|_| RankStopped)
     }
 
     /// Returns the state of the rank.
@@ -152,7 +157,9 @@ impl Drop for CancelOnDrop {
         if self.finished {
             return;
         }
-        if let Err(mpsc::error::TrySendError::Full(command)) = self.rank.commands.try_send(Command::Cancel(self.id)) {
+        if let Err(mpsc::error::TrySendError::Full(command)) =
+            self.rank.commands.try_send((self.rank.at, Command::Cancel(self.id)))
+        {
             // With a full queue, send from a task: the request must not keep running without a client.
             let commands = self.rank.commands.clone();
             tokio::spawn(async move { commands.send(command).await });

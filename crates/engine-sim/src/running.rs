@@ -86,7 +86,7 @@ pub fn start(config: Config) -> Pin<Box<dyn Future<Output = Result<Running, Star
 /// # Errors
 /// As [`start`].
 pub fn check(config: &Config) -> Result<(), StartError> {
-    config.validate()?;
+    config.clone().with_file_read()?;
     config.security.load()?;
     if let Some(directory) = &config.tokenizer {
         ModelTokens::load(directory, LoadOptions::default())?;
@@ -95,7 +95,7 @@ pub fn check(config: &Config) -> Result<(), StartError> {
 }
 
 async fn open(config: Config) -> Result<Running, StartError> {
-    config.validate()?;
+    let config = config.with_file_read()?;
     let credentials = config.security.load()?;
     credentials.watch(|_, _, _| ());
     let directory = config.tokenizer.clone();

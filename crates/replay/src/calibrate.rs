@@ -382,7 +382,8 @@ mod tests {
 
     #[test]
     fn long_prompts_give_a_forecast_for_long_contexts() {
-        for Profile { name, timing, .. } in Profile::all() {
+        // Calibration fits no costs of experts and drafts.
+        for Profile { name, timing, .. } in Profile::all().iter().filter(|profile| profile.timing.ranks == 1) {
             let fitted = fit(&measure(timing, 131_000), *timing).unwrap();
             let token_s = |timing: &Timing| timing.step_base_s + timing.decode_s(120_000);
             let ratios = [

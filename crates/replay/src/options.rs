@@ -341,6 +341,12 @@ impl Options {
         }
     }
 
+    /// Number of ranks on each host.
+    #[must_use]
+    pub fn ranks_per_host(&self) -> u64 {
+        u64::from(self.engines_per_host) * u64::from(self.ranks())
+    }
+
     /// Role of an engine.
     #[must_use]
     pub fn role(&self, engine: usize) -> Role {
@@ -353,9 +359,7 @@ impl Options {
 
     /// Capacity of a host-memory tier that several engines share, in KV tokens; `None` if each has its own or none.
     pub(crate) fn host_tier_tokens(&self) -> Option<u64> {
-        let tokens = self
-            .cpu_tokens
-            .saturating_mul(u64::from(self.engines_per_host) * u64::from(self.ranks()));
+        let tokens = self.cpu_tokens.saturating_mul(self.ranks_per_host());
         (tokens > 0 && self.engines_per_host > 1).then_some(tokens)
     }
 

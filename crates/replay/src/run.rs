@@ -117,7 +117,7 @@ fn settings(options: &Options, policy: &PolicyConfig, seed: u64) -> Settings {
             peer_fetch: options.peer_fetch,
             shared_blocks: (options.shared_tokens > 0).then(|| blocks(options.shared_tokens)),
             host_blocks: options.host_tier_tokens().map(blocks),
-            engines_per_host: options.engines_per_host as usize * options.ranks() as usize,
+            engines_per_host: options.ranks_per_host() as usize,
         },
         ..Settings::default()
     }

@@ -54,3 +54,24 @@ fn file_with_the_name_of_a_profile_is_read() {
     let output = command.current_dir(&folder).output().unwrap();
     assert_contains!(String::from_utf8_lossy(&output.stderr), "is invalid");
 }
+
+#[test]
+fn group_is_an_estimate_and_a_file_can_describe_it() {
+    let replay =
+        "replay --trace synthetic:chat --requests 200 --engines 2 --policies lmetric --seeds 1 --json --timing";
+    let named = run_json(&words(replay, &["glm-5.2-8xb200"]));
+    assert_contains!(
+        named["fleet"]["hardware"].to_string(),
+        "estimated",
+        "not confirmed on GPUs"
+    );
+    assert!(named["is_example"] == true && named["fleet"]["ranks"] == 8);
+    let costs = r#"{"step_base_s": 0.021, "prefill_token_s": 6.1e-5, "prefill_pair_s": 1.9e-10, "decode_sequence_s": 7e-5,
+        "decode_context_s": 8.06e-9, "expert_token_s": 3.8e-6, "ranks": 8, "tokens": 1200000, "drafts": 3, "accepted": 2.99}"#;
+    let folder = tempfile::tempdir().unwrap();
+    let read = run_json(&words(replay, &[&write_file(&folder, "costs.json", costs)]));
+    assert_eq!(read["runs"], named["runs"]);
+    assert_eq!(read["fleet"]["capacity_tokens"], 1_200_000);
+    let error = run_error(&words(replay, &[PROFILE, "--prefill-hold"]));
+    assert_contains!(error, "--prefill-hold needs ranks in lockstep");
+}

@@ -60,9 +60,9 @@ fn load(role: &str, config: Table) -> Result<BTreeMap<String, Json>, String> {
         "index" => parse::<cairn_index_node::Config>(config, |_| {}),
         "agent" => parse::<cairn_agent::Config>(config, |_| {}),
         "router" => parse::<cairn_router::Config>(config, |_| {}),
-        "engine" => {
-            parse::<cairn_engine_sim::Config>(config, |config| config.cache.gpu_blocks = Some(config.gpu_blocks()))
-        }
+        "engine" => parse::<cairn_engine_sim::Config>(config, |config| {
+            (config.cache.gpu_blocks, config.ranks) = (Some(config.gpu_blocks()), Some(config.ranks()));
+        }),
         other => panic!("there is no role {other}"),
     }
 }

@@ -51,16 +51,13 @@ pub(crate) struct Choice {
 }
 
 impl Choice {
-    /// Records an output of the engine model and returns its token.
-    pub(crate) fn record_output(&mut self, output: Output) -> Option<Token> {
-        if let Some(token) = output.token {
-            self.tokens.push(token);
-        }
+    /// Records an output of the engine model.
+    pub(crate) fn record_output(&mut self, output: Output) {
+        self.tokens.extend(output.tokens());
         if let Some(finish) = output.finish {
             self.guard.finished();
             self.finish = Some(finish);
         }
-        output.token
     }
 }
 

@@ -31,15 +31,22 @@ pub(super) async fn page(engine: &Engine) -> Result<String, Failure> {
         let help = "Start time of the process since unix epoch in seconds.";
         page.number("process_start_time_seconds", help, incarnation.started);
     }
+    let speculates = config.timing.costs().drafts > 0;
     for (rank, snapshot) in (config.first_rank..).zip(&snapshots) {
         if sglang {
             page.labels = vec![("dp_rank", rank.to_string()), model.clone(), ("tp_rank", "0".into())];
             sglang_scheduler(&mut page, snapshot);
+            if speculates {
+                sglang_drafts(&mut page, snapshot);
+            }
         } else {
             page.labels = vec![("engine", rank.to_string()), model.clone()];
             vllm_load(&mut page, snapshot, engine.sleeping.load(Ordering::Relaxed));
             vllm_tokens(&mut page, snapshot);
             vllm_requests(&mut page, snapshot);
+            if speculates {
+                vllm_drafts(&mut page, snapshot);
+            }
             let (cache, blocks) = (&config.cache, u64::from(config.gpu_blocks()));
             let tokens = blocks * u64::from(cache.block_size);
             let caching = if cache.prefix_caching { "True" } else { "False" };
@@ -121,6 +128,22 @@ fn vllm_tokens(page: &mut Page, snapshot: &Snapshot) {
     page.counts("vllm:prompt_tokens_cached_by_source_total", help, "source", by);
 }
 
+fn vllm_drafts(page: &mut Page, snapshot: &Snapshot) {
+    let c = &snapshot.counters;
+    page.count("vllm:spec_decode_num_drafts_total", "Verified drafts.", c.draft_rounds);
+    page.count(
+        "vllm:spec_decode_num_draft_tokens_total",
+        "Their tokens.",
+        c.draft_tokens,
+    );
+    let help = "Accepted draft tokens.";
+    page.count(
+        "vllm:spec_decode_num_accepted_tokens_total",
+        help,
+        c.accepted_draft_tokens,
+    );
+}
+
 fn vllm_requests(page: &mut Page, snapshot: &Snapshot) {
     let (c, h) = (&snapshot.counters, &snapshot.histograms);
     let by = [
@@ -153,6 +176,14 @@ fn sglang_scheduler(page: &mut Page, snapshot: &Snapshot) {
         ("decode", c.generation_tokens),
     ];
     page.counts("sglang:realtime_tokens_total", "Processed tokens.", "mode", by);
+}
+
+fn sglang_drafts(page: &mut Page, snapshot: &Snapshot) {
+    let c = &snapshot.counters;
+    let length = (c.accepted_draft_tokens + c.draft_rounds) as f64 / c.draft_rounds.max(1) as f64;
+    page.number("sglang:spec_accept_length", "Mean tokens of a step.", length);
+    let rate = c.accepted_draft_tokens as f64 / c.draft_tokens.max(1) as f64;
+    page.number("sglang:spec_accept_rate", "Accepted share of the draft tokens.", rate);
 }
 
 fn cached_tokens(s: &Snapshot) -> u64 {

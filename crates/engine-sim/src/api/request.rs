@@ -49,7 +49,10 @@ pub(crate) struct GenerationParams {
     pub(crate) ignore_eos: bool,
     pub(crate) stream: bool,
     pub(crate) include_usage: bool,
+    /// Whether each event has the usage of its choice so far.
     pub(crate) continuous_usage: bool,
+    /// Least number of tokens in an event, except in the first and the last one.
+    pub(crate) stream_interval: usize,
     pub(crate) return_token_ids: bool,
     pub(crate) echo: bool,
     pub(crate) transfer: Transfer,
@@ -70,6 +73,14 @@ impl GenerationParams {
             .get("stream_options")
             .is_some_and(|options| options["include_usage"] == false);
         let (include_usage, continuous_usage) = (option("include_usage")?, option("continuous_usage_stats")?);
+        // Only vLLM needs both options, and only its requests can have a longer interval.
+        let is_sglang = engine.config.events.event_format.is_sglang();
+        let continuous_usage = continuous_usage && (include_usage || is_sglang);
+        let interval = if is_sglang {
+            None
+        } else {
+            fields.number("stream_interval", 1, u32::MAX)?
+        };
         let longest = engine.config.max_model_len;
         let max_tokens = match kind {
             Kind::Chat => match fields.number("max_completion_tokens", 1, u32::MAX)? {
@@ -95,6 +106,7 @@ impl GenerationParams {
             stream,
             include_usage: include_usage || (engine.config.responses.default_include_usage && !declines_usage),
             continuous_usage,
+            stream_interval: interval.unwrap_or(1).max(engine.config.responses.stream_interval) as usize,
             return_token_ids: fields.flag("return_token_ids")?,
             echo: kind == Kind::Text && fields.flag("echo")?,
             transfer: transfer(engine, &fields)?,

@@ -1,11 +1,10 @@
-//! Streamed responses: one server-sent event per token, then usage if requested, then `[DONE]`.
+//! Streamed responses: one server-sent event for the tokens of each step, then usage if requested, then `[DONE]`.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use cairn_blocks::Token;
 use cairn_fleet::engine_model::{FinishReason, Output};
 use serde_json::{Value, json};
 
@@ -32,6 +31,8 @@ struct DecodePosition {
     window: usize,
     /// Number of tokens whose text was sent.
     sent: usize,
+    /// Number of tokens that had an event.
+    reported: usize,
     /// Whether the first output arrived.
     started: bool,
 }
@@ -96,9 +97,15 @@ impl EventStream {
                 self.push_role(index);
             }
         }
-        let token = self.generation.choices[index].record_output(output);
-        if token.is_some() || last {
-            self.push_text(index, token, last);
+        let (choice, reported) = (&mut self.generation.choices[index], self.decoded[index].reported);
+        choice.record_output(output);
+        let least = if reported == 0 {
+            1
+        } else {
+            self.generation.params.stream_interval
+        };
+        if choice.tokens.len() - reported >= least || last {
+            self.push_text(index, last);
         }
         if !last {
             return;
@@ -123,14 +130,25 @@ impl EventStream {
         if self.generation.params.return_token_ids {
             chunk["prompt_token_ids"] = json!(&*self.generation.prompts[0]);
         }
+        if self.generation.params.continuous_usage && !self.generation.engine.config.events.event_format.is_sglang() {
+            chunk["usage"] = self.usage_of(index);
+        }
         self.push(&chunk);
     }
 
-    fn push_text(&mut self, index: usize, token: Option<Token>, last: bool) {
+    /// The usage of one choice so far.
+    fn usage_of(&self, index: usize) -> Value {
+        let choice = &self.generation.choices[index];
+        let (prompt, output) = (self.generation.prompts[choice.prompt].len(), choice.tokens.len());
+        json!({"prompt_tokens": prompt, "total_tokens": prompt + output, "completion_tokens": output})
+    }
+
+    fn push_text(&mut self, index: usize, last: bool) {
         let mut text = self.new_text(index, last);
         let params = &self.generation.params;
         let choice = &self.generation.choices[index];
-        let first = choice.tokens.len() <= 1;
+        let reported = std::mem::replace(&mut self.decoded[index].reported, choice.tokens.len());
+        let first = reported == 0;
         if params.echo && first {
             let prompt = self
                 .generation
@@ -150,13 +168,13 @@ impl EventStream {
             value["stop_reason"] = Value::Null;
         }
         if params.return_token_ids {
-            value["token_ids"] = json!(token.into_iter().collect::<Vec<_>>());
+            value["token_ids"] = json!(choice.tokens[reported..]);
             if params.kind == Kind::Text && first {
                 value["prompt_token_ids"] = json!(&*self.generation.prompts[choice.prompt]);
             }
         }
         let transfer = if last { self.generation.transfer_params() } else { None };
-        let usage = params.continuous_usage.then(|| self.generation.usage());
+        let usage = params.continuous_usage.then(|| self.usage_of(index));
         let mut chunk = self.chunk(vec![value]);
         if let Some(transfer) = transfer {
             chunk["kv_transfer_params"] = transfer;

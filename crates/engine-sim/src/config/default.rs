@@ -17,7 +17,9 @@ impl Default for Config {
             chat_template: String::new(),
             scale_out: false,
             max_model_len: 32_768,
-            ranks: 1,
+            ranks: None,
+            lockstep: None,
+            server_info: false,
             first_rank: 0,
             seed: 0,
             cache: CacheConfig::default(),
@@ -54,6 +56,7 @@ impl Default for SchedulerConfig {
             max_batched_tokens: 8_192,
             max_num_seqs: 256,
             max_loras: 0,
+            prefill_hold: false,
         }
     }
 }
@@ -64,6 +67,7 @@ impl Default for TimingConfig {
             profile: Profile::default(),
             speed: 1.0,
             custom: None,
+            file: None,
         }
     }
 }
@@ -75,6 +79,7 @@ impl Default for ResponsesConfig {
             tokens_max: 96,
             prompt_tokens_details: true,
             default_include_usage: false,
+            stream_interval: 1,
         }
     }
 }

@@ -74,7 +74,7 @@ async fn connecting_publisher_reaches_bound_subscriber() {
 #[tokio::test]
 async fn ranks_have_separate_caches_and_event_sockets() {
     let mut config = instant();
-    config.ranks = 2;
+    config.ranks = Some(2);
     let engine = start(config).await.unwrap();
     assert_ne!(engine.events()[0].live, engine.events()[1].live);
     let body = serde_json::json!({"prompt": vec![5; 40], "max_tokens": 1}).to_string();

@@ -191,7 +191,7 @@ async fn tokenize_returns_the_token_ids_of_generation() {
 #[tokio::test]
 async fn metrics_models_and_control_endpoints_respond() {
     let mut config = instant();
-    config.ranks = 2;
+    config.ranks = Some(2);
     let engine = start(config).await.unwrap();
     for path in ["/health", "/ping", "/version", "/load", "/is_sleeping"] {
         assert_eq!(get(&engine, path).await.0, 200, "{path}");

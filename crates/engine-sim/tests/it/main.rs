@@ -6,4 +6,5 @@ mod events;
 mod faults;
 mod formats;
 mod http;
+mod shapes;
 mod transfers;

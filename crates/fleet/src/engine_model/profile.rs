@@ -12,9 +12,9 @@ use super::timing::Timing;
 pub struct Profile {
     /// Model and GPUs.
     pub name: &'static str,
-    /// Size of the GPU cache in KV tokens; `None` if the profile has only costs.
+    /// Size of the GPU cache in KV tokens, of one rank if there are several; `None` if the profile has only costs.
     pub capacity_tokens: Option<u64>,
-    /// Bytes of KV cache per token, on all GPUs together.
+    /// Bytes of KV cache per token, on all GPUs of a rank together.
     pub kv_bytes_per_token: u64,
     /// Origin of the costs of a step. Those of loads and transfers are always calculated from bandwidths.
     pub source: &'static str,
@@ -80,8 +80,29 @@ const DATA_SHEETS: &str = "calculated from data sheets";
 const KERNELS: &str = "fitted to the kernel times of NVIDIA's aiconfigurator 0.12.0";
 /// For these models, its kernel times contradict its servers.
 const SERVERS: &str = "fitted to the servers of NVIDIA's aiconfigurator 0.12.0, which ran only short contexts";
+/// No measurement was found of one rank that prefills alone. The experts' cost depends on the kernels, and may be wrong by a factor of
+/// two. The cost of drafts is a guess. `accepted` is from LMSYS's blog of 2025-07-17 for DeepSeek, and from InferenceX for GLM.
+const ESTIMATE: &str = "estimated from NVIDIA's aiconfigurator 0.12.0, and not confirmed on GPUs";
 
-static PROFILES: [Profile; 9] = [
+/// KV bytes per token in FP8, with a latent of 576 numbers for each of 61 layers.
+const DEEPSEEK_KV_BYTES: u64 = 61 * 576;
+/// The same for the 78 layers of GLM-5, which also keep 128 numbers for their sparse attention.
+const GLM_KV_BYTES: u64 = 78 * (576 + 128);
+
+/// The costs of loads and transfers for a rank with one GPU.
+const fn loads_of_rank(kv_bytes: u64) -> Timing {
+    Timing {
+        host_load_base_s: c::HOST_LOAD_BASE_S,
+        host_load_token_s: kv_bytes as f64 / c::HOST_LINK_BYTES_PER_S,
+        transfer_base_s: c::TRANSFER_BASE_S,
+        transfer_token_s: kv_bytes as f64 / c::TRANSFER_BYTES_PER_S,
+        shared_load_base_s: c::SHARED_LOAD_BASE_S,
+        shared_load_token_s: kv_bytes as f64 / c::SHARED_BYTES_PER_S,
+        ..Timing::PLAIN
+    }
+}
+
+static PROFILES: [Profile; 12] = [
     Profile {
         name: "llama-8b-h100",
         capacity_tokens: None,
@@ -254,6 +275,66 @@ static PROFILES: [Profile; 9] = [
             ..Timing::PLAIN
         },
     },
+    Profile {
+        name: "deepseek-r1-8xh200",
+        capacity_tokens: Some(700_000),
+        kv_bytes_per_token: DEEPSEEK_KV_BYTES,
+        source: ESTIMATE,
+        kernel_error: None,
+        server_error: None,
+        timing: Timing {
+            step_base_s: 0.0345,
+            prefill_token_s: 7.5e-5,
+            prefill_pair_s: 5.6e-9,
+            decode_sequence_s: 0.00012,
+            decode_context_s: 5.52e-8,
+            expert_token_s: 1.25e-5,
+            ranks: 8,
+            drafts: 2,
+            accepted: 2.18,
+            ..loads_of_rank(DEEPSEEK_KV_BYTES)
+        },
+    },
+    Profile {
+        name: "deepseek-r1-16xh200",
+        capacity_tokens: Some(1_800_000),
+        kv_bytes_per_token: DEEPSEEK_KV_BYTES,
+        source: ESTIMATE,
+        kernel_error: None,
+        server_error: None,
+        timing: Timing {
+            step_base_s: 0.0265,
+            prefill_token_s: 8e-5,
+            prefill_pair_s: 5.6e-9,
+            decode_sequence_s: 0.00015,
+            decode_context_s: 5.52e-8,
+            expert_token_s: 3.5e-6,
+            ranks: 16,
+            drafts: 2,
+            accepted: 2.18,
+            ..loads_of_rank(DEEPSEEK_KV_BYTES)
+        },
+    },
+    Profile {
+        name: "glm-5.2-8xb200",
+        capacity_tokens: Some(1_200_000),
+        kv_bytes_per_token: GLM_KV_BYTES,
+        source: ESTIMATE,
+        kernel_error: None,
+        server_error: None,
+        timing: Timing {
+            step_base_s: 0.021,
+            prefill_token_s: 6.1e-5,
+            prefill_pair_s: 1.9e-10,
+            decode_sequence_s: 7e-5,
+            decode_context_s: 8.06e-9,
+            expert_token_s: 3.8e-6,
+            ranks: 8,
+            drafts: 3,
+            accepted: 2.99,
+            ..loads_of_rank(GLM_KV_BYTES)
+        },
+    },
 ];
 
 #[cfg(test)]
@@ -264,6 +345,7 @@ mod tests {
     fn each_profile_is_found_by_its_name() {
         for profile in Profile::all() {
             assert_eq!(profile.name.parse(), Ok(*profile));
+            assert_eq!(profile.timing.validate(), Ok(()));
         }
         let error = "llama".parse::<Profile>().unwrap_err().to_string();
         assert!(

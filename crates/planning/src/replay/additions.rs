@@ -41,7 +41,7 @@ impl Cache {
     pub fn added(self, options: &Options, gib: u64, kv_bytes_per_token: u64) -> Options {
         let (mut options, tokens) = (options.clone(), (gib << 30) / kv_bytes_per_token);
         match self {
-            Self::CpuTier => options.cpu_tokens = tokens / u64::from(options.engines_per_host),
+            Self::CpuTier => options.cpu_tokens = tokens / options.ranks_per_host(),
             Self::SharedStore => options.shared_tokens = tokens,
         }
         options

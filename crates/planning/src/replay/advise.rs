@@ -105,9 +105,10 @@ fn try_caches(
 ) -> anyhow::Result<()> {
     // The JSON output always has this object. It describes the present tier unless a larger one is simulated below.
     let mut present = figures(current);
-    let host_tokens = options.cpu_tokens.saturating_mul(options.engines_per_host.into());
+    let host_tokens = options.cpu_tokens.saturating_mul(options.ranks_per_host());
     present["gib_per_host"] = json!(host_tokens.saturating_mul(kv_bytes_per_token) >> 30);
-    present["tokens_per_engine"] = json!(options.cpu_tokens);
+    let per_engine = |options: &Options| options.cpu_tokens.saturating_mul(options.ranks().into());
+    present["tokens_per_engine"] = json!(per_engine(options));
     advice.metrics.insert("cpu_tier".into(), present);
     if !advice.knows_prefixes {
         return Ok(());
@@ -124,7 +125,7 @@ fn try_caches(
             let (name, parameters) = match cache {
                 Cache::CpuTier => (
                     "cpu_tier",
-                    json!({"gib_per_host": gib, "tokens_per_engine": with(gib).cpu_tokens}),
+                    json!({"gib_per_host": gib, "tokens_per_engine": per_engine(&with(gib))}),
                 ),
                 Cache::SharedStore => ("shared_store", json!({"gib": gib, "tokens": with(gib).shared_tokens})),
             };

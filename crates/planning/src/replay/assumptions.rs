@@ -1,7 +1,7 @@
 //! What a replay simulated and what it had to guess. Both stand next to every verdict.
 
 use cairn_cli::output::counted;
-use cairn_fleet::engine_model::Micros;
+use cairn_fleet::engine_model::{Micros, Timing};
 use cairn_page::{grouped, percent};
 use cairn_replay::trace::{Trace, TraceSummary};
 use cairn_replay::{Model, Options, Scenario};
@@ -63,7 +63,7 @@ impl Assumptions {
             unknowns: Vec::new(),
             fleet: json!({
                 "hardware": hardware, "engines": options.engines, "routers": options.routers,
-                "capacity_tokens": options.capacity_tokens, "slots": options.max_num_seqs,
+                "capacity_tokens": options.capacity_tokens, "slots": options.max_num_seqs, "ranks": options.ranks(),
                 "recording": fleet.recording().map(|recording| &recording.file), "dropped": dropped,
             }),
             terms: vec![
@@ -84,9 +84,9 @@ impl Assumptions {
         }
         if args.capacity_tokens.or(fleet.capacity_tokens()).is_none() {
             this.unknowns.push("the size of your caches");
-            let tokens = grouped(options.capacity_tokens);
+            let (tokens, owner) = (grouped(options.capacity_tokens), cache_owner(options));
             this.doubt(format!(
-                "The cache of {tokens} tokens per engine is a guess, and larger than most. Set --capacity-tokens."
+                "The cache of {tokens} tokens per {owner} is a guess, and larger than most. Set --capacity-tokens."
             ));
         }
         let is_rate_guessed = trace.origin.times_are_invented || trace.origin.time_unit_is_guessed;
@@ -156,11 +156,12 @@ impl Assumptions {
                 "The longest request doesn't fit into a cache, so the replay enlarged each to {tokens} tokens."
             ));
         }
-        let step_s = options.for_trace(trace).model_config(1).timing.step_base_s;
-        if options.model != Model::Reference && options.slo_tpot.is_some_and(|target| target.as_seconds() < step_s) {
+        let timing = options.for_trace(trace).model_config(1).timing;
+        let token_s = timing.step_base_s / timing.accepted;
+        if options.model != Model::Reference && options.slo_tpot.is_some_and(|target| target.as_seconds() < token_s) {
             self.doubt(format!(
                 "Even an idle engine takes {:.1} ms for each token, so no number of engines meets --slo-tpot.",
-                step_s * 1e3
+                token_s * 1e3
             ));
         }
         if options.model == Model::Reference && options.slo_tpot.is_some() {
@@ -237,9 +238,19 @@ fn hardware(fleet: &Fleet, trace: &Trace, options: &Options) -> (String, bool) {
     }
 }
 
+/// What has a cache of its own.
+fn cache_owner(options: &Options) -> &'static str {
+    if options.ranks() > 1 { "rank" } else { "engine" }
+}
+
 fn shape(args: &ReplayArgs, fleet: &Fleet, options: &Options) -> String {
+    let (owner, ranks) = (cache_owner(options), options.ranks());
+    let timing = options
+        .timing
+        .filter(|_| options.model == Model::Default)
+        .unwrap_or(Timing::PLAIN);
     let mut text = format!(
-        "{} behind {}, each engine with a GPU cache of {} and {}",
+        "{} behind {}, each {owner} with a GPU cache of {} and {}",
         counted(options.engines, "engine"),
         counted(options.routers, "router"),
         counted(options.capacity_tokens, "token"),
@@ -253,6 +264,18 @@ fn shape(args: &ReplayArgs, fleet: &Fleet, options: &Options) -> String {
         ),
     );
     let extras = [
+        (ranks > 1, format!("an engine has {ranks} ranks in lockstep")),
+        (!options.lockstep_known, "the routers don't know that".into()),
+        (options.prefill_hold, "the ranks gather their prefills".into()),
+        (timing.stages > 1, format!("{} pipeline stages", timing.stages)),
+        (
+            timing.drafts > 0,
+            format!(
+                "a step verifies {} and gains {} tokens",
+                counted(timing.drafts, "draft"),
+                timing.accepted
+            ),
+        ),
         (options.prefill > 0, format!("{} only for prefill", options.prefill)),
         (
             options.engines_per_host > 1,
@@ -260,7 +283,7 @@ fn shape(args: &ReplayArgs, fleet: &Fleet, options: &Options) -> String {
         ),
         (
             options.cpu_tokens > 0,
-            format!("a CPU tier of {} tokens per engine", grouped(options.cpu_tokens)),
+            format!("a CPU tier of {} tokens per {owner}", grouped(options.cpu_tokens)),
         ),
         (
             options.shared_tokens > 0,

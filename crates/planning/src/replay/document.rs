@@ -54,7 +54,10 @@ pub fn page(title: &str, parts: &[Part], details: impl FnOnce(&mut Page)) -> Str
     details(&mut page);
     page.heading("Terms");
     page.terms(&[
-        ("Engine", "One running copy of the model, with its GPUs."),
+        (
+            "Engine",
+            "One running copy of the model, with its GPUs. Ranks that make each step together are one engine.",
+        ),
         ("Policy", "The rule by which a router chooses an engine for a request."),
         (
             "kv",

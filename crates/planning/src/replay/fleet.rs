@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use cairn_cli::config_file;
-use cairn_fleet::engine_model::{Micros, Profile, TimingFile};
+use cairn_fleet::engine_model::{Micros, Profile, Timing, TimingFile};
 use cairn_replay::{Options, RecordedFleet};
 use cairn_routing::PolicyConfig;
 use serde_json::{Value, json};
@@ -182,6 +182,7 @@ impl Recording {
         }
         let fleet: RecordedFleet = serde_json::from_value(value)?;
         fleet.policy.build()?;
+        fleet.timing.iter().try_for_each(Timing::validate)?;
         let overhead = fleet.request_overhead_s;
         ensure!(
             (0.0..=COST_S_MAX).contains(&overhead),

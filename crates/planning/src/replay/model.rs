@@ -35,13 +35,18 @@ pub fn show(args: &ReplayArgs, timing: Option<Timing>) -> anyhow::Result<()> {
          time, decoding takes no time, eviction is LRU, and blocks are fetched at 20 GB/s with 320 KB per token.\n\
          default: a scheduler step takes step_base_s, plus prefill_token_s + prefill_pair_s * context for each prefilled\n\
          token, plus decode_sequence_s + decode_context_s * context for each decoding sequence. A step prefills at most 8,192\n\
-         tokens.\n",
+         tokens. Of ranks in lockstep, only the busiest one counts, and each token of any rank adds expert_token_s. A decoding\n\
+         sequence counts as 1 + drafts tokens and sequences, and gains `accepted` tokens in a step.\n",
     );
     let mut rows = vec![vec!["seconds".into(), "reference".into(), "default".into()]];
     let (reference, default) = (serde_json::to_value(reference)?, serde_json::to_value(default)?);
     for (name, value) in reference.as_object().into_iter().flatten() {
         let number = |value: &serde_json::Value| format!("{:.4e}", value.as_f64().unwrap_or(0.0));
         rows.push(vec![name.clone(), number(value), number(&default[name])]);
+    }
+    let own = default.as_object().into_iter().flatten();
+    for (name, value) in own.filter(|(name, _)| reference.get(name).is_none()) {
+        rows.push(vec![name.clone(), "-".into(), value.to_string()]);
     }
     output::table(&rows);
     output::line("");

@@ -111,8 +111,7 @@ fn behind_s(run: &Run, trace: &Trace, options: &Options) -> Option<f64> {
     let backlog_s = served as f64 / run.throughput_rps - duration_s;
     let longest = trace.rows.iter().map(|row| row.input).max()?;
     let timing = options.for_trace(trace).model_config(longest).timing;
-    let own_s = timing
-        .prefill_s(0, longest.into())
+    let own_s = (timing.prefill_s(0, longest.into()) + timing.expert_token_s * f64::from(longest))
         .max(options.slo_ttft.unwrap_or_default().as_seconds());
     (options.users == 0 && backlog_s > own_s + BACKLOG_S_MAX.max(BACKLOG_SHARE_MAX * duration_s)).then_some(backlog_s)
 }

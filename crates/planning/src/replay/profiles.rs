@@ -10,12 +10,20 @@ pub fn list(as_json: bool) {
         let profiles: Vec<Value> = Profile::all().iter().map(to_json).collect();
         return output::line(json!({"profiles": profiles}).to_string());
     }
-    let head = ["profile", "KV tokens", "kernel error", "server error", "source"];
+    let head = [
+        "profile",
+        "ranks",
+        "KV tokens",
+        "kernel error",
+        "server error",
+        "source",
+    ];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     rows.extend(Profile::all().iter().map(row));
     output::table(&rows);
     output::line(
         "\nErrors are medians: against measured kernel times, and against the time per output token of measured servers.\n\
+         Several ranks make each step together and speculate. Each has the KV tokens, and all are one engine.\n\
          `cairn replay --show-model --timing PROFILE` prints the costs.",
     );
 }
@@ -35,6 +43,7 @@ fn to_json(profile: &Profile) -> Value {
 fn row(profile: &Profile) -> Vec<String> {
     let cells = [
         Some(profile.name.to_owned()),
+        Some(profile.timing.ranks.to_string()),
         profile.capacity_tokens.map(|tokens| tokens.to_string()),
         profile.kernel_error.map(|error| format!("{:.0} %", error * 100.0)),
         profile.server_error.map(|error| format!("{:+.0} %", error * 100.0)),

@@ -47,9 +47,21 @@ impl Settings {
         let (choice, point) = (&need.choice, need.found()?);
         let gib = choice.gib.unwrap_or_default();
         let mut steps = vec![step("router", "In each router's configuration", router(choice))];
+        let is_group = choice.options.ranks() > 1;
+        let lockstep = is_group.then(|| format!("\nlockstep = {}", choice.options.lockstep_known));
+        let engine = format!(
+            "[[engine]]\nurl = \"http://127.0.0.1:8000\"{}",
+            lockstep.unwrap_or_default()
+        );
+        if is_group && choice.kind != Kind::Split {
+            steps.push(step("agent", "In the agents' configuration (use your URLs)", &engine));
+        }
+        steps.extend(choice.options.prefill_hold.then(|| vllm("--enable-prefill-hold")));
         match choice.kind {
             Kind::Policy | Kind::Kv | Kind::KvWithoutTargets => {}
             Kind::CpuTier if choice.options.engines_per_host == 1 => {
+                // Each data-parallel rank has a tier of this size.
+                let gib = gib as f64 / f64::from(choice.options.ranks());
                 steps.push(vllm(format!(
                     "--kv-offloading-backend native --kv-offloading-size {gib}"
                 )));
@@ -80,11 +92,7 @@ impl Settings {
                         "In the agents' configuration, for {} (use your URLs)",
                         counted(engines, "engine")
                     );
-                    steps.push(step(
-                        "agent",
-                        place,
-                        format!("[[engine]]\nurl = \"http://127.0.0.1:8000\"\nrole = \"{role}\""),
-                    ));
+                    steps.push(step("agent", place, format!("{engine}\nrole = \"{role}\"")));
                 }
             }
         }

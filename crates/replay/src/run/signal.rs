@@ -6,18 +6,21 @@ use cairn_index::Role;
 /// The routers' gauges of needed engines. Each is the highest value of any router, as in the query of docs/autoscaling.md.
 #[derive(Default)]
 pub(super) struct Signal {
+    /// In workers, like the routers' demand.
     whole: f64,
     by_role: [f64; 2],
     pub(super) is_unreachable: bool,
 }
 
 impl Signal {
-    pub(super) fn of(&self, role: Role) -> f64 {
-        match role {
+    /// The engines of a role, if each has so many ranks.
+    pub(super) fn of(&self, role: Role, ranks: u32) -> f64 {
+        let workers = match role {
             Role::Prefill => self.by_role[0],
             Role::Decode => self.by_role[1],
             Role::Both | Role::Store => self.whole,
-        }
+        };
+        workers / f64::from(ranks)
     }
 
     pub(super) fn of_routers(world: &mut World) -> Self {

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod autoscaling;
+mod groups;
 mod overload;
 mod replay;
 mod response_times;
