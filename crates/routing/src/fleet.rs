@@ -96,6 +96,8 @@ struct Pool {
     /// Slots of the pool's workers, sorted by worker id.
     slots: Vec<Slot>,
     utilization: Utilization,
+    /// The same for its groups.
+    group_utilization: Utilization,
     model: PoolModel,
     gate: Gate,
     expected: expected::Expected,
@@ -164,6 +166,16 @@ impl Fleet {
         let busy = pool.slots.iter().filter(|slot| ledger.load(now, **slot).waiting() > 0);
         pool.utilization
             .observe(now, busy.count() as u64, pool.slots.len() as u64);
+        if ledger.has_groups() {
+            let groups = pool.slots.iter().filter(|slot| ledger.leads_group(**slot));
+            let busy = groups.clone().filter(|slot| ledger.load(now, **slot).group.waiting > 0);
+            (pool.group_utilization).observe(now, busy.count() as u64, groups.count() as u64);
+        }
+    }
+
+    /// Recent utilization of a pool's groups: a group is busy if any rank has prefills to do.
+    pub(crate) fn group_utilization(&self, pool: &str) -> u64 {
+        self.pools.get(pool).map_or(0, |pool| pool.group_utilization.share())
     }
 
     /// Recent utilization of a pool's workers.
@@ -285,7 +297,7 @@ impl Fleet {
                 self.remove_from_pool(&old, slot);
                 self.add_to_pool(&pool, worker, slot);
             }
-            return self.update_slots(worker, ledger);
+            return self.on_facts(now, worker, ledger);
         }
         let pool = facts.pool.clone();
         let state = WorkerState {
@@ -312,7 +324,18 @@ impl Fleet {
         self.slots[slot.at()] = Some(state);
         self.by_id.insert(worker, slot);
         self.add_to_pool(&pool, worker, slot);
+        self.on_facts(now, worker, ledger);
+    }
+
+    /// Tells the ledger what follows from a worker's facts.
+    fn on_facts(&mut self, now: Micros, worker: WorkerId, ledger: &mut Ledger) {
         self.update_slots(worker, ledger);
+        if let Some((slot, state)) = self.slot(worker).zip(self.by_id_mut(worker)) {
+            ledger.set_group(now, slot, state.facts.lockstep.then_some(state.facts.engine));
+            if !state.facts.lockstep {
+                (state.speeds.expert_ns_per_token, state.speeds.expert_ns_per_sequence) = (0, 0);
+            }
+        }
     }
 
     /// Returns an unused slot. A slot is reused once frames of other routers can't refer to its former worker any more.

@@ -51,7 +51,7 @@ pub use cache::hot_prefixes::ReusedPrefix;
 pub use cache::no_hit::{NoHitFacts, NoHitReason, no_hit_reasons};
 pub use cache::overlay::STRIDE;
 pub use cache::prediction_error::PredictionError;
-pub use choice::cost::{Inputs, NEVER_CHOSEN, TRUST_FULL, Terms};
+pub use choice::cost::{GroupInputs, Inputs, NEVER_CHOSEN, TRUST_FULL, Terms};
 pub use choice::decision_record::{AvoidedPair, CandidateTerms, Choice, DecisionRecord, RECORD_VERSION, VerifyError};
 pub use choice::policy::{self, Candidate, Policy, PolicyConfig, PolicyError, Reason};
 pub use choice::risk::Risk;
@@ -69,10 +69,11 @@ pub use health::transfer_health::TransferHealth;
 pub use health::watch::{Condition, Reach, Verdict, WATCH_INTERVAL};
 pub use ids::RouterName;
 pub use load::ledger::{
-    FRAME_TTL, FrameOutcome, Load, LoadReport, MAX_FRAME_QUEUES, MAX_REMOTE_ROUTERS, MAX_RESERVATIONS,
+    FRAME_TTL, FrameOutcome, GroupLoad, Load, LoadReport, MAX_FRAME_QUEUES, MAX_REMOTE_ROUTERS, MAX_RESERVATIONS,
     MAX_WORKERS_PER_FRAME, PoolQueue, REPORT_TTL, RemoteReservation, Reserved, RouterFrame, SpeculativePrefix,
 };
 pub use model::accuracy::{Accuracy, Errors, Times};
+pub use model::pause::Beside;
 pub use model::slack::{Harm, ONE_MISS, Slack};
 pub use model::speeds::{DEFAULT_SPEEDS, Speeds};
 pub use queue::claim::{Claim, Exit, QueueId, Refusal, WaitReason};

@@ -9,6 +9,7 @@ pub(crate) mod batch;
 pub(crate) mod counters;
 pub(crate) mod lengths;
 pub(crate) mod pace;
+pub(crate) mod pause;
 pub(crate) mod slack;
 pub(crate) mod speeds;
 pub(crate) mod stakes;

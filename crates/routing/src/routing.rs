@@ -122,6 +122,7 @@ impl Routing {
     /// Removes a worker. Its requests in flight still have to be finished.
     fn remove_worker(&mut self, now: Micros, worker: WorkerId) {
         if let Some(slot) = self.fleet.remove(now, worker) {
+            self.ledger.set_group(now, slot, None);
             self.caches.forget(slot);
             self.health.transfers.remove(worker);
         }

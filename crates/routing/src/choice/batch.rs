@@ -47,12 +47,14 @@ impl Response {
         let token_us = batch.token_us(speeds, self.context);
         // In each step, the batch delays the request, and the request delays each member of the batch.
         let own_us = batch.later_step_us - self.least_step_us;
-        let others_us = batch.sequences * speeds.batch_us(1.0, self.context.into());
+        // On its own rank, it counts in full also while another is busier. It takes room there that later requests need.
+        let others_us = batch.sequences * speeds.batch_us(1.0, self.context.into())
+            + (batch.all_sequences - batch.sequences) * batch.added_us(speeds, self.context);
         let held_ns = self.steps * token_us * 1e3 / capacity_tokens.max(1) as f64;
         Costs {
             token_us,
             batch_us: (self.steps * (own_us + others_us) / DELAYS_PER_WAIT) as u64,
-            pause_percent: (100.0 / DELAYS_PER_WAIT * batch.sequences * self.steps.min(1.0)) as u32,
+            pause_percent: (100.0 / DELAYS_PER_WAIT * batch.all_sequences * self.steps.min(1.0)) as u32,
             memory_ns_per_token: (FULL_MEMORY_PRICE * usage * usage * held_ns) as u32,
             slowdown_us: match slowdown > 1.0 {
                 true => (self.steps * f64::from(speeds.step_us) * (1.0 - 1.0 / slowdown)) as u64,

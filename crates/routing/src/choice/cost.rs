@@ -7,8 +7,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::load::utilization::{FULL_UTILIZATION, RECENT_PREFILL};
+use crate::model::pause::Pause;
 use crate::model::speeds::{STEP_TOKENS, time_us};
-use crate::{Micros, Risk, Speeds};
+use crate::{Beside, Micros, Risk, Speeds};
 
 /// Time that each running sequence adds to a step in records before version 7, which have no [`Inputs::step_us`].
 const RECORDED_SEQUENCE_US: u64 = 200;
@@ -31,6 +32,9 @@ const LOAD_PENALTY_SLACK_PERCENT: u64 = 3_500;
 /// the prefix in a burst of requests. At 100, a second worker does so only if waiting for the first takes longer than
 /// the prefill.
 pub const LOAD_PENALTY_IN_FLIGHT_PERCENT: u64 = 100;
+
+/// So much of a pause has a group's load penalty. Otherwise, the longest prompts would all crowd into one group, and be late there.
+const GROUP_PAUSE_MAX_US: u64 = 1_000_000;
 
 /// Added to the queue time of a worker whose load report is stale while those of other workers are fresh.
 pub const STALE_REPORT_US: u64 = 20_000;
@@ -124,8 +128,28 @@ pub struct Inputs {
     /// The targets that it would put at risk.
     #[serde(default, skip_serializing_if = "Risk::is_none")]
     pub risk: Risk,
+    /// What the other ranks of its group have to do; `None` if it steps alone, and before version 10.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<GroupInputs>,
     /// The worker's speeds.
     pub speeds: Speeds,
+}
+
+/// Inputs for a rank of a group in lockstep (ADR 32).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct GroupInputs {
+    /// The prefill that this rank could do beside the others.
+    pub beside: Beside,
+    /// Prefill work that the busiest rank has left.
+    pub backlog_work: u32,
+    /// Its work in one step.
+    pub step_work: u32,
+    /// Prompt tokens that all ranks have left.
+    pub backlog_tokens: u32,
+    /// Requests of all ranks that generate their response.
+    pub running: u32,
+    /// Penalty for the time by which the group's prefills end later, in percent of that time.
+    pub load_penalty_percent: u32,
 }
 
 /// Load penalty of a pool with this `utilization` (a fraction of [`FULL_UTILIZATION`]). `prefix_in_flight` is
@@ -260,32 +284,35 @@ impl Inputs {
                 work,
                 speeds
                     .prefill_us(work)
-                    .saturating_add(self.steps_us((self.prompt_tokens - reused).into())),
+                    .saturating_add(self.steps_us((self.prompt_tokens - reused).into()))
+                    .saturating_add(time_us(
+                        (self.prompt_tokens - reused).into(),
+                        speeds.expert_ns_per_token,
+                    )),
             )
         };
         let (with_work, with_us) = prefill_of(shared);
         let (without_work, without_us) = prefill_of(gpu);
-        let penalty = |work: u64| {
-            time_us(work, speeds.prefill_ns_per_token)
-                .saturating_mul(u64::from(self.load_penalty_percent) + u64::from(self.pause_percent))
-                / 100
-        };
+        let penalty = |work: u64, reused: u32| self.penalty_us(work, self.prompt_tokens - reused);
         let copies = self.copies_cost && peer > local;
         let copy_us = if copies {
-            penalty(speeds.work(peer - local, local))
+            self.penalty_us(speeds.work(peer - local, local), peer - local)
         } else {
             0
         };
-        let fetches = with_us + fetch + start + copy_us + penalty(with_work) <= without_us + penalty(without_work);
+        let fetches =
+            with_us + fetch + start + copy_us + penalty(with_work, shared) <= without_us + penalty(without_work, gpu);
         let (reused, new_work, prefill_us) = if fetches {
             (shared, with_work, with_us)
         } else {
             (gpu, without_work, without_us)
         };
         // Fetched blocks take GPU memory like computed ones.
-        let queue_us = self.queue_us(self.prompt_tokens - gpu);
+        let queue_us = self
+            .queue_us(self.prompt_tokens - gpu)
+            .saturating_add(self.siblings_us(new_work, self.prompt_tokens - reused));
         let fetch_us = if fetches { fetch + start } else { 0 };
-        let load_penalty_us = penalty(new_work).saturating_add(u64::from(fetches) * copy_us);
+        let load_penalty_us = penalty(new_work, reused).saturating_add(u64::from(fetches) * copy_us);
         Terms {
             new_tokens: self.prompt_tokens - reused,
             new_work,
@@ -306,9 +333,44 @@ impl Inputs {
         }
     }
 
-    /// The part of the load penalty of `work` that is for the pause of other responses.
-    pub(crate) fn pause_us(&self, work: u64) -> u64 {
-        time_us(work, self.speeds.prefill_ns_per_token).saturating_mul(self.pause_percent.into()) / 100
+    /// The time for which so much prefill `work` for so many `tokens` pauses other responses.
+    fn pause_us(&self, work: u64, tokens: u32) -> u64 {
+        let beside = self.group.map(|group| group.beside).unwrap_or_default();
+        Pause::new(&self.speeds, beside).us(work, tokens.into())
+    }
+
+    /// The load penalty of that prefill: for later requests on the worker, for those of its group, and for the paused responses.
+    fn penalty_us(&self, work: u64, tokens: u32) -> u64 {
+        let (own_us, pause_us) = (
+            time_us(work, self.speeds.prefill_ns_per_token),
+            self.pause_us(work, tokens),
+        );
+        let group_percent = self.group.map_or(0, |group| group.load_penalty_percent);
+        let parts = [
+            (own_us, self.load_penalty_percent),
+            (pause_us.min(GROUP_PAUSE_MAX_US), group_percent),
+            (pause_us, self.pause_percent),
+        ];
+        sum(parts.map(|(time_us, percent)| time_us.saturating_mul(percent.into()))) / 100
+    }
+
+    /// The part of the load penalty that is for the pause of other responses.
+    pub(crate) fn pause_penalty_us(&self, terms: &Terms) -> u64 {
+        (self.pause_us(terms.new_work, terms.new_tokens)).saturating_mul(self.pause_percent.into()) / 100
+    }
+
+    /// Time by which the prefills of other ranks delay the first token. It waits for half of the step under way, and each of its own
+    /// steps takes as long as that of the busiest rank.
+    fn siblings_us(&self, work: u64, tokens: u32) -> u64 {
+        self.group.map_or(0, |group| {
+            let (most, step) = (u64::from(group.backlog_work), u64::from(group.step_work));
+            let steps = self.queued_tokens.saturating_add(tokens.into()).div_ceil(STEP_TOKENS);
+            let (own, waited) = (self.queued_work.saturating_add(work), most.min(step / 2));
+            let shared = most.min(steps.saturating_mul(step).saturating_add(waited));
+            let experts = u64::from(group.backlog_tokens) * shared / most.max(1);
+            time_us(shared.saturating_sub(own).max(waited), self.speeds.prefill_ns_per_token)
+                .saturating_add(time_us(experts, self.speeds.expert_ns_per_token))
+        })
     }
 
     /// Outstanding prefill tokens. Records before version 7 have only their work.
@@ -349,11 +411,17 @@ impl Inputs {
     /// The part of the queue time that is for the running requests. A prompt waits for the end of their step, and they make its
     /// first step longer.
     pub(crate) fn step_wait_us(&self) -> u64 {
-        let running = self.in_flight.saturating_sub(self.waiting);
+        let running = self.running();
         match u64::from(self.step_us) {
             0 => u64::from(running) * RECORDED_SEQUENCE_US,
             step_us => u64::from(running > 0) * step_us / 2 + step_us.saturating_sub(self.speeds.step_us.into()),
         }
+    }
+
+    /// Responses that step with the worker.
+    fn running(&self) -> u32 {
+        let own = self.in_flight.saturating_sub(self.waiting);
+        self.group.map_or(own, |group| group.running.max(own))
     }
 
     /// Time of the further steps that so many prompt tokens need.
@@ -417,7 +485,6 @@ impl Inputs {
     /// Delay of all responses that are running on this worker if it also computes the prompt: each pauses meanwhile.
     #[must_use]
     pub fn decode_delay_us(&self, prefill_us: u64) -> u64 {
-        let running = u64::from(self.in_flight.saturating_sub(self.waiting));
-        prefill_us.saturating_mul(running)
+        prefill_us.saturating_mul(self.running().into())
     }
 }

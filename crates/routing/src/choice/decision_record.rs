@@ -96,7 +96,7 @@ pub struct DecisionRecord {
 }
 
 /// Version of the records that this release writes.
-pub const RECORD_VERSION: u32 = 9;
+pub const RECORD_VERSION: u32 = 10;
 /// Oldest version that this release reads.
 const RECORD_VERSION_MIN: u32 = 4;
 

@@ -7,7 +7,7 @@ use crate::cache::hand_over::{HandOvers, move_if_cached};
 use crate::cache::hot_prefixes::KnownPrefix;
 use crate::cache::replication::credit_comparison;
 use crate::choice::batch::{Costs, Response};
-use crate::choice::cost::{self, Inputs, NEVER_CHOSEN};
+use crate::choice::cost::{self, GroupInputs, Inputs, NEVER_CHOSEN};
 use crate::choice::policy::Candidate;
 use crate::choice::risk::{Aim, Effect};
 use crate::choice::selection::is_last_resort;
@@ -34,6 +34,8 @@ pub(crate) struct Rated {
     /// Expected length of its response.
     pub(crate) output_tokens: u32,
     pub(crate) aim: Aim,
+    /// The pause that its response can bear in a group; `None` if no pause matters.
+    pub(crate) bearable_pause: Option<Micros>,
 }
 
 /// What a rating reads.
@@ -96,6 +98,7 @@ impl Rater<'_> {
         let has_goals = self.aim.goal.is_some() || fleet.has_targets(slots, self.aim.class, self.ledger);
         let has_stakes = has_goals || fleet.expects_responses(request.pool);
         let load_penalty_percent = cost::load_penalty_percent(fleet.utilization(request.pool), cold, has_goals);
+        let group_percent = cost::load_penalty_percent(fleet.group_utilization(request.pool), false, has_goals);
         let gate = fleet.gate(request.pool);
         let mut candidates = Vec::with_capacity(slots.len());
         for &slot in slots {
@@ -189,6 +192,19 @@ impl Rater<'_> {
                 // Evictions matter if conversations depend on the caches, and no store keeps their blocks.
                 copies_cost: cached.peer > 0 && cached.shared == 0 && gate.is_some_and(Gate::has_valuable_caches),
                 risk: self.aim.risk(),
+                group: load.group.exists().then(|| GroupInputs {
+                    beside: load.beside(&speeds),
+                    backlog_work: load.group.backlog_work,
+                    step_work: load.group.step_work,
+                    backlog_tokens: load.group.backlog_tokens,
+                    running: load.group.running,
+                    // All ranks of a prefill group are busy, so only a rank's own time counts there.
+                    load_penalty_percent: if state.facts.role == Role::Prefill {
+                        0
+                    } else {
+                        group_percent
+                    },
+                }),
                 speeds,
             };
             let mut terms = inputs.terms();
@@ -198,7 +214,10 @@ impl Rater<'_> {
                     speeds: &speeds,
                     ahead_work: ahead,
                     work: terms.new_work,
-                    step_us: batch.later_step_us,
+                    new_tokens: terms.new_tokens,
+                    first_token: terms.ttft(),
+                    batch: &batch,
+                    lengths: model.map(|model| &model.survival),
                     response: Some(&response).filter(|_| state.facts.role != Role::Prefill),
                 };
                 let stakes = state.stakes(self.aim.class, slot, self.ledger);
@@ -211,7 +230,15 @@ impl Rater<'_> {
         if let Some((keeper, previous)) = needs.keeper.zip(conversation) {
             move_if_cached(keeper, &previous, &mut candidates);
         }
+        let in_groups = candidates
+            .iter()
+            .take_while(|_| self.ledger.has_groups())
+            .filter(|c| c.inputs.group.is_some());
+        let step_us = in_groups.map(|c| c.inputs.step_us).min();
+        let bearable_pause =
+            step_us.and_then(|step_us| self.aim.goal?.bearable_pause(&model?.survival, step_us.into()));
         let mut rated = Rated {
+            bearable_pause,
             candidates,
             conversation,
             keeper: needs.keeper,

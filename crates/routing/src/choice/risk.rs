@@ -3,8 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::batch::Response;
-use crate::model::slack::{Goal, ONE_MISS};
-use crate::model::speeds::time_us;
+use crate::model::batch::Batch;
+use crate::model::pause::Pause;
+use crate::model::slack::{Goal, ONE_MISS, Standing, Survival};
 use crate::model::stakes::{Stakes, of_delay};
 use crate::{Claim, Load, Micros, RequestFacts, Speeds};
 
@@ -33,8 +34,11 @@ pub(crate) struct Effect<'a> {
     /// The prefill work of requests that go there first, and its own.
     pub(crate) ahead_work: u64,
     pub(crate) work: u64,
-    /// The time of a step without it.
-    pub(crate) step_us: f64,
+    pub(crate) new_tokens: u32,
+    pub(crate) first_token: Micros,
+    /// The steps without it.
+    pub(crate) batch: &'a Batch,
+    pub(crate) lengths: Option<&'a Survival>,
     /// `None` if the worker only computes its prompt.
     pub(crate) response: Option<&'a Response>,
 }
@@ -68,29 +72,49 @@ impl Aim {
     /// The risk of a worker with these `stakes`.
     pub(crate) fn risk_of(&self, effect: &Effect<'_>, stakes: &Stakes) -> Risk {
         let (speeds, mut risk) = (effect.speeds, self.risk());
-        let harm = stakes.harm();
-        let [before_us, after_us] =
-            [effect.ahead_work, effect.ahead_work + effect.work].map(|work| time_us(work, speeds.prefill_ns_per_token));
+        // Late responses count as for one rank. Otherwise, long prompts would leave them, and make those of another group late too.
+        let (harm, late) = (stakes.harm(), stakes.late.div_ceil(effect.load.group.ranks.max(1)));
+        let (pause, step_us) = (Pause::at(speeds, effect.load), effect.batch.later_step_us);
+        let before_us = pause.us(effect.ahead_work, effect.ahead_work);
+        let after_us = (pause.us(
+            effect.ahead_work + effect.work,
+            effect.ahead_work + u64::from(effect.new_tokens),
+        ))
+        .max(before_us);
         risk.paused = harm.of_pause(after_us).saturating_sub(harm.of_pause(before_us));
         if risk.paused < HIGHER_PAUSE_MIN && stakes.pauses_higher_class(after_us - before_us) {
             risk.paused = HIGHER_PAUSE_MIN;
         }
-        risk.late_paused = of_delay(stakes.late, (after_us - before_us) as f64);
+        risk.late_paused = of_delay(late, (after_us - before_us) as f64);
         let Some(response) = effect.response else { return risk };
-        let added_us = speeds.batch_us(1.0, response.context.into());
-        risk.slowed = harm.of_slower_steps(added_us / effect.step_us.max(1.0));
+        let added_us = effect.batch.added_us(speeds, response.context);
+        risk.slowed = harm.of_slower_steps(added_us / step_us.max(1.0));
         if stakes.crowds_higher_class(effect.load, speeds, response.context) {
             risk.slowed = risk.slowed.max(ONE_MISS);
         }
-        risk.late_slowed = of_delay(stakes.late, response.steps * added_us);
+        risk.late_slowed = of_delay(late, response.steps * added_us);
+        risk.own = self.risk_in_group(effect, step_us + added_us).unwrap_or(0);
         if let Some(target_us) = self.goal.map(|goal| goal.token.0 as f64)
-            && effect.step_us + added_us > target_us
+            && step_us + added_us > target_us
         {
-            let lateness = (effect.step_us + added_us) / target_us.max(speeds.step_us.into()).max(1.0);
+            let lateness = (step_us + added_us) / target_us.max(speeds.step_us.into()).max(1.0);
             risk.own = ONE_MISS;
             risk.late_slowed = (risk.late_slowed).saturating_add(((lateness - 1.0) * f64::from(ONE_MISS)) as u32);
         }
         risk
+    }
+
+    /// The chance that prefills on other ranks make its own response late: those that outlast its first token, and further ones at
+    /// the group's recent rate. `None` outside groups.
+    fn risk_in_group(&self, effect: &Effect<'_>, step_us: f64) -> Option<u32> {
+        let group = Some(&effect.load.group).filter(|group| group.exists())?;
+        let standing = Standing {
+            goal: self.goal?,
+            tokens: 1.0,
+            spent_us: group.backlog_us(effect.speeds).saturating_sub(effect.first_token.0) as f64,
+        };
+        let token_us = step_us / (1.0 - effect.batch.prefill_share).max(0.05);
+        Some((standing.risk(effect.lengths?, 0.0, token_us) * f64::from(ONE_MISS)) as u32)
     }
 }
 

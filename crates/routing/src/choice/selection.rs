@@ -155,7 +155,7 @@ pub(crate) fn choose(
             (Some(split), None) => return Ok(split),
             (Some(split), Some((_, c))) => {
                 // Against a split, the pause of other responses has a weight of its own.
-                let own_cost = c.terms.cost().0.saturating_sub(c.inputs.pause_us(c.terms.new_work));
+                let own_cost = c.terms.cost().0.saturating_sub(c.inputs.pause_penalty_us(&c.terms));
                 let whole_cost = sum([own_cost, decode_delay_us(c, rule)]);
                 if split.terms.cost().0 < whole_cost {
                     return Ok(split);

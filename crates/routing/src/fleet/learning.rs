@@ -89,6 +89,8 @@ fn sample_of(span: &Span, trips: f64, steps: f64, doubtful_work: f64, speeds: &S
             prefill_pairs: span.prefill_pairs,
             sequences: steps * span.sequences,
             context: steps * span.context,
+            expert_tokens: span.expert_tokens,
+            expert_sequences: steps * span.expert_sequences,
         },
         took_us,
         doubt_us: CLOCK_NOISE_US + unseen_us + doubtful_work * f64::from(speeds.prefill_ns_per_token) / 4e3,
@@ -118,6 +120,7 @@ fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Opt
     let span = Span {
         prefill_tokens: span.prefill_tokens * share,
         prefill_pairs: span.prefill_pairs * share,
+        expert_tokens: span.expert_tokens * share,
         sequences: span.sequences.max(later_steps.min(1.0)),
         context: span
             .context
@@ -193,7 +196,14 @@ impl Fleet {
     }
 
     /// Counts a request against its worker if it hasn't ended although `output` tokens are long overdue. Returns whether it did.
-    pub(crate) fn observe_overdue(&mut self, now: Micros, slot: Slot, progressed: &Progressed, output: u32) -> bool {
+    pub(crate) fn observe_overdue(
+        &mut self,
+        now: Micros,
+        slot: Slot,
+        progressed: &Progressed,
+        output: u32,
+        ledger: &Ledger,
+    ) -> bool {
         let Some((state, pool)) = self.with_pool(slot).filter(|_| !progressed.span.had_unseen_work) else {
             return false;
         };
@@ -206,8 +216,8 @@ impl Fleet {
         let Some(sample) = overdue.filter(|_| model.observations > 0) else {
             return false;
         };
-        state.pace.observe(now, sample);
         model.has_news = true;
+        self.observe_pace(now, slot, sample, ledger);
         true
     }
 
@@ -216,6 +226,7 @@ impl Fleet {
         let Some((state, pool)) = self.with_pool(slot) else {
             return;
         };
+        ledger.set_group_speeds(slot, &state.speeds);
         let (worker, before) = (state.facts.worker, state.counters.slots);
         let (reading, capacity) = (ledger.reading(now, slot), state.facts.capacity_tokens);
         let window = state
@@ -225,8 +236,12 @@ impl Fleet {
             pool.model.slots = state.counters.slots;
         }
         // A window is too short to tell whether a prefill was within it. So only pure decoding counts.
-        let is_pure =
-            |span: &Span| span.prefill_tokens < 1.0 && (span.was_held_up || ledger.load(now, slot).waiting() == 0);
+        let is_pure = |span: &Span| {
+            let load = ledger.load(now, slot);
+            span.prefill_tokens < 1.0
+                && (span.was_held_up || load.waiting() == 0)
+                && load.group.waiting <= load.waiting()
+        };
         if let Some((span, steps)) = window.filter(|(span, _)| is_pure(span)) {
             let sample = sample_of(&span, 0.0, steps, 0.0, &state.speeds);
             self.observe(now, slot, sample, &span, ledger);
@@ -273,13 +288,22 @@ impl Fleet {
             ..sample
         };
         model.steps.observe(now, &of_pool);
-        if !span.had_unseen_work {
-            state.pace.observe(now, sample);
-        }
         (model.observations, model.has_news) = (model.observations.saturating_add(1), true);
-        if model.is_due(now) {
-            let name = state.facts.pool.clone();
+        let due = model.is_due(now).then(|| state.facts.pool.clone());
+        if !span.had_unseen_work {
+            self.observe_pace(now, slot, sample, ledger);
+        }
+        if let Some(name) = due {
             self.update_speeds(now, &name, ledger);
+        }
+    }
+
+    /// The ranks of a group have one pace. Nothing shows which of them the others wait for.
+    fn observe_pace(&mut self, now: Micros, slot: Slot, sample: Sample, ledger: &Ledger) {
+        for rank in ledger.ranks(&slot) {
+            if let Some(state) = self.get_mut(*rank) {
+                state.pace.observe(now, sample);
+            }
         }
     }
 
@@ -297,7 +321,8 @@ impl Fleet {
             factors = compare(now, &model.steps, slots, &mut self.slots);
         }
         let usual = factors.get(factors.len().saturating_sub(1) / 4).copied().unwrap_or(1.0);
-        (model.speeds, model.measured) = (model.steps.speeds(1.0, model.speeds), 0);
+        let has_groups = ledger.has_groups() && slots.iter().any(|slot| ledger.leads_group(*slot));
+        (model.speeds, model.measured) = (model.steps.speeds(1.0, has_groups, model.speeds), 0);
         model.least_factor = factors.first().map_or(1.0, |least| least.min(1.0));
         for slot in slots {
             let Some(state) = self.slots[slot.at()].as_mut() else {
@@ -308,7 +333,7 @@ impl Fleet {
                 .filter(|times| *times >= SLOW_FROM)
                 .unwrap_or(1.0);
             model.measured += usize::from(pace.slowdown == 1.0 && pace.is_fresh(now));
-            state.speeds = model.steps.speeds(pace.factor, state.speeds);
+            state.speeds = model.steps.speeds(pace.factor, state.facts.lockstep, state.speeds);
             if let Some(output) = model.lengths.usual() {
                 let batch = state.batch(&state.speeds, &ledger.load(now, *slot), ledger.work_rate(now, *slot));
                 state.speeds.service_us = ((output - 1.0) * batch.token_us(&state.speeds, 0)) as u64;

@@ -31,20 +31,23 @@ impl WorkerState {
 }
 
 impl Fleet {
-    /// Brings the slack of a pool up to date.
+    /// Brings the groups and the slack of a pool up to date.
     pub(crate) fn sum_up_responses(&mut self, now: Micros, pool: &str, ledger: &mut Ledger) {
         if let Some(pool) = self.pools.get_mut(pool) {
             pool.sum_up(now, &mut self.slots, ledger);
         }
     }
 
-    /// The same for one worker.
+    /// The same for one worker and its group.
     pub(crate) fn sum_up_worker(&self, now: Micros, slot: Slot, ledger: &mut Ledger) {
-        if let Some(state) = self.get(slot)
-            && let Some(model) = self.model(&state.facts.pool)
-        {
-            state.sum_up(now, slot, model, ledger);
+        for rank in ledger.ranks(&slot).to_vec() {
+            if let Some(state) = self.get(rank)
+                && let Some(model) = self.model(&state.facts.pool)
+            {
+                state.sum_up(now, rank, model, ledger);
+            }
         }
+        ledger.sum_up_group(slot);
     }
 
     /// The same for all pools.
@@ -88,15 +91,21 @@ impl Fleet {
 
 impl Pool {
     fn sum_up(&mut self, now: Micros, workers: &mut [Option<WorkerState>], ledger: &mut Ledger) {
-        if !ledger.has_goals() && self.expected.is_empty() {
-            return;
-        }
-        for &slot in &self.slots {
+        let may_lead = if ledger.has_groups() { &self.slots[..] } else { &[] };
+        let leads: Vec<Slot> = may_lead
+            .iter()
+            .copied()
+            .filter(|slot| ledger.leads_group(*slot))
+            .collect();
+        leads.iter().for_each(|slot| ledger.settle(now, *slot));
+        let has_slack = ledger.has_goals() || !self.expected.is_empty();
+        for &slot in self.slots.iter().take_while(|_| has_slack) {
             if let Some(state) = &workers[slot.at()] {
                 state.sum_up(now, slot, &self.model, ledger);
             }
         }
-        if self.expected.is_due(now) {
+        leads.iter().for_each(|slot| ledger.sum_up_group(*slot));
+        if has_slack && self.expected.is_due(now) {
             self.expect(now, workers, ledger);
         }
     }

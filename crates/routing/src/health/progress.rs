@@ -94,11 +94,16 @@ impl Progress {
     pub(crate) fn on_sent(&mut self, now: Micros, step_us: u64) {
         self.open += 1;
         self.tried = now;
+        self.expect_step(now, step_us);
+        self.silent_since.get_or_insert(now.since(self.earlier_silence));
+    }
+
+    /// The worker, or another rank of its group, may make a step of `step_us`.
+    pub(crate) fn expect_step(&mut self, now: Micros, step_us: u64) {
         self.next_step_us = self.next_step_us.max(step_us);
         if self.silence(now) < COUNTERS_AFTER {
             self.step_us = self.next_step_us;
         }
-        self.silent_since.get_or_insert(now.since(self.earlier_silence));
     }
 
     /// A request no longer waits for the worker. `was_answered`: the engine ended it, even if with an error.

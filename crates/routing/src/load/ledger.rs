@@ -4,6 +4,7 @@
 //! (INV-13). Other routers send absolute numbers, which replace their former ones. An engine's report adds only those
 //! requests that no reservation explains.
 
+mod groups;
 mod hidden;
 mod remote;
 mod report;
@@ -13,6 +14,7 @@ mod timing;
 use cairn_index::WorkerId;
 use slotmap::SlotMap;
 
+pub use groups::GroupLoad;
 pub(crate) use remote::Backlog;
 pub use remote::{
     FRAME_TTL, FrameOutcome, MAX_FRAME_QUEUES, MAX_REMOTE_ROUTERS, MAX_WORKERS_PER_FRAME, PoolQueue, RemoteReservation,
@@ -24,6 +26,7 @@ pub(crate) use timing::{Prefills, Progressed};
 use super::meter::{Meter, Reading};
 use crate::ids::Slot;
 use crate::{Micros, Speeds};
+use groups::{GroupId, Groups};
 use hidden::{Hidden, HiddenPrefills};
 use remote::RemoteRouters;
 use report::Reported;
@@ -111,6 +114,8 @@ pub struct Load {
     pub own_idle: Micros,
     /// The most requests that the engine runs at the moment, by its slots and its report; `None` if it may run more.
     pub limit: Option<u32>,
+    /// The load of its group, as of the last change or decision.
+    pub group: GroupLoad,
 }
 
 impl Load {
@@ -135,6 +140,11 @@ impl Load {
     pub(crate) fn head_done_work(&self, speeds: &Speeds) -> u64 {
         let done_ns = self.head_done_us(speeds).saturating_mul(1_000);
         (done_ns / u64::from(speeds.prefill_ns_per_token.max(1))).min(self.head_work)
+    }
+
+    /// The prefill work that is left.
+    pub(crate) fn backlog_work(&self, speeds: &Speeds) -> u64 {
+        (self.own.prefill_work + self.others.prefill_work).saturating_sub(self.head_done_work(speeds))
     }
 
     /// The tokens of waiting requests that are computed already. Other routers report only the work that is left.
@@ -195,6 +205,8 @@ struct WorkerLoad {
     newest: Option<ReservationId>,
     /// The start and the work of the oldest. Each decision reads them for every worker.
     head: Option<(Micros, u64)>,
+    /// The part of that prefill's time in which it has waited for other ranks of its group.
+    head_lag: Micros,
     /// Last time at which the worker finished one of this router's prefills.
     last_first_token: Option<Micros>,
     reported: Reported,
@@ -207,6 +219,7 @@ struct WorkerLoad {
     untold_work: u64,
     hidden: hidden::OfWorker,
     responses: responses::Responses,
+    group: Option<GroupId>,
 }
 
 impl WorkerLoad {
@@ -222,6 +235,7 @@ pub struct Ledger {
     workers: Vec<WorkerLoad>,
     entries: SlotMap<ReservationId, Reservation>,
     remote_routers: RemoteRouters,
+    groups: Groups,
     /// Releases of reservations that were released before.
     pub(crate) released_twice: u64,
     hidden: HiddenPrefills,
@@ -281,6 +295,7 @@ impl Ledger {
             self.entries[older].newer = Some(id);
         }
         self.entries[id].older = older;
+        self.settle(now, slot);
         Some(id)
     }
 
@@ -296,6 +311,7 @@ impl Ledger {
         let own = &mut self.worker_mut(slot).own;
         own.transferring += 1;
         own.decode_tokens += u64::from(context_tokens);
+        self.settle(now, slot);
         Some(id)
     }
 
@@ -304,8 +320,9 @@ impl Ledger {
             return None;
         }
         let others_work = self.others(slot).prefill_work;
+        self.settle(now, slot);
+        let from = self.reading_with_head(now, slot, demand.done_work);
         let worker = self.worker_mut(slot);
-        let from = worker.meter.read(now).after(demand.done_work);
         let ahead_work = (worker.own.prefill_work + others_work).saturating_sub(demand.done_work);
         worker.own.requests += 1;
         worker.own.coming_tokens += u64::from(demand.context_tokens);
@@ -362,7 +379,7 @@ impl Ledger {
     pub(crate) fn assume_first_token(&mut self, now: Micros, id: ReservationId) {
         if let Some(found) = self.find(id).filter(|r| r.stage == Stage::Prefill) {
             self.start_decode(now, id);
-            self.workers[found.slot.at()].period = None;
+            *self.period(found.slot) = None;
         }
     }
 
@@ -386,8 +403,9 @@ impl Ledger {
         own.decode_tokens += u64::from(demand.memory_tokens);
         own.context_tokens += u64::from(demand.context_tokens);
         self.update_meter(now, slot);
-        let worker = &mut self.workers[slot.at()];
-        worker.responses.on_tokens(id, || (worker.meter.read(now), 1.0));
+        self.settle(now, slot);
+        let reading = self.reading(now, slot);
+        self.workers[slot.at()].responses.on_tokens(id, || (reading, 1.0));
     }
 
     /// Takes a reservation out of the sums of its stage.
@@ -425,10 +443,11 @@ impl Ledger {
         let worker = &mut self.workers[found.slot.at()];
         worker.own.requests -= 1;
         worker.reported.on_in_flight(now, worker.own.requests);
-        worker.period.take_if(|_| found.stage == Stage::Prefill);
+        self.period(found.slot).take_if(|_| found.stage == Stage::Prefill);
         self.entries.remove(id);
         self.unfollow(found.slot, id);
         self.update_meter(now, found.slot);
+        self.settle(now, found.slot);
         self.advance_worker(now, found.slot);
         true
     }
@@ -443,6 +462,7 @@ impl Ledger {
                     found.newer.map(|id| &self.entries[id]),
                 );
                 (worker.oldest, worker.head) = (found.newer, next.map(|r| (r.since, r.demand.new_work)));
+                worker.head_lag = Micros(0);
             }
         }
         match found.newer {
@@ -471,7 +491,9 @@ impl Ledger {
         frame: &RouterFrame,
         slot_of: impl Fn(WorkerId) -> Option<Slot>,
     ) -> FrameOutcome {
+        self.settle_all(now);
         let outcome = self.remote_routers.apply(now, frame, &slot_of);
+        self.settle_all(now);
         let entries = frame.workers.iter().take(MAX_WORKERS_PER_FRAME);
         for entry in entries.filter(|_| outcome == FrameOutcome::Applied) {
             let Some(slot) = slot_of(entry.worker) else { continue };
@@ -495,7 +517,8 @@ impl Ledger {
         };
         let (head_age, head_work) = worker.head.map_or((Micros(0), 0), |(sent, work)| {
             (
-                now.since(worker.last_first_token.map_or(sent, |last| last.max(sent))),
+                now.since(worker.last_first_token.map_or(sent, |last| last.max(sent)))
+                    .since(worker.head_lag),
                 work,
             )
         });
@@ -511,6 +534,9 @@ impl Ledger {
             head_work,
             own_idle: now.since(worker.last_first_token.unwrap_or_default()),
             limit: worker.limit(now),
+            group: worker
+                .group
+                .map_or_else(GroupLoad::default, |id| self.groups.all[id].load),
         }
     }
 

@@ -15,6 +15,11 @@ pub(crate) struct Reading {
     /// Integrals over time of the decoding sequences and of their context tokens.
     sequence_us: f64,
     context_us: f64,
+    /// In a group, the sums above are those of the busiest rank at each moment. These are of all its ranks.
+    expert_tokens: f64,
+    expert_sequence_us: f64,
+    /// The worker's own part of those sequences.
+    own_sequence_us: f64,
     /// How often the engine had work that the sums lack.
     unseen: u32,
     /// How often requests waited there for something other than prefills.
@@ -32,6 +37,11 @@ pub(crate) struct Span {
     /// Mean number of decoding sequences, and of all their context tokens.
     pub(crate) sequences: f64,
     pub(crate) context: f64,
+    /// The prefill tokens and the mean sequences of all ranks of its group; 0 outside groups.
+    pub(crate) expert_tokens: f64,
+    pub(crate) expert_sequences: f64,
+    /// The worker's own mean sequences.
+    pub(crate) own_sequences: f64,
     /// Whether it also had other work: requests that bypass the routers, or that lost their blocks.
     pub(crate) had_unseen_work: bool,
     /// Whether requests waited for a slot or for memory.
@@ -40,7 +50,27 @@ pub(crate) struct Span {
     pub(crate) ran_fewer: bool,
 }
 
+/// Prefills that were done.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Prefilled {
+    pub(crate) tokens: f64,
+    pub(crate) pairs: f64,
+    pub(crate) work: f64,
+    pub(crate) expert_tokens: f64,
+}
+
 impl Reading {
+    /// The reading of a rank in a group with this reading. Waits for room are the rank's own.
+    pub(crate) fn in_group(self, group: Self) -> Self {
+        Self {
+            own_sequence_us: self.own_sequence_us,
+            unseen: self.unseen.wrapping_add(group.unseen),
+            held_up: self.held_up,
+            fewer: self.fewer,
+            ..group
+        }
+    }
+
     /// The reading if `work` of the waiting prefills is done already.
     pub(crate) fn after(self, work: u64) -> Self {
         Self {
@@ -58,6 +88,9 @@ impl Reading {
             prefill_pairs: (self.prefill_pairs - earlier.prefill_pairs).max(0.0),
             sequences: mean(self.sequence_us - earlier.sequence_us),
             context: mean(self.context_us - earlier.context_us),
+            expert_tokens: (self.expert_tokens - earlier.expert_tokens).max(0.0),
+            expert_sequences: mean(self.expert_sequence_us - earlier.expert_sequence_us),
+            own_sequences: mean(self.own_sequence_us - earlier.own_sequence_us),
             had_unseen_work: self.unseen != earlier.unseen,
             was_held_up: self.held_up != earlier.held_up,
             ran_fewer: self.fewer != earlier.fewer,
@@ -65,12 +98,13 @@ impl Reading {
     }
 }
 
-/// The meter of one worker.
+/// The meter of one worker, or of a group.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Meter {
     sums: Reading,
     /// Decoding sequences and their context tokens since the last change.
     batch: (f64, f64),
+    expert_sequences: f64,
     /// Prefill work of other routers that is in the sums, but hasn't been done.
     others_backlog: f64,
     /// Prefill work for each microsecond, as of the last change.
@@ -85,8 +119,15 @@ impl Meter {
             prefill_tokens: self.sums.prefill_tokens - self.others_backlog,
             sequence_us: self.sums.sequence_us + self.batch.0 * passed,
             context_us: self.sums.context_us + self.batch.1 * passed,
+            expert_sequence_us: self.sums.expert_sequence_us + self.expert_sequences * passed,
+            own_sequence_us: self.sums.sequence_us + self.batch.0 * passed,
             ..self.sums
         }
+    }
+
+    /// The time of the last change.
+    pub(crate) fn updated(&self) -> Micros {
+        self.sums.at
     }
 
     /// Call after each change of the worker's load. `others_backlog` is the outstanding prefill work of other routers.
@@ -99,11 +140,26 @@ impl Meter {
         (self.batch, self.others_backlog) = ((sequences, context), others_backlog as f64);
     }
 
+    /// Call after [`Meter::set_load`] of a group, with the decoding sequences of all its ranks.
+    pub(crate) fn set_expert_sequences(&mut self, sequences: f64) {
+        self.expert_sequences = sequences;
+    }
+
     /// A prefill of this router has ended, or another router has sent prefills.
     pub(crate) fn add_prefills(&mut self, tokens: u64, pairs: u64, work: u64) {
-        self.sums.prefill_tokens += tokens as f64;
-        self.sums.prefill_pairs += pairs as f64;
-        self.work_rate += work as f64 / AVERAGING_US;
+        self.add(&Prefilled {
+            tokens: tokens as f64,
+            pairs: pairs as f64,
+            work: work as f64,
+            expert_tokens: 0.0,
+        });
+    }
+
+    pub(crate) fn add(&mut self, done: &Prefilled) {
+        self.sums.prefill_tokens += done.tokens;
+        self.sums.prefill_pairs += done.pairs;
+        self.sums.expert_tokens += done.expert_tokens;
+        self.work_rate += done.work / AVERAGING_US;
     }
 
     pub(crate) fn note(&mut self, has_unseen_work: bool, is_held_up: bool, runs_fewer: bool) {

@@ -3,7 +3,7 @@
 use super::speeds::Speeds;
 use crate::Load;
 
-/// The requests of one worker, as far as they decide the time of a step.
+/// The requests of one worker and of its group, as far as they decide the time of a step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Batch {
     /// Time of a step without prefills, with the requests that run now.
@@ -13,6 +13,9 @@ pub(crate) struct Batch {
     pub(crate) later_step_us: f64,
     /// Share of its time that prefills have lately taken.
     pub(crate) prefill_share: f64,
+    /// Those sequences on all ranks, and the time by which the busiest rank's take longer than this worker's.
+    pub(crate) all_sequences: f64,
+    hidden_us: f64,
 }
 
 impl Batch {
@@ -32,18 +35,29 @@ impl Batch {
         let fitting = running.max(1.0) * 1024.0 / f64::from(load.kv_usage.max(1));
         let sequences = all.min(fitting).min(if slots > 0 { slots.into() } else { all });
         let context_later = (context + coming + unexplained * typical) * part(sequences, all);
+        let (group, later_us) = (&load.group, speeds.batch_us(sequences, context_later));
+        let step_us = |own_us: f64, busiest_us: u32, all: u32| {
+            f64::from(speeds.step_us) + own_us.max(busiest_us.into()) + speeds.experts_us(all.into())
+        };
         Self {
-            step_us: f64::from(speeds.step_us) + speeds.batch_us(running, context_now),
+            step_us: step_us(speeds.batch_us(running, context_now), group.batch_us, group.running),
             sequences,
-            later_step_us: f64::from(speeds.step_us) + speeds.batch_us(sequences, context_later),
+            later_step_us: step_us(later_us, group.later_batch_us, group.in_flight),
+            all_sequences: sequences.max(group.in_flight.into()),
+            hidden_us: (f64::from(group.later_batch_us) - later_us).max(0.0),
             prefill_share: (work_rate * f64::from(speeds.prefill_ns_per_token) * 1e-3).min(1.0),
         }
+    }
+
+    /// Time that a further request with so many tokens of context adds to each step.
+    pub(crate) fn added_us(&self, speeds: &Speeds, context: u32) -> f64 {
+        (speeds.batch_us(1.0, context.into()) - self.hidden_us).max(0.0) + speeds.experts_us(1.0)
     }
 
     /// Time between two output tokens of a further request with so many tokens of context.
     pub(crate) fn token_us(&self, speeds: &Speeds, context: u32) -> f64 {
         speeds.token_us(
-            self.later_step_us + speeds.batch_us(1.0, context.into()),
+            self.later_step_us + self.added_us(speeds, context),
             self.prefill_share,
             context,
         )

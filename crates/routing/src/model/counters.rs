@@ -74,7 +74,9 @@ impl EngineCounters {
         window.always_waited &= waits;
         let (took, mut span) = (at.since(window.began), reading.since(&window.reading));
         // The reports miss idle moments, and the meter may count requests that wait.
-        let sequences = span.sequences.min(window.running as f64 / f64::from(window.reports));
+        let sequences = span
+            .own_sequences
+            .min(window.running as f64 / f64::from(window.reports));
         let steps = (generated - window.generated) as f64 / sequences.max(1e-3);
         if took < WINDOW || steps < STEPS_MIN {
             // An engine that generates nothing is stalled or computes a long prompt. Neither is a step of decoding.
@@ -86,8 +88,11 @@ impl EngineCounters {
         if window.always_waited && is_steady && span.prefill_tokens.max(grown) < steps * ROOMY_STEP_TOKENS {
             self.slots = self.peak;
         }
-        span.context *= sequences / span.sequences.max(1e-3);
-        (span.sequences, span.took) = (sequences, took);
+        if span.expert_sequences == 0.0 {
+            span.context *= sequences / span.sequences.max(1e-3);
+            span.sequences = sequences;
+        }
+        span.took = took;
         (sequences >= 0.9).then_some((span, steps))
     }
 }

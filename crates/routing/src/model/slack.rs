@@ -11,6 +11,8 @@ const SHORTEST_PAUSE_US: u64 = 62_500;
 const SLOWER_SHARE: f64 = 1.0 / 16.0;
 /// A response may count on this share of the time that it gains with each step. The rest is left for later prefills.
 const OWN_GAIN: f64 = 0.7;
+/// This share of the responses counts as short.
+const SHORT_SHARE: f32 = 0.25;
 /// A late response counts as at most so many times too slow.
 const LATENESS_MAX: f64 = 4.0;
 /// Lengths are counted in four bins for each doubling, up to 65,536 tokens.
@@ -42,6 +44,12 @@ impl Survival {
         }
     }
 
+    /// The length that all but this `share` of the responses reach.
+    fn shortest(&self, share: f32) -> f64 {
+        let bins = self.0.partition_point(|longer| *longer >= (1.0 - share) * self.0[0]);
+        f32::from_bits(1f32.to_bits() + ((bins.saturating_sub(1) as u32) << 21)).into()
+    }
+
     /// How many responses were longer. One more is always possible.
     fn longer_than(&self, tokens: f64) -> f64 {
         let at = bin_of(tokens);
@@ -64,6 +72,17 @@ pub(crate) struct Goal {
 }
 
 impl Goal {
+    /// The longest pause right after its first token that a response with steps of `step_us` makes up for, even if it is short; `None` if
+    /// it is late anyway.
+    pub(crate) fn bearable_pause(&self, lengths: &Survival, step_us: f64) -> Option<Micros> {
+        let limit = if self.limit > 0 { self.limit } else { u32::MAX };
+        let (gain_us, tokens) = (
+            self.token.0 as f64 - step_us,
+            lengths.shortest(SHORT_SHARE).min(limit.into()),
+        );
+        (gain_us > 0.0).then_some(Micros((OWN_GAIN * gain_us * tokens) as u64))
+    }
+
     /// Responses of one kind share a [`Slack`].
     pub(crate) fn kind(&self) -> (i32, bool) {
         (self.class, self.is_borrowed)

@@ -15,6 +15,8 @@ pub const DEFAULT_SPEEDS: Speeds = Speeds {
     step_us: 16_000,
     sequence_ns: 80_000,
     context_ps: 30_000,
+    expert_ns_per_token: 0,
+    expert_ns_per_sequence: 0,
     cpu_ns_per_token: 16_000,
     shared_ns_per_token: 64_000,
     transfer_start_us: 5_000,
@@ -29,6 +31,10 @@ fn transfer_start_us() -> u32 {
 /// Records before version 7 were all made with this value.
 fn attention_tokens() -> u32 {
     53_435
+}
+
+fn is_zero(value: &u32) -> bool {
+    *value == 0
 }
 
 /// Speeds of one worker.
@@ -50,6 +56,12 @@ pub struct Speeds {
     /// Time that each token of their contexts adds to a step.
     #[serde(default)]
     pub context_ps: u32,
+    /// Time that a prompt token of any rank adds to the step of its group; 0 outside groups. The times above are a rank's own.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub expert_ns_per_token: u32,
+    /// The same for a decoding sequence.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub expert_ns_per_sequence: u32,
     /// Time per token fetched from CPU memory.
     pub cpu_ns_per_token: u32,
     /// Time per token fetched from shared storage.
@@ -89,6 +101,11 @@ impl Speeds {
         sequences * f64::from(self.sequence_ns) * 1e-3 + context * f64::from(self.context_ps) * 1e-6
     }
 
+    /// Time that so many decoding sequences of all ranks add to the step of a group.
+    pub(crate) fn experts_us(&self, sequences: f64) -> f64 {
+        sequences * f64::from(self.expert_ns_per_sequence) * 1e-3
+    }
+
     /// Engine time for the `output` of a request. The `running` requests share the fixed time of each step.
     pub(crate) fn response_us(&self, prompt: u32, output: u32, running: u32) -> u64 {
         let context = prompt.saturating_add(output / 2);
@@ -118,6 +135,8 @@ impl Speeds {
             step_us: times(self.step_us),
             sequence_ns: times(self.sequence_ns),
             context_ps: times(self.context_ps),
+            expert_ns_per_token: (f64::from(self.expert_ns_per_token) * factor) as u32,
+            expert_ns_per_sequence: (f64::from(self.expert_ns_per_sequence) * factor) as u32,
             ..self
         }
     }

@@ -92,7 +92,8 @@ impl Stakes {
                 0 => LEAST_ROOM * f64::from(speeds.step_us),
                 room_us => room_us as f64,
             };
-            speeds.batch_us(sequences, context as f64) > LOWER_SHARE * room_us
+            let experts_us = speeds.experts_us(f64::from(load.group.in_flight) + 1.0);
+            speeds.batch_us(sequences, context as f64) + experts_us > LOWER_SHARE * room_us
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Learns what the parts of a scheduler step cost.
 //!
-//! Any time that an engine takes is a sum of six amounts, each times its cost. Every observation is one such equation. An extended
+//! Any time that an engine takes is a sum of eight amounts, each times its cost. Every observation is one such equation. An extended
 //! Kalman filter solves them for the logarithms of the costs. So costs stay positive, errors are relative, and a surprise changes
 //! the costs that are still unknown: the first long context says nothing about the cost of a short one.
 
@@ -9,10 +9,12 @@ use std::array::from_fn;
 use super::speeds::{DEFAULT_SPEEDS, Speeds};
 use crate::Micros;
 
-const PARTS: usize = 6;
+const PARTS: usize = 8;
 
 /// How far the logarithm of each cost may be from its default, as a standard deviation, in the order of [`Amounts`].
-const SPREADS: [f64; PARTS] = [1.5, 0.5, 0.6, 0.8, 0.9, 0.8];
+const SPREADS: [f64; PARTS] = [1.5, 0.5, 0.6, 0.8, 0.9, 0.8, 0.7, 0.7];
+/// Time that the experts of a group take for a token, before anything was learned, as a share of the rank's own time.
+const EXPERT_SHARE: f64 = 0.08;
 /// The same for the speed of the hardware, which changes all costs together.
 const COMMON_SPREAD: f64 = 1.0;
 /// Relative error of any observation.
@@ -37,6 +39,9 @@ pub(crate) struct Amounts {
     pub(crate) sequences: f64,
     /// Their context tokens, summed over the steps.
     pub(crate) context: f64,
+    /// In a group, the amounts above are those of the busiest rank. These are the prefill tokens and the sequences of all ranks.
+    pub(crate) expert_tokens: f64,
+    pub(crate) expert_sequences: f64,
 }
 
 impl Amounts {
@@ -48,6 +53,8 @@ impl Amounts {
             self.prefill_pairs,
             self.sequences,
             self.context,
+            self.expert_tokens,
+            self.expert_sequences,
         ]
     }
 }
@@ -89,6 +96,8 @@ impl Default for StepModel {
                 token_us / f64::from(speeds.attention_tokens),
                 f64::from(speeds.sequence_ns) / 1e3,
                 f64::from(speeds.context_ps) / 1e6,
+                EXPERT_SHARE * token_us,
+                EXPERT_SHARE * f64::from(speeds.sequence_ns) / 1e3,
             ],
             covariance: from_fn(|row| from_fn(|column| unknown(row, column))),
             observations: 0,
@@ -152,7 +161,16 @@ impl StepModel {
     /// The limits cover every engine from a test model to the largest one on CPUs. Those between the costs are at least eight times
     /// as wide as measured GPUs need. They hold where requests are all alike, so that only sums are known.
     fn keep_plausible(&mut self) {
-        let [trip, step, token, pair, sequence, context] = self.costs;
+        let [
+            trip,
+            step,
+            token,
+            pair,
+            sequence,
+            context,
+            expert_token,
+            expert_sequence,
+        ] = self.costs;
         let step = step.clamp(10.0, 1e7);
         // Cache hits must never look worthless.
         let token = token.clamp((step / 4_000.0).max(0.1), 1e5);
@@ -163,12 +181,23 @@ impl StepModel {
             pair.clamp(token / 1e6, token / 600.0),
             sequence.clamp(step / 1e4, step / 3.0),
             context.clamp(step / 1e7, step / 1e4),
+            expert_token.clamp(token / 1e3, token),
+            expert_sequence.clamp(step / 1e6, step / 20.0),
         ];
     }
 
     /// `base` with the learned costs, for a worker that takes `factor` times as long.
-    pub(crate) fn speeds(&self, factor: f64, base: Speeds) -> Speeds {
-        let [trip, step, token, pair, sequence, context] = self.costs.map(|cost| cost * factor);
+    pub(crate) fn speeds(&self, factor: f64, is_in_group: bool, base: Speeds) -> Speeds {
+        let [
+            trip,
+            step,
+            token,
+            pair,
+            sequence,
+            context,
+            expert_token,
+            expert_sequence,
+        ] = self.costs.map(|cost| cost * factor);
         let whole = |value: f64| (value + 0.5).max(1.0) as u32;
         Speeds {
             prefill_start_us: whole(trip + step),
@@ -177,6 +206,8 @@ impl StepModel {
             step_us: whole(step),
             sequence_ns: whole(sequence * 1e3),
             context_ps: whole(context * 1e6),
+            expert_ns_per_token: u32::from(is_in_group) * whole(expert_token * 1e3),
+            expert_ns_per_sequence: u32::from(is_in_group) * whole(expert_sequence * 1e3),
             ..base
         }
     }
@@ -191,8 +222,8 @@ mod tests {
 
     /// Llama-8B on one H100, and DeepSeek-R1 on eight H200.
     const ENGINES: [[f64; PARTS]; 2] = [
-        [3e3, 6_110.0, 15.7, 7.91e-4, 12.1, 0.0479],
-        [9e3, 9_190.0, 18.6, 3.54e-3, 336.0, 0.00976],
+        [3e3, 6_110.0, 15.7, 7.91e-4, 12.1, 0.0479, 0.0, 0.0],
+        [9e3, 9_190.0, 18.6, 3.54e-3, 336.0, 0.00976, 0.0, 0.0],
     ];
 
     fn prefill(tokens: f64, cached: f64) -> Amounts {

@@ -7,6 +7,8 @@ use crate::{Claim, Micros, ONE_MISS};
 /// The expected misses that a request may cause when it arrives, and just before its time is up.
 const AT_FIRST: f64 = 0.01;
 const AT_LAST: f64 = 0.2;
+/// A group runs several times as many responses, and their slack rarely comes at the same time.
+const AT_LAST_IN_GROUP: f64 = 1.0;
 /// It waits for at most this multiple of its prefill time. The slack that it needs is proportional to that.
 const PREFILLS_MAX: u64 = 8;
 /// It plans to have its first token within this share of its target.
@@ -18,10 +20,14 @@ const UNNAMED_TARGET: Micros = Micros::from_ms(10_000);
 pub(super) const UNLIMITED: u32 = u32::MAX;
 
 /// For how long a request of this size may wait for slack. Short prompts don't wait: that would multiply their time for little gain.
+/// In a group they do, because they pause many more responses, and other ranks can pause their own.
 pub(super) fn spare_time(claim: &Claim, size: Size) -> Micros {
     let limit = claim.target.into_iter().chain(claim.deadline).min();
     let planned_us = (TARGET_SHARE * limit.unwrap_or(UNNAMED_TARGET).0 as f64) as u64;
     let spare_us = planned_us.saturating_sub(size.prefill_us + LOOKAHEAD.0);
+    if size.pauses_group {
+        return Micros(spare_us);
+    }
     Micros(u64::from(size.is_long) * spare_us.min(PREFILLS_MAX * size.prefill_us))
 }
 
@@ -31,6 +37,11 @@ pub(super) fn allowance(now: Micros, entry: &Entry) -> u32 {
     if waited >= entry.spare_time {
         return UNLIMITED;
     }
-    let misses = AT_FIRST + (AT_LAST - AT_FIRST) * waited.0 as f64 / entry.spare_time.0 as f64;
+    let at_last = if entry.size.pauses_group {
+        AT_LAST_IN_GROUP
+    } else {
+        AT_LAST
+    };
+    let misses = AT_FIRST + (at_last - AT_FIRST) * waited.0 as f64 / entry.spare_time.0 as f64;
     (misses * f64::from(ONE_MISS)) as u32
 }

@@ -59,6 +59,10 @@ pub(crate) struct Size {
     pub(crate) is_long: bool,
     /// Whether its prompt is long, or takes an eighth of the memory.
     pub(crate) is_bulky: bool,
+    /// Whether its prompt would pause the responses of a whole group.
+    pub(crate) pauses_group: bool,
+    /// The pause after its first token that its response can bear there; `None` if no pause matters.
+    pub(crate) bearable_pause: Option<Micros>,
 }
 
 impl Size {
@@ -82,6 +86,11 @@ impl Size {
             memory_tokens: inputs.map_or(0, |i| i.prompt_tokens.saturating_add(output)),
             engine_us: prefill_us + decode_us.min(TIME_MAX_US),
             is_long,
+            bearable_pause: choice
+                .rated
+                .bearable_pause
+                .filter(|_| choice.prefill_worker() == choice.answering_worker()),
+            pauses_group: computing.is_some_and(|c| c.inputs.group.is_some()),
             is_bulky: is_long || inputs.is_some_and(|i| (1..8 * u64::from(start_tokens)).contains(&i.capacity_tokens)),
         }
     }

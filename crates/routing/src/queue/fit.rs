@@ -9,7 +9,7 @@ use super::ahead::Ahead;
 use super::allowance::UNLIMITED;
 use super::entry::Size;
 use super::view::Worker;
-use crate::model::speeds::time_us;
+use crate::model::pause::Pause;
 use crate::model::stakes::Stakes;
 use crate::{IneligibleReason, Micros};
 
@@ -49,6 +49,8 @@ pub enum Obstacle {
     Prefills,
     /// Its responses, which would miss their targets.
     Responses,
+    /// The prompts of other ranks of its group, which would pause the request's response for too long.
+    OtherRanks,
     /// Room in its steps, which a higher class needs for its target.
     Steps,
     /// A slot for the request's adapter.
@@ -102,9 +104,8 @@ impl Ask {
     }
 
     /// Whether its prefill would spend slack that it may not: any of a higher class, or too much of its own class.
-    pub(super) fn overdraws_slack(&self, stakes: &Stakes, prefill_ns_per_token: u32) -> bool {
-        let work = if self.part == Part::Response { 0 } else { self.size.work };
-        let pause_us = time_us(work, prefill_ns_per_token);
+    pub(super) fn overdraws_slack(&self, stakes: &Stakes, pause: &Pause) -> bool {
+        let pause_us = u64::from(self.part != Part::Response) * pause.us(self.size.work, self.size.new_tokens.into());
         (self.allowance != UNLIMITED && stakes.own_class.of_pause(pause_us) > self.allowance)
             || (!self.rank.is_starved && stakes.pauses_higher_class(pause_us))
     }
@@ -160,7 +161,8 @@ impl Case<'_> {
             () if ask.is_held => Some(Obstacle::WorkingSet),
             () if worker.refuses_adapter => Some(Obstacle::AdapterSlot),
             () if self.crowds_higher_class() => Some(Obstacle::Steps),
-            () if ask.overdraws_slack(&worker.stakes, worker.speeds.prefill_ns_per_token) => Some(Obstacle::Responses),
+            () if ask.overdraws_slack(&worker.stakes, &worker.pause()) => Some(Obstacle::Responses),
+            () if self.would_be_paused() => Some(Obstacle::OtherRanks),
             () if self.prompt_exceeds_memory() || self.memory_is_promised() => Some(Obstacle::Memory),
             () if self.router_is_owed_a_place() => None,
             () if self.would_share_a_step() => Some(Obstacle::Prefills),
@@ -177,6 +179,15 @@ impl Case<'_> {
             stakes, load, speeds, ..
         } = self.worker;
         !self.ask.rank.is_starved && stakes.crowds_higher_class(load, speeds, self.ask.size.memory_tokens)
+    }
+
+    /// Its response would stand still while other ranks compute prompts. It ends about as soon if it begins later.
+    fn would_be_paused(&self) -> bool {
+        let Worker { load, speeds, .. } = self.worker;
+        let bearable = self.ask.size.bearable_pause.filter(|_| self.ask.allowance != UNLIMITED);
+        bearable.is_some_and(|pause| {
+            load.group.backlog_us(speeds) > pause.0 + self.ask.size.prefill_us + load.group.step_us(speeds)
+        })
     }
 
     /// A bulky prompt would wait in the engine for memory, and no request could pass it there.

@@ -7,6 +7,8 @@ use super::entry::Entry;
 use super::fit::{Ask, Contest, Fit, Part, Rank, fit};
 use super::pool::Queue;
 use super::view::{View, Worker};
+use crate::Micros;
+use crate::model::pause::Pause;
 use crate::model::stakes::Stakes;
 
 /// A look passes over one request of a lane for each worker, and so many more. That bounds its time, as `bf_max_job_test` does in Slurm.
@@ -23,8 +25,8 @@ pub(super) struct Room {
     pub(super) free: Vec<Worker>,
     /// Most new tokens of a conversation that begins.
     pub(super) tokens: u64,
-    /// What is at stake on each of those workers at least, and their fastest prefill.
-    least: Option<(Stakes, u32)>,
+    /// What is at stake on each of those workers at least, and their shortest pause.
+    least: Option<(Stakes, Pause)>,
     /// The number of requests that have fitted none of them, and the last one that has tried them all.
     misfits: usize,
     misfit: Option<Ask>,
@@ -44,11 +46,11 @@ impl Room {
             .iter()
             .any(|w| w.parts.1 && takes(w, Part::Response, rank, contest));
         free.retain(|worker| answers && worker.parts.0 && takes(worker, Part::Any, rank, contest));
-        let each = free.iter().map(|w| (w.stakes, w.speeds.prefill_ns_per_token));
+        let each = free.iter().map(|w| (w.stakes, w.pause()));
         Self {
             is_served,
             tokens,
-            least: each.reduce(|least, other| (least.0.least(&other.0), least.1.min(other.1))),
+            least: each.reduce(|least, other| (least.0.least(&other.0), least.1.least(&other.1))),
             free,
             misfits: 0,
             misfit: None,
@@ -84,7 +86,9 @@ impl Room {
     /// Whether a request fits none of the free workers, as far as that shows without trying each.
     pub(super) fn rules_out(&self, ask: &Ask) -> bool {
         self.misfit.is_some_and(|misfit| is_harder(ask, &misfit))
-            || self.least.is_none_or(|(stakes, ns)| ask.overdraws_slack(&stakes, ns))
+            || self
+                .least
+                .is_none_or(|(stakes, pause)| ask.overdraws_slack(&stakes, &pause))
     }
 
     /// Counts a request that fits none of the free workers. Returns the number of such requests before it.
@@ -109,5 +113,6 @@ fn is_harder(ask: &Ask, other: &Ask) -> bool {
         && ask.allowance <= other.allowance
         && own.start_tokens >= theirs.start_tokens
         && own.memory_tokens >= theirs.memory_tokens
+        && own.bearable_pause.unwrap_or(Micros::NEVER) <= theirs.bearable_pause.unwrap_or(Micros::NEVER)
         && own.prefill_us >= theirs.prefill_us
 }

@@ -10,6 +10,7 @@ use crate::fleet::Fleet;
 use crate::fleet::suitability::Requirements;
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{Backlog, Ledger};
+use crate::model::pause::Pause;
 use crate::model::stakes::Stakes;
 use crate::{IneligibleReason, Load, Micros, RequestFacts, Speeds};
 
@@ -41,6 +42,10 @@ pub(super) struct Worker {
 }
 
 impl Worker {
+    pub(super) fn pause(&self) -> Pause {
+        Pause::at(&self.speeds, &self.load)
+    }
+
     /// Whether a request would delay one that waits for memory. That is freed by whole requests, so half of one is left over on average.
     pub(super) fn is_much_memory(&self, size: Size) -> bool {
         let left_over = self.used_tokens() / u64::from(2 * self.load.in_flight().max(1));

@@ -88,6 +88,11 @@ impl Routing {
                 .progress
                 .on_sent(now, terms.fetch_us.saturating_add(terms.prefill_us));
         }
+        for rank in self.ledger.ranks(&slot).iter().filter(|rank| **rank != slot) {
+            if let Some(state) = self.fleet.get_mut(*rank) {
+                state.progress.expect_step(now, terms.prefill_us);
+            }
+        }
         let state = self.fleet.get(slot)?;
         let worker_is_approximate = state.facts.is_approximate();
         let awaited = Awaited {
@@ -123,8 +128,14 @@ impl Routing {
             for to in [Some(slot), split].into_iter().flatten() {
                 self.fleet.sum_up_worker(now, to, &mut self.ledger);
             }
-            for worker in [choice.prefill_worker(), choice.answering_worker()] {
-                self.queues.on_sent(View::new(now, &self.fleet, &self.ledger), worker);
+            let ranks = self
+                .ledger
+                .ranks(&slot)
+                .iter()
+                .chain(split.iter().flat_map(|to| self.ledger.ranks(to)));
+            for state in ranks.filter_map(|rank| self.fleet.get(*rank)) {
+                self.queues
+                    .on_sent(View::new(now, &self.fleet, &self.ledger), state.facts.worker);
             }
         }
         Some(Ticket {

@@ -69,9 +69,22 @@ impl Routing {
     }
 
     fn on_progress_since(&mut self, now: Micros, worker: WorkerId, since: Micros) {
-        let has_prefills = self.load(now, worker).own.waiting > 0;
+        let load = self.load(now, worker);
+        let has_prefills = load.own.waiting + load.group.own_waiting > 0;
         if let Some(progress) = self.fleet.progress(worker) {
             progress.on_progress(now, since, has_prefills);
+        }
+        // With speculation, SGLang's other ranks generate nothing while one computes a prompt.
+        if let Some(slot) = self
+            .fleet
+            .slot(worker)
+            .filter(|_| load.group.exists() && load.waiting() > 0)
+        {
+            for rank in self.ledger.ranks(&slot) {
+                if let Some(state) = self.fleet.get_mut(*rank) {
+                    state.progress.on_progress(now, since, has_prefills);
+                }
+            }
         }
     }
 
@@ -137,7 +150,7 @@ impl Routing {
             && !ticket.is_overdue
             && let Some(progressed) = self.progressed(now, ticket)
         {
-            ticket.is_overdue = self.fleet.observe_overdue(now, slot, &progressed, output);
+            ticket.is_overdue = self.fleet.observe_overdue(now, slot, &progressed, output, &self.ledger);
         }
     }
 

@@ -21,6 +21,7 @@ fn inputs() -> impl Strategy<Value = Inputs> {
         done_tokens: 0,
         copies_cost: r.2 % 4 == 0,
         risk: cairn_routing::Risk::default(),
+        group: None,
         slowdown_us: 0,
         queued_tokens: l.2 / 2,
         step_us: 16_000 + 100 * l.0,
@@ -173,6 +174,7 @@ fn fetch_slower_than_computing_is_not_planned() {
         ..DEFAULT_SPEEDS
     };
     let base = Inputs {
+        group: None,
         adapter_slot_us: 0,
         done_tokens: 0,
         copies_cost: true,

@@ -10,10 +10,14 @@ use cairn_routing::{
 
 #[test]
 fn largest_numbers_of_all_reports_allow_decisions() {
-    for policy in PolicyConfig::NAMES {
+    for (policy, lockstep) in PolicyConfig::NAMES
+        .into_iter()
+        .flat_map(|policy| [(policy, false), (policy, true)])
+    {
         let mut fleet = workers(3);
         for facts in &mut fleet {
             (facts.capacity_tokens, facts.max_num_seqs) = (u64::MAX, 1);
+            (facts.engine, facts.lockstep) = (0, lockstep);
         }
         let mut routing = core(1, &fleet);
         let policy_config = PolicyConfig::by_name(policy).unwrap();

@@ -152,6 +152,9 @@ fn records() -> Vec<Value> {
         .for_each(fixtures::keep);
     all.push(entry(&mut routing, ms(100), &request(30_000)));
     assert!(all.last().unwrap()["candidates"][0]["others_at_risk"].as_f64() > Some(0.1));
+    let mut routing = core(9, &crate::groups::engines(2, true));
+    fixtures::keep(crate::groups::respond(&mut routing, 0, 0));
+    all.extend([100, 200].map(|at| entry(&mut routing, ms(at), &request(30_000))));
     all
 }
 
@@ -159,10 +162,10 @@ fn records() -> Vec<Value> {
 fn records_keep_their_json_form() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let written: String = records().iter().map(|record| format!("{record}\n")).collect();
-    golden(folder.join("decision_records_v9.jsonl"), &written);
+    golden(folder.join("decision_records_v10.jsonl"), &written);
     // Written by earlier releases.
     let read = |version| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
-    let older = read(4) + &read(5) + &read(6) + &read(7) + &read(8);
+    let older = read(4) + &read(5) + &read(6) + &read(7) + &read(8) + &read(9);
     for line in written.lines().chain(older.lines()) {
         let entry: Value = serde_json::from_str(line).unwrap();
         let record: DecisionRecord = serde_json::from_value(entry["record"].clone()).unwrap();

@@ -90,11 +90,11 @@ impl Ledger {
                 self.hidden.next_due = self.hidden.next_due.min(now.plus(RECHECK));
                 return;
             }
-            worker.period = None;
-            let at = hidden.due.max(worker.hidden.room_since);
+            let (at, has_slots) = (hidden.due.max(worker.hidden.room_since), worker.slots > 0);
+            *self.period(slot) = None;
             if at > hidden.due {
                 // The wait isn't the engine's speed.
-                let (from, has_slots) = (worker.meter.read(at), worker.slots > 0);
+                let from = self.reading(at, slot);
                 let reservation = &mut self.entries[id];
                 (reservation.from, reservation.ahead_work) = (from, 0);
                 // An engine's report is too old to say when the wait has ended.

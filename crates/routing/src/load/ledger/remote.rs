@@ -231,8 +231,10 @@ impl RemoteRouters {
         self.routers.values().any(|router| router.has_slack)
     }
 
-    pub(super) fn slack(&self, slot: Slot) -> impl Iterator<Item = &Slack> {
-        let all = self.sums.get(slot.at()).map_or(&[][..], |sum| &sum.slack);
+    pub(super) fn slack(&self, slot: Option<Slot>) -> impl Iterator<Item = &Slack> {
+        let all = slot
+            .and_then(|slot| self.sums.get(slot.at()))
+            .map_or(&[][..], |sum| &sum.slack);
         all.iter().map(|(_, slack)| slack)
     }
 

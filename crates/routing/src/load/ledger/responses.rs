@@ -15,6 +15,8 @@ use crate::{Load, Micros, Speeds};
 const LIFETIME: Micros = Micros::from_ms(100);
 /// It is made of at most so many responses of each class, evenly spread over their ages.
 const SAMPLES: usize = 32;
+/// The same for all ranks of a group together.
+const GROUP_SAMPLES: usize = 128;
 /// It has so many of the highest classes at most. That bounds a frame.
 pub(super) const CLASSES_MAX: usize = 16;
 
@@ -33,7 +35,7 @@ pub(super) struct Responses {
     /// Each decision reads it for every worker, and most pools have one class.
     slack: SmallVec<[Slack; 1]>,
     /// When that ends, and the numbers of requests for which it holds.
-    valid: (Micros, [u32; 2]),
+    valid: (Micros, [u32; 3]),
 }
 
 impl Responses {
@@ -73,9 +75,7 @@ impl Ledger {
     /// A stream has had so many tokens.
     pub(crate) fn on_tokens(&mut self, now: Micros, id: ReservationId, tokens: f64, speeds: &Speeds) {
         if let Some(slot) = self.slot_of(id) {
-            let reading = self
-                .reading(now, slot)
-                .after(self.load(now, slot).head_done_work(speeds));
+            let reading = self.reading_with_head(now, slot, self.load(now, slot).head_done_work(speeds));
             self.workers[slot.at()].responses.on_tokens(id, || (reading, tokens));
         }
     }
@@ -85,16 +85,25 @@ impl Ledger {
         self.workers.get(slot.at()).map_or(&[], |w| &w.responses.slack)
     }
 
-    /// The slack of the responses of all routers. A class can occur several times.
+    /// The slack of all responses that a prefill on this worker pauses. A class can occur several times.
     pub(crate) fn slack(&self, slot: Slot) -> impl Iterator<Item = &Slack> {
-        self.own_slack(slot).iter().chain(self.remote_routers.slack(slot))
+        match self.group(slot) {
+            Some(group) => group.slack.iter().chain(self.remote_routers.slack(None)),
+            None => self.own_slack(slot).iter().chain(self.remote_routers.slack(Some(slot))),
+        }
+    }
+
+    pub(super) fn slack_of_rank(&self, slot: Slot) -> impl Iterator<Item = &Slack> {
+        self.own_slack(slot).iter().chain(self.remote_routers.slack(Some(slot)))
     }
 
     /// The load of a worker, if its summary is out of date.
     pub(crate) fn load_to_sum_up(&self, now: Micros, slot: Slot) -> Option<Load> {
         let worker = self.workers.get(slot.at()).filter(|w| !w.responses.all.is_empty())?;
         let (until, waiting) = worker.responses.valid;
-        (now >= until || waiting != [worker.own.waiting, self.others(slot).waiting]).then(|| self.load(now, slot))
+        let in_group = self.group(slot).map_or(0, |group| group.load.waiting);
+        (now >= until || waiting != [worker.own.waiting, self.others(slot).waiting, in_group])
+            .then(|| self.load(now, slot))
     }
 
     /// Makes the summary of a worker.
@@ -116,7 +125,13 @@ impl Ledger {
             slack
         }));
         let responses = &mut self.workers[slot.at()].responses;
-        (responses.slack, responses.valid) = (slack, (now.plus(LIFETIME), [load.own.waiting, load.others.waiting]));
+        (responses.slack, responses.valid) = (
+            slack,
+            (
+                now.plus(LIFETIME),
+                [load.own.waiting, load.others.waiting, load.group.waiting],
+            ),
+        );
     }
 
     /// How far samples of a worker's `responses` have come, each with the number of responses that it stands for.
@@ -129,16 +144,23 @@ impl Ledger {
     ) -> impl Iterator<Item = (f64, Standing)> {
         let done = load.head_done_work(speeds);
         let pause_us = |work: u64| time_us(work, speeds.prefill_ns_per_token) as f64;
-        let backlog_us = pause_us((load.own.prefill_work + load.others.prefill_work).saturating_sub(done));
-        let (reading, mut behind_us) = (self.reading(now, slot).after(done), 0.0);
-        responses.rchunks(responses.len().div_ceil(SAMPLES)).map(move |alike| {
+        let experts_us = |tokens: f64| tokens * f64::from(speeds.expert_ns_per_token) * 1e-3;
+        // The busiest rank goes on after this one has done its prefills.
+        let mut behind_us = pause_us(load.lead_work(speeds));
+        let backlog_us = pause_us(load.backlog_work(speeds)) + behind_us + experts_us(load.group.backlog_tokens.into());
+        let reading = self.reading_with_head(now, slot, done);
+        let samples = (GROUP_SAMPLES / load.group.ranks.max(1) as usize).clamp(2, SAMPLES);
+        responses.rchunks(responses.len().div_ceil(samples)).map(move |alike| {
             let Response { id, goal, seen } = alike[alike.len() / 2];
             let found = &self.entries[id];
             let (tokens, spent_us) = if found.stage == Stage::Decode {
                 let span = reading.since(&seen.0);
                 let work = span.prefill_tokens + span.prefill_pairs / f64::from(speeds.attention_tokens);
-                let past_step_us = f64::from(speeds.step_us) + speeds.batch_us(span.sequences, span.context);
-                let steps = (span.took.0 as f64 - pause_us(work as u64)) / past_step_us.max(1.0);
+                let past_step_us = f64::from(speeds.step_us)
+                    + speeds.batch_us(span.sequences, span.context)
+                    + speeds.experts_us(span.expert_sequences);
+                let steps = (span.took.0 as f64 - pause_us(work as u64) - experts_us(span.expert_tokens))
+                    / past_step_us.max(1.0);
                 let tokens = seen.1 + steps.max(span.prefill_tokens / STEP_TOKENS as f64);
                 (tokens, now.since(found.since).0 as f64 + backlog_us)
             } else {

@@ -3,7 +3,7 @@
 //! An engine computes several prompts in one step, so the time of one can't be told from that of the next. Prefills are therefore
 //! measured in periods: from when a worker gets one until it has none, or until a first token some seconds later.
 
-use super::{Demand, Ledger, LoadReport, ReservationId, Stage};
+use super::{Demand, Ledger, Load, LoadReport, ReservationId, Stage};
 use crate::Micros;
 use crate::ids::Slot;
 use crate::load::meter::{Reading, Span};
@@ -40,16 +40,47 @@ pub(crate) struct Progressed {
     pub(crate) head: (Micros, u64),
 }
 
+/// Whether a worker or its group has prefills of this router, and whether it has any.
+fn has_prefills(load: &Load) -> (bool, bool) {
+    (
+        load.own.waiting + load.group.own_waiting > 0,
+        load.waiting() > 0 || load.group.waiting > 0,
+    )
+}
+
 impl Ledger {
     pub(crate) fn reading(&self, now: Micros, slot: Slot) -> Reading {
         let worker = self.workers.get(slot.at());
-        worker.map_or_else(Reading::default, |worker| worker.meter.read(now))
+        let own = worker.map_or_else(Reading::default, |worker| worker.meter.read(now));
+        self.group(slot)
+            .map_or(own, |group| own.in_group(group.meter.read(now)))
     }
 
-    /// Recent prefill work of a worker for each microsecond.
+    /// The reading with the `done_work` of the prefill that is under way. A group's meter has that already.
+    pub(super) fn reading_with_head(&self, now: Micros, slot: Slot, done_work: u64) -> Reading {
+        self.reading(now, slot).after(self.group(slot).map_or(done_work, |_| 0))
+    }
+
+    /// Recent prefill work of a worker for each microsecond. In a group, it is that of the busiest rank at each moment.
     pub(crate) fn work_rate(&self, now: Micros, slot: Slot) -> f64 {
-        let worker = self.workers.get(slot.at());
-        worker.map_or(0.0, |worker| worker.meter.work_rate(now))
+        let own = || self.workers.get(slot.at()).map(|worker| &worker.meter);
+        let meter = self.group(slot).map(|group| &group.meter).or_else(own);
+        meter.map_or(0.0, |meter| meter.work_rate(now))
+    }
+
+    /// The period of a worker, or of its group.
+    pub(super) fn period(&mut self, slot: Slot) -> &mut Option<Period> {
+        let worker = &mut self.workers[slot.at()];
+        match worker.group {
+            Some(id) => &mut self.groups.all[id].period,
+            None => &mut worker.period,
+        }
+    }
+
+    /// The periods of a group begin and end on any of its ranks.
+    fn period_reading(&self, now: Micros, slot: Slot) -> Reading {
+        let group = self.group(slot).map(|group| group.meter.read(now));
+        group.unwrap_or_else(|| self.reading(now, slot))
     }
 
     pub(super) fn update_meter(&mut self, now: Micros, slot: Slot) {
@@ -63,6 +94,7 @@ impl Ledger {
     /// Notes what a report says against the meter. Reports and reservations are never quite of the same moment.
     pub(super) fn note_report(&mut self, now: Micros, slot: Slot, report: &LoadReport) {
         self.update_meter(now, slot);
+        self.settle(now, slot);
         let (load, worker) = (self.load(now, slot), &mut self.workers[slot.at()]);
         let (known, assumed) = (
             load.own.requests + load.others.requests,
@@ -71,38 +103,44 @@ impl Ledger {
         let unexplained = load.unexplained_running + load.unexplained_waiting;
         let is_full = report.lacks_memory() || (1..=report.running.saturating_add(1)).contains(&worker.slots);
         let runs_fewer = assumed > report.running.saturating_add(1 + report.running / 8);
+        let is_held_up = report.waiting > 0 && is_full;
         worker.meter.note(
-            4 * unexplained > known || worker.reported.is_crowded,
-            report.waiting > 0 && is_full,
+            !load.group.exists() && (4 * unexplained > known || worker.reported.is_crowded),
+            is_held_up,
             report.waiting > 0 && runs_fewer,
         );
+        if let Some(group) = self.group_mut(slot) {
+            group.meter.note(group.has_unseen_requests, is_held_up, false);
+        }
     }
 
     /// Call before a prefill is added.
     pub(super) fn extend_period(&mut self, now: Micros, slot: Slot, demand: &Demand) {
-        let (load, worker) = (self.load(now, slot), &mut self.workers[slot.at()]);
-        if load.own.waiting == 0 {
-            worker.period = Some(Period {
-                from: worker.meter.read(now),
+        let load = self.load(now, slot);
+        if let (false, began_busy) = has_prefills(&load) {
+            *self.period(slot) = Some(Period {
+                from: self.period_reading(now, slot),
                 prompts: 0,
-                began_busy: load.waiting() > 0,
+                began_busy,
             });
         }
-        let lacks_slot = (1..load.in_flight()).contains(&worker.slots);
-        worker.period.take_if(|_| demand.is_opaque || lacks_slot);
-        worker.meter.note(false, lacks_slot || demand.is_opaque, false);
+        let worker = &mut self.workers[slot.at()];
+        let is_held_up = demand.is_opaque || (1..load.in_flight()).contains(&worker.slots);
+        worker.meter.note(false, is_held_up, false);
+        self.period(slot).take_if(|_| is_held_up);
     }
 
     /// Call after a first token that was seen.
     pub(super) fn end_period(&mut self, now: Micros, slot: Slot) -> Option<Prefills> {
-        let (load, worker) = (self.load(now, slot), &mut self.workers[slot.at()]);
-        let (reading, mut period) = (worker.meter.read(now), worker.period?);
+        let mut period = (*self.period(slot))?;
+        let (has_own, has_any) = has_prefills(&self.load(now, slot));
         period.prompts += 1;
-        if load.own.waiting > 0 && now.since(period.from.at) < PERIOD_MAX {
-            worker.period = Some(period);
+        if has_own && now.since(period.from.at) < PERIOD_MAX {
+            *self.period(slot) = Some(period);
             return None;
         }
-        worker.period = (load.own.waiting > 0).then_some(Period {
+        let reading = self.period_reading(now, slot);
+        *self.period(slot) = has_own.then_some(Period {
             from: reading,
             prompts: 0,
             began_busy: true,
@@ -111,7 +149,7 @@ impl Ledger {
         (!span.was_held_up).then_some(Prefills {
             span,
             prompts: period.prompts,
-            has_open_ends: period.began_busy || load.waiting() > 0,
+            has_open_ends: period.began_busy || has_any,
         })
     }
 
@@ -138,7 +176,7 @@ impl Ledger {
             span.prefill_tokens += (u64::from(found.demand.new_tokens) + found.ahead_work) as f64;
             span.prefill_pairs += found.demand.new_pairs as f64;
         }
-        let load = Some(self.load(now, found.slot)).filter(|_| found.stage == Stage::Decode);
+        let load = Some(self.load(now, found.slot)).filter(|load| found.stage == Stage::Decode && !load.group.exists());
         Some(Progressed {
             head: load.map_or((Micros(0), 0), |load| (load.head_age, load.head_work)),
             span,

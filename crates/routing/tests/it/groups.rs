@@ -1,0 +1,156 @@
+//! Ranks that step together are one engine: a prefill on one pauses the responses of all, and prefills on several share a pause.
+
+use cairn_index::WorkerId;
+use cairn_routing::{
+    Action, Claim, Counters, Fit, Micros, Obstacle, RequestEvent, RequestFacts, ResponseEvent, Reuse, RouterName,
+    Routing, Sent, Ticket, WorkerEvent, WorkerFacts,
+};
+
+use crate::fixtures::{Drive, core, request, workers};
+
+const RANKS: u32 = 4;
+const LONG: u32 = 30_000;
+
+fn ms(ms: u64) -> Micros {
+    Micros::from_ms(ms)
+}
+
+fn cold(_: WorkerId) -> Reuse {
+    Reuse::default()
+}
+
+fn with_targets() -> Claim {
+    Claim {
+        target: Some(ms(10_000)),
+        token_target: Some(ms(40)),
+        ..Claim::default()
+    }
+}
+
+/// Engines with four ranks each.
+pub fn engines(count: u32, lockstep: bool) -> Vec<WorkerFacts> {
+    let rank = |facts: WorkerFacts| WorkerFacts {
+        engine: (facts.worker.0 / RANKS).into(),
+        lockstep,
+        ..facts
+    };
+    workers(count * RANKS).into_iter().map(rank).collect()
+}
+
+/// Sends a prompt to one worker.
+fn send(routing: &mut Routing, at_ms: u64, worker: u32, tokens: u32, event: RequestEvent<'_>) -> Ticket {
+    let excluded = Vec::from_iter((0..2 * RANKS).filter(|other| *other != worker).map(WorkerId));
+    let facts = RequestFacts {
+        excluded: &excluded,
+        ..request(tokens)
+    };
+    match routing.handle_request(ms(at_ms), &facts, &cold, event) {
+        Action::Send(Sent { ticket, .. }) => ticket,
+        other => panic!("the request wasn't sent: {other:?}"),
+    }
+}
+
+/// Starts a response with targets.
+pub fn respond(routing: &mut Routing, at_ms: u64, worker: u32) -> Ticket {
+    let mut ticket = send(routing, at_ms, worker, 10, RequestEvent::Arrived(with_targets()));
+    routing.handle_response(ms(at_ms), &mut ticket, ResponseEvent::FirstTokenDue);
+    ticket
+}
+
+fn tell(from: &mut Routing, to: &mut Routing, at_ms: u64) {
+    let mut frame = from.frame(ms(at_ms));
+    frame.router = RouterName("first".to_owned());
+    to.handle_frame(ms(at_ms), &frame);
+}
+
+/// The worker for a long prompt, and whether that has to wait there for responses.
+fn placed(routing: &mut Routing, at_ms: u64, reuse: &impl Fn(WorkerId) -> Reuse) -> (u32, bool) {
+    let (decision, fits) = (routing.explain(ms(at_ms), &request(LONG), reuse, with_targets())).unwrap();
+    let worker = decision.prefill_worker();
+    (worker.0, fits[&worker] == Fit::Later(Obstacle::Responses))
+}
+
+#[test]
+fn long_prompt_avoids_the_group_of_young_responses_through_any_router() {
+    // Without harm, a little cached prefix decides.
+    let cached = |worker: WorkerId| Reuse {
+        gpu: if worker.0 == 1 { 4_000 } else { 0 },
+        ..Reuse::default()
+    };
+    for (lockstep, expected) in [(true, 1), (false, 0)] {
+        let (mut routing, mut other) = (core(1, &engines(2, lockstep)), core(2, &engines(2, lockstep)));
+        let _young = respond(&mut routing, 60_000, 0);
+        tell(&mut routing, &mut other, 60_000);
+        for routing in [&mut routing, &mut other] {
+            assert_eq!(placed(routing, 60_000, &cached).0 / RANKS, expected, "{lockstep}");
+        }
+    }
+}
+
+#[test]
+fn prompt_that_would_wait_goes_at_once_beside_a_longer_one() {
+    let (mut routing, mut other) = (core(1, &engines(2, true)), core(2, &engines(2, true)));
+    let _young = [0, RANKS].map(|worker| respond(&mut routing, 60_000, worker));
+    assert!(placed(&mut routing, 60_000, &cold).1);
+
+    let _first = send(&mut routing, 60_000, RANKS + 1, LONG + 1_000, RequestEvent::Light);
+    tell(&mut routing, &mut other, 60_000);
+    for routing in [&mut routing, &mut other] {
+        let (worker, _) = placed(routing, 60_000, &cold);
+        assert!(worker / RANKS == 1 && worker != RANKS + 1, "{worker}");
+        let (decision, _) = (routing.explain(ms(60_000), &request(LONG), &cold, with_targets())).unwrap();
+        let paused = |worker| decision.candidate(WorkerId(worker)).unwrap().inputs.risk.paused;
+        assert!(10 * paused(worker) < paused(1), "{} and {}", paused(worker), paused(1));
+    }
+}
+
+#[test]
+fn lower_class_spends_no_slack_from_another_rank() {
+    let mut routing = core(1, &engines(1, true));
+    let _young = respond(&mut routing, 60_000, 0);
+    let lower = Claim {
+        class: -1,
+        ..Claim::default()
+    };
+    let (_, fits) = routing.explain(ms(60_000), &request(3_800), &cold, lower).unwrap();
+    assert!(
+        fits.values().all(|fit| *fit == Fit::Later(Obstacle::Responses)),
+        "{fits:?}"
+    );
+}
+
+#[test]
+fn rank_that_leaves_its_group_steps_alone() {
+    let mut routing = core(1, &engines(1, true));
+    let _young = respond(&mut routing, 60_000, 0);
+    routing.register(ms(60_000), engines(1, false).remove(2));
+    assert_eq!(placed(&mut routing, 60_000, &cold), (2, false));
+    routing.handle_worker(ms(60_000), WorkerId(2), WorkerEvent::Removed);
+    routing.handle_worker(ms(60_000), WorkerId(0), WorkerEvent::Removed);
+    assert!(
+        !placed(&mut routing, 60_000, &cold).1,
+        "the response has left with its rank"
+    );
+    assert_eq!(routing.status(ms(60_000)).load(WorkerId(1)).group.ranks, 2);
+}
+
+#[test]
+fn rank_that_waits_for_a_siblings_prompt_has_not_stalled() {
+    let stalls = |lockstep: bool, sibling_gets_on: bool| {
+        let (mut routing, mut other) = (core(1, &engines(1, lockstep)), core(2, &engines(1, lockstep)));
+        let _response = respond(&mut routing, 0, 0);
+        let _prompt = send(&mut other, 0, 1, 200_000, RequestEvent::Light);
+        for at_ms in (250..10_000).step_by(250) {
+            tell(&mut other, &mut routing, at_ms);
+            for (worker, tokens) in [(0, 0), (1, u64::from(sibling_gets_on) * at_ms)] {
+                let (counters, age) = (Counters { tokens, kv_usage: 0.1 }, Micros(0));
+                routing.handle_worker(ms(at_ms), WorkerId(worker), WorkerEvent::Counters { counters, age });
+            }
+        }
+        routing.status(ms(10_000)).condition(WorkerId(0)).stalled.is_some()
+    };
+    assert_eq!(
+        [stalls(true, true), stalls(true, false), stalls(false, true)],
+        [false, true, true]
+    );
+}
