@@ -114,9 +114,17 @@ fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Opt
         ),
         None => (0.0, 0.0, 0.0),
     };
-    // Later prompts delay it by at most one step for each token. Some engines have larger steps.
+    let first_tokens = first_work * f64::from(demand.new_tokens) / demand.new_work.max(1) as f64;
+    let steps = later_steps + trips * (1.0 + first_tokens / STEP_TOKENS as f64);
+    // Later prompts delay it by at most one step for each token. Some engines have larger steps. In a group, the prompts of other
+    // ranks also delay the steps of its prefill, and the one that it waits for.
+    let delayed_steps = if span.expert_tokens > 0.0 {
+        steps + trips
+    } else {
+        later_steps
+    };
     let work = work_of(&span, speeds);
-    let share = ((first_work + 2.0 * later_steps * step_work(&span, speeds)) / work.max(1.0)).min(1.0);
+    let share = ((first_work + 2.0 * delayed_steps * step_work(&span, speeds)) / work.max(1.0)).min(1.0);
     let span = Span {
         prefill_tokens: span.prefill_tokens * share,
         prefill_pairs: span.prefill_pairs * share,
@@ -127,8 +135,6 @@ fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Opt
             .max(later_steps.min(1.0) * f64::from(demand.context_tokens)),
         ..span
     };
-    let first_tokens = first_work * f64::from(demand.new_tokens) / demand.new_work.max(1) as f64;
-    let steps = later_steps + trips * (1.0 + first_tokens / STEP_TOKENS as f64);
     let mut sample = sample_of(&span, trips, steps, work * share - own_work, speeds);
     // The span lacks the prompt that is being computed.
     let (head_age, head_work) = head;

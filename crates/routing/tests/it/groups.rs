@@ -2,8 +2,8 @@
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Action, Claim, Counters, Fit, Micros, Obstacle, RequestEvent, RequestFacts, ResponseEvent, Reuse, RouterName,
-    Routing, Sent, Ticket, WorkerEvent, WorkerFacts,
+    Action, Claim, Counters, Ending, Fit, Micros, Obstacle, Reach, RequestEvent, RequestFacts, ResponseEvent, Reuse,
+    RouterName, Routing, Sent, Ticket, WorkerEvent, WorkerFacts,
 };
 
 use crate::fixtures::{Drive, core, request, workers};
@@ -132,6 +132,29 @@ fn rank_that_leaves_its_group_steps_alone() {
         "the response has left with its rank"
     );
     assert_eq!(routing.status(ms(60_000)).load(WorkerId(1)).group.ranks, 2);
+}
+
+#[test]
+fn first_tokens_that_wait_for_a_siblings_steps_make_no_group_slow() {
+    let mut routing = core(1, &engines(2, true));
+    for at_ms in (0..20_000).step_by(1_000) {
+        let mut ticket = send(&mut routing, at_ms, at_ms as u32 / 1_000 % 8, 100, RequestEvent::Light);
+        routing.handle_response(ms(at_ms + 27), &mut ticket, ResponseEvent::FirstToken);
+        routing.end(ms(at_ms + 30), ticket, Ending::Cancelled);
+    }
+    let _long = send(&mut routing, 20_000, 0, LONG, RequestEvent::Light);
+    let mut short = [1, 2, 3].map(|rank| send(&mut routing, 20_100, rank, 40, RequestEvent::Light));
+    routing.choose(ms(21_000), &request(10), &cold).unwrap();
+    for ticket in &mut short {
+        let watch = ResponseEvent::Watch {
+            events: 0,
+            reach: &|_| Reach::Answers,
+            movable: None,
+        };
+        routing.handle_response(ms(21_000), ticket, watch);
+    }
+    routing.choose(ms(21_200), &request(10), &cold).unwrap();
+    assert_eq!(routing.status(ms(21_200)).condition(WorkerId(1)).slowdown, None);
 }
 
 #[test]
