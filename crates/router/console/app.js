@@ -265,7 +265,7 @@ class App extends Component {
     const words = text.toLowerCase().split(/\s+/).filter(Boolean);
     const states = Map.groupBy(fleet.workers, (row) => row.state);
     const matches = (row) => {
-      const all = `${row.worker} ${row.pool} ${row.host} ${row.role} ${row.engine}`.toLowerCase();
+      const all = `${row.worker} ${row.pool} ${row.host} ${row.role} ${row.engine} ${row.group ?? ""}`.toLowerCase();
       const right = only === "" || (only === "inexact" ? row.sync_state !== "exact" : row.state === only);
       return right && (pool === "" || row.pool === pool) && words.every((word) => all.includes(word));
     };
@@ -292,7 +292,7 @@ class App extends Component {
         <span class="hint" role="status">${rows.length < fleet.workers_total ? `${count(rows.length)} of ${count(fleet.workers_total)} shown` : ""}</span>
       </div>
       <div class="split">
-        <${Table} label="Workers" columns=${workerColumns(busiest)} rows=${rows} id=${(row) => row.id} sort="worker" open=${(row) => this.setState({ worker: row.id })} empty=${fleet.workers.length ? "No worker matches." : "No worker is known yet. Check that an agent is running and reaches the index."} />
+        <${Table} label="Workers" columns=${workerColumns(busiest, fleet.workers.some((row) => row.group))} rows=${rows} id=${(row) => row.id} sort="worker" open=${(row) => this.setState({ worker: row.id })} empty=${fleet.workers.length ? "No worker matches." : "No worker is known yet. Check that an agent is running and reaches the index."} />
         ${opened && html`<${Worker} key=${opened.id} row=${opened} close=${() => this.closeWorker()} />`}
       </div>
     </section>`;
@@ -312,6 +312,7 @@ class Worker extends Component {
       ["Cache data", meaning(SYNC, row.sync_state)],
       ["Pool", row.pool || "unknown"],
       ["Engine", `${row.engine}${row.host && ` on ${row.host}`}`],
+      ...(row.group ? [["Group", `${row.group}, whose ranks step and drain together`]] : []),
       ["Role", row.role],
       ["Requests", `${count(row.in_flight)} in flight, ${count(row.waiting)} of them waiting`],
       ["GPU cache", `${count(row.gpu_tokens)}${row.gpu_capacity_tokens ? ` of ${count(row.gpu_capacity_tokens)}` : ""} tokens`],

@@ -22,10 +22,13 @@ const cells = (key, label, hint, width, cell) => ({
   cell: cell && ((row) => cell(row[key], row)),
 });
 
-export const workerColumns = (busiest) => [
+const groupColumn = { key: "group", label: "Group", hint: "Ranks that make each step together", width: "150px", value: (row) => row.group, cell: (row) => (row.group ? html`<${Name} name=${row.group} />` : NONE) };
+
+export const workerColumns = (busiest, hasGroups) => [
   { key: "worker", label: "Worker", width: "240px", value: (row) => row.worker, cell: (row) => html`<${Name} name=${row.worker} />` },
   { key: "state", label: "State", width: "112px", value: (row) => row.state, cell: (row) => html`<${Badge} table=${STATES} name=${row.state} />` },
   { key: "pool", label: "Pool", width: "120px", value: (row) => row.pool, cell: (row) => html`<span title=${row.pool}>${row.pool || "unknown"}</span>` },
+  ...(hasGroups ? [groupColumn] : []),
   { key: "role", label: "Role", width: "72px", value: (row) => row.role },
   cells("in_flight", "In flight", "Requests on the worker, from all routers", "104px", (n) => html`<${Fill} share=${n / busiest} text=${count(n)} />`),
   cells("waiting", "Waiting", "Requests that wait for their first token", "84px", count),

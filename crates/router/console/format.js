@@ -45,6 +45,7 @@ export const STATES = {
   ready: ["good", "Ready", "Takes requests."],
   failing: ["bad", "Failing", "Its engine doesn't pass health checks, or refused a connection. It gets no requests."],
   stalled: ["bad", "Stalled", "It accepts requests and makes no progress. It gets requests again when it answers a probe."],
+  sibling_failed: ["bad", "Group failed", "A rank of its group is dead or stalled. It gets requests again when it answers a probe."],
   slow: ["warn", "Slow", "Its responses take much longer than those of other workers. It gets fewer requests."],
   breaker_open: ["bad", "Excluded", "Too many of its requests failed. It gets a trial request soon."],
   key_refused: ["bad", "Key rejected", "The engine requires another API key. Set engine_api_key_file."],

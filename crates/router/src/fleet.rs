@@ -6,6 +6,7 @@
 
 pub(crate) mod adapter_versions;
 pub(crate) mod cluster;
+pub(crate) mod common_pauses;
 pub(crate) mod edit_tests;
 pub(crate) mod edits;
 pub(crate) mod engines;

@@ -12,7 +12,7 @@ use cairn_index::{ByWorker, Role, WorkerId};
 use smallvec::SmallVec;
 
 use crate::cache::prediction_error::PredictionError;
-use crate::health::circuit_breaker::{BreakerState, CircuitBreaker};
+use crate::health::circuit_breaker::CircuitBreaker;
 use crate::health::progress::Progress;
 use crate::health::suspicion::Suspicion;
 use crate::ids::Slot;
@@ -254,26 +254,6 @@ impl Fleet {
             slots.sort_by_key(|slot| self.get(*slot).map(|state| state.facts.worker));
         }
         slots
-    }
-
-    /// Whether most of these workers that can be reached fail their health checks. The checks are then more likely wrong than
-    /// the engines. Envoy calls this the panic threshold.
-    pub(crate) fn doubts_checks(&self, slots: &[Slot]) -> bool {
-        let reached = self.states(slots);
-        let votes = reached.filter(|state| state.facts.healthy && !state.facts.draining);
-        votes
-            .map(|state| if state.facts.fails_checks { 1 } else { -1 })
-            .sum::<i64>()
-            > 0
-    }
-
-    /// Whether one more worker of this one's pool may be ejected for its share of failures. Half of the pool stays: a worker
-    /// that serves some requests is better than none.
-    pub(crate) fn may_eject(&self, now: Micros, worker: WorkerId) -> bool {
-        let slots = self.by_id(worker).map_or(&[][..], |state| self.pool(&state.facts.pool));
-        let states = self.states(slots);
-        let ejected = states.filter(|state| state.circuit_breaker.state(now) == BreakerState::Open);
-        2 * (ejected.count() + 1) <= slots.len()
     }
 
     pub(crate) fn workers(&self) -> impl Iterator<Item = (Slot, &WorkerState)> {

@@ -6,6 +6,7 @@
 pub(crate) mod attempts;
 pub(crate) mod blame;
 pub(crate) mod circuit_breaker;
+mod groups;
 pub(crate) mod outcome;
 mod pauses;
 pub(crate) mod progress;

@@ -360,6 +360,34 @@ mod tests {
     use super::*;
 
     #[test]
+    fn lockstep_is_a_boolean_or_a_name() {
+        let read = |value: &str| toml::from_str::<EngineConfig>(&format!("url = \"http://x:1\"\nlockstep = {value}"));
+        for (value, expected) in [
+            ("true", LockstepSetting::Fixed(true)),
+            ("\"false\"", LockstepSetting::Fixed(false)),
+            ("\"auto\"", LockstepSetting::Auto),
+            ("\"wide-0\"", LockstepSetting::Named("wide-0".into())),
+        ] {
+            let config = read(value).unwrap();
+            assert_eq!(config.lockstep, expected);
+            assert_eq!(
+                toml::from_str::<EngineConfig>(&toml::to_string(&config).unwrap()).unwrap(),
+                config
+            );
+        }
+        for value in [
+            "8",
+            "\"\"",
+            "\"yes\"",
+            "\"a; leaving\"",
+            &format!("\"{}\"", "x".repeat(121)),
+        ] {
+            let error = read(value).unwrap_err().to_string();
+            assert!(error.contains("true"), "{error}");
+        }
+    }
+
+    #[test]
     fn every_engine_type_is_a_valid_kind() {
         let read = |kind: &str| toml::from_str::<EngineConfig>(&format!("url = \"http://x:1\"\nkind = \"{kind}\""));
         assert_eq!(read("auto").unwrap().kind, EngineTypeConfig::Auto);

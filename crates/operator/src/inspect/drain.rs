@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use cairn_cli::{block_on, output};
 use cairn_fleet::engine_model::Micros;
-use cairn_proto::v1::DrainRequest;
+use cairn_proto::v1::{DrainRequest, LockstepGroup, StatusRequest};
 use clap::Args;
 use http::Method;
 use serde_json::{Value, json};
@@ -71,19 +71,48 @@ async fn drain(args: DrainArgs) -> anyhow::Result<()> {
         async move { admin.drain(request).await }
     });
     let workers = call.await?.workers;
+    let group = match args.undo {
+        true => None,
+        false => drained_group(&args.access, &workers).await,
+    };
+    if let Some(group) = group.as_ref().filter(|_| !args.json) {
+        let (name, servers) = (&group.name, group.engine_urls.join(", "));
+        output::line(format!(
+            "the engine steps with group {name}, which drains as a whole: {servers}"
+        ));
+    }
     let state = match (&waiter, args.undo) {
         (Some(waiter), _) => waiter.wait().await.map(|()| "may stop")?,
         (None, true) => "accepts new requests",
         (None, false) => "is draining: it gets no new requests",
     };
     if args.json {
-        output::line(json!({"workers": workers, "draining": !args.undo}).to_string());
+        output::line(
+            json!({"workers": workers, "draining": !args.undo, "group": group.map(|group| group.name)}).to_string(),
+        );
     } else {
         for worker in workers {
             output::line(format!("worker {worker} {state}"));
         }
     }
     Ok(())
+}
+
+/// The group with further API servers that routers drain with these workers. It is only shown, so a failed call is no error.
+async fn drained_group(access: &IndexAccess, workers: &[u32]) -> Option<LockstepGroup> {
+    let status = access.call(|mut admin| async move { admin.status(StatusRequest {}).await });
+    let status = status.await.ok()?;
+    let first = status.workers.iter().find(|known| workers.contains(&known.worker))?;
+    let mut of_server = status
+        .workers
+        .iter()
+        .filter(|known| known.engine_url == first.engine_url);
+    let is_whole = of_server.all(|known| known.draining || workers.contains(&known.worker));
+    let mut groups = status
+        .groups
+        .iter()
+        .filter(|group| is_whole && group.engine_urls.len() > 1);
+    groups.find(|group| group.workers.contains(&first.worker)).cloned()
 }
 
 /// Asks routers how far a drain has come.

@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 use crate::access::engine_keys::{EngineKey, EngineKeys};
 use crate::body::Endpoint;
 
+use crate::fleet::common_pauses::CommonPauses;
 use crate::fleet::edits::Edits;
 use crate::fleet::pause::Pause;
 use crate::fleet::settings::Settings;
@@ -81,6 +82,8 @@ pub(crate) struct Engine {
     pub edits: Edits,
     /// Whether it has several data-parallel ranks.
     pub has_ranks: AtomicBool,
+    /// Whether these ranks wait for each other, if they aren't known as a group.
+    pub pauses: Mutex<CommonPauses>,
     /// The endpoint of the last request that failed, and whether it was streamed.
     last_failed: Mutex<(Endpoint, bool)>,
     health: AtomicU8,
@@ -154,6 +157,7 @@ impl Engine {
             tag: hash.fold(0, |number, byte| number << 8 | u64::from(byte)),
             edits: Edits::default(),
             has_ranks: AtomicBool::new(false),
+            pauses: Mutex::default(),
             last_failed: Mutex::new((Endpoint::Completions, false)),
             failure: Mutex::new(None),
             serves: AtomicBool::new(false),
@@ -207,6 +211,7 @@ impl Engine {
 
     /// Reads all properties again, because the engine has restarted.
     pub(crate) fn restarted(&self) {
+        *self.pauses.lock() = CommonPauses::default();
         self.run_outdated.store(true, Ordering::Release);
         self.check_now();
     }

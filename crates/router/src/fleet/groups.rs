@@ -142,3 +142,105 @@ fn has_drained_server(ranks: &[&Worker]) -> bool {
     }
     drains.into_values().any(|all| all)
 }
+
+#[cfg(test)]
+mod tests {
+    use cairn_index::{SyncState, WorkerId, WorkerSpec};
+
+    use super::*;
+    use crate::access::engine_keys::EngineKey;
+    use crate::fleet::engines::Engine;
+
+    /// An API server of vLLM: its host, its first rank, its number of ranks, and the group of its Pod.
+    type Server = (&'static str, u32, u32, &'static str);
+
+    fn pool_of(servers: &[Server]) -> Pool {
+        let mut pool = Pool::new("m".into());
+        for (port, &(host, first_rank, ranks, group)) in (1..).zip(servers) {
+            let engine = Arc::new(Engine::new(&format!("http://{host}:{port}"), EngineKey::default()).unwrap());
+            for rank in 0..ranks {
+                let spec = WorkerSpec {
+                    engine_url: engine.url.clone(),
+                    rank,
+                    ranks,
+                    host: host.into(),
+                    role: Role::Both,
+                    engine_kind: "vllm".into(),
+                    engine_block_size: 16,
+                    capacity_blocks: 0,
+                    max_num_seqs: 0,
+                    max_batched_tokens: 0,
+                    adapters: Vec::new(),
+                    bootstrap: None,
+                };
+                pool.workers.push(Worker {
+                    id: WorkerId(pool.workers.len() as u32),
+                    engine: Arc::clone(&engine),
+                    spec: Arc::new(spec),
+                    revision: None,
+                    lockstep: Lockstep {
+                        is_on: None,
+                        group: group.into(),
+                        first_rank,
+                    },
+                    group: None,
+                    draining: false,
+                    sync_state: SyncState::Exact,
+                    source: String::new(),
+                    incarnation: 0,
+                    adapters: Vec::new(),
+                });
+            }
+        }
+        pool
+    }
+
+    fn check(servers: &[Server], has_experts: Option<bool>, expected: &[(&str, usize)]) {
+        let mut pool = pool_of(servers);
+        form(&mut pool, has_experts);
+        let found: Vec<_> = pool.groups().map(|group| (&*group.name, group.workers.len())).collect();
+        assert_eq!(found, expected, "{servers:?}");
+    }
+
+    #[test]
+    fn pods_of_a_set_are_a_group_if_they_continue_their_ranks() {
+        let hybrid = [("a", 0, 2, "x"), ("b", 2, 2, "x"), ("c", 0, 2, "y"), ("d", 2, 2, "y")];
+        check(&hybrid, None, &[("x", 4), ("y", 4)]);
+        check(&hybrid, Some(false), &[]);
+        check(&[("a", 0, 1, "x"), ("b", 0, 1, "x")], Some(true), &[]);
+        let two_engines = [("a", 0, 2, "x"), ("b", 0, 2, "x")];
+        check(&two_engines, Some(true), &[("http://a:1", 2), ("http://b:2", 2)]);
+        check(&[("a", 0, 8, "x")], None, &[]);
+    }
+
+    #[test]
+    fn servers_without_a_name_join_only_if_that_is_unambiguous() {
+        check(&[("a", 0, 1, ""), ("b", 1, 1, "")], None, &[("all servers", 2)]);
+        let on_hosts = [("a", 0, 1, ""), ("a", 1, 1, ""), ("b", 0, 1, ""), ("b", 1, 1, "")];
+        check(&on_hosts, None, &[("all servers on a", 2), ("all servers on b", 2)]);
+        check(
+            &[("a", 0, 1, ""), ("b", 1, 1, ""), ("c", 0, 1, ""), ("d", 1, 1, "")],
+            None,
+            &[],
+        );
+        let hybrid = [("a", 0, 2, ""), ("b", 2, 2, "")];
+        check(&hybrid, None, &[]);
+        check(&hybrid, Some(true), &[("all servers", 4)]);
+    }
+
+    #[test]
+    fn group_drains_with_a_whole_server_that_still_runs() {
+        let draining = |drained: &[usize], is_down: bool| {
+            let mut pool = pool_of(&[("a", 0, 2, "x"), ("b", 2, 2, "x")]);
+            drained.iter().for_each(|at| pool.workers[*at].draining = true);
+            if is_down {
+                pool.workers[0].engine.mark_unreachable();
+            }
+            form(&mut pool, Some(true));
+            pool.workers.iter().filter(|worker| worker.draining).count()
+        };
+        assert_eq!(draining(&[0, 1], false), 4);
+        assert_eq!(draining(&[0], false), 1);
+        assert_eq!(draining(&[0, 1], true), 2);
+    }
+}

@@ -223,6 +223,16 @@ impl Pool {
         }
     }
 
+    /// The ranks that fail with a worker, if another engine can do their work.
+    pub(crate) fn replaceable_siblings<'a>(&self, worker: &'a Worker) -> &'a [WorkerId] {
+        let replaces = |other: &Worker| {
+            let is_alike = other.spec.role == worker.spec.role && other.adapters == worker.adapters;
+            other.engine_id() != worker.engine_id() && is_alike && other.engine.serves() && !other.draining
+        };
+        let group = worker.group().filter(|_| self.workers.iter().any(replaces));
+        group.map_or(&[], |group| &group.workers)
+    }
+
     /// Its groups in lockstep.
     pub(crate) fn groups(&self) -> impl Iterator<Item = &Arc<Group>> {
         let workers = self.workers.iter();

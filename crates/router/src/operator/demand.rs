@@ -169,7 +169,9 @@ pub(crate) fn least_used(operator: &Operator) -> Vec<PoolEngine> {
     let least = |pool: &Pool| {
         let (routing, mut used) = (operator.routing.lock(), BTreeMap::<&str, u64>::new());
         for worker in pool.workers.iter().filter(|worker| !worker.draining) {
-            *used.entry(&worker.engine.url).or_default() += routing.status().cache_in_use(worker.id);
+            // A group is removed as a whole, and has the name of its first API server.
+            let url = worker.group().map_or(&worker.engine.url, |group| &group.servers[0]);
+            *used.entry(url).or_default() += routing.status().cache_in_use(worker.id);
         }
         let has_choice = used.len() > 1 && used.values().any(|tokens| *tokens > 0);
         let (url, _) = used

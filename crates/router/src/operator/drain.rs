@@ -1,7 +1,9 @@
 //! `POST /cairn/drain`: says whether a draining engine may stop, and hands its conversations over while it is called.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use cairn_index::WorkerId;
 use cairn_routing::{DrainPhase, Micros};
 use http::{HeaderMap, StatusCode};
 use serde_json::{Value, json};
@@ -63,16 +65,31 @@ pub(crate) fn progress(operator: &Operator, query: &str, peer: SocketAddr) -> Re
             message,
         ));
     }
+    let workers = with_groups(&workers);
     let (mut phase, mut conversations, mut requests) = (DrainPhase::Done, 0u64, 0u64);
     let mut routing = operator.routing.lock();
     for worker in workers {
-        let progress = routing.drain_progress(operator.routing.now(), worker.id, time_left);
+        let progress = routing.drain_progress(operator.routing.now(), worker, time_left);
         phase = phase.min(progress.phase);
         conversations += u64::from(progress.conversations);
         requests += u64::from(progress.requests);
     }
     operator.routing.want_frame();
     Ok(json!({"phase": phase.as_str(), "conversations": conversations, "requests": requests}))
+}
+
+/// The workers, and the groups of the API servers that are among them as a whole. A group stops with each of its servers.
+fn with_groups(workers: &[&Worker]) -> BTreeSet<WorkerId> {
+    let mut all = BTreeSet::new();
+    for worker in workers {
+        let of_server = workers.iter().filter(|other| other.engine.url == worker.engine.url);
+        let stops_group = of_server.count() >= worker.spec.ranks as usize && !worker.engine.is_down();
+        match worker.group().filter(|_| stops_group) {
+            Some(group) => all.extend(&group.workers),
+            None => all.extend([worker.id]),
+        }
+    }
+    all
 }
 
 fn parse(query: &str, peer: SocketAddr) -> Result<(Subject, Micros), ApiError> {

@@ -269,6 +269,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
                 _ if worker.engine.refuses_key() && !pool.is_known() => Some("api key missing"),
                 ("healthy", false, _) if worker.engine.is_asleep() => Some("asleep"),
                 ("healthy", false, _) if condition.stalled.is_some() => Some("stalled"),
+                ("healthy", false, _) if condition.has_failed_sibling => Some("sibling failed"),
                 ("healthy", false, Some("open")) => Some("breaker open"),
                 ("healthy", false, _) => None,
                 ("healthy", true, _) => Some("draining"),

@@ -2,6 +2,7 @@
 
 mod adapters;
 mod features;
+mod groups;
 mod list;
 mod revisions;
 
@@ -120,6 +121,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         of_pool(pool, &operator.config, &mut findings);
         adapters::check(pool, &mut findings);
         revisions::check(pool, &mut findings);
+        groups::check(&fleet, pool, operator.cluster.experts.of(&pool.name), &mut findings);
         let demand = crate::operator::demand::of(operator, &pool.name);
         // A trainer sends all rollouts of a step at once.
         let is_training = operator.config.training.enabled;

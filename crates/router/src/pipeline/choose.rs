@@ -258,9 +258,16 @@ impl Chooser {
     /// Like [`Chooser::failed`], for an attempt whose reservation is released.
     pub(crate) fn exclude(&self, fleet: &Fleet, worker: WorkerId, failure: Failure, attempts: &mut Attempts) {
         attempts.record(worker, failure);
-        let Some((_, worker)) = fleet.worker(worker) else {
+        let Some((pool, worker)) = fleet.worker(worker) else {
             return;
         };
+        // If the worker has died, its siblings hang.
+        if matches!(
+            failure,
+            Failure::Unreachable | Failure::Broken | Failure::Errored | Failure::Empty
+        ) {
+            attempts.excluded.extend(pool.replaceable_siblings(worker));
+        }
         let (engine, workers) = (&worker.engine, fleet.workers());
         let ranks = workers.filter_map(|(_, other)| (other.engine.url == engine.url).then_some(other.id));
         match failure {

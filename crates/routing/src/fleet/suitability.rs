@@ -50,7 +50,9 @@ impl<'a> Requirements<'a> {
             _ if self.excluded.contains(&facts.worker) => IneligibleReason::Excluded,
             _ if !self.adapter.is_empty() && !has_adapter() => IneligibleReason::AdapterMissing,
             _ if (1..self.length).contains(&facts.max_model_len) => IneligibleReason::TooLong,
-            _ if state.is_stalled(now) && !progress.is_trial_due(now) => IneligibleReason::Stalled,
+            _ if (state.is_stalled(now) || progress.may_hang(now)) && !progress.is_trial_due(now) => {
+                IneligibleReason::Stalled
+            }
             _ if facts.fails_checks && !(self.doubts_checks && progress.is_recent(now)) => {
                 IneligibleReason::FailsChecks
             }

@@ -184,7 +184,7 @@ impl Health {
             engine: state.facts.engine,
             sent: ticket.sent,
             at: now,
-            may_have_killed: ticket.found_sound,
+            may_have_killed: ticket.found_sound && !state.progress.may_hang(ticket.sent),
             kind,
         };
         self.quarantine.add(ticket.fingerprint, worker, incident);

@@ -87,6 +87,8 @@ pub(crate) struct Progress {
     paused: Option<Micros>,
     /// A stream has stayed silent after the engine closed its port. Its other requests won't end either.
     pub(crate) is_gone: bool,
+    /// When a rank of its group was found dead or stalled.
+    group_failed: Option<Micros>,
 }
 
 impl Progress {
@@ -147,6 +149,32 @@ impl Progress {
             self.silent_since = self.is_awaited().then_some(now);
             (self.earlier_silence, self.probed_since) = (Micros(0), None);
         }
+    }
+
+    /// Whether a failure in its group is noted.
+    pub(crate) fn knows_group_failure(&self) -> bool {
+        self.group_failed.is_some()
+    }
+
+    /// Takes note of whether a rank of its group is dead or stalled. A rank that is gone may have left the others hanging.
+    pub(crate) fn on_group_state(&mut self, now: Micros, has_failed: bool) {
+        match self.group_failed {
+            None if has_failed => (self.group_failed, self.tried) = (Some(now), now),
+            Some(at) if !has_failed && self.proved.max(self.refused) > Some(at) => self.group_failed = None,
+            None | Some(_) => {}
+        }
+    }
+
+    /// The worker has died itself, so its health checks decide when it is back.
+    pub(crate) fn forget_group_failure(&mut self) {
+        self.group_failed = None;
+    }
+
+    /// Whether a rank of its group had failed at a time, and the worker hadn't got on since or lately.
+    pub(crate) fn may_hang(&self, time: Micros) -> bool {
+        let gets_on = |failed| self.has_progressed_since(failed) && self.is_recent(time);
+        self.group_failed
+            .is_some_and(|failed| failed <= time && !gets_on(failed))
     }
 
     /// Whether the time of a request that was `sent` then includes a pause.
@@ -280,6 +308,7 @@ impl Progress {
     pub(crate) fn needs_probe(&self, now: Micros, is_doubted: bool, silent: Option<&Self>) -> bool {
         let soon = now.plus(PROBE_TIME);
         let is_wanted = !self.is_awaited() && silent.is_some_and(|silent| !self.outlasts(soon, silent));
-        !self.is_probed && (self.is_nearly_stalled(now) || is_wanted || (is_doubted && !self.is_recent(soon)))
+        let needs_proof = self.may_hang(soon) || (is_doubted && !self.is_recent(soon));
+        !self.is_probed && (self.is_nearly_stalled(now) || is_wanted || needs_proof)
     }
 }

@@ -20,6 +20,8 @@ const REFUSED_FROM: u32 = 6;
 const AT_ONCE: Micros = Micros::from_ms(100);
 /// An engine that is found dead within this time after an incident has died of it. Two failed health checks fit into it.
 const DEATH_WITHIN: Micros = Micros::from_ms(5_000);
+/// Routers may send an engine requests for this long after they have found one of its ranks dead.
+const KNOWN_AFTER: Micros = Micros::from_ms(1_000);
 /// Time for which an incident is kept if a success of the request elsewhere would tell something, or after a stall.
 const KEPT_FOR: Micros = Micros::from_ms(60_000);
 /// Time for which a death is part of this router's frames. Single frames may be lost.
@@ -93,6 +95,13 @@ impl Incident {
         }
     }
 
+    /// Whether the attempt ran on an engine that the request has been charged with since. The ranks of a group die one after
+    /// the other.
+    fn is_among(&self, deaths: &[(Death, Micros)]) -> bool {
+        let is_same = |(death, at): &(Death, Micros)| death.engine == self.engine && self.sent <= at.plus(KNOWN_AFTER);
+        deaths.iter().any(is_same)
+    }
+
     /// Whether the request is charged if the engine is found dead now.
     fn is_fresh(&self, now: Micros) -> bool {
         self.may_have_killed && now.since(self.at) <= DEATH_WITHIN
@@ -137,7 +146,8 @@ impl Quarantine {
     pub(crate) fn on_death(&mut self, now: Micros, worker: WorkerId) {
         let mut found = Vec::new();
         self.incidents.retain(|(request, at), incident| {
-            if *at == worker && incident.is_fresh(now) {
+            let is_known = || self.deaths.get(request).is_some_and(|known| incident.is_among(known));
+            if *at == worker && incident.is_fresh(now) && !is_known() {
                 found.push(incident.death(*request));
             }
             *at != worker
@@ -181,10 +191,13 @@ impl Quarantine {
 
     /// Whether the request would be refused if the engines of its incidents on these workers were dead.
     pub(crate) fn is_at_risk(&self, now: Micros, request: Fingerprint, may_be_dead: impl Fn(WorkerId) -> bool) -> bool {
-        let open = self.of(request);
-        let open = open.filter(|(worker, found)| found.is_fresh(now) && may_be_dead(*worker));
-        let possible: u32 = open.map(|(_, found)| found.death(request).weight()).sum();
-        self.deaths.get(&request).map_or(0, |all| weight(all)) + possible >= REFUSED_FROM
+        let mut possible = self.deaths.get(&request).cloned().unwrap_or_default();
+        for (worker, found) in self.of(request) {
+            if found.is_fresh(now) && may_be_dead(worker) && !found.is_among(&possible) {
+                possible.push((found.death(request), now));
+            }
+        }
+        weight(&possible) >= REFUSED_FROM
     }
 
     /// Whether an engine other than this one has lately stalled or died with the request.

@@ -39,6 +39,8 @@ pub struct Condition {
     pub serves: bool,
     /// For how long it has been stalled; `None` if it isn't.
     pub stalled: Option<Micros>,
+    /// Whether it is avoided until it shows progress, because a rank of its group is dead or stalled.
+    pub has_failed_sibling: bool,
     /// By which factor it is slower than its pool; `None` if it isn't slow.
     pub slowdown: Option<f64>,
     /// Whether it has stayed slow, so that a single pause can't be the cause.
@@ -53,6 +55,7 @@ pub struct Condition {
 
 impl Health {
     pub(crate) fn inquiries(&mut self, now: Micros, fleet: &mut Fleet) -> Vec<(WorkerId, Inquiry)> {
+        fleet.note_siblings(now);
         self.review_incidents(now, fleet);
         fleet.note_pauses(now);
         let mut due = Vec::new();

@@ -122,6 +122,7 @@ impl Routing {
         Condition {
             serves: state.progress.is_recent(now),
             stalled: state.is_stalled(now).then(|| state.progress.silence(now)),
+            has_failed_sibling: state.progress.may_hang(now),
             slowdown: Some(state.pace.slowdown).filter(|slowdown| *slowdown > 1.0),
             stays_slow: state.pace.slowdown > 1.0 && state.pace.is_confirmed,
             failures: breaker.failures(now),

@@ -7,6 +7,7 @@ mod cost_model;
 mod demand;
 mod faults;
 mod fixtures;
+mod group_health;
 mod groups;
 mod hand_over;
 mod herd;

@@ -266,7 +266,7 @@ fn row(worker: &Worker, columns: &[Column]) -> Row<'static> {
     let cells = columns.iter().map(|&column| {
         let cell = cell(column, column.text(worker));
         match (column, worker.state.as_str(), worker.sync_state.as_str()) {
-            (Column::State, "failing" | "breaker_open" | "key_refused", _) => cell.style(Color::Red),
+            (Column::State, "failing" | "breaker_open" | "key_refused" | "sibling_failed", _) => cell.style(Color::Red),
             (Column::State, "ready", _) | (Column::CacheData, _, "exact") => cell.style(Color::Green),
             (Column::State | Column::CacheData, _, _) => cell.style(Color::Yellow),
             _ => cell,

@@ -164,6 +164,7 @@ fn state(worker: &Worker, breaker: Option<BreakerState>, condition: Condition) -
         Health::Healthy if worker.draining => "draining",
         Health::Healthy if engine.is_asleep() => "asleep",
         Health::Healthy if condition.stalled.is_some() => "stalled",
+        Health::Healthy if condition.has_failed_sibling => "sibling_failed",
         Health::Healthy => match breaker {
             Some(BreakerState::Open) => "breaker_open",
             Some(BreakerState::Paused) => "overloaded",
