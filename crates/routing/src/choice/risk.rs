@@ -108,10 +108,12 @@ impl Aim {
     /// the group's recent rate. `None` outside groups.
     fn risk_in_group(&self, effect: &Effect<'_>, step_us: f64) -> Option<u32> {
         let group = Some(&effect.load.group).filter(|group| group.exists())?;
+        // A rest of less than half a step is more likely computed in the step of its first token.
+        let shared_us = effect.first_token.0.saturating_add(group.step_us(effect.speeds) / 2);
         let standing = Standing {
             goal: self.goal?,
             tokens: 1.0,
-            spent_us: group.backlog_us(effect.speeds).saturating_sub(effect.first_token.0) as f64,
+            spent_us: group.backlog_us(effect.speeds).saturating_sub(shared_us) as f64,
         };
         let token_us = step_us / (1.0 - effect.batch.prefill_share).max(0.05);
         Some((standing.risk(effect.lengths?, 0.0, token_us) * f64::from(ONE_MISS)) as u32)

@@ -164,7 +164,7 @@ impl Case<'_> {
             () if ask.overdraws_slack(&worker.stakes, &worker.pause()) => Some(Obstacle::Responses),
             () if self.would_be_paused() => Some(Obstacle::OtherRanks),
             () if self.prompt_exceeds_memory() || self.memory_is_promised() => Some(Obstacle::Memory),
-            () if self.router_is_owed_a_place() => None,
+            () if self.router_is_owed_a_place() && !self.can_spare_its_place() => None,
             () if self.would_share_a_step() => Some(Obstacle::Prefills),
             () if self.slots_are_taken() => Some(Obstacle::Slots),
             () if self.memory_is_full() => Some(Obstacle::Memory),
@@ -214,6 +214,11 @@ impl Case<'_> {
         let is_outranked = self.ask.part == Part::Outranked;
         (self.is_routers_first() && (!self.is_long() || is_outranked || self.has_waited_for_others()))
             || self.router_is_behind()
+    }
+
+    /// It has time to wait, and another rank may be free by then. Behind a prompt of its own rank, it would pause the group for longer.
+    fn can_spare_its_place(&self) -> bool {
+        self.ask.size.bearable_pause.is_some() && self.ask.allowance != UNLIMITED && self.worker.load.waiting() > 0
     }
 
     /// The worker has spent as much time on the prompts of other routers as this one takes.
