@@ -245,7 +245,9 @@ impl SledEngine {
 impl Drop for SledEngine {
     fn drop(&mut self) {
         drop(self.flushes.lock().take());
-        if let Some(flusher) = self.flusher.lock().take() {
+        // The callback of a flush can have the last reference. Its thread ends by itself then.
+        let is_other = |flusher: &JoinHandle<()>| flusher.thread().id() != std::thread::current().id();
+        if let Some(flusher) = self.flusher.lock().take().filter(is_other) {
             let _ = flusher.join();
         }
     }
@@ -474,5 +476,24 @@ fn translate(dir: &Path, error: &sled::Error) -> EngineError {
             dir: dir.to_owned(),
             message: other.to_string(),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn callback_may_drop_the_last_reference() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Arc::new(SledEngine::open(dir.path(), 0).unwrap());
+        let ((hand_over, last), (dropped, was_dropped)) = (sync_channel(1), sync_channel(1));
+        let done = move |_| {
+            drop(last.recv());
+            dropped.send(()).unwrap();
+        };
+        engine.put("name", b"value", Box::new(done));
+        hand_over.send(engine).unwrap();
+        assert_eq!(was_dropped.recv(), Ok(()));
     }
 }
