@@ -68,7 +68,7 @@ def test_rendered_chart_with_backup_and_restore(release, tmp_path):
     cluster.execute("cairn-index-0", CAIRN, "drain", drained, "--undo")
     release.documented("backup.md", "cairn-restore", tmp_path)
     cluster.kubectl("rollout", "status", "statefulset/cairn-index", "--timeout=300s")
-    release.follow("the restored index", 2)
-    assert [url for url, worker in release.workers().items() if worker["draining"]] == [drained]
+    wait_until("both workers in the restored index", lambda: len(release.workers()) == 2, pause=0.5)
+    assert release.draining() == {drained}
     assert len(release.status()["members"]) == 3
     release.await_response("the restored index")

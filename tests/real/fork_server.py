@@ -4,6 +4,7 @@ It runs in vLLM's environment. Each line of its input is a request, `[arguments,
 id of the new process. It ends with its input, and its engines with it. It reaps them only then, so no id is used again while it runs.
 """
 
+import contextlib
 import ctypes
 import gc
 import importlib
@@ -12,6 +13,7 @@ import os
 import runpy
 import signal
 import sys
+from collections.abc import Mapping
 
 API_SERVER = "vllm.entrypoints.openai.api_server"
 IMPORTS = [API_SERVER, "vllm.v1.engine.core", "vllm.v1.worker.cpu_worker", "vllm.model_executor.models.llama"]
@@ -36,6 +38,15 @@ def run_engine(arguments: list[str], environment: dict[str, str], log: str) -> N
     runpy.run_module(API_SERVER, run_name="__main__")
 
 
+def tolerate_odd_objects() -> None:
+    """On CPUs, vLLM 0.32 searches the attributes of every object in every module. It fails on a proxy of Numba, which LMCache imports."""
+    def attributes(value: object) -> Mapping[str, object]:
+        return value.__dict__ if isinstance(value.__dict__, Mapping) else {}
+
+    with contextlib.suppress(ModuleNotFoundError):
+        vars(importlib.import_module("vllm.triton_utils.dispatcher"))["vars"] = attributes
+
+
 def main() -> None:
     # vLLM logs to standard output.
     replies = os.dup(1)
@@ -43,6 +54,7 @@ def main() -> None:
     gc.disable()
     for module in IMPORTS:
         importlib.import_module(module)
+    tolerate_odd_objects()
     gc.freeze()
     # vLLM's default. On CPUs it sets the variable of this name to `spawn`, for the sake of thread pools, which these engines don't have.
     vars(importlib.import_module("vllm.envs"))["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"
