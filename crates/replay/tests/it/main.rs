@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod autoscaling;
+mod group_targets;
 mod groups;
 mod overload;
 mod replay;
