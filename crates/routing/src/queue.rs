@@ -5,6 +5,7 @@
 //! | `claim`, `entry`, `limits` | what a request may wait for, what it needs, and how many may wait |
 //! | `line`, `overdue` | their order, and its exception |
 //! | `view`, `fit`, `allowance`, `ahead` | what a queue sees of the fleet, and whether a request fits a worker |
+//! | `depth` | how many prompts a worker computes at once |
 //! | `look`, `room`, `hint` | who has the turn, and when a request is worth a new decision |
 //! | `pool` | how a request leaves |
 //! | `working_set`, `traffic`, `pauses`, `retention` | estimators: conversations in use, their turns and pauses, what caches keep |
@@ -15,6 +16,7 @@ pub(crate) mod ahead;
 mod allowance;
 pub(crate) mod claim;
 pub(crate) mod controller;
+pub(crate) mod depth;
 pub(crate) mod entry;
 pub(crate) mod fit;
 pub(crate) mod gate;

@@ -133,6 +133,7 @@ impl Routing {
     fn forget_cache(&mut self, worker: WorkerId) {
         if let Some(slot) = self.fleet.slot(worker) {
             self.caches.forget(slot);
+            self.ledger.note_restart(slot);
             if let Some(state) = self.fleet.get_mut(slot) {
                 state.prediction_error = PredictionError::default();
                 state.cached_since = self.caches.conversations.latest().plus(Micros(1));

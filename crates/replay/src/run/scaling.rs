@@ -109,7 +109,7 @@ impl Simulation<'_> {
         self.deployments.unreachable += u64::from(signal.is_unreachable);
         for at in 0..self.deployments.all.len() {
             let deployment = &mut self.deployments.all[at];
-            let (needed, before) = (signal.of(deployment.role, self.options.ranks()), deployment.replicas());
+            let (needed, before) = (signal.of(deployment.role), deployment.replicas());
             let replicas = deployment.recommendations.decide(&rule, self.world.now, needed, before);
             deployment.steps.push(ScalingStep {
                 at_s: self.world.now.as_seconds(),

@@ -6,36 +6,31 @@ use cairn_index::Role;
 /// The routers' gauges of needed engines. Each is the highest value of any router, as in the query of docs/autoscaling.md.
 #[derive(Default)]
 pub(super) struct Signal {
-    /// In workers, like the routers' demand.
     whole: f64,
     by_role: [f64; 2],
     pub(super) is_unreachable: bool,
 }
 
 impl Signal {
-    /// The engines of a role, if each has so many ranks.
-    pub(super) fn of(&self, role: Role, ranks: u32) -> f64 {
-        let workers = match role {
+    pub(super) fn of(&self, role: Role) -> f64 {
+        match role {
             Role::Prefill => self.by_role[0],
             Role::Decode => self.by_role[1],
             Role::Both | Role::Store => self.whole,
-        };
-        workers / f64::from(ranks)
+        }
     }
 
     pub(super) fn of_routers(world: &mut World) -> Self {
         let mut signal = Self::default();
         for router in &mut world.routers {
             let demand = router.demand(world.now);
-            signal.whole = signal
-                .whole
-                .max(demand.workers_for_compute.max(demand.workers_for_working_set));
-            for (highest, workers) in signal
+            signal.whole = demand.engines_needed().into_iter().fold(signal.whole, f64::max);
+            for (highest, engines) in signal
                 .by_role
                 .iter_mut()
-                .zip(demand.workers_by_role.unwrap_or_default())
+                .zip(demand.engines_by_role().unwrap_or_default())
             {
-                *highest = highest.max(workers);
+                *highest = highest.max(engines);
             }
             signal.is_unreachable |= demand
                 .for_targets

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_index::Role;
 use cairn_proto::v1::PoolEngine;
 use cairn_routing::{Demand, ViewState, WaitReason};
 use serde_json::{Value, json};
@@ -17,36 +16,22 @@ pub(crate) fn of(operator: &Operator, pool: &str) -> Demand {
     operator.routing.lock().demand(operator.routing.now(), pool)
 }
 
-/// The engines that a demand needs for compute and for its working set. An engine can have several workers.
-fn engines_needed(demand: &Demand, pool: Option<&Pool>) -> [f64; 2] {
-    let ranks = pool
-        .and_then(|pool| pool.workers.first())
-        .map_or(1, |worker| worker.spec.ranks.max(1));
-    [demand.workers_for_compute, demand.workers_for_working_set].map(|workers| workers / f64::from(ranks))
-}
-
-/// The prefill and the decode engines that a pool with prefill engines needs.
-fn engines_by_role(demand: &Demand, pool: &Pool) -> Option<[f64; 2]> {
-    let ranks = |is_prefill: bool| {
-        let worker = pool
-            .workers
-            .iter()
-            .find(|worker| (worker.spec.role == Role::Prefill) == is_prefill);
-        f64::from(worker.map_or(1, |worker| worker.spec.ranks.max(1)))
-    };
-    let [prefill, decode] = demand.workers_by_role?;
-    Some([prefill / ranks(true), decode / ranks(false)].map(|engines| engines.max(demand.is_in_use.into())))
+/// The prefill and the decode engines that a pool with these roles needs.
+fn engines_by_role(demand: &Demand) -> Option<[f64; 2]> {
+    Some(
+        demand
+            .engines_by_role()?
+            .map(|engines| engines.max(demand.is_in_use.into())),
+    )
 }
 
 /// The engines of a pool that take requests, and how many more its demand needs.
-pub(crate) fn engines(demand: &Demand, pool: &Pool) -> (usize, usize) {
-    let serving = pool
-        .workers
-        .iter()
-        .filter(|worker| !worker.draining && !worker.engine.is_down() && !worker.engine.is_asleep());
-    let engines = serving.map(|worker| &worker.engine.url).collect::<BTreeSet<_>>().len();
-    let by_role = engines_by_role(demand, pool).map_or(0.0, |[prefill, decode]| prefill.ceil() + decode.ceil());
-    let needed = engines_needed(demand, Some(pool)).into_iter().fold(by_role, f64::max);
+pub(crate) fn engines(demand: &Demand) -> (usize, usize) {
+    let by_role = engines_by_role(demand).map_or(0.0, |[prefill, decode]| prefill.ceil() + decode.ceil());
+    let (engines, needed) = (
+        demand.engines as usize,
+        demand.engines_needed().into_iter().fold(by_role, f64::max),
+    );
     (engines, (needed.ceil() as usize).saturating_sub(engines))
 }
 
@@ -78,8 +63,8 @@ pub(crate) fn targets_out_of_reach(demand: &Demand, config: &Config, pool: &str)
 /// The queue of a pool for the status.
 pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
     let demand = of(operator, &pool.name);
-    let [compute, working_set] = engines_needed(&demand, Some(pool));
-    let (engines, missing) = engines(&demand, pool);
+    let [compute, working_set] = demand.engines_needed();
+    let (engines, missing) = engines(&demand);
     json!({
         "engines": engines,
         "engines_missing": missing,
@@ -88,7 +73,7 @@ pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
         "longest_wait_ms": demand.longest_wait.0 / 1_000,
         "saturation": demand.saturation(),
         "engines_needed": {"compute": compute, "working_set": working_set},
-        "engines_needed_by_role": engines_by_role(&demand, pool).map(|[prefill, decode]| json!({"prefill": prefill, "decode": decode})),
+        "engines_needed_by_role": engines_by_role(&demand).map(|[prefill, decode]| json!({"prefill": prefill, "decode": decode})),
         "is_sized_for_targets": demand.for_targets.is_some(),
         "targets_out_of_reach": targets_out_of_reach(&demand, &operator.config, &pool.name),
         "working_set_tokens": demand.working_set_tokens,
@@ -143,9 +128,8 @@ pub(crate) fn update_gauges(operator: &Operator) {
         if !sees_demand {
             continue;
         }
-        let found = fleet.pools.iter().find(|pool| pool.name == *name).map(|pool| &**pool);
-        let [compute, working_set] = engines_needed(&demand, found);
-        let by_role = found.and_then(|pool| engines_by_role(&demand, pool));
+        let [compute, working_set] = demand.engines_needed();
+        let by_role = engines_by_role(&demand);
         for (role, engines) in ["prefill", "decode"].into_iter().zip(by_role.into_iter().flatten()) {
             let labels = PoolRole {
                 role,

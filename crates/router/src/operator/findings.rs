@@ -132,7 +132,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
                 demand.waiting_for_working_set,
                 demand.longest_wait.0 / 1_000_000
             );
-            let change = match crate::operator::demand::engines(&demand, pool) {
+            let change = match crate::operator::demand::engines(&demand) {
                 (engines, 0) => {
                     format!("nothing if this is a burst: the pool's {engines} engines are enough for its demand")
                 }

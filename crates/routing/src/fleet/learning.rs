@@ -234,6 +234,10 @@ impl Fleet {
         };
         ledger.set_group_speeds(slot, &state.speeds);
         let (worker, before) = (state.facts.worker, state.counters.slots);
+        let named = state.facts.max_num_seqs;
+        if report.running > named.saturating_add(named / 16) {
+            state.counters.exceeded_slots = named;
+        }
         let (reading, capacity) = (ledger.reading(now, slot), state.facts.capacity_tokens);
         let window = state
             .counters
@@ -265,7 +269,8 @@ impl Fleet {
         // Requests without steps after their prefill wait for prefills, however few of them run at once.
         let learns = u32::from(pool.model.lengths.running().is_none_or(|tokens| tokens >= 2.0));
         let shared = pool.model.slots * u32::from(state.counters.peak <= pool.model.slots);
-        let known = [state.facts.max_num_seqs, learns * state.counters.slots, learns * shared];
+        let named = state.facts.max_num_seqs * u32::from(state.facts.max_num_seqs != state.counters.exceeded_slots);
+        let known = [named, learns * state.counters.slots, learns * shared];
         state.slots = known.into_iter().find(|slots| *slots > 0).unwrap_or(0);
         ledger.set_slots(slot, state.slots);
     }

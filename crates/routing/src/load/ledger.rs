@@ -4,6 +4,7 @@
 //! (INV-13). Other routers send absolute numbers, which replace their former ones. An engine's report adds only those
 //! requests that no reservation explains.
 
+mod depth;
 mod groups;
 mod hidden;
 mod remote;
@@ -220,6 +221,7 @@ struct WorkerLoad {
     hidden: hidden::OfWorker,
     responses: responses::Responses,
     group: Option<GroupId>,
+    depth: crate::queue::depth::Depth,
 }
 
 impl WorkerLoad {
@@ -392,6 +394,7 @@ impl Ledger {
         worker
             .meter
             .add_prefills(demand.new_tokens.into(), demand.new_pairs, demand.new_work);
+        self.note_computed(now, &found);
         self.enter_decode(now, id);
     }
 
@@ -443,7 +446,10 @@ impl Ledger {
         let worker = &mut self.workers[found.slot.at()];
         worker.own.requests -= 1;
         worker.reported.on_in_flight(now, worker.own.requests);
-        self.period(found.slot).take_if(|_| found.stage == Stage::Prefill);
+        if found.stage == Stage::Prefill {
+            worker.depth.on_abandoned(worker.meter.read(now));
+            *self.period(found.slot) = None;
+        }
         self.entries.remove(id);
         self.unfollow(found.slot, id);
         self.update_meter(now, found.slot);
@@ -481,6 +487,7 @@ impl Ledger {
         let others = self.others(slot).requests;
         self.worker_mut(slot).reported.update(now, report, others);
         self.note_report(now, slot, report);
+        self.note_begun(now, slot, report);
         self.advance_worker(now, slot);
     }
 

@@ -34,6 +34,8 @@ pub(crate) struct EngineCounters {
     window: Option<Window>,
     /// The most requests that it has ever run at once.
     pub(crate) peak: u32,
+    /// A named number of slots that it has exceeded. That may be the number of one of several engines behind its address.
+    pub(crate) exceeded_slots: u32,
     /// Its sequence slots; 0 if they haven't shown.
     pub(crate) slots: u32,
 }

@@ -7,6 +7,7 @@ use cairn_index::WorkerId;
 
 use super::ahead::Ahead;
 use super::allowance::UNLIMITED;
+use super::depth;
 use super::entry::Size;
 use super::view::Worker;
 use crate::model::pause::Pause;
@@ -165,10 +166,10 @@ impl Case<'_> {
             () if self.would_be_paused() => Some(Obstacle::OtherRanks),
             () if self.prompt_exceeds_memory() || self.memory_is_promised() => Some(Obstacle::Memory),
             () if self.router_is_owed_a_place() && !self.can_spare_its_place() => None,
-            () if self.would_share_a_step() => Some(Obstacle::Prefills),
+            () if self.would_share_a_step() && !self.has_idle_part() => Some(Obstacle::Prefills),
             () if self.slots_are_taken() => Some(Obstacle::Slots),
             () if self.memory_is_full() => Some(Obstacle::Memory),
-            () if self.has_enough_prefills() => Some(Obstacle::Prefills),
+            () if self.has_enough_prefills() && !self.has_idle_part() => Some(Obstacle::Prefills),
             () => None,
         }
     }
@@ -268,6 +269,16 @@ impl Case<'_> {
         }
         let done_us = worker.load.head_done_us(&worker.speeds) + u64::from(worker.speeds.prefill_start_us);
         self.computes_prompt() && self.prefills_us().saturating_sub(done_us) >= enough_us
+    }
+
+    /// The worker computes several prompts at once, and has too few for all its stages or ranks.
+    fn has_idle_part(&self) -> bool {
+        let (worker, load) = (self.worker, &self.worker.load);
+        let (prompts, work) = (
+            load.own.waiting + load.others.waiting,
+            load.own.prefill_work + load.others.prefill_work,
+        );
+        worker.depth > 1 && !depth::is_full(worker.depth, prompts, work, &worker.speeds)
     }
 
     fn computes_prompt(&self) -> bool {

@@ -34,6 +34,8 @@ pub(super) struct Worker {
     /// Both are 0 if they are unknown.
     pub(super) slots: u32,
     pub(super) capacity_tokens: u64,
+    /// The number of long prompts that it computes at once.
+    pub(super) depth: u32,
     pub(super) stakes: Stakes,
     /// Whether the adapter has no slot, and enough requests wait for one in the engine.
     pub(super) refuses_adapter: bool,
@@ -76,6 +78,7 @@ impl<'a> View<'a> {
             load: (self.ledger.load(self.now, slot)).without(state.adapter_slots.stalled_requests()),
             speeds: state.speeds,
             slots: state.slots,
+            depth: self.ledger.depth(slot),
             capacity_tokens: state.facts.capacity_tokens,
             stakes: state.stakes(class, slot, self.ledger),
             refuses_adapter: Adapter::named(adapter).is_some_and(|adapter| state.adapter_slots.refuses(adapter)),

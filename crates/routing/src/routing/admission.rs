@@ -7,10 +7,11 @@ use cairn_index::WorkerId;
 use super::{Decision, Routing};
 use crate::choice::risk::Aim;
 use crate::queue::ahead::Ahead;
+use crate::queue::depth::Sending;
 use crate::queue::entry::{Entry, Hold};
 use crate::queue::view::View;
 use crate::{
-    ChoiceError, Claim, Fit, Micros, Phase, PolicyConfig, QueueId, Refusal, RequestFacts, ReuseByWorker, Turn,
+    ChoiceError, Claim, Fit, Micros, Phase, PolicyConfig, QueueId, Refusal, RequestFacts, ReuseByWorker, Slot, Turn,
     WaitReason, Waiting,
 };
 
@@ -140,6 +141,20 @@ impl Routing {
             self.queues.of(request.pool).explain(view, &entry, (request, &choice))
         });
         Ok((choice, fits.unwrap_or_default()))
+    }
+
+    /// Tells the depth of a worker that it gets a prompt of so much `work`.
+    pub(super) fn note_sending(&mut self, now: Micros, slot: Slot, choice: &Decision, work: u64) {
+        let Some(state) = self.fleet.get(slot) else { return };
+        let has_queue = |pool: &str| self.queues.line(pool).is_some_and(|line| !line.is_empty());
+        let pass = choice.pass.as_ref().filter(|pass| has_queue(&pass.pool));
+        let sending = Sending {
+            load: &self.ledger.load(now, slot),
+            speeds: &state.speeds,
+            work,
+            waited: pass.map_or(Micros(0), |pass| now.since(pass.arrived)),
+        };
+        self.ledger.note_sending(now, slot, &sending);
     }
 
     /// The other policies stand for other routers, and send at once as those do.

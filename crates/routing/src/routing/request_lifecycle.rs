@@ -56,6 +56,7 @@ impl Routing {
             done_work: self.ledger.load(now, slot).head_done_work(&inputs.speeds),
             is_opaque: request.fetches || adapter_slots.may_delay(request.adapter),
         };
+        self.note_sending(now, slot, choice, new_work);
         let prefill = self.ledger.reserve(now, slot, demand)?;
         let decode = split.and_then(|to| self.ledger.reserve_transfer(now, to, context_tokens));
         if split.is_some() && decode.is_none() {
@@ -114,8 +115,9 @@ impl Routing {
         // Without events, a prediction knows of no eviction, and includes the prompts in flight. SGLang shares nothing within a batch.
         let is_guess = is_unseen && (choice.is_crowded || (inputs.waiting > 0 && choice.speculative_tokens > 0));
         if !request.streamed && split.is_none() {
-            let computed_us = sum([inputs.prefills_ahead_us(), terms.fetch_us, terms.prefill_us]);
-            self.ledger.hide(prefill, now.plus(Micros(computed_us)), speculative);
+            let takes = Micros(sum([terms.fetch_us, terms.prefill_us]));
+            let due = now.plus(Micros(inputs.prefills_ahead_us())).plus(takes);
+            self.ledger.hide(prefill, due, takes, speculative);
         }
         let is_exact = request.key_source == KeySource::Exact;
         let previous = choice
@@ -322,7 +324,7 @@ impl Routing {
     }
 
     /// Whether a request's time includes a pause, and so says nothing about speeds.
-    fn was_paused(&self, ticket: &Ticket) -> bool {
+    pub(super) fn was_paused(&self, ticket: &Ticket) -> bool {
         let state = self.fleet.by_id(ticket.awaited.worker);
         state.is_some_and(|state| state.progress.has_paused_since(ticket.sent))
     }

@@ -77,6 +77,10 @@ impl Routing {
     pub fn handle_end(&mut self, now: Micros, mut ticket: Ticket, ended: Ended) -> Times {
         (ticket.output_tokens, ticket.events) = (ended.output_tokens, ended.events);
         let (times, is_served) = (ticket.times(now), matches!(ended.ending, Ending::Done { .. }));
+        if let Some(pass) = ticket.pass.as_ref().filter(|_| is_served && !self.was_paused(&ticket)) {
+            let (worker, waited) = (ticket.awaited.worker, ticket.sent.since(pass.arrived));
+            self.sizer(now).count_times(worker, waited, &times);
+        }
         self.aborts.on_ended(&ticket, is_served, &self.fleet);
         self.finish(now, ticket, ended.ending, ended.blamed);
         self.timers.on_room();

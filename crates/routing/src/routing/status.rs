@@ -69,6 +69,12 @@ impl<'a> Status<'a> {
         state.map(|w| w.slots).filter(|slots| *slots > 0)
     }
 
+    /// The number of long prompts that the queue gives a worker at once.
+    #[must_use]
+    pub fn depth(self, worker: WorkerId) -> Option<u32> {
+        Some(self.routing.ledger.depth(self.routing.fleet.slot(worker)?))
+    }
+
     /// Number of measured times from which the speeds of a pool were learned.
     #[must_use]
     pub fn observations(self, pool: &str) -> u32 {

@@ -1,5 +1,6 @@
 //! Measures what clients ask of a pool: the rate of their requests, and what those are like.
 
+use super::seen::Seen;
 use crate::Micros;
 
 /// Averaging time of the rate, in seconds: well below the start time of an engine.
@@ -86,6 +87,7 @@ pub(crate) struct Arrivals {
     own_tokens: Mean,
     output_tokens: Mean,
     pause_s: Mean,
+    pub(crate) seen: Seen,
 }
 
 fn seconds(time: Micros) -> f64 {
@@ -110,6 +112,7 @@ impl Arrivals {
             own_tokens: Mean::default(),
             output_tokens: Mean::default(),
             pause_s: Mean::default(),
+            seen: Seen::default(),
         }
     }
 
@@ -156,12 +159,14 @@ impl Arrivals {
         self.output_tokens.add(1.0, tokens.into());
     }
 
-    /// Takes a sample of the requests in progress, if one is due.
-    pub(crate) fn sample(&mut self, now: Micros, in_progress: impl FnOnce() -> u64) {
+    /// Takes a sample of the requests in progress and of the workers of each role, if one is due.
+    pub(crate) fn sample(&mut self, now: Micros, read: impl FnOnce() -> (u64, [u32; 2])) {
         if now.since(self.sampled) >= SAMPLE_INTERVAL {
+            let (in_progress, workers) = read();
+            self.seen.note_workers(now, workers);
             self.decay(now);
             let [earlier, _] = weights(now.since(self.sampled));
-            self.in_progress.add(1.0 - earlier, in_progress() as f64);
+            self.in_progress.add(1.0 - earlier, in_progress as f64);
             self.sampled = now;
         }
     }

@@ -1,7 +1,10 @@
 //! What a pool is asked to do, for operators and autoscalers: a queue hides that from the engines' own metrics.
 
+use std::collections::BTreeMap;
+
 use cairn_index::Role;
 
+use super::seen::{Present, longest_wait};
 use super::sizer::Sizer;
 use crate::fleet::WorkerState;
 use crate::ids::Slot;
@@ -33,7 +36,12 @@ pub struct Demand {
     pub is_in_use: bool,
     /// Workers that take requests.
     pub workers: u32,
-    /// Workers that the prefills and the running responses need. With targets, those that meet them.
+    /// The engines of those workers. A group in lockstep is one engine, also if it has several API servers.
+    pub engines: u32,
+    /// The usual number of workers of an engine that only prefills, and of any other one; 0 if the pool has none.
+    pub ranks_by_role: [u32; 2],
+    /// Workers that the prefills and the running responses need. With targets, those that meet them, and no fewer than are
+    /// visibly needed.
     pub workers_for_compute: f64,
     /// The same for the workers that only prefill and for those that decode; `None` if the pool doesn't split requests.
     pub workers_by_role: Option<[f64; 2]>,
@@ -48,6 +56,23 @@ pub struct Demand {
 }
 
 impl Demand {
+    /// The engines that are needed for compute, and for the working set.
+    #[must_use]
+    pub fn engines_needed(&self) -> [f64; 2] {
+        let [prefill, other] = self.ranks_by_role;
+        let ranks = f64::from(if other > 0 { other } else { prefill.max(1) });
+        let by_role = self.engines_by_role().filter(|_| prefill > 0 && prefill != other);
+        let compute = by_role.map_or(self.workers_for_compute / ranks, |[prefill, decode]| prefill + decode);
+        [compute, self.workers_for_working_set / ranks]
+    }
+
+    /// The prefill and the decode engines that are needed; `None` if the pool doesn't split requests.
+    #[must_use]
+    pub fn engines_by_role(&self) -> Option<[f64; 2]> {
+        let workers = self.workers_by_role?;
+        Some([0, 1].map(|role| workers[role] / f64::from(self.ranks_by_role[role].max(1))))
+    }
+
     /// Needed workers for each one that takes requests. Above 1, the pool is too small.
     #[must_use]
     pub fn saturation(&self) -> f64 {
@@ -90,20 +115,65 @@ impl Use {
 
 impl Sizer<'_> {
     pub(crate) fn demand(&mut self, pool: &str) -> Demand {
-        let mut demand = self.demand_by_use(pool);
+        let (mut demand, uses) = self.demand_by_use(pool);
+        (demand.engines, demand.ranks_by_role) = self.engines(pool);
         if demand.is_in_use {
-            demand.for_targets = self.size_for_targets(pool, demand.workers_by_role.is_some());
+            demand.for_targets = self.size_for_targets(pool, demand.workers_by_role.is_some(), demand.ranks_by_role);
         }
         if let Some(sizing) = demand.for_targets {
-            (demand.workers_for_compute, demand.workers_by_role) = (sizing.workers, sizing.by_role);
+            let (estimated, least) = (
+                sizing.by_role.unwrap_or([0.0, sizing.workers]),
+                self.floor(pool, &demand, &uses),
+            );
+            let workers = [0, 1].map(|role| estimated[role].max(least[role]));
+            (demand.workers_for_compute, demand.workers_by_role) =
+                (workers[0] + workers[1], sizing.by_role.and(Some(workers)));
         }
         demand
     }
 
-    /// The demand without targets.
-    fn demand_by_use(&self, pool: &str) -> Demand {
+    /// The prefill workers and the other workers that are visibly needed. `demand` has the workers that are needed without targets.
+    fn floor(&self, pool: &str, demand: &Demand, uses: &[Use; 2]) -> [f64; 2] {
+        let (Some(targets), Some(arrivals)) = (self.targets(pool), self.arrivals.get(pool)) else {
+            return [0.0; 2];
+        };
+        let (waiting, sizing) = (self.queues.line(pool), demand.for_targets.unwrap_or_default());
+        let waiting = waiting.into_iter().flat_map(|line| line.entries());
+        let overdue = waiting.filter(|entry| self.now.since(entry.arrived) > longest_wait(targets));
+        let by_use = demand.workers_by_role.unwrap_or([0.0, demand.workers_for_compute]);
+        let present = Present {
+            busy: [0, 1].map(|role| by_use[role].max(demand.ranks_by_role[role].into())),
+            places: uses[1].for_responses(),
+            overdue: overdue.count() as f64,
+            is_in_reach: sizing.least_first_token.or(sizing.least_output_token).is_none(),
+        };
+        arrivals.seen.floor(self.now, &present, targets)
+    }
+
+    /// The engines that take requests, and the most common number of ranks for each role.
+    fn engines(&self, pool: &str) -> (u32, [u32; 2]) {
+        let mut engines = BTreeMap::<u64, (bool, u32, bool)>::new();
+        for state in self.fleet.states(self.fleet.pool(pool)) {
+            let (is_prefill, ranks, is_usable) = engines.entry(state.facts.engine).or_default();
+            (*is_prefill, *ranks) = (state.facts.role == Role::Prefill, *ranks + 1);
+            *is_usable |= state.is_usable();
+        }
+        // A group that is starting or stopping has only some of its ranks.
+        let usual = |of_prefill: bool| {
+            let mut workers = BTreeMap::<u32, u32>::new();
+            for (_, ranks, _) in engines.values().filter(|engine| engine.0 == of_prefill) {
+                *workers.entry(*ranks).or_default() += ranks;
+            }
+            workers.into_iter().max_by_key(|size| size.1).map_or(0, |size| size.0)
+        };
+        let usable = engines.values().filter(|engine| engine.2).count();
+        (usable as u32, [true, false].map(usual))
+    }
+
+    /// The demand without targets, and the use of the prefill workers and of the others.
+    fn demand_by_use(&self, pool: &str) -> (Demand, [Use; 2]) {
         let (supply, Some(gate)) = (self.fleet.supply(pool), self.fleet.gate(pool)) else {
-            return Demand::default();
+            return Default::default();
         };
         let line = self.queues.line(pool);
         let own = line.map(|line| line.backlog).unwrap_or_default();
@@ -145,7 +215,7 @@ impl Sizer<'_> {
             let for_responses = decode.for_responses() * (1.0 + ready / decode.requests.max(1.0));
             [for_prompts, for_responses.max(decode.steps)].map(|workers| workers / TARGET_USE)
         });
-        Demand {
+        let demand = Demand {
             waiting_for_engines: (own.all() - held(own)) as usize,
             waiting_for_working_set: held(own) as usize,
             bytes: line.map_or(0, |line| line.occupancy.bytes()),
@@ -154,10 +224,11 @@ impl Sizer<'_> {
             workers: supply.workers,
             workers_for_compute: (by_prefills + decode.steps).max(by_responses) / TARGET_USE,
             workers_by_role: by_role,
-            for_targets: None,
             workers_for_working_set: plan.map_or(0.0, |plan| plan.conversations / plan.per_worker / TARGET_USE),
             working_set_tokens: plan.map_or(0, |plan| gate.tokens() + (held(all) as f64 * plan.mean_tokens) as u64),
             working_set_limit: plan.filter(|plan| plan.is_limited).map(|plan| plan.tokens_max as u64),
-        }
+            ..Demand::default()
+        };
+        (demand, [prefill, decode])
     }
 }

@@ -13,8 +13,9 @@ use crate::load::ledger::Ledger;
 use crate::policy::{Policies, PolicyConfig};
 use crate::queue::{Queues, entry::Entry};
 use crate::scaling::arrivals::{Arrival, Arrivals, Prompt};
+use crate::scaling::seen::{Punctuality, longest_wait};
 use crate::scaling::sizing::{Worker, size};
-use crate::{Micros, Sizing, Targets, Turn};
+use crate::{Micros, Sizing, Targets, Times, Turn};
 
 /// What arrives for each pool if there are latency targets, and the state of the pools at one moment.
 pub(crate) struct Sizer<'a> {
@@ -28,7 +29,7 @@ pub(crate) struct Sizer<'a> {
 
 impl Sizer<'_> {
     /// `None` without any target.
-    fn targets(&self, pool: &str) -> Option<Targets> {
+    pub(super) fn targets(&self, pool: &str) -> Option<Targets> {
         Some(*self.queues.targets.get(pool).unwrap_or(&self.queues.limits?.targets))
             .filter(|targets| targets.first_token.or(targets.output_token).is_some())
     }
@@ -46,9 +47,13 @@ impl Sizer<'_> {
             let answers = |slot: &&_| fleet.get(**slot).is_some_and(|state| state.facts.role != Role::Prefill);
             let slots = fleet.pool(pool).iter().filter(answers);
             let loads = slots.map(|slot| ledger.load(self.now, *slot));
-            loads.fold(waiting, |sum, load| {
-                sum + u64::from(load.own.requests + load.others.requests)
-            })
+            let running = loads.map(|load| u64::from(load.own.requests + load.others.requests));
+            let usable = fleet.states(fleet.pool(pool)).filter(|state| state.is_usable());
+            let prefill = usable.clone().filter(|state| state.facts.role == Role::Prefill).count();
+            (
+                waiting + running.sum::<u64>(),
+                [prefill, usable.count() - prefill].map(|n| n as u32),
+            )
         });
         Some(arrivals)
     }
@@ -125,9 +130,27 @@ impl Sizer<'_> {
 
     /// Counts a request that is refused, or leaves the queue. More workers would have served it.
     pub(crate) fn count_unserved(&mut self, pool: &str, entry: &Entry) {
-        let arrival = unsent(entry, self.routers());
+        let (arrival, waited) = (unsent(entry, self.routers()), self.now.since(entry.arrived));
+        let is_late = self.targets(pool).is_some_and(|targets| waited > longest_wait(targets));
         if let (now, Some(arrivals)) = (self.now, self.arrivals(pool)) {
             arrivals.add(now, &arrival);
+            if is_late {
+                arrivals.seen.add(now, Punctuality::LateFirstToken);
+            }
+        }
+    }
+
+    /// Counts whether a complete response was in time. It has `waited` in the queue before its `times`.
+    pub(crate) fn count_times(&mut self, worker: WorkerId, waited: Micros, times: &Times) {
+        let targets = self
+            .fleet
+            .by_id(worker)
+            .and_then(|state| self.targets(&state.facts.pool));
+        let punctuality = targets.and_then(|targets| Punctuality::of(waited, times, targets));
+        if let Some(punctuality) = punctuality
+            && let (now, Some(arrivals)) = (self.now, self.arrivals_at(worker))
+        {
+            arrivals.seen.add(now, punctuality);
         }
     }
 
@@ -138,7 +161,7 @@ impl Sizer<'_> {
     }
 
     /// `None` without any target, and until the router has seen some responses.
-    pub(crate) fn size_for_targets(&mut self, pool: &str, splits: bool) -> Option<Sizing> {
+    pub(crate) fn size_for_targets(&mut self, pool: &str, splits: bool, ranks_by_role: [u32; 2]) -> Option<Sizing> {
         self.arrivals(pool)?;
         let (line, all) = (
             self.queues.line(pool),
@@ -150,13 +173,17 @@ impl Sizer<'_> {
             line.entries().map(move |entry| unsent(entry, count))
         });
         let load = self.arrivals.get(pool)?.workload(self.now, waiting)?;
-        let prefill = if splits { self.mean_worker(pool, true) } else { None };
-        let worker = self.mean_worker(pool, false)?;
+        let prefill = if splits {
+            self.mean_worker(pool, true, ranks_by_role)
+        } else {
+            None
+        };
+        let worker = self.mean_worker(pool, false, ranks_by_role)?;
         Some(size(&load, &worker, prefill.as_ref(), self.targets(pool)?))
     }
 
     /// The speeds of a pool, with the mean limits of its prefill workers or of its other ones.
-    fn mean_worker(&self, pool: &str, is_prefill: bool) -> Option<Worker> {
+    fn mean_worker(&self, pool: &str, is_prefill: bool, ranks_by_role: [u32; 2]) -> Option<Worker> {
         let states = self.fleet.states(self.fleet.pool(pool));
         let of_role = states.filter(|state| (state.facts.role == Role::Prefill) == is_prefill);
         let mean = |of: fn(&WorkerState) -> u64| {
@@ -164,7 +191,10 @@ impl Sizer<'_> {
             let (workers, sum) = known.fold((0.0, 0.0), |(workers, sum), limit| (workers + 1.0, sum + limit as f64));
             if workers > 0.0 { sum / workers } else { f64::INFINITY }
         };
+        let is_group = of_role.clone().any(|state| state.facts.lockstep);
+        let ranks = ranks_by_role[usize::from(!is_prefill)];
         Some(Worker {
+            ranks: if is_group { ranks.max(1).into() } else { 1.0 },
             speeds: self.fleet.model(pool)?.speeds,
             slots: mean(|state| state.slots.into()),
             capacity_tokens: mean(|state| state.facts.capacity_tokens),

@@ -1,4 +1,6 @@
 //! The fewest workers with which enough requests meet the targets, by queueing theory and the model of one worker.
+//!
+//! A group in lockstep is sized like one large worker. Each prefill pauses all its responses, and prefills on several ranks share that pause.
 
 use super::arrivals::Workload;
 use super::share::TargetShare;
@@ -6,9 +8,9 @@ use crate::model::speeds::STEP_TOKENS;
 use crate::{Micros, Speeds};
 
 /// The most that a worker may use of its time, slots and memory. An autoscaler tolerates a tenth more.
-const USE_MAX: f64 = 0.85;
+pub(super) const USE_MAX: f64 = 0.85;
 /// Targets ask for at most this multiple of the workers that carry the load.
-const GROWTH_MAX: f64 = 5.0;
+pub(super) const GROWTH_MAX: f64 = 5.0;
 /// Whatever the target, a first token may take this multiple of its time on an idle worker.
 const SLOWDOWN_MIN: f64 = 1.25;
 /// Workers get uneven shares of the load. This is the standard deviation of what it adds to each output token, as a share of that.
@@ -17,8 +19,14 @@ const LOAD_SPREAD: f64 = 0.2;
 /// Routing by slack leaves about this share of the misses that pauses would cause, and more in small pools or with
 /// conversations that stay where they are. Found in replays.
 const MISSES_LEFT: f64 = 0.25;
+/// The further prompts that share a pause, for each unit of the prefill time that a group gets. By chance, that is a half. Routing by
+/// slack lets prompts wait for each other; that number is an estimate.
+const TOGETHER_BY_CHANCE: f64 = 0.5;
+const TOGETHER_BY_SLACK: f64 = 1.0;
+/// Prompts pile up, and so share their pauses, once those take this share of a group's time.
+const PAUSED_MAX: f64 = 0.75;
 /// Requests that have piled up should be served within this many seconds. Engines for a shorter time would start too late for them.
-const CATCH_UP_S: f64 = 120.0;
+pub(super) const CATCH_UP_S: f64 = 120.0;
 
 /// The times that requests should meet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -50,6 +58,8 @@ pub(crate) struct Worker {
     pub(crate) speeds: Speeds,
     pub(crate) slots: f64,
     pub(crate) capacity_tokens: f64,
+    /// The number of workers that make each step together; 1 outside groups.
+    pub(crate) ranks: f64,
     /// Whether routers send it prompts by the slack of its responses.
     pub(crate) spends_slack: bool,
 }
@@ -109,6 +119,9 @@ struct Stage {
     /// Share of the requests that stay with the worker that has their conversation.
     bound_share: f64,
     spends_slack: bool,
+    /// The ranks of a group, and the share of a lone prefill's time that its experts take. Prefills don't share that part.
+    ranks: f64,
+    expert_share: f64,
     /// Infinite without a target.
     first_token_max_s: f64,
     output_token_max_s: f64,
@@ -116,7 +129,7 @@ struct Stage {
     late_share: f64,
 }
 
-/// The steady state of one worker.
+/// The steady state of one worker or group.
 struct State {
     /// Requests that it gets in a second.
     per_s: f64,
@@ -124,6 +137,9 @@ struct State {
     prefill_use: f64,
     time_use: f64,
     place_use: f64,
+    /// The mean number of prompts in a pause, and the factor by which they make each other longer.
+    together: f64,
+    stretch: f64,
     /// Time of a step without prefills, and the time that a request is on the worker.
     step_s: f64,
     response_s: f64,
@@ -133,7 +149,11 @@ impl Stage {
     /// Prefills of more than `work_max` are done elsewhere.
     fn new(load: &Workload, worker: &Worker, targets: Targets, work_max: f64) -> Self {
         let (speeds, steps) = (&worker.speeds, (load.output_tokens - 1.0).max(0.0));
-        let token_s = f64::from(speeds.prefill_ns_per_token.max(1)) / 1e9;
+        let expert_s = f64::from(speeds.expert_ns_per_token) / 1e9;
+        let token_s = f64::from(speeds.prefill_ns_per_token.max(1)) / 1e9 + expert_s;
+        // A step waits only for the busiest rank. That has its share of the responses, and at least one.
+        let own_s = speeds.batch_us(1.0, load.prompt_tokens + steps / 2.0) / 1e6;
+        let shared_s = own_s / worker.ranks;
         let seconds = |target: Option<Micros>| target.map_or(f64::INFINITY, |time| time.ms() / 1e3);
         let fitting = worker.capacity_tokens / (load.own_tokens + steps / 2.0).max(1.0);
         let (here, elsewhere): (Vec<_>, Vec<_>) =
@@ -146,11 +166,13 @@ impl Stage {
             steps_per_prefill_s: 1.0 / (STEP_TOKENS as f64 * token_s),
             transfer_s: speeds.transfer_us(load.own_tokens as u32) as f64 / 1e6,
             steps,
-            step_s: f64::from(speeds.step_us) / 1e6,
-            sequence_s: speeds.batch_us(1.0, load.prompt_tokens + steps / 2.0) / 1e6,
-            places: worker.slots.min(fitting).max(1.0),
+            step_s: f64::from(speeds.step_us) / 1e6 + (own_s - shared_s),
+            sequence_s: shared_s + speeds.experts_us(1.0) / 1e6,
+            places: worker.ranks * worker.slots.min(fitting).max(1.0),
             bound_share: load.later_share,
             spends_slack: worker.spends_slack,
+            ranks: worker.ranks,
+            expert_share: expert_s / token_s,
             late_share: targets.share.late(),
             first_token_max_s: seconds(targets.first_token),
             output_token_max_s: seconds(targets.output_token.filter(|_| steps > 0.0)),
@@ -196,7 +218,7 @@ impl Stage {
         });
         let time = |seconds: f64| Micros((seconds * 1e6) as u64);
         Fit {
-            workers: per_s / rate,
+            workers: self.ranks * per_s / rate,
             response_s: self.state(rate).response_s,
             least_first_token: at_share
                 .filter(|_| too_long > self.late_share || (is_missed && late_first > allowed / 2.0))
@@ -213,30 +235,52 @@ impl Stage {
 
     fn state(&self, per_s: f64) -> State {
         let prefill_s = self.moment(1, f64::INFINITY);
-        let (prefill_use, time_use) = (per_s * prefill_s, per_s * (prefill_s + self.steps * self.sequence_s));
+        let together = self.together(per_s * prefill_s);
+        let stretch = 1.0 + self.expert_share * (together - 1.0);
+        let pause_s = prefill_s * stretch / together;
+        let (prefill_use, time_use) = (per_s * pause_s, per_s * (pause_s + self.steps * self.sequence_s));
         // The fixed time of the steps fills what the requests leave, and slower steps make the batch larger.
         let token_s = (self.step_s + self.sequence_s) / (1.0 - time_use).max(1e-9);
-        let response_s = self.start_s + prefill_s + self.steps * token_s;
+        let response_s = self.start_s + prefill_s * stretch + self.steps * token_s;
         State {
             per_s,
             prefill_use,
             time_use,
             place_use: per_s * response_s / self.places,
+            together,
+            stretch,
             step_s: token_s * (1.0 - prefill_use),
             response_s,
         }
     }
 
+    /// The mean number of prompts in a pause, if their prefills add up to this `share` of the time.
+    fn together(&self, share: f64) -> f64 {
+        let waits_for_slack = self.spends_slack && self.output_token_max_s.is_finite();
+        let further = if waits_for_slack {
+            TOGETHER_BY_SLACK
+        } else {
+            TOGETHER_BY_CHANCE
+        };
+        let left = (PAUSED_MAX - share * self.expert_share).max(1e-9);
+        (1.0 + further * share)
+            .max(share * (1.0 - self.expert_share) / left)
+            .min(self.ranks)
+    }
+
     /// Time to the first token without a wait. The start contains one step without a batch.
     fn first_token_s(&self, state: &State, prefill_s: f64) -> f64 {
-        self.start_s + (state.step_s - self.step_s) + prefill_s * (1.0 + self.steps_per_prefill_s * state.step_s)
+        self.start_s
+            + (state.step_s - self.step_s)
+            + prefill_s * (state.stretch + self.steps_per_prefill_s * state.step_s)
     }
 
     /// Share of the requests whose steps are too slow, or that wait too long for other prefills or for a place.
     fn late_first_tokens(&self, state: &State, workers: f64) -> f64 {
         let rest_s = self.moment(2, f64::INFINITY) / (2.0 * self.moment(1, f64::INFINITY)).max(1e-9);
+        let rank_use = state.prefill_use * state.together / self.ranks;
         let late = |workers: f64, wait_s: f64| {
-            waits_longer(wait_s, workers, state.prefill_use, rest_s)
+            waits_longer(wait_s, workers * self.ranks, rank_use, rest_s * state.stretch)
                 + waits_longer(wait_s, workers * self.places, state.place_use, state.response_s)
         };
         let idle = self.state(0.0);
@@ -259,11 +303,12 @@ impl Stage {
             return 0.0;
         }
         let spare_s = self.steps * (self.output_token_max_s - state.step_s);
-        let prefills = state.per_s * self.steps * self.output_token_max_s;
-        let by_one = 1.0 - libm::exp(-prefills * (1.0 - self.moment(0, spare_s)));
+        let pauses = state.per_s * self.steps * self.output_token_max_s / state.together;
+        let moment = |power| self.moment(power, spare_s / state.stretch) * state.stretch.powi(power);
+        let by_one = 1.0 - libm::exp(-pauses * (1.0 - moment(0)));
         let added_s = self.steps * (state.step_s / (1.0 - state.prefill_use) - self.step_s);
-        let variance = prefills * self.moment(2, spare_s) + (LOAD_SPREAD * added_s).powi(2);
-        let by_sum = libm::erfc((spare_s - prefills * self.moment(1, spare_s)) / (2.0 * variance).sqrt()) / 2.0;
+        let variance = pauses * moment(2) + (LOAD_SPREAD * added_s).powi(2);
+        let by_sum = libm::erfc((spare_s - pauses * moment(1)) / (2.0 * variance).sqrt()) / 2.0;
         let by_chance = by_one + (1.0 - by_one) * by_sum;
         let left = if self.spends_slack {
             (1.0 / workers).max(self.bound_share.powi(2)).clamp(MISSES_LEFT, 1.0)

@@ -2,12 +2,13 @@
 
 use super::arrivals::{Arrival, Arrivals, Prompt, Workload};
 use super::sizing::{Worker, size};
-use crate::{DEFAULT_SPEEDS, Micros, Sizing, Targets};
+use crate::{DEFAULT_SPEEDS, Micros, Sizing, Speeds, Targets};
 
 const WORKER: Worker = Worker {
     speeds: DEFAULT_SPEEDS,
     slots: f64::INFINITY,
     capacity_tokens: f64::INFINITY,
+    ranks: 1.0,
     spends_slack: false,
 };
 
@@ -212,4 +213,31 @@ fn higher_share_needs_more_workers() {
     });
     assert!(low < usual && usual < high, "{low} {usual} {high}");
     assert_eq!(usual, sized(&load(100.0), 2_000, 30).workers);
+}
+
+#[test]
+fn group_needs_more_ranks_than_independent_ones_and_fewer_than_engines() {
+    let needed = |ranks, expert_ns_per_token, output_ms| {
+        let speeds = Speeds {
+            expert_ns_per_token,
+            ..DEFAULT_SPEEDS
+        };
+        size(
+            &load(100.0),
+            &Worker {
+                speeds,
+                ranks,
+                ..WORKER
+            },
+            None,
+            targets(5_000, output_ms),
+        )
+        .workers
+    };
+    // Each prefill pauses the responses of eight ranks, but some prefills share their pause.
+    let [alone, group] = [1.0, 8.0].map(|ranks| needed(ranks, 0, 40));
+    assert!((3.0 * alone..7.0 * alone).contains(&group), "{alone} {group}");
+    // Without a target for each token, all ranks can prefill at once.
+    assert!(needed(8.0, 0, 0) < 2.0 * CARRYING, "{}", needed(8.0, 0, 0));
+    assert!(needed(8.0, 10_000, 0) > needed(8.0, 0, 0));
 }

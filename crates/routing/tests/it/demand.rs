@@ -1,16 +1,19 @@
 //! The number of workers that a pool needs, by role and for latency targets.
 
-use cairn_index::{Role, WorkerOverlap};
+use cairn_index::{Role, WorkerId, WorkerOverlap};
 use cairn_routing::{
     Action, Claim, Micros, QueueLimits, RequestEvent, RequestFacts, ResponseEvent, Routing, Sent, Setting, Targets,
 };
 
-use crate::fixtures::{POOL, core, keep, keys, named, request, served, workers};
+use crate::fixtures::{Drive, POOL, core, keep, keys, named, request, served, workers};
 
 const NOTHING_CACHED: &[WorkerOverlap] = &[];
 
 fn with_targets(name: &str) -> Routing {
-    let mut routing = named(name, 1, &workers(4));
+    aiming(named(name, 1, &workers(4)))
+}
+
+fn aiming(mut routing: Routing) -> Routing {
     routing
         .configure(Setting::Queue(Some(QueueLimits {
             targets: Targets {
@@ -108,4 +111,64 @@ fn requests_that_wait_for_slots_need_decode_workers_also_without_a_prefill_worke
         prefill < 1.0 && (decode - 40.0 / 4.0 / 0.8).abs() < 0.01,
         "{prefill} {decode}"
     );
+}
+
+#[test]
+fn full_engines_with_a_queue_need_more_although_earlier_answers_were_short() {
+    let mut facts = workers(2);
+    facts.iter_mut().for_each(|worker| worker.max_num_seqs = 16);
+    let mut routing = aiming(core(1, &facts));
+    for (_, now) in times() {
+        assert!(serve(&mut routing, now, Claim::default()));
+    }
+    for number in 0..90 {
+        let now = Micros::from_ms(61_000 + 500 * number);
+        let arrived = RequestEvent::Arrived(Claim::default());
+        if let Action::Send(Sent { mut ticket, .. }) =
+            routing.handle_request(now, &request(200), NOTHING_CACHED, arrived)
+        {
+            if number < 32 {
+                routing.handle_response(now.plus(Micros::from_ms(40)), &mut ticket, ResponseEvent::FirstToken);
+            }
+            keep(ticket);
+        }
+    }
+    let demand = routing.demand(Micros::from_ms(106_000), POOL);
+    assert!(
+        demand.waiting_for_engines > 50 && demand.for_targets.unwrap().workers < 1.0,
+        "{demand:?}"
+    );
+    assert!((2.2..4.0).contains(&demand.workers_for_compute), "{demand:?}");
+}
+
+#[test]
+fn pool_with_few_requests_in_time_is_not_told_to_shrink() {
+    let needed = |waited_ms| {
+        let mut routing = with_targets("router");
+        let claim = Claim {
+            waited: Micros::from_ms(waited_ms),
+            ..Claim::default()
+        };
+        times().for_each(|(_, now)| assert!(serve(&mut routing, now.plus(claim.waited), claim)));
+        routing
+            .demand(Micros::from_ms(60_000 + waited_ms), POOL)
+            .workers_for_compute
+    };
+    let [in_time, late] = [0, 6_000].map(needed);
+    assert!(in_time < 1.0 && late > 4.0, "{in_time} {late}");
+}
+
+#[test]
+fn group_with_several_api_servers_is_one_engine() {
+    // Two groups of eight ranks, and the first two ranks of a third one.
+    let mut facts = workers(18);
+    for worker in &mut facts {
+        (worker.engine, worker.lockstep) = (u64::from(worker.worker.0 / 8), true);
+    }
+    let mut routing = core(1, &facts);
+    (16..18).for_each(|id| routing.change(WorkerId(id), |worker| worker.healthy = false));
+    times().for_each(|(_, now)| assert!(serve(&mut routing, now, Claim::default())));
+    let demand = routing.demand(Micros::from_ms(60_000), POOL);
+    assert_eq!((demand.engines, demand.ranks_by_role), (2, [0, 8]));
+    assert!(demand.workers_for_compute > 0.5 && demand.engines_needed()[0] == demand.workers_for_compute / 8.0);
 }

@@ -5,6 +5,7 @@ mod aborts;
 mod adapter_slots;
 mod cost_model;
 mod demand;
+mod depth;
 mod faults;
 mod fixtures;
 mod group_health;

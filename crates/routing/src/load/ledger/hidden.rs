@@ -2,8 +2,11 @@
 //!
 //! Such a request counts as a waiting prefill until its first token is due and the engine has room to run it. An engine has no
 //! room while its slots are taken, or while it reports that requests wait although no fewer run than the ledger knows of.
+//!
+//! A first token is due after the prefills before it. On a worker that computes several prompts at once, it is due earlier if the engine
+//! reports that it has begun the prompt.
 
-use super::{Ledger, ReservationId};
+use super::{Ledger, LoadReport, ReservationId};
 use crate::Micros;
 use crate::cache::overlay::OverlayId;
 use crate::ids::Slot;
@@ -17,8 +20,18 @@ const SEARCHED: usize = 16;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hidden {
     due: Micros,
+    /// The time of its own prefill, and its end if the worker computes one prompt at a time.
+    takes: Micros,
+    due_in_turn: Micros,
     /// Its prefix, which exists from its first token.
     prefix: Option<OverlayId>,
+}
+
+impl Hidden {
+    /// Whether it is taken for computed only because the engine has begun it.
+    pub(super) fn is_early(&self, now: Micros) -> bool {
+        (self.due..self.due_in_turn).contains(&now)
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,10 +53,15 @@ pub(super) struct HiddenPrefills {
 }
 
 impl Ledger {
-    /// Marks a new reservation as hidden. Its first token is `due` if the engine has room.
-    pub(crate) fn hide(&mut self, id: ReservationId, due: Micros, prefix: Option<OverlayId>) {
+    /// Marks a new reservation as hidden. Its first token is `due` if the engine has room. Its own prefill `takes` so long.
+    pub(crate) fn hide(&mut self, id: ReservationId, due: Micros, takes: Micros, prefix: Option<OverlayId>) {
         let reservation = &mut self.entries[id];
-        reservation.hidden = Some(Hidden { due, prefix });
+        reservation.hidden = Some(Hidden {
+            due,
+            takes,
+            due_in_turn: due,
+            prefix,
+        });
         let slot = reservation.slot;
         let worker = &mut self.workers[slot.at()];
         worker.hidden.waiting += 1;
@@ -67,6 +85,33 @@ impl Ledger {
             self.hidden.workers = workers;
         }
         self.hidden.computed.drain(..)
+    }
+
+    /// Moves up the first tokens of a deep worker's prompts that a report shows to have begun. Those that wait are the newest.
+    pub(super) fn note_begun(&mut self, now: Micros, slot: Slot, report: &LoadReport) {
+        let (worker, read_at) = (&self.workers[slot.at()], now.since(report.age));
+        if worker.depth.get() == 1 || worker.hidden.waiting == 0 {
+            return;
+        }
+        // Requests come and go while a report is under way.
+        let requests = worker.own.requests + self.others(slot).requests;
+        let waiting = report
+            .waiting
+            .max((requests - requests / 8).saturating_sub(report.running));
+        let (begun, mut next) = (worker.own.waiting.saturating_sub(waiting), worker.oldest);
+        for _ in 0..begun {
+            let Some(found) = next
+                .map(|id| &mut self.entries[id])
+                .filter(|found| found.since < read_at)
+            else {
+                return;
+            };
+            if let Some(hidden) = &mut found.hidden {
+                hidden.due = hidden.due.min(read_at.plus(hidden.takes));
+                self.hidden.next_due = self.hidden.next_due.min(hidden.due);
+            }
+            next = found.newer;
+        }
     }
 
     /// Whether a worker can run one more request.

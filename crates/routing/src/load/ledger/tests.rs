@@ -109,7 +109,7 @@ fn hidden_request_starts_when_it_is_due_and_has_a_slot() {
     ledger.set_slots(A, 2);
     let ids = [0, 1, 2].map(|number| {
         let id = ledger.reserve(ms(0), A, demand(100)).unwrap();
-        ledger.hide(id, ms(20 + 10 * number), None);
+        ledger.hide(id, ms(20 + 10 * number), ms(10), None);
         id
     });
     let waiting_at = |ledger: &mut Ledger, at| {
@@ -129,7 +129,7 @@ fn hidden_request_waits_while_the_engine_says_so() {
     let running = ledger.reserve(ms(0), A, demand(100)).unwrap();
     ledger.first_token(ms(10), running);
     let id = ledger.reserve(ms(10), A, demand(100)).unwrap();
-    ledger.hide(id, ms(100), None);
+    ledger.hide(id, ms(100), ms(10), None);
     for (at, running, waiting) in [(50, 1, 1), (2_000, 1, 1), (2_250, 2, 0)] {
         ledger.advance(ms(at)).for_each(drop);
         ledger.on_report(

@@ -1,0 +1,36 @@
+//! Tells each worker's [`crate::queue::depth::Depth`] what happens to its prompts.
+
+use super::{Ledger, Reservation};
+use crate::Micros;
+use crate::ids::Slot;
+use crate::queue::depth::{Computed, Sending};
+
+impl Ledger {
+    /// The number of long prompts that a worker may have at once.
+    pub(crate) fn depth(&self, slot: Slot) -> u32 {
+        self.workers.get(slot.at()).map_or(1, |worker| worker.depth.get())
+    }
+
+    /// Call before a prefill is reserved.
+    pub(crate) fn note_sending(&mut self, now: Micros, slot: Slot, sending: &Sending<'_>) {
+        let worker = self.worker_mut(slot);
+        worker.depth.on_sent(worker.meter.read(now), sending);
+    }
+
+    pub(crate) fn note_restart(&mut self, slot: Slot) {
+        self.worker_mut(slot).depth.on_restart();
+    }
+
+    /// Call when the meter has the work of a prefill that has ended.
+    pub(super) fn note_computed(&mut self, now: Micros, found: &Reservation) {
+        let worker = &mut self.workers[found.slot.at()];
+        let prompt = Computed {
+            sent: found.since,
+            demand: found.demand,
+            is_oldest: found.older.is_none(),
+            is_seen: found.hidden.is_none(),
+            is_guess: found.hidden.is_some_and(|hidden| hidden.is_early(now)),
+        };
+        worker.depth.on_computed(worker.meter.read(now), prompt);
+    }
+}

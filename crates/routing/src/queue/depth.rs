@@ -1,0 +1,374 @@
+//! Measures how many prompts a worker computes at once, and keeps testing whether it would take more (ADR 33).
+//!
+//! The only measure is the time that a full worker takes for its prefill work. A depth stays while that time is clearly less than at
+//! the depth below. The model's speeds can't tell: they describe one prompt or the whole worker, depending on what it was sent.
+//!
+//! All counts are in prompts. Engines put short ones into one step, so those count as their part of a step.
+
+use super::fit::LOOKAHEAD;
+use crate::load::ledger::Demand;
+use crate::load::meter::Reading;
+use crate::model::speeds::STEP_TOKENS;
+use crate::{Load, Micros, Speeds};
+
+/// A depth has to take at most this share of the time of the depth below.
+const TIME_SHARE_MAX: f64 = 0.9;
+/// No pipeline has more stages, and no server more ranks.
+const DEPTH_MAX: u32 = 256;
+/// A worker of depth 1 gets a trial only when requests wait for this long. Most engines have that depth.
+const LONG_WAIT: Micros = Micros::from_ms(500);
+/// A round is one prompt for each unit of the depth. Times are averaged over so many.
+const MEMORY_ROUNDS: f64 = 8.0;
+/// A worker that is known to be deep has so many rounds to show that it is deeper. Its pipeline has to fill first.
+const TRIAL_ROUNDS: f64 = 3.0;
+/// Rounds between two trials of a greater depth, and between two checks of a smaller one. They double up to the second number.
+const PAUSE_ROUNDS: [f64; 2] = [8.0, 64.0];
+/// While a greater depth takes at most this share of the time, the next one is tried at once.
+const CLEAR_GAIN: f64 = 0.75;
+/// A depth that takes this multiple of the time belongs to an engine that has changed. It ends after one round.
+const CLEAR_LOSS: f64 = 1.5;
+/// The first trial is never deeper, and it ends after one round up to the second number.
+const FIRST_TRIAL_MAX: u32 = 8;
+const SHORT_TRIAL_MAX: u32 = 3;
+/// First tokens within this time of each other come from one step.
+const SAME_STEP: Micros = Micros::from_ms(10);
+/// Slow engines have smaller steps.
+const STEP_MAX: Micros = Micros::from_ms(2_000);
+
+/// Whether so many `prompts` with so much `work` fill a worker of this `depth`.
+pub(super) fn is_full(depth: u32, prompts: u32, work: u64, speeds: &Speeds) -> bool {
+    prompts >= depth && work >= u64::from(depth - 1) * step_work(speeds) + work_in(LOOKAHEAD, speeds)
+}
+
+/// The prefill work of a full step.
+fn step_work(speeds: &Speeds) -> u64 {
+    STEP_TOKENS.clamp(work_in(LOOKAHEAD, speeds), work_in(STEP_MAX, speeds))
+}
+
+fn work_in(time: Micros, speeds: &Speeds) -> u64 {
+    (1_000 * time.0 / u64::from(speeds.prefill_ns_per_token.max(1))).max(1)
+}
+
+/// A prompt that the router sends to the worker.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sending<'a> {
+    /// The worker without this prompt.
+    pub(crate) load: &'a Load,
+    pub(crate) speeds: &'a Speeds,
+    pub(crate) work: u64,
+    /// Its time in the queue, if further requests still wait there.
+    pub(crate) waited: Micros,
+}
+
+/// A prompt of this router that has had its first token.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Computed {
+    pub(crate) sent: Micros,
+    pub(crate) demand: Demand,
+    /// Whether no earlier prompt is left.
+    pub(crate) is_oldest: bool,
+    /// Whether it is streamed. Otherwise, the time of its first token is an estimate.
+    pub(crate) is_seen: bool,
+    /// Whether only the start of its prefill was seen. It may still share a step with other prompts.
+    pub(crate) is_guess: bool,
+}
+
+/// What a worker has done at its present depth, while it was full.
+#[derive(Clone, Copy, Debug, Default)]
+struct Tally {
+    time_us: f64,
+    tokens: f64,
+    pairs: f64,
+    /// The prompts that were sent at this depth and are done, and the guesses among them whose work doesn't count.
+    prompts: f64,
+    doubted: f64,
+    /// This router's prompts: the time to the first token of the last one in each step, and the work of all.
+    latency_us: f64,
+    own_work: f64,
+}
+
+impl Tally {
+    /// The time for each unit of work, with this cost of attention. The model may have learned another one since the tally was made.
+    fn pace(&self, attention_tokens: u32) -> f64 {
+        self.time_us / (self.tokens + self.pairs / f64::from(attention_tokens.max(1))).max(1.0)
+    }
+
+    fn time_share(&self, other: &Self, attention_tokens: u32) -> f64 {
+        self.pace(attention_tokens) / other.pace(attention_tokens).max(f64::MIN_POSITIVE)
+    }
+
+    /// The steps with prompts of any router that were under way at once, by Little's law.
+    fn mean_steps(&self, attention_tokens: u32) -> f64 {
+        self.latency_us / (self.pace(attention_tokens) * self.own_work).max(1.0)
+    }
+}
+
+/// Why a worker has its present depth.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    /// It was measured, or it is 1.
+    Settled,
+    /// It is a trial of a greater depth.
+    Trial,
+    /// The depth below a settled one is measured again.
+    Check,
+    /// It is the trial that follows a check.
+    Return,
+}
+
+/// The depth of one worker.
+#[derive(Clone, Debug)]
+pub(crate) struct Depth {
+    prompts: u32,
+    phase: Phase,
+    /// The smaller depths with their tallies, the smallest first.
+    below: Vec<(u32, Tally)>,
+    tally: Tally,
+    /// Whether the tally speaks against the depth. Further first tokens of the same step can still change that.
+    has_failed: bool,
+    /// When the last first token came, and how long its prompt has taken.
+    last: (Micros, Micros),
+    /// When the first prompt was sent at this depth.
+    began: Option<Micros>,
+    /// The worker's meter up to which the tally is complete.
+    counted: Reading,
+    /// When the worker last had all that its depth allows.
+    was_full: Option<Micros>,
+    /// Prompts until the next trial, and the rounds of the next pause.
+    pause: f64,
+    pause_rounds: f64,
+    /// Rounds until a check.
+    check_rounds: f64,
+    /// The least time to the first token for each unit of work, among prompts that fill no step.
+    pace_alone: f64,
+    /// The worker's speeds at the last prompt.
+    speeds: Speeds,
+}
+
+impl Default for Depth {
+    fn default() -> Self {
+        Self {
+            prompts: 1,
+            phase: Phase::Settled,
+            below: Vec::new(),
+            tally: Tally::default(),
+            has_failed: false,
+            last: Default::default(),
+            began: None,
+            counted: Reading::default(),
+            was_full: None,
+            pause: 0.0,
+            pause_rounds: PAUSE_ROUNDS[0],
+            check_rounds: PAUSE_ROUNDS[0],
+            pace_alone: f64::INFINITY,
+            speeds: crate::DEFAULT_SPEEDS,
+        }
+    }
+}
+
+impl Depth {
+    /// The number of long prompts that the worker may have at once.
+    pub(crate) fn get(&self) -> u32 {
+        let below = self.below.last().filter(|_| self.has_failed);
+        below.map_or(self.prompts, |(prompts, _)| *prompts)
+    }
+
+    /// The engine has restarted, perhaps in another shape. Its next trial needn't wait.
+    pub(crate) fn on_restart(&mut self) {
+        (self.pause, self.pause_rounds, self.pace_alone) = (0.0, PAUSE_ROUNDS[0], f64::INFINITY);
+    }
+
+    /// `reading` is the worker's meter.
+    pub(crate) fn on_sent(&mut self, reading: Reading, sending: &Sending<'_>) {
+        let Sending { load, speeds, .. } = *sending;
+        let (waiting, backlog) = (
+            load.own.waiting + load.others.waiting,
+            load.own.prefill_work + load.others.prefill_work,
+        );
+        self.speeds = *speeds;
+        self.end_step(reading.at);
+        if self.is_first_trial() && waiting == 0 && sending.waited == Micros(0) {
+            // The queue is gone, and the trial has shown nothing.
+            self.descend(Phase::Settled);
+            self.pause = self.pause_rounds;
+        } else if self.may_ascend(sending) {
+            self.ascend();
+        }
+        if self.began.is_none() {
+            // The meter will count the whole work of the prompts that are under way.
+            let (work, tokens) = (load.own.prefill_work as f64, load.own.prefill_tokens as f64);
+            let done = (load.head_done_work(speeds) as f64 / work.max(1.0)).max(0.5);
+            (self.began, self.counted) = (Some(reading.at), reading);
+            self.tally.tokens = -done * tokens;
+            self.tally.pairs = -done * (work - tokens) * f64::from(speeds.attention_tokens);
+        } else if load.own.waiting == 0 {
+            self.counted = reading;
+        }
+        // The queue also counts the fixed time of a prefill, so it may stop a little earlier.
+        let start = work_in(Micros(speeds.prefill_start_us.into()), speeds);
+        if is_full(self.prompts, waiting + 1, backlog + sending.work + start, speeds) {
+            self.was_full = Some(reading.at);
+        }
+    }
+
+    /// `reading` is the worker's meter, with the work of this prompt.
+    pub(crate) fn on_computed(&mut self, reading: Reading, prompt: Computed) {
+        let (same_step, latency) = (self.end_step(reading.at), reading.at.since(prompt.sent));
+        self.last = (reading.at, latency);
+        let demand = prompt.demand;
+        let count = (demand.new_work as f64 / step_work(&self.speeds) as f64).min(1.0);
+        if count < 1.0 && prompt.is_seen {
+            self.pace_alone = self.pace_alone.min(latency.0 as f64 / demand.new_work as f64);
+        }
+        let span = reading.since(&std::mem::replace(&mut self.counted, reading));
+        let Some(began) = self.began.filter(|_| self.was_full >= Some(prompt.sent)) else {
+            return;
+        };
+        // Such a time is too long. Only a trial takes it, since that has to end.
+        if (span.was_held_up || span.had_unseen_work) && self.phase != Phase::Trial {
+            return;
+        }
+        let depth = f64::from(self.prompts);
+        let (kept, tally) = (1.0 - count / (MEMORY_ROUNDS * depth), &mut self.tally);
+        // Guesses can be ahead of the engine by one step.
+        let doubt = f64::from(prompt.is_guess) * ((1.0 - tally.doubted) / count.max(1e-9)).min(1.0);
+        tally.doubted += doubt * count;
+        tally.time_us = kept * tally.time_us + span.took.0 as f64;
+        tally.tokens = kept * tally.tokens + span.prefill_tokens - doubt * f64::from(demand.new_tokens);
+        tally.pairs = kept * tally.pairs + span.prefill_pairs - doubt * demand.new_pairs as f64;
+        tally.latency_us = kept * tally.latency_us + latency.0 as f64 - same_step.0 as f64;
+        tally.own_work = kept * tally.own_work + demand.new_work as f64;
+        tally.prompts += if prompt.sent >= began { count } else { 0.0 };
+        self.pause -= count;
+        self.judge(prompt.is_oldest);
+    }
+
+    /// A prompt has left without a first token. The worker has spent an unknown time on it.
+    pub(crate) fn on_abandoned(&mut self, reading: Reading) {
+        if self.phase != Phase::Trial {
+            self.counted = reading;
+        }
+    }
+
+    /// Gives a failed depth up once the step of the last first token is over. Until then, returns the time that its prompt has taken.
+    fn end_step(&mut self, now: Micros) -> Micros {
+        if now.since(self.last.0) < SAME_STEP {
+            return self.last.1;
+        }
+        if self.has_failed {
+            self.give_up();
+        }
+        Micros(0)
+    }
+
+    /// The rounds that the tally stands for.
+    fn rounds(&self) -> f64 {
+        self.tally.prompts / f64::from(self.prompts) / (1.0 + self.tally.doubted)
+    }
+
+    fn is_first_trial(&self) -> bool {
+        self.phase == Phase::Trial && self.below.len() == 1
+    }
+
+    /// A worker seems slow while an earlier prompt is under way, so only the oldest one can speak against a depth.
+    fn judge(&mut self, is_oldest: bool) {
+        let (Some((_, below)), rounds) = (self.below.last(), self.rounds()) else {
+            return;
+        };
+        let is_short = self.is_first_trial() && self.prompts <= SHORT_TRIAL_MAX;
+        let is_lost = self.below.len() > 1 && self.tally.time_share(below, self.speeds.attention_tokens) > CLEAR_LOSS;
+        let patience = if is_short || is_lost { 1.0 } else { TRIAL_ROUNDS };
+        // A wrong cost of attention would make longer prompts look like a gain.
+        let is_slow = |attention_tokens| self.tally.time_share(below, attention_tokens) > TIME_SHARE_MAX;
+        if is_slow(self.speeds.attention_tokens) || (self.is_first_trial() && is_slow(u32::MAX)) {
+            self.has_failed |= is_oldest && rounds >= patience;
+            return;
+        }
+        self.has_failed = false;
+        match self.phase {
+            Phase::Trial if rounds >= 1.0 => {
+                self.settle();
+                [self.pause_rounds, self.check_rounds] = [PAUSE_ROUNDS[0]; 2];
+            }
+            Phase::Return if rounds >= 1.0 => self.settle(),
+            Phase::Settled if rounds >= self.check_rounds => {
+                self.check_rounds = (2.0 * self.check_rounds).min(PAUSE_ROUNDS[1]);
+                self.descend(Phase::Check);
+            }
+            Phase::Settled | Phase::Trial | Phase::Check | Phase::Return => {}
+        }
+    }
+
+    fn may_ascend(&self, sending: &Sending<'_>) -> bool {
+        let wait = if self.below.is_empty() { LONG_WAIT } else { Micros(1) };
+        // A request that finds a worker without prompts has waited for something else.
+        let is_wanted = sending.waited >= wait && (sending.load.waiting() > 0 || !self.below.is_empty());
+        let is_clear =
+            |(_, below): &(u32, Tally)| self.tally.time_share(below, self.speeds.attention_tokens) <= CLEAR_GAIN;
+        let rounds = if self.below.last().is_none_or(is_clear) {
+            1.0
+        } else {
+            TRIAL_ROUNDS
+        };
+        match self.phase {
+            _ if self.has_failed || self.prompts == DEPTH_MAX => false,
+            Phase::Settled => is_wanted && self.pause <= 0.0 && self.rounds() >= rounds,
+            Phase::Check => self.rounds() >= TRIAL_ROUNDS,
+            Phase::Trial | Phase::Return => false,
+        }
+    }
+
+    /// The lookahead and other routers add to a depth. A trial has to exceed what the worker really has, or it would test nothing.
+    fn ascend(&mut self) {
+        let (steps, pace) = (
+            self.tally.mean_steps(self.speeds.attention_tokens),
+            self.tally.pace(self.speeds.attention_tokens),
+        );
+        // Steps that only wait for each other make a worker no faster than one prompt alone.
+        let more = (1.5 * steps.min(self.pace_alone / pace)).ceil() as u32;
+        let most = if self.below.is_empty() {
+            FIRST_TRIAL_MAX
+        } else {
+            DEPTH_MAX
+        };
+        self.below.push((self.prompts, self.tally));
+        let phase = if self.phase == Phase::Check {
+            Phase::Return
+        } else {
+            Phase::Trial
+        };
+        self.enter((2 * self.prompts).max(more).min(most), phase);
+    }
+
+    /// The first round includes the time in which a pipeline fills, so any greater depth would beat it. The first depth of a worker is
+    /// in a hurry, because its queue is still growing.
+    fn settle(&mut self) {
+        self.phase = Phase::Settled;
+        if self.below.len() > 1 {
+            self.tally = Tally::default();
+        }
+    }
+
+    fn descend(&mut self, phase: Phase) {
+        if let Some((prompts, _)) = self.below.pop() {
+            self.enter(prompts, phase);
+        }
+    }
+
+    /// Leaves a depth that gains nothing, and those below it that are no slower than the worker is now.
+    fn give_up(&mut self) {
+        let (tally, attention_tokens) = (self.tally, self.speeds.attention_tokens);
+        while matches!(&self.below[..], [.., (_, lower), _] if tally.time_share(lower, attention_tokens) > TIME_SHARE_MAX)
+        {
+            self.below.pop();
+        }
+        self.descend(Phase::Settled);
+        self.pause = self.pause_rounds * f64::from(self.prompts);
+        self.pause_rounds = (2.0 * self.pause_rounds).min(PAUSE_ROUNDS[1]);
+    }
+
+    fn enter(&mut self, prompts: u32, phase: Phase) {
+        (self.prompts, self.phase, self.has_failed) = (prompts, phase, false);
+        (self.tally, self.began, self.was_full) = (Tally::default(), None, None);
+    }
+}

@@ -1,0 +1,219 @@
+//! The workers that a pool visibly needs, whatever the estimate says.
+//!
+//! The estimate knows only the responses that have ended, and only the engines that the model describes. If too many requests are late,
+//! the workers that they had were too few. Those aren't the present ones: a backlog outlasts the shortage that has caused it.
+
+use std::collections::VecDeque;
+
+use super::sizing::{CATCH_UP_S, GROWTH_MAX, USE_MAX};
+use crate::{Micros, Targets, Times};
+
+/// Averaging time of the share of late requests, in seconds.
+const MEMORY_S: f64 = 60.0;
+/// New workers count after this time. They have then cleared the backlog, and its late requests are mostly forgotten.
+const SETTLING: Micros = Micros(((CATCH_UP_S + 2.0 * MEMORY_S) * 1e6) as u64);
+/// So many late requests are no accident.
+const LATE_MIN: f64 = 5.0;
+/// A request that waits for longer in the router shows a shortage, also if it has no target or a later one.
+const WAIT_MAX: Micros = Micros::from_ms(10_000);
+
+/// The wait in the queue from which a request counts as late.
+pub(super) fn longest_wait(targets: Targets) -> Micros {
+    targets.first_token.unwrap_or(WAIT_MAX).min(WAIT_MAX)
+}
+
+/// Whether a request has met the targets.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Punctuality {
+    InTime,
+    LateFirstToken,
+    SlowTokens,
+}
+
+impl Punctuality {
+    /// `None` if the times don't tell. Without a stream, only the sum of both targets can be checked.
+    pub(super) fn of(waited: Micros, times: &Times, targets: Targets) -> Option<Self> {
+        let exceeds = |time: Option<Micros>, target: Option<Micros>| time.zip(target).is_some_and(|(t, most)| t > most);
+        if exceeds(
+            Some(waited.plus(times.first_token.unwrap_or_default())),
+            targets.first_token,
+        ) {
+            return Some(Self::LateFirstToken);
+        }
+        let is_slow = match times.first_token {
+            Some(_) => exceeds(times.output_token, targets.output_token),
+            None => {
+                let later = targets.output_token?.0.saturating_mul(times.output_tokens?.into());
+                waited.plus(times.whole) > targets.first_token.unwrap_or(WAIT_MAX).plus(Micros(later))
+            }
+        };
+        Some(if is_slow { Self::SlowTokens } else { Self::InTime })
+    }
+}
+
+/// A pool at this moment. Arrays have the workers that only prefill, and then the others.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Present {
+    /// The workers that the load keeps busy, and at least those of one engine.
+    pub(super) busy: [f64; 2],
+    /// The workers whose slots or memory the running responses fill.
+    pub(super) places: f64,
+    /// Requests that have been in this router's queue for more than the [`longest_wait`].
+    pub(super) overdue: f64,
+    /// Whether enough workers would meet the targets.
+    pub(super) is_in_reach: bool,
+}
+
+/// What this router has seen of one pool.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Seen {
+    /// Recent requests for each [`Punctuality`], as of `at`.
+    requests: [f64; 3],
+    at: Micros,
+    /// The numbers of workers since the [`SETTLING`] time, each with the time at which it was last seen.
+    workers: VecDeque<(Micros, [u32; 2])>,
+}
+
+impl Seen {
+    pub(super) fn add(&mut self, now: Micros, punctuality: Punctuality) {
+        (self.requests, self.at) = (self.requests(now), self.at.max(now));
+        self.requests[punctuality as usize] += 1.0;
+    }
+
+    pub(super) fn note_workers(&mut self, now: Micros, workers: [u32; 2]) {
+        self.workers
+            .retain(|(at, earlier)| now.since(*at) < SETTLING && *earlier != workers);
+        self.workers.push_back((now, workers));
+    }
+
+    /// The fewest workers of each role.
+    pub(super) fn floor(&self, now: Micros, present: &Present, targets: Targets) -> [f64; 2] {
+        let least = |role: usize| self.workers.iter().map(|(_, workers)| workers[role]).min();
+        let settled = [0, 1].map(|role| f64::from(least(role).unwrap_or(0)));
+        let is_full = present.places >= USE_MAX * settled[1];
+        let mut floor = [0.0, present.places.min(settled[1])];
+        let [in_time, late_first, slow] = self.requests(now);
+        // Only the waits for a place say anything while every fleet would miss a target.
+        let [late_first, slow] = match (present.is_in_reach, is_full) {
+            (true, _) => [late_first + present.overdue, slow],
+            (false, true) => [present.overdue, 0.0],
+            (false, false) => return floor,
+        };
+        let (late, allowed) = (late_first + slow, targets.share.late());
+        // Some prompts are too long for any fleet, so a pool of the right size can have more late requests than allowed.
+        let is_short = late > (2.0 * allowed).min((1.0 + allowed) / 2.0) * (late + in_time);
+        if late >= LATE_MIN && (is_short || (is_full && present.overdue >= LATE_MIN)) {
+            let role = usize::from(settled[0] == 0.0 || is_full || slow > late_first);
+            let growth = 1.0 + (late / (late + in_time) - allowed).max(allowed);
+            // Workers that have little to do aren't what the requests lack.
+            floor[role] = floor[role].max((growth * settled[role]).min(GROWTH_MAX * present.busy[role]));
+        }
+        floor
+    }
+
+    fn requests(&self, now: Micros) -> [f64; 3] {
+        let kept = libm::exp(-now.since(self.at).ms() / 1e3 / MEMORY_S);
+        self.requests.map(|requests| requests * kept)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BUSY: Present = Present {
+        busy: [4.0; 2],
+        places: 0.0,
+        overdue: 0.0,
+        is_in_reach: true,
+    };
+
+    fn second(number: u64) -> Micros {
+        Micros::from_ms(1_000 * number)
+    }
+
+    /// A minute in which one of so many requests has a `punctuality`.
+    fn minute(workers: [u32; 2], one_of: u64, punctuality: Punctuality) -> Seen {
+        let mut seen = Seen::default();
+        seen.note_workers(second(60), workers);
+        for number in 0..600 {
+            seen.add(
+                second(60),
+                if number % one_of == 0 {
+                    punctuality
+                } else {
+                    Punctuality::InTime
+                },
+            );
+        }
+        seen
+    }
+
+    fn floor(seen: &Seen, present: Present) -> [f64; 2] {
+        seen.floor(second(60), &present, Targets::default())
+            .map(|workers| (workers * 10.0).round() / 10.0)
+    }
+
+    #[test]
+    fn late_requests_ask_for_more_of_the_role_that_is_short() {
+        let [first, slow] = [Punctuality::LateFirstToken, Punctuality::SlowTokens];
+        assert_eq!(floor(&minute([0, 10], 8, first), BUSY), [0.0, 0.0]);
+        assert_eq!(floor(&minute([0, 10], 2, first), BUSY), [0.0, 14.0]);
+        assert_eq!(floor(&minute([5, 10], 2, first), BUSY), [7.0, 0.0]);
+        assert_eq!(floor(&minute([5, 10], 2, slow), BUSY), [0.0, 14.0]);
+        assert_eq!(
+            floor(&minute([5, 10], 2, first), Present { places: 9.0, ..BUSY }),
+            [0.0, 14.0]
+        );
+    }
+
+    #[test]
+    fn misses_that_no_fleet_prevents_add_a_bounded_number() {
+        let seen = minute([0, 100], 1, Punctuality::SlowTokens);
+        assert_eq!(floor(&seen, BUSY), [0.0, 20.0]);
+        assert_eq!(
+            floor(
+                &seen,
+                Present {
+                    is_in_reach: false,
+                    ..BUSY
+                }
+            ),
+            [0.0, 0.0]
+        );
+    }
+
+    #[test]
+    fn new_workers_count_once_they_have_had_time_to_help() {
+        let mut seen = minute([0, 2], 1, Punctuality::LateFirstToken);
+        let mut floor_at = |at| {
+            seen.note_workers(second(at), [0, 4]);
+            seen.floor(second(at), &BUSY, Targets::default())[1]
+        };
+        assert_eq!([61, 290, 310].map(&mut floor_at), [3.8, 3.8, 7.6]);
+    }
+
+    #[test]
+    fn response_without_a_stream_has_the_sum_of_both_targets() {
+        let targets = Targets {
+            first_token: Some(second(2)),
+            output_token: Some(Micros::from_ms(50)),
+            ..Targets::default()
+        };
+        let of = |waited, whole| {
+            let times = Times {
+                first_token: None,
+                output_token: None,
+                whole: second(whole),
+                output_tokens: Some(100),
+            };
+            Punctuality::of(second(waited), &times, targets).unwrap()
+        };
+        let expected = [
+            Punctuality::InTime,
+            Punctuality::SlowTokens,
+            Punctuality::LateFirstToken,
+        ];
+        assert_eq!([of(1, 6), of(1, 7), of(3, 1)], expected);
+    }
+}
