@@ -68,8 +68,8 @@ pub(super) struct Group {
     pub(super) ranks: Vec<Slot>,
     speeds: Speeds,
     pub(super) load: GroupLoad,
-    /// Whether clients that bypass the routers have a notable share of its requests.
-    pub(super) has_unseen_requests: bool,
+    /// Until when it may have work that no router knows of.
+    pub(super) unseen_until: Micros,
     /// Prompt tokens for each token of the busiest rank's prefill work.
     tokens_per_work: f64,
     /// Time in which each rank with prefills computes one token.
@@ -158,7 +158,7 @@ impl Ledger {
                     ranks: Vec::new(),
                     speeds: DEFAULT_SPEEDS,
                     load: GroupLoad::default(),
-                    has_unseen_requests: false,
+                    unseen_until: Micros(0),
                     tokens_per_work: 1.0,
                     token_ns: 0.0,
                     idle: now,
@@ -242,7 +242,7 @@ impl Ledger {
         self.add_lags(now, id);
         let group = &self.groups.all[id];
         let (now, speeds) = (now.max(group.meter.updated()), &group.speeds);
-        let (mut sum, mut unexplained, mut is_crowded) = (GroupLoad::default(), 0, false);
+        let (mut sum, mut unexplained, mut unseen_us) = (GroupLoad::default(), 0, 0);
         let (mut busiest_batch, mut busiest_mix) = ((0.0, 0.0), group.tokens_per_work);
         let (mut computing, mut least_mix) = (0.0, 1f64);
         for &rank in &group.ranks {
@@ -270,7 +270,11 @@ impl Ledger {
             sum.waiting = sum.waiting.saturating_add(load.waiting());
             sum.own_waiting += load.own.waiting;
             unexplained += u64::from(load.unexplained_running + load.unexplained_waiting);
-            is_crowded |= self.workers[rank.at()].reported.is_crowded;
+            if self.workers[rank.at()].reported.is_crowded {
+                // A prompt that has waited for memory is computed afterwards, although a router may have taken it for done.
+                unseen_us = unseen_us
+                    .max(2 * speeds.prefill_us((context + coming) as u64 / u64::from(load.in_flight().max(1))));
+            }
         }
         let token_ns = f64::from(speeds.prefill_ns_per_token) / least_mix
             + computing * f64::from(speeds.expert_ns_per_token)
@@ -285,7 +289,9 @@ impl Ledger {
         group.meter.set_load(now, busiest_batch.0, busiest_batch.1, 0);
         group.meter.set_expert_sequences(sum.running.into());
         group.advance(&sum);
-        group.has_unseen_requests = is_crowded || 5 * unexplained > sum.in_flight.into();
+        if unseen_us > 0 || 5 * unexplained > sum.in_flight.into() {
+            group.unseen_until = group.unseen_until.max(now.plus(Micros(unseen_us + 1)));
+        }
         (group.load, group.tokens_per_work) = (sum, busiest_mix);
     }
 

@@ -110,7 +110,7 @@ impl Ledger {
             report.waiting > 0 && runs_fewer,
         );
         if let Some(group) = self.group_mut(slot) {
-            group.meter.note(group.has_unseen_requests, is_held_up, false);
+            group.meter.note(now < group.unseen_until, is_held_up, false);
         }
     }
 
