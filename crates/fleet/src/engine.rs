@@ -118,14 +118,19 @@ impl Engine {
         self.model.gauges().waiting >= self.model.config().waiting_max as usize
     }
 
-    /// The engine time of a call's next token.
+    /// The time of one rank that a call's next step uses.
     pub(crate) fn token_s(&self, call: &Call) -> f64 {
         let (timing, tokens) = (&self.model.config().timing, call.request.tokens);
-        let own_s = match (call.generated, call.cached) {
-            (0, None) => timing.prefill_s((tokens - call.new_tokens).into(), call.new_tokens.into()),
-            (generated, _) => timing.decode_s((tokens + generated).into()),
+        let (own_s, computed) = match (call.generated, call.cached) {
+            (0, None) => (
+                timing.prefill_s((tokens - call.new_tokens).into(), call.new_tokens.into()),
+                call.new_tokens,
+            ),
+            (generated, _) => (timing.decode_s((tokens + generated).into()), 1 + timing.drafts),
         };
-        own_s + timing.step_base_s / self.model.gauges().running.max(1) as f64
+        // The experts' time is that of all ranks.
+        let experts_s = timing.expert_token_s * f64::from(computed) * f64::from(timing.ranks);
+        own_s + experts_s + timing.step_base_s / self.model.gauges().running.max(1) as f64
     }
 }
 

@@ -1,7 +1,7 @@
 //! Random fleets, queue settings and clients: the queue keeps its order, and no client can starve another.
 //!
 //! The checks see what clients, engines and operators see. `CAIRN_QUEUE_FIRST` and `CAIRN_QUEUE_SEEDS` select a range of seeds,
-//! `CAIRN_QUEUE_ONLY=7,19` selects single ones, and `CAIRN_QUEUE_TRACE=true` prints all calls.
+//! `CAIRN_QUEUE_ONLY=7,19` selects single ones, and `CAIRN_QUEUE_TRACE=true` prints all calls. See also [`crate::shapes`].
 #![expect(clippy::print_stdout, reason = "the trace is for whoever repeats a seed")]
 
 mod accounts;
@@ -55,6 +55,7 @@ fn check(plan: &Plan) -> Findings {
     let mut world = run(plan, "kv", |world, operator| {
         conditions[0].look(plan, world);
         waits.look(plan, world, &mut findings);
+        check_speeds(world, &mut findings);
         let decided = std::mem::take(&mut world.decided);
         for (at, id) in decided.iter().enumerate() {
             let call = &world.calls[*id];
@@ -95,6 +96,27 @@ fn check(plan: &Plan) -> Findings {
     findings
 }
 
+/// All engines are equally fast, however much the ranks of a group wait for each other.
+fn check_speeds(world: &World, findings: &mut Findings) {
+    if !world.is_due(seconds(1)) {
+        return;
+    }
+    for (router, rank) in world
+        .routers
+        .iter()
+        .flat_map(|router| world.engines.iter().map(move |rank| (router, rank)))
+    {
+        let condition = router.status(world.now).condition(rank.facts.worker);
+        // Unknown slots, or one large batch in a pipeline, can make a worker suspect until its next work shows the opposite.
+        let slowdown = condition
+            .slowdown
+            .filter(|_| condition.stays_slow || rank.facts.lockstep);
+        findings.check(Rule::NotSlow, world.now, slowdown.is_none(), || {
+            format!("{:?} is called slow: {slowdown:?}", rank.facts.worker)
+        });
+    }
+}
+
 #[test]
 fn same_seed_gives_the_same_run() {
     for seed in 1..=3 {
@@ -111,7 +133,7 @@ fn same_seed_gives_the_same_run() {
 fn selected_seeds() -> Vec<u64> {
     let (first, count) = (env_or("CAIRN_QUEUE_FIRST", 1), env_or("CAIRN_QUEUE_SEEDS", SEEDS));
     match env_or("CAIRN_QUEUE_ONLY", String::new()).as_str() {
-        "" => (first..first + count).collect(),
+        "" => crate::shapes::seeds(first, count),
         list => list.split(',').map(|seed| seed.trim().parse().unwrap()).collect(),
     }
 }

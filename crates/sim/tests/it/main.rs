@@ -9,6 +9,7 @@ mod instructions;
 mod isolation;
 mod queue;
 mod seeds;
+mod shapes;
 mod sick_fleets;
 mod targets;
 mod training;

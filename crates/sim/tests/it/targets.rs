@@ -1,6 +1,7 @@
 //! Latency targets harm nobody who ranks before them: fixed cases, and random fleets, classes, targets and clients.
 //!
-//! The checks see only what clients see. `CAIRN_TARGETS_FIRST` and `CAIRN_TARGETS_SEEDS` select the seeds.
+//! The checks see only what clients see. `CAIRN_TARGETS_FIRST` and `CAIRN_TARGETS_SEEDS` select the seeds; see also
+//! [`crate::shapes`].
 //! `CAIRN_TARGETS_FIGURES=true` also prints the rules that hold, and `CAIRN_TARGETS_TRACE=true` prints all calls and the learned speeds.
 #![expect(clippy::print_stdout, reason = "the figures are for whoever repeats a test")]
 
@@ -8,6 +9,7 @@ mod adapters;
 mod classes;
 mod clients;
 mod costs;
+mod pauses;
 mod plan;
 mod rules;
 mod run;
@@ -32,7 +34,7 @@ fn same_plan_gives_the_same_run() {
 fn no_seed_breaks_a_rule_of_targets() {
     let (first, seeds) = (env_or("CAIRN_TARGETS_FIRST", 1), env_or("CAIRN_TARGETS_SEEDS", SEEDS));
     let (mut failed, mut applied) = (Vec::new(), Vec::new());
-    for seed in first..first + seeds {
+    for seed in crate::shapes::seeds(first, seeds) {
         let plan = Plan::draw(seed);
         let run = plan.run();
         if env_or("CAIRN_TARGETS_TRACE", false) {

@@ -6,6 +6,7 @@ use super::plan::{BLOCK, Fleet, Scarce};
 use crate::world::{Request, Settings, World, keys, seconds};
 
 pub const FLEET: Fleet = Fleet {
+    shape: crate::shapes::Shape::PLAIN,
     scarce: Scarce::Anything,
     engines: 1,
     with_adapter: 0,

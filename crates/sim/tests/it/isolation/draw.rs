@@ -5,6 +5,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::plan::{ADAPTER, Change, Client, Fleet, Plan, Prompts, Scarce, Stop};
+use crate::shapes::Shape;
 use crate::world::{Settings, seconds};
 
 const CLASSES: [i32; 3] = [-10, 0, 10];
@@ -30,7 +31,7 @@ impl Dice {
 impl Plan {
     pub fn draw(seed: u64) -> Self {
         let dice = &mut Dice(SmallRng::seed_from_u64(seed));
-        let (settings, fleet) = (settings(dice, seed), Fleet::draw(dice));
+        let (settings, fleet) = (settings(dice, seed), Fleet::draw(dice, Shape::draw(seed)));
         let (heavy, light) = (dice.pick(&[1, 2, 2, 3, 3, 4]), dice.pick(&[1, 2, 3]));
         let mut clients: Vec<_> = (0..heavy + light)
             .map(|at| Client::draw(dice, &settings, &fleet, at >= heavy))
@@ -76,10 +77,11 @@ fn settings(dice: &mut Dice, seed: u64) -> Settings {
 }
 
 impl Fleet {
-    fn draw(dice: &mut Dice) -> Self {
+    fn draw(dice: &mut Dice, shape: Shape) -> Self {
         let engines = dice.pick(&[1, 2, 2, 3, 4]);
         let scarce = dice.pick(&[Scarce::Slots, Scarce::Memory, Scarce::Prefill, Scarce::Anything]);
         Self {
+            shape,
             scarce,
             engines,
             with_adapter: dice.maybe(0.5, &[1, engines.div_ceil(2)]).unwrap_or(0),

@@ -31,6 +31,8 @@ pub enum Rule {
     Quarantine,
     /// No request is refused for lack of a worker while one suits it.
     NoWorker,
+    /// No sound worker is called slow.
+    NotSlow,
     /// A router examines each waiting request a few times at most, and then rests.
     NoSpin,
     /// When the clients stop, all requests end and leave nothing behind.
@@ -38,7 +40,7 @@ pub enum Rule {
 }
 
 impl Rule {
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Order,
         Self::OverdueShare,
         Self::FairShare,
@@ -50,6 +52,7 @@ impl Rule {
         Self::FullQueue,
         Self::Quarantine,
         Self::NoWorker,
+        Self::NotSlow,
         Self::NoSpin,
         Self::AllEnd,
     ];

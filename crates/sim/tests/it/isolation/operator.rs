@@ -12,7 +12,7 @@ const GRACE: Micros = seconds(30);
 
 pub struct Operator<'a> {
     plan: &'a Plan,
-    /// The engines that are changing, and when their phases end at the latest.
+    /// The first ranks of the engines that are changing, and when their phases end at the latest.
     phases: BTreeMap<usize, (Phase, Micros)>,
     /// For each repeated request, the engines that had it when they stopped, each with the number of its earlier stops.
     stopped_with: BTreeMap<u64, BTreeSet<(usize, u32)>>,
@@ -52,13 +52,15 @@ impl<'a> Operator<'a> {
         for (engine, (phase, until)) in self.phases.clone() {
             match phase {
                 Phase::Stopping { how, down_s } => {
-                    let is_done = match how {
-                        Stop::Kill | Stop::Terminate => world.engines[engine].calls.is_empty(),
+                    let ranks = world.ranks_of(engine);
+                    let is_busy = |rank: &usize| match how {
+                        Stop::Kill | Stop::Terminate => !world.engines[*rank].calls.is_empty(),
                         Stop::Drain(_) => {
-                            world.routers[0].is_drained(now, world.engines[engine].facts.worker, until.since(now))
+                            !world.routers[0].is_drained(now, world.engines[*rank].facts.worker, until.since(now))
                         }
                     };
-                    if is_done || now >= until {
+                    // Each question keeps the hand-over of its rank going.
+                    if ranks.filter(is_busy).count() == 0 || now >= until {
                         self.note_stop(world, engine);
                         world.kill(engine);
                         *self.stops.entry(engine).or_default() += 1;
@@ -68,7 +70,7 @@ impl<'a> Operator<'a> {
                 }
                 Phase::Recovering if now >= until => {
                     world.engines[engine].errors = None;
-                    world.change(engine, |facts| (facts.healthy, facts.draining) = (true, false));
+                    world.change_ranks(engine, |facts| (facts.healthy, facts.draining) = (true, false));
                     self.phases.remove(&engine);
                 }
                 Phase::Recovering => {}
@@ -77,24 +79,28 @@ impl<'a> Operator<'a> {
     }
 
     fn begin(&mut self, world: &mut World, change: Change) {
+        let first_rank = |engine| self.plan.fleet.first_rank(engine);
         match change {
             Change::Join => self.plan.fleet.add_engine(world),
-            Change::Stop { engine, .. } | Change::Errors { engine, .. } if self.phases.contains_key(&engine) => {}
+            Change::Stop { engine, .. } | Change::Errors { engine, .. }
+                if self.phases.contains_key(&first_rank(engine)) => {}
             Change::Errors { engine, for_s } => {
+                let engine = first_rank(engine);
                 world.engines[engine].errors = Some((500, 1.0 / 3.0));
                 self.phases
                     .insert(engine, (Phase::Recovering, world.now.plus(seconds(for_s))));
             }
             Change::Stop { engine, how, down_s } => {
+                let engine = first_rank(engine);
                 let time = match how {
                     Stop::Kill => Micros(0),
                     Stop::Terminate => {
                         self.note_stop(world, engine);
-                        world.change(engine, |facts| facts.healthy = false);
+                        world.change_ranks(engine, |facts| facts.healthy = false);
                         GRACE
                     }
                     Stop::Drain(most_s) => {
-                        world.change(engine, |facts| facts.draining = true);
+                        world.change_ranks(engine, |facts| facts.draining = true);
                         seconds(most_s)
                     }
                 };
@@ -105,9 +111,9 @@ impl<'a> Operator<'a> {
     }
 
     fn note_stop(&mut self, world: &World, engine: usize) {
-        for body in world.engines[engine]
-            .calls
+        for body in world.engines[world.ranks_of(engine)]
             .iter()
+            .flat_map(|rank| &rank.calls)
             .filter_map(|id| world.calls[*id].request.body)
         {
             self.stopped_with

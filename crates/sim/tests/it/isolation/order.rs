@@ -110,7 +110,7 @@ impl Order {
 /// The engine time that the `overdue` requests may take within a window. It is a share of the engines' time, whether `all` requests
 /// together use that or not.
 pub fn overdue_max_s(plan: &Plan, all: &Usage, overdue: &[&Call], window: &Range<Micros>) -> f64 {
-    let engines_s = plan.engines_until(window.end) as f64 * window.end.since(window.start).ms() / 1e3;
+    let engines_s = plan.workers_until(window.end) as f64 * window.end.since(window.start).ms() / 1e3;
     // No router knows the length of a response before it ends. It pays for those that were still running in a later window.
     let sent = overdue.iter().map(|call| call.waited_until());
     let last = sent.filter(|at| window.contains(at)).max();

@@ -3,6 +3,7 @@
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_routing::{Claim, Micros};
 
+use crate::shapes::{Shape, prefill_s};
 use crate::world::{Settings, World, seconds};
 
 /// Twice the longest time limit.
@@ -24,6 +25,7 @@ pub struct Plan {
 
 #[derive(Debug)]
 pub struct Fleet {
+    pub shape: Shape,
     pub scarce: Scarce,
     pub engines: usize,
     /// So many of the first engines have the adapter.
@@ -105,10 +107,10 @@ pub struct Client {
 }
 
 impl Plan {
-    /// The number of engines, with those that have joined before a time.
-    pub fn engines_until(&self, time: Micros) -> usize {
+    /// The number of workers, with those that have joined before a time.
+    pub fn workers_until(&self, time: Micros) -> usize {
         let has_joined = |(second, change): &&(u64, Change)| matches!(change, Change::Join) && seconds(*second) < time;
-        self.fleet.engines + self.changes.iter().filter(has_joined).count()
+        (self.fleet.engines + self.changes.iter().filter(has_joined).count()) * self.fleet.shape.ranks as usize
     }
 
     /// Whether a higher class has a target for each token.
@@ -120,12 +122,17 @@ impl Plan {
 
 impl Fleet {
     pub fn add_engine(&self, world: &mut World) {
-        let has_adapter = world.engines.len() < self.with_adapter;
+        let has_adapter = world.engines.len() < self.first_rank(self.with_adapter);
         world.add_engine(self.model(), |facts| {
             facts.adapters.extend(has_adapter.then(|| ADAPTER.to_owned()));
             facts.max_num_seqs = if self.names_slots { self.slots } else { 0 };
             (facts.capacity_tokens, facts.max_model_len) = (self.memory_tokens.into(), self.memory_tokens);
         });
+    }
+
+    /// The position of an engine's first rank.
+    pub fn first_rank(&self, engine: usize) -> usize {
+        engine * self.shape.ranks as usize
     }
 
     fn model(&self) -> ModelConfig {
@@ -135,11 +142,11 @@ impl Fleet {
             max_model_len: self.memory_tokens,
             max_batched_tokens: self.step_tokens,
             max_num_seqs: self.slots,
-            timing: Timing {
+            timing: self.shape.apply(Timing {
                 step_base_s: f64::from(self.step_ms) / 1e3,
                 prefill_token_s: f64::from(self.prefill_token_us) / 1e6,
                 ..Timing::default()
-            },
+            }),
             ..ModelConfig::default()
         }
     }
@@ -147,7 +154,7 @@ impl Fleet {
     /// The time to the first token of an uncached prompt on an idle engine.
     pub fn first_token(&self, tokens: u32) -> Micros {
         let steps = Micros::from_ms((tokens.div_ceil(self.step_tokens) * self.step_ms).into());
-        steps.plus(Micros((self.model().timing.prefill_s(0, tokens.into()) * 1e6) as u64))
+        steps.plus(Micros((prefill_s(&self.model().timing, tokens) * 1e6) as u64))
     }
 }
 

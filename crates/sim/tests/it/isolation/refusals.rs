@@ -6,7 +6,7 @@ use super::findings::{Findings, Rule};
 use super::operator::Operator;
 use super::order::meets;
 use super::plan::Plan;
-use super::waits::{Waits, is_eligible};
+use super::waits::{Waits, is_eligible, ranks_with};
 use crate::world::{Call, Engine, Outcome, World};
 
 /// All routers know within this time that an engine is idle.
@@ -35,7 +35,7 @@ pub fn check(
                 .into_iter()
                 .chain(claim.target.filter(|_| claim.is_sheddable))
                 .min();
-            let is_idle = |engine: &Engine| engine.idle_for(now) > KNOWN_WITHIN;
+            let is_idle = |engine: &Engine| ranks_with(world, engine).all(|rank| rank.idle_for(now) > KNOWN_WITHIN);
             let has_reason = limit
                 .is_some_and(|limit| !meets(plan, now, call, limit) || waits.is_limited(now) || !eligible.any(is_idle));
             findings.check(Rule::Deadline, now, has_reason, || {

@@ -87,7 +87,10 @@ impl Waits {
     ) -> Option<(Rule, &'a Engine)> {
         let (is_short, class) = (call.request.tokens <= SHORT_PROMPT, call.request.claim.class);
         let usable = || (with_room.iter().copied()).filter(|engine| is_as_good_as_any(world, engine, call));
-        let mut idle = with_room.iter().copied().filter(|engine| engine.calls.is_empty());
+        let mut idle = with_room
+            .iter()
+            .copied()
+            .filter(|engine| ranks_with(world, engine).all(|rank| rank.calls.is_empty()));
         if let Some(idle) = idle.find(|engine| is_as_good_as_any(world, engine, call)) {
             return Some((Rule::IdleEngine, idle));
         }
@@ -131,6 +134,11 @@ impl Waits {
     pub fn is_limited(&self, now: Micros) -> bool {
         self.limited.is_some_and(|at| now.since(at) <= AT_ONCE)
     }
+}
+
+/// All ranks that step together with this one, including itself.
+pub fn ranks_with<'a>(world: &'a World, rank: &Engine) -> impl Iterator<Item = &'a Engine> + use<'a> {
+    world.engines[world.ranks_of(rank.facts.worker.0 as usize)].iter()
 }
 
 /// Whether an engine suits a call, and no failure speaks against it.

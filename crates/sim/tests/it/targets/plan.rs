@@ -10,6 +10,7 @@ use rand::{Rng, SeedableRng};
 use super::clients::{Arrivals, Client};
 use super::run::Run;
 use super::stage::{cache_shared_prefix, claim, engine, fleet, teach};
+use crate::shapes::Shape;
 use crate::world::{Settings, seconds};
 
 const DURATION: Micros = seconds(80);
@@ -21,12 +22,16 @@ const SHARED_S: f64 = 4.0;
 pub enum Kind {
     /// Keeps one or two short streams running for each engine.
     Streams,
+    /// Keeps one short stream running in the whole fleet.
+    Stream,
     /// Sends a long prompt now and then.
     Prompts,
     /// Has so many users with short prompts that steps take about twice as long.
     Flood,
     /// Has enough users with long prompts to keep all engines computing them.
     LongFlood,
+    /// The same with responses of one step, and enough users for all stages and ranks.
+    Documents,
     /// Sends short chats at a rate that makes steps about twice as long.
     Peak,
     /// Continues a long conversation, whose prefix one engine has cached.
@@ -43,6 +48,9 @@ pub struct Plan {
     routers: usize,
     engines: usize,
     pub engine: ModelConfig,
+    pub shape: Shape,
+    /// Whether requests may wait in the routers.
+    pub has_queue: bool,
     /// Whether the routers have seen some requests before the clients come.
     pub is_taught: bool,
     pub kinds: Vec<Kind>,
@@ -61,12 +69,52 @@ impl Dice {
     }
 }
 
+/// What a world is about. Few worlds of any kind have idle engines next to long prompts, or floods without any target.
+#[derive(Clone, Copy, PartialEq)]
+enum Theme {
+    Any,
+    /// Long prompts can pause the streams of a group, or go to an idle one.
+    Pauses,
+    /// The queue alone decides how many prompts an engine has.
+    Depth,
+}
+
+impl Theme {
+    fn draw(dice: &mut Dice, shape: Shape) -> Self {
+        match (shape.ranks, shape.stages) {
+            (1, 1) => Self::Any,
+            (1, _) => dice.pick(&[Self::Any, Self::Depth, Self::Depth]),
+            _ => dice.pick(&[Self::Any, Self::Any, Self::Pauses, Self::Pauses, Self::Depth]),
+        }
+    }
+
+    fn classes(self, dice: &mut Dice, has_deadline: bool) -> Vec<(i32, &'static [Kind])> {
+        match self {
+            Self::Any => classes(dice, has_deadline),
+            Self::Pauses => vec![(0, &[Kind::Stream]), (dice.pick(&[0, -10]), &[Kind::Prompts])],
+            Self::Depth => vec![(dice.pick(&[0, 10]), &[Kind::Stream]), (0, &[Kind::Documents])],
+        }
+    }
+
+    /// `token_s` is the time of a token on an idle engine.
+    fn targets_ms(self, dice: &mut Dice, kind: Kind, token_s: f64) -> [u64; 2] {
+        match self {
+            Self::Any => targets_ms(dice, kind, token_s),
+            Self::Pauses => [10_000, (1.5e3 * token_s).ceil() as u64],
+            Self::Depth => [0, 0],
+        }
+    }
+}
+
 impl Plan {
     pub fn draw(seed: u64) -> Self {
         let dice = &mut Dice(SmallRng::seed_from_u64(seed));
         let (step_s, doubling_batch) = (dice.pick(&[0.015, 0.02, 0.03]), dice.pick(&[20.0, 40.0, 60.0]));
+        let shape = Shape::draw(seed);
         let mut plan = Self {
             seed,
+            shape,
+            has_queue: true,
             routers: dice.pick(&[1, 1, 2, 2, 3]),
             engines: dice.pick(&[2, 2, 3, 4]),
             // Memory is plentiful, so that only targets make requests wait for running responses.
@@ -78,13 +126,16 @@ impl Plan {
             kinds: Vec::new(),
             clients: Vec::new(),
         };
+        plan.engine.timing = shape.apply(plan.engine.timing);
+        let theme = Theme::draw(dice, shape);
         let deadline = dice
-            .chance(0.25)
+            .chance(if theme == Theme::Any { 0.25 } else { 0.0 })
             .then(|| Micros::from_ms(dice.pick(&[2_500, 2_500, 10_000])));
-        for (class, kinds) in classes(dice, deadline.is_some()) {
+        for (class, kinds) in theme.classes(dice, deadline.is_some()) {
+            let targets_ms = theme.targets_ms(dice, kinds[0], step_s / shape.accepted);
             let claim = Claim {
                 deadline,
-                ..claim(class, targets_ms(dice, kinds[0], step_s))
+                ..claim(class, targets_ms)
             };
             for kind in kinds {
                 let client = Client {
@@ -110,6 +161,7 @@ impl Plan {
         let settings = Settings {
             seed: self.seed,
             routers: self.routers,
+            queue: Settings::default().queue.filter(|_| self.has_queue),
             ..Settings::default()
         };
         let mut world = fleet(&settings, self.engines, self.engine, &[]);
@@ -124,11 +176,15 @@ impl Plan {
 
     fn client(&self, dice: &mut Dice, kind: Kind, claim: Claim) -> Client {
         let (timing, engines) = (self.engine.timing, self.engines as u32);
-        let doubling_batch = (timing.step_base_s / timing.decode_sequence_s) as u32;
+        let doubling_batch = (timing.step_base_s / timing.decode_s(0)) as u32;
+        // Clients name their responses' lengths in steps.
+        let (workers, tokens) = (engines * timing.ranks, |steps| {
+            (f64::from(steps) * timing.accepted) as u32
+        });
         let start = seconds(dice.pick(&[0, 0, 2, 5]));
-        let client = |arrivals, prompt, output| Client {
+        let client = |arrivals, prompt, output: [u32; 2]| Client {
             prompt,
-            output,
+            output: output.map(tokens),
             ..Client::new(claim, arrivals, 1, 1).after(start)
         };
         let long = [self.tokens_in(0.4), self.tokens_in(dice.pick(&[0.5, 1.0]))];
@@ -142,18 +198,24 @@ impl Plan {
                 ];
                 client(dice.pick(&all), [20, 100], output)
             }
+            Kind::Stream => client(Arrivals::users(1), [20, 100], [30, 60]),
             Kind::Prompts => client(Arrivals::Random(0.2 * f64::from(engines)), long, [2, 20]),
             Kind::Flood => Client {
                 streamed: dice.chance(0.5),
-                ..client(Arrivals::users(engines * doubling_batch * 5 / 4), [20, 100], [40, 120])
+                ..client(Arrivals::users(workers * doubling_batch * 5 / 4), [20, 100], [40, 120])
             },
             Kind::LongFlood => Client {
                 streamed: dice.chance(0.5),
                 ..client(Arrivals::users(engines * 6), long, [10, 50])
             },
+            Kind::Documents => {
+                let prompt = [self.tokens_in(0.8), self.tokens_in(2.0)];
+                client(Arrivals::users(3 * workers * timing.stages), prompt, [1, 1])
+            }
             Kind::Peak => {
                 let (prompt, output) = ([100, 600], [40, 200]);
-                let request_s = timing.prefill_token_s * mean(prompt) + timing.decode_s(400) * mean(output);
+                let experts_s = timing.expert_token_s * (mean(prompt) + f64::from(1 + timing.drafts) * mean(output));
+                let request_s = timing.prefill_token_s * mean(prompt) + timing.decode_s(400) * mean(output) + experts_s;
                 let per_s = dice.pick(&[0.4, 0.5]) * f64::from(engines) / request_s;
                 client(Arrivals::Random(per_s), prompt, output)
             }
@@ -175,7 +237,10 @@ impl Plan {
     /// The length of a prompt that takes this time.
     fn tokens_in(&self, prefill_s: f64) -> u32 {
         let timing = &self.engine.timing;
-        let (linear, square) = (timing.prefill_token_s, timing.prefill_pair_s / 2.0);
+        let (linear, square) = (
+            timing.prefill_token_s + timing.expert_token_s,
+            timing.prefill_pair_s / 2.0,
+        );
         (((linear * linear + 4.0 * square * prefill_s).sqrt() - linear) / (2.0 * square)) as u32
     }
 }
@@ -220,10 +285,10 @@ fn classes(dice: &mut Dice, has_deadline: bool) -> Vec<(i32, &'static [Kind])> {
 }
 
 /// A class's targets for the first token and for each later one. Any class can have any, but floods often have none.
-fn targets_ms(dice: &mut Dice, kind: Kind, step_s: f64) -> [u64; 2] {
+fn targets_ms(dice: &mut Dice, kind: Kind, token_s: f64) -> [u64; 2] {
     let has_none = match kind {
-        Kind::Flood | Kind::LongFlood => dice.chance(0.45),
-        Kind::Streams | Kind::Prompts | Kind::Peak | Kind::Turns | Kind::Readers => dice.chance(0.15),
+        Kind::Flood | Kind::LongFlood | Kind::Documents => dice.chance(0.45),
+        Kind::Streams | Kind::Stream | Kind::Prompts | Kind::Peak | Kind::Turns | Kind::Readers => dice.chance(0.15),
         Kind::Rare => false,
     };
     let first_ms = dice.pick(&[0, 0, 0, 1_000, 3_000, 10_000]);
@@ -231,7 +296,7 @@ fn targets_ms(dice: &mut Dice, kind: Kind, step_s: f64) -> [u64; 2] {
     if has_none {
         [0, 0]
     } else {
-        [first_ms, (1e3 * step_s * steps) as u64]
+        [first_ms, (1e3 * token_s * steps) as u64]
     }
 }
 
@@ -254,7 +319,7 @@ impl fmt::Display for Plan {
             f,
             "  {engines} engines (step, sequence, prompt token: {costs_ms:.2?} ms), "
         )?;
-        write!(f, "{routers} routers, taught: {is_taught}")?;
+        write!(f, "{routers} routers, taught: {is_taught}, {:?}", self.shape)?;
         for (number, (kind, client)) in self.kinds.iter().zip(&self.clients).enumerate() {
             let Client {
                 claim,

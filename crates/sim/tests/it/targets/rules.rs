@@ -1,4 +1,4 @@
-//! The rules of targets. Each compares a run with a twin, which lacks the one thing that must do no harm.
+//! The rules of targets. Most compare a run with a twin, which lacks the one thing that must do no harm.
 //!
 //! Twins send the same requests, but any difference changes all later choices. So the bounds leave room for chance.
 
@@ -7,8 +7,10 @@ use std::ops::Range;
 use cairn_routing::Micros;
 
 use super::clients::{Arrivals, Client};
+use super::pauses::spares_groups;
 use super::plan::{Kind, Plan};
 use super::run::{Run, Sample};
+use crate::shapes::prefill_s;
 use crate::world::{Call, seconds};
 
 /// The requests that arrive in these seconds count. Before, routers learn the engines' speeds, and what they sent meanwhile ends.
@@ -31,15 +33,21 @@ pub enum Rule {
     Refusals,
     /// Targets don't make the longest responses of a peak much longer.
     Peak,
+    /// No prompt pauses a group's responses beyond their slack while another engine is idle.
+    GroupPause,
+    /// Without targets, a request waits in a router only if it would wait in an engine too, so the queue costs no throughput.
+    Depth,
 }
 
 impl Rule {
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 7] = [
         Self::LowerTargets,
         Self::Pace,
         Self::RareClass,
         Self::Refusals,
         Self::Peak,
+        Self::GroupPause,
+        Self::Depth,
     ];
 }
 
@@ -61,6 +69,15 @@ pub fn check(plan: &Plan, run: &Run) -> Vec<Finding> {
         .into_iter()
         .flat_map(|rule| (0..plan.clients.len()).map(move |at| (rule, at)))
     {
+        let finding = |(holds, figures)| Finding {
+            rule,
+            client,
+            holds,
+            figures,
+        };
+        if rule == Rule::GroupPause && plan.shape.ranks > 1 && plan.kinds[client] == Kind::Prompts {
+            findings.extend(spares_groups(plan, run, &run.arrived(client, JUDGED_S)).map(finding));
+        }
         let Some(twin) = twin_for(rule, plan, client).filter(|twin| twin != plan) else {
             continue;
         };
@@ -75,13 +92,10 @@ pub fn check(plan: &Plan, run: &Run) -> Vec<Finding> {
             Rule::Pace => keeps_pace(plan, run, &own, &twin),
             Rule::Refusals => is_not_refused(&own, &twin),
             Rule::Peak => is_not_sacrificed(&own, &twin),
+            Rule::Depth => gets_as_much(&own, &twin),
+            Rule::GroupPause => None,
         };
-        findings.extend(verdict.map(|(holds, figures)| Finding {
-            rule,
-            client,
-            holds,
-            figures,
-        }));
+        findings.extend(verdict.map(finding));
     }
     findings
 }
@@ -119,13 +133,19 @@ fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
         }),
         Rule::Refusals => (!yields && claim.deadline.is_some()).then(|| plan.twin(|_, any| without_targets(any))),
         Rule::Peak => (!yields && kind == Kind::Peak).then(|| plan.twin(|_, any| without_targets(any))),
+        Rule::Depth => (kind == Kind::Documents).then(|| {
+            let mut twin = plan.clone();
+            twin.has_queue = false;
+            twin
+        }),
+        Rule::GroupPause => None,
     }
 }
 
 /// Chance decides whether a request meets a long prompt on its engine, so the median may differ by half of one. It also decides whether
 /// a long prompt waits for the slack of its own class. That takes up to eight times its prefill, and the median may differ by half.
 fn is_no_worse_off(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
-    let prefill_s = |client: &Client| plan.engine.timing.prefill_s(0, client.prompt[1].into());
+    let prefill_s = |client: &Client| prefill_s(&plan.engine.timing, client.prompt[1]);
     let (longest_s, client) = (
         plan.clients.iter().map(prefill_s).fold(0.0, f64::max),
         &plan.clients[client],
@@ -148,13 +168,16 @@ fn keeps_pace(plan: &Plan, run: &Run, own: &Sample<'_>, twin: &Sample<'_>) -> Ve
     }
     let overdue = |call: &Call| {
         let (sent, engine) = call.sent.filter(|(sent, _)| sent.since(call.arrived) >= OVERDUE)?;
-        Some((engine, sent, plan.engine.timing.prefill_s(0, call.new_tokens.into())))
+        Some((engine, sent, prefill_s(&plan.engine.timing, call.new_tokens)))
     };
     let overdue: Vec<_> = run.calls().filter_map(overdue).collect();
     let excused_s = |call: &Call| {
         let pauses = overdue.iter().filter(|(engine, sent, prefill_s)| {
             let is_meanwhile = sent.ms() + 1e3 * prefill_s > call.arrived.ms() && call.ended > Some(*sent);
-            is_meanwhile && call.sent.is_some_and(|(_, own)| own == *engine)
+            is_meanwhile
+                && call
+                    .sent
+                    .is_some_and(|(_, own)| run.world.ranks_of(own).contains(engine))
         });
         pauses.map(|(.., prefill_s)| *prefill_s).fold(0.0, f64::max)
     };
@@ -183,4 +206,13 @@ fn is_not_sacrificed(own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let [own_s, twin_s] = [own, twin].map(|calls| calls.whole_s(0.99));
     let figures = format!("p99 of whole responses {own_s:.1} s, in the twin {twin_s:.1} s");
     Some((own_s <= 1.5 * twin_s, figures))
+}
+
+/// Engines that compute several prompts at once get through fewer if the queue gives them too few.
+fn gets_as_much(own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
+    let [own, twin] = [own, twin].map(|sample| sample.calls.iter().map(|call| call.request.tokens).sum::<u32>());
+    Some((
+        10 * own >= 8 * twin,
+        format!("its users sent {own} prompt tokens, and {twin} without the queue"),
+    ))
 }

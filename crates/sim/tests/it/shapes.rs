@@ -1,0 +1,81 @@
+//! The engines of large clusters in random worlds: ranks in lockstep, pipelines and speculation.
+//!
+//! They have seeds of their own, and random numbers of their own within a seed. So the worlds of other seeds don't depend on them.
+
+use cairn_fleet::engine_model::Timing;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+/// Seeds from here on have such engines.
+const FIRST_SEED: u64 = 1_000_000;
+/// Each so many ordinary seeds bring one of those along.
+const ONE_IN: u64 = 5;
+const STREAM: u64 = 1 << 62;
+
+/// The `count` seeds from `first`. Ordinary ones bring some with shapes along.
+pub fn seeds(first: u64, count: u64) -> Vec<u64> {
+    let along = if first < FIRST_SEED { count / ONE_IN } else { 0 };
+    let shaped = FIRST_SEED + first / ONE_IN;
+    (first..first + count).chain(shaped..shaped + along).collect()
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Shape {
+    pub ranks: u32,
+    pub stages: u32,
+    pub drafts: u32,
+    pub accepted: f64,
+    /// The experts' time for a token, relative to a rank's own time for a prompt token.
+    experts: f64,
+}
+
+impl Shape {
+    pub const PLAIN: Self = Self {
+        ranks: 1,
+        stages: 1,
+        drafts: 0,
+        accepted: 1.0,
+        experts: 0.0,
+    };
+
+    /// Of four successive seeds, two have groups, one has pipelines, and one only speculates.
+    pub fn draw(seed: u64) -> Self {
+        if seed < FIRST_SEED {
+            return Self::PLAIN;
+        }
+        let random = &mut SmallRng::seed_from_u64(seed ^ STREAM);
+        let size = [2, 4][random.random_range(0..2)];
+        let (ranks, stages) = [(size, 1), (1, size), (size, 1), (1, 1)][(seed % 4) as usize];
+        let speculates = ranks * stages == 1 || random.random_bool(0.5);
+        let drafts = if speculates { random.random_range(1..=3) } else { 0 };
+        Self {
+            ranks,
+            stages,
+            drafts,
+            accepted: 1.0 + f64::from(drafts) * random.random_range(0.4..0.8),
+            experts: if ranks > 1 {
+                random.random_range(0.04..0.16)
+            } else {
+                0.0
+            },
+        }
+    }
+
+    /// The costs of such an engine. A sequence with its drafts takes as much of a rank's own time as a plain one.
+    pub fn apply(self, plain: Timing) -> Timing {
+        Timing {
+            ranks: self.ranks,
+            stages: self.stages,
+            drafts: self.drafts,
+            accepted: self.accepted,
+            expert_token_s: self.experts * plain.prefill_token_s,
+            decode_sequence_s: plain.decode_sequence_s / f64::from(1 + self.drafts),
+            ..plain
+        }
+    }
+}
+
+/// The time for which a prompt without a cached part occupies an idle engine, apart from the fixed time of its steps.
+pub fn prefill_s(timing: &Timing, tokens: u32) -> f64 {
+    timing.prefill_s(0, tokens.into()) + timing.expert_token_s * f64::from(tokens)
+}
