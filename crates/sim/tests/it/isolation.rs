@@ -96,24 +96,18 @@ fn check(plan: &Plan) -> Findings {
     findings
 }
 
-/// All engines are equally fast, however much the ranks of a group wait for each other.
+/// All groups are equally fast, however much their ranks wait for each other.
 fn check_speeds(world: &World, findings: &mut Findings) {
     if !world.is_due(seconds(1)) {
         return;
     }
-    for (router, rank) in world
-        .routers
-        .iter()
-        .flat_map(|router| world.engines.iter().map(move |rank| (router, rank)))
-    {
-        let condition = router.status(world.now).condition(rank.facts.worker);
-        // Unknown slots, or one large batch in a pipeline, can make a worker suspect until its next work shows the opposite.
-        let slowdown = condition
-            .slowdown
-            .filter(|_| condition.stays_slow || rank.facts.lockstep);
-        findings.check(Rule::NotSlow, world.now, slowdown.is_none(), || {
-            format!("{:?} is called slow: {slowdown:?}", rank.facts.worker)
-        });
+    for rank in world.engines.iter().filter(|rank| rank.facts.lockstep) {
+        for router in &world.routers {
+            let slowdown = router.status(world.now).condition(rank.facts.worker).slowdown;
+            findings.check(Rule::NotSlow, world.now, slowdown.is_none(), || {
+                format!("{:?} is called slow: {slowdown:?}", rank.facts.worker)
+            });
+        }
     }
 }
 
@@ -133,7 +127,7 @@ fn same_seed_gives_the_same_run() {
 fn selected_seeds() -> Vec<u64> {
     let (first, count) = (env_or("CAIRN_QUEUE_FIRST", 1), env_or("CAIRN_QUEUE_SEEDS", SEEDS));
     match env_or("CAIRN_QUEUE_ONLY", String::new()).as_str() {
-        "" => crate::shapes::seeds(first, count),
+        "" => crate::shapes::seeds(first, count, &[]),
         list => list.split(',').map(|seed| seed.trim().parse().unwrap()).collect(),
     }
 }

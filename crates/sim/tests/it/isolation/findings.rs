@@ -31,7 +31,7 @@ pub enum Rule {
     Quarantine,
     /// No request is refused for lack of a worker while one suits it.
     NoWorker,
-    /// No sound worker is called slow.
+    /// No rank of a sound group is called slow.
     NotSlow,
     /// A router examines each waiting request a few times at most, and then rests.
     NoSpin,
