@@ -4,12 +4,14 @@ import atexit
 import contextlib
 import dataclasses
 import functools
+import ipaddress
 import json
 import os
 import select
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -37,6 +39,7 @@ class Deployment:
 
     # As in a file for `cairn replay --timing`, optionally with a curve.
     timing: dict[str, Any]
+    # Of each rank, like the slots and the batch.
     capacity_tokens: int
     slots: int = 256
     max_batched_tokens: int = 8192
@@ -54,7 +57,8 @@ def deployment(source: str | Path, *, curve: bool = False, **settings: Any) -> D
     if isinstance(source, Path):
         if curve:
             raise ValueError("`curve` is for a profile; a file's own curve is always used")
-        timing, capacity = json.loads(source.read_text()), None
+        timing = json.loads(source.read_text())
+        capacity = timing.pop("tokens", None)
     elif source in profiles():
         timing, capacity = profiles()[source]["timing"], profiles()[source]["capacity_tokens"]
     else:
@@ -120,6 +124,7 @@ class Engine:
 
     def __init__(self, kind: str, deployment: Deployment, name: str, folder: Path) -> None:
         self.name, self.log, self._timing_file = name, folder / f"{name}.log", folder / f"{name}.timing.json"
+        self.ranks = Timing(deployment.timing).ranks
         server = launcher(kind)
         self.set_timing(deployment.timing)
         block_size = deployment.block_size or BLOCK_SIZES[kind]
@@ -147,7 +152,7 @@ class Engine:
             wait_until(f"{self.name} is healthy", is_healthy, START_SECONDS, pause=0.25, ignore=(OSError,))
 
     def set_timing(self, timing: dict[str, Any]) -> None:
-        """Changes the costs from the next step on."""
+        """Changes the costs from the next step on. Ranks and drafts stay as they were at the start."""
         Timing(timing)
         draft = self._timing_file.with_suffix(".part")
         draft.write_text(json.dumps(timing))
@@ -156,3 +161,20 @@ class Engine:
     def stop(self) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
+
+
+def listening_addresses(group: int) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+    """The addresses of all TCP sockets on which the processes of a group listen."""
+    files: set[str] = set()
+    for process in Path("/proc").glob("[0-9]*"):
+        try:
+            is_member = os.getpgid(int(process.name)) == group
+        except ProcessLookupError:
+            continue
+        # Unlike `readlink`, this accepts a file that was closed meanwhile.
+        files |= {Path(os.path.realpath(file)).name for file in process.glob("fd/*")} if is_member else set()
+    rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
+    found = [bytes.fromhex(row[1].split(":")[0]) for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in files]
+    # The kernel prints each four bytes as a number.
+    order = -1 if sys.byteorder == "little" else 1
+    return [ipaddress.ip_address(b"".join(raw[at : at + 4][::order] for at in range(0, len(raw), 4))) for raw in found]

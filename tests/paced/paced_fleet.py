@@ -200,8 +200,8 @@ class Fleet:
         self.url: str = self._router.ready["http"]
 
         def knows_all_caches() -> bool:
-            known = {each["engine_url"] for each in self.get("/cairn/status")["workers"] if each["eligible"] and each["claim"] == "exact"}
-            return all(engine.url in known for engine in self.engines)
+            known = [each["engine_url"] for each in self.get("/cairn/status")["workers"] if each["eligible"] and each["claim"] == "exact"]
+            return all(known.count(engine.url) == engine.ranks for engine in self.engines)
 
         wait_until("the router knows the caches of all engines", knows_all_caches)
 

@@ -1,15 +1,11 @@
 """Cairn in front of paced vLLM and paced SGLang. Nothing here has an upper bound on time, so a busy machine passes too."""
 
 import dataclasses
-import ipaddress
 import json
-import os
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
-from paced_engines import KINDS, deployment, installation
+from paced_engines import KINDS, deployment, installation, listening_addresses
 from paced_fleet import Fleet, tokens
 from pacing import Timing, Work
 from testkit import cairn_binary, wait_until
@@ -96,23 +92,6 @@ def test_engines_listen_only_on_loopback(fleet):
 def test_engine_that_cannot_start_shows_its_log(kind, tmp_path):
     with pytest.raises(RuntimeError, match="(?s)engine-1 exited.*--no-such-flag"):
         Fleet(kind, [dataclasses.replace(deployment(PROFILE), arguments=["--no-such-flag"])], tmp_path)
-
-
-def listening_addresses(group):
-    """The addresses of all TCP sockets on which the processes of a group listen."""
-    files = set()
-    for process in Path("/proc").glob("[0-9]*"):
-        try:
-            is_member = os.getpgid(int(process.name)) == group
-        except ProcessLookupError:
-            continue
-        # Unlike `readlink`, this accepts a file that was closed meanwhile.
-        files |= {Path(os.path.realpath(file)).name for file in process.glob("fd/*")} if is_member else set()
-    rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
-    found = [bytes.fromhex(row[1].split(":")[0]) for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in files]
-    # The kernel prints each four bytes as a number.
-    order = -1 if sys.byteorder == "little" else 1
-    return [ipaddress.ip_address(b"".join(raw[at : at + 4][::order] for at in range(0, len(raw), 4))) for raw in found]
 
 
 def bench_live(tmp_path, *arguments):

@@ -1,13 +1,15 @@
 """The costs of paced engines, and invalid input. No test here starts a real engine."""
 
 import json
+import multiprocessing
 import os
 import subprocess
 
 import pytest
+from lockstep import Lockstep
 from paced_engines import deployment
-from pacing import Timing, Work
-from testkit import cairn_binary
+from pacing import Timing, TimingFile, Work
+from testkit import HANG_SECONDS, cairn_binary
 
 PROFILE = "llama-8b-bf16-1xh100"
 COSTS = {"step_base_s": 1, "prefill_token_s": 2, "prefill_pair_s": 3, "decode_sequence_s": 5, "decode_context_s": 7}
@@ -18,6 +20,11 @@ INVALID = [
     ({"by_tokens": [[2, 0.1], [2, 0.2]]}, "by_tokens"),
     ({"by_tokens": [[1, -0.1], [2, 0.2]]}, "by_tokens"),
     ({"by_tokens": [1, 2]}, "by_tokens"),
+    ({"ranks": 0}, "ranks"),
+    ({"drafts": -1}, "drafts"),
+    ({"drafts": 2, "accepted": 3.5}, "accepted"),
+    ({"expert_token_s": -1}, "expert_token_s"),
+    ({"stages": 2}, "stages"),
 ]
 
 
@@ -34,6 +41,29 @@ def error_of(*arguments, **variables):
 
 def test_step_adds_prefills_and_decodes():
     assert Timing(COSTS).step_seconds([Work(10, 4, False), Work(100, 1, True)]) == 1 + (2 * 4 + 3 * 4 * 12) + (5 + 7 * 100)
+
+
+def test_drafts_cost_like_sequences_without_context():
+    assert Timing(COSTS).step_seconds([Work(100, 4, True)]) == 1 + 5 * 4 + 7 * 100
+
+
+def test_step_of_a_group_has_the_slowest_rank_and_all_tokens(tmp_path):
+    file = tmp_path / "timing.json"
+    file.write_text(json.dumps(COSTS | {"ranks": 3, "expert_token_s": 1000}))
+    batches = [[Work(10, 4, False)], [Work(100, 2, True)], []]
+    lockstep, context = Lockstep(TimingFile(str(file)), len(batches)), multiprocessing.get_context("fork")
+    times = context.Queue()
+
+    def run(rank):
+        times.put([lockstep.step(rank, batches[rank]), lockstep.step(rank, [])])
+
+    ranks = [context.Process(target=run, args=[rank], daemon=True) for rank in range(len(batches))]
+    for rank in ranks:
+        rank.start()
+    first, *others = [times.get(timeout=HANG_SECONDS) for _ in ranks]
+    (begin, end), (next_begin, next_end) = first
+    assert others == [first] * 2
+    assert (end - begin, next_begin - end, next_end - end) == pytest.approx((1 + (5 * 2 + 7 * 100) + 1000 * 6, 0, 1))
 
 
 @pytest.mark.parametrize(("tokens", "seconds"), [(1, 9), (2, 10), (3, 11), (4, 12), (6, 22), (10, 42)])
@@ -73,6 +103,29 @@ def test_simulated_engines_reject_a_curve(tmp_path):
     file = tmp_path / "timing.json"
     file.write_text(json.dumps(deployment(PROFILE).timing | {"by_tokens": [[1, 0.1], [2, 0.2]]}))
     assert "add --paced" in error_of("--timing", file)
+
+
+@pytest.mark.parametrize("change", [{"ranks": 2}, {"drafts": 2}, {"expert_token_s": 1e-6}])
+def test_paced_sglang_rejects_groups_and_drafts(tmp_path, change):
+    file = tmp_path / "timing.json"
+    file.write_text(json.dumps(deployment(PROFILE).timing | change))
+    assert "use --paced vllm" in error_of("--paced", "sglang", "--timing", file)
+
+
+def test_prefill_hold_needs_a_group():
+    assert "ranks in lockstep" in error_of("--timing", PROFILE, "--prefill-hold")
+
+
+def test_simulated_groups_report_their_ranks(tmp_path):
+    file, results = tmp_path / "timing.json", tmp_path / "results.jsonl"
+    file.write_text(json.dumps(deployment(PROFILE).timing | {"ranks": 3, "drafts": 2, "accepted": 2, "tokens": 50_000}))
+    options = ["--timing", file, "--slo-ttft", "9s", "--slo-tpot", "1s", "--no-sizing", "--speed", "100", "--results", results]
+    for hold in ([], ["--prefill-hold"], ["--prefill-hold"]):
+        done = bench_live(*options, *hold)
+        assert done.returncode == 0, done.stderr
+    runs = [json.loads(line) for line in results.read_text().splitlines()]
+    assert [(run.get("prefill_hold"), run["capacity_tokens"], run["served"]) for run in runs] == [(None, 50_000, 2), (True, 50_000, 2)]
+    assert all(len(run["requests_by_rank"]) == 3 and sum(run["requests_by_rank"]) >= 2 for run in runs)
 
 
 def test_missing_installation_names_the_script(tmp_path):

@@ -11,6 +11,7 @@ mod load;
 mod markdown;
 mod paced;
 mod prompts;
+mod ranks;
 mod setting;
 mod side_by_side;
 mod targets;
@@ -73,13 +74,13 @@ pub struct LiveBenchArgs {
     /// kv:target=MS:tpot=MS tells the routers their targets, as the default does with --slo-tpot. With kv:program=FILE, they are another build.
     #[arg(long, value_name = "A,B,...")]
     policies: Option<String>,
-    /// Number of engine processes.
+    /// Number of engines. The ranks that --timing has in lockstep are one engine.
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=ENGINES_MAX))]
     engines: u32,
     /// Number of Cairn's router processes; requests are sent to them in turn [default: 2; with --compare or for capacity 1].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
     routers: Option<u32>,
-    /// Cache size of each engine, in KV tokens [default: that of the profile, or else 3000000; with --compare or for capacity 64000].
+    /// Cache size of each engine or rank, in KV tokens [default: that in --timing, or else 3000000; with --compare or for capacity 64000].
     #[arg(long, value_name = "TOKENS")]
     capacity_tokens: Option<u64>,
     /// Tokens per engine block; default: the trace's block size, limited to 16-128, and with --compare or for capacity 16.

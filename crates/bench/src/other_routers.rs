@@ -33,6 +33,8 @@ pub struct OtherRouter {
     version: &'static [&'static str],
     /// The name that the program prints before its version.
     calls_itself: &'static str,
+    /// The option that names the number of an engine's ranks, if the router can choose among those of vLLM.
+    ranks_option: Option<&'static str>,
 }
 
 /// All routers.
@@ -57,6 +59,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
         launch: &["sglang-router", "launch"],
         version: &["sglang-router", "--version"],
         calls_itself: "sgl-model-gateway",
+        ranks_option: None,
     },
     &OtherRouter {
         name: "smg",
@@ -77,6 +80,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
         launch: &["smg", "launch"],
         version: &["smg", "--version"],
         calls_itself: "smg",
+        ranks_option: None,
     },
     &OtherRouter {
         name: "vllm-router",
@@ -102,6 +106,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             "import vllm_router as r; print('vllm-router', r.__version__)",
         ],
         calls_itself: "vllm-router",
+        ranks_option: Some("--intra-node-data-parallel-size"),
     },
     DYNAMO,
 ];
@@ -125,6 +130,7 @@ pub const DYNAMO: &OtherRouter = &OtherRouter {
     launch: &["python"],
     version: &["python", "-m", "dynamo.frontend", "--version"],
     calls_itself: "Dynamo",
+    ranks_option: Some("--ranks"),
 };
 
 /// The policy of vLLM's router that follows KV events.
@@ -164,6 +170,18 @@ impl OtherRouter {
             bin,
         })
     }
+
+    /// The argument that makes it choose among so many ranks of each engine; `None` for one rank.
+    fn by_rank(&self, ranks: u32) -> anyhow::Result<Option<String>> {
+        match self.ranks_option {
+            _ if ranks == 1 => Ok(None),
+            Some(option) => Ok(Some(format!("{option}={ranks}"))),
+            None => bail!(
+                "{} isn't set up to choose a rank; compare groups with dynamo or vllm-router",
+                self.name
+            ),
+        }
+    }
 }
 
 impl Installed {
@@ -179,6 +197,7 @@ impl Installed {
         let policy = options.next().unwrap_or_default();
         let mut command = Command::new(self.bin.join(self.router.launch[0]));
         command.args(&self.router.launch[1..]);
+        let by_rank = self.router.by_rank(model.map_or(1, |model| model.timing.ranks))?;
         let model = model.with_context(|| format!("{policy} needs engines with KV events; use `cairn bench live`"));
         if self.router == DYNAMO {
             command.args(dynamo::prepare(dir.path(), policy, model?)?);
@@ -194,22 +213,22 @@ impl Installed {
                 command.args(program_scheduling::arguments(model?, &mut options));
             } else if policy == KV_AWARE {
                 command.args(["--policy", policy]);
-                command.args(event_options(engines, model?.block_size).await?);
+                command.args(event_options(engines, model?).await?);
             } else {
                 command.args(["--policy", policy]);
             }
         }
-        command.args(options.map(|option| format!("--{option}")));
+        command.args(by_rank).args(options.map(|option| format!("--{option}")));
         command.arg("--worker-urls").args(engines).env("HF_HUB_OFFLINE", "1");
         RouterProcess::start(self.router.name, command, dir).await
     }
 }
 
 /// The options that name the engines' event sockets to vLLM's router.
-async fn event_options(engines: &[String], block_size: u32) -> anyhow::Result<Vec<String>> {
+async fn event_options(engines: &[String], model: &ModelConfig) -> anyhow::Result<Vec<String>> {
     let mut options = vec![
         format!("--kv-event-model={MODEL}"),
-        format!("--kv-event-block-size={block_size}"),
+        format!("--kv-event-block-size={}", model.block_size),
     ];
     for engine in engines {
         let sources = get_json(&format!("{engine}/kv_event_sources")).await?;
@@ -217,9 +236,14 @@ async fn event_options(engines: &[String], block_size: u32) -> anyhow::Result<Ve
             ("--kv-event-source", "endpoint"),
             ("--kv-event-replay-source", "replay_endpoint"),
         ] {
-            let socket = sources["0"][field].as_str();
-            let socket = socket.with_context(|| format!("{engine} lists no {field} for its KV events"))?;
-            options.push(format!("{option}={engine}={socket}"));
+            let sockets = (0..model.timing.ranks).map(|rank| sources[rank.to_string()][field].as_str());
+            let sockets: Option<Vec<&str>> = sockets.collect();
+            let sockets = sockets.with_context(|| format!("{engine} lists no {field} for its KV events"))?;
+            // vLLM reports the wildcard on which it listens.
+            options.push(format!(
+                "{option}={engine}={}",
+                sockets.join(",").replace('*', "127.0.0.1")
+            ));
         }
     }
     Ok(options)

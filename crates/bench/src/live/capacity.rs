@@ -235,7 +235,7 @@ async fn measure(
         (*target, shape.clone())
     });
     let (targets, shapes): (Vec<_>, Vec<_>) = sized.unzip();
-    let (logs, cpu) = side_by_side::measure(&shapes, &targets, |target, routers, start| {
+    let (runs, cpu) = side_by_side::measure(&shapes, &targets, |target, routers, start| {
         let (gate, names_sessions) = match &target.front {
             Front::Cairn(setting) => (setting.gate, false),
             Front::Other { .. } => (None, true),
@@ -253,8 +253,8 @@ async fn measure(
         client::run(plan)
     })
     .await?;
-    let measured = group.iter().zip(logs);
+    let measured = group.iter().zip(runs);
     Ok(measured
-        .map(|((target, count), log)| Measurement::new(&conditions.with_engines(*count), target, &log, &cpu))
+        .map(|((target, count), run)| Measurement::new(&conditions.with_engines(*count), target, run, &cpu))
         .collect())
 }

@@ -20,6 +20,7 @@ use super::LOAD_INTERVAL_MS;
 use super::engines::Engines;
 use super::envoy::Envoy;
 use super::paced::PacedEngine;
+use super::ranks::requests_by_rank;
 use super::setting::Setting;
 use crate::free_port;
 use crate::other_routers::{Installed, RouterProcess};
@@ -91,9 +92,14 @@ impl Shape {
         Ok(format!(
             "listen = \"127.0.0.1:0\"\nmodel = \"{MODEL}\"\nmax_model_len = {}\nscale_out = true\nseed = 1\n\n\
              [cache]\nblock_size = {}\ngpu_blocks = {}\n\n\
-             [scheduler]\nmax_batched_tokens = {}\nmax_num_seqs = {}\n\n[responses]\ntokens_min = {OUTPUT_TOKENS_MAX}\n\
+             [scheduler]\nmax_batched_tokens = {}\nmax_num_seqs = {}\nprefill_hold = {}\n\n[responses]\ntokens_min = {OUTPUT_TOKENS_MAX}\n\
              tokens_max = {OUTPUT_TOKENS_MAX}\n\n[telemetry]\nlog = \"warn\"\n\n[timing.custom]\n{timing}",
-            model.max_model_len, model.block_size, model.gpu_blocks, model.max_batched_tokens, model.max_num_seqs,
+            model.max_model_len,
+            model.block_size,
+            model.gpu_blocks,
+            model.max_batched_tokens,
+            model.max_num_seqs,
+            model.prefill_hold,
         ))
     }
 }
@@ -102,6 +108,9 @@ impl Shape {
 pub struct Cluster {
     /// Base URLs of the routers.
     pub routers: Vec<String>,
+    /// Base URLs of the engines.
+    engines: Vec<String>,
+    ranks: u32,
     other: Option<RouterProcess>,
     envoys: Vec<Envoy>,
     processes: Vec<RoleProcess>,
@@ -118,6 +127,8 @@ impl Cluster {
             .context("cannot create a temporary directory")?;
         let mut cluster = Self {
             routers: Vec::new(),
+            engines: Vec::new(),
+            ranks: shape.timing.ranks,
             other: None,
             envoys: Vec::new(),
             processes: Vec::new(),
@@ -135,6 +146,7 @@ impl Cluster {
 
     async fn start_all(&mut self, shape: &Shape, front: &Front<'_>) -> anyhow::Result<()> {
         let engines = self.start_engines(shape).await?;
+        self.engines.clone_from(&engines);
         match front {
             Front::Cairn(setting) => self.start_cairn(shape, setting, &engines).await,
             Front::Other { router, setting } => {
@@ -185,6 +197,7 @@ impl Cluster {
             let size = shape.model.block_size;
             // Writing to a string does not fail.
             let _ = write!(agent, "\n[[engine]]\nurl = \"{url}\"\nblock_size = {size}\n");
+            agent.extend((self.ranks > 1).then_some("lockstep = true\n"));
         }
         self.spawn("agent", "agent", &agent).await?;
         let (policy, has_queue, tenants) = (setting.policy, setting.has_queue, self.tenants(shape)?);
@@ -246,7 +259,7 @@ impl Cluster {
         let url = format!("{router}/cairn/status");
         loop {
             let waiting_for = match get_json(&url).await {
-                Ok(status) => match engines.iter().find(|engine| !serves(&status, engine)) {
+                Ok(status) => match engines.iter().find(|engine| !serves(&status, engine, self.ranks)) {
                     None => return Ok(()),
                     Some(engine) => format!("its view has no exact state of {engine}"),
                 },
@@ -261,6 +274,11 @@ impl Cluster {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// The finished requests for each rank's number; empty for engines with one rank.
+    pub async fn requests_by_rank(&self) -> anyhow::Result<Vec<u64>> {
+        requests_by_rank(&self.engines, self.ranks).await
     }
 
     /// Stops all processes, routers first.
@@ -283,12 +301,12 @@ async fn start(dir: &Path, role: &'static str, name: String, config: &str) -> an
     Ok((process, url))
 }
 
-/// Whether a router can use an engine and knows the exact state of its cache.
-fn serves(status: &Value, engine: &str) -> bool {
+/// Whether a router can use all ranks of an engine, and knows the exact state of their caches.
+fn serves(status: &Value, engine: &str, ranks: u32) -> bool {
     let workers = status["workers"].as_array().map_or(&[][..], Vec::as_slice);
-    workers
-        .iter()
-        .any(|worker| worker["engine_url"] == engine && worker["eligible"] == true && worker["claim"] == "exact")
+    let is_ready =
+        |worker: &&Value| worker["engine_url"] == engine && worker["eligible"] == true && worker["claim"] == "exact";
+    workers.iter().filter(is_ready).count() == ranks as usize
 }
 
 fn quoted(path: &Path) -> String {

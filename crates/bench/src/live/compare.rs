@@ -140,7 +140,7 @@ async fn measure(
     targets: &[&Target<'_>],
     progress: &Arc<Progress>,
 ) -> anyhow::Result<(Vec<load::Outcome>, CpuUse)> {
-    let (outcomes, cpu) = side_by_side::measure(std::slice::from_ref(shape), targets, |_, routers, start| {
+    let (runs, cpu) = side_by_side::measure(std::slice::from_ref(shape), targets, |_, routers, start| {
         let (requests, progress) = (Arc::clone(&load.requests), Arc::clone(progress));
         async move {
             load::run(
@@ -154,5 +154,6 @@ async fn measure(
         }
     })
     .await?;
-    Ok((outcomes.into_iter().collect::<Result<_, _>>()?, cpu))
+    let outcomes = runs.into_iter().map(|run| run.client);
+    Ok((outcomes.collect::<Result<_, _>>()?, cpu))
 }

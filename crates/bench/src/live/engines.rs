@@ -1,7 +1,7 @@
 //! Which engines a measurement runs, and with which costs.
 
 use anyhow::{Context, ensure};
-use cairn_fleet::engine_model::{Profile, Timing};
+use cairn_fleet::engine_model::{Profile, Timing, TimingFile};
 use cairn_replay::Options;
 use clap::{Args, value_parser};
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ pub struct EngineArgs {
     #[arg(long, value_name = "ENGINE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     paced: Option<Kind>,
-    /// Costs of the engines, as for `cairn replay`. A profile also sets the default cache size. With --paced, a file may have a curve.
+    /// Costs of the engines, as for `cairn replay`. They may name ranks in lockstep, drafts and the default cache size. With --paced, a file may have a curve.
     #[arg(long, value_name = "PROFILE|FILE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     timing: Option<String>,
@@ -27,6 +27,10 @@ pub struct EngineArgs {
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=8192))]
     #[serde(skip_serializing_if = "Option::is_none")]
     max_num_seqs: Option<u32>,
+    /// Let ranks in lockstep gather their prefills themselves, like vLLM with --enable-prefill-hold. Paced vLLM needs release 0.36 for it.
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    prefill_hold: bool,
 }
 
 impl EngineArgs {
@@ -34,7 +38,8 @@ impl EngineArgs {
     pub fn label(&self) -> String {
         let kind = self.paced.map_or("simulated", Kind::label);
         let timing = self.timing.as_ref().map(|timing| format!(" ({timing})"));
-        format!("{kind} engines{}", timing.unwrap_or_default())
+        let hold = if self.prefill_hold { " that hold prefills" } else { "" };
+        format!("{kind} engines{}{hold}", timing.unwrap_or_default())
     }
 }
 
@@ -48,6 +53,7 @@ pub struct Engines {
     curve: Option<Vec<(u32, f64)>>,
     capacity_tokens: Option<u64>,
     max_num_seqs: Option<u32>,
+    prefill_hold: bool,
 }
 
 impl Engines {
@@ -55,6 +61,7 @@ impl Engines {
     pub fn new(args: &EngineArgs) -> anyhow::Result<Self> {
         let mut engines = Self {
             max_num_seqs: args.max_num_seqs,
+            prefill_hold: args.prefill_hold,
             ..Self::default()
         };
         if let Some(name) = &args.timing {
@@ -73,6 +80,12 @@ impl Engines {
                 );
             }
         }
+        let timing = engines.timing.unwrap_or(Timing::PLAIN);
+        ensure!(
+            !args.prefill_hold || timing.ranks > 1,
+            "--prefill-hold needs ranks in lockstep; give --timing with such a profile, or with a file that has `ranks`"
+        );
+        args.paced.map_or(Ok(()), |kind| kind.check(&timing))?;
         engines.paced = args.paced.map(Paced::find).transpose()?;
         Ok(engines)
     }
@@ -83,6 +96,7 @@ impl Engines {
         Options {
             capacity_tokens: capacity_tokens.unwrap_or(defaults.capacity_tokens),
             max_num_seqs: self.max_num_seqs.unwrap_or(defaults.max_num_seqs),
+            prefill_hold: self.prefill_hold,
             timing: self.timing.or(defaults.timing),
             ..defaults
         }
@@ -118,10 +132,11 @@ impl Engines {
         for (name, cost) in &costs {
             ensure!(
                 cost.as_f64().is_some_and(|seconds| seconds >= 0.0),
-                "{name} is {cost}; use seconds from 0 on"
+                "{name} is {cost}; use a number from 0 on"
             );
         }
-        self.timing = Some(serde_json::from_value(Value::Object(costs))?);
+        let file = TimingFile::try_from(Value::Object(costs))?;
+        (self.timing, self.capacity_tokens) = (Some(file.timing), file.capacity_tokens);
         Ok(())
     }
 }

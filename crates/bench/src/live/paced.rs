@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use cairn_cli::output;
 use cairn_cli::role_process::log_tail;
-use cairn_fleet::engine_model::ModelConfig;
+use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_net::http::{Client, Limits};
 use clap::ValueEnum;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -20,8 +20,9 @@ use tokio::sync::Mutex;
 
 use crate::router::MODEL;
 
-const SCRIPTS: [(&str, &str); 4] = [
+const SCRIPTS: [(&str, &str); 5] = [
     ("launcher.py", include_str!("paced/launcher.py")),
+    ("lockstep.py", include_str!("paced/lockstep.py")),
     ("pacing.py", include_str!("paced/pacing.py")),
     ("paced_sglang.py", include_str!("paced/paced_sglang.py")),
     ("paced_vllm.py", include_str!("paced/paced_vllm.py")),
@@ -53,6 +54,21 @@ impl Kind {
             Self::Vllm => "paced vLLM",
             Self::Sglang => "paced SGLang",
         }
+    }
+
+    /// Checks that it can have the ranks, stages and drafts of `timing`.
+    pub fn check(self, timing: &Timing) -> anyhow::Result<()> {
+        ensure!(
+            timing.stages == 1,
+            "paced engines have no pipeline; remove `stages` from --timing, or leave out --paced"
+        );
+        let is_plain = timing.ranks == 1 && timing.drafts == 0 && timing.expert_token_s == 0.0;
+        ensure!(
+            is_plain || self == Self::Vllm,
+            "{} can't follow a --timing with ranks, drafts or expert_token_s; use --paced vllm",
+            self.label()
+        );
+        Ok(())
     }
 
     fn name(self) -> &'static str {
@@ -115,6 +131,7 @@ impl Paced {
                 "served_name": MODEL, "timing_file": timing_file.to_string_lossy(), "log_file": log.to_string_lossy(),
                 "capacity_tokens": u64::from(blocks) * u64::from(block_size), "block_size": block_size,
                 "max_model_len": max_model_len, "max_num_seqs": model.max_num_seqs, "max_batched_tokens": model.max_batched_tokens,
+                "arguments": model.prefill_hold.then_some("--enable-prefill-hold").as_slice(),
             });
             let forked = launcher.fork(&settings, log).await;
             engines.push(forked.with_context(|| {

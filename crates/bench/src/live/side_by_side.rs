@@ -47,13 +47,21 @@ pub fn fleet(args: &LiveBenchArgs, engines: &Engines) -> anyhow::Result<Options>
     Ok(options)
 }
 
+/// What one target has done.
+pub struct Run<T> {
+    /// The result of its client.
+    pub client: T,
+    /// See [`Cluster::requests_by_rank`].
+    pub requests_by_rank: Vec<u64>,
+}
+
 /// Runs a client for each target, and returns their results in the same order. `client` gets the routers' URLs and its start.
 /// There is one shape for all targets, or one for each.
 pub async fn measure<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
     shapes: &[Shape],
     targets: &[&Target<'_>],
     client: impl Fn(&Target<'_>, Vec<String>, Instant) -> F,
-) -> anyhow::Result<(Vec<T>, CpuUse)> {
+) -> anyhow::Result<(Vec<Run<T>>, CpuUse)> {
     let mut clusters = Vec::new();
     for (target, shape) in targets.iter().zip(shapes.iter().cycle()) {
         let cluster = Cluster::start(shape, &target.front).await;
@@ -65,7 +73,13 @@ pub async fn measure<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
     let clients: Vec<_> = clients.map(tokio::spawn).collect();
     tokio::time::sleep_until(start).await;
     let (finished, cpu) = cpu_use::during(join_all(clients)).await?;
+    let spreads = join_all(clusters.iter().map(Cluster::requests_by_rank)).await;
     join_all(clusters.into_iter().map(Cluster::stop)).await;
-    let results = finished.into_iter().collect::<Result<_, _>>();
-    Ok((results.context("a client panicked")?, cpu))
+    let runs = finished.into_iter().zip(spreads).map(|(client, spread)| {
+        Ok(Run {
+            client: client.context("a client panicked")?,
+            requests_by_rank: spread?,
+        })
+    });
+    Ok((runs.collect::<anyhow::Result<_>>()?, cpu))
 }

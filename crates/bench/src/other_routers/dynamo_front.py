@@ -1,6 +1,7 @@
 """Runs NVIDIA Dynamo's own frontend and KV router in front of engines with vLLM's HTTP API and KV events.
 
-Each engine gets a Dynamo worker that forwards token ids to /v1/completions. Dynamo's own relay reads the events.
+Each engine gets a Dynamo worker that forwards token ids to /v1/completions. Dynamo's own relay reads the events of
+each rank. As in Dynamo's worker for vLLM, the frontend chooses the rank.
 `cairn bench live` writes this script and a folder `model` into a temporary directory.
 Unknown options go to the frontend.
 """
@@ -26,7 +27,7 @@ PR_SET_PDEATHSIG = 1
 Json = dict[str, Any]
 
 
-def forwarder(http: aiohttp.ClientSession, url: str, model: str) -> Callable[[Json], AsyncIterator[Json]]:
+def forwarder(http: aiohttp.ClientSession, url: str, model: str, ranks: int) -> Callable[[Json], AsyncIterator[Json]]:
     async def generate(request: Json) -> AsyncIterator[Json]:
         body = {
             "model": model,
@@ -38,7 +39,9 @@ def forwarder(http: aiohttp.ClientSession, url: str, model: str) -> Callable[[Js
         }
         last: Json = {"token_ids": []}
         sent = 0
-        async with http.post(url + "/v1/completions", json=body) as response:
+        # A request without a rank fails, because the engine's own balancer would choose one.
+        headers = {"x-data-parallel-rank": f"{request['routing']['dp_rank']:d}"} if ranks > 1 else {}
+        async with http.post(url + "/v1/completions", json=body, headers=headers) as response:
             async for line in response.content:
                 if not line.startswith(b"data: {"):
                     continue
@@ -64,12 +67,18 @@ async def work(args: argparse.Namespace, http: aiohttp.ClientSession, url: str) 
     from dynamo.runtime import DistributedRuntime
 
     async with http.get(url + "/kv_event_sources") as response:
-        events = (await response.json())["0"]["endpoint"]
+        sources = await response.json()
     runtime = DistributedRuntime(asyncio.get_running_loop(), "file", "tcp", event_plane="zmq")
     endpoint = runtime.endpoint("dynamo.backend.generate")
     size = args.block_size
-    _relay = llm.KvEventPublisher(endpoint, kv_block_size=size, zmq_endpoint=events, enable_local_indexer=True)
+    # vLLM reports the wildcard on which it listens.
+    sockets = [sources[str(rank)]["endpoint"].replace("*", "127.0.0.1") for rank in range(args.ranks)]
+    _relays = [
+        llm.KvEventPublisher(endpoint, kv_block_size=size, zmq_endpoint=socket, enable_local_indexer=True, dp_rank=rank)
+        for rank, socket in enumerate(sockets)
+    ]
     config = llm.ModelRuntimeConfig()
+    config.data_parallel_start_rank, config.data_parallel_size = 0, args.ranks
     config.total_kv_blocks = args.blocks
     config.max_num_seqs, config.max_num_batched_tokens = args.max_num_seqs, args.max_batched_tokens
     config.enable_local_indexer = config.kv_event_publishing_enabled = True
@@ -83,7 +92,7 @@ async def work(args: argparse.Namespace, http: aiohttp.ClientSession, url: str) 
         kv_cache_block_size=size,
         runtime_config=config,
     )
-    await endpoint.serve_endpoint(forwarder(http, url, args.model))
+    await endpoint.serve_endpoint(forwarder(http, url, args.model, args.ranks))
 
 
 async def serve(args: argparse.Namespace, options: list[str]) -> int:
@@ -107,6 +116,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--model", required=True)
     parser.add_argument("--worker-urls", nargs="+", required=True)
+    parser.add_argument("--ranks", type=int, default=1)
     for name in ("--port", "--block-size", "--blocks", "--max-num-seqs", "--max-batched-tokens"):
         parser.add_argument(name, type=int, required=True)
     os.environ.setdefault("DYN_LOG", "warn")

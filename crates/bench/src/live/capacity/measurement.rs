@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::client::{Log, Record};
 use crate::live::cpu_use::CpuUse;
 use crate::live::engines::EngineArgs;
+use crate::live::side_by_side::Run;
 use crate::live::targets::Target;
 
 /// What is the same for all routers. Measurements are comparable if these are equal.
@@ -77,18 +78,22 @@ pub struct Measurement {
     pub version: String,
     #[serde(flatten)]
     pub figures: Figures,
+    /// The finished requests for each rank's number, summed over the groups in lockstep.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub requests_by_rank: Vec<u64>,
     pub cpu_busy_mean: f64,
     /// Whether processes waited for a CPU, so that the results are unreliable.
     pub cpu_too_busy: bool,
 }
 
 impl Measurement {
-    pub fn new(conditions: &Conditions, target: &Target<'_>, log: &Log, cpu: &CpuUse) -> Self {
+    pub fn new(conditions: &Conditions, target: &Target<'_>, run: Run<Log>, cpu: &CpuUse) -> Self {
         Self {
             conditions: conditions.clone(),
             router: target.name.clone(),
             version: target.version.clone(),
-            figures: Figures::new(log, conditions),
+            figures: Figures::new(&run.client, conditions),
+            requests_by_rank: run.requests_by_rank,
             cpu_busy_mean: cpu.mean(),
             cpu_too_busy: cpu.is_too_high(),
         }

@@ -124,6 +124,14 @@ fn warnings(entries: &[Entry]) -> String {
              Use a longer --warmup and --duration.\n\n"
         );
     }
+    for Entry { run, .. } in entries.iter().filter(|entry| entry.run.requests_by_rank.contains(&0)) {
+        let (router, requests) = (&run.router, &run.requests_by_rank);
+        // Writing to a string does not fail.
+        let _ = write!(
+            text,
+            "**Idle ranks:** behind {router}, the ranks finished {requests:?} requests. Use more load or another setting.\n\n"
+        );
+    }
     text
 }
 

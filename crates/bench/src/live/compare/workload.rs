@@ -105,7 +105,9 @@ impl Work {
     fn utilization(&self, factor: f64) -> f64 {
         let seconds = self.prompts.iter().map(|(cached, all)| {
             let (cached, all) = (f64::from(*cached) * factor, f64::from(*all) * factor);
-            self.timing.prefill_s(cached as u64, (all - cached) as u64)
+            // At best, all ranks of a group compute prompts at the same time.
+            let own = self.timing.prefill_s(cached as u64, (all - cached) as u64);
+            own / f64::from(self.timing.ranks) + self.timing.expert_token_s * (all - cached)
         });
         seconds.sum::<f64>() / self.engine_seconds
     }

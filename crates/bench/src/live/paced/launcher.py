@@ -13,6 +13,7 @@ import gc
 import importlib
 import json
 import os
+import shutil
 import signal
 import socket
 import sys
@@ -20,9 +21,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from pacing import MODEL_CONFIG, Ports, Settings
+from pacing import EXPERTS_CONFIG, MODEL_CONFIG, Ports, Settings, TimingFile
 
 LOOPBACK = "127.0.0.1"
+PORT_ATTEMPTS = 1000
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 ENVIRONMENT = {
     "HF_HUB_OFFLINE": "1", "DO_NOT_TRACK": "1", "GLOO_SOCKET_IFNAME": "lo",
@@ -46,12 +48,23 @@ def bind_only_to_loopback() -> None:
     zmq.Socket.bind = bind_to_loopback
 
 
-def reserve_port() -> socket.socket:
-    """A bound socket that never listens. The kernel gives its port to no one else, but a server with SO_REUSEADDR can listen there."""
-    holder = socket.socket()
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    holder.bind((LOOPBACK, 0))
-    return holder
+def reserve_ports(count: int, holders: list[socket.socket]) -> int:
+    """Returns the first of so many consecutive ports, and adds a socket for each that is bound and never listens.
+
+    The kernel gives their ports to no one else, but a server with SO_REUSEADDR can listen there.
+    """
+    for _ in range(PORT_ATTEMPTS):
+        with contextlib.suppress(OSError, OverflowError), contextlib.ExitStack() as opened:
+            row, first = [opened.enter_context(socket.socket()) for _ in range(count)], 0
+            for at, holder in enumerate(row):
+                holder.bind((LOOPBACK, first + at))
+                # Only now, because two engines could otherwise reserve the same port.
+                holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                first = first or holder.getsockname()[1]
+            holders += row
+            opened.pop_all()
+            return first
+    sys.exit(f"found no {count} consecutive free ports; close some connections of this machine")
 
 
 def run_engine(engine: ModuleType, model: Path, settings: Settings, ports: Ports) -> None:
@@ -66,7 +79,9 @@ def main() -> None:
     if len(sys.argv) != 3 or sys.argv[1] not in ("vllm", "sglang"):
         sys.exit(__doc__)
     model = Path(sys.argv[2])
+    with_experts = Path(shutil.copytree(model, model / "experts"))
     (model / "config.json").write_text(json.dumps(MODEL_CONFIG))
+    (with_experts / "config.json").write_text(json.dumps(EXPERTS_CONFIG))
     # Engines log to standard output.
     replies = os.dup(1)
     os.dup2(2, 1)
@@ -76,15 +91,16 @@ def main() -> None:
     engine = importlib.import_module(f"paced_{sys.argv[1]}")
     gc.freeze()
     os.register_at_fork(after_in_child=die_with_parent)
-    pids, holders = [], []
+    pids: list[int] = []
+    holders: list[socket.socket] = []
     for line in sys.stdin:
         settings = Settings(**json.loads(line))
-        holders += [reserve_port() for _ in Ports._fields]
-        ports = Ports(*(holder.getsockname()[1] for holder in holders[-len(Ports._fields) :]))
+        ranks = TimingFile(settings.timing_file).current().ranks
+        ports = Ports(*(reserve_ports(count, holders) for count in (1, ranks, ranks)))
         if not (pid := os.fork()):
             os.setpgid(0, 0)
             os.close(replies)
-            return run_engine(engine, model, settings, ports)
+            return run_engine(engine, with_experts if ranks > 1 else model, settings, ports)
         # In both processes, so that the group exists before either goes on.
         os.setpgid(pid, pid)
         pids.append(pid)

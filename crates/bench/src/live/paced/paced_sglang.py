@@ -108,7 +108,10 @@ def meet_in_memory() -> None:
 
 
 def serve(model: Path, settings: Settings, ports: Ports) -> None:
-    PacedGpu(TimingFile(settings.timing_file), list(words(model).values())).install()
+    timing = TimingFile(settings.timing_file)
+    if (costs := timing.current()).ranks > 1 or costs.drafts or costs.expert_token_s:
+        raise SystemExit("paced SGLang can't follow a timing with ranks, drafts or expert_token_s; use paced vLLM")
+    PacedGpu(timing, list(words(model).values())).install()
     torch.seed()
     fork_subprocesses()
     meet_in_memory()

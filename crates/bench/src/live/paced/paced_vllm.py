@@ -4,6 +4,7 @@ import json
 import os
 import random
 import runpy
+import socket
 import sys
 import time
 from collections.abc import Callable
@@ -13,17 +14,22 @@ from typing import Any
 
 # vLLM reads these while it is imported. Its development mode has /reset_prefix_cache.
 os.environ.update(VLLM_NO_USAGE_STATS="1", VLLM_HOST_IP="127.0.0.1", VLLM_CPU_OMP_THREADS_BIND="nobind", VLLM_SERVER_DEV_MODE="1")
+# /server_info fails unless it can list the packages with uv, which has installed them.
+os.environ["PATH"] += f"{os.pathsep}{Path(sys.prefix).parent / 'boot/bin'}"
 
 import torch
+import vllm.distributed.utils
 import vllm.entrypoints.openai.api_server
 import vllm.envs
 import vllm.v1.engine.core
-from pacing import Ports, Settings, TimingFile, Work, words
+from lockstep import Lockstep
+from pacing import Ports, Settings, Timing, TimingFile, Work, words
+from vllm.config import VllmConfig
 from vllm.platforms.cpu import CpuPlatform
 from vllm.v1 import kv_cache_interface as kv
 from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 from vllm.v1.executor.abstract import Executor
-from vllm.v1.outputs import ModelRunnerOutput
+from vllm.v1.outputs import DraftTokenIds, ModelRunnerOutput
 from vllm.v1.worker.worker_base import CompilationTimes
 
 
@@ -40,13 +46,16 @@ class Step(Future[Any]):
 
 
 class PacedExecutor(Executor):  # type: ignore[misc]
-    # Set before vLLM forks its engine core.
+    # Set before vLLM forks its engine cores.
     timing: TimingFile
+    lockstep: Lockstep
     word_ids: list[int]
 
     def _init_executor(self) -> None:
         self._prompt_tokens: dict[str, int] = {}
-        self._busy_until = 0.0
+        self._rank: int = self.parallel_config.data_parallel_rank
+        # The requests that got a token in the last step.
+        self._decoding: list[str] = []
 
     @classmethod
     def supports_async_scheduling(cls) -> bool:
@@ -82,23 +91,36 @@ class PacedExecutor(Executor):  # type: ignore[misc]
             self._prompt_tokens[new.req_id] = new.prompt_len
             # A preempted request returns with its output so far.
             progress[new.req_id] = (new.num_computed_tokens, len(new.prefill_token_ids or new.prompt_token_ids) - new.prompt_len)
-        step, sampled = [], []
+        timing, step, sampled = self.timing.current(), [], []
         for request, tokens in plan.num_scheduled_tokens.items():
             context, outputs = progress[request]
-            step.append(Work(context, tokens, is_decode=tokens == 1 and outputs > 0))
+            drafts = len(plan.scheduled_spec_decode_tokens.get(request, ()))
+            step.append(Work(context, tokens, is_decode=tokens == 1 + drafts and outputs > 0))
             is_computed = context + tokens >= self._prompt_tokens[request] + outputs
-            sampled.append([random.choice(self.word_ids)] if is_computed else [])
-        seconds = self.timing.current().step_seconds(step) if step else 0
-        self._busy_until = max(time.monotonic(), self._busy_until) + seconds
+            # Drafts before the first output are only padding.
+            sampled.append(random.choices(self.word_ids, k=timing.gained_tokens(drafts if outputs else 0)) if is_computed else [])
+        # An empty plan is no forward pass. In a group, a dummy batch follows it.
+        end = self.lockstep.step(self._rank, step)[1] if step else 0
         requests = list(plan.num_scheduled_tokens)
+        self._decoding = [request for request, new in zip(requests, sampled, strict=True) if new]
         fields: dict[str, Any] = {"req_ids": requests, "sampled_token_ids": sampled}
         if "req_id_to_index" in ModelRunnerOutput.__dataclass_fields__:
             fields["req_id_to_index"] = {request: at for at, request in enumerate(requests)}
-        self._step = Step(ModelRunnerOutput(**fields), self._busy_until)
+        self._step = Step(ModelRunnerOutput(**fields), end)
         return self.sample_tokens(None, non_block)
 
     def sample_tokens(self, grammar_output: Any, non_block: bool = False) -> Any:
         return self._step if non_block else self._step.result()
+
+    def execute_dummy_batch(self) -> None:
+        begin, end = self.lockstep.step(self._rank, [])
+        # An idle rank plans as far ahead as a busy one.
+        Step(None, begin if self.scheduler_config.async_scheduling else end).result()
+
+    def take_draft_token_ids(self) -> Any:
+        """Only called without asynchronous scheduling."""
+        drafts = self.vllm_config.speculative_config.num_speculative_tokens
+        return DraftTokenIds(self._decoding, [random.choices(self.word_ids, k=drafts) for _ in self._decoding])
 
 
 def restore_gpu_defaults() -> None:
@@ -111,12 +133,36 @@ def restore_gpu_defaults() -> None:
         config.scheduler_config.async_scheduling = is_asynchronous
 
     CpuPlatform.check_and_update_config = classmethod(update_as_on_a_gpu)
+    # vLLM 0.36 rejects speculation for its model runner on CPUs, which never runs here.
+    VllmConfig._get_standalone_cpu_model_runner_unsupported_features = lambda _: []
     vars(vllm.envs)["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"
+
+
+def meet_on_loopback() -> None:
+    """Ranks find each other through a store of torch. It listens on all interfaces, unless it gets a socket."""
+    create = vllm.distributed.utils.create_tcp_store
+
+    def create_on_loopback(host: str, port: int, listen_socket: socket.socket | None = None, **options: Any) -> Any:
+        if options.get("is_master") and listen_socket is None:
+            listen_socket = socket.create_server(("127.0.0.1", port))
+            port = listen_socket.getsockname()[1]
+        return create(host, port, listen_socket, **options)
+
+    vllm.distributed.utils.create_tcp_store = create_on_loopback
+
+
+def shape_arguments(timing: Timing) -> list[str]:
+    """The flags for ranks and speculation. `ngram_gpu` needs no second model, and allows asynchronous scheduling as MTP does."""
+    speculation = {"method": "ngram_gpu", "num_speculative_tokens": timing.drafts}
+    return [f"--data-parallel-size={timing.ranks}", *([f"--speculative-config={json.dumps(speculation)}"] if timing.drafts else [])]
 
 
 def serve(model: Path, settings: Settings, ports: Ports) -> None:
     PacedExecutor.timing, PacedExecutor.word_ids = TimingFile(settings.timing_file), list(words(model).values())
+    timing = PacedExecutor.timing.current()
+    PacedExecutor.lockstep = Lockstep(PacedExecutor.timing, timing.ranks)
     restore_gpu_defaults()
+    meet_on_loopback()
     events = {
         "enable_kv_cache_events": True, "publisher": "zmq",
         "endpoint": f"tcp://*:{ports.events}", "replay_endpoint": f"tcp://*:{ports.replay}",
@@ -139,6 +185,7 @@ def serve(model: Path, settings: Settings, ports: Ports) -> None:
         "--enable-prefix-caching",
         "--enable-prompt-tokens-details",
         "--disable-uvicorn-access-log",
+        *shape_arguments(timing),
         *settings.arguments,
     ]
     runpy.run_module("vllm.entrypoints.openai.api_server", run_name="__main__")

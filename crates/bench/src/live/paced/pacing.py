@@ -3,6 +3,7 @@
 import bisect
 import json
 import math
+import random
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,6 +17,11 @@ MODEL_CONFIG = {
     "num_attention_heads": 1, "num_key_value_heads": 1, "head_dim": 32, "hidden_act": "silu", "torch_dtype": "bfloat16",
     "vocab_size": 4096, "bos_token_id": 1, "eos_token_id": 3,
 }  # fmt: skip
+# The same as a mixture of experts. vLLM keeps only the ranks of such a model in lockstep.
+EXPERTS_CONFIG = MODEL_CONFIG | {"architectures": ["MixtralForCausalLM"], "model_type": "mixtral", "num_local_experts": 8}
+# Each rank is a process.
+RANKS_MAX = 64
+DRAFTS_MAX = 64
 
 
 @dataclass(frozen=True)
@@ -36,6 +42,7 @@ class Settings:
 
 class Ports(NamedTuple):
     http: int
+    # Those of the first rank. Each further rank has the next ones.
     events: int
     replay: int
 
@@ -44,6 +51,7 @@ class Work(NamedTuple):
     """The share of one sequence in a step."""
 
     context_tokens: int
+    # With the drafts of a decoding sequence.
     new_tokens: int
     is_decode: bool
 
@@ -53,6 +61,8 @@ class Timing:
 
     The file may also have a curve, `by_tokens`: pairs of a step's tokens and its seconds without attention. The curve replaces the
     base and the costs per token and per sequence. Its first and last segments continue beyond its ends.
+
+    With `ranks`, the engine is a group in lockstep. With `drafts`, it speculates, and a step gives `accepted` tokens on average.
     """
 
     def __init__(self, costs: Any) -> None:
@@ -63,14 +73,33 @@ class Timing:
         self.curve: list[list[float]] | None = costs.get("by_tokens")
         if self.curve is not None and not is_curve(self.curve):
             raise ValueError("by_tokens needs two or more pairs of tokens and seconds, with ascending tokens")
+        self.expert_token_s: float = costs.get("expert_token_s", 0)
+        self.ranks: int = costs.get("ranks", 1)
+        self.drafts: int = costs.get("drafts", 0)
+        self.accepted: float = costs.get("accepted", 1)
+        if costs.get("stages", 1) != 1:
+            raise ValueError("paced engines have no pipeline; remove stages, or use simulated engines")
+        if not is_amount(self.expert_token_s):
+            raise ValueError("expert_token_s must be seconds from 0 on")
+        if not isinstance(self.ranks, int) or not 1 <= self.ranks <= RANKS_MAX:
+            raise ValueError(f"ranks must be a whole number from 1 to {RANKS_MAX}")
+        if not isinstance(self.drafts, int) or not 0 <= self.drafts <= DRAFTS_MAX:
+            raise ValueError(f"drafts must be a whole number from 0 to {DRAFTS_MAX}")
+        if not is_amount(self.accepted) or not 1 <= self.accepted <= 1 + self.drafts:
+            raise ValueError("accepted must be from 1 to one more than drafts")
+
+    def gained_tokens(self, drafts: int) -> int:
+        """Draws the tokens that a sequence gains in a step with so many drafts."""
+        return 1 + sum(random.random() * self.drafts < self.accepted - 1 for _ in range(drafts))
 
     def step_seconds(self, step: Sequence[Work]) -> float:
+        """The time of one rank, without the experts."""
         costs = self.costs
         attention, linear = 0.0, costs["step_base_s"]
         for context, new, is_decode in step:
             if is_decode:
                 attention += costs["decode_context_s"] * context
-                linear += costs["decode_sequence_s"]
+                linear += costs["decode_sequence_s"] * new
             else:
                 attention += costs["prefill_pair_s"] * new * (context + new / 2)
                 linear += costs["prefill_token_s"] * new
