@@ -46,6 +46,8 @@ pub(crate) struct WorkerState {
     pub(crate) recent_prefills: RecentWork,
     /// Ordinal of the last decision that chose the worker.
     pub(crate) last_chosen: Option<u64>,
+    /// The same for any rank of its group.
+    pub(crate) group_chosen: Option<u64>,
     pub(crate) progress: Progress,
     pub(crate) pace: Pace,
     pub(crate) adapter_slots: AdapterSlots,
@@ -292,6 +294,7 @@ impl Fleet {
             recent_work: RecentWork::default(),
             recent_prefills: RecentWork::default(),
             last_chosen: None,
+            group_chosen: None,
             progress: self.departed.remove(&worker).unwrap_or_default(),
             pace: Pace::default(),
             adapter_slots: AdapterSlots::default(),

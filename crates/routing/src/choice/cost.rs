@@ -148,6 +148,8 @@ pub struct GroupInputs {
     pub backlog_tokens: u32,
     /// Requests of all ranks that generate their response.
     pub running: u32,
+    /// Decisions of this router since it last chose any of its ranks, at most [`NEVER_CHOSEN`].
+    pub since_chosen: u32,
     /// Penalty for the time by which the group's prefills end later, in percent of that time.
     pub load_penalty_percent: u32,
 }

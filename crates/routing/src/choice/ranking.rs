@@ -32,9 +32,9 @@ const RECENT_WORK_BITS: u32 = 3;
 
 /// Returns the best candidate by `policy`.
 ///
-/// Ties go to the fewest new tokens, then the least recent work (both in steps), then the fewest requests in flight,
-/// then the worker that this router chose longest ago, then a seeded random number. The order of candidates never
-/// matters.
+/// Ties go to the fewest new tokens, then the group that this router chose longest ago, then the least recent work, then the fewest
+/// requests in flight, then the worker chosen longest ago, then a seeded random number. Tokens and work count in steps. The order of
+/// candidates never matters.
 pub(crate) fn pick(policy: &dyn Policy, input: &PolicyInput<'_>, scores: &mut Vec<Score>) -> Pick {
     let candidates = input.candidates;
     scores.clear();
@@ -47,7 +47,14 @@ pub(crate) fn pick(policy: &dyn Policy, input: &PolicyInput<'_>, scores: &mut Ve
         let tie = (scores[at] <= tie_limit).then(|| {
             let new_tokens = log_step(c.terms.new_tokens.into(), NEW_TOKENS_BITS);
             let recent_work = log_step(c.inputs.recent_work, RECENT_WORK_BITS);
-            (new_tokens, recent_work, c.inputs.in_flight, !c.inputs.since_chosen)
+            let group_turn = c.inputs.group.map_or(0, |group| !group.since_chosen);
+            (
+                new_tokens,
+                group_turn,
+                recent_work,
+                c.inputs.in_flight,
+                !c.inputs.since_chosen,
+            )
         });
         let chance = seeded_random::hash_pair(input.draw, u64::from(c.worker.0));
         (scores[at].max(tie_limit), tie, chance, at)

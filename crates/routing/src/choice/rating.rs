@@ -100,6 +100,11 @@ impl Rater<'_> {
         let load_penalty_percent = cost::load_penalty_percent(fleet.utilization(request.pool), cold, has_goals);
         let group_percent = cost::load_penalty_percent(fleet.group_utilization(request.pool), false, has_goals);
         let gate = fleet.gate(request.pool);
+        let since = |chosen: Option<u64>| {
+            chosen.map_or(NEVER_CHOSEN, |last| {
+                ordinal.saturating_sub(last).min(u64::from(NEVER_CHOSEN - 1)) as u32
+            })
+        };
         let mut candidates = Vec::with_capacity(slots.len());
         for &slot in slots {
             let Some(state) = fleet.get(slot) else { continue };
@@ -169,9 +174,7 @@ impl Rater<'_> {
                 // Beyond the work that `queued_tokens` contains for them.
                 unexplained_tokens: u64::from(load.unexplained_waiting) * freed_tokens.saturating_sub(typical_work),
                 stale: any_fresh && load.report_age.is_none(),
-                since_chosen: state.last_chosen.map_or(NEVER_CHOSEN, |last| {
-                    ordinal.saturating_sub(last).min(u64::from(NEVER_CHOSEN - 1)) as u32
-                }),
+                since_chosen: since(state.last_chosen),
                 // Other clients' requests were prefills not long ago.
                 recent_work: state.recent_work.work(now) + u64::from(load.unexplained_running) * typical_work,
                 load_penalty_percent: load_penalty_percent
@@ -198,6 +201,7 @@ impl Rater<'_> {
                     step_work: load.group.step_work,
                     backlog_tokens: load.group.backlog_tokens,
                     running: load.group.running,
+                    since_chosen: since(state.group_chosen),
                     // All ranks of a prefill group are busy, so only a rank's own time counts there.
                     load_penalty_percent: if state.facts.role == Role::Prefill {
                         0

@@ -11,6 +11,7 @@ use super::depth;
 use super::entry::Size;
 use super::view::Worker;
 use crate::model::pause::Pause;
+use crate::model::speeds::STEP_TOKENS;
 use crate::model::stakes::Stakes;
 use crate::{IneligibleReason, Micros};
 
@@ -278,7 +279,13 @@ impl Case<'_> {
             load.own.waiting + load.others.waiting,
             load.own.prefill_work + load.others.prefill_work,
         );
-        worker.depth > 1 && !depth::is_full(worker.depth, prompts, work, &worker.speeds)
+        (worker.depth > 1 && !depth::is_full(worker.depth, prompts, work, &worker.speeds)) || self.would_idle_in_group()
+    }
+
+    /// Other ranks have prompts too, and it has too few tokens to fill the step under way and the next one.
+    fn would_idle_in_group(&self) -> bool {
+        let load = &self.worker.load;
+        load.group.waiting > load.waiting() && load.own.prefill_tokens + load.others.prefill_tokens < 2 * STEP_TOKENS
     }
 
     fn computes_prompt(&self) -> bool {

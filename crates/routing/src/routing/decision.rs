@@ -242,6 +242,12 @@ impl Routing {
             if let Some(state) = self.fleet.by_id_mut(worker) {
                 state.last_chosen = Some(decision.ordinal);
             }
+            let slot = self.fleet.slot(worker);
+            for rank in slot.iter().flat_map(|slot| self.ledger.ranks(slot)) {
+                if let Some(state) = self.fleet.get_mut(*rank) {
+                    state.group_chosen = Some(decision.ordinal);
+                }
+            }
         }
         decision
     }

@@ -127,7 +127,7 @@ fn same_seed_gives_the_same_run() {
 fn selected_seeds() -> Vec<u64> {
     let (first, count) = (env_or("CAIRN_QUEUE_FIRST", 1), env_or("CAIRN_QUEUE_SEEDS", SEEDS));
     match env_or("CAIRN_QUEUE_ONLY", String::new()).as_str() {
-        "" => crate::shapes::seeds(first, count, &[]),
+        "" => crate::shapes::seeds(first, count),
         list => list.split(',').map(|seed| seed.trim().parse().unwrap()).collect(),
     }
 }

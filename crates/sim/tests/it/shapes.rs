@@ -12,12 +12,11 @@ const FIRST_SEED: u64 = 1_000_000;
 const ONE_IN: u64 = 5;
 const STREAM: u64 = 1 << 62;
 
-/// The `count` seeds from `first`. Ordinary ones bring some with shapes along, except those that show `open_faults` of routing.
-pub fn seeds(first: u64, count: u64, open_faults: &[u64]) -> Vec<u64> {
+/// The `count` seeds from `first`. Ordinary ones bring some with shapes along.
+pub fn seeds(first: u64, count: u64) -> Vec<u64> {
     let along = if first < FIRST_SEED { count / ONE_IN } else { 0 };
     let shaped = FIRST_SEED + first / ONE_IN;
-    let shaped = (shaped..shaped + along).filter(|seed| !open_faults.contains(seed));
-    (first..first + count).chain(shaped).collect()
+    (first..first + count).chain(shaped..shaped + along).collect()
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]

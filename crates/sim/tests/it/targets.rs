@@ -21,8 +21,6 @@ use plan::Plan;
 use rules::Rule;
 
 const SEEDS: u64 = 60;
-/// Breaks [`Rule::Depth`]: each rank of a group gets one long prompt for a step, and idles until the longest is done.
-const OPEN_FAULTS: [u64; 1] = [1_000_006];
 
 #[test]
 fn same_plan_gives_the_same_run() {
@@ -36,7 +34,7 @@ fn same_plan_gives_the_same_run() {
 fn no_seed_breaks_a_rule_of_targets() {
     let (first, seeds) = (env_or("CAIRN_TARGETS_FIRST", 1), env_or("CAIRN_TARGETS_SEEDS", SEEDS));
     let (mut failed, mut applied) = (Vec::new(), Vec::new());
-    for seed in crate::shapes::seeds(first, seeds, &OPEN_FAULTS) {
+    for seed in crate::shapes::seeds(first, seeds) {
         let plan = Plan::draw(seed);
         let run = plan.run();
         if env_or("CAIRN_TARGETS_TRACE", false) {
