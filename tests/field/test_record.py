@@ -89,6 +89,14 @@ def test_released_replay_reads_every_kind_of_prompt(today, block_size):
         subprocess.run([program, "replay", "--trace", recorder.file, "--policies", "kv", "--seeds", "1"], check=True)
 
 
+def test_each_choice_is_a_row_of_its_own(today):
+    router = router_of(today, today.engine())
+    recorder = Recorder(today, [router])
+    assert router.complete(request(1, n=3)).status == 200
+    rows = recorder.finish()
+    assert rows == [rows[0]] * 3 and rows[0]["output_length"] == 5
+
+
 def test_unserved_request_is_demand_too(today):
     engine = today.engine()
     router = router_of(today, engine, queue={"wait_for_engine_ms": 0})

@@ -1,7 +1,7 @@
 //! A client's request, and the record of what happened to it.
 
 use cairn_blocks::BlockKey;
-use cairn_routing::{Claim, Failure, Fingerprint, Micros, Refusal, RequestFacts, Terms};
+use cairn_routing::{Claim, Failure, Fingerprint, Micros, Refusal, RequestFacts, Shown, Terms};
 
 use crate::engine_model::hash::mix;
 use crate::engine_model::{CachedTokens, RequestId};
@@ -11,6 +11,8 @@ use crate::world::Fetch;
 pub const POOL: &str = "pool";
 /// The length that a router assumes for a response, unless the request's limit is lower.
 const EXPECTED_OUTPUT: u32 = 256;
+/// Bytes of text for each output token, as in English.
+const BYTES_PER_TOKEN: u32 = 4;
 
 /// The keys of a text's first blocks. Different texts have none in common.
 #[must_use]
@@ -209,9 +211,17 @@ impl Call {
         self.is_split() && self.cached.is_none()
     }
 
-    /// The events with output that its router has seen.
-    pub(crate) fn events(&self) -> u32 {
-        if self.request.streamed { self.output_steps } else { 0 }
+    /// What its router has seen of its output.
+    pub(crate) fn shown(&self) -> Shown {
+        if !self.request.streamed {
+            return Shown::default();
+        }
+        let text_bytes = self.generated.saturating_mul(BYTES_PER_TOKEN);
+        Shown {
+            text_bytes,
+            all_text_bytes: text_bytes,
+            ..Shown::of_events(self.output_steps)
+        }
     }
 
     /// What its router knows of it.

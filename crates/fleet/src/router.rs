@@ -6,7 +6,7 @@ use cairn_index::{Role, WorkerId};
 use cairn_routing::{
     Action, Attempts, BreakerState, Claim, Decision, Demand, Ended, Ending, Examination, FrameOutcome, Inquiry, Micros,
     QueueId, Reach, Refusal, RequestEvent, RequestFacts, ResponseEvent, ReuseByWorker, RouterFrame, Routing,
-    RoutingConfig, Setting, Status, Task, Ticket, Verdict, WaitReason, Waiting, WorkerEvent, WorkerFacts,
+    RoutingConfig, Setting, Shown, Status, Task, Ticket, Verdict, WaitReason, Waiting, WorkerEvent, WorkerFacts,
 };
 
 use crate::engine_model::hash::LookupMap;
@@ -285,7 +285,7 @@ impl Router {
     pub fn gives_up(
         &mut self,
         now: Micros,
-        (id, events): (usize, u32),
+        (id, shown): (usize, Shown),
         movable: Option<&RequestFacts<'_>>,
         reach: &dyn Fn(WorkerId) -> Reach,
     ) -> bool {
@@ -299,7 +299,7 @@ impl Router {
             return false;
         };
         let event = ResponseEvent::Watch {
-            events: events.into(),
+            shown,
             reach,
             movable: movable.filter(|_| !*is_copy).map(|facts| (facts, &*attempts)),
         };
@@ -336,9 +336,9 @@ impl Router {
     }
 
     /// The client of a request has left, wherever the request is.
-    pub fn cancel(&mut self, now: Micros, id: usize, events: u32) {
+    pub fn cancel(&mut self, now: Micros, id: usize, shown: Shown) {
         let ended = Ended {
-            events,
+            shown,
             ..Ending::Cancelled.into()
         };
         self.end_attempt(now, id, ended, false);

@@ -248,7 +248,7 @@ impl Metrics {
                 ttft_seconds: add_seconds(
                     r,
                     "ttft_seconds",
-                    "Time from a request's arrival to the first output of a streamed response",
+                    "Time from a request's arrival to the first token of a streamed response",
                 ),
                 tpot_seconds: add_histogram(
                     r,

@@ -16,7 +16,7 @@ use std::task::{Poll, ready};
 use std::time::Instant;
 
 use cairn_index::WorkerId;
-use cairn_routing::{Attempts, Ending, Failure, Plan, Refusal};
+use cairn_routing::{Attempts, Ending, Failure, Plan, Refusal, Shown};
 use http::{HeaderValue, Response, StatusCode, header};
 use tracing::Instrument;
 
@@ -331,7 +331,7 @@ impl Proxy {
             if let Poll::Ready(outcome) = sending.as_mut().poll(cx) {
                 return Poll::Ready(outcome);
             }
-            let worker = ready!(watch.poll(cx, &chosen.reservation, 0, movable));
+            let worker = ready!(watch.poll(cx, &chosen.reservation, Shown::default(), movable));
             let sent = Err(UpstreamError::Stalled);
             Poll::Ready(Ok(Outcome { worker, sent }))
         })

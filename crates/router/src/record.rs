@@ -85,6 +85,9 @@ pub struct Arrival {
     pub is_exact: bool,
     /// Whether it asks for several answers to one prompt.
     pub has_several_answers: bool,
+    /// Their number; 0 from routers up to 0.4.0.
+    #[serde(default)]
+    pub choices: u32,
 }
 
 /// A prompt without its content.
@@ -100,9 +103,9 @@ pub struct Prompt {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// The engine reported so many output tokens.
+    /// The engine reported so many output tokens, for all prompts and choices together.
     Tokens(u64),
-    /// Its stream had so many events, and no usage.
+    /// Its stream had no usage, and about so many tokens.
     Events(u64),
     /// It was refused or has failed, or its response doesn't show its length.
     Unknown,

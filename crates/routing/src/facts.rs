@@ -33,6 +33,10 @@ pub struct RequestFacts<'a> {
     pub prompt_tokens: u32,
     /// Length of the longest prompt in tokens, if the request has several; else 0.
     pub longest_prompt: u32,
+    /// Number of prompts; 0 counts as 1.
+    pub prompts: u32,
+    /// Number of choices that the engine generates for each prompt; 0 counts as 1.
+    pub choices: u32,
     /// Canonical block size of the pool, in tokens.
     pub block_tokens: u32,
     /// Keys of the prompt's full blocks.
@@ -69,6 +73,11 @@ pub struct RequestFacts<'a> {
 }
 
 impl<'a> RequestFacts<'a> {
+    /// The sequences that the engine generates.
+    pub(crate) fn sequences(&self) -> u32 {
+        self.prompts.max(1).saturating_mul(self.choices.max(1))
+    }
+
     /// The same request with other `excluded` workers.
     pub(crate) fn without(&self, excluded: &'a [WorkerId]) -> Self {
         Self {

@@ -80,8 +80,8 @@ pub use queue::claim::{Claim, Exit, QueueId, Refusal, WaitReason};
 pub use queue::limits::{Occupancy, QueueLimits};
 pub use queue::{DISPATCH_INTERVAL, fit::Fit, fit::Obstacle, look::Waiting};
 pub use routing::{
-    Action, CONFIRMATION_TTL, Decision, Ended, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, RequestEvent, ResponseEvent,
-    Routing, RoutingConfig, Sent, Setting, Status, Task, Ticket, WorkerEvent,
+    Action, CONFIRMATION_TTL, Decision, Ended, Length, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, RequestEvent, ResponseEvent,
+    Routing, RoutingConfig, Sent, Setting, Shown, Status, Task, Ticket, WorkerEvent,
 };
 pub use scaling::demand::{Demand, IN_USE_FOR};
 pub use scaling::share::{InvalidShare, TargetShare};

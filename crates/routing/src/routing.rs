@@ -20,6 +20,7 @@ use crate::{
 mod admission;
 mod decision;
 mod frames;
+mod progress;
 mod request_lifecycle;
 mod requests;
 mod responses;
@@ -33,6 +34,7 @@ mod workers;
 use admission::Admission;
 pub use decision::Decision;
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
+pub use progress::{Length, Shown};
 pub use request_lifecycle::CONFIRMATION_TTL;
 pub use requests::{Action, RequestEvent, Sent};
 pub use responses::{Ended, ResponseEvent};

@@ -4,7 +4,7 @@ use cairn_fleet::Occasion;
 use cairn_index::WorkerId;
 use cairn_routing::{
     BreakerState, End, Ended, Ending, Examination, Failure, Inquiry, Liveness, Observed, Probed, Reach, ResponseEvent,
-    WorkerEvent, WorkerFacts,
+    Shown, WorkerEvent, WorkerFacts,
 };
 
 use crate::model::{EngineResponse, Event, Generation, SentRequest};
@@ -60,7 +60,7 @@ impl World {
             ending,
             blamed: worker,
             output_tokens: observed.output_tokens,
-            events: entry.events,
+            shown: Shown::of_events(entry.events),
         };
         let is_retried = self.release_reservation(request, ended, repeatable);
         if let (Some(worker), Ending::Failed(Failure::Unreachable)) = (worker, ending) {
@@ -197,7 +197,7 @@ impl World {
         let movable = (!process.is_picker && entry.stage == Stage::Sent).then(|| entry.facts());
         let leaves = process
             .core
-            .gives_up(now, (request, entry.events), movable.as_ref(), &reach);
+            .gives_up(now, (request, Shown::of_events(entry.events)), movable.as_ref(), &reach);
         let limit_us = ENDS_WITHIN_US + 3 * entry.expected_us;
         if let Some(since) = closed_since.map(|since| since.max(entry.sent_at)) {
             self.count_check("INV-17");

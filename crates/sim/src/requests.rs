@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use cairn_fleet::Occasion;
 use cairn_index::WorkerId;
-use cairn_routing::{Ending, Fingerprint, RequestFacts};
+use cairn_routing::{Ending, Fingerprint, RequestFacts, Shown};
 
 use crate::model::{Event, Generation};
 use crate::plan::Bug;
@@ -248,7 +248,9 @@ impl World {
         if let Stage::Queued(_) = self.requests[request].stage {
             if self.plan.bug != Some(Bug::AbortStaysQueued) {
                 let now = self.us();
-                self.routers[self.requests[request].router].core.cancel(now, request, 0);
+                self.routers[self.requests[request].router]
+                    .core
+                    .cancel(now, request, Shown::default());
             }
             self.requests[request].stage = Stage::Aborted;
         }

@@ -166,7 +166,7 @@ impl World {
         };
         let ended = Ended {
             output_tokens: Some(call.generated),
-            events: call.events(),
+            shown: call.shown(),
             ..done.into()
         };
         self.routers[call.router].end_attempt(self.now, id, ended, false);
@@ -180,13 +180,13 @@ impl World {
         let call = &mut self.calls[id];
         call.errors += u32::from(observed.status.is_some_and(|status| status >= 400));
         call.failure = ending.failure().or(call.failure);
-        let (router, events) = (&mut self.routers[call.router], call.events());
+        let (router, shown) = (&mut self.routers[call.router], call.shown());
         if observed.is_aborted {
             router.on_response(self.now, id, ResponseEvent::Aborted);
         }
         let ended = Ended {
             blamed,
-            events,
+            shown,
             ..ending.into()
         };
         if router.end_attempt(self.now, id, ended, call.first_byte.is_none()) {
@@ -202,7 +202,7 @@ impl World {
     pub(super) fn cancel(&mut self, id: usize, outcome: Outcome) {
         self.close_connections(id);
         let call = &self.calls[id];
-        self.routers[call.router].cancel(self.now, id, call.events());
+        self.routers[call.router].cancel(self.now, id, call.shown());
         self.end(id, outcome);
     }
 

@@ -50,7 +50,7 @@ impl World {
             for (job, tokens, steps) in engine.model.generated() {
                 let call = &mut self.calls[Call::id_of(job)];
                 (call.generated, call.output_steps) = (tokens, steps);
-                if !finds_stalls && call.events() > 0 && call.request.claim.token_target.is_some() {
+                if !finds_stalls && call.shown().events > 0 && call.request.claim.token_target.is_some() {
                     watched.push(call.id);
                 }
             }
@@ -67,7 +67,7 @@ impl World {
         watched.retain(|id| {
             let call = &self.calls[*id];
             let movable = call.first_byte.is_none().then(|| call.facts(block, self.may_split));
-            self.routers[call.router].gives_up(self.now, (*id, call.events()), movable.as_ref(), &reach)
+            self.routers[call.router].gives_up(self.now, (*id, call.shown()), movable.as_ref(), &reach)
         });
         for id in watched {
             self.fail(id, Observed::without_response(End::GivenUp));

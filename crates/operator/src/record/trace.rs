@@ -18,6 +18,8 @@ const ROW_BYTES: usize = 256;
 const OUTPUTS_KEPT: usize = 1_024;
 /// Output length if none is known, as in `vllm bench serve`.
 const OUTPUT_UNKNOWN: u64 = 256;
+/// Most rows for the choices of one prompt. A request that was refused can name any number.
+const CHOICES_MAX: u32 = 1_024;
 
 /// A request's arrival in microseconds, its part, and its number there.
 type Place = (u64, u64, u64);
@@ -125,28 +127,30 @@ impl TraceWriter {
             ),
             (
                 matches!(end, Some(Outcome::Events(_))),
-                "were streams without usage, so each event counts as one token",
+                "were streams without usage, so their output lengths are estimates",
             ),
             (
                 !arrival.is_exact,
                 "weren't fully tokenized, so their prompt lengths and prefixes are estimates",
             ),
             (
-                arrival.has_several_answers && arrival.prompts.len() == 1,
+                arrival.has_several_answers && arrival.choices == 0 && arrival.prompts.len() == 1,
                 "had several answers, which count as one long answer",
             ),
         ];
+        let choices = arrival.choices.clamp(1, CHOICES_MAX);
         for (_, guess) in guesses.into_iter().filter(|(holds, _)| *holds) {
-            *self.guesses.entry(guess).or_default() += arrival.prompts.len() as u64;
+            *self.guesses.entry(guess).or_default() += arrival.prompts.len() as u64 * u64::from(choices);
         }
-        for prompt in &arrival.prompts {
+        for (choice, prompt) in (0..choices).flat_map(|choice| std::iter::repeat(choice).zip(&arrival.prompts)) {
             let mut line = serde_json::to_vec(&Row {
                 timestamp: at_us / 1_000,
                 input_length: prompt.tokens,
                 output_length: output,
                 model: &self.model,
                 block_size: self.block_size,
-                session_id: arrival.session,
+                // The requests of a session follow each other, and choices don't.
+                session_id: arrival.session.filter(|_| choice == 0),
                 hash_ids: &prompt.ids,
             })?;
             line.push(b'\n');
@@ -158,10 +162,12 @@ impl TraceWriter {
     }
 }
 
-/// The output tokens for each prompt. Engines report only their sum.
+/// The output tokens for each choice of each prompt. Engines report only their sum.
 fn output_of(arrival: &Arrival, outcome: Outcome) -> Option<u64> {
     match outcome {
-        Outcome::Tokens(count) | Outcome::Events(count) => count.checked_div(arrival.prompts.len() as u64),
+        Outcome::Tokens(count) | Outcome::Events(count) => {
+            count.checked_div(arrival.prompts.len() as u64 * u64::from(arrival.choices.max(1)))
+        }
         Outcome::Unknown | Outcome::Invalid => None,
     }
 }

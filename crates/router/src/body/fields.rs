@@ -54,6 +54,10 @@ pub(crate) struct Fields<'a> {
     pub prompt: Option<&'a str>,
     /// Whether the engine generates several sequences from one prompt.
     pub several_sequences: bool,
+    /// Number of choices for each prompt; 0 counts as 1.
+    pub choices: u32,
+    /// Whether its stream is silent until the model has finished its reasoning (vLLM's `/v1/responses`).
+    pub hides_first_token: bool,
     /// Whether the engine computes the whole prompt, even if it is cached: the client wants the log probabilities of its
     /// tokens.
     pub computes_whole_prompt: bool,
@@ -130,6 +134,9 @@ impl<'a> Fields<'a> {
             chat,
             prompt,
             several_sequences: get.several_sequences(sampling.as_ref()),
+            choices: get.choices(endpoint, sampling.as_ref()),
+            hides_first_token: endpoint == Endpoint::Responses
+                && get.raw("include_reasoning").and_then(lax::flag) == Some(false),
             computes_whole_prompt: computes_from == Some(0),
             computes_from,
             chat_ids: get.ids("input_ids").filter(|_| endpoint == Endpoint::Chat),
@@ -268,6 +275,20 @@ impl<'a> Getter<'a, '_> {
             }
         };
         Ok(number.map(|n| u32::try_from(n.max(0)).unwrap_or(u32::MAX)))
+    }
+
+    /// The engine reports a wrong value.
+    fn choices(&self, endpoint: Endpoint, sampling: Option<&Value>) -> u32 {
+        let number = match endpoint {
+            Endpoint::Chat | Endpoint::Completions => self.raw("n").and_then(lax::integer),
+            Endpoint::Generate | Endpoint::Tokens => sampling.and_then(|object| {
+                // SGLang takes parameters for each prompt, and demands the same `n` in all.
+                let params = &object["sampling_params"];
+                params.get(0).unwrap_or(params)["n"].as_i64()
+            }),
+            Endpoint::Responses | Endpoint::Messages | Endpoint::Embeddings | Endpoint::Other => None,
+        };
+        number.and_then(|n| u32::try_from(n).ok()).unwrap_or(1)
     }
 
     /// Wrong types count as set: the engine reports them.
@@ -422,6 +443,19 @@ mod tests {
         };
         assert!(!whole(r#","logprobs":1"#) && !whole(r#","echo":true"#));
         assert!(whole(r#","prompt_logprobs":0"#) && whole(r#","echo":true,"logprobs":1"#));
+    }
+
+    #[test]
+    fn choices_are_read_where_each_api_has_them() {
+        for (text, endpoint, expected) in [
+            (r#"{"prompt":"x","n":"8"}"#, Endpoint::Completions, 8),
+            (r#"{"messages":[],"n":-8}"#, Endpoint::Chat, 1),
+            (r#"{"input":"x","n":8}"#, Endpoint::Responses, 1),
+            (r#"{"text":"x","n":8,"sampling_params":{"n":3}}"#, Endpoint::Generate, 3),
+            (r#"{"text":["x"],"sampling_params":[{"n":3}]}"#, Endpoint::Generate, 3),
+        ] {
+            assert_eq!(fields(text, endpoint).unwrap().choices, expected, "{text}");
+        }
     }
 
     #[test]

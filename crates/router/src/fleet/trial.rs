@@ -95,6 +95,7 @@ impl Trial {
             endpoint,
             // A parser may swallow the token, so a stream shows it only by its usage.
             has_output: generates && (stream.is_empty() || self.member == Some(USAGE)),
+            choices: 1,
             strip_usage: false,
         };
         (request, expected)

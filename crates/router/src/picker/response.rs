@@ -6,7 +6,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use cairn_index::WorkerId;
-use cairn_routing::{End, Ending, Failure, Observed, Plan};
+use cairn_routing::{End, Ending, Failure, Observed, Plan, Shown};
 use http::{HeaderMap, StatusCode, header};
 use tonic::Status;
 
@@ -105,7 +105,7 @@ async fn await_head(stream: &mut Stream, chosen: &Chosen, watch: &mut Watch) -> 
         let part = tokio::select! {
             biased;
             part = stream.next() => part?,
-            worker = poll_fn(|cx| watch.poll_given_up(cx, &chosen.reservation, 0)) => {
+            worker = poll_fn(|cx| watch.poll_given_up(cx, &chosen.reservation, Shown::default())) => {
                 let ending = Observed::without_response(End::GivenUp).ending();
                 chosen.reservation.finish(ending.unwrap_or(Ending::Cancelled), Some(worker));
                 return Ok(None);

@@ -368,7 +368,9 @@ impl Preparer {
         }
         request.token_ids = token_ids;
         request.max_tokens = fields.max_tokens;
-        request.streamed = fields.stream;
+        request.streamed = fields.stream && (is_sglang || !fields.hides_first_token);
+        request.prompts = u32::try_from(count).unwrap_or(u32::MAX).max(1);
+        request.choices = fields.choices.max(1);
         request.policy = policy;
         let splits = |prefill| can_split(prefill, parsed.endpoint, fields, count);
         request.may_split = self.config.disaggregation && pool.prefill_type.is_some_and(splits);

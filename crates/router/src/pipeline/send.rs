@@ -120,11 +120,12 @@ impl Attempt<'_> {
 
     /// What a body with these edits requests from the engine.
     pub(crate) fn expected(&self, edited: &Edited) -> Expected {
-        let endpoint = self.request.parsed.endpoint;
+        let (endpoint, routing) = (self.request.parsed.endpoint, &self.request.routing);
         let generates = !matches!(endpoint, Endpoint::Embeddings | Endpoint::Other);
         Expected {
             endpoint,
-            has_output: generates && self.request.routing.max_tokens != Some(0),
+            choices: routing.prompts.saturating_mul(routing.choices),
+            has_output: generates && routing.max_tokens != Some(0),
             strip_usage: edited.strip_usage,
         }
     }

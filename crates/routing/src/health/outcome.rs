@@ -1,6 +1,6 @@
 //! What an attempt was: the one judgement of an engine's response, for every front end.
 
-use crate::Micros;
+use crate::{Length, Micros};
 
 /// The one record of how an attempt ended. Fairness, the model and health all read it.
 #[derive(Clone, Copy, Debug)]
@@ -9,7 +9,7 @@ pub(crate) struct Outcome {
     pub(crate) ending: Ending,
     pub(crate) by: EndedBy,
     /// What it has used. Without the engine's numbers, these are estimates.
-    pub(crate) output_tokens: u32,
+    pub(crate) length: Length,
     pub(crate) engine_us: u64,
 }
 

@@ -10,6 +10,7 @@ mod hidden;
 mod remote;
 mod report;
 mod responses;
+mod sequences;
 mod timing;
 
 use cairn_index::WorkerId;
@@ -59,6 +60,8 @@ pub struct Demand {
     pub done_work: u64,
     /// Whether its prefill waits for something that the model doesn't know, such as an image or an adapter.
     pub is_opaque: bool,
+    /// The sequences that the engine generates for it; 0 counts as 1.
+    pub sequences: u32,
 }
 
 /// Maximum number of requests on one worker that an engine or another router can report: far more than any engine has, so
@@ -68,7 +71,7 @@ const REQUESTS_MAX: u32 = 1 << 20;
 /// Sums over reservations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, derive_more::AddAssign, derive_more::SubAssign)]
 pub struct Reserved {
-    /// Number of requests.
+    /// Number of requests. Each choice of each prompt counts as one.
     pub requests: u32,
     /// Requests among them that wait for their first token.
     pub waiting: u32,
@@ -218,6 +221,8 @@ struct WorkerLoad {
     period: Option<Period>,
     /// Prefill work that no frame has told the other routers of.
     untold_work: u64,
+    /// The reservations with several sequences, and their demand while all of those run.
+    several: Vec<(ReservationId, Demand)>,
     hidden: hidden::OfWorker,
     responses: responses::Responses,
     group: Option<GroupId>,
@@ -287,7 +292,7 @@ impl Ledger {
         self.extend_period(now, slot, &demand);
         let worker = self.worker_mut(slot);
         worker.untold_work = worker.untold_work.saturating_add(demand.new_work);
-        worker.own.waiting += 1;
+        worker.own.waiting += demand.count();
         worker.own.prefill_tokens += u64::from(demand.new_tokens);
         worker.own.prefill_work += demand.new_work;
         let older = worker.newest.replace(id);
@@ -303,15 +308,22 @@ impl Ledger {
 
     /// Adds a reservation on a decode worker that gets its KV blocks from a prefill worker. They will take memory there, but
     /// the request delays no prefill.
-    pub(crate) fn reserve_transfer(&mut self, now: Micros, slot: Slot, context_tokens: u32) -> Option<ReservationId> {
+    pub(crate) fn reserve_transfer(
+        &mut self,
+        now: Micros,
+        slot: Slot,
+        context_tokens: u32,
+        sequences: u32,
+    ) -> Option<ReservationId> {
         let demand = Demand {
             memory_tokens: context_tokens,
             context_tokens,
+            sequences,
             ..Demand::default()
         };
         let id = self.add(now, slot, demand, Stage::Transfer)?;
         let own = &mut self.worker_mut(slot).own;
-        own.transferring += 1;
+        own.transferring += demand.count();
         own.decode_tokens += u64::from(context_tokens);
         self.settle(now, slot);
         Some(id)
@@ -326,11 +338,11 @@ impl Ledger {
         let from = self.reading_with_head(now, slot, demand.done_work);
         let worker = self.worker_mut(slot);
         let ahead_work = (worker.own.prefill_work + others_work).saturating_sub(demand.done_work);
-        worker.own.requests += 1;
+        worker.own.requests += demand.count();
         worker.own.coming_tokens += u64::from(demand.context_tokens);
         let now_in_flight = worker.own.requests;
         worker.reported.on_in_flight(now, now_in_flight);
-        Some(self.entries.insert(Reservation {
+        let id = self.entries.insert(Reservation {
             slot,
             demand,
             stage,
@@ -341,7 +353,10 @@ impl Ledger {
             hidden: None,
             older: None,
             newer: None,
-        }))
+        });
+        let several = &mut self.workers[slot.at()].several;
+        several.extend((demand.count() > 1).then_some((id, demand)));
+        Some(id)
     }
 
     fn find(&self, id: ReservationId) -> Option<Reservation> {
@@ -417,7 +432,7 @@ impl Ledger {
         let own = &mut worker.own;
         match found.stage {
             Stage::Prefill => {
-                own.waiting -= 1;
+                own.waiting -= demand.count();
                 own.prefill_tokens -= u64::from(demand.new_tokens);
                 own.prefill_work -= demand.new_work;
                 own.coming_tokens -= u64::from(demand.context_tokens);
@@ -425,7 +440,7 @@ impl Ledger {
                 self.unlink(found);
             }
             Stage::Transfer => {
-                own.transferring -= 1;
+                own.transferring -= demand.count();
                 own.decode_tokens -= u64::from(demand.memory_tokens);
                 own.coming_tokens -= u64::from(demand.context_tokens);
             }
@@ -444,7 +459,8 @@ impl Ledger {
         };
         self.leave_stage(&found);
         let worker = &mut self.workers[found.slot.at()];
-        worker.own.requests -= 1;
+        worker.own.requests -= found.demand.count();
+        worker.several.retain(|(other, _)| *other != id);
         worker.reported.on_in_flight(now, worker.own.requests);
         if found.stage == Stage::Prefill {
             worker.depth.on_abandoned(worker.meter.read(now));
@@ -484,6 +500,7 @@ impl Ledger {
 
     /// Applies an engine's load report.
     pub(crate) fn on_report(&mut self, now: Micros, slot: Slot, report: &LoadReport) {
+        self.count_sequences(now, slot, report);
         let others = self.others(slot).requests;
         self.worker_mut(slot).reported.update(now, report, others);
         self.note_report(now, slot, report);

@@ -1,5 +1,8 @@
 //! The lengths of a pool's responses, in tokens.
 
+/// Bytes of text for each token, until a stream has shown them.
+const BYTES_PER_TOKEN: f64 = 4.0;
+
 /// A mean of about the last 32 values.
 #[derive(Clone, Copy, Debug, Default)]
 struct Mean {
@@ -25,8 +28,8 @@ pub(crate) struct Lengths {
     at_limit: Mean,
     /// What was expected of the latest requests.
     sent: Mean,
-    /// Tokens for each event of a stream. Engines join several, for example with speculative decoding.
-    per_event: Mean,
+    /// Bytes of text for each token of a stream.
+    bytes_per_token: Mean,
 }
 
 impl Lengths {
@@ -38,15 +41,12 @@ impl Lengths {
         }
     }
 
-    pub(crate) fn on_streamed(&mut self, tokens: u32, events: u32) {
-        // A stream also has a few events without tokens.
-        if events >= 16 {
-            self.per_event.add(f64::from(tokens) / f64::from(events));
-        }
+    pub(crate) fn on_text(&mut self, bytes_per_token: f64) {
+        self.bytes_per_token.add(bytes_per_token);
     }
 
-    pub(crate) fn tokens_of(&self, events: u32) -> f64 {
-        f64::from(events) * self.per_event.get().unwrap_or(1.0).max(1.0)
+    pub(crate) fn bytes_per_token(&self) -> f64 {
+        self.bytes_per_token.get().unwrap_or(BYTES_PER_TOKEN)
     }
 
     pub(crate) fn on_sent(&mut self, expected: u32) {

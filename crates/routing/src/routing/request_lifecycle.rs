@@ -2,6 +2,7 @@
 
 use cairn_index::{WorkerId, WorkerOverlap};
 
+use super::progress::Progress;
 use super::ticket::{Awaited, Ticket};
 use super::{Decision, Routing};
 use crate::choice::{cost::sum, risk::Aim};
@@ -33,8 +34,10 @@ impl Routing {
     pub(super) fn reserve(&mut self, now: Micros, choice: &Decision, request: &RequestFacts<'_>) -> Option<Ticket> {
         let slot = self.fleet.slot(choice.prefill_worker())?;
         let (terms, inputs) = (&choice.terms, &choice.candidate(choice.prefill_worker())?.inputs);
-        let output = choice.rated.output_tokens / 2;
-        let context_tokens = request.prompt_tokens.saturating_add(output);
+        // The choices of a prompt share its blocks, but each reads them.
+        let sequences = request.sequences();
+        let output = (choice.rated.output_tokens / 2).saturating_mul(sequences);
+        let context_tokens = (request.prompt_tokens.saturating_mul(request.choices.max(1))).saturating_add(output);
         let split = match choice.plan {
             Plan::Whole { .. } => None,
             Plan::Split { decode, .. } => Some(self.fleet.slot(decode)?),
@@ -55,10 +58,11 @@ impl Routing {
             context_tokens: split.map_or(context_tokens, |_| 0),
             done_work: self.ledger.load(now, slot).head_done_work(&inputs.speeds),
             is_opaque: request.fetches || adapter_slots.may_delay(request.adapter),
+            sequences,
         };
         self.note_sending(now, slot, choice, new_work);
         let prefill = self.ledger.reserve(now, slot, demand)?;
-        let decode = split.and_then(|to| self.ledger.reserve_transfer(now, to, context_tokens));
+        let decode = split.and_then(|to| self.ledger.reserve_transfer(now, to, context_tokens, sequences));
         if split.is_some() && decode.is_none() {
             self.ledger.release(now, prefill);
             return None;
@@ -71,6 +75,10 @@ impl Routing {
         if let Some(model) = self.fleet.model_of(choice.prefill_worker()) {
             model.lengths.on_sent(choice.rated.output_tokens);
         }
+        let lengths = self
+            .fleet
+            .model_of(choice.answering_worker())
+            .map(|model| model.lengths);
         let mut found_sound = true;
         for to in [Some(slot), split].into_iter().flatten() {
             if let Some(state) = self.fleet.get_mut(to) {
@@ -145,8 +153,8 @@ impl Routing {
             turn,
             remembered: previous.map(|previous| previous.tokens.min(request.prompt_tokens)),
             pass: choice.pass.clone(),
-            events: 0,
-            watched_events: 0,
+            prompts: request.prompts.max(1),
+            progress: Progress::new(request, lengths.unwrap_or_default().bytes_per_token()),
             plan: choice.plan,
             prefill,
             decode,
@@ -166,7 +174,7 @@ impl Routing {
             is_overdue: false,
             awaited,
             adapter,
-            output_tokens: None,
+            usage: None,
             fingerprint: request.fingerprint,
             fetches: request.fetches,
             sent: now,
@@ -268,20 +276,6 @@ impl Routing {
         }
     }
 
-    /// Call every [`crate::WATCH_INTERVAL`] with the number of a stream's events that had output.
-    pub(super) fn on_events(&mut self, now: Micros, ticket: &Ticket, events: u32) {
-        if events > 0
-            && ticket.is_streamed
-            && self.ledger.has_goals()
-            && let Some(state) = self.fleet.by_id(ticket.awaited.worker)
-            && let Some(model) = self.fleet.model(&state.facts.pool)
-        {
-            let id = ticket.decode.unwrap_or(ticket.prefill);
-            self.ledger
-                .on_tokens(now, id, model.lengths.tokens_of(events), &state.speeds);
-        }
-    }
-
     /// Call when the first token must exist although it wasn't seen. The request then no longer counts as a waiting prefill. A
     /// request that one worker serves without a stream needs no such call.
     pub(super) fn assume_first_token(&mut self, now: Micros, ticket: &mut Ticket) {
@@ -314,6 +308,10 @@ impl Routing {
 
     fn on_prefill(&mut self, now: Micros, ticket: &Ticket) {
         self.on_adapter_output(ticket.prefill_worker(), ticket);
+        if ticket.prompts > 1 && ticket.decode.is_none() {
+            // The other prompts may still wait, so only the time of the whole response can be explained.
+            return self.ledger.assume_first_token(now, ticket.prefill);
+        }
         let slot = self.fleet.slot(ticket.prefill_worker());
         if let Some((prefills, slot)) = self.ledger.first_token(now, ticket.prefill).zip(slot)
             && !self.was_paused(ticket)
@@ -344,27 +342,34 @@ impl Routing {
 
     /// Teaches the model. Any response that was counted has a length, but only a complete one shows the worker's speed.
     fn learn(&mut self, ticket: &mut Ticket, outcome: &Outcome) {
-        let (now, output, worker) = (outcome.at, outcome.output_tokens, ticket.awaited.worker);
+        let (now, output, worker) = (outcome.at, outcome.length.longest, ticket.awaited.worker);
         let (Some(slot), Some(model)) = (self.fleet.slot(worker), self.fleet.model_of(worker)) else {
             return;
         };
         let usual = model.lengths.usual().map_or(0, |tokens| tokens as u32);
         let is_done = matches!(outcome.ending, Ending::Done { .. });
         let is_left = outcome.by != EndedBy::Engine;
-        if (is_done || is_left) && (ticket.output_tokens.is_some() || ticket.events > 0) {
-            model.lengths.on_ended(output, ticket.max_output);
+        let (progress, total) = (ticket.progress, outcome.length.total);
+        if (is_done || is_left) && (ticket.usage.is_some() || progress.shown.events > 0) {
+            model.lengths.on_ended(total / progress.sequences, ticket.max_output);
             model.survival.add(output);
-            model
-                .lengths
-                .on_streamed(output, ticket.output_tokens.map_or(0, |_| ticket.events));
-            self.sizer(now).count_response(worker, output);
+            let usage = ticket.usage.filter(|_| ticket.first_token.is_some());
+            if let Some(bytes) = usage.and_then(|usage| progress.bytes_per_token(usage)) {
+                model.lengths.on_text(bytes);
+            }
+            // Sizing counts requests, so the choices of one take a slot as long as one long answer would.
+            self.sizer(now).count_response(worker, total);
         }
         if is_left {
             // The client may have given up because the worker is slow.
             let limit = Some(ticket.max_output).filter(|limit| *limit > 0);
-            self.observe_overdue(now, ticket, limit.unwrap_or(usual.max(ticket.events)));
+            self.observe_overdue(
+                now,
+                ticket,
+                limit.unwrap_or(usual.max(ticket.length(progress.shown, None).longest)),
+            );
         }
-        if !is_done || ticket.output_tokens.is_none() || self.was_paused(ticket) {
+        if !is_done || !ticket.usage.is_some_and(|usage| progress.knows_longest(usage)) || self.was_paused(ticket) {
             return;
         }
         if let Some(state) = self.fleet.get_mut(slot) {
@@ -382,7 +387,9 @@ impl Routing {
                     .observe(predicted_us, now.since(since).0 as f64);
             }
         }
-        if let Some(progressed) = self.progressed(now, ticket) {
+        // Some of several sequences may have waited for a slot.
+        let has_run = |progressed: &Progressed| progress.sequences == 1 || !progressed.span.was_held_up;
+        if let Some(progressed) = self.progressed(now, ticket).filter(has_run) {
             self.fleet
                 .observe_response(now, slot, &progressed, output, &self.ledger);
         } else if !ticket.fetches {

@@ -2,8 +2,8 @@
 
 use cairn_index::WorkerId;
 
-use super::{Routing, Ticket};
-use crate::{Attempts, Ending, Micros, Reach, RequestFacts, Times, Verdict};
+use super::{Routing, Shown, Ticket};
+use crate::{Attempts, Ending, Load, Micros, Reach, RequestFacts, Times, Verdict, WATCH_INTERVAL};
 
 /// What a router sees of an open request. An event that comes twice counts once, except for a failed transfer.
 pub enum ResponseEvent<'a> {
@@ -13,14 +13,16 @@ pub enum ResponseEvent<'a> {
     TransferFailed,
     /// The first token of a stream has come.
     FirstToken,
+    /// A stream has opened its output so long ago, and still has no text: a parser of the engine holds its first token back.
+    FirstTokenHeld(Micros),
     /// The first token must exist, although it wasn't seen. A request that one worker serves without a stream needs no such event.
     FirstTokenDue,
     /// The engine has aborted it.
     Aborted,
     /// The caller's look at it, every [`crate::WATCH_INTERVAL`].
     Watch {
-        /// The number of events with output that it has had so far.
-        events: u64,
+        /// What the engine has sent so far.
+        shown: Shown,
         /// What the health checks say about its workers.
         reach: &'a dyn Fn(WorkerId) -> Reach,
         /// Its facts and attempts, if it can still be sent to another worker.
@@ -36,10 +38,10 @@ pub struct Ended {
     /// The worker that the ending comes from. With `None`, that is the worker that sends the response, or either worker of a split
     /// whose prefill wasn't seen to end.
     pub blamed: Option<WorkerId>,
-    /// The length of the response, from the engine's usage report.
+    /// The tokens of all its choices, from the engine's usage report.
     pub output_tokens: Option<u32>,
-    /// The number of a stream's events with output.
-    pub events: u32,
+    /// What the engine has sent.
+    pub shown: Shown,
 }
 
 impl From<Ending> for Ended {
@@ -48,7 +50,7 @@ impl From<Ending> for Ended {
             ending,
             blamed: None,
             output_tokens: None,
-            events: 0,
+            shown: Shown::default(),
         }
     }
 }
@@ -59,14 +61,19 @@ impl Routing {
         match event {
             ResponseEvent::PrefillDone => self.prefill_done(now, ticket),
             ResponseEvent::FirstToken => self.first_token(now, ticket),
+            ResponseEvent::FirstTokenHeld(_) if ticket.first_token.is_some() => {}
+            ResponseEvent::FirstTokenHeld(age) => {
+                ticket.progress.on_held();
+                self.first_token(now.since(age).max(ticket.awaited.since), ticket);
+            }
             ResponseEvent::FirstTokenDue => self.assume_first_token(now, ticket),
             ResponseEvent::TransferFailed => self.transfer_failed(now, ticket),
             ResponseEvent::Aborted => {
                 self.aborts.on_aborted(now, ticket, &self.fleet);
                 self.timers.look_at_once();
             }
-            ResponseEvent::Watch { events, reach, movable } => {
-                return self.look_at(now, ticket, events, reach, movable);
+            ResponseEvent::Watch { shown, reach, movable } => {
+                return self.look_at(now, ticket, shown, reach, movable);
             }
         }
         self.timers.on_room();
@@ -75,7 +82,7 @@ impl Routing {
 
     /// Releases a request. Returns the real times of its response.
     pub fn handle_end(&mut self, now: Micros, mut ticket: Ticket, ended: Ended) -> Times {
-        (ticket.output_tokens, ticket.events) = (ended.output_tokens, ended.events);
+        (ticket.usage, ticket.progress.shown) = (ended.output_tokens, ended.shown);
         let (times, is_served) = (ticket.times(now), matches!(ended.ending, Ending::Done { .. }));
         if let Some(pass) = ticket.pass.as_ref().filter(|_| is_served && !self.was_paused(&ticket)) {
             let (worker, waited) = (ticket.awaited.worker, ticket.sent.since(pass.arrived));
@@ -87,16 +94,34 @@ impl Routing {
         times
     }
 
+    /// Tells the ledger how far a stream with a goal has come.
+    fn count_tokens(&mut self, now: Micros, ticket: &mut Ticket, shown: Shown) {
+        let id = ticket.decode.unwrap_or(ticket.prefill);
+        if ticket.is_streamed
+            && (shown.events > 0 || ticket.first_token.is_some())
+            && self.ledger.has_goals()
+            && let Some(slot) = self.ledger.slot_of(id)
+            && let Some(state) = self.fleet.get(slot)
+            && let Some(stepped) = self.ledger.tokens(now, id, &state.speeds)
+        {
+            // A prefill that takes longer than its estimate silences all streams.
+            let has_prefills = |load: Load| load.waiting() > 0 || load.group.waiting > 0;
+            let is_working = state.progress.silence(now) < WATCH_INTERVAL || !has_prefills(self.ledger.load(now, slot));
+            let tokens = ticket.progress.count(shown, stepped, is_working);
+            self.ledger.on_tokens(now, id, tokens, &state.speeds);
+        }
+    }
+
     fn look_at(
         &mut self,
         now: Micros,
         ticket: &mut Ticket,
-        events: u64,
+        shown: Shown,
         reach: &dyn Fn(WorkerId) -> Reach,
         movable: Option<(&RequestFacts<'_>, &Attempts)>,
     ) -> Verdict {
-        let has_output = std::mem::replace(&mut ticket.watched_events, events) != events;
-        self.on_events(now, ticket, u32::try_from(events).unwrap_or(u32::MAX));
+        self.count_tokens(now, ticket, shown);
+        let has_output = std::mem::replace(&mut ticket.progress.shown, shown).parts != shown.parts;
         let verdict = self.watch(now, ticket, has_output, reach);
         let Verdict::Move(from) = verdict else { return verdict };
         let has_better_worker = movable.is_some_and(|(request, attempts)| {

@@ -2,6 +2,7 @@
 
 use cairn_index::WorkerId;
 
+use super::progress::{Length, Progress, Shown};
 use crate::cache::overlay::OverlayId;
 use crate::fleet::OVERDUE_FACTOR;
 use crate::health::outcome::{EndedBy, Outcome};
@@ -38,10 +39,11 @@ pub struct Ticket {
     pub(super) is_overdue: bool,
     pub(crate) awaited: Awaited,
     pub(super) adapter: Option<Adapter>,
-    pub(super) output_tokens: Option<u32>,
-    pub(super) events: u32,
-    /// The number of events at the last look.
-    pub(super) watched_events: u64,
+    /// The engine's count of the tokens of all choices, at the end.
+    pub(super) usage: Option<u32>,
+    pub(super) progress: Progress,
+    /// Number of its prompts, and their tokens together.
+    pub(super) prompts: u32,
     pub(super) prompt_tokens: u32,
     pub(super) turn: Option<Turn>,
     /// Tokens of an earlier turn on the same worker, if the index couldn't know them.
@@ -73,15 +75,22 @@ pub(crate) struct Awaited {
 impl Ticket {
     /// The real times of a response that ends `now`.
     pub(super) fn times(&self, now: Micros) -> Times {
-        let later = self.output_tokens.map_or(0, |tokens| tokens.saturating_sub(1));
+        let output_tokens = self.usage.map(|_| self.length(self.progress.shown, self.usage).longest);
+        let later = output_tokens.map_or(0, |tokens| tokens.saturating_sub(1));
         Times {
             first_token: self.first_token.map(|first| first.since(self.sent)),
             output_token: self
                 .first_token
                 .and_then(|first| now.since(first).0.checked_div(later.into()).map(Micros)),
             whole: now.since(self.sent),
-            output_tokens: self.output_tokens,
+            output_tokens,
         }
+    }
+
+    /// The length of a response that has `shown` this. `usage` is the engine's count of all choices. Without it, the length is an estimate.
+    #[must_use]
+    pub fn length(&self, shown: Shown, usage: Option<u32>) -> Length {
+        self.progress.length(shown, usage)
     }
 
     /// The workers that serve the request.
@@ -126,20 +135,26 @@ impl Ticket {
         let unseen = (!self.is_streamed).then(|| self.sent.plus(self.ttft));
         let generating = at.since(self.first_token.or(unseen).unwrap_or(at));
         let by_time = u32::try_from(generating.0 / u64::from(self.token_us.max(1))).unwrap_or(u32::MAX);
-        // An event is one token, unless the engine joins several. The time is the less exact of the two.
-        let estimated = self.events.max(by_time >> u8::from(self.events > 0));
+        let (shown, sequences, prompt) = (self.progress.shown, self.progress.sequences, self.prompt_tokens);
+        let mut length = self.length(shown, self.usage);
+        // A parser may have held tokens back. The time is less exact than what a stream has shown.
         let most = if self.max_output > 0 { self.max_output } else { u32::MAX };
-        let (prompt, output_tokens) = (self.prompt_tokens, self.output_tokens.unwrap_or(estimated.min(most)));
+        let longest = (by_time >> u8::from(shown.events > 0)).min(most);
+        if self.usage.is_none() && longest > length.longest {
+            let total = longest.saturating_mul(sequences);
+            length = Length { longest, total };
+        }
         let computed = |cached| speeds.prefill_us(speeds.work(prompt.saturating_sub(cached), cached));
         let prefill_us = cached.map_or(self.pass.as_ref().map_or(0, |pass| pass.size.prefill_us), computed);
         // The way to the engine and a shared step take nothing from others.
         let prefill_us = prefill_us.saturating_sub(speeds.prefill_start_us.into());
-        let engine_us = prefill_us.saturating_add(speeds.response_us(prompt, output_tokens, running));
+        let each_us = speeds.response_us(prompt / self.prompts, length.total / sequences, running);
+        let engine_us = prefill_us.saturating_add(each_us.saturating_mul(sequences.into()));
         Outcome {
             at,
             ending,
             by,
-            output_tokens,
+            length,
             engine_us,
         }
     }

@@ -142,7 +142,7 @@ impl Routing {
             }
             state.pace.response_time = state.pace.response_time.max(now.since(ticket.awaited.since));
         }
-        let output = if ticket.is_streamed && ticket.first_token.is_none() {
+        let output = if ticket.is_streamed && ticket.first_token.is_none() && ticket.progress.shown.events == 0 {
             1
         } else {
             output

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Action, Claim, Ended, Ending, LoadReport, Micros, RequestEvent, RequestFacts, ResponseEvent, Reuse, Routing,
+    Action, Claim, Ended, Ending, LoadReport, Micros, RequestEvent, RequestFacts, ResponseEvent, Reuse, Routing, Shown,
     Ticket, WorkerEvent,
 };
 use rand::rngs::SmallRng;
@@ -44,7 +44,14 @@ impl Engine {
             .extract_if(.., |call| call.began_ms.is_some_and(|began| ms >= began + 2_030))
         {
             let done: Ended = Ending::Done { cached_tokens: None }.into();
-            routing.handle_end(now, call.ticket, Ended { events: 2, ..done });
+            routing.handle_end(
+                now,
+                call.ticket,
+                Ended {
+                    shown: Shown::of_events(2),
+                    ..done
+                },
+            );
         }
         for at in 0..self.0.len() {
             match self.0[at].began_ms {

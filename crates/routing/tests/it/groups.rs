@@ -3,7 +3,7 @@
 use cairn_index::WorkerId;
 use cairn_routing::{
     Action, Claim, Counters, Ending, Fit, Micros, Obstacle, Reach, RequestEvent, RequestFacts, ResponseEvent, Reuse,
-    RouterName, Routing, Sent, Ticket, WorkerEvent, WorkerFacts,
+    RouterName, Routing, Sent, Shown, Ticket, WorkerEvent, WorkerFacts,
 };
 
 use crate::fixtures::{Drive, core, request, workers};
@@ -147,7 +147,7 @@ fn first_tokens_that_wait_for_a_siblings_steps_make_no_group_slow() {
     routing.choose(ms(21_000), &request(10), &cold).unwrap();
     for ticket in &mut short {
         let watch = ResponseEvent::Watch {
-            events: 0,
+            shown: Shown::default(),
             reach: &|_| Reach::Answers,
             movable: None,
         };

@@ -21,4 +21,5 @@ mod record_format;
 mod retries;
 mod revisions;
 mod slack;
+mod token_counts;
 mod wrong_estimates;

@@ -3,7 +3,7 @@
 use cairn_index::WorkerId;
 use cairn_routing::{
     Action, Claim, Ending, Fit, Micros, Obstacle, Reach, RequestEvent, RequestFacts, ResponseEvent, Reuse, RouterName,
-    Routing, Sent, Ticket,
+    Routing, Sent, Shown, Ticket,
 };
 
 use crate::fixtures::{Drive, core, request, workers};
@@ -81,7 +81,7 @@ fn events_of_a_stream_correct_the_model() {
         let mut tickets = [0, 1].map(|worker| start(&mut routing, 0, worker, true));
         for ticket in &mut tickets[behind] {
             let watch = ResponseEvent::Watch {
-                events: 250,
+                shown: Shown::of_events(250),
                 reach: &|_| Reach::Answers,
                 movable: None,
             };

@@ -1,9 +1,12 @@
 //! A request's load on its workers, and the events of its response.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use cairn_index::WorkerId;
-use cairn_routing::{Attempts, Ended, Ending, Plan, Reach, ResponseEvent, Speeds, Ticket, Times, Verdict};
+use cairn_routing::{
+    Attempts, Ended, Ending, Length, Micros, Plan, Reach, ResponseEvent, Shown, Speeds, Ticket, Times, Verdict,
+};
 use parking_lot::Mutex;
 
 use crate::pipeline::choose::origin::Origin;
@@ -30,7 +33,7 @@ struct Usage {
     /// Cached tokens that the prefill engine of a disaggregated request reported.
     prefill_cached: Option<u64>,
     output_tokens: Option<u32>,
-    events: u32,
+    shown: Shown,
 }
 
 impl Reservation {
@@ -47,6 +50,12 @@ impl Reservation {
     /// The first token arrived, or the whole response.
     pub(crate) fn first_token(&self) {
         self.change(ResponseEvent::FirstToken);
+    }
+
+    /// The first token came so long ago, and a parser of the engine holds it back.
+    pub(crate) fn first_token_held(&self, age: Duration) {
+        let age = Micros(u64::try_from(age.as_micros()).unwrap_or(u64::MAX));
+        self.change(ResponseEvent::FirstTokenHeld(age));
     }
 
     /// The first token is due. Used for responses that don't show when the prefill ends.
@@ -70,26 +79,24 @@ impl Reservation {
         self.handle(ResponseEvent::Aborted);
     }
 
-    /// The response has this many tokens.
-    pub(crate) fn set_output(&self, tokens: u32) {
-        self.usage.lock().output_tokens = Some(tokens);
+    /// The response has ended with this output, and with so many `tokens` by its usage. Returns its length, unless it is released.
+    pub(crate) fn set_output(&self, shown: Shown, tokens: Option<u32>) -> Option<Length> {
+        let length = self.ticket.lock().as_ref().map(|ticket| ticket.length(shown, tokens));
+        let mut usage = self.usage.lock();
+        (usage.shown, usage.output_tokens) = (shown, tokens);
+        length
     }
 
-    /// Its stream has had this many events with output.
-    pub(crate) fn set_events(&self, events: u64) {
-        self.usage.lock().events = u32::try_from(events).unwrap_or(u32::MAX);
-    }
-
-    /// The worker that the request shouldn't wait for any longer. Its response has had so many `events` with output.
+    /// The worker that the request shouldn't wait for any longer. The engine has `shown` so much of the response.
     pub(crate) fn watch(
         &self,
-        events: u64,
+        shown: Shown,
         reach: &dyn Fn(WorkerId) -> Reach,
         movable: Option<Movable<'_>>,
     ) -> Option<WorkerId> {
         let movable = movable.map(|(request, attempts)| (request.facts(&request.unsuitable), attempts));
         let movable = movable.as_ref().map(|(facts, attempts)| (facts, *attempts));
-        match self.handle(ResponseEvent::Watch { events, reach, movable })? {
+        match self.handle(ResponseEvent::Watch { shown, reach, movable })? {
             Verdict::Wait => None,
             Verdict::Move(worker) | Verdict::GiveUp(worker) => Some(worker),
         }
@@ -148,7 +155,7 @@ impl Reservation {
             ending,
             blamed,
             output_tokens: usage.output_tokens,
-            events: usage.events,
+            shown: usage.shown,
         };
         let (core, request) = (&self.core, ticket.fingerprint());
         let (mut routing, now) = (core.lock(), core.now());

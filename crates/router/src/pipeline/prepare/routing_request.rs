@@ -25,8 +25,11 @@ pub(crate) struct RoutingRequest {
     pub variants: Vec<RoutingRequest>,
     /// Names of further pools that serve the model.
     pub other_pools: Vec<String>,
-    /// Whether the response is streamed.
+    /// Whether the response is streamed, so that its first token can be seen.
     pub streamed: bool,
+    /// Number of prompts, and of the choices for each.
+    pub prompts: u32,
+    pub choices: u32,
     /// The requested adapter; empty for the base model.
     pub adapter: String,
     /// The cluster's seed of the keys.
@@ -137,6 +140,8 @@ impl RoutingRequest {
             variants: Vec::new(),
             other_pools: Vec::new(),
             streamed: false,
+            prompts: 1,
+            choices: 1,
             seed: fleet.seed,
             adapter: adapter.to_owned(),
             root,
@@ -224,6 +229,8 @@ impl RoutingRequest {
             other_pools: &self.other_pools,
             max_output: self.max_tokens.unwrap_or(0),
             streamed: self.streamed,
+            prompts: self.prompts,
+            choices: self.choices,
             adapter: &self.adapter,
             prompt_tokens: self.prompt_tokens,
             longest_prompt: self.longest_prompt,

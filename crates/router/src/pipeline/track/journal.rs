@@ -91,8 +91,8 @@ pub(crate) struct Ended {
     pub failed: bool,
     /// Output length in tokens, as the engine reported it.
     pub output_tokens: Option<u64>,
-    /// Number of events with output in its stream.
-    pub events: u64,
+    /// The same by what its stream has shown; 0 if that is nothing.
+    pub estimated_tokens: u64,
     /// Cached prompt tokens, as the engine reported them.
     pub cached_tokens: Option<u64>,
     /// Whether the prediction can be compared with them.
@@ -204,7 +204,7 @@ impl Journal {
         }
     }
 
-    /// The first output of a streamed response arrived, `after` the request did.
+    /// The first token of a streamed response came, `after` the request did.
     pub(crate) fn first_token(&mut self, after: Duration) {
         self.timeliness.first_token(after);
         if let Some(entries) = &mut self.entries {
@@ -261,7 +261,7 @@ impl Ended {
             (400..500, _) => Outcome::Invalid,
             _ if self.has_failed() => Outcome::Unknown,
             (_, Some(tokens)) => Outcome::Tokens(tokens),
-            _ if self.events > 0 => Outcome::Events(self.events),
+            _ if self.estimated_tokens > 0 => Outcome::Events(self.estimated_tokens),
             _ => Outcome::Unknown,
         }
     }

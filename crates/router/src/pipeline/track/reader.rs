@@ -1,11 +1,13 @@
 //! Reads a response from its head to its end, and says what was seen. `cairn-routing` judges that.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use bytes::Bytes;
-use cairn_routing::{End, Micros, Observed};
+use cairn_routing::{End, Micros, Observed, Shown};
 use http::{HeaderMap, StatusCode, header};
 
+use super::choices::Choices;
 use super::error_event::error_event;
 use super::fault::{Fault, cause_in};
 use super::recorder::Recorder;
@@ -18,11 +20,15 @@ use crate::error::ApiError;
 /// Number of bytes at the end of a complete response that are searched for its usage. Engines write it after the
 /// choices.
 const TAIL_BYTES: usize = 64 * 1024;
+/// The tail is as long for each of so many choices. Their lengths are read if it has the whole response.
+const TAIL_CHOICES_MAX: u32 = 32;
 
 /// What a request has asked an engine for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expected {
     pub endpoint: Endpoint,
+    /// Number of choices, for all prompts together.
+    pub choices: u32,
     /// Whether it asks for at least one token.
     pub has_output: bool,
     /// Whether to remove the usage event, because the client didn't request it.
@@ -56,12 +62,15 @@ struct Tail {
     fault: Option<Fault>,
     /// Has read the frames that are no longer kept.
     skim: Option<Box<Skim>>,
+    /// Only several choices are measured.
+    choices: Choices,
 }
 
 impl Expected {
     /// For a response whose content doesn't matter.
     pub(crate) const ANYTHING: Self = Self {
         endpoint: Endpoint::Other,
+        choices: 1,
         has_output: false,
         strip_usage: false,
     };
@@ -80,10 +89,11 @@ impl ResponseReader {
             status,
             retry_after: pause.flatten().map(|seconds| Micros(seconds.saturating_mul(1_000_000))),
             content: match has_events {
-                true => Content::Events(SseReader::new(
-                    StreamFormat::of(expected.endpoint),
-                    expected.strip_usage,
-                )),
+                true => {
+                    let mut events = SseReader::new(StreamFormat::of(expected.endpoint), expected.strip_usage);
+                    events.choices = Choices::new(expected.choices);
+                    Content::Events(events)
+                }
                 false => Content::Whole(Tail::default()),
             },
             recorder: None,
@@ -99,7 +109,10 @@ impl ResponseReader {
                 Some(recorder) => recorder.push(data, events),
             },
             Content::Whole(tail) => {
-                tail.push(&data);
+                tail.push(
+                    &data,
+                    TAIL_BYTES * self.expected.choices.clamp(1, TAIL_CHOICES_MAX) as usize,
+                );
                 data
             }
         }
@@ -113,7 +126,10 @@ impl ResponseReader {
         }
         let mut last = Pieces::default();
         match &mut self.content {
-            Content::Whole(tail) => tail.read(self.status.is_success() && self.expected.has_output),
+            Content::Whole(tail) => tail.read(
+                self.status.is_success() && self.expected.has_output,
+                self.expected.choices,
+            ),
             Content::Events(events) => {
                 if let Some(recorder) = &mut self.recorder {
                     last.add(recorder.end(events));
@@ -139,7 +155,12 @@ impl ResponseReader {
     pub(crate) fn observed(&self) -> Observed {
         let count = |tokens: u64| u32::try_from(tokens).unwrap_or(u32::MAX);
         let (usage, fault) = (self.usage(), self.fault());
-        let output_tokens = usage.and_then(|usage| usage.completion_tokens).map(count);
+        let mut output_tokens = usage.and_then(|usage| usage.completion_tokens).map(count);
+        if self.expected.endpoint == Endpoint::Generate {
+            // It counts each choice, and never their sum.
+            let mean = self.choices().mean_tokens().or(output_tokens.map(f64::from));
+            output_tokens = mean.map(|mean| (mean * f64::from(self.expected.choices)).round() as u32);
+        }
         let (has_output, message, end) = match &self.content {
             Content::Events(events) => (
                 events.stage == Stage::Output,
@@ -184,17 +205,31 @@ impl ResponseReader {
         }
     }
 
-    /// A number that rises whenever the engine sends output.
-    pub(crate) fn progress(&self) -> u64 {
+    /// When the first token of a stream came, if the stream shows that.
+    pub(crate) fn first_token(&self) -> Option<Instant> {
         match &self.content {
-            Content::Events(events) => events.events,
-            Content::Whole(tail) => tail.count * u64::from(self.status.is_success()),
+            Content::Events(events) => events.first_token,
+            Content::Whole(_) => None,
         }
     }
 
-    /// The number of a stream's events since its output began.
-    pub(crate) fn events(&self) -> u64 {
-        self.progress() * u64::from(self.stage() == Stage::Output)
+    /// What the engine has sent of the output.
+    pub(crate) fn shown(&self) -> Shown {
+        let parts = match &self.content {
+            Content::Events(events) => events.events,
+            Content::Whole(tail) => tail.count * u64::from(self.status.is_success()),
+        };
+        Shown {
+            parts,
+            ..self.choices().shown
+        }
+    }
+
+    fn choices(&self) -> &Choices {
+        match &self.content {
+            Content::Events(events) => &events.choices,
+            Content::Whole(tail) => &tail.choices,
+        }
     }
 
     pub(crate) fn usage(&self) -> Option<Usage> {
@@ -221,12 +256,12 @@ pub(crate) fn cut_event(format: StreamFormat, number: u64) -> Bytes {
 }
 
 impl Tail {
-    fn push(&mut self, frame: &Bytes) {
+    fn push(&mut self, frame: &Bytes, kept_bytes: usize) {
         self.bytes += frame.len();
         self.count += 1;
         self.frames.push_back(frame.clone());
         while let Some(first) = self.frames.front()
-            && self.bytes - first.len() >= TAIL_BYTES
+            && self.bytes - first.len() >= kept_bytes
         {
             self.bytes -= first.len();
             self.skim.get_or_insert_default().push(first);
@@ -234,11 +269,15 @@ impl Tail {
         }
     }
 
-    fn read(&mut self, is_generated: bool) {
+    fn read(&mut self, is_generated: bool, choices: u32) {
         let mut all = Pieces::default();
         self.frames.iter().for_each(|frame| all.add(frame.clone()));
         let all = Bytes::from(all);
         self.usage = usage_in_tail(&all);
+        if is_generated && choices > 1 && self.skim.is_none() {
+            self.choices = Choices::new(choices);
+            self.choices.add_whole(&all);
+        }
         self.fault = match &mut self.skim {
             _ if !is_generated => None,
             None => Fault::find(&all),

@@ -178,6 +178,7 @@ impl Followed {
                     max_tokens: request.max_tokens,
                     is_exact: request.degraded.is_none(),
                     has_several_answers,
+                    choices: request.choices,
                 });
             }
             self.arrived.push((Arc::downgrade(&recording), fits.then_some(stamp)));

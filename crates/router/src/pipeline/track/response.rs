@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use cairn_index::WorkerId;
-use cairn_routing::{End, Ending, Failure, KeySource};
+use cairn_routing::{End, Ending, Failure, KeySource, Length};
 use http::HeaderMap;
 
 use super::cache_feedback::CacheFeedback;
@@ -14,7 +14,7 @@ use super::interruption::Interruption;
 use super::journal::{Ended, Journal};
 use super::reader::ResponseReader;
 use super::recorder::Recorder;
-use super::sse::{Stage, TOKEN_FOLLOWS_WITHIN};
+use super::sse::Stage;
 use super::watch::Watch;
 use super::{Exchange, Tracker, add_debug_headers};
 use crate::metrics::features::Feature;
@@ -51,7 +51,7 @@ pub(crate) struct TrackedResponse {
     admitted: Option<Admitted>,
     journal: Journal,
     received: Instant,
-    /// When the first output of a stream arrived.
+    /// When the first token of a stream came, also if its text was held back.
     first_token: Option<Instant>,
     worker: Option<WorkerId>,
     is_of_sidecar: bool,
@@ -144,7 +144,7 @@ impl TrackedResponse {
         let Some(reservation) = &self.reservation else {
             return Poll::Pending;
         };
-        let given_up = self.watch.poll_given_up(cx, reservation, self.reader.progress());
+        let given_up = self.watch.poll_given_up(cx, reservation, self.reader.shown());
         given_up.map(drop)
     }
 
@@ -161,16 +161,36 @@ impl TrackedResponse {
         }
         self.stage = self.reader.stage();
         if self.stage == Stage::Opened {
-            return self.watch.expect_first_token(TOKEN_FOLLOWS_WITHIN);
+            return self.watch.expect_text(self.reader.first_token());
         }
-        if self.first_token.is_none() {
-            let ttft = self.first_token.insert(Instant::now()).duration_since(self.received);
+        self.watch.expect_text(None);
+        self.note_first_token();
+        match (&self.reservation, self.reader.first_token()) {
+            (Some(reservation), Some(_)) => reservation.first_token(),
+            (Some(reservation), None) => reservation.assume_first_token(),
+            (None, _) => {}
+        }
+    }
+
+    /// Call once it is clear that the stream's output didn't open for an error.
+    fn note_first_token(&mut self) {
+        if let (None, Some(at)) = (self.first_token, self.reader.first_token()) {
+            let ttft = self.first_token.insert(at).duration_since(self.received);
             self.tracker.metrics.ttft_seconds.observe(ttft.as_secs_f64());
             self.tracker.history.add_ttft(ttft);
             self.journal.first_token(ttft);
         }
-        if let Some(reservation) = &self.reservation {
-            reservation.first_token();
+    }
+
+    /// Judges the times of a complete response, by its longest choice. `is_counted`: the engine has reported its usage.
+    fn record_times(&self, length: Option<Length>, is_counted: bool) {
+        let (metrics, now) = (&self.tracker.metrics, Instant::now());
+        let tokens = length.map(|length| length.longest.saturating_add(self.carried.unwrap_or(0)));
+        self.journal.timeliness.served(tokens);
+        metrics.response_seconds.observe((now - self.received).as_secs_f64());
+        if let (Some(first), Some(tokens @ 2..), true) = (self.first_token, tokens, is_counted) {
+            let each_s = (now - first).as_secs_f64() / f64::from(tokens - 1);
+            metrics.tpot_seconds.observe(each_s);
         }
     }
 
@@ -220,7 +240,7 @@ impl TrackedResponse {
     /// Ends the attempt that has failed, or else was aborted. The response stays open.
     pub(crate) fn release(&self, failure: Option<Failure>) {
         if let Some(reservation) = &self.reservation {
-            reservation.set_events(self.reader.events());
+            reservation.set_output(self.reader.shown(), None);
             reservation.finish(failure.map_or(Ending::Interrupted, Ending::Failed), self.worker);
         }
     }
@@ -257,6 +277,14 @@ impl TrackedResponse {
     }
 
     fn record(&mut self, reservation: &Reservation) {
+        if self.stage == Stage::Opened
+            && matches!(
+                self.reader.observed().ending(),
+                Some(Ending::Done { .. } | Ending::Cancelled)
+            )
+        {
+            self.note_first_token();
+        }
         let Tracker {
             metrics,
             view,
@@ -298,24 +326,22 @@ impl TrackedResponse {
             let reason = interruption.as_str();
             metrics.interrupted.get_or_create(&Reason { reason }).inc();
         }
-        reservation.set_events(self.reader.events());
-        if let Some(tokens) = &mut observed.output_tokens {
-            reservation.set_output(*tokens);
-            *tokens = tokens.saturating_add(self.carried.unwrap_or(0));
-        }
+        // A stream that breaks off may have had the usage of its start, or of one choice.
+        let (shown, counted) = (
+            self.reader.shown(),
+            observed.output_tokens.filter(|_| observed.end == Some(End::Complete)),
+        );
+        let length = reservation
+            .set_output(shown, counted)
+            .filter(|_| counted.is_some() || shown.events > 0);
+        let with_carried = |tokens: u32| u64::from(tokens) + u64::from(self.carried.unwrap_or(0));
         if has_failed || !status.is_success() {
             self.journal.timeliness.failed(status);
         }
         if let Ending::Done { .. } = ending {
-            let events = self.first_token.and(u32::try_from(self.reader.events()).ok());
-            self.journal.timeliness.served(observed.output_tokens.or(events));
-            let now = Instant::now();
-            metrics.response_seconds.observe((now - self.received).as_secs_f64());
-            if let (Some(first), Some(tokens @ 2..)) = (self.first_token, observed.output_tokens) {
-                metrics
-                    .tpot_seconds
-                    .observe((now - first).as_secs_f64() / f64::from(tokens - 1));
-            }
+            self.record_times(length, counted.is_some());
+        } else if self.first_token.is_none() && shown.events > 0 {
+            self.journal.timeliness.left_after_unseen_token();
         }
         self.journal.end(Ended {
             status: observed
@@ -324,8 +350,8 @@ impl TrackedResponse {
                 .unwrap_or(status.as_u16()),
             error: (reason != "done").then_some(reason),
             failed: has_failed,
-            output_tokens: observed.output_tokens.map(u64::from),
-            events: self.first_token.map_or(0, |_| self.reader.events()),
+            output_tokens: observed.output_tokens.map(with_carried),
+            estimated_tokens: length.map_or(0, |length| with_carried(length.total)),
             cached_tokens: cached,
             comparable: self.comparable,
         });

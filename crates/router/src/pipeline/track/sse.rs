@@ -4,12 +4,13 @@
 //! partial event, and an error event can follow at any time.
 
 use std::sync::LazyLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use memchr::memmem;
 use serde::Deserialize;
 
+use super::choices::{Choices, Output};
 use super::event::{Event, Kind};
 use super::fault::Fault;
 use super::skim::Skim;
@@ -66,6 +67,9 @@ pub(crate) enum Stage {
 /// Time within which the first token follows the event that opens the output, unless a parser of the engine holds it back.
 pub(crate) const TOKEN_FOLLOWS_WITHIN: Duration = Duration::from_millis(100);
 
+/// More text than engines join by an interval. A first event with that much was held back.
+const HELD_TEXT_BYTES: u32 = 256;
+
 /// The reader of one stream.
 #[derive(Debug, Default)]
 pub(crate) struct SseReader {
@@ -86,6 +90,9 @@ pub(crate) struct SseReader {
     has_names: bool,
     has_last_event: bool,
     pub stage: Stage,
+    /// When the first token came: with the first event that was no announcement. `None` before that, and if the stream hides it.
+    pub first_token: Option<Instant>,
+    pub(super) choices: Choices,
     /// Number of events from the opening of the output on. The engine's server sends comments also while its scheduler hangs.
     pub events: u64,
     /// The `sequence_number` of the next event of `/v1/responses`.
@@ -182,7 +189,7 @@ impl SseReader {
         if self.format == StreamFormat::Responses {
             self.next_number = event.number().unwrap_or(self.next_number).saturating_add(1);
         }
-        let kind = event.kind(self.stage == Stage::Output);
+        let (kind, before) = (event.kind(self.stage == Stage::Output), self.stage);
         match kind {
             Kind::Announcement => return true,
             Kind::Opening => self.stage = self.stage.max(Stage::Opened),
@@ -194,19 +201,56 @@ impl SseReader {
         if self.fault.is_none() && (event.name.is_none() || matches!(kind, Kind::Closing | Kind::Last)) {
             self.fault = Fault::find(event.data);
         }
+        let (usage, is_usage_event) = self.usage_in(event.data);
+        if kind == Kind::Output && !is_usage_event {
+            let output = match usage.and_then(|usage| usage.completion_tokens) {
+                Some(tokens) => Output::Count(tokens),
+                None if self.format == StreamFormat::Unknown => Output::ids_in(event.data),
+                None => Output::text_in(event.data),
+            };
+            self.choices.add_event(event.data, output);
+        }
+        if self.stage > before {
+            self.note_first_token();
+        }
+        let Some(usage) = usage else { return true };
         if self.format != StreamFormat::Chunks {
-            self.read_usage(event.data);
+            self.usage = Some(usage.after(self.usage));
             return true;
         }
-        let parse = |_| serde_json::from_slice::<Chunk<'_>>(event.data).ok();
-        let Some(Chunk { choices, usage }) = USAGE.find(event.data).and_then(parse) else {
-            return true;
-        };
-        let Some(usage) = usage else { return true };
         self.usage = Some(usage);
-        let is_usage_event = choices.is_some_and(|raw| raw.get().trim() == "[]");
         self.usage_in_chunks |= !is_usage_event;
         !(self.strip_usage && is_usage_event && !self.usage_in_chunks)
+    }
+
+    /// The usage in an event, and whether it has nothing else.
+    fn usage_in(&self, data: &[u8]) -> (Option<Usage>, bool) {
+        let chunk = || serde_json::from_slice::<Chunk<'_>>(data).ok();
+        let has_no_choice = |chunk: &Chunk<'_>| chunk.choices.is_some_and(|raw| raw.get().trim() == "[]");
+        match self.format {
+            StreamFormat::Chunks => {
+                let chunk = USAGE
+                    .find(data)
+                    .and_then(|_| chunk())
+                    .filter(|chunk| chunk.usage.is_some());
+                chunk.map_or((None, false), |chunk| (chunk.usage, has_no_choice(&chunk)))
+            }
+            StreamFormat::Responses | StreamFormat::Messages | StreamFormat::Unknown => {
+                let usage = usage_in_tail(data);
+                // SGLang's `/generate` has its counts in each event, under another key.
+                let has_key = usage.is_some() && USAGE.find(data).is_some();
+                (usage, has_key && chunk().as_ref().is_some_and(has_no_choice))
+            }
+        }
+    }
+
+    /// Call when the stage has risen.
+    fn note_first_token(&mut self) {
+        let first = *self.first_token.get_or_insert_with(Instant::now);
+        // `/v1/responses` opens an item only when the parser releases it.
+        let is_released = self.format == StreamFormat::Responses && self.choices.shown.text_bytes > HELD_TEXT_BYTES;
+        self.first_token
+            .take_if(|_| is_released && first.elapsed() < TOKEN_FOLLOWS_WITHIN);
     }
 
     /// Reads a later part of a long event.
@@ -386,7 +430,7 @@ mod tests {
                 );
                 (
                     reader.stage,
-                    reader.events,
+                    (reader.events, reader.choices.shown),
                     reader.next_number,
                     reader.is_done(),
                     status,

@@ -54,7 +54,7 @@ impl Timeliness {
         }
     }
 
-    /// The response is complete. `tokens` is `None` if its length is unknown.
+    /// The response is complete. `tokens` are those of its longest choice; `None` if they are unknown.
     pub(crate) fn served(&self, tokens: Option<u32>) {
         self.conclude(|timed| {
             judge(
@@ -71,6 +71,11 @@ impl Timeliness {
         self.conclude(|_| {
             (!status.is_client_error() || status == StatusCode::TOO_MANY_REQUESTS).then_some(Outcome::Unserved)
         });
+    }
+
+    /// The client has left a stream that has hidden its first token. Whether that was late is unknown.
+    pub(crate) fn left_after_unseen_token(&self) {
+        self.conclude(|_| None);
     }
 
     /// Ends the request. If it was neither served nor has failed, its client has left.

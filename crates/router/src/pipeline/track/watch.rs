@@ -5,11 +5,12 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use cairn_index::WorkerId;
-use cairn_routing::{Reach, WATCH_INTERVAL};
+use cairn_routing::{Reach, Shown, WATCH_INTERVAL};
 
 use crate::fleet::engines::Engine;
 use crate::pipeline::choose::Chosen;
 use crate::pipeline::choose::reservation::{Movable, Reservation};
+use crate::pipeline::track::sse::TOKEN_FOLLOWS_WITHIN;
 use crate::runtime::timers::{CoarseTimers, Timer};
 
 const INTERVAL: Duration = Duration::from_micros(WATCH_INTERVAL.0);
@@ -23,6 +24,8 @@ pub(crate) struct Watch {
     pub since: Instant,
     /// When the first token is assumed to exist, because it can't be seen.
     first_token: Option<Instant>,
+    /// When a stream has opened its output.
+    opened: Option<Instant>,
     /// The engines of the prefill and of the response. They may have left the fleet.
     engines: [Option<(WorkerId, Arc<Engine>)>; 2],
 }
@@ -36,6 +39,7 @@ impl Watch {
             timer: None,
             since,
             first_token: None,
+            opened: None,
             engines: [choice.prefill_worker(), choice.answering_worker()].map(engine_of),
         }
     }
@@ -45,12 +49,18 @@ impl Watch {
         (self.first_token, self.timer) = (Instant::now().checked_add(within), None);
     }
 
-    /// Ready with the worker that the request shouldn't wait for any longer. `progress` rises with each output.
+    /// A stream has `opened` its output. That was its first token, unless an error follows. `None` ends the wait for its text.
+    pub(crate) fn expect_text(&mut self, opened: Option<Instant>) {
+        (self.opened, self.first_token) = (opened, opened.map(|at| at + TOKEN_FOLLOWS_WITHIN));
+        self.timer.take_if(|_| opened.is_some());
+    }
+
+    /// Ready with the worker that the request shouldn't wait for any longer. The engine has `shown` so much of the response.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
         reservation: &Reservation,
-        progress: u64,
+        shown: Shown,
         movable: Option<Movable<'_>>,
     ) -> Poll<WorkerId> {
         loop {
@@ -63,12 +73,12 @@ impl Watch {
             ready!(timer.poll(cx));
             self.timer = None;
             if self.first_token.take_if(|due| *due <= Instant::now()).is_some() {
-                reservation.assume_first_token();
-                if progress > 0 {
-                    reservation.first_token();
+                match self.opened {
+                    Some(at) => reservation.first_token_held(at.elapsed()),
+                    None => reservation.assume_first_token(),
                 }
             }
-            if let Some(worker) = reservation.watch(progress, &|worker| self.reach(worker), movable) {
+            if let Some(worker) = reservation.watch(shown, &|worker| self.reach(worker), movable) {
                 return Poll::Ready(worker);
             }
         }
@@ -79,9 +89,9 @@ impl Watch {
         &mut self,
         cx: &mut Context<'_>,
         reservation: &Reservation,
-        progress: u64,
+        shown: Shown,
     ) -> Poll<WorkerId> {
-        self.poll(cx, reservation, progress, None)
+        self.poll(cx, reservation, shown, None)
     }
 
     fn reach(&self, worker: WorkerId) -> Reach {

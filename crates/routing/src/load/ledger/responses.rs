@@ -80,6 +80,15 @@ impl Ledger {
         }
     }
 
+    /// The last count of a response with the worker's steps since then; `None` if it has no goal.
+    pub(crate) fn tokens(&self, now: Micros, id: ReservationId, speeds: &Speeds) -> Option<f64> {
+        let slot = self.slot_of(id)?;
+        let (all, load) = (&self.workers[slot.at()].responses.all, self.load(now, slot));
+        let response = std::slice::from_ref(all.iter().rfind(|response| response.id == id)?);
+        let (_, standing) = self.standings(now, (slot, &load), response, speeds).next()?;
+        Some(standing.tokens)
+    }
+
     /// The slack of this router's responses on a worker.
     pub(crate) fn own_slack(&self, slot: Slot) -> &[Slack] {
         self.workers.get(slot.at()).map_or(&[], |w| &w.responses.slack)

@@ -1,6 +1,6 @@
 //! Limits, reservations and charges keep the order of the queue.
 
-use cairn_routing::{Ended, Fit, IneligibleReason, Obstacle};
+use cairn_routing::{Ended, Fit, IneligibleReason, Obstacle, Shown};
 
 use super::*;
 
@@ -143,7 +143,7 @@ fn tenant_pays_for_retries_and_for_responses_that_it_leaves() {
                     bench.now,
                     ticket,
                     Ended {
-                        events,
+                        shown: Shown::of_events(events),
                         ..Ending::Cancelled.into()
                     },
                 );

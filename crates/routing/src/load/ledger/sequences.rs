@@ -1,0 +1,73 @@
+//! Requests with several sequences. They count as all of them at first, and then as those that the engine still reports.
+//!
+//! Choices end at different times, and a response that isn't streamed doesn't show when. The ones that have ended would otherwise
+//! keep slots and memory from other requests.
+
+use super::{Demand, Ledger, LoadReport, Stage};
+use crate::Micros;
+use crate::ids::Slot;
+
+impl Demand {
+    /// It counts as so many requests, because engines count each sequence. The limit keeps all sums from overflowing.
+    pub(super) fn count(&self) -> u32 {
+        self.sequences.clamp(1, 1_024)
+    }
+
+    /// The demand while only so many `sequences` run. The prompt stays in memory.
+    fn of(self, sequences: u32) -> Self {
+        let part = |tokens: u32| (u64::from(tokens) * u64::from(sequences) / u64::from(self.count())) as u32;
+        let prompt_tokens = self.new_tokens.min(self.memory_tokens);
+        Self {
+            sequences,
+            memory_tokens: prompt_tokens + part(self.memory_tokens - prompt_tokens),
+            context_tokens: part(self.context_tokens),
+            ..self
+        }
+    }
+}
+
+impl Ledger {
+    /// Corrects the running sequences of a worker by its report.
+    pub(super) fn count_sequences(&mut self, now: Micros, slot: Slot, report: &LoadReport) {
+        if self.worker_mut(slot).several.is_empty() {
+            return;
+        }
+        let (others, read_at) = (self.others(slot), now.since(report.age));
+        let (worker, entries) = (&mut self.workers[slot.at()], &mut self.entries);
+        let (mut counted, mut younger, mut most) = (0, 0, 0);
+        for (id, whole) in &worker.several {
+            let found = &entries[*id];
+            match (found.stage, found.since < read_at) {
+                (Stage::Decode, true) => (counted, most) = (counted + found.demand.count(), most + whole.count()),
+                (Stage::Decode, false) => younger += found.demand.count(),
+                (Stage::Prefill | Stage::Transfer, _) => {}
+            }
+        }
+        // The engine may not have had the requests that wait.
+        let fewest = f64::from(worker.own.running() - younger + others.running());
+        let reported = f64::from(report.running) + f64::from(report.waiting);
+        let error = reported - reported.clamp(fewest, f64::from(worker.own.requests + others.requests));
+        if counted == 0 || error == 0.0 {
+            return;
+        }
+        // Other routers correct their own share.
+        let running = f64::from(counted) * (1.0 + error / f64::from(counted + others.running()));
+        let (share, mut left) = (running / f64::from(most), 0.0);
+        for (id, whole) in &worker.several {
+            let found = &mut entries[*id];
+            if found.stage == Stage::Decode && found.since < read_at {
+                left += share * f64::from(whole.count());
+                let new = whole.of((left.round() as u32).clamp(1, whole.count()));
+                left -= f64::from(new.count());
+                let (own, old) = (&mut worker.own, std::mem::replace(&mut found.demand, new));
+                found.demand.is_opaque = old.is_opaque;
+                own.requests = own.requests - old.count() + new.count();
+                own.decode_tokens = own.decode_tokens - u64::from(old.memory_tokens) + u64::from(new.memory_tokens);
+                own.context_tokens = own.context_tokens - u64::from(old.context_tokens) + u64::from(new.context_tokens);
+            }
+        }
+        worker.reported.on_in_flight(now, worker.own.requests);
+        self.update_meter(now, slot);
+        self.settle(now, slot);
+    }
+}

@@ -1,0 +1,264 @@
+//! Counts the tokens of one response, from the best source that it has.
+//!
+//! | source | what it says |
+//! |---|---|
+//! | a count in the events | the tokens up to the latest event |
+//! | events | each has at least one token. Engines join several, for one client or for all |
+//! | text | about how many tokens the events had |
+//! | the worker's steps | about how many it has generated, also while a parser holds them back |
+//!
+//! Text and steps are both estimates, so the lower one counts. Then neither other clients' texts nor a wrong model can invent
+//! slack alone. The choices of a request share their steps, and the longest one decides its time.
+
+use crate::RequestFacts;
+
+/// Events count as one token each unless their text has this multiple of tokens. Bytes per token differ that much between texts.
+const JOINED_FROM: f64 = 1.25;
+/// A response with fewer bytes per token has tokens that its text lacks.
+const BYTES_PER_TOKEN_MIN: f64 = 2.0;
+/// A response shows its bytes per token if it has so many tokens, and at most this share of them was hidden.
+const TELLING_TOKENS: u32 = 16;
+const HIDDEN_SHARE_MAX: f64 = 0.25;
+
+/// What an engine has sent of a response. With several choices, events, text and tokens are those of the longest.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Shown {
+    /// Rises whenever the engine sends a part of the response, also one without output.
+    pub parts: u64,
+    /// Events with output; 0 without a stream.
+    pub events: u32,
+    /// Bytes of text, with reasoning and tool calls; 0 if they weren't counted.
+    pub text_bytes: u32,
+    /// The same for all choices together.
+    pub all_text_bytes: u32,
+    /// The engine's own count, if its events have one.
+    pub tokens: Option<u32>,
+}
+
+/// The length of a response in tokens.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Length {
+    /// Of its longest choice.
+    pub longest: u32,
+    /// Of all choices together.
+    pub total: u32,
+}
+
+/// The count of one response.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Progress {
+    /// The sequences that the engine generates: each choice of each prompt.
+    pub(super) sequences: u32,
+    /// The client's limit for each of them.
+    limit: u32,
+    /// What is usual in its pool.
+    bytes_per_token: f64,
+    pub(super) shown: Shown,
+    /// The count at the last look, and the same by the worker's steps alone.
+    tokens: f64,
+    by_steps: f64,
+    /// Tokens before its first text that it will never show. `None` from a first token without text until that text is counted.
+    hidden: Option<f64>,
+}
+
+impl Shown {
+    /// A stream with one token in each event.
+    #[must_use]
+    pub fn of_events(events: u32) -> Self {
+        Self {
+            parts: events.into(),
+            events,
+            ..Self::default()
+        }
+    }
+
+    fn tokens_at(&self, bytes_per_token: f64) -> f64 {
+        let (events, by_text) = (f64::from(self.events), f64::from(self.text_bytes) / bytes_per_token);
+        let estimate = if by_text < JOINED_FROM * events {
+            events
+        } else {
+            by_text
+        };
+        self.tokens.map_or(estimate, f64::from)
+    }
+}
+
+impl Progress {
+    pub(super) fn new(request: &RequestFacts<'_>, bytes_per_token: f64) -> Self {
+        Self {
+            sequences: request.sequences(),
+            limit: if request.max_output > 0 {
+                request.max_output
+            } else {
+                u32::MAX
+            },
+            bytes_per_token,
+            shown: Shown::default(),
+            tokens: 1.0,
+            by_steps: 1.0,
+            hidden: Some(0.0),
+        }
+    }
+
+    /// The first token had no text.
+    pub(super) fn on_held(&mut self) {
+        self.hidden = None;
+    }
+
+    /// Counts the tokens at a look. `stepped` is the last count with the worker's steps since then. `is_working`: the worker is
+    /// believed to have made those steps.
+    pub(super) fn count(&mut self, shown: Shown, stepped: f64, is_working: bool) -> f64 {
+        self.by_steps += (stepped - self.tokens).max(0.0);
+        if shown.events == 0 {
+            self.tokens = self.by_steps;
+        } else if shown.events != self.shown.events {
+            let sent = shown.tokens_at(self.bytes_per_token);
+            // The next event may be nearly full.
+            let most = sent + (sent / f64::from(shown.events) - 1.0).max(0.0);
+            let hidden = *self.hidden.get_or_insert((self.by_steps - most).max(0.0));
+            self.tokens = match shown.tokens {
+                Some(_) => self.by_steps.clamp(sent, most),
+                None => self.by_steps.clamp(hidden + f64::from(shown.events), hidden + most),
+            };
+        } else if is_working {
+            self.tokens = stepped;
+        }
+        self.tokens
+    }
+
+    /// The length at the end. `usage` is the engine's count of all choices.
+    pub(super) fn length(&self, shown: Shown, usage: Option<u32>) -> Length {
+        let (sequences, all_bytes) = (f64::from(self.sequences), f64::from(shown.all_text_bytes));
+        let Some(total) = usage else {
+            let hidden = self.hidden.filter(|_| shown.tokens.is_none()).unwrap_or(0.0);
+            let longest = (hidden + shown.tokens_at(self.bytes_per_token)).min(self.limit.into());
+            let times = if shown.text_bytes > 0 {
+                all_bytes / f64::from(shown.text_bytes)
+            } else {
+                sequences
+            };
+            let (longest, total) = (longest.round() as u32, (longest * times).round() as u32);
+            return Length { longest, total };
+        };
+        let bytes_per_token = (all_bytes / f64::from(total.max(1))).max(BYTES_PER_TOKEN_MIN);
+        let hidden = match shown.tokens.is_none() && shown.text_bytes > 0 {
+            true => (f64::from(total) - all_bytes / bytes_per_token) / sequences,
+            false => 0.0,
+        };
+        let longest = (hidden + shown.tokens_at(bytes_per_token)).round() as u32;
+        let longest = longest.min(self.limit).clamp(total.div_ceil(self.sequences), total);
+        Length { longest, total }
+    }
+
+    /// Whether the longest choice of a response with this `usage` is known. If not, it is at least as long as the mean.
+    pub(super) fn knows_longest(&self, usage: u32) -> bool {
+        let is_at_limit = usage / self.sequences >= self.limit;
+        self.sequences == 1 || is_at_limit || self.shown.tokens.is_some() || self.shown.text_bytes > 0
+    }
+
+    /// The bytes per token of a stream with this `usage`, if it has shown most of its tokens.
+    pub(super) fn bytes_per_token(&self, usage: u32) -> Option<f64> {
+        let (all, hidden) = (f64::from(usage), self.hidden? * f64::from(self.sequences));
+        let is_telling = usage >= TELLING_TOKENS && hidden <= HIDDEN_SHARE_MAX * all;
+        (is_telling && self.shown.events > 0 && self.shown.text_bytes > 0)
+            .then(|| f64::from(self.shown.all_text_bytes) / (all - hidden))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn progress(choices: u32, max_output: u32, bytes_per_token: f64) -> Progress {
+        let request = RequestFacts {
+            choices,
+            max_output,
+            ..RequestFacts::default()
+        };
+        Progress::new(&request, bytes_per_token)
+    }
+
+    fn text(events: u32, text_bytes: u32) -> Shown {
+        Shown {
+            text_bytes,
+            all_text_bytes: text_bytes,
+            ..Shown::of_events(events)
+        }
+    }
+
+    /// The counts at looks, each with what was shown and the worker's steps since the last one.
+    fn counts(progress: &mut Progress, looks: &[(Shown, f64)]) -> Vec<u32> {
+        let look = |&(shown, steps): &(Shown, f64)| {
+            let tokens = progress.count(shown, progress.tokens + steps, true);
+            progress.shown = shown;
+            tokens as u32
+        };
+        looks.iter().map(look).collect()
+    }
+
+    #[test]
+    fn lower_estimate_counts_and_never_less_than_the_events() {
+        let counted = Shown {
+            tokens: Some(90),
+            ..text(30, 4_000)
+        };
+        for (name, shown, bytes_per_token, steps, expected) in [
+            ("single tokens", text(100, 450), 4.0, 300.0, 100),
+            ("a model that is too slow", text(100, 400), 4.0, 20.0, 100),
+            ("other clients have short tokens", text(100, 400), 1.0, 99.0, 100),
+            ("joined", text(5, 400), 4.0, 109.0, 110),
+            ("joined, with a model that is too fast", text(5, 400), 4.0, 300.0, 119),
+            ("counted, with a model that is too slow", counted, 4.0, 20.0, 90),
+            ("counted, with a model that is too fast", counted, 4.0, 300.0, 92),
+        ] {
+            let progress = &mut progress(1, 0, bytes_per_token);
+            assert_eq!(counts(progress, &[(shown, steps)]), [expected], "{name}");
+        }
+    }
+
+    #[test]
+    fn silent_stream_gains_tokens_until_its_text_says_otherwise() {
+        let (before, call, preempted) = (text(21, 84), text(22, 244), text(22, 88));
+        for (after, expected) in [(call, 61), (preempted, 22)] {
+            let looks = [(before, 20.0), (before, 20.0), (after, 20.0)];
+            assert_eq!(counts(&mut progress(1, 0, 4.0), &looks), [21, 41, expected]);
+        }
+        let mut paused = progress(1, 0, 4.0);
+        counts(&mut paused, &[(before, 20.0)]);
+        assert_eq!(paused.count(before, 41.0, false), 21.0);
+    }
+
+    #[test]
+    fn hidden_reasoning_stays_counted_and_teaches_no_bytes_per_token() {
+        let mut held = progress(1, 0, 4.0);
+        held.on_held();
+        let looks = [(text(0, 0), 99.0), (text(10, 40), 20.0), (text(30, 120), 20.0)];
+        assert_eq!(counts(&mut held, &looks), [100, 120, 140]);
+        assert_eq!(held.length(text(40, 160), None).longest, 150);
+        assert_eq!(held.bytes_per_token(140), None);
+
+        let mut open = progress(1, 0, 4.0);
+        counts(&mut open, &[(text(30, 150), 29.0)]);
+        assert_eq!(open.bytes_per_token(30), Some(5.0));
+    }
+
+    #[test]
+    fn longest_choice_is_found_from_the_sum() {
+        let of = |events, text_bytes, all_text_bytes| Shown {
+            all_text_bytes,
+            ..text(events, text_bytes)
+        };
+        for (name, shown, limit, usage, expected) in [
+            ("nothing shown", Shown::default(), 0, Some(400), (100, 400)),
+            ("single tokens", of(250, 1_100, 1_600), 0, Some(400), (250, 400)),
+            ("joined", of(9, 1_000, 1_600), 0, Some(400), (250, 400)),
+            ("no stream", of(0, 1_000, 1_600), 200, Some(400), (200, 400)),
+            ("mostly hidden", of(20, 40, 80), 0, Some(400), (110, 400)),
+            ("no usage", of(9, 1_000, 1_600), 0, None, (250, 400)),
+        ] {
+            let Length { longest, total } = progress(4, limit, 4.0).length(shown, usage);
+            assert_eq!((longest, total), expected, "{name}");
+        }
+        assert!(progress(4, 100, 4.0).knows_longest(400) && !progress(4, 101, 4.0).knows_longest(400));
+    }
+}
