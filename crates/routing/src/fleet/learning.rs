@@ -311,6 +311,12 @@ impl Fleet {
 
     /// The ranks of a group have one pace. Nothing shows which of them the others wait for.
     fn observe_pace(&mut self, now: Micros, slot: Slot, sample: Sample, ledger: &Ledger) {
+        let Some((state, pool)) = self.with_pool(slot) else {
+            return;
+        };
+        if state.facts.lockstep && state.pace.repeats_delay(now, &sample, &pool.model.steps) {
+            return;
+        }
         for rank in ledger.ranks(&slot) {
             if let Some(state) = self.get_mut(*rank) {
                 state.pace.observe(now, sample);

@@ -457,6 +457,7 @@ impl Ledger {
             self.released_twice += 1;
             return false;
         };
+        self.settle(now, found.slot);
         self.leave_stage(&found);
         let worker = &mut self.workers[found.slot.at()];
         worker.own.requests -= found.demand.count();
@@ -469,7 +470,7 @@ impl Ledger {
         self.entries.remove(id);
         self.unfollow(found.slot, id);
         self.update_meter(now, found.slot);
-        self.settle(now, found.slot);
+        self.settle_without_progress(now, found.slot);
         self.advance_worker(now, found.slot);
         true
     }

@@ -90,6 +90,13 @@ impl Pace {
         self.observed = now;
     }
 
+    /// Whether a late observation overlaps the last one, which was late too. One unseen prefill delays all responses of a group.
+    pub(crate) fn repeats_delay(&self, now: Micros, sample: &Sample, model: &StepModel) -> bool {
+        let is_late = |sample: &Sample| sample.took_us >= SLOW_FROM * model.time_us(&sample.amounts);
+        let last = self.count.checked_sub(1).map(|at| &self.last[at % KEPT]);
+        (now.since(self.observed).0 as f64) < sample.took_us && is_late(sample) && last.is_some_and(is_late)
+    }
+
     /// A time couldn't be measured, because of waits or unseen work in the engine. A worker that seems fast attracts requests until
     /// that is true of all its times, and then nothing would correct its factor. Returns whether the observations are forgotten.
     pub(crate) fn on_unmeasured(&mut self) -> bool {

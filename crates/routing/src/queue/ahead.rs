@@ -23,10 +23,17 @@ struct Reservers {
 
 /// The reservations by worker.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ahead(BTreeMap<WorkerId, Vec<Reservers>>);
+pub(crate) struct Ahead {
+    workers: BTreeMap<WorkerId, Vec<Reservers>>,
+    /// The highest class that waits for the prompts of a group to end. Lower ones must not add any.
+    groups: BTreeMap<u64, i32>,
+}
 
 impl Ahead {
-    pub(crate) const NONE: &Self = &Self(BTreeMap::new());
+    pub(crate) const NONE: &Self = &Self {
+        workers: BTreeMap::new(),
+        groups: BTreeMap::new(),
+    };
 
     /// A request waits for a worker because of an `obstacle`.
     pub(super) fn reserve(&mut self, worker: WorkerId, ask: &Ask, obstacle: Obstacle) {
@@ -52,8 +59,14 @@ impl Ahead {
         }
     }
 
+    /// The same for all ranks of a group.
+    pub(super) fn close_group_below(&mut self, group: u64, class: i32) {
+        let highest = self.groups.entry(group).or_insert(class);
+        *highest = class.max(*highest);
+    }
+
     fn of(&mut self, worker: WorkerId, class: i32) -> &mut Reservers {
-        let all = self.0.entry(worker).or_default();
+        let all = self.workers.entry(worker).or_default();
         let at = all.iter().position(|own| own.class == class).unwrap_or_else(|| {
             all.push(Reservers {
                 class,
@@ -65,25 +78,27 @@ impl Ahead {
     }
 
     fn against(&self, worker: WorkerId, class: i32) -> impl Iterator<Item = &Reservers> {
-        let all = self.0.get(&worker).into_iter().flatten();
+        let all = self.workers.get(&worker).into_iter().flatten();
         all.filter(move |first| first.class >= class)
     }
 
     /// Whether a request would delay one that reserves the worker. A much smaller prompt needs little of what that waits for.
     pub(super) fn is_delayed_by(&self, ask: &Ask, worker: &Worker) -> bool {
         let size = ask.size;
-        self.against(worker.id, ask.rank.class).any(|first| {
-            let takes_their_memory = |tokens: u32| worker.is_much_memory(size) || size.start_tokens > tokens / 2;
-            first.needs_next_place
-                || first.work_for_slack.is_some_and(|work| size.work > work / 2)
-                || first.tokens_for_memory.is_some_and(takes_their_memory)
-        })
+        let highest = worker.group.and_then(|group| self.groups.get(&group));
+        highest.is_some_and(|class| *class > ask.rank.class)
+            || self.against(worker.id, ask.rank.class).any(|first| {
+                let takes_their_memory = |tokens: u32| worker.is_much_memory(size) || size.start_tokens > tokens / 2;
+                first.needs_next_place
+                    || first.work_for_slack.is_some_and(|work| size.work > work / 2)
+                    || first.tokens_for_memory.is_some_and(takes_their_memory)
+            })
     }
 
     /// The workers for whose memory a bulky prompt waits, with the highest such class.
     pub(super) fn for_memory(&self) -> impl Iterator<Item = (WorkerId, i32)> {
         let class = |first: &Reservers| first.is_bulky_for_memory.then_some(first.class);
-        (self.0.iter()).filter_map(move |(id, all)| Some((*id, all.iter().filter_map(class).max()?)))
+        (self.workers.iter()).filter_map(move |(id, all)| Some((*id, all.iter().filter_map(class).max()?)))
     }
 
     /// The number of requests that reserve a worker against a class, and their prefill work.

@@ -20,12 +20,12 @@ const UNNAMED_TARGET: Micros = Micros::from_ms(10_000);
 pub(super) const UNLIMITED: u32 = u32::MAX;
 
 /// For how long a request of this size may wait for slack. Short prompts don't wait: that would multiply their time for little gain.
-/// In a group they do, because they pause many more responses, and other ranks can pause their own.
+/// In a group, those with a target for their first token do. They pause many more responses, and other ranks can pause their own.
 pub(super) fn spare_time(claim: &Claim, size: Size) -> Micros {
     let limit = claim.target.into_iter().chain(claim.deadline).min();
     let planned_us = (TARGET_SHARE * limit.unwrap_or(UNNAMED_TARGET).0 as f64) as u64;
     let spare_us = planned_us.saturating_sub(size.prefill_us + LOOKAHEAD.0);
-    if size.pauses_group {
+    if size.pauses_group && claim.target.is_some() {
         return Micros(spare_us);
     }
     Micros(u64::from(size.is_long) * spare_us.min(PREFILLS_MAX * size.prefill_us))

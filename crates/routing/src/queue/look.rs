@@ -181,7 +181,13 @@ impl Look {
             Fit::Now | Fit::Never(_) => Obstacle::Prefills,
             Fit::Later(obstacle) => obstacle,
         };
-        Arc::make_mut(&mut self.ahead).reserve(worker, &ask, obstacle);
+        let ahead = Arc::make_mut(&mut self.ahead);
+        ahead.reserve(worker, &ask, obstacle);
+        if obstacle == Obstacle::OtherRanks
+            && let Some(group) = room.read(view, worker).and_then(|worker| worker.group)
+        {
+            ahead.close_group_below(group, class);
+        }
         false
     }
 }

@@ -29,6 +29,8 @@ pub(super) struct Worker {
     pub(super) unsuitable: Option<IneligibleReason>,
     /// Whether it would compute prompts, and whether it would generate responses.
     pub(super) parts: (bool, bool),
+    /// Its engine, if that is a group in lockstep.
+    pub(super) group: Option<u64>,
     pub(super) load: Load,
     pub(super) speeds: Speeds,
     /// Both are 0 if they are unknown.
@@ -75,6 +77,7 @@ impl<'a> View<'a> {
             id,
             unsuitable: None,
             parts: (true, true),
+            group: state.facts.lockstep.then_some(state.facts.engine),
             load: (self.ledger.load(self.now, slot)).without(state.adapter_slots.stalled_requests()),
             speeds: state.speeds,
             slots: state.slots,

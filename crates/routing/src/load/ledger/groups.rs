@@ -144,7 +144,7 @@ impl Ledger {
         }
         if let Some(id) = self.worker_mut(slot).group.take() {
             self.groups.all[id].ranks.retain(|rank| *rank != slot);
-            self.settle_group(now, id);
+            self.settle_group(now, id, false);
             if self.groups.all[id].ranks.is_empty() {
                 self.groups.by_engine.remove(&self.groups.all[id].engine);
                 self.groups.all.remove(id);
@@ -211,13 +211,20 @@ impl Ledger {
     /// prefills: the meter counts what the backlog has lost.
     pub(crate) fn settle(&mut self, now: Micros, slot: Slot) {
         if let Some(id) = self.workers.get(slot.at()).and_then(|worker| worker.group) {
-            self.settle_group(now, id);
+            self.settle_group(now, id, true);
+        }
+    }
+
+    /// The same after a request has left. If that had a prefill, nobody has computed the rest of it.
+    pub(super) fn settle_without_progress(&mut self, now: Micros, slot: Slot) {
+        if let Some(id) = self.workers[slot.at()].group {
+            self.settle_group(now, id, false);
         }
     }
 
     pub(super) fn settle_all(&mut self, now: Micros) {
         let all: SmallVec<[GroupId; 16]> = self.groups.all.keys().collect();
-        all.into_iter().for_each(|id| self.settle_group(now, id));
+        all.into_iter().for_each(|id| self.settle_group(now, id, true));
     }
 
     /// All ranks compute as many tokens in a step. So each spends only a part of the time on its own prefill.
@@ -238,7 +245,7 @@ impl Ledger {
         }
     }
 
-    fn settle_group(&mut self, now: Micros, id: GroupId) {
+    fn settle_group(&mut self, now: Micros, id: GroupId, is_progress: bool) {
         self.add_lags(now, id);
         let group = &self.groups.all[id];
         let (now, speeds) = (now.max(group.meter.updated()), &group.speeds);
@@ -288,7 +295,9 @@ impl Ledger {
         (group.token_ns, group.idle) = (token_ns, idle);
         group.meter.set_load(now, busiest_batch.0, busiest_batch.1, 0);
         group.meter.set_expert_sequences(sum.running.into());
-        group.advance(&sum);
+        if is_progress {
+            group.advance(&sum);
+        }
         if unseen_us > 0 || 5 * unexplained > sum.in_flight.into() {
             group.unseen_until = group.unseen_until.max(now.plus(Micros(unseen_us + 1)));
         }

@@ -176,9 +176,14 @@ impl Ledger {
             span.prefill_tokens += (u64::from(found.demand.new_tokens) + found.ahead_work) as f64;
             span.prefill_pairs += found.demand.new_pairs as f64;
         }
-        let load = Some(self.load(now, found.slot)).filter(|load| found.stage == Stage::Decode && !load.group.exists());
+        let load = self.load(now, found.slot);
         Some(Progressed {
-            head: load.map_or((Micros(0), 0), |load| (load.head_age, load.head_work)),
+            head: match found.stage {
+                // The router doesn't know how far a group's step has come, nor which prompts share it.
+                _ if load.group.waiting > 0 => (span.took, load.group.step_work.into()),
+                Stage::Decode => (load.head_age, load.head_work),
+                Stage::Prefill | Stage::Transfer => (Micros(0), 0),
+            },
             span,
             demand: found.demand,
             ahead_work: found.includes_prefill.then_some(found.ahead_work),
