@@ -314,7 +314,7 @@ impl Fleet {
         let Some((state, pool)) = self.with_pool(slot) else {
             return;
         };
-        if state.facts.lockstep && state.pace.repeats_delay(now, &sample, &pool.model.steps) {
+        if state.facts.lockstep && state.pace.repeats_surprise(now, &sample, &pool.model.steps) {
             return;
         }
         for rank in ledger.ranks(&slot) {

@@ -90,11 +90,16 @@ impl Pace {
         self.observed = now;
     }
 
-    /// Whether a late observation overlaps the last one, which was late too. One unseen prefill delays all responses of a group.
-    pub(crate) fn repeats_delay(&self, now: Micros, sample: &Sample, model: &StepModel) -> bool {
-        let is_late = |sample: &Sample| sample.took_us >= SLOW_FROM * model.time_us(&sample.amounts);
+    /// Whether an observation overlaps the last one, and both are far too late or far too early. One prefill that is unseen, or only
+    /// assumed, spoils the times of all responses of a group.
+    pub(crate) fn repeats_surprise(&self, now: Micros, sample: &Sample, model: &StepModel) -> bool {
+        let surprise = |sample: &Sample| {
+            let ratio = sample.took_us / model.time_us(&sample.amounts);
+            (ratio.max(1.0 / ratio) >= SLOW_FROM).then_some(ratio > 1.0)
+        };
+        let is_alike = |last: &Sample| surprise(last).is_some() && surprise(last) == surprise(sample);
         let last = self.count.checked_sub(1).map(|at| &self.last[at % KEPT]);
-        (now.since(self.observed).0 as f64) < sample.took_us && is_late(sample) && last.is_some_and(is_late)
+        (now.since(self.observed).0 as f64) < sample.took_us && last.is_some_and(is_alike)
     }
 
     /// A time couldn't be measured, because of waits or unseen work in the engine. A worker that seems fast attracts requests until
