@@ -14,6 +14,8 @@ const MEMORY_S: f64 = 60.0;
 const SETTLING: Micros = Micros(((CATCH_UP_S + 2.0 * MEMORY_S) * 1e6) as u64);
 /// So many late requests are no accident.
 const LATE_MIN: f64 = 5.0;
+/// The same for requests in time.
+const IN_TIME_MIN: f64 = 20.0;
 /// A request that waits for longer in the router shows a shortage, also if it has no target or a later one.
 const WAIT_MAX: Micros = Micros::from_ms(10_000);
 
@@ -84,6 +86,13 @@ impl Seen {
         self.workers
             .retain(|(at, earlier)| now.since(*at) < SETTLING && *earlier != workers);
         self.workers.push_back((now, workers));
+    }
+
+    /// Whether enough requests have lately met the targets. Those are in reach then.
+    pub(super) fn meets(&self, now: Micros, targets: Targets) -> bool {
+        let [in_time, late_first, slow] = self.requests(now);
+        let allowed = targets.share.late() * (in_time + late_first + slow);
+        in_time >= IN_TIME_MIN && late_first + slow <= allowed
     }
 
     /// The fewest workers of each role.
@@ -165,6 +174,12 @@ mod tests {
             floor(&minute([5, 10], 2, first), Present { places: 9.0, ..BUSY }),
             [0.0, 14.0]
         );
+    }
+
+    #[test]
+    fn targets_that_are_met_are_in_reach_for_a_while() {
+        let meets = |one_of, at| minute([0, 1], one_of, Punctuality::SlowTokens).meets(second(at), Targets::default());
+        assert_eq!([meets(20, 60), meets(5, 60), meets(20, 600)], [true, false, false]);
     }
 
     #[test]

@@ -179,7 +179,12 @@ impl Sizer<'_> {
             None
         };
         let worker = self.mean_worker(pool, false, ranks_by_role)?;
-        Some(size(&load, &worker, prefill.as_ref(), self.targets(pool)?))
+        let targets = self.targets(pool)?;
+        let mut sizing = size(&load, &worker, prefill.as_ref(), targets);
+        if self.arrivals.get(pool)?.seen.meets(self.now, targets) {
+            (sizing.least_first_token, sizing.least_output_token) = (None, None);
+        }
+        Some(sizing)
     }
 
     /// The speeds of a pool, with the mean limits of its prefill workers or of its other ones.
