@@ -342,15 +342,16 @@ impl Inputs {
     }
 
     /// The load penalty of that prefill: for later requests on the worker, for those of its group, and for the paused responses.
+    #[inline]
     fn penalty_us(&self, work: u64, tokens: u32) -> u64 {
-        let (own_us, pause_us) = (
-            time_us(work, self.speeds.prefill_ns_per_token),
-            self.pause_us(work, tokens),
-        );
-        let group_percent = self.group.map_or(0, |group| group.load_penalty_percent);
+        let own_us = time_us(work, self.speeds.prefill_ns_per_token);
+        let Some(group) = &self.group else {
+            return own_us.saturating_mul(u64::from(self.load_penalty_percent) + u64::from(self.pause_percent)) / 100;
+        };
+        let pause_us = self.pause_us(work, tokens);
         let parts = [
             (own_us, self.load_penalty_percent),
-            (pause_us.min(GROUP_PAUSE_MAX_US), group_percent),
+            (pause_us.min(GROUP_PAUSE_MAX_US), group.load_penalty_percent),
             (pause_us, self.pause_percent),
         ];
         sum(parts.map(|(time_us, percent)| time_us.saturating_mul(percent.into()))) / 100

@@ -530,7 +530,8 @@ impl Ledger {
         outcome
     }
 
-    /// The load of one worker.
+    /// The load of one worker. A decision reads it several times for every worker, and mostly needs few of its fields.
+    #[inline(always)]
     pub(crate) fn load(&self, now: Micros, slot: Slot) -> Load {
         let others = self.others(slot);
         let Some(worker) = self.workers.get(slot.at()) else {
