@@ -310,7 +310,7 @@ impl Fleet {
         self.on_facts(now, worker, ledger);
     }
 
-    /// Tells the ledger what follows from a worker's facts.
+    /// Updates the slots and the group of a worker in the ledger.
     fn on_facts(&mut self, now: Micros, worker: WorkerId, ledger: &mut Ledger) {
         self.update_slots(worker, ledger);
         if let Some((slot, state)) = self.slot(worker).zip(self.by_id_mut(worker)) {

@@ -138,7 +138,7 @@ pub struct Inputs {
 /// Inputs for a rank of a group in lockstep (ADR 32).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupInputs {
-    /// The prefill that this rank could do beside the others.
+    /// The prefill that this rank could do in parallel with the others.
     pub beside: Beside,
     /// Prefill work that the busiest rank has left.
     pub backlog_work: u32,

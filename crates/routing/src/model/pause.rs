@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::speeds::time_us;
 use crate::{Load, Speeds};
 
-/// The prefill that a rank could do beside the others of its group, without making their steps longer or more.
+/// The prefill that a rank could do in parallel with the rest of its group, without making their steps longer or more.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Beside {
     /// Its most work.

@@ -121,7 +121,7 @@ impl Load {
         }
     }
 
-    /// The further prefill that it could do beside the other ranks of its group.
+    /// The further prefill that it could do in parallel with the other ranks of its group.
     pub(crate) fn beside(&self, speeds: &Speeds) -> Beside {
         let group = &self.group;
         if group.backlog_work == 0 {
