@@ -73,9 +73,12 @@ pub struct RequestFacts<'a> {
 }
 
 impl<'a> RequestFacts<'a> {
+    /// A client can name any number of choices, and no engine runs more sequences at once.
+    const SEQUENCES_MAX: u32 = 1_024;
+
     /// The sequences that the engine generates.
     pub(crate) fn sequences(&self) -> u32 {
-        self.prompts.max(1).saturating_mul(self.choices.max(1))
+        (self.prompts.max(1).saturating_mul(self.choices.max(1))).min(Self::SEQUENCES_MAX)
     }
 
     /// The same request with other `excluded` workers.

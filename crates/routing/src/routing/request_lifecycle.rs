@@ -37,7 +37,8 @@ impl Routing {
         // The choices of a prompt share its blocks, but each reads them.
         let sequences = request.sequences();
         let output = (choice.rated.output_tokens / 2).saturating_mul(sequences);
-        let context_tokens = (request.prompt_tokens.saturating_mul(request.choices.max(1))).saturating_add(output);
+        let choices = sequences.div_ceil(request.prompts.max(1));
+        let context_tokens = request.prompt_tokens.saturating_mul(choices).saturating_add(output);
         let split = match choice.plan {
             Plan::Whole { .. } => None,
             Plan::Split { decode, .. } => Some(self.fleet.slot(decode)?),

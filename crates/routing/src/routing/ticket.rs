@@ -140,7 +140,7 @@ impl Ticket {
         // A parser may have held tokens back. The time is less exact than what a stream has shown.
         let most = if self.max_output > 0 { self.max_output } else { u32::MAX };
         let longest = (by_time >> u8::from(shown.events > 0)).min(most);
-        if self.usage.is_none() && longest > length.longest {
+        if self.usage.is_none() && ending != Ending::Refused && longest > length.longest {
             let total = longest.saturating_mul(sequences);
             length = Length { longest, total };
         }
@@ -149,7 +149,9 @@ impl Ticket {
         // The way to the engine and a shared step take nothing from others.
         let prefill_us = prefill_us.saturating_sub(speeds.prefill_start_us.into());
         let each_us = speeds.response_us(prompt / self.prompts, length.total / sequences, running);
-        let engine_us = prefill_us.saturating_add(each_us.saturating_mul(sequences.into()));
+        // Without a count, nothing shows that all choices have run. Together they can't have taken more than the whole engine.
+        let most_us = self.usage.map_or(generating.0.max(each_us), |_| u64::MAX);
+        let engine_us = prefill_us.saturating_add(each_us.saturating_mul(sequences.into()).min(most_us));
         Outcome {
             at,
             ending,

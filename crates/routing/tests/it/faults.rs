@@ -4,7 +4,7 @@
 
 use crate::fixtures;
 
-use crate::fixtures::{Drive, POOL, core, keys, request, whole, workers};
+use crate::fixtures::{Drive, POOL, core, keys, ms, request, whole, workers};
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId};
 use cairn_routing::{
     BreakerState, Ended, Ending, Failure, IneligibleReason, KeySource, LoadReport, Micros, Plan, Reason, RequestFacts,
@@ -12,10 +12,6 @@ use cairn_routing::{
 };
 
 const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
-
-fn ms(ms: u64) -> Micros {
-    Micros::from_ms(ms)
-}
 
 #[test]
 fn aborts_at_every_stage_leave_no_load() {

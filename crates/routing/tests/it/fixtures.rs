@@ -3,11 +3,28 @@
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Action, Choice, ChoiceError, Claim, Decision, Ended, Ending, Micros, Plan, RequestEvent, RequestFacts,
+    Action, Choice, ChoiceError, Claim, Decision, Ended, Ending, Micros, Plan, RequestEvent, RequestFacts, Reuse,
     ReuseByWorker, RouterName, Routing, RoutingConfig, Sent, Task, Ticket, Waiting, WorkerEvent, WorkerFacts,
 };
 
 pub const POOL: &str = "pool";
+
+pub fn ms(ms: u64) -> Micros {
+    Micros::from_ms(ms)
+}
+
+/// No worker has cached anything.
+pub fn cold(_: WorkerId) -> Reuse {
+    Reuse::default()
+}
+
+pub fn with_targets() -> Claim {
+    Claim {
+        target: Some(ms(10_000)),
+        token_target: Some(ms(40)),
+        ..Claim::default()
+    }
+}
 
 pub fn workers(n: u32) -> Vec<WorkerFacts> {
     (0..n).map(|w| WorkerFacts::new(WorkerId(w), POOL)).collect()

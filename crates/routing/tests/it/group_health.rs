@@ -2,18 +2,14 @@
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    BreakerState, Counters, Ending, Failure, Fingerprint, Inquiry, Micros, Probed, RequestFacts, ResponseEvent, Reuse,
-    Routing, Task, Ticket, WorkerEvent, WorkerFacts,
+    BreakerState, Counters, Ending, Failure, Fingerprint, Inquiry, Probed, RequestFacts, ResponseEvent, Reuse, Routing,
+    Task, Ticket, WorkerEvent, WorkerFacts,
 };
 
-use crate::fixtures::{Drive, POOL, core, keep, request, whole};
+use crate::fixtures::{Drive, POOL, core, keep, ms, request, whole};
 
 const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
 const REQUEST: Fingerprint = Fingerprint(7);
-
-fn ms(ms: u64) -> Micros {
-    Micros::from_ms(ms)
-}
 
 /// Engines with so many ranks. Workers are numbered in this order.
 fn engines(sizes: &[u32], lockstep: bool) -> Routing {

@@ -6,26 +6,10 @@ use cairn_routing::{
     RouterName, Routing, Sent, Shown, Ticket, WorkerEvent, WorkerFacts,
 };
 
-use crate::fixtures::{Drive, core, request, workers};
+use crate::fixtures::{Drive, cold, core, ms, request, with_targets, workers};
 
 const RANKS: u32 = 4;
 const LONG: u32 = 30_000;
-
-fn ms(ms: u64) -> Micros {
-    Micros::from_ms(ms)
-}
-
-fn cold(_: WorkerId) -> Reuse {
-    Reuse::default()
-}
-
-fn with_targets() -> Claim {
-    Claim {
-        target: Some(ms(10_000)),
-        token_target: Some(ms(40)),
-        ..Claim::default()
-    }
-}
 
 /// Engines with four ranks each.
 pub fn engines(count: u32, lockstep: bool) -> Vec<WorkerFacts> {

@@ -13,11 +13,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::fixtures;
-use crate::fixtures::{Drive, POOL, core, keys, request, workers};
-
-fn ms(ms: u64) -> Micros {
-    Micros::from_ms(ms)
-}
+use crate::fixtures::{Drive, POOL, core, keys, ms, request, workers};
 
 /// One record and the table of candidates that operators see.
 fn entry(routing: &mut Routing, now: Micros, request: &RequestFacts<'_>) -> Value {

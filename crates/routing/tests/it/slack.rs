@@ -2,29 +2,13 @@
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Action, Claim, Ending, Fit, Micros, Obstacle, Reach, RequestEvent, RequestFacts, ResponseEvent, Reuse, RouterName,
-    Routing, Sent, Shown, Ticket,
+    Action, Claim, Ending, Fit, Obstacle, Reach, RequestEvent, RequestFacts, ResponseEvent, Reuse, RouterName, Routing,
+    Sent, Shown, Ticket,
 };
 
-use crate::fixtures::{Drive, core, request, workers};
+use crate::fixtures::{Drive, cold, core, ms, request, with_targets, workers};
 
 const LONG: u32 = 30_000;
-
-fn ms(ms: u64) -> Micros {
-    Micros::from_ms(ms)
-}
-
-fn cold(_: WorkerId) -> Reuse {
-    Reuse::default()
-}
-
-fn with_targets() -> Claim {
-    Claim {
-        target: Some(ms(10_000)),
-        token_target: Some(ms(40)),
-        ..Claim::default()
-    }
-}
 
 /// Starts three responses on worker 0 or 1. Their steps take 16 ms.
 pub fn start(routing: &mut Routing, at_ms: u64, worker: u32, streamed: bool) -> Vec<Ticket> {

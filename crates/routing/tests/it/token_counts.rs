@@ -251,3 +251,22 @@ fn choices_that_have_ended_are_no_load() {
     }
     assert_eq!(bench.routing.status(bench.now).load(WORKER).own, Default::default());
 }
+
+#[test]
+fn countless_choices_are_no_more_load_than_an_engine_can_run() {
+    let load_of = |prompts, choices| {
+        let mut bench = Bench {
+            routing: core(1, &workers(1)),
+            now: Micros(0),
+        };
+        let facts = RequestFacts {
+            prompts,
+            choices,
+            ..request(16)
+        };
+        let _ticket = bench.start(PLAIN, &facts);
+        bench.routing.status(bench.now).load(WORKER).own
+    };
+    assert_eq!(load_of(1, u32::MAX), load_of(1, 1_024));
+    assert_eq!(load_of(4, 20_000), load_of(4, 256));
+}

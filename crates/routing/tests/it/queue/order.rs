@@ -158,3 +158,38 @@ fn tenant_pays_for_retries_and_for_responses_that_it_leaves() {
         );
     }
 }
+
+#[test]
+fn tenant_pays_only_for_the_time_that_its_choices_can_have_taken() {
+    // The other tenant has one complete response of 3.2 s.
+    for (choices, ending, seconds, has_used_more) in [
+        (1, Ending::Refused, 10, false),
+        (20_000, Ending::Refused, 10, false),
+        (u32::MAX, Ending::Refused, 1, false),
+        (20_000, Ending::Cancelled, 1, false),
+        (u32::MAX, Ending::Done { cached_tokens: None }, 1, false),
+        (20_000, Ending::Cancelled, 60, true),
+    ] {
+        let mut bench = Bench::new(1, QueueLimits::default());
+        for (tenant, choices, time_ms, ended) in [
+            (0, 1, 3_200, crate::fixtures::served(200)),
+            (1, choices, seconds * 1_000, ending.into()),
+        ] {
+            let facts = RequestFacts {
+                streamed: false,
+                choices,
+                ..request(100)
+            };
+            let (routing, arrived) = (&mut bench.routing, RequestEvent::Arrived(of_tenant(tenant, 1)));
+            let Action::Send(sent) = routing.handle_request(bench.now, &facts, NOTHING_CACHED, arrived) else {
+                panic!("the engine is idle")
+            };
+            bench.now = bench.now.plus(Micros::from_ms(time_ms));
+            routing.handle_end(bench.now, sent.ticket, ended);
+        }
+        let [_, chooser, reader] = [2, 1, 0].map(|tenant| bench.offer(20_000, of_tenant(tenant, 1)));
+        bench.run_until_empty();
+        let is_later = bench.wait_ms(chooser) > bench.wait_ms(reader);
+        assert_eq!(is_later, has_used_more, "{choices} {ending:?} {seconds}");
+    }
+}
