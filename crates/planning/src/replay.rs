@@ -25,6 +25,7 @@ use anyhow::Context;
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::output;
 use cairn_cli::output_file;
+use cairn_fleet::engine_model::Timing;
 use cairn_page::Page;
 use cairn_replay::{Model, Options, Report};
 use serde_json::json;
@@ -63,7 +64,7 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
             .chain(fleet.recordings().map(|recording| &recording.file));
         output_file::protect("--html", file, inputs.map(Path::new).chain(args.timing.as_deref()))?;
     }
-    warn_of_ignored_options(&args, &options, &policies);
+    warn_of_options(&args, &options, &policies);
     let trace = args.open()?;
     let interrupt = Interrupt::watch()?;
     if !args.json {
@@ -84,13 +85,19 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
     interrupt.check()
 }
 
-fn warn_of_ignored_options(args: &ReplayArgs, options: &Options, policies: &[PolicyArg]) {
+fn warn_of_options(args: &ReplayArgs, options: &Options, policies: &[PolicyArg]) {
     let has_queue = options.queue && policies.iter().any(|policy| policy.label.starts_with("kv"));
     if options.deadline.is_some() && !has_queue {
         output::note("warning: only the queue of the policy kv refuses requests, so --deadline is ignored");
     }
     if options.timing.is_some() && options.model == Model::Reference {
         output::note("warning: the reference model has its own costs, so those of --timing are ignored");
+    }
+    let timing = options.timing.filter(|_| options.model == Model::Default);
+    for cost in timing.iter().flat_map(Timing::implausible) {
+        output::note(format!(
+            "warning: with costs that no engine has, the replay means nothing and may take very long: {cost}"
+        ));
     }
     if args.target_share.is_some() && options.slo_ttft.or(options.slo_tpot).is_none() {
         output::note("warning: without --slo-ttft or --slo-tpot, --target-share is ignored");

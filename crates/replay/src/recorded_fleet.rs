@@ -17,7 +17,7 @@ pub struct RecordedFleet {
     /// Whether the routers had latency targets.
     #[serde(default)]
     pub has_targets: bool,
-    /// Number of engines.
+    /// Number of workers: each data-parallel rank counts as an engine.
     pub engines: u32,
     /// Number of routers that were recorded.
     pub routers: u32,
@@ -38,7 +38,8 @@ pub struct RecordedFleet {
     /// The estimated share of the engines' load that no recording router saw.
     #[serde(default)]
     pub unseen_share: f64,
-    /// What was guessed or not seen, as sentences that reports print next to their verdict.
+    /// What was guessed or not seen, as sentences that reports print next to their verdict. Replay leaves out those that
+    /// its options settle, and knows them by their words.
     pub doubts: Vec<String>,
 }
 

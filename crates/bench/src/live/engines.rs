@@ -81,6 +81,9 @@ impl Engines {
             }
         }
         let timing = engines.timing.unwrap_or(Timing::PLAIN);
+        for cost in timing.implausible() {
+            cairn_cli::output::note(format!("warning: in --timing, {cost}"));
+        }
         ensure!(
             !args.prefill_hold || timing.ranks > 1,
             "--prefill-hold needs ranks in lockstep; give --timing with such a profile, or with a file that has `ranks`"

@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use cairn_fleet::engine_model::{Profile, Timing, TimingFile};
+use cairn_telemetry::ConfigWarning;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -46,12 +47,24 @@ fn read(path: &Path) -> Result<TimingFile, Box<dyn std::error::Error + Send + Sy
 impl Config {
     /// The same configuration with the content of `timing.file` instead of its path, validated.
     pub(crate) fn with_file_read(mut self) -> Result<Self, ConfigError> {
+        let origin = if self.timing.file.is_some() {
+            "timing.file"
+        } else {
+            "timing.custom"
+        };
         if let Some(path) = self.timing.file.take() {
             let file = read(&path).map_err(|source| ConfigError::CostsFile { path, source })?;
             self.timing.custom = Some(file.timing);
             self.cache.gpu_blocks = self.cache.gpu_blocks.or(self.blocks_for(file.capacity_tokens));
         }
         self.validate()?;
+        for cost in self.timing.costs().implausible() {
+            let (problem, remedy) = (
+                format!("no engine takes {} seconds", cost.value),
+                format!("give {}", cost.range),
+            );
+            ConfigWarning::new(format!("{origin}.{}", cost.field), problem, remedy).report();
+        }
         Ok(self)
     }
 

@@ -346,6 +346,7 @@ mod tests {
         for profile in Profile::all() {
             assert_eq!(profile.name.parse(), Ok(*profile));
             assert_eq!(profile.timing.validate(), Ok(()));
+            assert_eq!(profile.timing.implausible().next(), None);
         }
         let error = "llama".parse::<Profile>().unwrap_err().to_string();
         assert!(

@@ -5,6 +5,13 @@ use serde::{Deserialize, Serialize};
 
 use super::constants as c;
 
+/// Even an engine on a CPU takes less for a step or a load, for a token, and for a token of a context.
+const BASE_S_MAX: f64 = 60.0;
+const TOKEN_S_MAX: f64 = 1.0;
+const CONTEXT_S_MAX: f64 = 0.001;
+/// A simulation follows every second of a step, so it can't finish one of thirty years.
+const ENDLESS_S: f64 = 1e9;
+
 /// The costs of one engine in seconds, and the ranks, stages and drafts that it has.
 ///
 /// Saved costs name the last five fields only if the engine has such a shape, so older releases can read the others.
@@ -60,9 +67,23 @@ pub struct Timing {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field} is {value}; give {range}")]
 pub struct InvalidTiming {
-    field: &'static str,
-    value: String,
-    range: String,
+    /// Name of the field.
+    pub field: &'static str,
+    /// The given value.
+    pub value: String,
+    /// The accepted values, in words.
+    pub range: String,
+}
+
+impl InvalidTiming {
+    fn new(field: &'static str, value: f64, range: String) -> Self {
+        let value = format!("{value:?}").trim_end_matches(".0").to_owned();
+        Self { field, value, range }
+    }
+
+    fn of_cost((field, cost, most): (&'static str, f64, f64)) -> Self {
+        Self::new(field, cost, format!("0 to {most} seconds"))
+    }
 }
 
 fn one<T: From<u8>>() -> T {
@@ -199,20 +220,51 @@ impl Timing {
                 self.drafts.saturating_add(1),
                 ", or more drafts",
             ),
-            ("expert_token_s", self.expert_token_s, 0, u32::MAX, " seconds"),
+            ("expert_token_s", self.expert_token_s, 0, 1, " seconds"),
         ];
         for (field, value, low, high, rest) in ranges {
             if !(f64::from(low)..=f64::from(high)).contains(&value) {
-                let range = match high {
-                    u32::MAX => format!("{low} or more{rest}"),
-                    _ if high == low => format!("{low}{rest}"),
-                    _ => format!("{low} to {high}{rest}"),
+                let range = match high == low {
+                    true => format!("{low}{rest}"),
+                    false => format!("{low} to {high}{rest}"),
                 };
-                let value = value.to_string();
-                return Err(InvalidTiming { field, value, range });
+                return Err(InvalidTiming::new(field, value, range));
             }
         }
         Ok(())
+    }
+
+    /// The costs that no engine has. They are simulated all the same, because earlier releases accept them.
+    pub fn implausible(&self) -> impl Iterator<Item = InvalidTiming> {
+        let loads = [
+            ("host_load_base_s", self.host_load_base_s, BASE_S_MAX),
+            ("host_load_token_s", self.host_load_token_s, TOKEN_S_MAX),
+            ("transfer_base_s", self.transfer_base_s, BASE_S_MAX),
+            ("transfer_token_s", self.transfer_token_s, TOKEN_S_MAX),
+            ("shared_load_base_s", self.shared_load_base_s, BASE_S_MAX),
+            ("shared_load_token_s", self.shared_load_token_s, TOKEN_S_MAX),
+        ];
+        let costs = self.step_costs().into_iter().chain(loads);
+        costs
+            .filter(|(_, cost, most)| !(0.0..=*most).contains(cost))
+            .map(InvalidTiming::of_cost)
+    }
+
+    /// Checks that a simulation can reach the end of a step.
+    pub fn check_steps_end(&self) -> Result<(), InvalidTiming> {
+        let endless = self.step_costs().into_iter().find(|(_, cost, _)| *cost >= ENDLESS_S);
+        endless.map(InvalidTiming::of_cost).map_or(Ok(()), Err)
+    }
+
+    /// The name, the value and the largest plausible value of each.
+    fn step_costs(&self) -> [(&'static str, f64, f64); 5] {
+        [
+            ("step_base_s", self.step_base_s, BASE_S_MAX),
+            ("prefill_token_s", self.prefill_token_s, TOKEN_S_MAX),
+            ("prefill_pair_s", self.prefill_pair_s, CONTEXT_S_MAX),
+            ("decode_sequence_s", self.decode_sequence_s, TOKEN_S_MAX),
+            ("decode_context_s", self.decode_context_s, CONTEXT_S_MAX),
+        ]
     }
 
     /// Seconds that prefilling `tokens` tokens on top of `context` cached tokens adds to a step.

@@ -1,8 +1,13 @@
 //! A file with the costs of an engine, as `cairn calibrate` or a user writes it.
 
+use std::ops::RangeInclusive;
+
 use serde_json::Value;
 
-use super::{InvalidTiming, Timing};
+use super::{InvalidTiming, ModelConfig, Timing};
+
+/// Such a cache is possible with any size of blocks.
+const TOKENS: RangeInclusive<u64> = 4_096..=ModelConfig::BLOCKS_MAX as u64 - 1;
 
 /// The fields of a [`Timing`], and perhaps `tokens`.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -22,8 +27,11 @@ pub enum InvalidTimingFile {
     /// The shape is impossible.
     #[error(transparent)]
     Shape(#[from] InvalidTiming),
-    /// The cache has no size.
-    #[error("tokens is {0}; give the KV tokens of one rank as a whole number above 0")]
+    /// A field has no number of the kind that is named last.
+    #[error("{0} is {1}; give {2}")]
+    Number(String, Value, &'static str),
+    /// The cache has no possible size.
+    #[error("tokens is {0}; give the KV tokens of one rank as a whole number from {low} to {high}", low = TOKENS.start(), high = TOKENS.end())]
     Tokens(Value),
 }
 
@@ -35,10 +43,20 @@ impl TryFrom<Value> for TimingFile {
         let size = |value: Value| {
             value
                 .as_u64()
-                .filter(|n| *n > 0)
+                .filter(|n| TOKENS.contains(n))
                 .ok_or(InvalidTimingFile::Tokens(value))
         };
         let capacity_tokens = tokens.map(size).transpose()?;
+        // The errors of the deserializer name no field.
+        for (name, value) in json.as_object().into_iter().flatten() {
+            let is_count = value.as_u64().is_some_and(|n| u32::try_from(n).is_ok());
+            let kind = match name.as_str() {
+                "ranks" | "stages" | "drafts" if !is_count => "a count such as 2, without quotes or a point",
+                name if (name == "accepted" || name.ends_with("_s")) && !value.is_number() => "a number without quotes",
+                _ => continue,
+            };
+            return Err(InvalidTimingFile::Number(name.clone(), value.clone(), kind));
+        }
         let timing: Timing = serde_json::from_value(json)?;
         timing.validate()?;
         Ok(Self {

@@ -189,6 +189,21 @@ fn timing_file_names_its_shape_and_refuses_an_impossible_one() {
         ("ranks", json!(0), "ranks is 0; give 1 to 512"),
         ("stages", json!(0), "stages is 0; give 1 to 64"),
         ("tokens", json!(-1), "tokens is -1"),
+        ("tokens", json!(1), "tokens is 1; give the KV tokens of one rank"),
+        ("ranks", json!(-1), "ranks is -1; give a count"),
+        ("ranks", json!("8"), "ranks is \"8\"; give a count"),
+        ("drafts", json!(8.0), "drafts is 8.0; give a count"),
+        ("step_base_s", json!(null), "step_base_s is null; give a number"),
+        (
+            "expert_token_s",
+            json!(4e9),
+            "expert_token_s is 4000000000; give 0 to 1 seconds",
+        ),
+        (
+            "expert_token_s",
+            json!(1e300),
+            "expert_token_s is 1e300; give 0 to 1 seconds",
+        ),
         ("rank", json!(8), "unknown field `rank`"),
     ] {
         let said = read(field, value).unwrap_err();

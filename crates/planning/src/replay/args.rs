@@ -40,7 +40,7 @@ pub struct ReplayArgs {
     /// The policy that routes these requests today, such as least-requests. Default: the recorded one.
     #[arg(long, value_name = "POLICY")]
     present_policy: Option<String>,
-    /// Number of engines at the start; ranks in lockstep are one engine. Default: the recorded number, or else 8.
+    /// Number of engines at the start; ranks in lockstep are one engine. Default: the recorded workers divided by the ranks in --timing, or else 8.
     #[arg(long, value_name = "N")]
     pub engines: Option<u32>,
     /// GPU cache size of each engine, or of each of its ranks, in KV tokens. Default: that in --timing, the recorded one, or else 3000000.
@@ -294,7 +294,7 @@ impl ReplayArgs {
             );
         }
         let defaults = fleet.options();
-        let options = Options {
+        let mut options = Options {
             engines: match (self.prefill, self.decode) {
                 (Some(prefill), Some(decode)) => prefill.saturating_add(decode),
                 (Some(_) | None, _) => self.engines.unwrap_or(defaults.engines),
@@ -343,6 +343,16 @@ impl ReplayArgs {
                     "{option} needs ranks in lockstep; give --timing with such a profile, or with a file that has `ranks`"
                 );
             }
+        }
+        if options.model == Model::Default {
+            options
+                .default_timing()
+                .check_steps_end()
+                .context("with the costs of --timing, the replay would never end")?;
+        }
+        let is_given = self.engines.is_some() || self.prefill.and(self.decode).is_some();
+        if let Some(recording) = fleet.recording().filter(|_| !is_given) {
+            options.engines = recording.engines_of(options.ranks())?;
         }
         match fleet.recording() {
             Some(recording) => options

@@ -114,8 +114,10 @@ impl Assumptions {
                 counted(dropped, "request")
             ));
         }
-        for doubt in fleet.recordings().flat_map(|recording| &recording.fleet.doubts) {
-            this.doubt(doubt);
+        for recording in fleet.recordings() {
+            for doubt in open_doubts(args, fleet, recording, options) {
+                this.doubt(doubt);
+            }
         }
         this.check_model(fleet, trace);
         this.check_simulation(trace, &summary, options);
@@ -211,6 +213,37 @@ impl Assumptions {
         report["doubts"] = json!(self.doubts);
         report["is_example"] = json!(!self.unknowns.is_empty());
     }
+}
+
+/// The doubts of a recording that the options haven't settled. Its file has only sentences, so their words tell what they are about.
+fn open_doubts<'a>(
+    args: &ReplayArgs,
+    fleet: &Fleet,
+    recording: &'a Recording,
+    options: &Options,
+) -> impl Iterator<Item = &'a String> + use<'a> {
+    let gives_costs = matches!(&fleet.hardware, Hardware::Recorded(source) if source.file == recording.file);
+    let has_other_costs = !gives_costs || options.model == Model::Reference;
+    let capacity = args.capacity_tokens.or(fleet.capacity_tokens());
+    let has_other_capacity = capacity.is_some() && capacity != recording.fleet.capacity_tokens;
+    let topics = [
+        ("timings", has_other_costs),
+        ("times to load or transfer", has_other_costs),
+        ("--capacity-tokens", has_other_capacity),
+        ("mean size was saved", has_other_capacity),
+        ("rank counts as one engine", options.ranks() > 1),
+        ("--prefill and --decode", options.prefill > 0),
+        (
+            "--cpu-tokens or --shared-tokens",
+            options.cpu_tokens > 0 || options.shared_tokens > 0,
+        ),
+    ];
+    let is_open = move |doubt: &&String| {
+        !topics
+            .iter()
+            .any(|(words, is_settled)| *is_settled && doubt.contains(words))
+    };
+    recording.fleet.doubts.iter().filter(is_open)
 }
 
 /// The source of the engines' costs in words, and whether they were measured.

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use cairn_cli::config_file;
+use cairn_cli::output::counted;
 use cairn_fleet::engine_model::{Micros, Profile, Timing, TimingFile};
 use cairn_replay::{Options, RecordedFleet};
 use cairn_routing::PolicyConfig;
@@ -162,6 +163,17 @@ impl Hardware {
 }
 
 impl Recording {
+    /// The number of its engines if each has so many `ranks`. A recording counts every rank as an engine.
+    pub fn engines_of(&self, ranks: u32) -> anyhow::Result<u32> {
+        let (file, workers) = (&self.file, self.fleet.engines);
+        ensure!(
+            workers.is_multiple_of(ranks),
+            "{file} has {}, which can't be divided into groups of the {ranks} ranks in --timing; give the number of groups in --engines",
+            counted(workers, "worker")
+        );
+        Ok(workers / ranks)
+    }
+
     fn parse(file: &Path, value: Value) -> anyhow::Result<Self> {
         let (version, known) = (
             value["version"]
