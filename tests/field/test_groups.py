@@ -132,6 +132,7 @@ def test_status_and_fleet_page_show_groups(today):
     [
         ([0, 1, 0, 1], ["auto"] * 4, "lockstep_unnamed", "other API servers"),
         ([0, 1, 0, 1], ["a"] * 4, "lockstep_inconsistent", "rank 0 twice"),
+        ([0, 0], ["a"] * 2, "lockstep_inconsistent", "rank 0 twice"),
         ([0, 2], ["a"] * 2, "lockstep_inconsistent", "lacks rank 1"),
         ([0, 0], ["a", "b"], "lockstep_inconsistent", "only one rank"),
     ],
@@ -140,6 +141,24 @@ def test_doctor_names_groups_that_are_wrong(today, ranks, names, check, text):
     index, router = named(today, [Vllm(rank) for rank in ranks], names)
     said = today.run("doctor", "--json", "--index", index, "--router", router.url)
     assert [found for found in json.loads(said)["findings"] if found["check"] == check and text in found["problem"]], said
+
+
+def test_whole_engines_with_one_name_are_wrong_if_their_ranks_are_known(today):
+    silent = [Vllm(), Vllm()]
+    engines = [Vllm(0, 1), Vllm(0, 1), sglang(attn_dp_size=2), sglang(attn_dp_size=2), *silent]
+    router = today.cluster(engines, [{"pool": pool, "lockstep": "glm"} for pool in "aabbcc"])
+    expect(router, engines, [[0, 0, 1, 1], [2, 2, 3, 3], [4, 5]])
+    wrong = [found for found in router.status()["findings"] if found["check"] == "lockstep_inconsistent"]
+    assert sorted(found["pool"] for found in wrong if "rank 0 twice" in found["problem"]) == ["a", "b"], wrong
+
+
+def test_status_shows_the_dead_server_of_a_group(today):
+    engines = [Vllm(0), Vllm(1)]
+    index, _ = named(today, engines, "aa")
+    wait_until("the index knows the group", lambda: status(today, index)["groups"])
+    engines[1].intercept = lambda _: Reply(503)
+    wait_until("it is unreachable", lambda: status(today, index)["groups"][0]["unreachable"] == [engines[1].url])
+    assert "1 of 2 servers unreachable" in today.run("status", "--index", index)
 
 
 def test_doctor_finds_ranks_that_wait_for_each_other(today):
@@ -197,7 +216,9 @@ def test_drain_of_one_server_waits_for_its_whole_group(today):
     may_end.set()
     request.join()
     wait_until("the group may stop", lambda: progress()["phase"] == "done")
-    today.run("drain", idle.url, "--undo", "--index", index)
+    said = today.run("drain", busy.url, "--undo", "--index", index)
+    assert "still drains with its group" in said and f"cairn drain {idle.url} --undo" in said
+    assert "accepts new requests" in today.run("drain", idle.url, "--undo", "--index", index)
     router.wait_for([busy, idle])
 
 

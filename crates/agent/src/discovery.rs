@@ -75,6 +75,8 @@ pub struct EngineFacts {
     pub serves_only_whole: bool,
     /// Which of its ranks step together.
     pub stepping: Stepping,
+    /// The lowest rank on its metrics page; `None` without metrics.
+    pub first_rank_seen: Option<u32>,
     /// Event sockets by rank.
     pub events: EventSources,
     /// Why events are missing and what to do about it, for the log and the status page.
@@ -208,6 +210,7 @@ pub async fn discover(http: &EngineHttp, config: &EngineConfig) -> Result<Engine
         is_prefill: None,
         serves_only_whole: false,
         stepping: Stepping::Unknown,
+        first_rank_seen: metrics.ranks.keys().min().copied(),
         events: BTreeMap::new(),
         events_note: None,
         start_time: metrics.start_time,

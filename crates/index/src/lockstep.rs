@@ -14,6 +14,9 @@ const IS_ON: &str = "lockstep=";
 const GROUP: &str = "group=";
 const FIRST_RANK: &str = "first_rank=";
 const AUTO: &str = "auto";
+/// Words that are meant as a switch. As names, they would put all engines into one group.
+const SWITCH_WORDS: &str = "yes no on off enable enabled disable disabled active inactive always never independent \
+                            none null nil unset undefined unknown empty n/a default automatic detect";
 
 /// What a setting, the engine or its Pod says about one worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +27,8 @@ pub struct Lockstep {
     pub group: String,
     /// The engine's number for the first rank behind its API server. Above 0, the engine has further API servers.
     pub first_rank: u32,
+    /// Whether the engine itself has shown that number. Otherwise, a 0 may be wrong. It matters only in a group with a name.
+    pub is_numbered: bool,
 }
 
 impl Lockstep {
@@ -36,7 +41,7 @@ impl Lockstep {
                 true => format!("{url}#{}", rank - rank % together),
                 false => String::new(),
             },
-            first_rank: 0,
+            ..Self::default()
         }
     }
 
@@ -56,10 +61,12 @@ impl WorkerSpec {
     /// What its registration says about lockstep.
     #[must_use]
     pub fn lockstep(&self) -> Lockstep {
+        let first_rank = self.parameter(FIRST_RANK).and_then(|n| n.parse().ok());
         Lockstep {
             is_on: self.parameter(IS_ON).and_then(|value| value.parse().ok()),
             group: self.parameter(GROUP).unwrap_or_default().to_owned(),
-            first_rank: self.parameter(FIRST_RANK).and_then(|n| n.parse().ok()).unwrap_or(0),
+            first_rank: first_rank.unwrap_or(0),
+            is_numbered: first_rank.is_some(),
         }
     }
 
@@ -73,7 +80,7 @@ impl WorkerSpec {
         if !lockstep.group.is_empty() {
             let _ = write!(field, "; {GROUP}{}", plain(&lockstep.group));
         }
-        if lockstep.first_rank > 0 {
+        if lockstep.first_rank > 0 || (lockstep.is_numbered && !lockstep.group.is_empty()) {
             let _ = write!(field, "; {FIRST_RANK}{}", lockstep.first_rank);
         }
         if !field.is_empty() {
@@ -107,7 +114,7 @@ impl LockstepSetting {
         Lockstep {
             is_on: Some(is_on),
             group,
-            first_rank: found.first_rank,
+            ..found
         }
     }
 }
@@ -121,8 +128,15 @@ impl std::str::FromStr for LockstepSetting {
             AUTO => Ok(Self::Auto),
             "true" => Ok(Self::Fixed(true)),
             "false" => Ok(Self::Fixed(false)),
-            // As names, these would put all engines into one group.
-            "yes" | "no" | "on" | "off" | "none" => Err(format!("lockstep is {text:?}; write true or false")),
+            // A number may be meant as a switch too, or as the number of ranks.
+            word if SWITCH_WORDS.split(' ').any(|switch| switch == word)
+                || word == "-"
+                || word.parse::<f64>().is_ok() =>
+            {
+                Err(format!(
+                    "lockstep is {text:?}; write true, false, \"{AUTO}\", or a group's name such as \"group-1\""
+                ))
+            }
             _ if (1..=VALUE_CHARS_MAX).contains(&text.len()) && text.chars().all(is_allowed) => {
                 Ok(Self::Named(text.to_owned()))
             }
@@ -158,6 +172,24 @@ impl<'de> Deserialize<'de> for LockstepSetting {
         match Written::deserialize(deserializer)? {
             Written::Fixed(is_on) => Ok(Self::Fixed(is_on)),
             Written::Text(text) => text.parse().map_err(serde::de::Error::custom),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn switches_and_numbers_are_no_names() {
+        for text in [
+            "off", "disabled", "Enabled", "NULL", "default", "0", "1", "8", "-1", "1.0", "-", "",
+        ] {
+            let error = text.parse::<LockstepSetting>().unwrap_err();
+            assert!(error.contains("write true, false"), "{error}");
+        }
+        for name in ["a", "group-1", "node", "10.0.0.9:29550"] {
+            assert_eq!(name.parse(), Ok(LockstepSetting::Named(name.into())));
         }
     }
 }

@@ -7,7 +7,8 @@ mod supervise;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
+use cairn_index::LockstepSetting;
 use clap::Args;
 
 /// The engines of the cluster.
@@ -28,6 +29,10 @@ pub struct UpArgs {
     /// Base URL of a running engine (vLLM or SGLang), such as http://gpu-3:8000; repeat for more. Replaces --engines.
     #[arg(long, value_name = "URL")]
     engine: Vec<String>,
+    /// Whether the data-parallel ranks of the running engines make each step together: true, false, auto, or the name of a group
+    /// that has several API servers. Give it once for all, or once for each --engine in their order [default: auto].
+    #[arg(long, value_name = "VALUE", requires = "engine")]
+    lockstep: Vec<LockstepSetting>,
     /// File with the API key of the running engines (their --api-key).
     #[arg(long, value_name = "FILE", requires = "engine")]
     engine_api_key_file: Option<PathBuf>,
@@ -67,6 +72,11 @@ pub struct UpArgs {
 }
 
 impl UpArgs {
+    /// The setting of the running engine at a position.
+    fn lockstep_of(&self, engine: usize) -> Option<&LockstepSetting> {
+        self.lockstep.get(engine).or(self.lockstep.first())
+    }
+
     fn engine_source(&self) -> EngineSource {
         if self.engine.is_empty() {
             EngineSource::Simulated(self.engines)
@@ -106,6 +116,11 @@ fn parse_index_nodes(text: &str) -> Result<u32, String> {
 
 /// Starts the cluster, supervises it until a shutdown request, and stops it.
 pub fn run(args: UpArgs) -> anyhow::Result<()> {
+    let (given, engines) = (args.lockstep.len(), args.engine.len());
+    ensure!(
+        given < 2 || given == engines,
+        "--lockstep is given {given} times; give it once, or once for each --engine"
+    );
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

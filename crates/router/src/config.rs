@@ -316,6 +316,14 @@ impl Config {
 
     /// Warns of wrong settings with which the router runs.
     pub fn tolerate(&mut self) {
+        // A trainer's router reads the ranks from its engines.
+        for (i, engine) in self.engine.iter().enumerate().filter(|_| !self.training.enabled) {
+            if engine.lockstep == cairn_index::LockstepSetting::Fixed(true) && engine.ranks < 2 {
+                let problem = "it has no effect, because the engine counts as one rank";
+                let remedy = "set its `ranks`, or write a name that all API servers of its group share";
+                ConfigWarning::new(format!("engine[{i}].lockstep"), problem, remedy).report();
+            }
+        }
         for (i, pool) in self.pool.iter_mut().enumerate() {
             if pool.options.is_empty() || PolicyConfig::by_name(&pool.policy).is_err() {
                 continue;

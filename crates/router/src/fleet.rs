@@ -57,6 +57,8 @@ pub(crate) struct Fleet {
     by_model: HashMap<String, ModelRef>,
     by_source: HashMap<String, WorkerId>,
     by_worker: ByWorker<(usize, usize)>,
+    /// The ranks of each API server that has several, by its tag.
+    by_server: HashMap<u64, Vec<WorkerId>>,
 }
 
 /// What a model name refers to.
@@ -82,6 +84,7 @@ impl Default for Fleet {
             by_model: HashMap::new(),
             by_source: HashMap::new(),
             by_worker: ByWorker::default(),
+            by_server: HashMap::new(),
         }
     }
 }
@@ -125,6 +128,12 @@ impl Fleet {
     /// The ranks of a group.
     pub(crate) fn ranks_of(&self, group: &Group) -> impl Iterator<Item = &Worker> {
         group.workers.iter().filter_map(|id| Some(self.worker(*id)?.1))
+    }
+
+    /// The other ranks behind a worker's API server.
+    pub(crate) fn siblings_of(&self, worker: &Worker) -> impl Iterator<Item = WorkerId> {
+        let ranks = self.by_server.get(&worker.engine.tag).into_iter().flatten();
+        ranks.copied().filter(|id| *id != worker.id)
     }
 
     pub(crate) fn pool(&self, name: &str) -> Option<&Arc<Pool>> {
@@ -242,6 +251,9 @@ impl Fleet {
         for (at, pool) in self.pools.iter().enumerate() {
             for (position, worker) in pool.workers.iter().enumerate() {
                 self.by_worker.insert(worker.id, (at, position));
+                if worker.spec.ranks > 1 {
+                    self.by_server.entry(worker.engine.tag).or_default().push(worker.id);
+                }
                 if !worker.source.is_empty() {
                     self.by_source.insert(worker.source.clone(), worker.id);
                 }

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::EngineFacts;
 use crate::advertise;
-use crate::config::EngineConfig;
+use crate::config::{EngineConfig, EventsConfig};
 
 /// What an engine says about the steps of its ranks.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -70,11 +70,13 @@ impl EngineFacts {
                     ("", None) => format!("{}:{port}", advertise::host(advertised).unwrap_or_default()),
                     (name, _) => name.to_owned(),
                 },
-                first_rank: 0,
+                ..Lockstep::default()
             },
         };
+        let lists_sockets = config.events == EventsConfig::Auto && self.events.values().any(Option::is_some);
         config.lockstep.apply(Lockstep {
             first_rank: self.first_rank(),
+            is_numbered: lists_sockets || self.first_rank_seen == Some(self.first_rank()),
             ..found
         })
     }

@@ -226,3 +226,17 @@ fn check_reads_files_but_opens_no_port_and_writes_nothing() {
     taken.set_nonblocking(true).unwrap();
     assert!(taken.accept().is_err());
 }
+
+#[test]
+fn lockstep_of_one_listed_rank_is_a_warning() {
+    let folder = tempfile::tempdir().unwrap();
+    let entry = "[[engine]]\nurl = 'http://127.0.0.1:1'\n";
+    let with = |more: &str| check(folder.path(), "router", &format!("{entry}{more}"), &[]);
+    assert_contains!(
+        with("lockstep = true").unwrap_err(),
+        "warning: engine[0].lockstep: ",
+        "`ranks`"
+    );
+    assert_eq!(with("lockstep = true\nranks = 2"), Ok(()));
+    assert_eq!(with("lockstep = 'wide'"), Ok(()));
+}

@@ -1,8 +1,9 @@
 //! Profiles of models on their GPUs, in `cairn replay` and `cairn engine`.
 
-use cairn_testkit::{assert_contains, write_file};
+use cairn_testkit::{assert_contains, eventually_blocking, write_file};
+use serde_json::json;
 
-use crate::support::{cairn, get, items, roles, run, run_error, run_json, words};
+use crate::support::{Cluster, cairn, get, items, roles, run, run_error, run_json, words};
 
 const PROFILE: &str = "qwen3-32b-bf16-2xh100";
 
@@ -43,7 +44,13 @@ fn list_and_errors_name_the_profiles() {
     let listed = run(&["replay", "--list-profiles"]);
     assert_contains!(listed, PROFILE, "301810", "-10 %", "aiconfigurator");
     let error = run_error(&words("replay --trace synthetic:rag --timing qwen3", &[]));
-    assert_contains!(error, "--timing qwen3", PROFILE);
+    assert_contains!(
+        error,
+        "--timing qwen3",
+        PROFILE,
+        "deepseek-r1-16xh200",
+        "glm-5.2-8xb200"
+    );
 }
 
 #[test]
@@ -74,4 +81,104 @@ fn group_is_an_estimate_and_a_file_can_describe_it() {
     assert_eq!(read["fleet"]["capacity_tokens"], 1_200_000);
     let error = run_error(&words(replay, &[PROFILE, "--prefill-hold"]));
     assert_contains!(error, "--prefill-hold needs ranks in lockstep");
+}
+
+#[test]
+fn recorded_ranks_become_the_groups_of_a_profile() {
+    let folder = tempfile::tempdir().unwrap();
+    let trace = write_file(
+        &folder,
+        "t.csv",
+        "time_ms,prompt_tokens,completion_tokens\n0,600,2\n900,600,2\n",
+    );
+    let (ranks, few) = (
+        "Each data-parallel rank counts as one engine.",
+        "The timings were learned from few responses.",
+    );
+    let record = |workers: u32| {
+        let fleet = json!({"version": 1, "model": "m", "policy": {"name": "kv"}, "engines": workers, "routers": 1,
+            "dropped": 0, "doubts": [ranks, few, "One router was cut off."]});
+        write_file(&folder, "t.csv.fleet.json", fleet.to_string());
+    };
+    let line = words("replay --policies kv --seeds 1 --json --trace", &[&trace]);
+    let replay = |more: &'static str| [line.clone(), more.split_whitespace().collect()].concat();
+    record(16);
+    for (options, engines, doubts) in [
+        ("", 16, [true, true, true]),
+        ("--timing llama-8b-h100", 16, [true, false, true]),
+        ("--timing glm-5.2-8xb200", 2, [false, false, true]),
+        ("--timing glm-5.2-8xb200 --engines 3", 3, [false, false, true]),
+    ] {
+        let report = run_json(&replay(options));
+        let shown = [ranks, few, "cut off"].map(|doubt| report["doubts"].to_string().contains(doubt));
+        assert_eq!(
+            (&report["fleet"]["engines"], shown),
+            (&json!(engines), doubts),
+            "{options}"
+        );
+    }
+    record(4);
+    assert_contains!(
+        run_error(&replay("--timing glm-5.2-8xb200")),
+        "4 workers",
+        "8 ranks",
+        "--engines"
+    );
+    assert_eq!(
+        run_json(&replay("--timing glm-5.2-8xb200 --prefill 1 --decode 1"))["fleet"]["engines"],
+        2
+    );
+}
+
+#[test]
+fn implausible_costs_are_a_warning_unless_the_replay_would_never_end() {
+    let folder = tempfile::tempdir().unwrap();
+    for (field, cost, runs) in [
+        ("step_base_s", -1.0, true),
+        ("prefill_token_s", -1e-3, true),
+        ("host_load_base_s", 1e300, true),
+        ("step_base_s", 1e300, false),
+        ("prefill_token_s", 4e9, false),
+    ] {
+        let mut costs = json!({"step_base_s": 0.01, "prefill_token_s": 1e-5, "prefill_pair_s": 0, "decode_sequence_s": 0,
+            "decode_context_s": 0});
+        costs[field] = json!(cost);
+        let file = write_file(&folder, "costs.json", costs.to_string());
+        let line = "replay --trace synthetic:chat --requests 5 --policies kv --seeds 1 --timing";
+        let output = cairn(&words(line, &[&file])).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(
+            (output.status.success(), said.contains("warning: ")),
+            (runs, runs),
+            "{said}"
+        );
+        assert_contains!(said, &format!("{field} is "), "give 0 to");
+        let config = write_file(&folder, "engine.toml", format!("timing.file = {file:?}"));
+        let said = run_error(&["engine", "--check-config", &config]);
+        assert_contains!(said, &format!("warning: timing.file.{field}: "));
+    }
+}
+
+#[test]
+fn up_marks_the_ranks_of_running_engines() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = "ranks = 2\n[timing]\nprofile = \"glm-5.2-8xb200\"\n[cache]\ngpu_blocks = 4096";
+    let engines = ["a", "b"].map(|name| roles::engine(folder.path(), name, config));
+    let both = ["--engine", &engines[0].1, "--engine", &engines[1].1];
+    for (options, expected) in [
+        ("--lockstep true", [&*engines[0].1, &engines[1].1].to_vec()),
+        ("--lockstep false --lockstep wide", vec!["wide"]),
+    ] {
+        let cluster = Cluster::small(&words(options, &both));
+        eventually_blocking("the status has the groups", || {
+            let status = cluster.status();
+            let names: Vec<_> = items(&status["groups"])
+                .filter_map(|group| group["group"].as_str())
+                .collect();
+            (names.len() == expected.len() && expected.iter().all(|name| names.contains(name))).then_some(())
+        });
+        cluster.stop();
+    }
+    let error = run_error(&words("up --port 0 --lockstep a --lockstep b --lockstep c", &both));
+    assert_contains!(error, "once for each --engine");
 }

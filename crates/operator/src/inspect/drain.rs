@@ -6,12 +6,13 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use cairn_cli::{block_on, output};
 use cairn_fleet::engine_model::Micros;
-use cairn_proto::v1::{DrainRequest, LockstepGroup, StatusRequest};
+use cairn_proto::v1::{DrainRequest, LockstepGroup, StatusReply, StatusRequest};
 use clap::Args;
 use http::Method;
 use serde_json::{Value, json};
 
 use super::IndexAccess;
+use super::status::unreachable_servers;
 
 /// Time between two questions to the router. The hand-over goes on only while they come.
 const POLL: Duration = Duration::from_secs(1);
@@ -28,7 +29,7 @@ pub struct DrainArgs {
     /// Drain only this data-parallel rank.
     #[arg(long)]
     rank: Option<u32>,
-    /// Resume: send new requests to the engine again.
+    /// Resume: send new requests to the engine again. A group in lockstep resumes when none of its API servers drains.
     #[arg(long)]
     undo: bool,
     /// Hand the engine's conversations over to other engines, and return when it may stop.
@@ -71,11 +72,16 @@ async fn drain(args: DrainArgs) -> anyhow::Result<()> {
         async move { admin.drain(request).await }
     });
     let workers = call.await?.workers;
-    let group = match args.undo {
-        true => None,
-        false => drained_group(&args.access, &workers).await,
-    };
-    if let Some(group) = group.as_ref().filter(|_| !args.json) {
+    // Groups are only shown, so a failed call is no error.
+    let status = (args.access).call(|mut admin| async move { admin.status(StatusRequest {}).await });
+    let status = status.await.unwrap_or_default();
+    let group = (status.groups.iter()).find(|group| workers.iter().any(|worker| group.workers.contains(worker)));
+    let drained_by = group.map_or_else(Vec::new, |group| drained_servers(&status, group, &request.engine_url));
+    let group = group.filter(|group| {
+        !drained_by.is_empty()
+            || (!args.undo && group.engine_urls.len() > 1 && drains_whole(&status, &request.engine_url, &workers))
+    });
+    if let Some(group) = group.filter(|_| !args.json) {
         let (name, servers) = (&group.name, group.engine_urls.join(", "));
         output::line(format!(
             "the engine steps with group {name}, which drains as a whole: {servers}"
@@ -83,36 +89,41 @@ async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     }
     let state = match (&waiter, args.undo) {
         (Some(waiter), _) => waiter.wait().await.map(|()| "may stop")?,
+        (None, true) if group.is_some() => "still drains with its group",
         (None, true) => "accepts new requests",
         (None, false) => "is draining: it gets no new requests",
     };
     if args.json {
         output::line(
-            json!({"workers": workers, "draining": !args.undo, "group": group.map(|group| group.name)}).to_string(),
+            json!({"workers": workers, "draining": !args.undo || group.is_some(), "group": group.map(|group| &group.name),
+                "drained_by": drained_by}).to_string(),
         );
     } else {
         for worker in workers {
             output::line(format!("worker {worker} {state}"));
         }
+        for url in drained_by.iter().filter(|_| args.undo) {
+            output::line(format!(
+                "{url} still drains the group; to end that, run `cairn drain {url} --undo`"
+            ));
+        }
     }
     Ok(())
 }
 
-/// The group with further API servers that routers drain with these workers. It is only shown, so a failed call is no error.
-async fn drained_group(access: &IndexAccess, workers: &[u32]) -> Option<LockstepGroup> {
-    let status = access.call(|mut admin| async move { admin.status(StatusRequest {}).await });
-    let status = status.await.ok()?;
-    let first = status.workers.iter().find(|known| workers.contains(&known.worker))?;
-    let mut of_server = status
-        .workers
-        .iter()
-        .filter(|known| known.engine_url == first.engine_url);
-    let is_whole = of_server.all(|known| known.draining || workers.contains(&known.worker));
-    let mut groups = status
-        .groups
-        .iter()
-        .filter(|group| is_whole && group.engine_urls.len() > 1);
-    groups.find(|group| group.workers.contains(&first.worker)).cloned()
+/// Whether all ranks of an API server drain. The `status` may not show yet that the `drained` workers do.
+fn drains_whole(status: &StatusReply, url: &str, drained: &[u32]) -> bool {
+    let mut ranks = status.workers.iter().filter(|known| known.engine_url == url).peekable();
+    ranks.peek().is_some() && ranks.all(|known| known.draining || drained.contains(&known.worker))
+}
+
+/// The API servers besides `own` because of which routers drain a whole group.
+fn drained_servers<'a>(status: &StatusReply, group: &'a LockstepGroup, own: &str) -> Vec<&'a str> {
+    let down = unreachable_servers(group, &status.workers);
+    let others = group.engine_urls.iter().map(String::as_str);
+    others
+        .filter(|url| *url != own && !down.contains(url) && drains_whole(status, url, &[]))
+        .collect()
 }
 
 /// Asks routers how far a drain has come.

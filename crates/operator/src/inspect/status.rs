@@ -60,9 +60,29 @@ fn worker_json(worker: &WorkerStatus, groups: &[LockstepGroup]) -> Value {
     })
 }
 
-fn group_json(group: &LockstepGroup) -> Value {
+/// The API servers of a group that routers or their agents can't reach.
+pub(super) fn unreachable_servers<'a>(group: &'a LockstepGroup, workers: &[WorkerStatus]) -> Vec<&'a str> {
+    let is_down = |url: &&String| {
+        let says_so = |worker: &WorkerStatus| worker.reason == "unreachable" && worker.engine_url == **url;
+        group.down_urls.contains(url) || workers.iter().any(says_so)
+    };
+    group.engine_urls.iter().filter(is_down).map(String::as_str).collect()
+}
+
+fn group_state(group: &LockstepGroup, workers: &[WorkerStatus]) -> String {
+    let (down, all) = (unreachable_servers(group, workers).len(), group.engine_urls.len());
+    let draining = if group.draining { ", draining" } else { "" };
+    match down {
+        0 if group.draining => "draining".to_owned(),
+        0 => "in use".to_owned(),
+        _ if down == all => format!("unreachable{draining}"),
+        _ => format!("{down} of {all} servers unreachable{draining}"),
+    }
+}
+
+fn group_json(group: &LockstepGroup, workers: &[WorkerStatus]) -> Value {
     json!({"group": group.name, "pool": group.pool, "engine_urls": group.engine_urls, "workers": group.workers,
-        "draining": group.draining})
+        "draining": group.draining, "unreachable": unreachable_servers(group, workers)})
 }
 
 fn store_json(store: &StoreStatus) -> Value {
@@ -81,7 +101,7 @@ fn to_json(status: &StatusReply) -> Value {
         "held_back_by": status.held_back_by,
         "members": members_json(&status.members),
         "workers": status.workers.iter().map(|worker| worker_json(worker, &status.groups)).collect::<Value>(),
-        "groups": status.groups.iter().map(group_json).collect::<Value>(),
+        "groups": status.groups.iter().map(|group| group_json(group, &status.workers)).collect::<Value>(),
         "stores": status.stores.iter().map(store_json).collect::<Value>(),
         "least_used": status.least_used.iter().map(|of| json!({"pool": of.pool, "engine_url": of.engine_url})).collect::<Value>(),
         "findings": status.findings.iter().map(finding_json).collect::<Value>(),
@@ -223,7 +243,7 @@ fn print(status: &StatusReply) {
     if status.workers.is_empty() {
         output::line("no workers; check that an agent is running and can reach this index");
     }
-    print_groups(&status.groups);
+    print_groups(&status.groups, &status.workers);
     print_revisions(&status.workers);
     if !status.stores.is_empty() {
         output::line("");
@@ -244,7 +264,7 @@ fn print(status: &StatusReply) {
 }
 
 /// Prints the groups in lockstep, if there are any.
-fn print_groups(groups: &[LockstepGroup]) {
+fn print_groups(groups: &[LockstepGroup], workers: &[WorkerStatus]) {
     if groups.is_empty() {
         return;
     }
@@ -258,7 +278,7 @@ fn print_groups(groups: &[LockstepGroup]) {
             group.name.clone(),
             group.pool.clone(),
             group.workers.len().to_string(),
-            if group.draining { "draining" } else { "in use" }.to_owned(),
+            group_state(group, workers),
             group.engine_urls.join(", "),
         ]
     }));

@@ -157,8 +157,8 @@ impl Plan {
             1
         };
         for agent in 0..agents {
-            let engines: Vec<String> = self.engines.iter().skip(agent).step_by(agents).cloned().collect();
-            let text = self.agent_config(agent, &engines, metrics[self.index.len() + agent], &telemetry);
+            let engines = (0..self.engines.len()).skip(agent).step_by(agents);
+            let text = self.agent_config(agent, engines, args, metrics[self.index.len() + agent], &telemetry)?;
             second.push(self.role_spec(&format!("agent-{}", agent + 1), "agent", &text)?);
         }
         let settings = args
@@ -219,20 +219,30 @@ impl Plan {
         text + telemetry
     }
 
-    fn agent_config(&self, i: usize, engines: &[String], metrics: u16, telemetry: &str) -> String {
+    fn agent_config(
+        &self,
+        i: usize,
+        engines: impl Iterator<Item = usize>,
+        args: &UpArgs,
+        metrics: u16,
+        telemetry: &str,
+    ) -> anyhow::Result<String> {
         let mut text = format!(
             "data_dir = {}\nindex = [{}]\n\n[agent]\nid = \"agent-{n}\"\nhost = \"host-{n}\"\n\n[metrics]\nlisten = \"127.0.0.1:{metrics}\"\n",
             quoted(&self.data.join(format!("agent-{}", i + 1))),
             self.index_addresses(),
             n = i + 1,
         );
-        for url in engines {
-            let _ = write!(text, "\n[[engine]]\nurl = \"{url}\"\n");
+        for engine in engines {
+            let _ = write!(text, "\n[[engine]]\nurl = \"{}\"\n", self.engines[engine]);
+            if let Some(setting) = args.lockstep_of(engine) {
+                let _ = writeln!(text, "lockstep = {}", toml::Value::try_from(setting)?);
+            }
             if let Some(file) = &self.engine_key_file {
                 let _ = writeln!(text, "api_key_file = {}", quoted(file));
             }
         }
-        text + telemetry
+        Ok(text + telemetry)
     }
 
     fn router_config(&self, i: usize, port: u16, args: &UpArgs, telemetry: &str) -> String {

@@ -182,6 +182,7 @@ mod tests {
                         is_on: None,
                         group: group.into(),
                         first_rank,
+                        is_numbered: true,
                     },
                     group: None,
                     draining: false,
@@ -226,6 +227,18 @@ mod tests {
         let hybrid = [("a", 0, 2, ""), ("b", 2, 2, "")];
         check(&hybrid, None, &[]);
         check(&hybrid, Some(true), &[("all servers", 4)]);
+    }
+
+    #[test]
+    fn siblings_are_the_other_ranks_of_an_api_server() {
+        let mut fleet = crate::fleet::Fleet {
+            pools: vec![Arc::new(pool_of(&[("a", 0, 3, ""), ("a", 0, 1, ""), ("b", 0, 2, "")]))],
+            ..Default::default()
+        };
+        fleet.index_workers();
+        let siblings = |(_, rank)| fleet.siblings_of(rank).map(|id| id.0).collect();
+        let found: Vec<Vec<u32>> = fleet.workers().map(siblings).collect();
+        assert_eq!(found, [&[1, 2][..], &[0, 2], &[0, 1], &[], &[5], &[4]]);
     }
 
     #[test]

@@ -25,7 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::common_pauses::{LONG_PREFILL_TOKENS, Reading};
-use crate::fleet::pool::{Pool, Worker};
+use crate::fleet::pool::Worker;
 use crate::fleet::view::LoadSink;
 use crate::metrics::{Metrics, Reason};
 use crate::pipeline::choose::routing_core::RoutingCore;
@@ -200,7 +200,7 @@ impl LoadSink for LoadSync {
                             age: report.age,
                         });
                     }
-                    watch_pauses(&routing, pool, rank, &load, now.since(report.age));
+                    watch_pauses(&routing, &fleet, rank, &load, now.since(report.age));
                     if engine.report_run(load.max_model_len, load.processed_tokens.is_some()) {
                         engine.check_now();
                         self.cluster.rebuild();
@@ -229,24 +229,23 @@ impl LoadSink for LoadSync {
 }
 
 /// Passes a load report to the search for groups that nobody has marked.
-fn watch_pauses(routing: &Routing, pool: &Pool, rank: &Worker, report: &v1::LoadReport, at: Micros) {
+fn watch_pauses(routing: &Routing, fleet: &Fleet, rank: &Worker, report: &v1::LoadReport, at: Micros) {
     let counters = report.generated_tokens.zip(report.processed_tokens);
     let Some((generated, processed)) = counters.filter(|_| rank.spec.ranks > 1 && rank.group().is_none()) else {
         return;
     };
     let status = routing.status(at);
-    let prefill_tokens = |worker: &Worker| {
-        let load = status.load(worker.id);
+    let prefill_tokens = |worker: WorkerId| {
+        let load = status.load(worker);
         load.own.prefill_tokens + load.others.prefill_tokens
     };
-    let is_sibling = |other: &&Worker| Arc::ptr_eq(&other.engine, &rank.engine) && other.id != rank.id;
-    let mut siblings = pool.workers.iter().filter(is_sibling);
+    let mut siblings = fleet.siblings_of(rank);
     let reading = Reading {
         at,
         running: report.running,
         generated,
         prompted: processed.saturating_sub(generated),
-        has_prefill: report.waiting > 0 || prefill_tokens(rank) > 0,
+        has_prefill: report.waiting > 0 || prefill_tokens(rank.id) > 0,
         has_busy_sibling: report.running > 0 && siblings.any(|other| prefill_tokens(other) >= LONG_PREFILL_TOKENS),
     };
     rank.engine.pauses.lock().on_reading(rank.spec.rank, reading);

@@ -66,6 +66,12 @@ pub(crate) fn notes(operator: &Operator) -> RouterNotes {
     }
 }
 
+fn down_servers(fleet: &Fleet, group: &Group) -> Vec<String> {
+    let down = fleet.ranks_of(group).filter(|rank| rank.engine.is_down());
+    let urls: std::collections::BTreeSet<&String> = down.map(|rank| &rank.engine.url).collect();
+    urls.into_iter().cloned().collect()
+}
+
 fn described_groups(fleet: &Fleet) -> Vec<LockstepGroup> {
     let describe = |pool: &Pool, group: &Group| LockstepGroup {
         pool: pool.name.clone(),
@@ -73,6 +79,7 @@ fn described_groups(fleet: &Fleet) -> Vec<LockstepGroup> {
         engine_urls: group.servers.clone(),
         workers: group.workers.iter().map(|worker| worker.0).collect(),
         draining: fleet.ranks_of(group).all(|rank| rank.draining),
+        down_urls: down_servers(fleet, group),
     };
     let pools = fleet.pools.iter();
     pools

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use cairn_index::EngineType;
+
 use super::list::{Findings, WARNING};
 use crate::fleet::Fleet;
 use crate::fleet::pool::{Group, Pool, Worker};
 
-const NAME_THEM: &str = "give the API servers of each group one name of their own: lockstep = \"NAME\" under [[engine]], or the Pods' \
-                         label cairn/lockstep";
+const NAME_THEM: &str = "give the API servers of each group one name of their own: lockstep = \"NAME\" under [[engine]], the Pods' \
+                         label cairn/lockstep, or --lockstep of `cairn up`";
 
 /// `has_experts` is `None` if the pool's model is unknown.
 pub(super) fn check(fleet: &Fleet, pool: &Pool, has_experts: Option<bool>, findings: &mut Findings) {
@@ -25,7 +27,7 @@ pub(super) fn check(fleet: &Fleet, pool: &Pool, has_experts: Option<bool>, findi
                 "lockstep_unmarked",
                 "the responses of this engine's ranks stand still while another rank computes a prompt, but routers take the ranks \
                  for independent",
-                "set lockstep = true under its [[engine]], or as its Pod's label cairn/lockstep",
+                "set lockstep = true under its [[engine]], as its Pod's label cairn/lockstep, or with --lockstep of `cairn up`",
             );
         }
         let is_independent = worker.group().is_none() && worker.spec.ranks > 1 && has_experts == Some(false);
@@ -81,16 +83,19 @@ fn contradiction(fleet: &Fleet, pool: &Pool, group: &Group) -> Option<(String, &
     if ranks.iter().any(|rank| rank.spec.role != first.spec.role) {
         return Some(("has ranks with different roles".to_owned(), NAME_THEM));
     }
-    // Engines without metrics, and those without an agent, all seem to begin with rank 0.
-    if ranks.iter().all(|rank| rank.lockstep.first_rank == 0) {
-        return None;
-    }
-    if let Some(pair) = ranks.windows(2).find(|pair| pair[0].number() == pair[1].number()) {
+    // Without metrics or an agent, each API server of vLLM seems to begin with rank 0. One of SGLang always does.
+    let is_numbered = |rank: &&Worker| rank.lockstep.is_numbered || rank.spec.engine_type() == EngineType::Sglang;
+    let numbered: Vec<&Worker> = ranks.iter().copied().filter(is_numbered).collect();
+    if let Some(pair) = numbered.windows(2).find(|pair| pair[0].number() == pair[1].number()) {
         let (number, urls) = (pair[0].number(), [&pair[0].engine.url, &pair[1].engine.url]);
         return Some((
             format!("has rank {number} twice, at {} and {}", urls[0], urls[1]),
             NAME_THEM,
         ));
+    }
+    // The later replicas behind an API server of SGLang are groups that don't begin with rank 0.
+    if numbered.len() < ranks.len() || ranks.iter().all(|rank| rank.lockstep.first_rank == 0) {
+        return None;
     }
     let numbers: BTreeSet<u32> = fleet.ranks_of(group).map(Worker::number).collect();
     let (missing, _) = (0..).zip(numbers).find(|(expected, number)| expected != number)?;
