@@ -1,0 +1,133 @@
+//! The load of a request, and its sums for a worker.
+
+use super::GroupLoad;
+use crate::{Micros, Speeds};
+
+/// The load that a request puts on a worker.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Demand {
+    /// Prompt tokens that the worker computes.
+    pub new_tokens: u32,
+    /// Their prefill work (see [`crate::Speeds::work`]).
+    pub new_work: u64,
+    /// Their pairs with earlier tokens.
+    pub new_pairs: u64,
+    /// Tokens that it adds to the KV cache while the response is generated. Requests with one prefix share its blocks.
+    pub memory_tokens: u32,
+    /// Tokens that each of its steps reads.
+    pub context_tokens: u32,
+    /// Work that the worker has already done of the prefills before it.
+    pub done_work: u64,
+    /// Whether its prefill waits for something that the model doesn't know, such as an image or an adapter.
+    pub is_opaque: bool,
+    /// The sequences that the engine generates for it; 0 counts as 1.
+    pub sequences: u32,
+}
+
+/// Sums over reservations.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, derive_more::AddAssign, derive_more::SubAssign)]
+pub struct Reserved {
+    /// Number of requests. Each choice of each prompt counts as one.
+    pub requests: u32,
+    /// Requests among them that wait for their first token.
+    pub waiting: u32,
+    /// Requests that wait for KV blocks from a prefill worker. They aren't among `waiting`.
+    pub transferring: u32,
+    /// Prompt tokens of waiting requests that the worker computes.
+    pub prefill_tokens: u64,
+    /// Prefill work of waiting requests.
+    pub prefill_work: u64,
+    /// KV memory of running requests, and of those that wait for KV blocks.
+    pub decode_tokens: u64,
+    /// Tokens that each step reads for the running requests.
+    pub context_tokens: u64,
+    /// The same for the others, once they run.
+    pub coming_tokens: u64,
+}
+
+impl Reserved {
+    pub(super) fn running(&self) -> u32 {
+        self.requests.saturating_sub(self.waiting + self.transferring)
+    }
+}
+
+/// The load of one worker, separated by source.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Load {
+    /// Reservations of this router.
+    pub own: Reserved,
+    /// Reservations of all other routers.
+    pub others: Reserved,
+    /// Running requests in the engine's report that belong to no reservation.
+    pub unexplained_running: u32,
+    /// Waiting requests in the engine's report that belong to no reservation.
+    pub unexplained_waiting: u32,
+    /// KV cache usage reported by the engine, in 1/1024 of capacity.
+    pub kv_usage: u32,
+    /// Age of the engine's report; `None` if there is no current one.
+    pub report_age: Option<Micros>,
+    /// Time since this router's oldest waiting prefill reached the head of the worker's queue.
+    pub head_age: Micros,
+    /// Work of that prefill.
+    pub head_work: u64,
+    /// Time since the worker last finished a prefill of this router.
+    pub own_idle: Micros,
+    /// The most requests that the engine runs at the moment, by its slots and its report; `None` if it may run more.
+    pub limit: Option<u32>,
+    /// The load of its group, as of the last change or decision.
+    pub group: GroupLoad,
+}
+
+impl Load {
+    /// The load without so many of this router's requests that don't run.
+    pub(crate) fn without(mut self, requests: u32) -> Self {
+        self.own.requests = self.own.requests.saturating_sub(requests);
+        self.own.waiting = self.own.waiting.saturating_sub(requests);
+        self
+    }
+
+    /// KV memory of the running requests, by the engine's report or by the reservations.
+    pub(crate) fn running_tokens(&self, capacity_tokens: u64) -> u64 {
+        (capacity_tokens * u64::from(self.kv_usage) / 1024).max(self.own.decode_tokens + self.others.decode_tokens)
+    }
+
+    /// Estimated time that the worker has already spent on the prefill at the head of its queue, at most the whole prefill.
+    pub(crate) fn head_done_us(&self, speeds: &Speeds) -> u64 {
+        self.head_age.0.min(speeds.prefill_us(self.head_work))
+    }
+
+    /// The same as work.
+    pub(crate) fn head_done_work(&self, speeds: &Speeds) -> u64 {
+        let done_ns = self.head_done_us(speeds).saturating_mul(1_000);
+        (done_ns / u64::from(speeds.prefill_ns_per_token.max(1))).min(self.head_work)
+    }
+
+    /// The prefill work that is left.
+    pub(crate) fn backlog_work(&self, speeds: &Speeds) -> u64 {
+        (self.own.prefill_work + self.others.prefill_work).saturating_sub(self.head_done_work(speeds))
+    }
+
+    /// The tokens of waiting requests that are computed already. Other routers report only the work that is left.
+    pub(crate) fn done_tokens(&self, speeds: &Speeds) -> u32 {
+        let own = self.own.prefill_tokens.saturating_mul(self.head_done_work(speeds)) / self.own.prefill_work.max(1);
+        u32::try_from(own + self.others.prefill_tokens.saturating_sub(self.others.prefill_work)).unwrap_or(u32::MAX)
+    }
+
+    /// Requests on the worker, from all sources.
+    #[must_use]
+    pub fn in_flight(&self) -> u32 {
+        self.own.requests + self.others.requests + self.unexplained_running + self.unexplained_waiting
+    }
+
+    /// Requests on the worker that wait for their first token.
+    #[must_use]
+    pub fn waiting(&self) -> u32 {
+        self.own.waiting + self.others.waiting + self.unexplained_waiting
+    }
+
+    /// Requests that generate their response.
+    #[must_use]
+    pub fn running(&self) -> u32 {
+        (self.own.running() + self.others.running() + self.unexplained_running).min(self.limit.unwrap_or(u32::MAX))
+    }
+}
