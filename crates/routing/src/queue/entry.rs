@@ -7,7 +7,7 @@ use super::allowance::spare_time;
 use super::fit::LOOKAHEAD;
 use super::hint::Hint;
 use super::line::{FlowKey, LaneId};
-use crate::{Claim, Decision, Micros, QueueId};
+use crate::{Claim, DEFAULT_SPEEDS, Decision, Micros, QueueId, Speeds};
 
 /// A little prefill time ranks like arriving this multiple of it later. That approaches [`OVERTAKEN_MAX`] for the longest prompts, so
 /// no request is overtaken for longer by those of its tenant and class.
@@ -55,9 +55,13 @@ pub(crate) struct Size {
     /// KV memory and engine time until its response ends.
     pub(crate) memory_tokens: u32,
     pub(crate) engine_us: u64,
+    /// The part of the prefill's time that its work doesn't explain, such as a fetch of its prefix.
+    pub(super) other_us: u64,
     /// Whether its prompt takes longer than the [`LOOKAHEAD`].
     pub(crate) is_long: bool,
-    /// Whether its prompt is long, or takes an eighth of the memory.
+    /// Whether its prompt takes an eighth of the memory.
+    pub(super) is_large: bool,
+    /// Whether its prompt is long or large.
     pub(crate) is_bulky: bool,
     /// Whether its prompt would pause the responses of a whole group.
     pub(crate) pauses_group: bool,
@@ -73,25 +77,38 @@ impl Size {
         let inputs = choice.candidate(choice.answering_worker()).map(|c| &c.inputs);
         let decode_us = inputs.map_or(0, |i| i.speeds.response_us(i.prompt_tokens, output, i.in_flight + 1));
         let computing = choice.candidate(choice.prefill_worker());
-        let start_us = computing.map_or(0, |c| u64::from(c.inputs.speeds.prefill_start_us));
-        let is_long = prefill_us > LOOKAHEAD.0 + start_us.saturating_sub(START_MAX_US);
+        let speeds = computing.map_or(&DEFAULT_SPEEDS, |c| &c.inputs.speeds);
         let start_tokens = inputs
             .filter(|_| takes_prefix)
             .map_or(terms.new_tokens, |i| i.prompt_tokens);
-        Self {
+        let size = Self {
             new_tokens: terms.new_tokens,
             work: terms.new_work,
             prefill_us,
             start_tokens,
             memory_tokens: inputs.map_or(0, |i| i.prompt_tokens.saturating_add(output)),
             engine_us: prefill_us + decode_us.min(TIME_MAX_US),
-            is_long,
+            other_us: prefill_us.saturating_sub(speeds.prefill_us(terms.new_work)),
             bearable_pause: choice
                 .rated
                 .bearable_pause
                 .filter(|_| choice.prefill_worker() == choice.answering_worker()),
             pauses_group: computing.is_some_and(|c| c.inputs.group.is_some()),
-            is_bulky: is_long || inputs.is_some_and(|i| (1..8 * u64::from(start_tokens)).contains(&i.capacity_tokens)),
+            is_large: inputs.is_some_and(|i| (1..8 * u64::from(start_tokens)).contains(&i.capacity_tokens)),
+            ..Self::default()
+        };
+        size.at(speeds)
+    }
+
+    /// Its size on a worker with these speeds. By those of its last decision, it could be longer than an equal prompt that came later.
+    pub(super) fn at(self, speeds: &Speeds) -> Self {
+        let excess_start_us = u64::from(speeds.prefill_start_us).saturating_sub(START_MAX_US);
+        let prefill_us = speeds.prefill_us(self.work).saturating_add(self.other_us);
+        let is_long = prefill_us > LOOKAHEAD.0 + excess_start_us;
+        Self {
+            is_long,
+            is_bulky: is_long || self.is_large,
+            ..self
         }
     }
 }

@@ -141,6 +141,8 @@ pub(super) fn fit(ask: &Ask, worker: &Worker, contest: &Contest<'_>, ahead: &Ahe
     if let Some(reason) = worker.unsuitable {
         return Fit::Never(reason);
     }
+    let size = ask.size.at(&worker.speeds);
+    let ask = &Ask { size, ..*ask };
     match (Case { ask, worker, contest }).obstacle() {
         Some(obstacle) => Fit::Later(obstacle),
         None if ahead.is_delayed_by(ask, worker) => Fit::Later(Obstacle::Reserved),
