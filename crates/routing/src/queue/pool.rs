@@ -162,16 +162,14 @@ impl Queue {
         entry.size = Size::of(choice, entry.previous.is_some() && self.line.has_rivals());
         entry.spare_time = entry.spare_time.min(spare_time(&entry.claim, entry.size));
         let needs = |entry: &Entry| view.needs(request, choice.keeper(), entry.hold);
-        let room = match entry.hold != Hold::None && view.is_limited(&self.pool) {
-            true => self.room_to_begin(
-                view,
-                &entry,
-                &view.workers(&self.pool, entry.claim.class, &needs(&entry)),
-            ),
-            false => u64::MAX,
-        };
-        if entry.hold == Hold::Possible && u64::from(entry.size.new_tokens) > room && self.spares(view, &entry) {
-            entry.hold = Hold::Ended;
+        let mut room = u64::MAX;
+        if entry.hold != Hold::None && view.is_limited(&self.pool) {
+            let workers = view.workers(&self.pool, entry.claim.class, &needs(&entry));
+            room = self.room_to_begin(view, &entry, &workers);
+            let is_held = entry.hold == Hold::Possible && u64::from(entry.size.new_tokens) > room;
+            if is_held && self.spares(view, &entry, &workers) {
+                entry.hold = Hold::Ended;
+            }
         }
         let mut exit = waiting.and_then(|waiting| waiting.exit);
         let mut obstacle = self.obstacle(view, &entry, (request, choice), waiting, room);
@@ -239,12 +237,16 @@ impl Queue {
         !request.may_split && (self.line.has_rivals() || self.contest(view).is_large())
     }
 
-    /// Whether a request is spared its hold: its tenant is light, or it has a target and the pool is barely at its limit.
-    fn spares(&mut self, view: View<'_>, entry: &Entry) -> bool {
+    /// Whether a request is spared its hold: its tenant is light, or it has a target and the pool is barely at its limit, or it is
+    /// small and one of its `workers` is idle.
+    fn spares(&mut self, view: View<'_>, entry: &Entry, workers: &[Worker]) -> bool {
         let contest = self.contest(view);
         let is_rare = entry.claim.target.is_some() && contest.own_queue + contest.other_queues < contest.workers;
         let share_us = SPARED_PARTS * (1 + contest.other_routers) * entry.size.prefill_us / contest.workers.max(1);
-        let is_spared = (is_rare || self.line.is_light(entry)) && self.spared_until < view.now.plus(PATIENCE);
+        let is_idle = |worker: &Worker| worker.unsuitable.is_none() && worker.load.in_flight() == 0;
+        let fills_gap = !entry.size.is_bulky && workers.iter().any(is_idle);
+        let is_spared =
+            (is_rare || fills_gap || self.line.is_light(entry)) && self.spared_until < view.now.plus(PATIENCE);
         if is_spared {
             self.spared_until = self.spared_until.max(view.now).plus(Micros(share_us));
         }
