@@ -59,6 +59,7 @@ pub(crate) struct WorkerState {
     pub(crate) conversation_error: PredictionError,
     /// The classes and targets of the expected responses for which it keeps room.
     expected: SmallVec<[(i32, Micros); 1]>,
+    pub(crate) highest_class: expected::HighestClass,
 }
 
 impl WorkerState {
@@ -302,6 +303,7 @@ impl Fleet {
             cached_since: now,
             conversation_error: PredictionError::default(),
             expected: SmallVec::new(),
+            highest_class: expected::HighestClass::default(),
         };
         let slot = self.free_slot(now, ledger);
         self.slots[slot.at()] = Some(state);

@@ -30,6 +30,23 @@ struct Kind {
     workers: Vec<Slot>,
 }
 
+/// The highest class for which a worker has kept room within [`KEPT_MAX`], and when it last did.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct HighestClass(Option<(i32, Micros)>);
+
+impl HighestClass {
+    pub(super) fn note(&mut self, now: Micros, class: i32) {
+        if !self.is_above(now, class) {
+            self.0 = Some((class, now));
+        }
+    }
+
+    pub(crate) fn is_above(self, now: Micros, class: i32) -> bool {
+        self.0
+            .is_some_and(|(highest, at)| highest > class && now.since(at) < KEPT_MAX)
+    }
+}
+
 /// The expected responses of one pool.
 #[derive(Debug, Default)]
 pub(super) struct Expected {

@@ -117,9 +117,10 @@ impl Pool {
             workers[slot.at()].iter_mut().for_each(|state| state.expected.clear());
         }
         for (slot, room) in self.expected.rooms() {
-            workers[slot.at()]
-                .iter_mut()
-                .for_each(|state| state.expected.push(room));
+            if let Some(state) = &mut workers[slot.at()] {
+                state.expected.push(room);
+                state.highest_class.note(now, room.0);
+            }
         }
     }
 }

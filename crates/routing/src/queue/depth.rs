@@ -13,6 +13,8 @@ use crate::{Load, Micros, Speeds};
 
 /// A depth has to take at most this share of the time of the depth below.
 const TIME_SHARE_MAX: f64 = 0.9;
+/// A trial that misses that share narrowly gets all its rounds.
+const CLOSE_SHARE: f64 = 0.93;
 /// No pipeline has more stages, and no server more ranks.
 const DEPTH_MAX: u32 = 256;
 /// A worker of depth 1 gets a trial only when requests wait for this long. Most engines have that depth.
@@ -58,6 +60,8 @@ pub(crate) struct Sending<'a> {
     pub(crate) work: u64,
     /// Its time in the queue, if further requests still wait there.
     pub(crate) waited: Micros,
+    /// Whether a higher class has lately had targets on the worker. Its prompts would wait behind those of a trial.
+    pub(crate) is_outranked: bool,
 }
 
 /// A prompt of this router that has had its first token.
@@ -275,8 +279,10 @@ impl Depth {
         let (Some((_, below)), rounds) = (self.below.last(), self.rounds()) else {
             return;
         };
-        let is_short = self.is_first_trial() && self.prompts <= SHORT_TRIAL_MAX;
-        let is_lost = self.below.len() > 1 && self.tally.time_share(below, self.speeds.attention_tokens) > CLEAR_LOSS;
+        let share = self.tally.time_share(below, self.speeds.attention_tokens);
+        let is_close = (TIME_SHARE_MAX..CLOSE_SHARE).contains(&share);
+        let is_short = self.is_first_trial() && self.prompts <= SHORT_TRIAL_MAX && !is_close;
+        let is_lost = self.below.len() > 1 && share > CLEAR_LOSS;
         let patience = if is_short || is_lost { 1.0 } else { TRIAL_ROUNDS };
         // A wrong cost of attention would make longer prompts look like a gain.
         let is_slow = |attention_tokens| self.tally.time_share(below, attention_tokens) > TIME_SHARE_MAX;
@@ -310,6 +316,8 @@ impl Depth {
         } else {
             TRIAL_ROUNDS
         };
+        // Most first trials fail, so they aren't worth a delay of that class.
+        let is_wanted = is_wanted && !(sending.is_outranked && self.below.is_empty());
         match self.phase {
             _ if self.has_failed || self.prompts == DEPTH_MAX => false,
             Phase::Settled => is_wanted && self.pause <= 0.0 && self.rounds() >= rounds,

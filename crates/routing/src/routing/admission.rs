@@ -153,6 +153,7 @@ impl Routing {
             speeds: &state.speeds,
             work,
             waited: pass.map_or(Micros(0), |pass| now.since(pass.arrived)),
+            is_outranked: state.highest_class.is_above(now, choice.rated.aim.class),
         };
         self.ledger.note_sending(now, slot, &sending);
     }

@@ -31,6 +31,9 @@ use shares::Shares;
 use waits::Waits;
 
 const SEEDS: u64 = 100;
+/// Further seeds of a short run. One has equal prompts from before and after a change of the speeds. In the other, a light client
+/// could use an idle engine while an adapter's conversations fill the working set.
+const RARE: [u64; 2] = [904, 1_000_055];
 
 /// Runs a plan, and shows `look` the world after the arrivals and after each tick.
 fn run(plan: &Plan, policy: &'static str, mut look: impl FnMut(&mut World, &Operator)) -> World {
@@ -127,6 +130,7 @@ fn same_seed_gives_the_same_run() {
 fn selected_seeds() -> Vec<u64> {
     let (first, count) = (env_or("CAIRN_QUEUE_FIRST", 1), env_or("CAIRN_QUEUE_SEEDS", SEEDS));
     match env_or("CAIRN_QUEUE_ONLY", String::new()).as_str() {
+        "" if (first, count) == (1, SEEDS) => [crate::shapes::seeds(first, count), RARE.into()].concat(),
         "" => crate::shapes::seeds(first, count),
         list => list.split(',').map(|seed| seed.trim().parse().unwrap()).collect(),
     }

@@ -21,6 +21,9 @@ use plan::Plan;
 use rules::Rule;
 
 const SEEDS: u64 = 60;
+/// Further seeds of a short run. In one, a trial of a greater depth would delay a higher class. In the other, a pipeline's first
+/// trial is close.
+const RARE: [u64; 2] = [152, 1_000_073];
 
 #[test]
 fn same_plan_gives_the_same_run() {
@@ -34,7 +37,8 @@ fn same_plan_gives_the_same_run() {
 fn no_seed_breaks_a_rule_of_targets() {
     let (first, seeds) = (env_or("CAIRN_TARGETS_FIRST", 1), env_or("CAIRN_TARGETS_SEEDS", SEEDS));
     let (mut failed, mut applied) = (Vec::new(), Vec::new());
-    for seed in crate::shapes::seeds(first, seeds) {
+    let rare = RARE.into_iter().filter(|_| (first, seeds) == (1, SEEDS));
+    for seed in crate::shapes::seeds(first, seeds).into_iter().chain(rare) {
         let plan = Plan::draw(seed);
         let run = plan.run();
         if env_or("CAIRN_TARGETS_TRACE", false) {
