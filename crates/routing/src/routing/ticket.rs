@@ -8,6 +8,7 @@ use crate::fleet::OVERDUE_FACTOR;
 use crate::health::outcome::{EndedBy, Outcome};
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::ReservationId;
+use crate::model::speeds::time_us;
 use crate::queue::pool::Pass;
 use crate::{Ending, Fingerprint, Micros, Plan, Speeds, Times, Turn};
 
@@ -144,7 +145,10 @@ impl Ticket {
             let total = longest.saturating_mul(sequences);
             length = Length { longest, total };
         }
-        let computed = |cached| speeds.prefill_us(speeds.work(prompt.saturating_sub(cached), cached));
+        let computed = |cached| {
+            let new = prompt.saturating_sub(cached);
+            speeds.prefill_us(speeds.work(new, cached)) + time_us(new.into(), speeds.expert_ns_per_token)
+        };
         let prefill_us = cached.map_or(self.pass.as_ref().map_or(0, |pass| pass.size.prefill_us), computed);
         // The way to the engine and a shared step take nothing from others.
         let prefill_us = prefill_us.saturating_sub(speeds.prefill_start_us.into());
