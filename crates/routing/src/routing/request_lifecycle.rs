@@ -422,7 +422,10 @@ impl Routing {
         let was_waiting = self.ledger.is_waiting(ticket.prefill);
         let awaited = ticket.awaited.worker;
         let speeds = self.speeds(awaited).unwrap_or(crate::DEFAULT_SPEEDS);
-        let outcome = ticket.outcome(now, ending, &speeds, self.load(now, awaited).in_flight());
+        let load = self.load(now, awaited);
+        // Requests that wait for a slot share no step.
+        let running = load.in_flight().min(load.limit.unwrap_or(u32::MAX));
+        let outcome = ticket.outcome(now, ending, &speeds, running);
         self.learn(&mut ticket, &outcome);
         if let Some(pass) = &ticket.pass {
             self.queues.of(&pass.pool).settle(now, pass, outcome.engine_us);

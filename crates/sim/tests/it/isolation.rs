@@ -31,9 +31,9 @@ use shares::Shares;
 use waits::Waits;
 
 const SEEDS: u64 = 100;
-/// Further seeds of a short run. One has equal prompts from before and after a change of the speeds. In the other, a light client
-/// could use an idle engine while an adapter's conversations fill the working set.
-const RARE: [u64; 2] = [904, 1_000_055];
+/// Further seeds of a short run. One has equal prompts from before and after a change of the speeds. In the next, a light client
+/// could use an idle engine while an adapter's conversations fill the working set. The last two need exact charges on groups.
+const RARE: [u64; 4] = [904, 1_000_055, 1_000_054, 1_000_160];
 
 /// Runs a plan, and shows `look` the world after the arrivals and after each tick.
 fn run(plan: &Plan, policy: &'static str, mut look: impl FnMut(&mut World, &Operator)) -> World {
