@@ -126,15 +126,15 @@ impl Line {
         clients.next().is_some_and(|first| clients.any(|other| other != first))
     }
 
-    /// Whether a request is short, and others than its flow have three quarters of those that wait.
-    pub(super) fn is_light(&self, entry: &Entry) -> bool {
+    /// Whether a request is short, and others than its flow have three quarters of those that wait, here or in `other_queues`.
+    pub(super) fn is_light(&self, entry: &Entry, other_queues: u64) -> bool {
         let lanes = self
             .flows
             .get(&entry.flow)
             .into_iter()
             .flat_map(|flow| flow.by_lane.values());
         let own: usize = lanes.map(|ranks| ranks.waiting.len()).sum();
-        !entry.size.is_bulky && 4 * own <= self.entries.len() && self.has_rivals()
+        !entry.size.is_bulky && 4 * own <= self.entries.len() + other_queues as usize && self.has_rivals()
     }
 
     pub(super) fn highest_class(&self) -> Option<i32> {

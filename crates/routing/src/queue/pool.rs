@@ -245,8 +245,8 @@ impl Queue {
         let share_us = SPARED_PARTS * (1 + contest.other_routers) * entry.size.prefill_us / contest.workers.max(1);
         let is_idle = |worker: &Worker| worker.unsuitable.is_none() && worker.load.in_flight() == 0;
         let fills_gap = !entry.size.is_bulky && workers.iter().any(is_idle);
-        let is_spared =
-            (is_rare || fills_gap || self.line.is_light(entry)) && self.spared_until < view.now.plus(PATIENCE);
+        let is_spared = (is_rare || fills_gap || self.line.is_light(entry, contest.other_queues))
+            && self.spared_until < view.now.plus(PATIENCE);
         if is_spared {
             self.spared_until = self.spared_until.max(view.now).plus(Micros(share_us));
         }

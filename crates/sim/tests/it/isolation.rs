@@ -31,9 +31,15 @@ use shares::Shares;
 use waits::Waits;
 
 const SEEDS: u64 = 100;
-/// Further seeds of a short run. One has equal prompts from before and after a change of the speeds. In the next, a light client
-/// could use an idle engine while an adapter's conversations fill the working set. The last two need exact charges on groups.
-const RARE: [u64; 4] = [904, 1_000_055, 1_000_054, 1_000_160];
+/// Further seeds of a short run, with what is rare in them.
+const RARE: [u64; 6] = [
+    749,       // A light client's router has a short queue, and the others have long ones.
+    789,       // A prefix is in flight.
+    904,       // Equal prompts come before and after a change of the speeds.
+    1_000_054, // Short prompts use much of a group's experts.
+    1_000_055, // One adapter fills the working set, and another engine is idle.
+    1_000_160, // Half of a worker's requests wait for slots.
+];
 
 /// Runs a plan, and shows `look` the world after the arrivals and after each tick.
 fn run(plan: &Plan, policy: &'static str, mut look: impl FnMut(&mut World, &Operator)) -> World {

@@ -11,7 +11,7 @@ use super::findings::{Findings, Rule};
 use super::plan::{Plan, SHORT_PROMPT};
 use super::shares::{Usage, windows};
 use super::waits::{Waits, is_as_good_as_any};
-use crate::world::{Call, World, seconds};
+use crate::world::{Call, Outcome, World, seconds};
 
 pub const OVERDUE_AFTER: Micros = seconds(30);
 const OVERTAKEN_MAX: Micros = seconds(90);
@@ -85,9 +85,15 @@ impl Order {
         for pass in &self.passes {
             let call = &world.calls[pass.call];
             let (sent, engine) = call.sent.unwrap();
-            let passed = pass
-                .passed
-                .filter(|(other, _)| world.calls[*other].waited_until().since(sent) > SAME_MOMENT);
+            // Routers know of prefixes that an engine is about to compute. Such a prompt is shorter than it seemed when it was sent.
+            let found_more = |other: &Call| match call.outcome() {
+                Some(Outcome::Served { cached_tokens }) => {
+                    other.request.tokens > (call.request.tokens - cached_tokens).max(SHORT_PROMPT)
+                }
+                _ => false,
+            };
+            let is_passed = |other: &Call| other.waited_until().since(sent) > SAME_MOMENT && !found_more(other);
+            let passed = pass.passed.filter(|(other, _)| is_passed(&world.calls[*other]));
             if pass.may_be_overdue {
                 overdue.extend(passed.map(|_| call));
                 continue;
