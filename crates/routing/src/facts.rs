@@ -74,7 +74,7 @@ pub struct RequestFacts<'a> {
 
 impl<'a> RequestFacts<'a> {
     /// A client can name any number of choices, and no engine runs more sequences at once.
-    const SEQUENCES_MAX: u32 = 1_024;
+    pub(crate) const SEQUENCES_MAX: u32 = 1_024;
 
     /// The sequences that the engine generates.
     pub(crate) fn sequences(&self) -> u32 {

@@ -22,6 +22,8 @@ const IMMEDIATE_UPDATES: u32 = 16;
 const BETTER_THAN_NOTHING: u32 = 64;
 /// Error of any time that a router measures.
 const CLOCK_NOISE_US: f64 = 2_000.0;
+/// Short prompts of other routers can pause a group for this long, and be over before a router hears of them.
+const UNSEEN_PAUSE_US: f64 = 300_000.0;
 /// A request that has taken this multiple of its estimate says that its worker is slow, even before it ends.
 pub(crate) const OVERDUE_FACTOR: f64 = 3.0;
 
@@ -310,10 +312,13 @@ impl Fleet {
     }
 
     /// The ranks of a group have one pace. Nothing shows which of them the others wait for.
-    fn observe_pace(&mut self, now: Micros, slot: Slot, sample: Sample, ledger: &Ledger) {
+    fn observe_pace(&mut self, now: Micros, slot: Slot, mut sample: Sample, ledger: &Ledger) {
         let Some((state, pool)) = self.with_pool(slot) else {
             return;
         };
+        if state.facts.lockstep && ledger.other_routers() > 0 {
+            sample.doubt_us += UNSEEN_PAUSE_US;
+        }
         if state.facts.lockstep && state.pace.repeats_surprise(now, &sample, &pool.model.steps) {
             return;
         }

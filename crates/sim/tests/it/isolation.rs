@@ -32,13 +32,14 @@ use waits::Waits;
 
 const SEEDS: u64 = 100;
 /// Further seeds of a short run, with what is rare in them.
-const RARE: [u64; 6] = [
+const RARE: [u64; 7] = [
     749,       // A light client's router has a short queue, and the others have long ones.
     789,       // A prefix is in flight.
     904,       // Equal prompts come before and after a change of the speeds.
     1_000_054, // Short prompts use much of a group's experts.
     1_000_055, // One adapter fills the working set, and another engine is idle.
     1_000_160, // Half of a worker's requests wait for slots.
+    1_000_182, // Another router floods a group with short prompts.
 ];
 
 /// Runs a plan, and shows `look` the world after the arrivals and after each tick.

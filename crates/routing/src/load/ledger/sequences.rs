@@ -10,7 +10,7 @@ use crate::ids::Slot;
 impl Demand {
     /// It counts as so many requests, because engines count each sequence. The limit keeps all sums from overflowing.
     pub(super) fn count(&self) -> u32 {
-        self.sequences.clamp(1, 1_024)
+        self.sequences.clamp(1, crate::RequestFacts::SEQUENCES_MAX)
     }
 
     /// The demand while only so many `sequences` run. The prompt stays in memory.
