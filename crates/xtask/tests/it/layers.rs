@@ -132,6 +132,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-agent",
             "cairn-cli",
             "cairn-engine-sim",
+            "cairn-index",
             "cairn-index-node",
             "cairn-net",
             "cairn-router",
