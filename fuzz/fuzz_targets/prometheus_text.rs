@@ -1,7 +1,7 @@
 //! The metrics page of an engine, in parts of any size.
 #![no_main]
 
-use cairn_agent::testing::{MAX_LABELS, Reader, Sample};
+use cairn_facts::prometheus_text::{MAX_LABELS, Reader, Sample};
 use cairn_fuzz::{memory_for, parts, within};
 use libfuzzer_sys::fuzz_target;
 

@@ -6,10 +6,10 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use cairn_blocks::ClusterSeed;
+use cairn_facts::MAX_RANKS;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::engine::source_name;
-use crate::engine_metrics::MAX_RANKS;
 use crate::identity::write_atomically;
 
 const MAGIC: &[u8; 8] = b"CAIRNCK2";

@@ -6,9 +6,9 @@ mod ranks;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_index::EngineType;
+use cairn_facts::{EngineMetrics, RankMetrics, Settings, health_path};
 use cairn_net::security::is_link_local;
-use cairn_proto::v1;
+use cairn_proto::{limits, v1};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -16,9 +16,8 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::advertise::Advertiser;
 use crate::clock::Backoff;
 use crate::config::EngineConfig;
-use crate::discovery::{DiscoveryError, EngineFacts, Stepping, discover};
+use crate::discovery::{DiscoveryError, EngineFacts, discover};
 use crate::engine_http::{EngineHttp, EngineHttpError};
-use crate::engine_metrics::{EngineMetrics, RankMetrics};
 use crate::load_sync::LoadPublisher;
 use crate::metrics::{EngineLabel, SourceLabel};
 use crate::source::SourceContext;
@@ -155,17 +154,19 @@ impl EngineTask {
                 self.config.clone(),
                 self.engine_context.advertiser.clone(),
             );
-            self.discovery = Some(AbortOnDropHandle::new(tokio::spawn(find(http, config, advertiser))));
+            let before = self.found.as_ref().map(|found| found.facts.settings.clone());
+            self.discovery = Some(AbortOnDropHandle::new(tokio::spawn(find(
+                http, config, advertiser, before,
+            ))));
         }
         let Some(found) = &self.found else { return };
         let health = health_path(found.facts.engine_type);
-        let (metrics, health) = tokio::join!(EngineMetrics::fetch(&self.http), self.http.probe(health));
+        let (metrics, health) = tokio::join!(EngineMetrics::read(&self.http), self.http.probe(health));
         let events = self.context.board.event_messages(self.ranks.sources());
         self.is_unreachable = metrics.as_ref().is_err_and(EngineHttpError::is_unreachable);
         let metrics = match metrics {
-            Ok(metrics) => metrics,
             // An engine without a metrics route is supported, without load metrics.
-            Err(error) if error.is_absent() => EngineMetrics::default(),
+            Ok(metrics) => metrics.unwrap_or_default(),
             Err(error) => {
                 self.context.metrics.poll_failures.get_or_create(&self.label).inc();
                 if self.liveness.failed(Instant::now(), &error, events) {
@@ -239,6 +240,8 @@ impl EngineTask {
 
     fn report(&mut self, source: String, metrics: &RankMetrics, healthy: bool) {
         self.count += 1;
+        let adapters = metrics.adapters.running.iter();
+        let adapters = adapters.filter(|name| name.len() <= limits::NAME_BYTES_MAX);
         self.engine_context.load.report(v1::LoadReport {
             source,
             boot: self.engine_context.boot,
@@ -260,13 +263,13 @@ impl EngineTask {
                 .and_then(|found| found.facts.max_model_len)
                 .unwrap_or(0),
             adapter_slots: metrics.adapters.slots,
-            running_adapters: metrics.adapters.running.clone(),
+            running_adapters: adapters.take(limits::RUNNING_ADAPTERS_MAX).cloned().collect(),
         });
     }
 
     async fn discovered(&mut self, found: Result<Found, DiscoveryError>) {
         self.is_unreachable = matches!(&found, Err(DiscoveryError::Http { source, .. }) if source.is_unreachable());
-        let mut found = match found {
+        let found = match found {
             Ok(found) => found,
             Err(error) => {
                 self.next_discovery = Instant::now() + self.backoff.delay();
@@ -281,9 +284,6 @@ impl EngineTask {
             }
         };
         self.backoff.reset();
-        if let (Stepping::Unanswered, Some(old)) = (&found.facts.stepping, &self.found) {
-            found.facts.stepping = old.facts.stepping.clone();
-        }
         self.next_discovery = Instant::now() + Duration::from_millis(self.context.poll.discovery_interval_ms);
         let note = &found.facts.events_note;
         let known = self.found.as_ref().and_then(|old| old.facts.events_note.as_ref());
@@ -318,18 +318,15 @@ impl EngineTask {
     }
 }
 
-/// The path that shows immediately whether the engine works. SGLang's `/health` waits for the current scheduler step.
-fn health_path(engine_type: EngineType) -> &'static str {
-    match engine_type {
-        EngineType::Vllm => "/health",
-        EngineType::Sglang => "/ping",
-    }
-}
-
 /// Finds out what the engine is and how routers reach it.
-async fn find(http: EngineHttp, config: EngineConfig, advertiser: Arc<Advertiser>) -> Result<Found, DiscoveryError> {
+async fn find(
+    http: EngineHttp,
+    config: EngineConfig,
+    advertiser: Arc<Advertiser>,
+    before: Option<Settings>,
+) -> Result<Found, DiscoveryError> {
     reject_link_local(&http, &config).await?;
-    let facts = discover(&http, &config).await?;
+    let facts = discover(&http, &config, before.as_ref()).await?;
     let advertised = advertiser.reachable_url(&config).await?;
     Ok(Found { facts, advertised })
 }

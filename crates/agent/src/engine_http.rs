@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_facts::{Api, Effort, Route};
 use cairn_net::http::{Client, Error, Limits, bearer};
 use cairn_net::security::{Reloaded, trim_secret};
 use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
@@ -15,7 +16,7 @@ use crate::access::{AccessFiles, FileError};
 /// Timeout of one request. A busy engine's API thread can be blocked for a scheduler step or two.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a request that the engine answers between two scheduler steps, which can take many seconds.
-pub const SCHEDULER_TIMEOUT: Duration = Duration::from_secs(25);
+const SCHEDULER_TIMEOUT: Duration = Duration::from_secs(25);
 /// Maximum size of a JSON response. `/server_info`, which lists every flag, has some tens of KiB.
 const MAX_JSON_BYTES: usize = 4 << 20;
 /// Maximum size of a metrics page. Those of large engines have about 1 MiB.
@@ -73,7 +74,7 @@ impl EngineHttpError {
     /// The engine lacks this route: it is an older version, or the feature is disabled.
     #[must_use]
     pub fn is_absent(&self) -> bool {
-        matches!(self, Self::Status { status, .. } if matches!(status.as_u16(), 403 | 404 | 405 | 501))
+        matches!(self, Self::Status { status, .. } if cairn_facts::is_absent(status.as_u16()))
     }
 
     /// No connection could be made.
@@ -169,15 +170,7 @@ impl EngineHttp {
     /// # Errors
     /// When the request fails or the response isn't JSON.
     pub async fn json(&self, path: &str) -> Result<Value, EngineHttpError> {
-        self.json_within(REQUEST_TIMEOUT, path).await
-    }
-
-    /// Gets a JSON document for which the engine may take up to `limit`.
-    ///
-    /// # Errors
-    /// When the request fails or the response isn't JSON.
-    pub async fn json_within(&self, limit: Duration, path: &str) -> Result<Value, EngineHttpError> {
-        self.read_json(limit, get(path)).await
+        self.read_json(REQUEST_TIMEOUT, get(path)).await
     }
 
     /// Posts a JSON document and returns the JSON response. `rank` is the data-parallel rank that has to serve the request.
@@ -215,16 +208,6 @@ impl EngineHttp {
         self.send(get(path), REQUEST_TIMEOUT, MAX_JSON_BYTES, &mut |_| ()).await
     }
 
-    /// Gets a page and passes its chunks to `take` as they arrive.
-    ///
-    /// # Errors
-    /// When the request fails.
-    pub async fn page(&self, path: &str, take: &mut (impl FnMut(&[u8]) + Send)) -> Result<(), EngineHttpError> {
-        self.send(get(path), REQUEST_TIMEOUT, MAX_PAGE_BYTES, take)
-            .await
-            .map(drop)
-    }
-
     /// Checks that a path returns status 200.
     ///
     /// # Errors
@@ -239,7 +222,7 @@ impl EngineHttp {
         call: Call<'_>,
         time: Duration,
         bytes: usize,
-        take: &mut (impl FnMut(&[u8]) + Send),
+        take: &mut (dyn FnMut(&[u8]) + Send),
     ) -> Result<Option<String>, EngineHttpError> {
         let path = call.name();
         let mut builder = Request::builder()
@@ -276,6 +259,26 @@ impl EngineHttp {
             take(&data);
         }
         Ok(response.date())
+    }
+}
+
+impl Api for EngineHttp {
+    type Error = EngineHttpError;
+
+    async fn get(&self, route: Route, take: &mut (dyn FnMut(&[u8]) + Send)) -> Result<(), EngineHttpError> {
+        let (time, bytes) = match route.effort {
+            Effort::Small | Effort::SlowAtFirst => (REQUEST_TIMEOUT, MAX_JSON_BYTES),
+            Effort::Large => (REQUEST_TIMEOUT, MAX_PAGE_BYTES),
+            Effort::Scheduler => (SCHEDULER_TIMEOUT, MAX_JSON_BYTES),
+        };
+        self.send(get(route.path), time, bytes, take).await.map(drop)
+    }
+
+    fn status(error: &EngineHttpError) -> Option<u16> {
+        match error {
+            EngineHttpError::Status { status, .. } => Some(status.as_u16()),
+            _ => None,
+        }
     }
 }
 

@@ -2,33 +2,18 @@
 
 mod block_watch;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_index::EngineType;
 use serde_json::Value;
 
 use crate::config::{ConfigError, EngineConfig, EngineTypeConfig, EventsConfig};
-use crate::discovery::{DiscoveryError, EventSource, discover, server_argument, server_info};
+use crate::discovery::{DiscoveryError, EventSource, discover};
 use crate::engine::reject_link_local;
 use crate::engine_http::{EngineHttp, EngineHttpError};
-use crate::prometheus_text::{Reader, Sample};
 
 pub use block_watch::BlockWatch;
-
-/// A metric that the agent or the cost report needs, under its current and older names.
-type Names = &'static [&'static str];
-
-/// Load and cache use of vLLM.
-const VLLM_METRICS: [Names; 5] = [
-    &["vllm:num_requests_running"],
-    &["vllm:num_requests_waiting"],
-    &["vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc"],
-    &["vllm:prefix_cache_queries_total", "vllm:gpu_prefix_cache_queries_total"],
-    &["vllm:prefix_cache_hits_total", "vllm:gpu_prefix_cache_hits_total"],
-];
-/// Has the cache settings as labels.
-const VLLM_CACHE_CONFIG: &str = "vllm:cache_config_info";
 
 /// Why an engine can't be inspected.
 #[derive(Debug, thiserror::Error)]
@@ -121,85 +106,29 @@ impl EngineClient {
     /// When the engine doesn't respond as expected.
     pub async fn inspect(&self) -> Result<Inspection, InspectError> {
         reject_link_local(&self.http, &self.config).await?;
-        let facts = discover(&self.http, &self.config).await?;
-        let first_rank = facts.first_rank();
-        let mut inspection = Inspection {
+        let facts = discover(&self.http, &self.config, None).await?;
+        let (first_rank, settings) = (facts.first_rank(), facts.settings);
+        let without_sockets = match settings.events {
+            cairn_facts::Events::Unknown => Events::Unknown,
+            _ => Events::Off,
+        };
+        let events = facts
+            .events
+            .into_iter()
+            .map(|(rank, source)| (rank - first_rank, source.map_or(without_sockets.clone(), Events::from)));
+        Ok(Inspection {
             engine_type: facts.engine_type,
-            version: None,
+            version: settings.version,
             models: facts.models,
             block_size: facts.block_size,
-            events: facts
-                .events
-                .into_iter()
-                .map(|(rank, source)| (rank - first_rank, source.map_or(Events::Off, Events::from)))
-                .collect(),
-            prefix_caching: None,
-            hash_algorithm: None,
-            missing_metrics: Vec::new(),
+            events: events.collect(),
+            prefix_caching: settings.cache.prefix_caching,
+            hash_algorithm: settings.cache.hash_algorithm,
+            missing_metrics: facts.missing_metrics,
             config_warnings: self.http.json("/version").await.unwrap_or_default()["config_warnings"].clone(),
-            date: None,
-        };
-        match inspection.engine_type {
-            EngineType::Vllm => self.inspect_vllm(&mut inspection).await?,
-            EngineType::Sglang => self.inspect_sglang(&mut inspection).await?,
-        }
-        // Last, so that it is current.
-        inspection.date = self.http.date("/v1/models").await?;
-        Ok(inspection)
-    }
-
-    async fn inspect_vllm(&self, inspection: &mut Inspection) -> Result<(), EngineHttpError> {
-        let version = optional(self.http.json("/version").await)?;
-        inspection.version = version.and_then(|reply| Some(reply.get("version")?.as_str()?.to_owned()));
-        if optional(self.http.json("/kv_event_sources").await)?.is_none() {
-            for events in inspection.events.values_mut() {
-                *events = Events::Unknown;
-            }
-        }
-        let names: Vec<&str> = VLLM_METRICS
-            .iter()
-            .copied()
-            .flatten()
-            .copied()
-            .chain([VLLM_CACHE_CONFIG])
-            .collect();
-        let mut seen = BTreeSet::new();
-        let mut read = |sample: Sample| {
-            if sample.name == VLLM_CACHE_CONFIG {
-                let label = |name: &str| sample.label(name).map(str::to_owned);
-                inspection.prefix_caching = label("enable_prefix_caching").map(|value| value == "True");
-                inspection.hash_algorithm = label("prefix_caching_hash_algo");
-            }
-            seen.insert(sample.name);
-        };
-        let mut reader = Reader::new(&names);
-        let page = self
-            .http
-            .page("/metrics", &mut |chunk| reader.push(chunk, &mut read))
-            .await;
-        reader.finish(&mut read);
-        optional(page)?;
-        inspection.missing_metrics = VLLM_METRICS
-            .iter()
-            .filter(|names| !names.iter().any(|name| seen.contains(*name)))
-            .map(|names| names[0])
-            .collect();
-        Ok(())
-    }
-
-    async fn inspect_sglang(&self, inspection: &mut Inspection) -> Result<(), EngineHttpError> {
-        let info = server_info(&self.http).await?;
-        inspection.version = server_argument(&info, "version")
-            .and_then(Value::as_str)
-            .map(str::to_owned);
-        inspection.prefix_caching = server_argument(&info, "disable_radix_cache")
-            .and_then(Value::as_bool)
-            .map(|disabled| !disabled);
-        // Its metrics appear with the first request, so only the page shows whether they are on.
-        if optional(self.http.page("/metrics", &mut |_| ()).await)?.is_none() {
-            inspection.missing_metrics = vec!["sglang:num_running_reqs", "sglang:num_queue_reqs", "sglang:token_usage"];
-        }
-        Ok(())
+            // Last, so that it is current.
+            date: self.http.date("/v1/models").await?,
+        })
     }
 
     /// Posts a JSON document and returns the JSON response. `rank` is the data-parallel rank that has to serve the request.
@@ -224,14 +153,5 @@ impl From<EventSource> for Events {
             replay: source.replay.map(|replay| replay.to_string()),
             topic: source.topic,
         })
-    }
-}
-
-/// `None` if the engine lacks the path.
-fn optional<T>(reply: Result<T, EngineHttpError>) -> Result<Option<T>, EngineHttpError> {
-    match reply {
-        Ok(reply) => Ok(Some(reply)),
-        Err(error) if error.is_absent() => Ok(None),
-        Err(error) => Err(error),
     }
 }

@@ -1,8 +1,8 @@
 //! Agent: reads the KV events and the load of its host's engines and reports both to the index.
 //!
 //! The engines are configured or found in Kubernetes (`discovery::kubernetes`, `pod_engines`, `deletion_cost`). One task per engine
-//! (`engine`) discovers its settings (`discovery`) and its URL for routers (`advertise`), and polls its load
-//! (`engine_metrics`). `inspection` reads the same for `cairn doctor`, and `observer` for `cairn survey`.
+//! (`engine`) discovers its settings (`discovery`) and its URL for routers (`advertise`), and polls its load.
+//! `cairn-facts` reads the engine's responses. `inspection` reads the same for `cairn doctor`, and `observer` for `cairn survey`.
 //! One task per engine rank (`source`) receives the rank's
 //! events (`events`), decodes them (`wire`), passes them to the ingest core and executes the effects that the core returns. One
 //! task per store (`store`) follows the KV chunks in it. One task (`uplink`) keeps a stream to an index node. All queues between
@@ -19,7 +19,6 @@ mod deletion_cost;
 mod discovery;
 mod engine;
 mod engine_http;
-mod engine_metrics;
 mod events;
 mod identity;
 pub mod inspection;
@@ -28,7 +27,6 @@ mod metrics;
 mod nodes;
 pub mod observer;
 mod pod_engines;
-mod prometheus_text;
 mod running;
 mod source;
 mod status;
@@ -50,7 +48,6 @@ pub use store::read_unsafe_clients;
 #[doc(hidden)]
 pub mod testing {
     pub use crate::discovery::kubernetes::engines_of_watch;
-    pub use crate::prometheus_text::{MAX_LABELS, MAX_LINE_BYTES, Reader, Sample};
     pub use crate::store::key::{StoreKey, parse as parse_store_key};
     pub use cairn_net::redis::{Value as RespValue, decode as decode_resp};
 }

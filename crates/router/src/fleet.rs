@@ -9,6 +9,7 @@ pub(crate) mod cluster;
 pub(crate) mod common_pauses;
 pub(crate) mod edit_tests;
 pub(crate) mod edits;
+pub(crate) mod engine_api;
 pub(crate) mod engines;
 pub(crate) mod examine;
 pub(crate) mod groups;
@@ -23,7 +24,6 @@ pub(crate) mod pool;
 pub(crate) mod properties;
 pub(crate) mod registry;
 pub(crate) mod revision;
-pub(crate) mod settings;
 pub(crate) mod store_check;
 pub(crate) mod target;
 pub(crate) mod trial;
@@ -205,8 +205,8 @@ impl Fleet {
                     .filter(|registered| *registered != Lockstep::default())
                     .unwrap_or_else(|| engine.lockstep(worker.spec.rank, worker.spec.ranks)),
                 group: None,
+                spec: Arc::new(engine.with_present_role(worker.spec.without_revision())),
                 engine,
-                spec: Arc::new(worker.spec.without_revision()),
                 draining: worker.draining,
                 sync_state: source.map_or(
                     SyncState::Degraded(DegradedReason::NoEvents),

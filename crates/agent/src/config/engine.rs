@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use cairn_blocks::BlockSize;
+use cairn_facts::MAX_RANKS;
 use cairn_index::{EngineType, LockstepSetting, Role};
 use cairn_net::security::names_link_local;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{ConfigError, field, is_host};
-use crate::engine_metrics::MAX_RANKS;
 use crate::zmtp::Endpoint;
 
 /// One engine.
@@ -152,13 +152,16 @@ pub enum RoleConfig {
 }
 
 impl RoleConfig {
-    /// The role to register. `is_prefill` is what the engine reports, see `EngineFacts`.
+    /// The role to register for an engine that reports this one.
     #[must_use]
-    pub fn resolve(self, is_prefill: Option<bool>) -> Role {
-        match (self, is_prefill) {
-            (Self::Prefill, _) | (Self::Auto, Some(true)) => Role::Prefill,
-            (Self::Decode, _) | (Self::Auto, Some(false)) => Role::Decode,
-            (Self::Both, _) | (Self::Auto, None) => Role::Both,
+    pub fn resolve(self, reported: Option<Role>) -> Role {
+        match self {
+            Self::Auto => reported.unwrap_or(Role::Both),
+            Self::Both => Role::Both,
+            Self::Prefill => Role::Prefill,
+            // llm-d labels engines as decode also where nothing is split. Routers would send such an engine nothing.
+            Self::Decode if reported == Some(Role::Both) => Role::Both,
+            Self::Decode => Role::Decode,
         }
     }
 }

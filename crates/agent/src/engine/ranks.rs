@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cairn_blocks::BlockSize;
+use cairn_facts::{CpuReaders, EngineMetrics, RankMetrics};
 use cairn_index::{EngineType, HolderSpec, PoolSpec, Reach, SourceSpec, Tier, WorkerSpec};
 use cairn_ingest::Served;
 use cairn_proto::limits;
@@ -15,7 +16,6 @@ use super::{EngineContext, source_name};
 use crate::advertise;
 use crate::config::EngineConfig;
 use crate::discovery::EngineFacts;
-use crate::engine_metrics::{CpuReaders, EngineMetrics, RankMetrics};
 use crate::source::{self, EngineView, SourceContext, SourcePlan};
 
 /// Tiers that every source registers. The holder of a tier that an engine lacks stays empty.
@@ -82,7 +82,7 @@ impl Ranks {
                 pool: pool.clone(),
                 block_size,
                 tiers: TIERS.to_vec(),
-                capacity_blocks: facts.capacity_blocks,
+                capacity_blocks: facts.settings.cache.blocks,
                 multimodal: self.config.multimodal,
                 events: events.clone(),
             };
@@ -146,7 +146,7 @@ impl Ranks {
         models.truncate(limits::MODELS_MAX);
         let mut adapters = facts.adapters.clone();
         adapters.truncate(limits::ADAPTERS_MAX);
-        let bootstrap = || Some(format!("{}:{}", advertise::host(advertised)?, facts.bootstrap_port?));
+        let bootstrap = || facts.settings.bootstrap(&advertise::host(advertised)?, facts.role);
         let mut spec = SourceSpec {
             name: plan.name.clone(),
             agent: self.engine_context.agent.clone(),
@@ -162,16 +162,12 @@ impl Ranks {
                 rank: number,
                 ranks: facts.ranks(),
                 host: self.engine_context.host.clone(),
-                role: match self.config.role.resolve(facts.is_prefill) {
-                    // llm-d labels engines as decode also where nothing is split. Routers would send this one nothing.
-                    cairn_index::Role::Decode if facts.serves_only_whole => cairn_index::Role::Both,
-                    role => role,
-                },
+                role: facts.role,
                 engine_kind: facts.engine_type.as_str().to_owned(),
                 engine_block_size: facts.block_size,
-                capacity_blocks: facts.capacity_blocks,
-                max_num_seqs: self.config.max_num_seqs.unwrap_or(facts.max_num_seqs),
-                max_batched_tokens: facts.max_batched_tokens,
+                capacity_blocks: facts.settings.cache.blocks,
+                max_num_seqs: self.config.max_num_seqs.unwrap_or(facts.settings.slots),
+                max_batched_tokens: facts.settings.max_batched_tokens,
                 adapters,
                 bootstrap: self.config.bootstrap.clone().or_else(bootstrap),
             },
@@ -181,7 +177,7 @@ impl Ranks {
                 .map(|tier| HolderSpec {
                     tier: *tier,
                     fetch_unit: facts.block_size,
-                    reach: match facts.cpu_readers {
+                    reach: match facts.settings.cache.cpu_readers {
                         CpuReaders::Host if *tier == Tier::Cpu => Reach::Host(self.engine_context.host.clone()),
                         CpuReaders::Pool if *tier == Tier::Cpu => Reach::Pool,
                         CpuReaders::Worker | CpuReaders::Host | CpuReaders::Pool => Reach::Worker,

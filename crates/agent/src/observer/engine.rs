@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use cairn_facts::{EngineMetrics, RankMetrics};
 use cairn_index::{EngineType, Role};
 use cairn_survey::{Counters, Observation, Worker};
 use tokio::sync::mpsc;
@@ -15,7 +16,6 @@ use crate::config::{EngineConfig, Limits};
 use crate::discovery::{DiscoveryError, EngineFacts, discover};
 use crate::engine::reject_link_local;
 use crate::engine_http::{EngineHttp, EngineHttpError};
-use crate::engine_metrics::{EngineMetrics, RankMetrics};
 use crate::events::{SocketEvent, connect};
 use crate::wire;
 use crate::zmtp::Endpoint;
@@ -67,11 +67,11 @@ pub(super) async fn follow(http: EngineHttp, config: EngineConfig, context: Cont
     while !context.stop.is_cancelled() {
         let found = async {
             reject_link_local(&http, &config).await?;
-            discover(&http, &config).await
+            discover(&http, &config, None).await
         };
         let problem = match context.stop.run_until_cancelled(found).await {
             None => return,
-            Some(Ok(facts)) if config.role.resolve(facts.is_prefill) == Role::Decode => {
+            Some(Ok(facts)) if facts.role == Role::Decode => {
                 let problem = "decode engines are left out, because they receive most of their blocks";
                 context.report(http.base(), Some(problem.into())).await;
                 context.pause().await;
@@ -120,9 +120,9 @@ async fn follow_process(http: &EngineHttp, facts: &EngineFacts, context: &Contex
             model: facts.models.first().cloned().unwrap_or_default(),
             engine: facts.engine_type.as_str(),
             block_tokens: facts.block_size,
-            capacity_tokens: source
-                .as_ref()
-                .map_or(0, |_| facts.capacity_blocks.saturating_mul(facts.block_size.into())),
+            capacity_tokens: source.as_ref().map_or(0, |_| {
+                facts.settings.cache.blocks.saturating_mul(facts.block_size.into())
+            }),
         };
         let place = worker.place();
         context.send(Observation::Found(id, worker)).await;
@@ -143,14 +143,18 @@ async fn follow_process(http: &EngineHttp, facts: &EngineFacts, context: &Contex
             _events: events,
         });
     }
-    let mut last = EngineMetrics::fetch(http).await.ok().map(|page| (Instant::now(), page));
+    let mut last = EngineMetrics::read(http)
+        .await
+        .ok()
+        .flatten()
+        .map(|page| (Instant::now(), page));
     if let Some(problem) = shown_by_metrics(facts, last.as_ref().map(|(_, page)| page)) {
         context.report(http.base(), Some(problem)).await;
     }
     let mut goes_on = true;
     while goes_on {
         goes_on = context.pause().await;
-        let Ok(page) = EngineMetrics::fetch(http).await else {
+        let Ok(Some(page)) = EngineMetrics::read(http).await else {
             continue;
         };
         if page.start_time != facts.start_time {
@@ -206,7 +210,7 @@ fn shown_by_metrics(facts: &EngineFacts, page: Option<&EngineMetrics>) -> Option
                  Otherwise, {problem}"));
     };
     let also = events.map(|problem| format!(". Also, {problem}")).unwrap_or_default();
-    let lacks_cache = page.ranks.values().any(|rank| rank.lacks_prefix_cache);
+    let lacks_cache = page.ranks.values().any(|rank| rank.prefix_caching == Some(false));
     lacks_cache.then(|| format!("prefix caching is off; start the engine with --enable-prefix-caching{also}"))
 }
 

@@ -3,7 +3,7 @@
 
 use bytes::{Bytes, BytesMut};
 use cairn_agent::KubernetesConfig;
-use cairn_agent::testing::{Reader, RespValue, Sample, decode_resp, engines_of_watch, parse_store_key};
+use cairn_agent::testing::{RespValue, decode_resp, engines_of_watch, parse_store_key};
 use cairn_agent::wire::decode;
 use cairn_agent::zmtp::{Decoder, Endpoint, Item, encode_command, encode_message};
 use cairn_ingest::{EngineEvent, EngineHash, Medium, Removed, Stored};
@@ -150,86 +150,6 @@ fn random_events_are_decoded_and_damaged_ones_rejected_in_limited_memory() {
     each_damaged(&samples, 300, |bytes| {
         let batch = heap::within(memory_for(bytes), || decode(0, bytes));
         assert!(batch.events.len() + batch.refused.len() <= bytes.len().max(1));
-    });
-}
-
-const WANTED: [&str; 2] = ["vllm:num_requests_running", "process_start_time_seconds"];
-
-fn metrics(parts: &[&[u8]]) -> (Vec<Sample>, u64) {
-    let mut samples = Vec::new();
-    let mut reader = Reader::new(&WANTED);
-    for part in parts {
-        reader.push(part, &mut |sample| samples.push(sample));
-    }
-    let skipped = reader.finish(&mut |sample| samples.push(sample));
-    (samples, skipped)
-}
-
-/// A metrics page, and the wanted samples in it.
-fn random_page(random: &mut SmallRng) -> (String, Vec<Sample>) {
-    const LETTERS: [char; 12] = [
-        'a',
-        ' ',
-        '"',
-        '\\',
-        '\n',
-        '{',
-        '}',
-        ',',
-        '=',
-        '#',
-        '\u{d7}',
-        '\u{1f642}',
-    ];
-    let (mut page, mut samples) = (String::from("# HELP vllm:num_requests_running 1\n"), Vec::new());
-    for _ in 0..random.random_range(0..20) {
-        let name = ["vllm:num_requests_running", "process_start_time_seconds", "vllm:num"][random.random_range(0..3)];
-        let labels: Vec<(String, String)> = (0..random.random_range(0..4))
-            .map(|number| {
-                let letters = (0..random.random_range(0..9)).map(|_| LETTERS[random.random_range(0..12)]);
-                (format!("label_{number}"), letters.collect())
-            })
-            .collect();
-        let value = f64::from(random.random::<i32>()) / 64.0;
-        page.push_str(name);
-        if !labels.is_empty() {
-            let escaped = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            let pairs = labels
-                .iter()
-                .map(|(name, value)| format!("{name}=\"{}\"", escaped(value)));
-            page.push_str(&format!("{{{}}}", pairs.collect::<Vec<_>>().join(",")));
-        }
-        page.push_str(&format!(" {value}{}\n", [" 1700000000", ""][random.random_range(0..2)]));
-        if WANTED.contains(&name) {
-            let name = name.to_owned();
-            samples.push(Sample { name, labels, value });
-        }
-    }
-    (page, samples)
-}
-
-#[test]
-fn random_metrics_are_read_from_any_parts() {
-    for seed in 0..3_000 {
-        let mut random = SmallRng::seed_from_u64(seed);
-        let (page, expected) = random_page(&mut random);
-        let parts = parts(page.as_bytes(), &mut random);
-        assert_eq!(metrics(&parts), (expected, 0), "seed {seed}:\n{page}");
-    }
-}
-
-#[test]
-fn damaged_metrics_are_read_equally_from_any_parts() {
-    let pages: Vec<String> = (0..20)
-        .map(|seed| random_page(&mut SmallRng::seed_from_u64(seed)).0)
-        .collect();
-    let samples: Vec<&[u8]> = pages.iter().map(String::as_bytes).collect();
-    let mut random = SmallRng::seed_from_u64(1);
-    each_damaged(&samples, 300, |bytes| {
-        let parts = parts(bytes, &mut random);
-        let in_parts = heap::within(memory_for(bytes), || metrics(&parts));
-        // As text, because NaN is unequal to itself.
-        assert_eq!(format!("{in_parts:?}"), format!("{:?}", metrics(&[bytes])));
     });
 }
 

@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
+use cairn_facts::EngineMetrics;
 use cairn_index::EngineType;
 use memchr::memmem;
 
 use crate::body::Endpoint;
 use crate::fleet::edits::Edit;
+use crate::fleet::engine_api::EngineApi;
 use crate::fleet::engines::Engine;
-use crate::fleet::own_requests::get;
 use crate::fleet::trial::{Trial, USAGE};
 use crate::proxy::upstream::Upstream;
 
@@ -104,11 +105,8 @@ async fn test_one(engine: &Engine, upstream: &Upstream, like: Trial, edit: Edit)
 
 /// The lowest rank in an engine's metrics, unless that is 0.
 async fn lowest_rank(engine: &Engine, upstream: &Upstream) -> Option<u32> {
-    let (_, page) = get(engine, upstream, "/metrics", TIMEOUT).await.ok()?;
-    let page = String::from_utf8_lossy(&page);
-    let samples = page
-        .lines()
-        .filter(|line| line.starts_with("vllm:num_requests_running{"));
-    let ranks = samples.filter_map(|line| line.split_once("engine=\"")?.1.split_once('"')?.0.parse().ok());
-    ranks.min().filter(|lowest| *lowest > 0)
+    let metrics = EngineMetrics::read(&EngineApi::new(engine, upstream, TIMEOUT))
+        .await
+        .ok()??;
+    metrics.ranks.into_keys().next().filter(|lowest| *lowest > 0)
 }

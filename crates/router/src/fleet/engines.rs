@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize,
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use cairn_index::{EngineType, Lockstep};
+use cairn_facts::{Place, Present, Settings};
+use cairn_index::{EngineType, Lockstep, WorkerSpec};
 use cairn_routing::Reach;
 use dashmap::DashMap;
 use parking_lot::Mutex;
@@ -22,7 +23,6 @@ use crate::body::Endpoint;
 use crate::fleet::common_pauses::CommonPauses;
 use crate::fleet::edits::Edits;
 use crate::fleet::pause::Pause;
-use crate::fleet::settings::Settings;
 use crate::proxy::upstream::Origin;
 use crate::runtime::fresh::Fresh;
 
@@ -127,8 +127,8 @@ pub(crate) struct Served {
     pub models: Vec<String>,
     /// The loaded adapters by name.
     pub adapters: BTreeMap<String, Loaded>,
-    /// The version of the weights, if the engine reports one.
-    pub weights: Option<String>,
+    /// Its weights and its role, if it reports them.
+    pub present: Present,
     /// Directory or repository of the model.
     pub root: Option<String>,
     /// Longest prompt plus output in tokens.
@@ -324,10 +324,27 @@ impl Engine {
 
     /// What its settings say about the lockstep of one of its `ranks`.
     pub(crate) fn lockstep(&self, rank: u32, ranks: u32) -> Lockstep {
-        match self.settings().map_or(0, |settings| settings.together) {
-            0 => Lockstep::default(),
-            together => Lockstep::of_rank(&self.url, rank, ranks, together),
+        let Some(settings) = self.settings() else {
+            return Lockstep::default();
+        };
+        let place = Place {
+            url: &self.url,
+            host: self.origin.hostname(),
+            group: "",
+            ranks,
+            first_rank: settings.ranks.first().copied().unwrap_or(0),
+        };
+        settings.stepping.lockstep(place, rank)
+    }
+
+    /// One of its workers with the role that it has now. Its registration follows a switch seconds later, or never.
+    pub(crate) fn with_present_role(&self, mut spec: WorkerSpec) -> WorkerSpec {
+        if let Some(served) = self.served() {
+            spec.role = served.present.role_instead_of(spec.role);
         }
+        let reported = || self.settings()?.bootstrap(self.origin.hostname(), spec.role);
+        spec.bootstrap = spec.bootstrap.or_else(reported);
+        spec
     }
 
     /// Returns whether they changed.

@@ -98,11 +98,7 @@ async fn check(engine: &Engine, upstream: &Upstream) -> Liveness {
         Err(NoResponse::Refusal(_)) => Liveness::Dead,
         Err(NoResponse::Silence(_)) => Liveness::Unknown,
     };
-    let health = match engine.engine_type() {
-        EngineType::Vllm => "/health",
-        EngineType::Sglang => "/ping",
-    };
-    match of(health).await {
+    match of(cairn_facts::health_path(engine.engine_type())).await {
         Liveness::Alive => of("/v1/models").await,
         other @ (Liveness::Dead | Liveness::Unknown) => other,
     }

@@ -5,24 +5,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cairn_index::EngineType;
+use cairn_facts::{Activity, health_path};
+use cairn_index::{EngineType, Role};
 use http::StatusCode;
 use rand::Rng;
 use tokio::sync::Notify;
 
 use crate::config::Config;
 use crate::fleet::edit_tests::find_first_rank;
+use crate::fleet::engine_api::EngineApi;
 use crate::fleet::engines::{CheckFailure, Engine, Engines, Health};
 use crate::fleet::own_requests::{NoResponse, get};
-use crate::fleet::pause::Activity;
-use crate::fleet::properties::{read_models, read_run};
+use crate::fleet::properties::{read_fingerprint, read_models, read_settings};
 use crate::proxy::upstream::Upstream;
 
 /// A check that takes longer has failed. An engine's server answers late while it reads long prompts.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 /// Shortest pause between two checks.
 const RECHECK_PAUSE: Duration = Duration::from_millis(100);
-/// `/v1/models` is read again after this many passed checks.
+/// `/v1/models` is read again after this many passed checks, and so are the settings of an engine without an agent.
 const MODELS_EVERY_CHECKS: u64 = 10;
 /// The other properties are read again after this many passed checks, in case a restart went unnoticed.
 const RUN_EVERY_CHECKS: u64 = 30;
@@ -96,15 +97,13 @@ async fn check_server(
         let models_due = is_asked || round.is_multiple_of(MODELS_EVERY_CHECKS);
         let mut seen = None;
         if passed && (models_due || shows_pause) {
-            seen = activity(engine, upstream).await;
+            seen = Activity::read(&EngineApi::new(engine, upstream, CHECK_TIMEOUT), engine.engine_type()).await;
             shows_pause = seen.is_some();
         }
         let seen = seen.unwrap_or_default();
         let has_resumed = engine.is_asleep() && seen == Activity::Running;
-        let has_weights = engine.served().is_some_and(|served| served.weights.is_some());
-        let weights_due = has_weights && engine.exchanges_kv.load(Ordering::Relaxed);
         // Read before the engine gets requests again: it may have restarted, or have got new weights in its pause.
-        if passed && !has_changed && (models_due || has_resumed || weights_due) {
+        if passed && !has_changed && (models_due || has_resumed || pairs_may_change(engine)) {
             has_changed |= read_models(engine, upstream).await;
         }
         let may_have_restarted = passed && engine.take_run_outdated();
@@ -115,9 +114,12 @@ async fn check_server(
         if passed && engine.has_ranks.load(Ordering::Acquire) && !std::mem::replace(&mut knows_ranks, true) {
             find_first_rank(engine, upstream).await;
         }
-        if may_have_restarted || (passed && round.is_multiple_of(RUN_EVERY_CHECKS)) {
-            has_changed |= read_run(engine, upstream, times.is_training).await;
-        }
+        let run_due = may_have_restarted || (passed && round.is_multiple_of(RUN_EVERY_CHECKS));
+        let sizes_due = passed && times.is_training && round.is_multiple_of(MODELS_EVERY_CHECKS);
+        let changes = tokio::join!(async { run_due && read_fingerprint(engine, upstream).await }, async {
+            (run_due || sizes_due) && read_settings(engine, upstream, times.is_training).await
+        },);
+        has_changed |= changes.0 || changes.1;
         has_changed |= passed && engine.pause.set(seen);
         has_changed |= engine.record_check(result);
         match engine.health() {
@@ -151,6 +153,14 @@ async fn check_server(
         }
         let _ = tokio::time::timeout(pause, engine.wait_for_recheck()).await;
     }
+}
+
+/// Whether new weights or a new role could change the engines with which this one exchanges KV blocks.
+fn pairs_may_change(engine: &Engine) -> bool {
+    engine.served().is_some_and(|served| {
+        let has_weights = served.present.weights.is_some() && engine.exchanges_kv.load(Ordering::Relaxed);
+        has_weights || matches!(served.present.role, Some(Role::Prefill | Role::Decode))
+    })
 }
 
 /// Finds engines whose scheduler hangs though their server responds. The check lasts as long as the current scheduler step,
@@ -190,10 +200,10 @@ async fn check(
     silent_since: &mut Option<Instant>,
     changed: &Notify,
 ) -> Result<(), CheckFailure> {
-    let (path, passes): (_, fn(StatusCode) -> bool) = match engine.engine_type() {
-        EngineType::Vllm => ("/health", |status| status == StatusCode::OK),
-        // SGLang's `/health` takes at least a second, and longer if the scheduler is busy. `/ping` responds at once.
-        EngineType::Sglang => ("/ping", |status| !status.is_server_error()),
+    let path = health_path(engine.engine_type());
+    let passes = |status: StatusCode| match engine.engine_type() {
+        EngineType::Vllm => status == StatusCode::OK,
+        EngineType::Sglang => !status.is_server_error(),
     };
     let since = *silent_since.get_or_insert_with(Instant::now);
     let timeout = times.frozen_after.unwrap_or_default().max(CHECK_TIMEOUT);
@@ -220,32 +230,5 @@ async fn check(
         Ok(_) | Err(NoResponse::Silence(_)) if is_late => Err(late()),
         Ok(_) => Ok(()),
         Err(NoResponse::Silence(reason) | NoResponse::Refusal(reason)) => Err(CheckFailure::Down(reason)),
-    }
-}
-
-/// Whether the engine is paused or asleep; `None` if it has no endpoint for that.
-async fn activity(engine: &Engine, upstream: &Upstream) -> Option<Activity> {
-    match engine.engine_type() {
-        EngineType::Vllm => {
-            let mut seen = None;
-            for (path, meaning) in [("/is_paused", Activity::Paused), ("/is_sleeping", Activity::Sleeping)] {
-                let Ok((StatusCode::OK, body)) = get(engine, upstream, path, CHECK_TIMEOUT).await else {
-                    continue;
-                };
-                let state: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-                match state[&path[1..]].as_bool() {
-                    Some(true) => return Some(meaning),
-                    Some(false) => seen = Some(Activity::Running),
-                    None => {}
-                }
-            }
-            seen
-        }
-        // The engine is healthy here, so it isn't ready only while it is paused.
-        EngineType::Sglang => match get(engine, upstream, "/ready", CHECK_TIMEOUT).await {
-            Ok((StatusCode::OK, _)) => Some(Activity::Running),
-            Ok((StatusCode::SERVICE_UNAVAILABLE, _)) => Some(Activity::Paused),
-            Ok(_) | Err(_) => None,
-        },
     }
 }

@@ -113,7 +113,7 @@ impl Listed {
                 pool.models.push(model.clone());
             }
         }
-        let first = self.spec(engine);
+        let first = engine.with_present_role(self.spec(engine));
         pool.workers.extend((0..first.ranks).map(|rank| Worker {
             id: WorkerId(IDS_FROM + self.number * IDS_PER_ENGINE + rank),
             engine: Arc::clone(engine),
@@ -134,12 +134,12 @@ impl Listed {
         WorkerSpec {
             engine_url: engine.url.clone(),
             rank: 0,
-            ranks: self.config.ranks.max(settings.ranks).min(IDS_PER_ENGINE),
+            ranks: self.config.ranks.max(settings.ranks.len() as u32).min(IDS_PER_ENGINE),
             host: String::new(),
             role: self.config.parsed_role().unwrap_or(Role::Both),
             engine_kind: engine.engine_type().as_str().into(),
             engine_block_size: BlockSize::DEFAULT.tokens(),
-            capacity_blocks: settings.capacity_tokens / u64::from(BlockSize::DEFAULT.tokens()),
+            capacity_blocks: settings.cache.capacity_tokens() / u64::from(BlockSize::DEFAULT.tokens()),
             max_num_seqs: settings.slots,
             max_batched_tokens: 0,
             adapters: Vec::new(),

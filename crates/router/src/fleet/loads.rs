@@ -6,16 +6,14 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_index::EngineType;
+use cairn_facts::Loads;
 use cairn_routing::{LoadReport, WorkerEvent};
-use serde_json::Value;
 use tokio::task::JoinSet;
 
 use crate::fleet::cluster::Cluster;
+use crate::fleet::engine_api::EngineApi;
 use crate::fleet::engines::Engine;
-use crate::fleet::own_requests::get;
 use crate::fleet::pool::Worker;
-use crate::fleet::watch::{USAGE, sums_in};
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::proxy::upstream::Upstream;
 
@@ -62,39 +60,18 @@ pub(crate) async fn read(
     upstream: &Upstream,
     timeout: Duration,
 ) -> impl Fn(&Worker) -> Option<LoadReport> + use<> {
-    let (path, parse): (_, fn(&str, u32, u32) -> _) = match engine.engine_type() {
-        EngineType::Sglang => ("/v1/loads?include=core", of_sglang),
-        EngineType::Vllm => ("/metrics", of_vllm),
-    };
-    let (_, page) = get(engine, upstream, path, timeout).await.unwrap_or_default();
-    move |worker| parse(&String::from_utf8_lossy(&page), worker.spec.rank, worker.spec.ranks)
-}
-
-/// This route needs no `--enable-metrics`.
-fn of_sglang(page: &str, rank: u32, _ranks: u32) -> Option<LoadReport> {
-    let page: Value = serde_json::from_str(page).ok()?;
-    let load = page["loads"]
-        .as_array()?
-        .iter()
-        .find(|load| load["dp_rank"].as_u64().unwrap_or(0) == u64::from(rank))?;
-    report(["num_running_reqs", "num_waiting_reqs", "token_usage"].map(|key| load[key].as_f64()))
-}
-
-fn of_vllm(page: &str, rank: u32, ranks: u32) -> Option<LoadReport> {
-    let sum = sums_in(page, rank, ranks);
-    let usage = USAGE.iter().find_map(|name| sum(&[name]));
-    report([
-        sum(&["vllm:num_requests_running"]),
-        sum(&["vllm:num_requests_waiting"]),
-        usage,
-    ])
-}
-
-fn report([running, waiting, usage]: [Option<f64>; 3]) -> Option<LoadReport> {
-    Some(LoadReport {
-        running: running? as u32,
-        waiting: waiting? as u32,
-        kv_usage: usage? as f32,
-        ..LoadReport::default()
-    })
+    let loads = Loads::read(&EngineApi::new(engine, upstream, timeout), engine.engine_type())
+        .await
+        .ok();
+    move |worker| {
+        let load = loads.as_ref()?.of_rank(worker.spec.rank, worker.spec.ranks)?;
+        Some(LoadReport {
+            running: load.running,
+            waiting: load.waiting,
+            kv_usage: load.kv_usage,
+            // Routing learns an engine's slots and its speed from this count.
+            generated_tokens: load.generated_tokens,
+            ..LoadReport::default()
+        })
+    }
 }

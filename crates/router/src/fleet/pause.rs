@@ -2,16 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use cairn_facts::Activity;
 use parking_lot::Mutex;
-
-/// What an engine answers to the router.
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum Activity {
-    #[default]
-    Running,
-    Paused,
-    Sleeping,
-}
 
 /// The state of one engine.
 #[derive(Default)]

@@ -205,7 +205,7 @@ impl Pool {
 
     /// Without any agent, the versions of the weights are the revisions, once one of them is set.
     pub(crate) fn name_revisions(&mut self) {
-        let weights = |worker: &Worker| worker.engine.served()?.weights.clone();
+        let weights = |worker: &Worker| worker.engine.served()?.present.weights.clone();
         if self.workers.iter().all(|worker| worker.revision.is_none())
             && self
                 .workers

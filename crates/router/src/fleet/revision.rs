@@ -19,7 +19,7 @@ impl Revision {
     /// Agents notice new weights seconds later than routers, and each at another time.
     pub(super) fn present(registered: &str, engine: &Engine) -> Self {
         let updated = engine.served().zip(engine.settings()).and_then(|(served, settings)| {
-            let weights = cairn_index::Revision::chosen([Some(&*settings.revision), Some(served.weights.as_deref()?)]);
+            let weights = settings.weights(Some(served.present.weights.as_deref()?));
             Some(cairn_index::Revision::with_weights(
                 registered,
                 served.root.as_deref()?,

@@ -1,9 +1,10 @@
 //! Finds out whether silent workers make progress: by their KV events, their counters, or a request for one token.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_facts::{Activity, EngineMetrics};
 use cairn_index::{EngineType, WorkerId};
 use cairn_routing::{Counters, Ending, Failure, Inquiry, Micros, Probed, WATCH_INTERVAL, WorkerEvent};
 use tokio::task::JoinSet;
@@ -11,10 +12,9 @@ use tokio::task::JoinSet;
 use crate::body::Endpoint;
 use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
+use crate::fleet::engine_api::EngineApi;
 use crate::fleet::engines::Health;
-use crate::fleet::own_requests::get;
 use crate::fleet::pool::Worker;
-use crate::fleet::settings::label;
 use crate::fleet::trial::Trial;
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::proxy::upstream::Upstream;
@@ -23,14 +23,6 @@ use crate::proxy::upstream::Upstream;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Time for a page of metrics.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Metrics that count computed and generated tokens.
-const TOKENS: [&str; 3] = [
-    "vllm:prompt_tokens_total",
-    "vllm:generation_tokens_total",
-    "sglang:realtime_tokens_total",
-];
-/// Metrics with the used part of the KV cache.
-pub(super) const USAGE: [&str; 2] = ["vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc"];
 
 /// Answers the inquiries of the routing core.
 pub(crate) struct Inquirer {
@@ -106,41 +98,15 @@ fn event_seq(cluster: &Cluster, worker: WorkerId) -> Option<u64> {
     Some(registry.sources.get(&registry.workers.get(&worker)?.source)?.seq.0)
 }
 
+/// `None` if the engine counts no tokens.
 async fn read_counters(worker: &Worker, upstream: &Upstream) -> Option<Counters> {
-    let (_, page) = get(&worker.engine, upstream, "/metrics", METRICS_TIMEOUT).await.ok()?;
-    counters_in(&String::from_utf8_lossy(&page), worker.spec.rank, worker.spec.ranks)
-}
-
-/// `None` if the page counts no tokens.
-fn counters_in(page: &str, rank: u32, ranks: u32) -> Option<Counters> {
-    let sum = sums_in(page, rank, ranks);
+    let api = EngineApi::new(&worker.engine, upstream, METRICS_TIMEOUT);
+    let metrics = EngineMetrics::read(&api).await.ok()??;
+    let load = metrics.load(worker.spec.rank, worker.spec.ranks)?;
     Some(Counters {
-        tokens: sum(&TOKENS)? as u64,
-        kv_usage: sum(&USAGE).unwrap_or(0.0) as f32,
+        tokens: load.processed_tokens?,
+        kv_usage: load.kv_usage,
     })
-}
-
-/// Adds up the named metrics of one rank, or of all if the page doesn't distinguish so many `ranks`.
-pub(super) fn sums_in(page: &str, rank: u32, ranks: u32) -> impl Fn(&[&str]) -> Option<f64> {
-    let rank_of = |series| {
-        ["dp_rank", "engine"]
-            .iter()
-            .find_map(|name| label(series, name)?.parse::<u32>().ok())
-    };
-    let numbers: BTreeSet<u32> = page.lines().filter(|_| ranks > 1).filter_map(rank_of).collect();
-    let own = numbers
-        .iter()
-        .nth(rank as usize)
-        .copied()
-        .filter(|_| numbers.len() == ranks as usize);
-    move |names: &[&str]| {
-        let samples = page.lines().filter_map(|line| line.rsplit_once(' '));
-        let wanted = samples.filter(|(series, _)| names.contains(&series.split('{').next().unwrap_or_default()));
-        wanted
-            .filter(|(series, _)| own.is_none() || rank_of(series) == own)
-            .filter_map(|(_, value)| value.parse::<f64>().ok())
-            .reduce(|a, b| a + b)
-    }
 }
 
 /// Lets a worker generate one token.
@@ -159,33 +125,11 @@ async fn probe(worker: &Worker, upstream: &Upstream) -> Probed {
             Some(_) | None => return Probed::Refused,
         }
         // After its own check has failed, SGLang looks paused until one passes. A paused engine gets no new probe.
-        let is_unready = async || {
-            matches!(
-                get(&worker.engine, upstream, "/ready", METRICS_TIMEOUT).await,
-                Ok((http::StatusCode::SERVICE_UNAVAILABLE, _))
-            )
-        };
+        let api = EngineApi::new(&worker.engine, upstream, METRICS_TIMEOUT);
+        let is_unready = async || Activity::read(&api, EngineType::Sglang).await == Some(Activity::Paused);
         if trial.endpoint.is_some() || !is_unready().await {
             return Probed::Silent;
         }
         tokio::time::sleep(Duration::from_micros(WATCH_INTERVAL.0)).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn counters_are_summed_and_other_lines_ignored() {
-        let page = "# HELP vllm:prompt_tokens_total 5\nvllm:prompt_tokens_total{model_name=\"a b\"} 10.0\n\
-                    vllm:generation_tokens_total{engine=\"1\"} 2e1\nvllm:generation_tokens_total_x 1\n\
-                    vllm:kv_cache_usage_perc 0.5\nvllm:generation_tokens_total oops\n";
-        let counters = counters_in(page, 0, 1).unwrap();
-        assert_eq!((counters.tokens, counters.kv_usage), (30, 0.5));
-        assert_eq!(counters_in("vllm:kv_cache_usage_perc 0.5\n", 0, 1), None);
-        let ranks = "vllm:prompt_tokens_total{engine=\"4\"} 1\nvllm:prompt_tokens_total{engine=\"5\"} 2\n";
-        let tokens = |(rank, count)| counters_in(ranks, rank, count).unwrap().tokens;
-        assert_eq!([(0, 2), (1, 2), (1, 3)].map(tokens), [1, 2, 3]);
     }
 }

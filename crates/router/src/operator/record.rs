@@ -176,7 +176,7 @@ fn engines(
     let sizes: Vec<u64> = workers
         .iter()
         .map(|facts| facts.capacity_tokens)
-        .chain(settings.iter().map(|settings| settings.capacity_tokens))
+        .chain(settings.iter().map(|settings| settings.cache.capacity_tokens()))
         .filter(|tokens| *tokens > 0)
         .collect();
     let (own_requests, all_requests) = in_flight.unwrap_or_default();

@@ -35,6 +35,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-fleet",
         ],
     ),
+    ("cairn-facts", &["cairn-index"]),
     ("cairn-page", &[]),
     ("cairn-survey", &["cairn-ingest", "cairn-page"]),
     ("cairn-proto", &["cairn-blocks", "cairn-index"]),
@@ -57,6 +58,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "cairn-agent",
         &[
             "cairn-blocks",
+            "cairn-facts",
             "cairn-index",
             "cairn-ingest",
             "cairn-net",
@@ -69,6 +71,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "cairn-router",
         &[
             "cairn-blocks",
+            "cairn-facts",
             "cairn-index",
             "cairn-routing",
             "cairn-tokens",
@@ -176,7 +179,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// Core libraries. They are sans-IO.
-const CORES: [&str; 9] = [
+const CORES: [&str; 10] = [
+    "cairn-facts",
     "cairn-fleet",
     "cairn-page",
     "cairn-survey",

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use cairn_facts::Settings;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::fleet::settings::Settings;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::record::{Arrival, Counts, Outcome, Prompt, Stamp, Then};
 

@@ -1,10 +1,9 @@
 //! vLLM's metric names: `vllm:*`, with the data-parallel rank in the label `engine`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Update::{Engine as OfEngine, Process as OfProcess};
 use cairn_index::Revision;
-use cairn_proto::limits::{NAME_BYTES_MAX, RUNNING_ADAPTERS_MAX};
 
 use super::{AdapterSlots, CpuReaders, MetricNames, Process, RankMetrics, Update, rank_label, ratio, to_u32, to_u64};
 use crate::prometheus_text::Sample;
@@ -40,11 +39,26 @@ impl MetricNames for Vllm {
                 .capacity_tokens
                 .zip(rank.block_size)
                 .map(|(tokens, size)| tokens.div_ceil(u64::from(size.max(1))));
-            // Models with several kinds of layers need more than one block for the same tokens.
-            rank.blocks = blocks.map(|blocks| holding_tokens.map_or(blocks, |n| n.min(blocks)));
+            // Models with several kinds of layers need several blocks for the same tokens, and their blocks differ in size.
+            rank.blocks = holding_tokens.filter(|blocks| *blocks > 0).or(blocks);
         }
     }
+
+    fn missing(&self, names: Option<&BTreeSet<&str>>) -> Vec<&'static str> {
+        let has = |name: &&str| names.is_some_and(|names| names.contains(name));
+        let lacking = NEEDED.iter().filter(|versions| !versions.iter().any(has));
+        lacking.map(|versions| versions[0]).collect()
+    }
 }
+
+/// Load and cache use, each under its current and older names.
+const NEEDED: [&[&str]; 5] = [
+    &["vllm:num_requests_running"],
+    &["vllm:num_requests_waiting"],
+    &["vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc"],
+    &["vllm:prefix_cache_queries_total", "vllm:gpu_prefix_cache_queries_total"],
+    &["vllm:prefix_cache_hits_total", "vllm:gpu_prefix_cache_hits_total"],
+];
 
 /// Older versions put `gpu_` before the names of cache metrics.
 const UPDATES: &[(&str, Update)] = &[
@@ -98,10 +112,9 @@ const UPDATES: &[(&str, Update)] = &[
 fn read_adapters(engine: &mut RankMetrics, sample: &Sample) {
     if sample.value > engine.adapters.at {
         let names = sample.label("running_lora_adapters").unwrap_or_default().split(',');
-        let names = names.filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
         engine.adapters = AdapterSlots {
             slots: rank_label(sample, "max_lora"),
-            running: names.take(RUNNING_ADAPTERS_MAX).map(str::to_owned).collect(),
+            running: names.filter(|name| !name.is_empty()).map(str::to_owned).collect(),
             at: sample.value,
         };
     }
@@ -132,6 +145,9 @@ fn read_cache_config(rank: &mut RankMetrics, sample: &Sample) {
     let layout = Revision::chosen([sample.label("cache_dtype"), sample.label("kv_cache_layout")]);
     rank.kv_layout = Some(layout).filter(|layout| !layout.is_empty());
     rank.blocks = number("num_gpu_blocks");
-    rank.lacks_prefix_cache = sample.label("enable_prefix_caching") == Some("False");
+    rank.prefix_caching = sample
+        .label("enable_prefix_caching")
+        .and_then(|value| value.to_lowercase().parse().ok());
+    rank.hash_algorithm = sample.label("prefix_caching_hash_algo").map(str::to_owned);
     rank.capacity_tokens = number("kv_cache_size_tokens");
 }

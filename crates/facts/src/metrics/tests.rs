@@ -71,6 +71,9 @@ fn capacity_of_vllm_is_that_of_one_rank() {
     // Layers with sliding windows have blocks of their own, so fewer tokens fit.
     let hybrid = "block_size=\"16\",effective_attention_block_size=\"None\",kv_cache_size_tokens=\"48001\"";
     check(&format!("{hybrid},num_gpu_blocks=\"4000\""), 1, (16, 3_001));
+    // DeepSeek V4 has blocks of up to 256 tokens, and older versions name the smallest.
+    let smallest = "block_size=\"4\",kv_cache_size_tokens=\"512000\"";
+    check(&format!("{smallest},num_gpu_blocks=\"8000\""), 1, (4, 128_000));
 }
 
 /// Samples of SGLang 0.5.23 with `--enable-priority-scheduling`: the total has an empty priority.
@@ -188,4 +191,20 @@ fn progress_and_the_latest_adapters_are_read() {
     let decoding = read("sglang:realtime_tokens_total{mode=\"decode\"} 9.0\n");
     assert_eq!(decoding.ranks[&0].processed_tokens, Some(9));
     assert!(rank.generated_tokens.is_some_and(|generated| generated < 107));
+}
+
+#[test]
+fn load_is_that_of_a_rank_or_of_the_whole_engine() {
+    let page = "# HELP vllm:prompt_tokens_total 5\nvllm:prompt_tokens_total{model_name=\"a b\"} 10.0\n\
+                vllm:generation_tokens_total{engine=\"1\"} 2e1\nvllm:generation_tokens_total_x 1\n\
+                vllm:kv_cache_usage_perc 0.5\nvllm:generation_tokens_total oops\n";
+    let whole = read(page).load(0, 1).unwrap();
+    assert_eq!((whole.processed_tokens, whole.kv_usage), (Some(30), 0.25));
+    let without_tokens = read("vllm:kv_cache_usage_perc 0.5\n").load(0, 1).unwrap();
+    assert_eq!((without_tokens.processed_tokens, read("").load(0, 1)), (None, None));
+    let ranks =
+        [(4, 1), (5, 2), (6, 4)].map(|(rank, n)| format!("vllm:prompt_tokens_total{{engine=\"{rank}\"}} {n}\n"));
+    let ranks = read(&ranks.concat());
+    let tokens = |(rank, count)| ranks.load(rank, count).unwrap().processed_tokens.unwrap();
+    assert_eq!([(0, 3), (1, 3), (1, 2), (1, 4)].map(tokens), [1, 2, 2, 7]);
 }

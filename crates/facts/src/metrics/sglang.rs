@@ -1,6 +1,6 @@
 //! SGLang's metric names: `sglang:*`, with the data-parallel rank in the label `dp_rank`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Update::{Engine, Process as OfProcess};
 use super::{MetricNames, Process, RankMetrics, Update, rank_label, ratio, to_u32, to_u64};
@@ -35,6 +35,14 @@ impl MetricNames for Sglang {
             rank.prefix_hits = engine.prefix_hits;
         }
     }
+
+    /// Its metrics appear with the first request, so only the page shows whether they are on.
+    fn missing(&self, names: Option<&BTreeSet<&str>>) -> Vec<&'static str> {
+        match names {
+            Some(_) => Vec::new(),
+            None => vec!["sglang:num_running_reqs", "sglang:num_queue_reqs", "sglang:token_usage"],
+        }
+    }
 }
 
 /// SGLang has no counter of cache lookups: it looks up every prompt token.
@@ -57,6 +65,12 @@ const UPDATES: &[(&str, Update)] = &[
         OfProcess(|rank, s| rank.preemptions = to_u64(s.value)),
     ),
     ("sglang:realtime_tokens_total", OfProcess(add_tokens)),
+    ("sglang:mamba_usage", OfProcess(note_states)),
+    ("sglang:mamba_used_tokens", OfProcess(note_states)),
+    ("sglang:mamba_evictable_tokens", OfProcess(note_states)),
+    ("sglang:swa_token_usage", OfProcess(note_windows)),
+    ("sglang:swa_used_tokens", OfProcess(note_windows)),
+    ("sglang:swa_evictable_tokens", OfProcess(note_windows)),
     (
         "sglang:per_stage_req_latency_seconds_sum",
         OfProcess(|rank, s| {
@@ -89,6 +103,14 @@ fn total(sample: &Sample) -> u32 {
         None | Some("") => to_u32(sample.value),
         Some(_) => 0,
     }
+}
+
+fn note_states(rank: &mut RankMetrics, sample: &Sample) {
+    rank.holds_states |= sample.value > 0.0;
+}
+
+fn note_windows(rank: &mut RankMetrics, sample: &Sample) {
+    rank.holds_windows |= sample.value > 0.0;
 }
 
 fn add_waiting(rank: &mut RankMetrics, sample: &Sample) {

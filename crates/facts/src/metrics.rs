@@ -3,12 +3,14 @@
 mod sglang;
 mod vllm;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_index::EngineType;
 
-use crate::engine_http::{EngineHttp, EngineHttpError};
+use crate::api::{Api, Effort, Route, is_absent};
 use crate::prometheus_text::{Reader, Sample};
+
+const METRICS: Route = Route::new("/metrics", Effort::Large);
 
 /// Data-parallel ranks that are read per engine; samples of higher ranks are ignored.
 pub const MAX_RANKS: u32 = 256;
@@ -51,6 +53,9 @@ trait MetricNames: Sync {
 
     /// Derives the metrics of the ranks from all samples of a page. `engine` has those of the engine as a whole.
     fn complete(&self, ranks: &mut BTreeMap<u32, RankMetrics>, engine: &RankMetrics);
+
+    /// The needed names that a page with these lacks. `None`: there is no page.
+    fn missing(&self, names: Option<&BTreeSet<&str>>) -> Vec<&'static str>;
 }
 
 fn names_of(engine_type: EngineType) -> &'static dyn MetricNames {
@@ -77,8 +82,10 @@ pub struct RankMetrics {
     pub prefix_hits: u64,
     /// Further prompt tokens that a KV connector has loaded since the engine started.
     pub external_hits: u64,
-    /// The engine says that it has no prefix cache.
-    pub lacks_prefix_cache: bool,
+    /// Whether requests reuse cached prefixes, if the engine reports it.
+    pub prefix_caching: Option<bool>,
+    /// Algorithm of the block hashes, if the engine reports it.
+    pub hash_algorithm: Option<String>,
     /// Prompts computed since the engine started.
     pub prompts: u64,
     /// Sum of the times that these prompts took, without their waits.
@@ -98,6 +105,10 @@ pub struct RankMetrics {
     pub blocks: Option<u64>,
     /// Data type and layout of the KV cache, if the engine reports others than its defaults.
     pub kv_layout: Option<String>,
+    /// The cache holds Mamba states.
+    pub(crate) holds_states: bool,
+    /// The cache holds tokens of layers with a sliding window.
+    pub(crate) holds_windows: bool,
     /// Tokens that fit into the KV cache, if the engine reports it.
     capacity_tokens: Option<u64>,
     /// Who can read the CPU cache of the engine's KV connector.
@@ -155,6 +166,8 @@ pub struct EngineMetrics {
     pub engine_type: Option<EngineType>,
     /// Lines that carry a wanted name and can't be parsed, and samples of ranks from [`MAX_RANKS`] on.
     pub malformed: u64,
+    /// The wanted names that the page has.
+    pub(crate) names: BTreeSet<&'static str>,
 }
 
 /// The samples of one page.
@@ -166,21 +179,28 @@ struct Page {
 }
 
 impl EngineMetrics {
-    /// Fetches and reads the page of one engine.
+    /// Asks an engine. `None` if it has no metrics page.
     ///
     /// # Errors
     /// When the request fails.
-    pub async fn fetch(http: &EngineHttp) -> Result<Self, EngineHttpError> {
+    pub async fn read<A: Api>(api: &A) -> Result<Option<Self>, A::Error> {
         let mut page = Page::default();
         let wanted = wanted_names();
         let mut reader = Reader::new(&wanted);
-        http.page("/metrics", &mut |chunk| {
-            reader.push(chunk, &mut |sample| page.read(&sample))
-        })
-        .await?;
+        let mut take = |chunk: &[u8]| reader.push(chunk, &mut |sample| page.read(&sample));
+        match api.get(METRICS, &mut take).await {
+            Err(error) if A::status(&error).is_some_and(is_absent) => return Ok(None),
+            sent => sent?,
+        }
         let skipped = reader.finish(&mut |sample| page.read(&sample));
-        Ok(page.complete(skipped))
+        Ok(Some(page.complete(skipped)))
     }
+}
+
+/// The metrics for load and cache use that an engine with this page lacks.
+#[must_use]
+pub fn missing_metrics(engine_type: EngineType, page: Option<&EngineMetrics>) -> Vec<&'static str> {
+    names_of(engine_type).missing(page.map(|page| &page.names))
 }
 
 impl Page {
@@ -191,10 +211,11 @@ impl Page {
         }
         for engine_type in EngineType::ALL {
             let names = names_of(engine_type);
-            let Some((_, update)) = names.updates().iter().find(|(name, _)| *name == sample.name) else {
+            let Some((name, update)) = names.updates().iter().find(|(name, _)| *name == sample.name) else {
                 continue;
             };
             self.metrics.engine_type = Some(engine_type);
+            self.metrics.names.insert(name);
             match update {
                 Update::Engine(update) => update(&mut self.engine, sample),
                 Update::Process(update) => {

@@ -1,0 +1,73 @@
+//! The KV cache of an engine's ranks.
+
+use cairn_index::Revision;
+use serde_json::Value;
+
+use crate::metrics::{CpuReaders, EngineMetrics};
+use crate::server_info::{ServerInfo, count};
+
+/// The KV cache of each rank.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CacheFacts {
+    /// Block (or page) size in tokens; 0 if it is unknown.
+    pub block_size: u32,
+    /// GPU blocks of that size; 0 if it is unknown.
+    pub blocks: u64,
+    /// Data type and layout, if they aren't the engine's defaults.
+    pub layout: String,
+    /// Who can read the CPU cache of the engine's KV connector.
+    pub cpu_readers: CpuReaders,
+    /// Whether requests reuse cached prefixes.
+    pub prefix_caching: Option<bool>,
+    /// Algorithm of the block hashes.
+    pub hash_algorithm: Option<String>,
+    /// Whether SGLang's model has layers with Mamba states, which its events don't describe. vLLM's events do.
+    pub has_states: bool,
+    /// The same for layers with a sliding window.
+    pub has_windows: bool,
+}
+
+impl CacheFacts {
+    /// Tokens that fit into it; 0 if that is unknown.
+    #[must_use]
+    pub fn capacity_tokens(&self) -> u64 {
+        self.blocks.saturating_mul(self.block_size.into())
+    }
+
+    pub(crate) fn of_vllm(metrics: &EngineMetrics) -> Self {
+        let ranks = || metrics.ranks.values();
+        Self {
+            block_size: ranks().find_map(|rank| rank.block_size).unwrap_or(0),
+            blocks: ranks().find_map(|rank| rank.blocks).unwrap_or(0),
+            layout: ranks().find_map(|rank| rank.kv_layout.clone()).unwrap_or_default(),
+            cpu_readers: ranks().map(|rank| rank.cpu_readers).max().unwrap_or_default(),
+            prefix_caching: ranks().find_map(|rank| rank.prefix_caching),
+            hash_algorithm: ranks().find_map(|rank| rank.hash_algorithm.clone()),
+            ..Self::default()
+        }
+    }
+
+    /// Older versions show states and windows only in their metrics, and only while the cache holds some.
+    pub(crate) fn of_sglang(info: &ServerInfo, metrics: &EngineMetrics) -> Self {
+        let (memory, ranks) = (info.get("memory_usage"), || metrics.ranks.values());
+        let has_windows = match &memory["token_capacity_window"] {
+            Value::Array(windows) if !windows.is_empty() => true,
+            Value::Object(windows) if !windows.is_empty() => true,
+            _ => memory["token_capacity_swa"].as_u64() > Some(0),
+        };
+        let page = info.count("page_size");
+        // With decode context parallelism, a block in the events has several pages.
+        let block_size = count(&info.get("kv_events")["block_size"]).or(page).unwrap_or(1);
+        let page = page.map(|size| format!("page {size}"));
+        Self {
+            block_size,
+            blocks: info.get("max_total_num_tokens").as_u64().unwrap_or(0) / u64::from(block_size),
+            // A decode engine refuses a prefill engine that differs in one of these.
+            layout: Revision::chosen([info.text("kv_cache_dtype"), page.as_deref()]),
+            prefix_caching: info.get("disable_radix_cache").as_bool().map(|disabled| !disabled),
+            has_states: info.get("uses_mamba_radix_cache") == true || ranks().any(|rank| rank.holds_states),
+            has_windows: has_windows || ranks().any(|rank| rank.holds_windows),
+            ..Self::default()
+        }
+    }
+}

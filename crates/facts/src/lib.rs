@@ -1,0 +1,38 @@
+//! Reads what an engine says about itself on its routes and its metrics page. Agents and routers use the same code.
+//!
+//! The caller brings the HTTP client as an [`Api`]. Nothing is remembered here, not even that an engine lacks a route: callers
+//! repeat each reading while the engine runs.
+//!
+//! | reading | facts |
+//! |---|---|
+//! | [`Models`] | names of the model, adapters, context length |
+//! | [`Present`] | weights and role, which an operator changes at any time |
+//! | [`Settings`] | ranks, slots, [cache](CacheFacts), [event sockets](Events), [lockstep](Stepping) |
+//! | [`EngineMetrics`], [`Loads`] | load and counters of each rank |
+//! | [`Activity`] | whether the engine is paused or asleep |
+
+#![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
+
+mod activity;
+mod api;
+mod cache;
+mod events;
+mod loads;
+mod metrics;
+mod models;
+mod present;
+pub mod prometheus_text;
+mod server_info;
+mod settings;
+mod stepping;
+
+pub use activity::{Activity, health_path};
+pub use api::{Api, Effort, ReadError, Route, is_absent};
+pub use cache::CacheFacts;
+pub use events::{Events, Sockets};
+pub use loads::{Load, Loads};
+pub use metrics::{AdapterSlots, CpuReaders, EngineMetrics, MAX_RANKS, RankMetrics, missing_metrics};
+pub use models::{Adapter, Models};
+pub use present::Present;
+pub use settings::Settings;
+pub use stepping::{Place, Stepping};

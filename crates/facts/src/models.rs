@@ -1,0 +1,109 @@
+//! The names that an engine serves.
+
+use cairn_index::EngineType;
+use serde_json::Value;
+
+use crate::api::{Api, Effort, ReadError, Route};
+use crate::metrics::EngineMetrics;
+
+const MODELS: Route = Route::new("/v1/models", Effort::Small);
+/// Entries with longer names are ignored.
+const NAME_BYTES_MAX: usize = 512;
+
+/// The response to `GET /v1/models`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Models {
+    /// Names of the base model; the first is the model's own name, the others are aliases.
+    pub names: Vec<String>,
+    /// Loaded adapters.
+    pub adapters: Vec<Adapter>,
+    /// Directory or repository of the model. SGLang has the served name there.
+    pub root: Option<String>,
+    /// Maximum length of prompt and output together, in tokens.
+    pub max_model_len: Option<u32>,
+    /// The engine type that calls itself the model's owner.
+    pub owner: Option<EngineType>,
+}
+
+/// A loaded LoRA adapter.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Adapter {
+    /// Its name in requests.
+    pub name: String,
+    /// Its directory without a trailing slash; `None` if the engine doesn't name it.
+    pub path: Option<String>,
+}
+
+impl Models {
+    /// Asks an engine.
+    ///
+    /// # Errors
+    /// When the request fails, or the response is no list.
+    pub async fn read<A: Api>(api: &A) -> Result<Self, ReadError<A::Error>> {
+        let listing = MODELS.json(api).await?;
+        let fault = "the response is no list of models; check that this is an OpenAI-compatible engine";
+        let cards = listing["data"].as_array().ok_or_else(|| MODELS.invalid(fault.into()))?;
+        Ok(Self::of(cards))
+    }
+
+    fn of(cards: &[Value]) -> Self {
+        let mut models = Self::default();
+        for card in cards {
+            let name = card["id"].as_str();
+            let Some(name) = name.filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len())) else {
+                continue;
+            };
+            let root = card["root"].as_str();
+            if card["parent"].is_string() {
+                let path = root.filter(|root| *root != name);
+                models.adapters.push(Adapter {
+                    name: name.to_owned(),
+                    path: path.map(|path| path.trim_end_matches('/').to_owned()),
+                });
+                continue;
+            }
+            let limit = card["max_model_len"].as_u64().and_then(|n| n.try_into().ok());
+            let mut types = EngineType::ALL.into_iter();
+            models.owner = models.owner.or(types.find(|known| card["owned_by"] == known.as_str()));
+            models.root = models.root.or(root.map(str::to_owned));
+            models.max_model_len = models.max_model_len.or(limit);
+            models.names.push(name.to_owned());
+        }
+        models
+    }
+
+    /// The engine's type, by the owner and the names on the metrics page. Engines of unknown types often imitate vLLM's API, so
+    /// vLLM is the fallback, and any sign of another type wins.
+    #[must_use]
+    pub fn engine_type(&self, metrics: Option<&EngineMetrics>) -> EngineType {
+        let signs = [self.owner, metrics.and_then(|metrics| metrics.engine_type)];
+        let other = signs.into_iter().flatten().find(|sign| *sign != EngineType::Vllm);
+        other.unwrap_or(EngineType::Vllm)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn engine_type_is_detected_by_owner_or_metric_names() {
+        use EngineType::{Sglang, Vllm};
+        for (owner, engine_type, expected) in [
+            ("vllm", Some(Vllm), Vllm),
+            ("vllm", None, Vllm),
+            ("someone", None, Vllm),
+            ("sglang", None, Sglang),
+            ("someone", Some(Sglang), Sglang),
+        ] {
+            let models = Models::of(&[json!({"id": "m", "owned_by": owner})]);
+            let metrics = EngineMetrics {
+                engine_type,
+                ..EngineMetrics::default()
+            };
+            assert_eq!(models.engine_type(Some(&metrics)), expected, "{owner}, {engine_type:?}");
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! SGLang's `/server_info`: the arguments of its start, and the state of each rank's scheduler.
+
+use serde_json::Value;
+
+use crate::api::{Api, Effort, ReadError, Route, lacks_route};
+
+const SERVER_INFO: Route = Route::new("/server_info", Effort::Scheduler);
+const OLDER_SERVER_INFO: Route = Route::new("/get_server_info", Effort::Scheduler);
+
+/// The response.
+pub(crate) struct ServerInfo(pub Value);
+
+impl ServerInfo {
+    pub(crate) async fn read<A: Api>(api: &A) -> Result<Self, ReadError<A::Error>> {
+        match SERVER_INFO.json(api).await {
+            Err(error) if lacks_route::<A>(&error) => OLDER_SERVER_INFO.json(api).await.map(Self),
+            info => info.map(Self),
+        }
+    }
+
+    /// A field of the response itself, of its `server_args`, or of the first scheduler. Null if none has it.
+    pub(crate) fn get(&self, field: &str) -> &Value {
+        let places = [&self.0, &self.0["server_args"], &self.0["internal_states"][0]];
+        let found = places.map(|place| &place[field]).into_iter().find(|v| !v.is_null());
+        found.unwrap_or(&Value::Null)
+    }
+
+    /// A field that can change while the engine runs. Only the schedulers have its present value, which may be null.
+    pub(crate) fn live(&self, field: &str) -> &Value {
+        let own = self.schedulers().first().and_then(|state| state.get(field));
+        own.unwrap_or_else(|| self.get(field))
+    }
+
+    /// The state of each rank.
+    pub(crate) fn schedulers(&self) -> &[Value] {
+        self.0["internal_states"].as_array().map_or(&[], Vec::as_slice)
+    }
+
+    /// A field that is a positive number.
+    pub(crate) fn count(&self, field: &str) -> Option<u32> {
+        count(self.get(field))
+    }
+
+    /// A field that is a text and not empty.
+    pub(crate) fn text(&self, field: &str) -> Option<&str> {
+        self.get(field).as_str().filter(|text| !text.is_empty())
+    }
+}
+
+/// A positive number.
+pub(crate) fn count(value: &Value) -> Option<u32> {
+    u32::try_from(value.as_u64()?).ok().filter(|count| *count > 0)
+}

@@ -1,0 +1,104 @@
+//! How an engine is set up. Most of it changes only with a restart, but ranks and slots also change while the engine runs.
+
+mod sglang;
+mod vllm;
+
+use std::collections::BTreeSet;
+
+use cairn_index::{EngineType, Revision, Role};
+
+use crate::api::{Api, ReadError};
+use crate::cache::CacheFacts;
+use crate::events::Events;
+use crate::metrics::EngineMetrics;
+use crate::present::Present;
+use crate::server_info::ServerInfo;
+use crate::stepping::Stepping;
+
+/// The settings of one API server. Numbers are 0 if they are unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Settings {
+    /// Version of the engine, such as `0.32.0`.
+    pub version: Option<String>,
+    /// Its `--revision`.
+    pub model_revision: Option<String>,
+    /// Weights and role, if the engine's [`Present`] lacks them.
+    pub fallback: Present,
+    /// Maximum length of prompt and output together, in tokens.
+    pub max_model_len: Option<u32>,
+    /// Its data-parallel ranks, as the engine numbers them. Behind an external load balancer, an API server has only some.
+    pub ranks: BTreeSet<u32>,
+    /// Which of them step together.
+    pub stepping: Stepping,
+    /// The most requests that each rank runs at once.
+    pub slots: u32,
+    /// The most prompt tokens in one step of a rank.
+    pub max_batched_tokens: u32,
+    /// The KV cache of each rank.
+    pub cache: CacheFacts,
+    /// Where it publishes KV events.
+    pub events: Events,
+    /// Port of the bootstrap server that an SGLang engine has as a prefill engine.
+    pub bootstrap_port: Option<u16>,
+    /// Whether its streams have a usage event unless the client declines it.
+    pub has_default_usage: bool,
+    /// Whether it shortens every prompt that is too long.
+    pub truncates: bool,
+    /// The last answer of vLLM's development mode.
+    configuration: vllm::Configuration,
+}
+
+impl Settings {
+    /// Asks an engine. `metrics` is its metrics page, which SGLang doesn't need. `before` is the previous result: its facts hold
+    /// for a route that is slow to answer.
+    ///
+    /// # Errors
+    /// When a request fails or a response can't be used.
+    pub async fn read<A: Api>(
+        api: &A,
+        engine_type: EngineType,
+        metrics: Option<&EngineMetrics>,
+        before: Option<&Self>,
+    ) -> Result<Self, ReadError<A::Error>> {
+        let none = EngineMetrics::default();
+        let metrics = metrics.unwrap_or(&none);
+        match engine_type {
+            EngineType::Vllm => vllm::read(api, metrics, before).await,
+            EngineType::Sglang => Ok(sglang::settings(&ServerInfo::read(api).await?, metrics)),
+        }
+    }
+
+    /// Asks vLLM for its version alone. The rest takes its metrics page, which is large.
+    ///
+    /// # Errors
+    /// When the engine is busy or away.
+    pub async fn read_version_of_vllm<A: Api>(api: &A) -> Result<Self, ReadError<A::Error>> {
+        Ok(Self {
+            version: vllm::version(api).await?,
+            ..Self::default()
+        })
+    }
+
+    /// Fills the gaps in what the engine has reported as its present state.
+    #[must_use]
+    pub fn complete(&self, present: &Present) -> Present {
+        Present {
+            model_path: present.model_path.clone().or_else(|| self.fallback.model_path.clone()),
+            weights: present.weights.clone().or_else(|| self.fallback.weights.clone()),
+            role: present.role.or(self.fallback.role),
+        }
+    }
+
+    /// The part of a [`Revision`] that names the weights, if they have this version.
+    #[must_use]
+    pub fn weights(&self, version: Option<&str>) -> String {
+        Revision::chosen([self.model_revision.as_deref(), version])
+    }
+
+    /// Host and port of the bootstrap server of an engine on `host` that has this role.
+    #[must_use]
+    pub fn bootstrap(&self, host: &str, role: Role) -> Option<String> {
+        let port = self.bootstrap_port.filter(|_| role == Role::Prefill)?;
+        Some(format!("{host}:{port}"))
+    }
+}
