@@ -11,6 +11,7 @@ use crate::access::tenants::Tenants;
 use crate::config::Config;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::load_sync::LoadSync;
+use crate::fleet::on_demand::OnDemand;
 use crate::front::Front;
 use crate::front::read_body::{BodyLimits, BodyReader};
 use crate::metrics::Metrics;
@@ -104,6 +105,7 @@ fn proxy(
         target_headers: Default::default(),
         config: config.clone(),
         cluster: cluster.clone(),
+        on_demand: Arc::new(OnDemand::new(cluster.clone(), upstream.clone())),
         tenants,
         tokenizers: Arc::new(Tokenizers::new(budget, from_engine)),
         metrics: metrics.clone(),

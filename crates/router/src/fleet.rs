@@ -18,6 +18,7 @@ pub(crate) mod listed;
 pub(crate) mod load_sync;
 pub(crate) mod loads;
 pub(crate) mod memory;
+pub(crate) mod on_demand;
 pub(crate) mod own_requests;
 pub(crate) mod pause;
 pub(crate) mod pool;

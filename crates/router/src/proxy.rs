@@ -247,8 +247,7 @@ impl Proxy {
         holders().next().is_some() && holders().all(|(_, worker)| worker.id != outcome.worker)
     }
 
-    /// Whether the engine has refused something that the router added, and no longer gets it. That happens once for each edit
-    /// and run of an engine.
+    /// Whether the engine has refused something that the router added, and no longer gets it.
     async fn has_corrected_edits(
         &self,
         request: &Prepared,
@@ -258,7 +257,7 @@ impl Proxy {
     ) -> bool {
         let refusal = unserved.outcome.sent.as_ref().ok();
         let refusal = refusal.filter(|response| is_refusal(response.head.status.as_u16(), &response.first));
-        let Some((_, worker)) = refusal.and_then(|_| chosen.fleet.worker(unserved.outcome.worker)) else {
+        let Some((refusal, (_, worker))) = refusal.zip(chosen.fleet.worker(unserved.outcome.worker)) else {
             return false;
         };
         let attempt = Attempt {
@@ -267,7 +266,7 @@ impl Proxy {
             fleet: &chosen.fleet,
             is_repeated: false,
         };
-        attempt.test_edits(worker, &self.upstream).await;
+        attempt.test_edits(worker, &refusal.first, &self.upstream).await;
         worker.engine.edits.has_changed_since(unserved.since)
     }
 

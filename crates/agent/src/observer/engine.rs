@@ -22,6 +22,8 @@ use crate::zmtp::Endpoint;
 
 /// Time between two requests to an engine.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// Time after which the ranks, the role and the cache of a running engine are read again.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 /// Received messages that wait for each worker. A thousand workers share one process.
 const QUEUED_BYTES_MAX: usize = 128 << 10;
 
@@ -78,7 +80,7 @@ pub(super) async fn follow(http: EngineHttp, config: EngineConfig, context: Cont
                 continue;
             }
             Some(Ok(facts)) => {
-                follow_process(&http, &facts, &context).await;
+                follow_process(&http, &config, &facts, &context).await;
                 continue;
             }
             Some(Err(DiscoveryError::Http { source, .. })) => with_remedy(&source),
@@ -105,8 +107,8 @@ fn with_remedy(error: &EngineHttpError) -> String {
     }
 }
 
-/// Returns when the engine has restarted, or the context stops.
-async fn follow_process(http: &EngineHttp, facts: &EngineFacts, context: &Context) {
+/// Returns when the engine has restarted or changed, or the context stops.
+async fn follow_process(http: &EngineHttp, config: &EngineConfig, facts: &EngineFacts, context: &Context) {
     context.report(http.base(), without_events(facts)).await;
     let mut ranks = Vec::new();
     for (rank, source) in &facts.events {
@@ -151,8 +153,10 @@ async fn follow_process(http: &EngineHttp, facts: &EngineFacts, context: &Contex
     if let Some(problem) = shown_by_metrics(facts, last.as_ref().map(|(_, page)| page)) {
         context.report(http.base(), Some(problem)).await;
     }
+    // A discovery can take as long as a scheduler step, so it doesn't delay the counters.
+    let changed = AbortOnDropHandle::new(tokio::spawn(until_changed(http.clone(), config.clone(), facts.clone())));
     let mut goes_on = true;
-    while goes_on {
+    while goes_on && !changed.is_finished() {
         goes_on = context.pause().await;
         let Ok(Some(page)) = EngineMetrics::read(http).await else {
             continue;
@@ -173,6 +177,25 @@ async fn follow_process(http: &EngineHttp, facts: &EngineFacts, context: &Contex
     }
     for rank in ranks {
         context.send(Observation::Gone(rank.id)).await;
+    }
+}
+
+/// Returns when a running engine has other ranks, event sockets, blocks or another role.
+async fn until_changed(http: EngineHttp, config: EngineConfig, known: EngineFacts) {
+    let observed = |facts: &EngineFacts| {
+        (
+            facts.events.clone(),
+            facts.role,
+            facts.block_size,
+            facts.settings.cache.blocks,
+        )
+    };
+    loop {
+        sleep(DISCOVERY_INTERVAL).await;
+        let found = discover(&http, &config, Some(&known.settings)).await;
+        if found.is_ok_and(|facts| observed(&facts) != observed(&known)) {
+            return;
+        }
     }
 }
 

@@ -1,12 +1,13 @@
 //! Finds out whether an engine has refused a request for something that the router added.
 //!
 //! The engine's message can't decide that, because it may quote the client. So the router sends a request of its own with the
-//! edit, and one without. It does so once for each edit and run of an engine.
+//! edit, and one without. `Edits` says for how long the result holds.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cairn_facts::EngineMetrics;
 use cairn_index::EngineType;
+use cairn_routing::{Ending, Failure};
 use memchr::memmem;
 
 use crate::body::Endpoint;
@@ -32,14 +33,55 @@ pub(crate) fn is_refusal(status: u16, body: &[u8]) -> bool {
     may_be_refusal(status) && (status != 503 || memmem::find(body, b"priority is disabled").is_some())
 }
 
-/// Tests those of `edits` that weren't tested yet. `like` is a trial for the worker that has refused a request.
-pub(crate) async fn test(engine: &Engine, upstream: &Upstream, like: Trial, edits: &[Edit]) {
-    if edits.iter().all(|edit| engine.edits.is_tested(*edit)) {
+/// Whether an engine's message speaks of ranks. That only hastens a test.
+pub(crate) fn names_rank(message: &[u8]) -> bool {
+    memmem::find(message, b"_rank").is_some()
+}
+
+/// Tests those of `edits` that have no recent test. `like` is a trial for the worker that has refused a request.
+pub(crate) async fn test(engine: &Engine, upstream: &Upstream, like: Trial, edits: &[Edit], names_rank: bool) {
+    // A test that ends while this call waits for its turn is recent enough.
+    let asked = Instant::now();
+    let needs_test = |edit: &&Edit| engine.edits.needs_test(asked, **edit, names_rank);
+    if !edits.iter().any(|edit| needs_test(&edit)) {
         return;
     }
     let _testing = engine.edits.testing.lock().await;
-    let untested = edits.iter().filter(|edit| !engine.edits.is_tested(**edit));
+    let untested = edits.iter().filter(needs_test);
     futures::future::join_all(untested.map(|edit| test_one(engine, upstream, like, *edit))).await;
+}
+
+/// Finds out whether the engine accepts edits by now that it has refused.
+pub(crate) async fn test_refused(engine: &Engine, upstream: &Upstream) {
+    let test = |(edit, endpoint)| async move {
+        let (observed, _) = with_edit(engine, endpoint, edit).send(engine, upstream, TIMEOUT).await;
+        let is_served = observed.error.or(observed.status) == Some(200);
+        if is_served || observed.ending() == Some(Ending::Failed(Failure::Stalled)) {
+            tracing::info!(
+                engine = engine.url,
+                ?edit,
+                "the engine accepts an edit that it had refused"
+            );
+            engine.edits.lift(edit);
+        }
+    };
+    futures::future::join_all(engine.edits.take_due(Instant::now()).into_iter().map(test)).await;
+}
+
+/// A trial with one edit.
+fn with_edit(engine: &Engine, endpoint: Option<Endpoint>, edit: Edit) -> Trial {
+    let (rank, member) = match edit {
+        Edit::Rank(rank) => (Some(engine.edits.own_number(rank)), None),
+        Edit::Usage => (None, Some(USAGE)),
+        Edit::Priority => (None, Some(("priority", "1"))),
+        Edit::Salt => (None, Some(("cache_salt", "\"cairn\""))),
+    };
+    Trial {
+        endpoint,
+        is_streamed: edit == Edit::Usage,
+        rank,
+        member,
+    }
 }
 
 /// Finds out how an engine with several ranks numbers them, before a client's request does. With a hybrid load balancer, vLLM's
@@ -54,7 +96,7 @@ pub(crate) async fn find_first_rank(engine: &Engine, upstream: &Upstream) {
         rank: None,
         member: None,
     };
-    test(engine, upstream, like, &[Edit::Rank(0)]).await;
+    test(engine, upstream, like, &[Edit::Rank(0)], false).await;
 }
 
 async fn test_one(engine: &Engine, upstream: &Upstream, like: Trial, edit: Edit) {
@@ -63,21 +105,10 @@ async fn test_one(engine: &Engine, upstream: &Upstream, like: Trial, edit: Edit)
         let status = observed.error.or(observed.status)?;
         is_refusal(status, &body).then(|| String::from_utf8_lossy(&body).chars().take(MESSAGE_CHARS).collect())
     };
-    let plain = Trial {
-        is_streamed: edit == Edit::Usage,
-        rank: None,
-        member: None,
-        ..like
-    };
-    let with = |rank, member| Trial { rank, member, ..plain };
-    let edited = match edit {
-        Edit::Rank(rank) => with(engine.edits.number_of(rank), None),
-        Edit::Usage => with(None, Some(USAGE)),
-        Edit::Priority => with(None, Some(("priority", "1"))),
-        Edit::Salt => with(None, Some(("cache_salt", "\"cairn\""))),
-    };
+    let edited = with_edit(engine, like.endpoint, edit);
+    let with = |rank, member| Trial { rank, member, ..edited };
     let mut message: Option<String> = refusal(edited).await;
-    if message.is_some() && refusal(plain).await.is_some() {
+    if message.is_some() && refusal(with(None, None)).await.is_some() {
         message = None;
     }
     if let (Some(_), Edit::Rank(rank)) = (&message, edit)
@@ -100,7 +131,7 @@ async fn test_one(engine: &Engine, upstream: &Upstream, like: Trial, edit: Edit)
             "the engine refuses something that the router adds to requests"
         );
     }
-    engine.edits.record(edit, message);
+    engine.edits.record(edit, like.endpoint, message);
 }
 
 /// The lowest rank in an engine's metrics, unless that is 0.

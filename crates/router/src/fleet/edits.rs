@@ -2,9 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+
+use crate::body::Endpoint;
+
+/// Time after which a refused edit is tested again, if a request has wanted it meanwhile.
+const REFUSED_FOR: Duration = Duration::from_secs(10);
+/// Time for which invalid requests cause no further test of an accepted edit.
+const ACCEPTED_FOR: Duration = Duration::from_secs(30);
+/// The same for a rank, if the engine's message speaks of ranks. Engines take longer than this to remove one.
+const DOUBTED_RANK_ACCEPTED_FOR: Duration = Duration::from_secs(1);
 
 /// Something that the router adds to a request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -19,11 +28,22 @@ pub(crate) enum Edit {
     Salt,
 }
 
-/// What is known of the current run of one engine.
+/// The last test of an edit.
+struct Tested {
+    at: Instant,
+    /// The API in which it was tested.
+    endpoint: Option<Endpoint>,
+    /// The engine's message if it refuses the edit.
+    refusal: Option<String>,
+    /// Whether a request has wanted the edit since the last health check.
+    is_wanted: bool,
+}
+
+/// What is known of the current run of one engine. No result holds for good: an engine can gain and lose ranks, and a restart can
+/// go unnoticed.
 #[derive(Default)]
 pub(crate) struct Edits {
-    /// For each edit that was tested, the engine's message if it refuses it.
-    tested: Mutex<BTreeMap<Edit, Option<String>>>,
+    tested: Mutex<BTreeMap<Edit, Tested>>,
     /// Spares requests the lock.
     has_refusals: AtomicBool,
     /// The number by which the engine knows its first rank.
@@ -37,23 +57,72 @@ pub(crate) struct Edits {
 impl Edits {
     /// Whether the engine isn't known to refuse an edit.
     pub(crate) fn allows(&self, edit: Edit) -> bool {
-        !self.has_refusals.load(Ordering::Acquire) || !matches!(self.tested.lock().get(&edit), Some(Some(_)))
+        let is_accepted = |tested: &Tested| tested.refusal.is_none();
+        !self.has_refusals.load(Ordering::Acquire) || self.tested.lock().get(&edit).is_none_or(is_accepted)
     }
 
     /// The number that selects a rank; `None` if none does.
     pub(crate) fn number_of(&self, rank: u32) -> Option<u32> {
-        let number = rank.saturating_add(self.first_rank.load(Ordering::Acquire));
-        self.allows(Edit::Rank(rank)).then_some(number)
+        self.allows(Edit::Rank(rank)).then_some(self.own_number(rank))
     }
 
-    pub(crate) fn is_tested(&self, edit: Edit) -> bool {
-        self.tested.lock().contains_key(&edit)
+    /// The engine's number for a rank.
+    pub(crate) fn own_number(&self, rank: u32) -> u32 {
+        rank.saturating_add(self.first_rank.load(Ordering::Acquire))
+    }
+
+    /// Whether an edit needs a test after the engine has refused a request with it. `names_rank`: the message speaks of ranks.
+    pub(crate) fn needs_test(&self, now: Instant, edit: Edit, names_rank: bool) -> bool {
+        let holds_for = match edit {
+            Edit::Rank(_) if names_rank => DOUBTED_RANK_ACCEPTED_FOR,
+            Edit::Rank(_) | Edit::Usage | Edit::Priority | Edit::Salt => ACCEPTED_FOR,
+        };
+        let is_old = |tested: &Tested| tested.refusal.is_none() && now.duration_since(tested.at) >= holds_for;
+        self.tested.lock().get(&edit).is_none_or(is_old)
+    }
+
+    /// Notes the edits that a request would get if the engine refused none.
+    pub(crate) fn want(&self, edits: impl FnOnce() -> Vec<Edit>) {
+        if self.has_refusals.load(Ordering::Acquire) {
+            let (edits, mut tested) = (edits(), self.tested.lock());
+            for edit in edits {
+                tested.entry(edit).and_modify(|tested| tested.is_wanted = true);
+            }
+        }
+    }
+
+    /// The refusals to test again now, each with its API. Only recent requests cause that: a trainer may have released the memory
+    /// of an idle engine, which then must not generate.
+    pub(crate) fn take_due(&self, now: Instant) -> Vec<(Edit, Option<Endpoint>)> {
+        let mut due = Vec::new();
+        for (edit, tested) in self.tested.lock().iter_mut() {
+            let is_wanted = std::mem::take(&mut tested.is_wanted);
+            if is_wanted && tested.refusal.is_some() && now.duration_since(tested.at) >= REFUSED_FOR {
+                tested.at = now;
+                due.push((*edit, tested.endpoint));
+            }
+        }
+        due
+    }
+
+    /// Lets requests have a refused edit again. If the engine refuses one of them, that causes a new test.
+    pub(crate) fn lift(&self, edit: Edit) {
+        let mut tested = self.tested.lock();
+        tested.remove(&edit);
+        let has_refusals = tested.values().any(|tested| tested.refusal.is_some());
+        self.has_refusals.store(has_refusals, Ordering::Release);
     }
 
     /// Records a test. `refusal` is the engine's message.
-    pub(crate) fn record(&self, edit: Edit, refusal: Option<String>) {
+    pub(crate) fn record(&self, edit: Edit, endpoint: Option<Endpoint>, refusal: Option<String>) {
         let is_refused = refusal.is_some();
-        self.tested.lock().insert(edit, refusal);
+        let tested = Tested {
+            at: Instant::now(),
+            endpoint,
+            refusal,
+            is_wanted: false,
+        };
+        self.tested.lock().insert(edit, tested);
         self.has_refusals.fetch_or(is_refused, Ordering::AcqRel);
         if is_refused && edit != Edit::Salt {
             *self.changed.lock() = Some(Instant::now());
@@ -76,7 +145,7 @@ impl Edits {
         let tested = self.tested.lock();
         let refused = tested
             .iter()
-            .filter_map(|(edit, message)| Some((*edit, message.clone()?)));
+            .filter_map(|(edit, tested)| Some((*edit, tested.refusal.clone()?)));
         refused.collect()
     }
 
@@ -85,5 +154,43 @@ impl Edits {
         self.tested.lock().clear();
         self.has_refusals.store(false, Ordering::Release);
         self.first_rank.store(0, Ordering::Release);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_is_tested_again_only_while_requests_want_the_edit() {
+        let (edits, rank) = (Edits::default(), Edit::Rank(2));
+        let began = Instant::now();
+        edits.record(rank, None, Some("out of range".into()));
+        edits.record(Edit::Usage, None, None);
+        let (later, want) = (Instant::now() + REFUSED_FOR, || edits.want(|| vec![rank, Edit::Usage]));
+        want();
+        assert_eq!(edits.take_due(began), [], "the test is recent");
+        assert_eq!(edits.take_due(later), [], "the engine is idle");
+        want();
+        assert_eq!(edits.take_due(later), [(rank, None)]);
+        want();
+        assert_eq!((edits.take_due(later).len(), edits.number_of(2)), (0, None));
+        edits.lift(rank);
+        assert_eq!(edits.number_of(2), Some(2));
+        assert!(edits.needs_test(began, rank, false));
+    }
+
+    #[test]
+    fn accepted_edit_is_tested_again_after_a_while() {
+        let (edits, rank) = (Edits::default(), Edit::Rank(2));
+        let began = Instant::now();
+        edits.record(rank, None, None);
+        edits.record(Edit::Usage, None, None);
+        let needs = |at, names_rank| [rank, Edit::Usage].map(|edit| edits.needs_test(at, edit, names_rank));
+        let soon = Instant::now() + DOUBTED_RANK_ACCEPTED_FOR;
+        assert_eq!(needs(began, true), [false, false]);
+        assert_eq!(needs(soon, false), [false, false]);
+        assert_eq!(needs(soon, true), [true, false]);
+        assert_eq!(needs(soon + ACCEPTED_FOR, false), [true, true]);
     }
 }

@@ -12,7 +12,7 @@ use rand::Rng;
 use tokio::sync::Notify;
 
 use crate::config::Config;
-use crate::fleet::edit_tests::find_first_rank;
+use crate::fleet::edit_tests::{find_first_rank, test_refused};
 use crate::fleet::engine_api::EngineApi;
 use crate::fleet::engines::{CheckFailure, Engine, Engines, Health};
 use crate::fleet::own_requests::{NoResponse, get};
@@ -83,7 +83,6 @@ async fn check_server(
     changed: &Notify,
 ) {
     let (interval, mut round) = (times.interval, 0u64);
-    // Whether the log says that the engine fails its checks.
     let mut is_reported = false;
     // Whether the engine has endpoints that show whether it is paused. vLLM has them in its development mode only.
     let mut shows_pause = true;
@@ -122,27 +121,16 @@ async fn check_server(
         has_changed |= changes.0 || changes.1;
         has_changed |= passed && engine.pause.set(seen);
         has_changed |= engine.record_check(result);
-        match engine.health() {
-            Health::Unhealthy if !is_reported => {
-                is_reported = true;
-                tracing::warn!(
-                    engine = engine.url,
-                    reason = engine.check_failure(),
-                    "the engine fails its health checks and gets no requests"
-                );
-            }
-            Health::Healthy if is_reported => {
-                is_reported = false;
-                tracing::info!(engine = engine.url, "the engine passes its health checks again");
-            }
-            Health::Unknown | Health::Healthy | Health::Unhealthy => {}
-        }
+        report_health(engine, &mut is_reported);
         round += u64::from(passed);
         if is_asked {
             *engine.read.lock() = Some(began);
         }
         if has_changed {
             changed.notify_one();
+        }
+        if passed && !engine.is_asleep() {
+            test_refused(engine, upstream).await;
         }
         // Failed requests cause further checks, but not one each.
         tokio::time::sleep(RECHECK_PAUSE.min(interval / 10)).await;
@@ -152,6 +140,25 @@ async fn check_server(
             pause /= PAUSE_SPEEDUP;
         }
         let _ = tokio::time::timeout(pause, engine.wait_for_recheck()).await;
+    }
+}
+
+/// Logs changes of an engine's health. `is_reported`: the log says that it fails its checks.
+fn report_health(engine: &Engine, is_reported: &mut bool) {
+    match engine.health() {
+        Health::Unhealthy if !*is_reported => {
+            *is_reported = true;
+            tracing::warn!(
+                engine = engine.url,
+                reason = engine.check_failure(),
+                "the engine fails its health checks and gets no requests"
+            );
+        }
+        Health::Healthy if *is_reported => {
+            *is_reported = false;
+            tracing::info!(engine = engine.url, "the engine passes its health checks again");
+        }
+        Health::Unknown | Health::Healthy | Health::Unhealthy => {}
     }
 }
 

@@ -44,7 +44,7 @@ impl Trial {
 
     /// Sends it. Returns what was seen, and the body of the response.
     pub(crate) async fn send(self, engine: &Engine, upstream: &Upstream, timeout: Duration) -> (Observed, Bytes) {
-        let (request, expected) = self.request(engine);
+        let (request, expected) = self.request(engine, engine.model().as_deref());
         match exchange(upstream, request, timeout).await {
             Ok((head, body)) => {
                 let mut reader = ResponseReader::new(expected, head.status, &head.headers);
@@ -60,7 +60,8 @@ impl Trial {
         }
     }
 
-    fn request(self, engine: &Engine) -> (EngineRequest, Expected) {
+    /// Its request for a model or adapter, and what the response has to be.
+    pub(crate) fn request(self, engine: &Engine, model: Option<&str>) -> (EngineRequest, Expected) {
         let (endpoint, path, rest) = match self.endpoint {
             None => (Endpoint::Other, "/health_generate", ""),
             Some(Endpoint::Embeddings) => (Endpoint::Embeddings, "/v1/embeddings", r#""input":"1""#),
@@ -82,7 +83,7 @@ impl Trial {
             ""
         };
         let member = self.member.map(|(key, value)| format!("\"{key}\":{value},"));
-        let model = json!(engine.model());
+        let model = json!(model);
         let body = format!(r#"{{"model":{model},{stream}{}{rest}}}"#, member.unwrap_or_default());
         let mut request = EngineRequest::own(engine, path, body.into());
         if self.endpoint.is_none() {

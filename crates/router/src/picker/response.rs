@@ -143,7 +143,7 @@ fn record(
         let (prefill, last) = (chosen.choice.prefill_worker(), chosen.choice.answering_worker());
         let ids = [Some(last), (prefill != last).then_some(prefill)].into_iter().flatten();
         for worker in ids.filter_map(|id| attempt.worker(id).ok()) {
-            tokio::spawn(attempt.test_edits(worker, &front.proxy.upstream));
+            tokio::spawn(attempt.test_edits(worker, b"", &front.proxy.upstream));
         }
     }
 }

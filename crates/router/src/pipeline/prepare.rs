@@ -1,6 +1,7 @@
 //! Prepares a request for routing: parses its body, finds its pool, tokenizes its prompts and computes their block
 //! keys.
 
+pub(crate) mod adapters;
 pub(crate) mod gateway;
 mod identity;
 mod prompts;
@@ -24,6 +25,7 @@ use crate::config::{Config, QueueConfig, TargetsConfig, TenantConfig};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
+use crate::fleet::on_demand::OnDemand;
 use crate::fleet::pool::Pool;
 use crate::fleet::target::Target;
 use crate::metrics::savings::Account;
@@ -165,6 +167,7 @@ pub(crate) struct Parsed {
 pub(crate) struct Preparer {
     pub config: Arc<Config>,
     pub cluster: Arc<Cluster>,
+    pub on_demand: Arc<OnDemand>,
     pub tenants: Tenants,
     pub target_headers: TargetHeaders,
     pub tokenizers: Arc<Tokenizers>,

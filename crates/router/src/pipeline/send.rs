@@ -103,8 +103,8 @@ impl Attempt<'_> {
         StreamFormat::of(self.request.parsed.endpoint) == StreamFormat::Chunks && self.request.parsed.streamed
     }
 
-    /// Tests whether a worker has refused the request for something that the router added.
-    pub(crate) fn test_edits(&self, worker: &Worker, upstream: &Upstream) -> impl Future<Output = ()> + use<> {
+    /// What the router adds for a worker whose engine refuses nothing.
+    fn wanted_edits(&self, worker: &Worker) -> Vec<Edit> {
         let parsed = &self.request.parsed;
         let made = [
             (worker.spec.ranks > 1).then_some(Edit::Rank(worker.spec.rank)),
@@ -112,10 +112,20 @@ impl Attempt<'_> {
             self.class().map(|_| Edit::Priority),
             parsed.tenant.as_ref().map(|_| Edit::Salt),
         ];
-        let made: Vec<Edit> = made.into_iter().flatten().collect();
-        let like = Trial::like(worker, parsed.endpoint, false);
+        made.into_iter().flatten().collect()
+    }
+
+    /// Tests whether a worker has refused the request for something that the router added. `message` is the engine's, if it is known.
+    pub(crate) fn test_edits(
+        &self,
+        worker: &Worker,
+        message: &[u8],
+        upstream: &Upstream,
+    ) -> impl Future<Output = ()> + use<> {
+        let (made, names_rank) = (self.wanted_edits(worker), edit_tests::names_rank(message));
+        let like = Trial::like(worker, self.request.parsed.endpoint, false);
         let (engine, upstream) = (worker.engine.clone(), upstream.clone());
-        async move { edit_tests::test(&engine, &upstream, like, &made).await }
+        async move { edit_tests::test(&engine, &upstream, like, &made, names_rank).await }
     }
 
     /// What a body with these edits requests from the engine.
@@ -206,6 +216,7 @@ impl Attempt<'_> {
                 set.insert(if is_vllm { of_vllm } else { of_sglang }, priority.into());
             }
         }
+        worker.engine.edits.want(|| self.wanted_edits(worker));
         if let Some(rank) = worker.rank_header() {
             set.insert(DATA_PARALLEL_RANK, rank.into());
         }

@@ -133,14 +133,13 @@ impl WaitingRoom {
         let offered = match self.offer(request, None, exchange).await {
             Offered::Failed(request, error) if MAY_BE_OUTDATED.contains(&error.code) => {
                 // Boxed, because few requests need it and every request's future would have to hold it.
-                Box::pin(async {
-                    self.chooser.cluster.read_again().await;
-                    self.offer(request, None, exchange).await
-                })
-                .await
+                Box::pin(self.offer_afresh(request, exchange)).await
             }
             offered => offered,
         };
+        if let Offered::Chosen(request, _) | Offered::Queued(request, _) = &offered {
+            self.preparer.share_adapter(request);
+        }
         let (((endpoint, is_streamed, class), timeout, seat), stage) = match offered {
             Offered::Chosen(request, chosen) => return Ok(Entered::Chosen(request, chosen)),
             Offered::Queued(request, place) => {
@@ -168,6 +167,20 @@ impl WaitingRoom {
             seat,
             stage,
         })))
+    }
+
+    /// Offers a request again after the engines were read, and once more if one of them loads its adapter.
+    async fn offer_afresh(&self, request: Received, exchange: &mut Exchange) -> Offered {
+        self.chooser.cluster.read_again().await;
+        match self.offer(request, None, exchange).await {
+            Offered::Failed(request, error) if matches!(error.code, "model_not_found" | "starting") => {
+                match self.preparer.load_adapter(&request, error).await {
+                    Ok(()) => self.offer(request, None, exchange).await,
+                    Err(error) => Offered::Failed(request, error),
+                }
+            }
+            offered => offered,
+        }
     }
 
     /// Waits until a request has its workers.

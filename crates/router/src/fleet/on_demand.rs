@@ -1,0 +1,284 @@
+//! Has vLLM load an adapter that no engine lists yet. With a LoRA resolver, it does so at the adapter's first request.
+//!
+//! No route says whether an engine has a resolver, or which names it finds. So the router sends a few engines a request for one
+//! token with the name. The other engines get such a request once the adapter is in use. A refusal isn't remembered.
+
+use std::collections::{HashMap, HashSet};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cairn_index::EngineType;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use http::{HeaderValue, StatusCode, header};
+use memchr::memmem;
+use parking_lot::Mutex;
+use rand::seq::SliceRandom;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{sleep, timeout};
+
+use crate::body::Endpoint;
+use crate::fleet::Fleet;
+use crate::fleet::cluster::Cluster;
+use crate::fleet::own_requests::{NoResponse, send};
+use crate::fleet::pool::{Pool, Worker};
+use crate::fleet::trial::Trial;
+use crate::proxy::upstream::Upstream;
+
+/// Engines of each pool and role that are asked for an unknown name. During a rollout, not all have a resolver.
+const ENGINES_ASKED: usize = 4;
+/// Open requests to all engines together, for unknown names and for adapters in use. Neither kind holds up the other.
+const SEARCHING_MAX: usize = 64;
+const OFFERING_MAX: usize = 32;
+/// Names that are searched at once, and names that are remembered as loaded on demand.
+const NAMES_MAX: usize = 16_384;
+/// vLLM's messages shorten longer names.
+const NAME_BYTES_MAX: usize = 256;
+/// Part of vLLM's message if a resolver finds files that are no valid adapter.
+const LOAD_FAILED: &[u8] = b"could not be loaded";
+/// Time for a resolver to download and load an adapter.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
+/// Longest wait of a client's request. The engines go on loading afterwards.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+/// Wait for further engines after the first has loaded the adapter, because a split request needs two.
+const OTHERS_AWAITED_FOR: Duration = Duration::from_secs(2);
+/// Time between two looks at an engine's list. The adapter appears there before the request has passed the engine's queue.
+const LIST_INTERVAL: Duration = Duration::from_millis(500);
+/// Time between two offers of an adapter to the engines that lack it. No request waits longer for a permit, so none pile up.
+const OFFER_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A client's request for an adapter.
+#[derive(Clone)]
+pub(crate) struct Demand {
+    pub name: String,
+    pub endpoint: Endpoint,
+    pub key: Key,
+}
+
+/// The key with which engines are asked. It is that of the client's request, so that a client without a valid one loads nothing.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) enum Key {
+    /// The router's own, for a tenant.
+    OfRouter,
+    /// The client's `authorization` header.
+    OfClient(Option<HeaderValue>),
+}
+
+/// What came of a demand. Of several engines, the last in this order counts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Found {
+    /// No engine knows the name.
+    Nowhere,
+    /// An engine has found the adapter, and failed to load it.
+    Broken,
+    /// An engine may still load it.
+    Pending,
+    /// The fleet has it.
+    Loaded,
+}
+
+/// The adapters that engines load on demand.
+pub(crate) struct OnDemand {
+    cluster: Arc<Cluster>,
+    upstream: Upstream,
+    searching: Semaphore,
+    offering: Semaphore,
+    /// The running searches, which requests for one name share.
+    searches: Mutex<HashMap<(String, Key), watch::Receiver<Found>>>,
+    /// The adapters that engines have loaded on demand, and when each is next offered to the others.
+    loaded: Mutex<HashMap<String, Instant>>,
+}
+
+impl OnDemand {
+    pub(crate) fn new(cluster: Arc<Cluster>, upstream: Upstream) -> Self {
+        Self {
+            cluster,
+            upstream,
+            searching: Semaphore::new(SEARCHING_MAX),
+            offering: Semaphore::new(OFFERING_MAX),
+            searches: Mutex::default(),
+            loaded: Mutex::default(),
+        }
+    }
+
+    /// Asks engines for a name that none of them lists.
+    pub(crate) async fn find(self: &Arc<Self>, demand: Demand) -> Found {
+        if !may_be_adapter(&demand.name) {
+            return Found::Nowhere;
+        }
+        let Some(mut result) = self.search_for(demand) else {
+            return Found::Pending;
+        };
+        let _ = timeout(WAIT_MAX, result.changed()).await;
+        *result.borrow()
+    }
+
+    /// Notes a request for a listed adapter. If that was loaded on demand, the engines that lack it are asked for it too.
+    pub(crate) fn offer(self: &Arc<Self>, name: &str, demand: impl FnOnce() -> Demand) {
+        let now = Instant::now();
+        match self.loaded.lock().get_mut(name) {
+            Some(next) if *next <= now => *next = now + OFFER_INTERVAL,
+            Some(_) | None => return,
+        }
+        let (this, demand) = (self.clone(), demand());
+        tokio::spawn(async move {
+            let lacking = lacking(&this.cluster.fleet(), &demand.name);
+            let asking = lacking.iter().map(|worker| this.ask(worker, &demand, &this.offering));
+            futures::future::join_all(asking).await;
+        });
+    }
+
+    /// Joins or starts a search. It goes on if its clients leave, so that no engine is interrupted. `None` if too many run.
+    fn search_for(self: &Arc<Self>, demand: Demand) -> Option<watch::Receiver<Found>> {
+        let (id, mut searches) = ((demand.name.clone(), demand.key.clone()), self.searches.lock());
+        if let Some(running) = searches.get(&id) {
+            return Some(running.clone());
+        }
+        if searches.len() >= NAMES_MAX {
+            return None;
+        }
+        let (result, receiver) = watch::channel(Found::Pending);
+        searches.insert(id.clone(), receiver.clone());
+        let this = self.clone();
+        tokio::spawn(async move {
+            let workers: Vec<_> = this
+                .cluster
+                .fleet()
+                .pools
+                .iter()
+                .flat_map(|pool| sample(pool))
+                .collect();
+            let asking = workers.iter().map(|worker| this.ask(worker, &demand, &this.searching));
+            let mut asking: FuturesUnordered<_> = asking.collect();
+            let mut found = Found::Nowhere;
+            while found != Found::Loaded
+                && let Some(next) = asking.next().await
+            {
+                found = found.max(next);
+            }
+            if found == Found::Loaded {
+                let _ = timeout(OTHERS_AWAITED_FOR, asking.by_ref().count()).await;
+                found = this.adopt(&demand.name).await;
+            } else if workers.is_empty() && !this.loaded.lock().is_empty() {
+                // The engines that have resolvers are paused or away.
+                found = Found::Pending;
+            }
+            this.searches.lock().remove(&id);
+            result.send_replace(found);
+            asking.count().await;
+        });
+        Some(receiver)
+    }
+
+    /// Remembers an adapter that an engine has loaded, and waits until the fleet has it.
+    async fn adopt(&self, name: &str) -> Found {
+        let began = Instant::now();
+        // A router without the engine's key learns it from the agent.
+        while self.cluster.fleet().model(name).is_none() {
+            if began.elapsed() > WAIT_MAX {
+                return Found::Nowhere;
+            }
+            sleep(LIST_INTERVAL).await;
+        }
+        let (fleet, mut loaded) = (self.cluster.fleet(), self.loaded.lock());
+        if loaded.len() >= NAMES_MAX {
+            loaded.retain(|name, _| fleet.model(name).is_some());
+        }
+        if loaded.len() < NAMES_MAX {
+            loaded.insert(name.to_owned(), Instant::now());
+        }
+        Found::Loaded
+    }
+
+    /// Sends a worker's engine a request with the adapter's name, until the engine answers or lists it.
+    async fn ask(&self, worker: &Worker, demand: &Demand, permits: &Semaphore) -> Found {
+        let Ok(permit) = timeout(OFFER_INTERVAL, permits.acquire()).await else {
+            return Found::Pending;
+        };
+        let engine = &worker.engine;
+        let trial = Trial {
+            rank: None,
+            ..Trial::like(worker, demand.endpoint, false)
+        };
+        let (mut request, _) = trial.request(engine, Some(&demand.name));
+        if let Key::OfClient(key) = &demand.key {
+            request.set.remove(header::AUTHORIZATION);
+            request.set.extend(key.clone().map(|key| (header::AUTHORIZATION, key)));
+        }
+        let is_listed = async || {
+            self.cluster.read_again().await;
+            engine.served().is_some_and(|served| served.has(&demand.name))
+        };
+        let mut sending = pin!(send(&self.upstream, request, LOAD_TIMEOUT));
+        let response = loop {
+            match timeout(LIST_INTERVAL, &mut sending).await {
+                Ok(response) => break response,
+                Err(_) if is_listed().await => return Found::Loaded,
+                Err(_) => {}
+            }
+        };
+        drop(permit);
+        match response {
+            Ok((StatusCode::NOT_FOUND | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _))
+            | Err(NoResponse::Refusal(_)) => Found::Nowhere,
+            Err(NoResponse::Silence(_)) => Found::Pending,
+            Ok((StatusCode::OK, _)) if engine.refuses_key() => Found::Loaded,
+            Ok((StatusCode::BAD_REQUEST, body)) if memmem::find(&body, LOAD_FAILED).is_some() => Found::Broken,
+            // Twice, because a reading doesn't wait long for a busy engine.
+            Ok(_) if is_listed().await || is_listed().await => Found::Loaded,
+            Ok(_) => Found::Nowhere,
+        }
+    }
+}
+
+/// vLLM's resolvers append the name to their directory, so a client must not lead them out of it.
+fn may_be_adapter(name: &str) -> bool {
+    let is_plain = |part: &str| !matches!(part, "" | "..") && !part.contains(char::is_control);
+    name.len() <= NAME_BYTES_MAX && name.split('/').all(is_plain)
+}
+
+/// One worker of each engine of a pool that could load an adapter now.
+fn loaders(pool: &Pool) -> impl Iterator<Item = &Worker> {
+    let mut seen = HashSet::new();
+    pool.workers.iter().filter(move |worker| {
+        let engine = &worker.engine;
+        let is_ready = engine.serves() && !engine.is_asleep() && !worker.draining;
+        engine.engine_type() == EngineType::Vllm && is_ready && seen.insert(engine.tag)
+    })
+}
+
+/// Some of them for each role. Those that have adapters come first.
+fn sample(pool: &Pool) -> Vec<Worker> {
+    let mut all: Vec<&Worker> = loaders(pool).collect();
+    all.shuffle(&mut rand::rng());
+    all.sort_by_key(|worker| (worker.spec.role as u8, worker.adapters.is_empty()));
+    let roles = all.chunk_by(|a, b| a.spec.role == b.spec.role);
+    let some = roles.flat_map(|workers| workers.iter().take(ENGINES_ASKED));
+    some.map(|worker| (*worker).clone()).collect()
+}
+
+/// Those that lack an adapter of their model.
+fn lacking(fleet: &Fleet, name: &str) -> Vec<Worker> {
+    let Some(target) = fleet.model(name) else {
+        return Vec::new();
+    };
+    let has_base = |pool: &&Arc<Pool>| pool.models.iter().any(|base| target.pool.models.contains(base));
+    let all = fleet.pools.iter().filter(has_base).flat_map(|pool| loaders(pool));
+    all.filter(|worker| !worker.adapters.iter().any(|own| own == name))
+        .cloned()
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_names_below_a_directory_are_asked_for() {
+        assert!(["sql", "org/repo/v1.2", "a..b"].into_iter().all(may_be_adapter));
+        for name in ["", "/models/sql", "../sql", "a/../../b", "a\nb", &"a".repeat(257)] {
+            assert!(!may_be_adapter(name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Requests for adapters that engines load on demand.
+
+use http::header;
+
+use super::{Parsed, Prepared, Preparer, Received, RequestHead};
+use crate::error::ApiError;
+use crate::fleet::on_demand::{Demand, Found, Key};
+
+impl Preparer {
+    /// Has engines load the model of a request that failed with `error`. Fails with the client's error unless one has.
+    pub(crate) async fn load_adapter(&self, request: &Received, error: ApiError) -> Result<(), ApiError> {
+        let (parsed, _) = self.parse(&request.head, &request.body)?;
+        let Some(name) = &parsed.model else { return Err(error) };
+        match self.on_demand.find(demand(name, &request.head, &parsed)).await {
+            Found::Loaded => Ok(()),
+            Found::Nowhere => Err(error),
+            Found::Pending => Err(ApiError::unavailable(
+                "adapter_loading",
+                "the engines haven't said yet whether they can load an adapter with this name; retry the request",
+            )),
+            Found::Broken => Err(ApiError::invalid(
+                "adapter_invalid",
+                "the engines found an adapter with this name, but couldn't load it; their logs say why",
+            )
+            .at("model")),
+        }
+    }
+
+    /// Lets further engines load the adapter of a request, if it was loaded on demand.
+    pub(crate) fn share_adapter(&self, request: &Prepared) {
+        let name = &request.routing.adapter;
+        if !name.is_empty() {
+            self.on_demand
+                .offer(name, || demand(name, &request.head, &request.parsed));
+        }
+    }
+}
+
+fn demand(name: &str, head: &RequestHead, parsed: &Parsed) -> Demand {
+    Demand {
+        name: name.to_owned(),
+        endpoint: parsed.endpoint,
+        key: match parsed.tenant {
+            Some(_) => Key::OfRouter,
+            None => Key::OfClient(head.headers.get(header::AUTHORIZATION).cloned()),
+        },
+    }
+}
