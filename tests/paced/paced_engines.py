@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 from client import get
-from pacing import Settings, Timing
+from pacing import Layer, Settings, Timing
 from testkit import CACHE, ROOT, cairn_binary, wait_until
 
 KINDS = ("vllm", "sglang")
@@ -47,6 +47,12 @@ class Deployment:
     block_size: int | None = None
     # Further flags of the engine itself.
     arguments: Sequence[str] = ()
+    # vLLM only: the layers of a hybrid model. They share `capacity_tokens / block_size` blocks.
+    layers: Sequence[Layer] = ()
+    # vLLM 0.35 and later: tokens after a block that its hash covers, as with MTP.
+    lookahead_tokens: int = 0
+    # None: as many as the cache has.
+    max_model_len: int | None = None
 
 
 def deployment(source: str | Path, *, curve: bool = False, **settings: Any) -> Deployment:
@@ -125,6 +131,8 @@ class Engine:
     def __init__(self, kind: str, deployment: Deployment, name: str, folder: Path) -> None:
         self.name, self.log, self._timing_file = name, folder / f"{name}.log", folder / f"{name}.timing.json"
         self.ranks = Timing(deployment.timing).ranks
+        if kind != "vllm" and (deployment.layers or deployment.lookahead_tokens):
+            raise ValueError("only a paced vLLM can have `layers` and `lookahead_tokens`")
         server = launcher(kind)
         self.set_timing(deployment.timing)
         block_size = deployment.block_size or BLOCK_SIZES[kind]
@@ -134,10 +142,12 @@ class Engine:
             log_file=str(self.log),
             capacity_tokens=deployment.capacity_tokens,
             block_size=block_size,
-            max_model_len=min(MODEL_TOKENS_MAX, deployment.capacity_tokens // block_size * block_size),
+            max_model_len=deployment.max_model_len or min(MODEL_TOKENS_MAX, deployment.capacity_tokens // block_size * block_size),
             max_num_seqs=deployment.slots,
             max_batched_tokens=deployment.max_batched_tokens,
             arguments=deployment.arguments,
+            layers=deployment.layers,
+            lookahead_tokens=deployment.lookahead_tokens,
         )
         self.pid, self.url = server.fork(settings)
 

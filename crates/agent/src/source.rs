@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use cairn_blocks::BlockSize;
 use cairn_index::{DegradedReason, SourceSpec, Tier};
-use cairn_ingest::{AuditOutcome, Effect, Served, Source, SourceConfig};
+use cairn_ingest::{AuditOutcome, CacheTraits, Effect, Served, Source, SourceConfig};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -73,6 +73,8 @@ pub struct EngineView {
     pub start: Option<u64>,
     /// Whether the engine is in sleep mode.
     pub asleep: bool,
+    /// What it says about its caches.
+    pub traits: CacheTraits,
     /// What the rank has done since its start.
     pub served: Served,
 }
@@ -331,6 +333,10 @@ impl SourceTask {
                     core.cached_tokens(root, &keys, tokens);
                     self.dirty = true;
                 }
+                IndexMessage::Prompt(prompt) => {
+                    core.prompt_sent(prompt);
+                    self.dirty = true;
+                }
                 IndexMessage::MissedBlock(key) => {
                     core.missed_block(key);
                     self.dirty = true;
@@ -363,6 +369,7 @@ impl SourceTask {
             if let Some(start) = view.start {
                 core.process_started(now, start);
             }
+            core.set_traits(view.traits);
             core.asleep(now, view.asleep);
             core.served(now, view.served);
         }

@@ -65,6 +65,8 @@ pub enum IndexMessage {
         /// Number of cached tokens.
         tokens: u32,
     },
+    /// The end of a prompt that a router has sent to the engine.
+    Prompt(cairn_ingest::PromptEnd),
     /// An engine lacked a block that the index listed in a cache of this source outside of the GPU.
     MissedBlock(BlockKey),
     /// Block counts and digests of the source in the index, for comparison.

@@ -34,6 +34,12 @@ impl CacheFacts {
         self.blocks.saturating_mul(self.block_size.into())
     }
 
+    /// Whether the engine's hits depend on something that its events lack.
+    #[must_use]
+    pub fn hides_states(&self) -> bool {
+        self.has_states || self.has_windows
+    }
+
     pub(crate) fn of_vllm(metrics: &EngineMetrics) -> Self {
         let ranks = || metrics.ranks.values();
         Self {

@@ -37,6 +37,6 @@ pub use registry::{
     Holder, HolderSpec, LeaseState, Pool, PoolSpec, Reach, Registry, Role, Source, SourceSpec, Tier, Worker, WorkerSpec,
 };
 pub use residency::{DEPTH_MAX, READ_AHEAD, Removed, Residency, Stored, WEIGHT_MAX};
-pub use reuse::ReuseRule;
+pub use reuse::{CacheNotes, Inexact, ReuseRule};
 pub use revision::Revision;
 pub use state::{IndexState, SourceAudit, StateDigest};

@@ -44,17 +44,6 @@ impl Lockstep {
             ..Self::default()
         }
     }
-
-    /// How many successive ranks of SGLang step together. `number` and `is_set` read its `/server_info`.
-    pub fn ranks_of_sglang(number: impl Fn(&str) -> Option<u64>, is_set: impl Fn(&str) -> bool) -> u32 {
-        let size = |name| number(name).and_then(|n| u32::try_from(n).ok()).filter(|n| *n > 1);
-        // With DWDP, each rank fetches the experts' weights and waits for no other.
-        if size("dwdp_size").is_some() {
-            return 1;
-        }
-        let older = || size("dp_size").filter(|_| is_set("enable_dp_attention"));
-        size("attn_dp_size").or_else(older).unwrap_or(1)
-    }
 }
 
 impl WorkerSpec {

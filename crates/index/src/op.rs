@@ -91,8 +91,7 @@ pub enum DegradedReason {
     Gap,
     /// Events were lost, and the agent is replaying them.
     Replaying,
-    /// The engine has several KV cache groups, and events of full-attention layers alone don't determine its cache
-    /// hits.
+    /// The engine has several KV cache groups, and its events don't determine its cache hits. [`crate::Inexact`] says why.
     Hybrid,
     /// The engine is configured to publish events, but sends none while it serves requests.
     Silent,

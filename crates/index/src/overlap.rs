@@ -91,16 +91,24 @@ impl ReachTables {
             };
             let cpu = prompt.additional_tokens(residency, &depths, &mut common, cpu_reach, gpu, end);
             let cpu = cpu.max(prompt.chunk_tokens(&cpu_reach.stores, &chunks).saturating_sub(gpu));
+            let cpu = cpu.max(prompt.sparse_tokens(residency, cpu_reach, gpu, reach.engine));
             let have = gpu + cpu;
             let whole_units = |depth, unit| prompt.tokens(depth, unit);
             let shared = prompt.additional_tokens(residency, &depths, &mut common, shared_reach, have, whole_units);
             let shared = shared.max(prompt.chunk_tokens(&shared_reach.stores, &chunks).saturating_sub(have));
+            let shared = shared.max(prompt.sparse_tokens(residency, shared_reach, have, reach.engine));
             out.push(WorkerOverlap {
                 worker: reach.worker,
                 overlap: Overlap { gpu, cpu, shared },
             });
         }
         DEPTHS.set(depths);
+    }
+
+    /// See [`crate::IndexState::kept_tokens`].
+    pub(crate) fn kept_tokens(&self, residency: &Residency, query: &Query<'_>) -> u32 {
+        let pool = self.pool(query.pool).filter(|pool| pool.has_sparse);
+        pool.map_or(0, |_| residency.known_prefix(query.keys).0.saturating_mul(query.block_size.tokens()))
     }
 }
 
@@ -225,6 +233,23 @@ impl<'a> Prompt<'a> {
             }
             most = end - end % holder.fetch_unit;
         }
+    }
+
+    /// The largest number of tokens after the first `have` that a sparse cache outside of the GPU can provide.
+    #[inline]
+    fn sparse_tokens(&self, residency: &Residency, caches: &TierReach, have: u32, engine: EngineType) -> u32 {
+        let more = |cache: &ReachableHolder| {
+            let keys = &self.keys[..self.keys.len().min((self.tokens_max / self.block_size) as usize)];
+            let end = residency.last_held(cache.holder, keys).0 * self.block_size;
+            // vLLM loads less than a chunk only for the tail of a prompt, which ends inside of one.
+            let least = match engine {
+                EngineType::Vllm if end.is_multiple_of(cache.fetch_unit) => cache.fetch_unit,
+                EngineType::Vllm | EngineType::Sglang => 0,
+            };
+            end.checked_sub(have).filter(|more| *more >= least).unwrap_or(0)
+        };
+        let filled = caches.sparse.iter().filter(|cache| residency.holder_blocks(cache.holder) > 0);
+        filled.map(more).max().unwrap_or(0)
     }
 
     /// The end of what vLLM's offloading connector loads from a CPU tier with the first `depth` blocks, when `have` tokens

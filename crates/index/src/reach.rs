@@ -25,6 +25,8 @@ pub(crate) struct CommonCache {
 pub(crate) struct TierReach {
     /// Caches of the worker alone.
     pub(crate) own: Vec<ReachableHolder>,
+    /// Caches of the worker alone, of which the index has only the blocks at which a hit can end.
+    pub(crate) sparse: Vec<ReachableHolder>,
     /// Indexes in [`PoolReach::common`].
     pub(crate) common: Vec<usize>,
     /// Stores that hold chunks.
@@ -63,6 +65,8 @@ pub(crate) struct PoolReach {
     pub(crate) workers: Vec<WorkerReach>,
     pub(crate) common: Vec<CommonCache>,
     pub(crate) has_stores: bool,
+    /// Whether the hits of some worker can end only at some blocks.
+    pub(crate) has_sparse: bool,
 }
 
 /// What the workers of each pool can read.
@@ -127,10 +131,16 @@ impl ReachTables {
                     fetch_unit: found.spec.fetch_unit,
                 };
                 match found.spec.tier {
+                    Tier::Gpu if reach.rule.unit > 0 => {
+                        let fetch_unit = reach.rule.unit;
+                        reach.gpu = Some(ReachableHolder { fetch_unit, ..reachable });
+                    }
                     Tier::Gpu => reach.gpu = Some(reachable),
+                    Tier::Cpu | Tier::Shared if reach.rule.sparse_tiers => reach.outer.of(found.spec.tier).sparse.push(reachable),
                     Tier::Cpu | Tier::Shared => reach.outer.of(found.spec.tier).own.push(reachable),
                 }
             }
+            pool.has_sparse |= reach.rule.sparse;
             pool.workers.push(reach);
         }
         Self { pools }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_blocks::{BlockSize, ChunkRule, ClusterSeed, InvalidChunkRule};
 
-use crate::{EngineType, FeatureLevel, HolderId, Incarnation, LogIndex, ReuseRule, Seq, SourceId, SyncState, WorkerId};
+use crate::{CacheNotes, EngineType, FeatureLevel, HolderId, Incarnation, LogIndex, ReuseRule, Seq, SourceId, SyncState, WorkerId};
 
 /// The part of a request that a worker can serve.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -116,6 +116,12 @@ impl WorkerSpec {
     #[must_use]
     pub fn reuse_rule(&self) -> ReuseRule {
         ReuseRule::from_engine_kind(&self.engine_kind)
+    }
+
+    /// What operators should know about the engine's cache.
+    #[must_use]
+    pub fn cache_notes(&self) -> CacheNotes {
+        CacheNotes::from_engine_kind(&self.engine_kind)
     }
 }
 

@@ -147,6 +147,14 @@ impl IndexState {
         reach.overlap(&self.residency, query, out);
     }
 
+    /// The leading tokens of a prompt that some cache has kept, even if no hit can end there. 0 unless the pool has a worker with
+    /// [`crate::ReuseRule::sparse`]: the overlaps of other workers show all that they keep.
+    #[must_use]
+    pub fn kept_tokens(&self, query: &Query<'_>) -> u32 {
+        let reach = self.reach.get_or_init(|| ReachTables::new(&self.registry));
+        reach.kept_tokens(&self.residency, query)
+    }
+
     /// The index's view of one source, for comparison with the mirror of its agent.
     #[must_use]
     pub fn audit(&self, source: SourceId) -> Option<SourceAudit> {

@@ -16,7 +16,9 @@ const MAGIC: [u8; 8] = *b"CAIRNCKP";
 /// Version of checkpoints without the part [`reuse`]. All releases can read it.
 const FIRST_VERSION: u32 = 2;
 /// Version of checkpoints with the part [`reuse`], which few engines need.
-const VERSION: u32 = 3;
+const REUSE_VERSION: u32 = 3;
+/// Version of checkpoints in which that part has any set of cache groups.
+const GROUPS_VERSION: u32 = 4;
 const HEADER: usize = 8 + 4 + 8 + 4;
 /// Largest body that is read: the largest mirror at 64 bytes per block.
 const MAX_BODY: usize = 1 << 30;
@@ -31,7 +33,7 @@ pub enum CheckpointError {
     NotOne,
     /// Another version wrote it.
     #[error(
-        "the checkpoint has version {0}, but this agent reads versions {FIRST_VERSION} to {VERSION}: the source starts without it, \
+        "the checkpoint has version {0}, but this agent reads versions {FIRST_VERSION} to {GROUPS_VERSION}: the source starts without it, \
          and learns its blocks from the engine again"
     )]
     Version(u32),
@@ -67,10 +69,9 @@ impl Source {
         parts::write_outbox(&mut body, &self.outbox, self.mirror.has_changes());
         parts::write_unknown(&mut body, self.unknown);
         parts::write_mirror(&mut body, &self.mirror);
-        let mut version = FIRST_VERSION;
-        if reuse::is_needed(&self.mirror) {
-            version = VERSION;
-            reuse::write(&mut body, &self.mirror);
+        let version = reuse::version_for(&self.mirror);
+        if version > FIRST_VERSION {
+            reuse::write(&mut body, &self.mirror, version);
         }
         let body = body.into_bytes();
         let mut out = Vec::with_capacity(HEADER + body.len());
@@ -92,7 +93,7 @@ impl Source {
             return Err(CheckpointError::NotOne);
         }
         let version = header.u32("version")?;
-        if version != FIRST_VERSION && version != VERSION {
+        if !(FIRST_VERSION..=GROUPS_VERSION).contains(&version) {
             return Err(CheckpointError::Version(version));
         }
         let length = header.u64("length")?;
@@ -113,8 +114,12 @@ impl Source {
             .registration()
             .filter(|_| !lost_changes)
             .map(|r| r.holders.as_slice());
-        let mirror = parts::read_mirror(&mut body, &config, holders, version == VERSION)?;
+        let (mirror, lacks_groups) = parts::read_mirror(&mut body, &config, holders, version)?;
         body.end()?;
-        Ok(Self::from_parts(config, session, mirror, outbox, unknown))
+        let mut source = Self::from_parts(config, session, mirror, outbox, unknown);
+        if lacks_groups {
+            source.begin_gap(true);
+        }
+        Ok(source)
     }
 }

@@ -84,7 +84,7 @@ impl SpecKind {
     pub fn parse(name: &[u8]) -> Self {
         match name {
             b"full_attention" | b"mla_attention" | b"sink_full_attention" => Self::Full,
-            b"sliding_window" => Self::Window,
+            b"sliding_window" | b"sliding_window_mla" => Self::Window,
             b"mamba" => Self::State,
             _ => Self::Other,
         }
@@ -156,6 +156,8 @@ pub struct Stored {
     pub group: Option<u32>,
     /// Kind of that group.
     pub spec_kind: SpecKind,
+    /// The engine's name of that kind, if it is [`SpecKind::Other`].
+    pub spec_name: Option<Box<str>>,
     /// Window of the group in tokens.
     pub sliding_window: Option<u32>,
     /// Cache salt, from engines that send it as a separate field (SGLang).

@@ -3,6 +3,8 @@
 //! A [`Source`] follows one event stream. Its session puts messages in order and detects gaps and engine restarts. Its mirror
 //! maps engine hashes to block keys and counts copies. Its outbox sends the resulting changes in bounded batches.
 //!
+//! The [`HitRule`] says where a hit can end in a model with several cache groups.
+//!
 //! A [`ChunkSource`] follows a store of KV chunks. It tracks which of the store's keys exist, and reports complete chunks through
 //! the same kind of outbox.
 //!
@@ -12,6 +14,7 @@
 mod checkpoint;
 mod chunks;
 mod event;
+mod hit_rule;
 mod mirror;
 mod outbox;
 mod refusal;
@@ -23,8 +26,9 @@ mod time;
 pub use checkpoint::CheckpointError;
 pub use chunks::{ChunkId, ChunkPart, ChunkSource, ChunkStats, EventProof};
 pub use event::{BlockExtra, EngineEvent, EngineHash, EventBatch, ExtraValue, Medium, Removed, SpecKind, Stored};
+pub use hit_rule::{EarliestEnd, GroupBlock, HitRule, Place};
 pub use refusal::{RefusalCounts, RefusalReason};
 pub use source::{
-    AuditOutcome, Effect, EngineReuse, HolderAudit, Registration, ReplayEnd, Served, Source, SourceConfig, SourceStats,
+    AuditOutcome, CacheTraits, Effect, EngineReuse, HolderAudit, PromptEnd, Registration, ReplayEnd, Served, Source, SourceConfig, SourceStats,
 };
 pub use time::Millis;

@@ -11,7 +11,10 @@
 //! - [`inferred`]: blocks that the engine reused although no event announced them.
 //! - [`connector`]: blocks that a KV connector stores outside of the GPU, and whose removals it doesn't report.
 //! - [`groups`]: which of the engine's cache groups counts.
-//! - [`ends`]: where a cached prefix can end, in models with sliding-window layers.
+//! - [`ends`]: where a hit can end, in models with window or state layers. [`group_blocks`] has the blocks of these layers.
+//! - [`tails`]: ends inside of a block, which only the keys of a prompt can place.
+//! - [`guessed`]: ends of an engine whose events lack its states.
+//! - [`cache_size`]: how much the GPU cache really keeps.
 //! - [`reuse`]: what stores show about the way in which the engine reuses its caches.
 //!
 //! [`Mirror`] applies the events to these parts ([`store`] and [`remove`]). All changes of copies go through
@@ -20,10 +23,12 @@
 //! `AllBlocksCleared` names no tier, so Cairn clears all tiers and accepts too little credit for CPU copies that survive.
 
 mod blocks;
+mod cache_size;
 mod connector;
 mod ends;
 mod group_blocks;
 mod groups;
+mod guessed;
 mod inferred;
 mod key_index;
 mod known_keys;
@@ -36,18 +41,21 @@ mod reports;
 mod restore;
 mod reuse;
 mod store;
+mod tails;
 mod unverified;
 
 use cairn_blocks::{BlockSize, ClusterSeed};
 use cairn_index::{HolderDigest, HolderId, Tier};
 
 use crate::outbox::ReportedBlocks;
-use crate::{EngineEvent, Medium, RefusalCounts, RefusalReason};
+use crate::{CacheTraits, EngineEvent, Medium, PromptEnd, RefusalCounts, RefusalReason};
 pub(crate) use blocks::{Blocks, Details, MAX_BLOCKS, MAX_END, PERSISTED, ROOT, Slot};
+use cache_size::CacheSize;
 use connector::Unremoved;
 pub(crate) use ends::PrefixEnds;
-pub(crate) use group_blocks::{Holding, MAX_GROUPS, MAX_WINDOWS, Window, WindowBlocks};
+pub(crate) use group_blocks::Holding;
 pub(crate) use groups::Groups;
+pub(crate) use guessed::{Belief, Guesses};
 use inferred::Inferred;
 use key_index::KeyIndex;
 pub(crate) use op_queue::Changes;
@@ -55,6 +63,7 @@ use quarantine::Quarantine;
 use reports::Reports;
 pub(crate) use restore::RestoredBlock;
 pub(crate) use reuse::{CERTAIN_CHUNKS, Learned};
+use tails::Tails;
 use unverified::Unverified;
 
 /// GPU, CPU and shared.
@@ -116,6 +125,9 @@ pub(crate) struct Mirror {
     key_index: KeyIndex,
     groups: Groups,
     ends: PrefixEnds,
+    tails: Tails,
+    traits: CacheTraits,
+    size: CacheSize,
     learned: Learned,
     unremoved: Unremoved,
     /// Blocks that the engine ever stored on the GPU: shows when its cache was fully replaced.
@@ -139,6 +151,9 @@ impl Mirror {
             key_index: KeyIndex::default(),
             groups: Groups::default(),
             ends: PrefixEnds::default(),
+            tails: Tails::default(),
+            traits: CacheTraits::default(),
+            size: CacheSize::default(),
             learned: Learned::default(),
             unremoved: Unremoved::default(),
             gpu_stores: 0,
@@ -149,6 +164,26 @@ impl Mirror {
 
     pub(crate) fn set_max_blocks(&mut self, blocks: usize) {
         self.config.max_blocks = blocks.min(MAX_BLOCKS);
+    }
+
+    pub(crate) fn set_traits(&mut self, traits: CacheTraits) {
+        self.traits = traits;
+        self.groups.shares_tier = traits.shares_tier;
+        if traits.hides_states != self.ends.guesses.is_some() {
+            self.set_guessed(traits.hides_states.then(Guesses::default));
+        }
+        self.settle_ends();
+    }
+
+    /// Takes in the end of a prompt that a router has sent to the engine.
+    pub(crate) fn observe_prompt(&mut self, prompt: PromptEnd) {
+        match prompt.hit {
+            Some((predicted, cached)) if self.ends.guesses.is_some() => self.check_hit(&prompt, predicted, cached),
+            None if self.has_tails() => self.await_tail(prompt),
+            Some(_) | None => return,
+        }
+        self.settle_ends();
+        self.reports.limit_queue(&mut self.blocks);
     }
 
     /// Applies the events of one message.
@@ -173,6 +208,9 @@ impl Mirror {
         }
         events.iter().for_each(|event| self.apply(event));
         self.quarantine.end_run();
+        self.end_run();
+        self.place_small_blocks(events);
+        self.place_new_tails();
         self.drop_loose();
         self.settle_ends();
         self.count_equal_keys();
@@ -200,16 +238,19 @@ impl Mirror {
         self.reports.start(&mut self.blocks, &[], false);
         self.groups = Groups::default();
         self.ends = PrefixEnds::default();
-        self.blocks.withhold_new(false);
+        self.blocks.set_sparse(0);
+        self.size = CacheSize::default();
         self.learned = Learned::default();
         self.unremoved = Unremoved::default();
         self.overflow = false;
+        self.set_traits(self.traits);
     }
 
     fn forget_blocks(&mut self) {
         self.blocks.clear();
         self.quarantine.clear();
         self.ends.forget_blocks();
+        self.tails = Tails::default();
         self.unverified = Unverified::default();
         self.inferred = Inferred::default();
         self.key_index.clear();
@@ -232,11 +273,9 @@ impl Mirror {
         &self.learned
     }
 
-    /// Whether the engine has cache groups that the index doesn't know exactly.
-    pub(crate) fn is_hybrid(&self) -> bool {
-        let has_outer = || (1..TIERS).any(|tier| self.blocks.held(tier) > 0);
-        // Without a group that counts, no blocks are known.
-        self.groups.is_hybrid || self.ends.is_active() && (self.groups.primary.is_none() || has_outer())
+    /// Whether the engine may compute blocks again that its primary group holds.
+    fn may_compute_any(&self) -> bool {
+        self.blocks.is_sparse(0) || self.inexact().is_some()
     }
 
     /// Blocks that the engine ever stored on the GPU.
@@ -251,10 +290,39 @@ impl Mirror {
 
     /// Blocks that the engine must store on the GPU to replace its whole cache.
     pub(crate) fn cache_blocks(&self) -> u64 {
-        match self.config.capacity {
-            0 => self.blocks.held(0).max(MIN_CAPACITY),
-            known => known,
+        let tokens = self.size.corrected.unwrap_or(self.named_tokens());
+        match (self.config.capacity, u64::from(self.block_tokens())) {
+            (0, _) => self.blocks.held(0).max(MIN_CAPACITY),
+            (_, block) if block > 0 && tokens > 0 => tokens.div_ceil(block),
+            (known, _) => known,
         }
+    }
+
+    /// The engine's block size; 0 if it is unknown. Single blocks of engines without groups prove nothing: some vary in size.
+    fn block_tokens(&self) -> u32 {
+        match self.groups.block.is_certain || self.groups.is_certain {
+            true => self.groups.block.tokens,
+            false => self.traits.block_tokens,
+        }
+    }
+
+    /// The size that the engine names for its GPU cache; 0 if it is unknown.
+    fn named_tokens(&self) -> u64 {
+        self.config.capacity.saturating_mul(self.traits.block_tokens.into())
+    }
+
+    /// Compares that size with what the cache holds. Call it only while all events are known.
+    #[inline]
+    pub(crate) fn check_size(&mut self) {
+        if self.named_tokens() > 0 {
+            let held = self.blocks.held(0) * u64::from(self.block_tokens());
+            self.size.observe(self.named_tokens(), held, self.groups.is_certain);
+        }
+    }
+
+    /// The least number of tokens that the engine publishes at once, as far as its events have shown it.
+    pub(crate) fn stored_tokens(&self) -> u32 {
+        self.ends.rule.alignment(self.block_tokens())
     }
 
     /// Whether blocks were left out since the last call because the mirror was full.
@@ -296,7 +364,7 @@ impl Mirror {
             if tier == 0 && !self.inferred.is_empty() {
                 self.inferred.changed(&self.blocks, slot, copies > 0);
             }
-            self.ends.touch(slot);
+            self.ends.touch(&self.blocks, slot);
             self.reports.update(&mut self.blocks, slot, tier);
             for below in self.blocks.sharing_canonical_block(slot) {
                 self.reports.update(&mut self.blocks, below, tier);

@@ -14,7 +14,7 @@ use crate::outbox::{NextStep, Outbox, ReportedBlocks};
 use crate::session::{Session, Step};
 use crate::{EngineEvent, EventBatch, Millis};
 
-pub use reuse::EngineReuse;
+pub use reuse::{CacheTraits, EngineReuse, PromptEnd};
 pub use stats::SourceStats;
 pub use terms::{AuditOutcome, Effect, HolderAudit, Registration, ReplayEnd, Served, SourceConfig};
 
@@ -107,6 +107,11 @@ impl Source {
         self.mirror.set_max_blocks(blocks);
     }
 
+    /// Sets what the engine's API says about its caches.
+    pub fn set_traits(&mut self, traits: CacheTraits) {
+        self.mirror.set_traits(traits);
+    }
+
     /// The incarnation to resume in the next registration; `None` to begin a new one.
     #[must_use]
     pub fn resume(&self) -> Option<Incarnation> {
@@ -180,7 +185,8 @@ impl Source {
 
     /// Sets the engine's counters. If it fills blocks while no event arrives, the rank is silent. A prompt that is in the cache up
     /// to its last block fills none, so requests without events are no evidence.
-    pub fn served(&mut self, now: Millis, served: Served) {
+    pub fn served(&mut self, now: Millis, mut served: Served) {
+        served.block_tokens = served.block_tokens.max(self.mirror.stored_tokens());
         let has_messages = self.session.cursor().0 > 0;
         if served.computed_tokens > 0 && !has_messages && self.config.events && !self.config.replay {
             // The engine may have sent messages before the agent subscribed.
@@ -191,7 +197,8 @@ impl Source {
         if stored == 0 {
             self.quiet_from = Some((now, served));
         } else if stored >= SILENT_TOKENS + served.unfinished() && now.since(since) >= SILENT_MS {
-            self.silent = true;
+            // An engine with hidden states publishes a request's pages only when it ends.
+            self.silent |= served.in_progress == 0 || self.mirror.ends().guesses.is_none();
         }
     }
 
@@ -204,6 +211,11 @@ impl Source {
             // The engine has replaced what it reused now only after as many stores again.
             self.unknown.gap_ends = Some(self.replaced_at());
         }
+    }
+
+    /// Takes in the end of a prompt, for which the source's [`EngineReuse`] has asked.
+    pub fn prompt_sent(&mut self, prompt: PromptEnd) {
+        self.mirror.observe_prompt(prompt);
     }
 
     /// An engine lacked the block with this key, although the index listed it in one of this source's caches outside of the GPU.
@@ -272,7 +284,7 @@ impl Source {
             DegradedReason::Gap
         } else if self.unknown.bound_ends.is_some() {
             DegradedReason::Bounded
-        } else if self.mirror.is_hybrid() {
+        } else if self.mirror.inexact().is_some() {
             DegradedReason::Hybrid
         } else {
             return SyncState::Exact;
@@ -400,6 +412,9 @@ impl Source {
             self.unknown = Unknown::default();
         }
         self.end_problems();
+        if self.unknown == Unknown::default() {
+            self.mirror.check_size();
+        }
     }
 
     /// Ends the problems of which the engine has replaced all blocks.
@@ -426,7 +441,7 @@ impl Source {
         self.mirror.gpu_stores().saturating_add(self.mirror.cache_blocks())
     }
 
-    fn begin_gap(&mut self, is_final: bool) {
+    pub(crate) fn begin_gap(&mut self, is_final: bool) {
         self.mirror.distrust_all(is_final);
         self.unknown.gap_ends = Some(self.replaced_at());
     }

@@ -449,6 +449,22 @@ pub struct Reused {
     /// key of a block that the engine lacked, though the index listed it outside of the GPU; 0: none
     #[prost(fixed64, tag = "7")]
     pub missed: u64,
+    /// only for workers whose type has the parameter `end_tokens`
+    #[prost(message, optional, tag = "8")]
+    pub end: ::core::option::Option<PromptEnd>,
+}
+/// The end of a prompt that a router sent to an engine with window or state layers. Its events don't show all places where a hit can end.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PromptEnd {
+    /// number of blocks before `keys`
+    #[prost(uint32, tag = "1")]
+    pub skipped: u32,
+    /// keys of the last full blocks
+    #[prost(fixed64, repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<u64>,
+    /// predicted cached tokens; absent: the engine hasn't responded yet
+    #[prost(uint32, optional, tag = "3")]
+    pub predicted: ::core::option::Option<u32>,
 }
 /// The load of one engine rank.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -939,6 +955,9 @@ pub struct WorkerStatus {
     /// KV moves only between workers for which this text is equal; empty: unknown
     #[prost(string, tag = "18")]
     pub revision: ::prost::alloc::string::String,
+    /// cause of the reason `hybrid`, such as `unknown_group:KIND`; empty: none or unknown
+    #[prost(string, tag = "19")]
+    pub inexact: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoreStatus {

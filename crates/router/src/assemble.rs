@@ -94,10 +94,12 @@ fn proxy(
         per_kib: Duration::from_micros(config.tokenize_budget_us_per_kib),
     };
     let from_engine = EngineTokenizer::new(upstream.clone(), metrics.clone());
+    let load_sync = Arc::new(LoadSync::new(cluster.clone(), routing.clone(), metrics.clone()));
     let chooser = Arc::new(Chooser {
         config: config.clone(),
         cluster: cluster.clone(),
-        routing: routing.clone(),
+        routing,
+        load_sync: load_sync.clone(),
         decisions: Default::default(),
         metrics: metrics.clone(),
     });
@@ -122,7 +124,7 @@ fn proxy(
             recordings: Arc::default(),
             timers: Arc::default(),
             view: cluster.view().clone(),
-            load_sync: Arc::new(LoadSync::new(cluster.clone(), routing, metrics.clone())),
+            load_sync,
         }),
         upstream,
         metrics,

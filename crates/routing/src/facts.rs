@@ -41,6 +41,8 @@ pub struct RequestFacts<'a> {
     pub block_tokens: u32,
     /// Keys of the prompt's full blocks.
     pub keys: &'a [BlockKey],
+    /// Leading tokens that some cache has kept, even if no hit can end there; 0 unless the model has window or state layers.
+    pub kept_tokens: u32,
     /// What the keys were made from.
     pub key_source: KeySource,
     /// Affinity id: the `X-Amzn-SageMaker-Prefix-Aware-Id` header, `prompt_cache_key` or a session id; empty if there

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `reuse` | where a block was when an engine computed it again |
 //! | `content` | keys of blocks, for engines whose hashes differ |
+//! | `hybrid` | where a hit could have ended, in models with window or state layers |
 //! | `seeds` | whether their hashes differ |
 //! | `coverage` | traffic that no event has shown |
 //! | `problems` | places that can't be read |
@@ -17,6 +18,7 @@
 mod content;
 mod coverage;
 mod doubts;
+mod hybrid;
 mod observation;
 mod page;
 mod pool;

@@ -38,6 +38,8 @@ pub struct Worker {
     pub block_tokens: u32,
     /// Size of its GPU cache; 0 if it is unknown.
     pub capacity_tokens: u64,
+    /// Whether its model has states or windows that its events lack.
+    pub hides_states: bool,
 }
 
 impl Worker {

@@ -1,12 +1,13 @@
 //! Counts what the workers of one model have stored, and how much of it was avoidable.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 
-use cairn_ingest::{EngineEvent, EventBatch, Medium, SpecKind, Stored};
+use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Medium, Stored};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::content::Ends;
 use crate::coverage::Coverage;
+use crate::hybrid::{Groups, HitEnds, Stretch};
 use crate::observation::{Counters, Worker};
 use crate::reuse::{Found, Reuse};
 
@@ -54,30 +55,67 @@ pub(crate) struct Method {
     pub(crate) periods: Vec<Period>,
     /// Tokens whose blocks had a key.
     pub(crate) known: u64,
+    hit_ends: HitEnds,
+}
+
+/// What is equal for all blocks of an event.
+#[derive(Clone, Copy)]
+struct Event<'a> {
+    worker: u32,
+    block_tokens: u64,
+    capacity_tokens: u64,
+    /// The memory that an even load would add for this worker.
+    spare_tokens: f64,
+    /// The blocks at which a hit can end from now on; `None` if it can end at any.
+    ends: Option<&'a HashSet<EngineHash>>,
 }
 
 impl Method {
-    /// `spare_tokens` is the memory that an even load would add for this worker.
-    fn count(&mut self, found: Found, block_tokens: u64, capacity_tokens: u64, spare_tokens: f64, is_doubtful: bool) {
-        self.known += block_tokens;
-        let (reuse, Some(period)) = (&self.reuse, self.periods.last_mut()) else {
-            return;
-        };
+    /// Counts a block that a worker has stored. Returns whether it is new.
+    fn store(&mut self, event: Event<'_>, stretch: &mut Stretch, hash: u64, key: u64, is_doubtful: bool) -> bool {
+        let found = self.reuse.store(event.worker, hash, key);
+        self.known += event.block_tokens;
+        let mut avoidable = self.avoidable(found, event, is_doubtful);
+        if let Some(ends) = event.ends {
+            let is_end = ends.contains(&EngineHash(hash));
+            avoidable = self.hit_ends.next(stretch, key, found, avoidable, is_end);
+        }
+        if let Some(period) = self.periods.last_mut() {
+            *period = Period::sum(&[*period, avoidable]);
+        }
+        found == Found::New
+    }
+
+    /// What would have been saved if the block had been a hit.
+    fn avoidable(&self, found: Found, event: Event<'_>, is_doubtful: bool) -> Period {
         let later = match found {
-            Found::Nowhere | Found::New => return,
+            Found::Nowhere | Found::New => return Period::default(),
             Found::Elsewhere => 0,
             Found::Evicted(later) => later,
         };
-        let tokens = reuse.weight() * block_tokens;
-        period.doubtful += tokens * u64::from(is_doubtful);
-        let wasted = (reuse.duplicates() as f64 + spare_tokens / block_tokens as f64).max(0.0);
-        for (sum, share) in period.by_routing.iter_mut().zip(FREED) {
-            *sum += tokens * u64::from(later as f64 <= share * wasted);
-        }
+        let (reuse, size) = (&self.reuse, event.block_tokens);
+        let tokens = reuse.weight() * size;
+        let wasted = (reuse.duplicates() as f64 + event.spare_tokens / size as f64).max(0.0);
         // A tier also has the blocks that the GPUs have.
-        let gpu = (capacity_tokens / block_tokens).max(reuse.distinct() + reuse.duplicates());
-        for (sum, multiple) in period.by_tier.iter_mut().zip(TIERS) {
-            *sum += tokens * u64::from(reuse.distinct() + later <= multiple.saturating_mul(gpu));
+        let gpu = (event.capacity_tokens / size).max(reuse.distinct() + reuse.duplicates());
+        Period {
+            stored: 0,
+            by_routing: FREED.map(|share| tokens * u64::from(later as f64 <= share * wasted)),
+            by_tier: TIERS.map(|multiple| tokens * u64::from(reuse.distinct() + later <= multiple.saturating_mul(gpu))),
+            doubtful: tokens * u64::from(is_doubtful),
+        }
+    }
+
+    fn entries(&self) -> usize {
+        self.reuse.entries() + self.hit_ends.entries()
+    }
+
+    /// Shrinks the larger table.
+    fn shrink(&mut self) {
+        if self.hit_ends.entries() > self.reuse.entries() {
+            self.hit_ends.shrink();
+        } else {
+            self.reuse.shrink();
         }
     }
 }
@@ -94,9 +132,7 @@ struct WorkerState {
     capacity_tokens: u64,
     next_seq: Option<u64>,
     load: Load,
-
-    /// The first cache group with full attention. Others repeat its tokens.
-    group: Option<u32>,
+    groups: Groups,
 }
 
 /// The workers that could serve each other's requests.
@@ -150,6 +186,7 @@ impl Pool {
     pub(crate) fn add_worker(&mut self, at_s: f64, id: u32, worker: Worker) {
         let state = WorkerState {
             capacity_tokens: worker.capacity_tokens.min(1 << 40),
+            groups: Groups::new(worker.block_tokens, worker.hides_states),
             ..WorkerState::default()
         };
         self.capacity_tokens += state.capacity_tokens;
@@ -194,7 +231,7 @@ impl Pool {
         self.recent.truncate(RECENT_MAX);
         self.recent.push_front((batch.content, id));
         let expected = state.next_seq.replace(batch.seq.saturating_add(1)).unwrap_or(batch.seq);
-        let mut group = state.group;
+        let mut groups = std::mem::take(&mut state.groups);
         let lost = batch
             .seq
             .saturating_sub(expected)
@@ -206,57 +243,66 @@ impl Pool {
             self.clear(id);
         }
         self.begin_period(at_s);
+        let ends = groups.ends_in(&batch.events);
         for event in &batch.events {
             match event {
                 EngineEvent::Stored(stored) if stored.medium != Medium::Gpu => self.has_tier = true,
-                EngineEvent::Stored(stored) if matches!(stored.spec_kind, SpecKind::Full | SpecKind::Unsaid) => {
-                    group = group.or(stored.group);
-                    if stored.group == group {
-                        self.store(at_s, id, stored);
-                    }
+                EngineEvent::Stored(stored) if groups.counts(stored) => self.store(at_s, id, stored, ends.as_ref()),
+                EngineEvent::Removed(removed) if removed.medium != Medium::Gpu => {}
+                // A state or a window was there, perhaps since before the survey.
+                EngineEvent::Removed(removed) if removed.group.or(groups.primary) != groups.primary => {
+                    let hashes = removed.hashes.iter().filter(|_| ends.is_some());
+                    hashes.for_each(|hash| self.by_hash.hit_ends.add(key_of(hash.0)));
                 }
-                EngineEvent::Removed(removed) if removed.medium == Medium::Gpu && removed.group.or(group) == group => {
+                EngineEvent::Removed(removed) => {
                     for hash in &removed.hashes {
                         self.by_hash.reuse.remove(id, hash.0, Some(key_of(hash.0)));
                         self.by_content.reuse.remove(id, hash.0, None);
                     }
                 }
                 EngineEvent::Cleared => self.clear(id),
-                EngineEvent::Stored(_) | EngineEvent::Removed(_) => {}
+                EngineEvent::Stored(_) => {}
             }
         }
-        self.workers.entry(id).and_modify(|state| state.group = group);
+                // These may be older blocks than those of the events.
+        ends.iter().flatten().for_each(|end| self.by_hash.hit_ends.add(key_of(end.0)));
+        self.workers.entry(id).and_modify(|state| state.groups = groups);
     }
 
-    fn store(&mut self, at_s: f64, id: u32, stored: &Stored) {
+    fn store(&mut self, at_s: f64, id: u32, stored: &Stored, ends: Option<&HashSet<EngineHash>>) {
         if stored.block_size > 0 {
             self.block_tokens = stored.block_size.min(1 << 16).into();
         }
-        let (size, capacity) = (self.block_tokens, self.capacity_tokens);
-        let tokens = size * stored.hashes.len() as u64;
+        let tokens = self.block_tokens * stored.hashes.len() as u64;
         self.load.stored += tokens as f64;
         self.workers
             .entry(id)
             .and_modify(|state| state.load.stored += tokens as f64);
         self.coverage.add_stored(at_s, id, tokens);
         self.stores += 1;
-        let spare = self.spare_tokens(id);
+        let event = Event {
+            worker: id,
+            block_tokens: self.block_tokens,
+            capacity_tokens: self.capacity_tokens,
+            spare_tokens: self.spare_tokens(id),
+            ends,
+        };
         for method in [&mut self.by_hash, &mut self.by_content] {
             if let Some(period) = method.periods.last_mut() {
                 period.stored += tokens;
             }
         }
+        let mut stretch = self.by_hash.hit_ends.resume(id, stored);
         for hash in &stored.hashes {
-            let found = self.by_hash.reuse.store(id, hash.0, key_of(hash.0));
-            self.by_hash.count(found, size, capacity, spare, false);
+            self.by_hash.store(event, &mut stretch, hash.0, key_of(hash.0), false);
         }
+        self.by_hash.hit_ends.suspend(id, stored, stretch);
         if stored.block_size >= CONTENT_BLOCK_MIN {
-            let mut is_behind_new = false;
+            let (mut stretch, mut is_behind_new) = (self.by_content.hit_ends.resume(id, stored), false);
             self.ends.keys(id, stored, |hash, key| {
-                let found = self.by_content.reuse.store(id, hash, key);
-                is_behind_new |= found == Found::New;
-                self.by_content.count(found, size, capacity, spare, is_behind_new);
+                is_behind_new |= self.by_content.store(event, &mut stretch, hash, key, is_behind_new);
             });
+            self.by_content.hit_ends.suspend(id, stored, stretch);
         }
     }
 
@@ -330,12 +376,12 @@ impl Pool {
     }
 
     pub(crate) fn entries(&self) -> usize {
-        self.by_hash.reuse.entries() + self.by_content.reuse.entries() + self.ends.entries()
+        self.by_hash.entries() + self.by_content.entries() + self.ends.entries()
     }
 
     /// Shrinks the largest table.
     pub(crate) fn shrink(&mut self) {
-        let (by_hash, by_content) = (&mut self.by_hash.reuse, &mut self.by_content.reuse);
+        let (by_hash, by_content) = (&mut self.by_hash, &mut self.by_content);
         if self.ends.entries() > by_hash.entries().max(by_content.entries()) {
             self.ends.shrink();
         } else if by_hash.entries() > by_content.entries() {

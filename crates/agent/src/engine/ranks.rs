@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cairn_blocks::BlockSize;
 use cairn_facts::{CpuReaders, EngineMetrics, RankMetrics};
 use cairn_index::{EngineType, HolderSpec, PoolSpec, Reach, SourceSpec, Tier, WorkerSpec};
-use cairn_ingest::Served;
+use cairn_ingest::{CacheTraits, Served};
 use cairn_proto::limits;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -87,13 +87,19 @@ impl Ranks {
                 events: events.clone(),
             };
             let spec = Arc::new(self.spec(facts, &plan, advertised, number));
+            let mut traits = CacheTraits {
+                block_tokens: facts.block_size,
+                hides_states: facts.settings.cache.hides_states(),
+                shares_tier: spec.holders.iter().any(|holder| holder.reach != Reach::Worker),
+            };
             self.context.models.learn(&spec.pool);
             match self.running.get(&rank) {
                 Some(present) if present.plan == plan && !present.task.is_finished() => {
                     present.view.send_if_modified(|view| {
-                        let changed = view.spec != spec || view.start != start;
-                        view.spec = spec;
-                        view.start = start;
+                        // Older versions of SGLang show their states only while they hold some.
+                        traits.hides_states |= view.traits.hides_states && view.start == start;
+                        let changed = view.spec != spec || view.start != start || view.traits != traits;
+                        (view.spec, view.start, view.traits) = (spec, start, traits);
                         changed
                     });
                 }
@@ -107,7 +113,7 @@ impl Ranks {
                             false => self.remove(old).await,
                         }
                     }
-                    self.start(rank, plan, spec, start);
+                    self.start(rank, plan, spec, start, traits);
                 }
             }
         }
@@ -120,11 +126,12 @@ impl Ranks {
         }
     }
 
-    fn start(&mut self, rank: u32, plan: SourcePlan, spec: Arc<SourceSpec>, start: Option<u64>) {
+    fn start(&mut self, rank: u32, plan: SourcePlan, spec: Arc<SourceSpec>, start: Option<u64>, traits: CacheTraits) {
         let (view, receiver) = watch::channel(EngineView {
             spec,
             start,
             asleep: false,
+            traits,
             served: Served::default(),
         });
         let stop = CancellationToken::new();

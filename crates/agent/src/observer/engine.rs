@@ -122,6 +122,7 @@ async fn follow_process(http: &EngineHttp, config: &EngineConfig, facts: &Engine
             model: facts.models.first().cloned().unwrap_or_default(),
             engine: facts.engine_type.as_str(),
             block_tokens: facts.block_size,
+            hides_states: facts.settings.cache.hides_states(),
             capacity_tokens: source.as_ref().map_or(0, |_| {
                 facts.settings.cache.blocks.saturating_mul(facts.block_size.into())
             }),

@@ -19,7 +19,7 @@ impl Description {
     pub(super) fn of(&mut self, api: &Arc<SourceSpec>, reuse: EngineReuse, is_leaving: bool) -> Arc<SourceSpec> {
         if let Some((old, additions, spec)) = &self.last
             && Arc::ptr_eq(old, api)
-            && *additions == (reuse, is_leaving)
+            && (&additions.0, additions.1) == (&reuse, is_leaving)
         {
             return spec.clone();
         }

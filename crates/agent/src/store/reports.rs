@@ -220,6 +220,7 @@ impl PoolReports {
                 // Routers report whether the store has the chunks of their prompts under the names that they compute.
                 IndexMessage::CachedPrefix { .. } => self.chunks.change(|chunks| chunks.set_mismatch(false)),
                 IndexMessage::MissedBlock(_) => self.chunks.change(|chunks| chunks.set_mismatch(true)),
+                IndexMessage::Prompt(_) => {}
             }
             next = self.registration.try_next_message();
         }

@@ -219,13 +219,19 @@ fn deliver_reply(shared: &Shared, reply: v1::PushReply) -> Result<(), Status> {
             shared.metrics.unmatched_replies.inc();
             continue;
         }
-        let message = match reused.missed {
-            0 => IndexMessage::CachedPrefix {
+        let message = match (reused.missed, reused.end) {
+            (0, Some(end)) => IndexMessage::Prompt(cairn_ingest::PromptEnd {
+                root: BlockKey(reused.root),
+                skipped: end.skipped,
+                keys: end.keys.into_iter().map(BlockKey).collect(),
+                hit: end.predicted.map(|predicted| (predicted, reused.tokens)),
+            }),
+            (0, None) => IndexMessage::CachedPrefix {
                 root: (reused.root != 0).then_some(BlockKey(reused.root)),
                 keys: reused.keys.into_iter().map(BlockKey).collect(),
                 tokens: reused.tokens,
             },
-            key => IndexMessage::MissedBlock(BlockKey(key)),
+            (key, _) => IndexMessage::MissedBlock(BlockKey(key)),
         };
         // A busy source may miss this message. Its unverified blocks are dropped later in any case.
         shared.deliver(SourceId(reused.source), Incarnation(reused.incarnation), message);

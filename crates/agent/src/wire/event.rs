@@ -56,7 +56,7 @@ struct Fields<'a> {
     has_extra_keys: bool,
     has_lookahead: bool,
     group: Option<u32>,
-    spec_kind: SpecKind,
+    spec_name: Option<&'a [u8]>,
     sliding_window: Option<u32>,
     cache_salt: Option<Box<str>>,
     remaining_copies: Option<Vec<u32>>,
@@ -139,7 +139,7 @@ impl<'a> Fields<'a> {
                 self.has_extra_keys = true;
             }
             b"group_idx" => self.group = small(cursor)?,
-            b"kv_cache_spec_kind" => self.spec_kind = text(cursor)?.map_or(SpecKind::Unsaid, SpecKind::parse),
+            b"kv_cache_spec_kind" => self.spec_name = text(cursor)?,
             b"kv_cache_spec_sliding_window" => self.sliding_window = small(cursor)?,
             b"cache_salt" => self.cache_salt = short_text(cursor)?,
             b"remaining_copy_counts" => self.remaining_copies = counts(cursor, budget)?,
@@ -175,6 +175,8 @@ impl<'a> Fields<'a> {
                 if block_size > MAX_BLOCK_SIZE {
                     return Err(RefusalReason::BadField);
                 }
+                let spec_kind = self.spec_name.map_or(SpecKind::Unsaid, SpecKind::parse);
+                let unknown = self.spec_name.filter(|_| spec_kind == SpecKind::Other);
                 Ok(EngineEvent::Stored(Stored {
                     hashes: self.hashes.ok_or(RefusalReason::MissingField)?,
                     parent: self.parent,
@@ -187,7 +189,8 @@ impl<'a> Fields<'a> {
                     has_lookahead: self.has_lookahead,
                     extra_keys: self.extra_keys,
                     group: self.group,
-                    spec_kind: self.spec_kind,
+                    spec_kind,
+                    spec_name: unknown.and_then(|name| owned(name).ok()),
                     sliding_window: self.sliding_window,
                     cache_salt: self.cache_salt,
                     remaining_copies: self.remaining_copies,

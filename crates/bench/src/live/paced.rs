@@ -20,7 +20,8 @@ use tokio::sync::Mutex;
 
 use crate::router::MODEL;
 
-const SCRIPTS: [(&str, &str); 5] = [
+const SCRIPTS: [(&str, &str); 6] = [
+    ("cache_groups.py", include_str!("paced/cache_groups.py")),
     ("launcher.py", include_str!("paced/launcher.py")),
     ("lockstep.py", include_str!("paced/lockstep.py")),
     ("pacing.py", include_str!("paced/pacing.py")),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use cairn_index::{Command, DegradedReason, FeatureLevel, LeaseState, Reach, Source, Tier, WorkerId};
+use cairn_index::{Command, DegradedReason, FeatureLevel, Inexact, LeaseState, Reach, Source, Tier, WorkerId};
 use cairn_net::cause_of;
 use cairn_proto::{limits, v1};
 use cairn_raft_store::MemberView;
@@ -308,6 +308,8 @@ impl Service {
                     LeaseState::Live if unreachable.contains(&source.name) => "unreachable",
                     LeaseState::Live | LeaseState::Lapsed(_) => reason_name(source),
                 };
+                let inexact = worker.spec.cache_notes().inexact;
+                let inexact = inexact.filter(|_| reason == DegradedReason::Hybrid.as_str());
                 let mut status = v1::WorkerStatus {
                     worker: id.0,
                     engine_url: worker.spec.engine_url.clone(),
@@ -323,6 +325,7 @@ impl Service {
                     lease_live: source.lease == LeaseState::Live,
                     draining: worker.draining,
                     revision: worker.spec.revision().unwrap_or_default().to_owned(),
+                    inexact: inexact.as_ref().map(Inexact::name).unwrap_or_default(),
                     lag_ms: node.leases.silent_ms(worker.source).map_or(0, |ms| ms.max(1)),
                     ..v1::WorkerStatus::default()
                 };

@@ -166,6 +166,17 @@ impl Residency {
         }
     }
 
+    /// The leading blocks of the chain `keys` that some holder has, or that lead to a block which one has.
+    #[must_use]
+    pub fn known_prefix(&self, keys: &[BlockKey]) -> Depth {
+        let (mut base, mut next) = (0, keys.first().and_then(|&first| self.forest.first(first)));
+        while let Some(id) = next {
+            base += self.forest.common(self.forest.get(id), 0, &keys[base as usize..]);
+            next = keys.get(base as usize).and_then(|&key| self.forest.child(id, base, key));
+        }
+        Depth(base)
+    }
+
     /// The first offset from `offset` on that the coverage lacks.
     #[inline(always)]
     fn contiguous_end(&self, segment: SegmentId, coverage: Coverage, offset: u32) -> u32 {

@@ -3,7 +3,7 @@
 use cairn_blocks::BlockKey;
 use cairn_index::{HolderId, Incarnation, Seq, SourceId, Tier};
 
-use super::CheckpointError;
+use super::{CheckpointError, FIRST_VERSION, GROUPS_VERSION};
 use super::bytes::{Reader, Writer};
 use super::reuse;
 use crate::mirror::{
@@ -146,7 +146,7 @@ pub(super) fn write_mirror(out: &mut Writer, mirror: &Mirror) {
     let groups = mirror.groups();
     out.option(groups.primary.map(u64::from));
     out.u8(u8::from(groups.is_certain));
-    out.u8(u8::from(groups.is_hybrid));
+    out.u8(u8::from(groups.inexact.is_some()));
     // Holders to clear, by tier, in checkpoints of older versions. The outbox's flag covers this.
     [0; TIERS].iter().for_each(|clear| out.u8(*clear));
     let blocks = mirror.blocks();
@@ -189,20 +189,22 @@ fn write_block(out: &mut Writer, blocks: &Blocks, slot: Slot, positions: &[u32])
     }
 }
 
-/// `holders` are those of a registration to which everything was reported. `has_reuse` says that the part [`reuse`] follows.
+/// `holders` are those of a registration to which everything was reported. Also returns whether the checkpoint's version lacks blocks
+/// of the engine's cache groups.
 pub(super) fn read_mirror(
     input: &mut Reader<'_>,
     config: &SourceConfig,
     holders: Option<&[HolderId]>,
-    has_reuse: bool,
-) -> Read<Mirror> {
+    version: u32,
+) -> Read<(Mirror, bool)> {
     let gpu_stores = input.u64("stores")?;
     let primary = input.option("group")?.map(u32::try_from).transpose();
-    let groups = Groups {
+    let mut groups = Groups {
         primary: primary.map_err(|_| CheckpointError::Invalid("group"))?,
         is_certain: input.flag("group")?,
-        is_hybrid: input.flag("group")?,
+        ..Groups::default()
     };
+    let is_hybrid = input.flag("group")?;
     let mut must_clear = false;
     for _ in 0..TIERS {
         must_clear |= input.flag("clears")?;
@@ -212,18 +214,22 @@ pub(super) fn read_mirror(
         return Err(CheckpointError::Invalid("blocks"));
     }
     let blocks = (0..count).map(|_| read_block(input)).collect::<Read<Vec<_>>>()?;
-    let holders = holders.filter(|_| !must_clear);
-    let (learned, ends) = if has_reuse {
-        reuse::read(input)?
-    } else if groups.is_hybrid && config.replay {
+    let (learned, ends) = if version > FIRST_VERSION {
+        reuse::read(input, version, &mut groups)?
+    } else if is_hybrid && config.replay {
         // A replay brings back more than such a checkpoint has.
         return Err(CheckpointError::NoWindows);
     } else {
         Default::default()
     };
+    // Earlier versions reported all keys of a block at which a hit can end, and had no windows outside of the GPU.
+    let is_migrated = version < GROUPS_VERSION && !ends.rule.is_empty();
+    let has_outer = blocks.iter().any(|block| block.copies[1..] != [0; TIERS - 1]);
+    let lacks_groups = version < GROUPS_VERSION && is_hybrid || is_migrated && has_outer;
     let mut mirror = Mirror::new(mirror_config(config));
     mirror.set_learned(gpu_stores, groups, learned, ends);
-    mirror.restore(blocks, holders).map_err(CheckpointError::Invalid)
+    let mirror = mirror.restore(blocks, holders.filter(|_| !must_clear && !is_migrated && !lacks_groups));
+    Ok((mirror.map_err(CheckpointError::Invalid)?, lacks_groups))
 }
 
 fn read_block(input: &mut Reader<'_>) -> Read<RestoredBlock> {

@@ -1,6 +1,7 @@
 //! The blocks that one engine rank holds, as a tree that is searched by engine hash.
 
 mod hash_table;
+mod marks;
 mod node;
 mod placement;
 
@@ -12,8 +13,9 @@ use super::TIERS;
 use crate::EngineHash;
 use crate::seeded_hash::{SeededMap, process_seed, seeded_hash};
 use hash_table::{HashTable, Location};
-pub(crate) use node::{CHUNK, DROPPED, Node, PERSISTED, REPORTED, ROOT, UNVERIFIED, WITHHELD};
-use node::{DETAILS, FREE, GHOST};
+pub(crate) use node::{CHUNK, DROPPED, Node, PERSISTED, REPORTED, ROOT, UNVERIFIED};
+use marks::Marks;
+use node::{DETAILS, FREE, GHOST, LIMITED};
 pub(crate) use placement::Details;
 use placement::Placement;
 
@@ -37,8 +39,10 @@ pub(super) const AHEAD: usize = 16;
 pub(crate) struct Blocks {
     block_size: BlockSize,
     keeps_ghosts: bool,
-    /// Flags of new blocks: none or [`WITHHELD`].
-    new_flags: u16,
+    /// The tiers whose hits can end only at some blocks, one bit each.
+    sparse_tiers: u8,
+    /// By slot. Empty without such tiers.
+    marks: Vec<Marks>,
     /// How many blocks to reserve memory for, 0 if unknown.
     expected: usize,
     nodes: Vec<Node>,
@@ -68,7 +72,8 @@ impl Blocks {
         Self {
             block_size,
             keeps_ghosts,
-            new_flags: 0,
+            sparse_tiers: 0,
+            marks: Vec::new(),
             expected,
             nodes: Vec::new(),
             seed: process_seed(),
@@ -87,14 +92,9 @@ impl Blocks {
 
     /// Forgets all blocks.
     pub(super) fn clear(&mut self) {
-        let new_flags = self.new_flags;
+        let sparse_tiers = self.sparse_tiers;
         *self = Self::new(self.block_size, self.keeps_ghosts, self.expected);
-        self.new_flags = new_flags;
-    }
-
-    /// Sets whether new blocks are marked as [`WITHHELD`].
-    pub(super) fn withhold_new(&mut self, on: bool) {
-        self.new_flags = if on { WITHHELD } else { 0 };
+        self.sparse_tiers = sparse_tiers;
     }
 
     /// Slots in use, roots included.
@@ -280,7 +280,7 @@ impl Blocks {
     pub(super) fn insert(&mut self, hash: EngineHash, parent: Slot, place: Placement, is_new: bool) -> Slot {
         self.has_equal_hashes |= !is_new;
         self.reserve_one();
-        let flags = self.new_flags | if place.details.is_some() { DETAILS } else { 0 };
+        let flags = self.new_flags() | if place.details.is_some() { DETAILS } else { 0 };
         let slot = self.put(Node {
             hash,
             key: place.key,
@@ -318,7 +318,7 @@ impl Blocks {
         let above = self.get(parent);
         let (mut key, mut end) = (above.key(), above.end());
         let (mut count, mut last) = (0, parent);
-        let held = Node::held_by(tier) | self.new_flags;
+        let held = Node::held_by(tier) | self.new_flags();
         let tokens = tokens.chunks_exact(self.block_size.tokens() as usize);
         for ((i, hash), tokens) in hashes.iter().copied().enumerate().zip(tokens) {
             if let Some(later) = hashes.get(i + AHEAD) {
@@ -447,13 +447,13 @@ impl Blocks {
     #[inline]
     pub(super) fn is_complete(&self, slot: Slot, tier: usize) -> bool {
         let node = self.get(slot);
-        let is_plain = || !node.has(DETAILS | WITHHELD) && !self.get(node.parent()).has(DETAILS);
+        let is_plain = || !node.has(DETAILS | LIMITED) && !self.get(node.parent()).has(DETAILS);
         node.is_held(tier) && (is_plain() || self.is_complete_across_blocks(slot, tier))
     }
 
     #[inline(never)]
     fn is_complete_across_blocks(&self, slot: Slot, tier: usize) -> bool {
-        if self.key_count(slot) == 0 || tier == 0 && self.get(slot).has(WITHHELD) {
+        if self.key_count(slot) == 0 || !self.is_end(slot, tier) {
             return false;
         }
         let mut above = self.get(self.get(slot).parent());
@@ -554,6 +554,9 @@ impl Blocks {
         if node.has(DETAILS) {
             self.details.remove(&slot);
         }
+        if node.has(LIMITED) {
+            *self.marks_mut(slot) = Marks::default();
+        }
         let above = &mut self.nodes[node.parent as usize];
         if above.children < u16::MAX {
             above.children -= 1;
@@ -574,6 +577,7 @@ impl Blocks {
         });
         self.nodes.capacity() * size_of::<Node>()
             + (self.free.capacity() + self.ghosts.capacity()) * size_of::<Slot>()
+            + self.marks.capacity() * size_of::<Marks>()
             + self.by_hash.memory_bytes()
             + self.details.allocation_size()
             + details.sum::<usize>()

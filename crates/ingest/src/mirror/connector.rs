@@ -26,7 +26,7 @@ pub(super) struct Unremoved {
     /// Tokens of all stores.
     tokens: u64,
     /// Whether the engine reports removals, by tier.
-    are_reported: [bool; TIERS],
+    pub(super) are_reported: [bool; TIERS],
     /// Tokens in a block on the GPU.
     gpu_block: u32,
 }

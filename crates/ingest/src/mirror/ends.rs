@@ -1,109 +1,105 @@
-//! Finds where a cached prefix can end in a model with sliding-window or Mamba layers.
+//! Applies the [`HitRule`] to the tree, and marks the blocks at which a hit can end.
 //!
-//! vLLM caches the blocks of each group of layers separately. It reuses a prefix up to the last block at which every window
-//! group still has the blocks of its window; full attention needs all blocks of the prefix (`find_longest_cache_hit` in vLLM's
-//! `kv_cache_coordinator.py`). All other blocks of the full-attention group are marked as [`WITHHELD`], so that the index
-//! learns only where a prefix can end.
+//! The index learns only these ends, and of each only its last key. So a router needs to know nothing about cache groups.
 
+use cairn_index::Inexact;
 use smallvec::SmallVec;
 
-use super::Mirror;
-use super::blocks::{Blocks, Node, ROOT, Slot, WITHHELD};
-use super::group_blocks::{MAX_WINDOWS, WindowBlocks};
-use crate::Stored;
+use super::blocks::{Blocks, ROOT, Slot};
+use super::group_blocks::GroupBlocks;
+use super::guessed::Guesses;
+use super::{Mirror, TIERS};
+use crate::hit_rule::{EarliestEnd, HitRule, Place, blocks_between};
 use crate::seeded_hash::SeededMap;
+use crate::{EngineEvent, EngineHash, Medium, SpecKind, Stored};
 
 /// Children lists of at least this length are cleaned when their length doubles.
 const MIN_CLEANED: usize = 8;
 
-/// What the blocks up to one block allow.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct State {
-    /// The full-attention group holds all of them.
-    is_whole: bool,
-    /// For each window: how many blocks up to this one its groups hold without a gap, at most as many as a hit needs.
-    runs: [u16; MAX_WINDOWS],
-}
-
-/// The blocks of the window groups, and which blocks of the full-attention group end a reusable prefix.
+/// The blocks of all other groups, and which blocks of the primary group end a hit.
 #[derive(Debug, Default)]
 pub(crate) struct PrefixEnds {
-    pub(crate) groups: WindowBlocks,
-    /// By slot.
-    states: Vec<State>,
+    pub(crate) rule: HitRule,
+    pub(crate) groups: GroupBlocks,
+    /// `Some` if the engine's events lack its states.
+    pub(crate) guesses: Option<Guesses>,
+    /// By slot and tier.
+    earliest: Vec<[EarliestEnd; TIERS]>,
     /// Blocks below a block. May contain others, whose slots were used again.
     children: SeededMap<Slot, SmallVec<[Slot; 2]>>,
-    /// Blocks of the full-attention group that changed.
+    /// Blocks of the primary group that changed.
     touched: Vec<Slot>,
+    /// The rule has changed, which concerns all blocks.
+    pub(super) is_outdated: bool,
+    /// The sizes with which the marks were computed.
+    sizes: Sizes,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct Sizes {
+    /// Tokens in a block of the primary group.
+    block: u32,
+    /// Blocks in a chunk of the outer tiers.
+    chunk_blocks: u32,
 }
 
 impl PrefixEnds {
-    pub(crate) fn new(groups: WindowBlocks) -> Self {
-        Self {
-            groups,
-            ..Self::default()
-        }
-    }
-
-    /// Whether the model has window groups that can be tracked.
-    #[inline]
-    pub(crate) fn is_active(&self) -> bool {
-        self.groups.is_active()
-    }
-
     /// Whether nothing changed since [`PrefixEnds::settle`].
     pub(super) fn is_settled(&self) -> bool {
-        self.touched.is_empty() && !self.groups.has_changes()
+        self.touched.is_empty() && !self.is_outdated && !self.groups.has_changes()
     }
 
-    /// Forgets all blocks, but not the windows.
+    /// Forgets all blocks, but not the rule.
     pub(super) fn forget_blocks(&mut self) {
-        self.groups.forget_blocks();
-        *self = Self::new(std::mem::take(&mut self.groups));
+        *self = Self {
+            rule: std::mem::take(&mut self.rule),
+            guesses: self.guesses.map(Guesses::without_blocks),
+            ..Self::default()
+        };
     }
 
-    /// The copies of a block of the full-attention group changed.
+    /// The copies or the marks of a block changed.
     #[inline]
-    pub(super) fn touch(&mut self, slot: Slot) {
-        if self.is_active() {
+    pub(super) fn touch(&mut self, blocks: &Blocks, slot: Slot) {
+        if blocks.is_sparse(0) {
             self.touched.push(slot);
         }
     }
 
-    /// Computes the marks of all blocks that the changes affect. Returns the blocks whose mark changed.
-    pub(super) fn settle(&mut self, blocks: &mut Blocks) -> Vec<Slot> {
+    /// Computes the marks of all blocks that the changes affect. Returns the blocks whose marks changed.
+    fn settle(&mut self, blocks: &mut Blocks) -> Vec<Slot> {
         let mut touched = std::mem::take(&mut self.touched);
-        let changes = self.groups.take_changes();
-        for hash in changes.blocks {
+        let (changed, is_total) = (self.groups.take_changed(), std::mem::take(&mut self.is_outdated));
+        if !blocks.is_sparse(0) {
+            return Vec::new();
+        }
+        for hash in changed {
             if blocks.has_equal_hashes() {
                 touched.extend(blocks.with_hash(hash));
             } else {
                 touched.extend(blocks.any(hash));
             }
         }
-        if changes.is_total {
+        if is_total {
             touched = blocks.slots();
         }
         touched.retain(|slot| blocks.live(*slot).is_some_and(|node| !node.has(ROOT)));
         // Parents first.
         touched.sort_unstable_by_key(|slot| (blocks.get(*slot).end(), *slot));
         touched.dedup();
-        self.states.resize(blocks.slot_bound() as usize, State::default());
+        let slots = blocks.slot_bound() as usize;
+        self.earliest.resize(slots, [EarliestEnd::NEVER; TIERS]);
         touched.iter().for_each(|slot| self.link(blocks, *slot));
         let (mut marked, mut next) = (Vec::new(), Vec::new());
         for slot in touched {
             next.push(slot);
             while let Some(slot) = next.pop() {
-                let node = *blocks.get(slot);
-                let state = self.state_of(blocks, &node);
-                if std::mem::replace(&mut self.states[slot as usize], state) != state {
+                let (earliest, ends) = self.evaluate(blocks, slot);
+                let has_new_marks = blocks.set_ends(slot, ends);
+                marked.extend(has_new_marks.then_some(slot));
+                if std::mem::replace(&mut self.earliest[slot as usize], earliest) != earliest || has_new_marks {
                     let children = self.children.get(&slot).into_iter().flatten().copied();
                     next.extend(children.filter(|child| is_below(blocks, *child, slot)));
-                }
-                let is_withheld = !self.can_end(state);
-                if node.has(WITHHELD) != is_withheld {
-                    blocks.set(slot, WITHHELD, is_withheld);
-                    marked.push(slot);
                 }
             }
         }
@@ -126,36 +122,41 @@ impl PrefixEnds {
         children.push(slot);
     }
 
-    fn state_of(&self, blocks: &Blocks, node: &Node) -> State {
-        let above = if blocks.get(node.parent()).has(ROOT) {
-            // At the start of a prompt, fewer blocks than a window are enough.
-            State {
-                is_whole: true,
-                runs: [u16::MAX; MAX_WINDOWS],
+    /// What holds after a block in each tier, and the tiers in which a hit can end there, one bit each.
+    fn evaluate(&self, blocks: &Blocks, slot: Slot) -> ([EarliestEnd; TIERS], u8) {
+        let node = blocks.get(slot);
+        let parent = blocks.get(node.parent());
+        let has_state = self.guesses.is_none_or(|guesses| guesses.has_state(blocks.guess(slot)));
+        let (mut earliest, mut ends) = ([EarliestEnd::NEVER; TIERS], 0);
+        for tier in (0..TIERS).filter(|tier| blocks.is_sparse(*tier)) {
+            // vLLM searches the outer tiers from the end of its hit on the GPU. SGLang has one tree for all tiers.
+            let tiers = if self.guesses.is_some() { 0 } else { tier.min(1) }..=tier;
+            if !tiers.clone().any(|tier| node.is_held(tier)) {
+                continue;
             }
-        } else {
-            self.states[node.parent() as usize]
-        };
-        let groups = self.groups.groups_with(node.hash());
-        let mut state = State {
-            is_whole: above.is_whole && node.is_held(0),
-            runs: [0; MAX_WINDOWS],
-        };
-        for (at, window) in self.groups.windows().iter().enumerate().take(MAX_WINDOWS) {
-            if groups & window.groups == window.groups {
-                state.runs[at] = above.runs[at].saturating_add(1).min(self.groups.needed(*window));
-            }
+            let above = match parent.has(ROOT) || blocks.is_end(node.parent(), 0) {
+                true => EarliestEnd::ANY,
+                false => self.earliest[node.parent() as usize][tier],
+            };
+            let place = Place {
+                end: node.end(),
+                block: self.sizes.block,
+                is_tail: node.end() - parent.end() < self.sizes.block,
+                chunk_blocks: if tier == 0 { 1 } else { self.sizes.chunk_blocks },
+            };
+            let holders = |size, back| self.groups.holders(node.hash(), size, back, tiers.clone());
+            earliest[tier] = match self.guesses {
+                Some(_) => above,
+                None => self.rule.step(above, place, holders),
+            };
+            ends |= u8::from(earliest[tier] == EarliestEnd::ANY && has_state) << tier;
         }
-        state
-    }
-
-    fn can_end(&self, state: State) -> bool {
-        let mut windows = self.groups.windows().iter().zip(state.runs);
-        state.is_whole && windows.all(|(window, run)| run >= self.groups.needed(*window))
+        (earliest, ends)
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.groups.memory_bytes() + self.children.allocation_size() + self.states.capacity() * size_of::<State>()
+        let earliest = self.earliest.capacity() * size_of::<[EarliestEnd; TIERS]>();
+        self.groups.memory_bytes() + self.children.allocation_size() + earliest
     }
 }
 
@@ -169,46 +170,105 @@ impl Mirror {
     /// Notes that the last `count` blocks of a chain are new.
     #[inline]
     pub(super) fn touch_chain(&mut self, last: Slot, count: usize) {
-        if self.ends.is_active() {
+        if self.blocks.is_sparse(0) {
             let mut next = last;
             for _ in 0..count {
-                self.ends.touch(next);
+                self.ends.touch(&self.blocks, next);
                 next = self.blocks.get(next).parent();
             }
         }
     }
 
-    /// Applies a store of a group that limits where a prefix can end.
-    pub(super) fn store_limit(&mut self, stored: &Stored) {
-        if self.groups.is_hybrid {
+    /// Applies a store of a group besides the primary one.
+    pub(super) fn store_limit(&mut self, stored: &Stored, tier: usize) {
+        if tier == 0 {
+            let Some(has_changed) = self.ends.rule.learn(stored, self.traits.block_tokens) else {
+                self.groups.inexact.get_or_insert(Inexact::UndescribedGroup);
+                return;
+            };
+            self.ends.is_outdated |= has_changed;
+        }
+        self.overflow |= !self.ends.groups.store(stored, tier, self.config.max_blocks);
+    }
+
+    /// Places the blocks of a message that are smaller than those of the primary group, which the message has too.
+    pub(super) fn place_small_blocks(&mut self, events: &[EngineEvent]) {
+        if self.ends.rule.is_empty() {
             return;
         }
-        let is_tracked = self.ends.groups.store(stored, self.config.max_blocks);
-        if is_tracked && (self.ends.groups.allows_drops() || !self.learned.recomputes) {
-            self.blocks.withhold_new(true);
-        } else {
-            self.ignore_windows();
-        }
-    }
-
-    /// Gives up tracking the window groups: reports all blocks of the full-attention group, and that hits aren't known exactly.
-    pub(super) fn ignore_windows(&mut self) {
-        self.groups.is_hybrid = true;
-        self.ends = super::PrefixEnds::default();
-        self.blocks.withhold_new(false);
-        for slot in self.blocks.slots() {
-            if self.blocks.get(slot).has(WITHHELD) {
-                self.blocks.set(slot, WITHHELD, false);
-                self.reports.update(&mut self.blocks, slot, 0);
+        let (blocks, quarantine) = (&self.blocks, &self.quarantine);
+        let is_primary = |hash: EngineHash| blocks.any(hash).is_some() || quarantine.origin(hash).is_some();
+        for event in events {
+            if let EngineEvent::Stored(stored) = event
+                && stored.medium == Medium::Gpu
+                && matches!(stored.spec_kind, SpecKind::Window | SpecKind::Full)
+                && stored.group != self.groups.primary
+                && let between @ 2.. = blocks_between(stored.block_size, self.groups.block.tokens)
+            {
+                self.ends.groups.place(stored, between as usize - 1, is_primary);
             }
         }
+        let is_known = |hash| blocks.any(hash).is_some() || quarantine.contains(hash);
+        self.ends.groups.sweep(self.unremoved.are_reported, is_known);
     }
 
-    /// Reports where cached prefixes can end after the latest changes.
+    /// Whether the engine drops the last block of each hit, and the rule doesn't say what that means for its groups.
+    fn drops_unknown_block(&self) -> bool {
+        self.learned.recomputes && !self.ends.rule.allows_drops(self.groups.block.tokens)
+    }
+
+    /// The tiers of which the index learns only the ends, one bit each.
+    fn sparse_tiers(&self) -> u8 {
+        let is_guessed = self.ends.guesses.is_some();
+        if !is_guessed && (self.ends.rule.is_empty() || self.drops_unknown_block()) {
+            return 0;
+        }
+        let knows_tiers = is_guessed || !self.groups.has_connector && !self.learned.recomputes;
+        if knows_tiers && !self.groups.shares_tier { (1 << TIERS) - 1 } else { 1 }
+    }
+
+    /// Why the engine's hits aren't known exactly, although no event was lost.
+    pub(crate) fn inexact(&self) -> Option<Inexact> {
+        if self.ends.guesses.is_some() {
+            return Some(Inexact::HiddenStates);
+        }
+        if self.groups.inexact.is_some() || self.ends.rule.is_empty() {
+            return self.groups.inexact.clone();
+        }
+        let (size, block) = (self.config.block_size.tokens(), self.groups.block.tokens);
+        let has_outer = (1..TIERS).any(|tier| self.blocks.held(tier) > 0);
+        if self.groups.primary.is_none() {
+            Some(Inexact::NoFullAttention)
+        } else if self.drops_unknown_block() || self.learned.recomputes && has_outer {
+            Some(Inexact::DroppedBlock)
+        } else if has_outer && !self.blocks.is_sparse(1) {
+            Some(Inexact::Connector)
+        } else {
+            let is_aligned = block >= size || self.ends.rule.alignment(block).is_multiple_of(size);
+            let has_odd_tails = self.ends.rule.allows_tails() && !self.groups.tail_unit.is_multiple_of(size);
+            (!is_aligned || has_odd_tails).then_some(Inexact::BlockSize)
+        }
+    }
+
+    /// Brings the marks up to date, and reports where hits can end after the latest changes.
     pub(super) fn settle_ends(&mut self) {
+        let sparse = self.sparse_tiers();
+        if self.blocks.set_sparse(sparse) {
+            // The index has other keys of the same blocks.
+            self.reports.start_over(&mut self.blocks);
+            self.ends.is_outdated = true;
+        }
+        if sparse != 0 {
+            let block = self.groups.block.tokens;
+            let chunk_blocks = self.learned.large_chunk().map_or(1, |chunk| chunk / block.max(1));
+            let sizes = Sizes { block, chunk_blocks };
+            self.ends.is_outdated |= std::mem::replace(&mut self.ends.sizes, sizes) != sizes;
+            let drops_last = self.learned.recomputes;
+            self.ends.is_outdated |= std::mem::replace(&mut self.ends.rule.drops_last, drops_last) != drops_last;
+        }
         if !self.ends.is_settled() {
             for slot in self.ends.settle(&mut self.blocks) {
-                self.reports.update(&mut self.blocks, slot, 0);
+                (0..TIERS).for_each(|tier| self.reports.update(&mut self.blocks, slot, tier));
             }
         }
     }

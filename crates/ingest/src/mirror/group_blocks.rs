@@ -1,171 +1,81 @@
-//! The blocks of the cache groups that limit where a prefix can end.
+//! The blocks of the cache groups besides the primary one, by hash. A hash names the end of a prefix, so it is equal in all groups.
 
 use smallvec::SmallVec;
 
+use super::TIERS;
+use crate::hit_rule::MAX_GROUPS;
 use crate::seeded_hash::SeededMap;
-use crate::{EngineHash, Removed, SpecKind, Stored};
+use crate::{EngineHash, Removed, Stored};
 
-/// Most window lengths per model. Known models have one.
-pub(crate) const MAX_WINDOWS: usize = 2;
-/// Most cache groups: each has a bit.
-pub(crate) const MAX_GROUPS: u32 = 32;
-/// Window of groups that need all blocks of a prefix.
-const WHOLE_PREFIX: u32 = u32::MAX;
-/// Window of groups that need the state at the end of a prefix: one block, whatever its size.
-const STATE: u32 = 2;
+/// Entries that may be added before unused ones are removed, besides as many as were left the last time.
+const SPARE: usize = 4 << 10;
 
-/// The groups with one window length.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Window {
-    pub(crate) tokens: u32,
-    /// One bit per group.
-    pub(crate) groups: u32,
-}
-
-/// The window groups that hold a block, one bit each.
+/// The groups that hold a block in one tier, one bit each.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Holding {
-    pub(crate) groups: u32,
+    pub(crate) groups: u64,
     /// Those that held it before events were lost, and didn't store it since.
-    pub(crate) unverified: u32,
+    pub(crate) unverified: u64,
 }
 
 /// Which of these groups holds which block.
 #[derive(Debug, Default)]
-pub(crate) struct WindowBlocks {
-    windows: SmallVec<[Window; MAX_WINDOWS]>,
-    /// Tokens in a block of every group.
-    block_size: u32,
-    /// The engine drops the last block of a hit, and needs one more in each window.
-    drops_last: bool,
-    holdings: SeededMap<EngineHash, Holding>,
-    /// Copies beyond the first, by block and group.
-    extra_copies: SeededMap<(EngineHash, u32), u32>,
-    /// Blocks that changed since [`WindowBlocks::take_changes`].
+pub(crate) struct GroupBlocks {
+    /// By tier.
+    pub(crate) holdings: [SeededMap<EngineHash, Holding>; TIERS],
+    /// Copies beyond the first, by block, group and tier.
+    pub(crate) extra_copies: SeededMap<(EngineHash, u32, u8), u32>,
+    /// For a block of the primary group and a smaller block size: the hashes of the blocks that end before its own end, the
+    /// nearest first.
+    inner: SeededMap<(EngineHash, u32), Box<[EngineHash]>>,
+    /// The blocks of the primary group whose list in `inner` has a hash. Prompts can diverge inside of a block.
+    outer: SeededMap<EngineHash, SmallVec<[EngineHash; 1]>>,
+    /// Entries after the last sweep.
+    swept: usize,
+    /// Blocks that changed since [`GroupBlocks::take_changed`].
     changed: Vec<EngineHash>,
-    /// What the engine needs has changed since then.
-    is_outdated: bool,
 }
 
-/// Changes since the last call.
-#[derive(Debug)]
-pub(super) struct WindowChanges {
-    pub(super) blocks: Vec<EngineHash>,
-    /// What the engine needs has changed, which concerns all blocks.
-    pub(super) is_total: bool,
-}
-
-impl WindowBlocks {
-    /// The windows and blocks of a checkpoint.
-    pub(crate) fn restore(
-        windows: &[Window],
-        block_size: u32,
-        holdings: Vec<(EngineHash, Holding)>,
-        extra_copies: Vec<((EngineHash, u32), u32)>,
-    ) -> Self {
-        Self {
-            windows: SmallVec::from_slice(windows),
-            block_size,
-            holdings: holdings.into_iter().collect(),
-            extra_copies: extra_copies.into_iter().collect(),
-            is_outdated: true,
-            ..Self::default()
-        }
-    }
-
-    /// Whether there are such groups, and all can be tracked.
-    pub(crate) fn is_active(&self) -> bool {
-        !self.windows.is_empty()
-    }
-
-    /// Whether hits are known if the engine drops the last block of each. It doesn't drop states, so the rules then differ by
-    /// group.
-    pub(super) fn allows_drops(&self) -> bool {
-        self.windows.iter().all(|window| window.tokens != STATE)
-    }
-
-    pub(crate) fn windows(&self) -> &[Window] {
-        &self.windows
-    }
-
-    pub(crate) fn block_size(&self) -> u32 {
-        self.block_size
-    }
-
-    /// The blocks of the window groups, in any order.
-    pub(crate) fn holdings(&self) -> impl ExactSizeIterator<Item = (EngineHash, Holding)> {
-        self.holdings.iter().map(|(hash, holding)| (*hash, *holding))
-    }
-
-    /// Copies beyond the first, by block and group, in any order.
-    pub(crate) fn extra_copies(&self) -> impl ExactSizeIterator<Item = ((EngineHash, u32), u32)> {
-        self.extra_copies.iter().map(|(block, copies)| (*block, *copies))
-    }
-
-    /// Groups that hold a block, one bit each.
-    pub(super) fn groups_with(&self, hash: EngineHash) -> u32 {
-        self.holdings.get(&hash).map_or(0, |holding| holding.groups)
-    }
-
-    /// Blocks of a window that a hit needs.
-    pub(super) fn needed(&self, window: Window) -> u16 {
-        let blocks = window.tokens.saturating_sub(1).div_ceil(self.block_size.max(1));
-        u16::try_from(blocks + u32::from(self.drops_last)).unwrap_or(u16::MAX)
+impl GroupBlocks {
+    /// The groups that hold a block in one of these tiers. It has `size` tokens, and ends `back` blocks before the one with `hash`.
+    pub(super) fn holders(&self, hash: EngineHash, size: u32, back: u32, tiers: std::ops::RangeInclusive<usize>) -> u64 {
+        let meant = match back.checked_sub(1) {
+            None => Some(&hash),
+            Some(at) => self.inner.get(&(hash, size)).and_then(|inner| inner.get(at as usize)),
+        };
+        let holdings = self.holdings[tiers].iter().filter_map(|tier| tier.get(meant?));
+        holdings.fold(0, |groups, holding| groups | holding.groups)
     }
 
     pub(super) fn has_changes(&self) -> bool {
-        self.is_outdated || !self.changed.is_empty()
+        !self.changed.is_empty()
     }
 
-    pub(super) fn take_changes(&mut self) -> WindowChanges {
-        WindowChanges {
-            blocks: std::mem::take(&mut self.changed),
-            is_total: std::mem::take(&mut self.is_outdated),
-        }
+    /// The hashes that changed, and those of the primary group's blocks that contain them.
+    pub(super) fn take_changed(&mut self) -> Vec<EngineHash> {
+        let mut changed = std::mem::take(&mut self.changed);
+        let around = changed.iter().filter_map(|hash| self.outer.get(hash));
+        let around: Vec<EngineHash> = around.flatten().copied().collect();
+        changed.extend(around);
+        changed
     }
 
-    /// Forgets all blocks, but not the windows.
-    pub(super) fn forget_blocks(&mut self) {
-        *self = Self {
-            windows: std::mem::take(&mut self.windows),
-            block_size: self.block_size,
-            drops_last: self.drops_last,
-            ..Self::default()
+    /// Adds the blocks that a group stored. Returns false if some were left out, because the tier has `max_blocks`.
+    pub(super) fn store(&mut self, stored: &Stored, tier: usize, max_blocks: usize) -> bool {
+        let Some(group) = stored.group.filter(|group| *group < MAX_GROUPS) else {
+            return true;
         };
-    }
-
-    /// Sets whether the engine drops the last block of a hit.
-    pub(crate) fn set_drops_last(&mut self, drops_last: bool) {
-        self.is_outdated |= self.is_active() && self.drops_last != drops_last;
-        self.drops_last = drops_last;
-    }
-
-    /// Adds the blocks that one of these groups stored. Returns false if the model can't be tracked.
-    pub(super) fn store(&mut self, stored: &Stored, max_blocks: usize) -> bool {
-        let window = match stored.spec_kind {
-            SpecKind::Full => Some(WHOLE_PREFIX),
-            SpecKind::State => Some(STATE),
-            SpecKind::Window | SpecKind::Other | SpecKind::Unsaid => stored.sliding_window,
-        };
-        let (Some(group), Some(tokens)) = (stored.group, window) else {
-            return false;
-        };
-        let is_known_size = stored.block_size > 0 && (!self.is_active() || stored.block_size == self.block_size);
-        if group >= MAX_GROUPS || !is_known_size || !self.add_group(1 << group, tokens) {
-            return false;
-        }
-        self.block_size = stored.block_size;
+        let bit = 1 << group;
         for hash in &stored.hashes {
-            if self.holdings.len() >= max_blocks {
+            if self.holdings[tier].len() >= max_blocks {
                 return false;
             }
-            let holding = self.holdings.entry(*hash).or_default();
-            let bit = 1 << group;
+            let holding = self.holdings[tier].entry(*hash).or_default();
             if holding.unverified & bit != 0 {
                 holding.unverified &= !bit;
-                self.extra_copies.remove(&(*hash, group));
+                self.extra_copies.remove(&(*hash, group, tier as u8));
             } else if holding.groups & bit != 0 {
-                let copies = self.extra_copies.entry((*hash, group)).or_default();
+                let copies = self.extra_copies.entry((*hash, group, tier as u8)).or_default();
                 *copies = copies.saturating_add(1);
             }
             holding.groups |= bit;
@@ -174,68 +84,110 @@ impl WindowBlocks {
         true
     }
 
-    fn add_group(&mut self, bit: u32, tokens: u32) -> bool {
-        if let Some(known) = self.windows.iter_mut().find(|w| w.tokens == tokens) {
-            self.is_outdated |= known.groups & bit == 0;
-            known.groups |= bit;
-            return true;
-        }
-        self.is_outdated = true;
-        self.windows.push(Window { tokens, groups: bit });
-        self.windows.len() <= MAX_WINDOWS
-    }
-
-    /// Removes a copy of each block from a window group.
-    pub(super) fn remove(&mut self, removed: &Removed) {
+    /// Removes a copy of each block from a group.
+    pub(super) fn remove(&mut self, removed: &Removed, tier: usize) {
         let Some(group) = removed.group.filter(|group| *group < MAX_GROUPS) else {
             return;
         };
+        let bit = 1 << group;
         for hash in &removed.hashes {
-            let Some(holding) = self.holdings.get_mut(hash) else {
+            let Some(holding) = self.holdings[tier].get_mut(hash) else {
                 continue;
             };
-            let bit = 1 << group;
-            if holding.unverified & bit == 0
-                && let Some(copies) = self.extra_copies.get_mut(&(*hash, group))
-            {
-                *copies -= 1;
-                if *copies == 0 {
-                    self.extra_copies.remove(&(*hash, group));
-                }
+            let copy = (*hash, group, tier as u8);
+            if let Some(copies) = self.extra_copies.remove(&copy).filter(|_| holding.unverified & bit == 0) {
+                self.extra_copies.extend((copies > 1).then(|| (copy, copies - 1)));
                 continue;
             }
-            self.extra_copies.remove(&(*hash, group));
             holding.groups &= !bit;
             holding.unverified &= !bit;
             if holding.groups == 0 {
-                self.holdings.remove(hash);
+                self.holdings[tier].remove(hash);
             }
             self.changed.push(*hash);
         }
     }
 
-    /// Events were lost, so all blocks are unverified from here on.
-    pub(super) fn distrust_all(&mut self) {
-        self.holdings.values_mut().for_each(|h| h.unverified = h.groups);
+    /// Finds the places of an event's blocks, of which up to `most` end between two blocks of the primary group.
+    ///
+    /// An event lists only the blocks that the group keeps, without their positions. But the kept blocks form runs, and each run
+    /// ends together with a block of the primary group, which `is_primary` recognises.
+    pub(super) fn place(&mut self, stored: &Stored, most: usize, is_primary: impl Fn(EngineHash) -> bool) {
+        for run in stored.hashes.split_inclusive(|hash| is_primary(*hash)) {
+            if let Some((last, before)) = run.split_last().filter(|(last, _)| is_primary(**last)) {
+                let inner = before.iter().rev().take(most).copied().collect();
+                self.add_inner(*last, stored.block_size, inner);
+            }
+        }
     }
 
-    /// No event was lost after all.
-    pub(super) fn trust_all(&mut self) {
-        self.holdings.values_mut().for_each(|h| h.unverified = 0);
+    /// Sets the hashes before `hash`, unless as many are known.
+    pub(crate) fn add_inner(&mut self, hash: EngineHash, size: u32, inner: Box<[EngineHash]>) {
+        if inner.len() <= self.inner.get(&(hash, size)).map_or(0, |known| known.len()) {
+            return;
+        }
+        for each in &inner {
+            let outer = self.outer.entry(*each).or_default();
+            outer.extend((!outer.contains(&hash)).then_some(hash));
+        }
+        self.inner.insert((hash, size), inner);
+    }
+
+    /// What [`GroupBlocks::add_inner`] has set, in any order.
+    pub(crate) fn inner(&self) -> impl ExactSizeIterator<Item = (EngineHash, u32, &[EngineHash])> {
+        self.inner.iter().map(|((hash, size), inner)| (*hash, *size, &**inner))
+    }
+
+    /// From time to time, forgets what no event will remove: the places of blocks, and the blocks of tiers that report no removals.
+    /// `is_known` says whether the primary group has a hash.
+    pub(super) fn sweep(&mut self, reports_removals: [bool; TIERS], is_known: impl Fn(EngineHash) -> bool) {
+        let silent = || (1..TIERS).filter(|tier| !reports_removals[*tier]);
+        let entries = |all: &Self| all.inner.len() + silent().map(|tier| all.holdings[tier].len()).sum::<usize>();
+        if entries(self) <= 2 * self.swept + SPARE {
+            return;
+        }
+        for tier in silent() {
+            let is_inner = |hash: &EngineHash| self.outer.get(hash).is_some_and(|of| of.iter().any(|h| is_known(*h)));
+            self.holdings[tier].retain(|hash, _| is_known(*hash) || is_inner(hash));
+        }
+        let holdings = &self.holdings;
+        self.extra_copies
+            .retain(|(hash, _, tier), _| holdings[usize::from(*tier)].contains_key(hash));
+        self.outer.clear();
+        for ((hash, size), inner) in std::mem::take(&mut self.inner) {
+            if is_known(hash) || self.holdings.iter().any(|tier| tier.contains_key(&hash)) {
+                self.add_inner(hash, size, inner);
+            }
+        }
+        self.swept = entries(self);
+    }
+
+    /// Marks all blocks as unverified because events were lost, or as verified because none were lost after all.
+    pub(super) fn set_unverified(&mut self, is_unverified: bool) {
+        for holding in self.holdings.iter_mut().flat_map(|tier| tier.values_mut()) {
+            holding.unverified = if is_unverified { holding.groups } else { 0 };
+        }
     }
 
     /// Drops all unverified blocks.
     pub(super) fn drop_unverified(&mut self) {
-        for (hash, holding) in &mut self.holdings {
-            if holding.unverified != 0 {
+        for tier in &mut self.holdings {
+            for (hash, holding) in tier.iter_mut().filter(|(_, holding)| holding.unverified != 0) {
                 holding.groups &= !std::mem::take(&mut holding.unverified);
                 self.changed.push(*hash);
             }
+            tier.retain(|_, holding| holding.groups != 0);
         }
-        self.holdings.retain(|_, holding| holding.groups != 0);
+        let holdings = &self.holdings;
+        self.extra_copies.retain(|(hash, group, tier), _| {
+            let holding = holdings[usize::from(*tier)].get(hash);
+            holding.is_some_and(|holding| holding.groups >> group & 1 != 0)
+        });
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.holdings.allocation_size() + self.extra_copies.allocation_size()
+        let holdings: usize = self.holdings.iter().map(SeededMap::allocation_size).sum();
+        let lists = self.outer.len() * size_of::<EngineHash>();
+        holdings + lists + self.extra_copies.allocation_size() + self.inner.allocation_size() + self.outer.allocation_size()
     }
 }

@@ -1,15 +1,17 @@
 //! Which of an engine's cache groups gives the blocks of a prefix: the first one with full attention.
 //!
-//! Groups with a sliding window or with states limit where a prefix can end, which [`super::ends`] tracks. Any other group
-//! makes the worker hybrid, which means that its hits aren't known exactly.
+//! The other groups limit where a hit can end, which [`super::ends`] tracks. With a group of an unknown kind, the worker's hits aren't
+//! known exactly.
 //!
 //! Some models have no full attention. Then the first group with a window counts. It has all blocks of prompts that aren't
 //! longer than the window.
 
 use std::borrow::Cow;
 
+use cairn_index::Inexact;
+
 use super::Mirror;
-use crate::{EngineEvent, Medium, SpecKind, Stored};
+use crate::{EngineEvent, GroupBlock, Medium, SpecKind, Stored};
 
 /// What the events of a source have shown about its cache groups.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -18,8 +20,16 @@ pub(crate) struct Groups {
     pub(crate) primary: Option<u32>,
     /// An event said that the primary group has full attention.
     pub(crate) is_certain: bool,
-    /// There are other groups.
-    pub(crate) is_hybrid: bool,
+    /// The block size of the primary group.
+    pub(crate) block: GroupBlock,
+    /// Tails of prompts end at multiples of so many tokens; 0 if the engine has published none.
+    pub(crate) tail_unit: u32,
+    /// Why the rule for hits doesn't cover all groups.
+    pub(crate) inexact: Option<Inexact>,
+    /// Events of an outer tier name no group.
+    pub(crate) has_connector: bool,
+    /// Other engines store blocks in an outer tier too, so this one's events show only a part of it.
+    pub(crate) shares_tier: bool,
 }
 
 /// What to do with a store, because of its group.
@@ -54,7 +64,9 @@ impl Groups {
             SpecKind::Window if stored.group.is_some() && stored.group == self.primary => return Verdict::Use,
             SpecKind::Window | SpecKind::State => return Verdict::Limit,
             SpecKind::Other => {
-                self.is_hybrid = true;
+                if !matches!(self.inexact, Some(Inexact::UnknownGroup(_))) {
+                    self.inexact = Some(Inexact::unknown_group(stored.spec_name.as_deref().unwrap_or_default()));
+                }
                 return Verdict::Ignore;
             }
             SpecKind::Full => true,
@@ -76,23 +88,24 @@ impl Groups {
             // Layers of a draft model can have full attention in a group of their own.
             Some(_) if is_full && self.is_certain => Verdict::Limit,
             Some(_) => {
-                self.is_hybrid = true;
+                self.inexact.get_or_insert(Inexact::UndescribedGroup);
                 if !is_full {
                     return Verdict::Ignore;
                 }
                 self.primary = Some(group);
-                self.is_certain = true;
+                (self.is_certain, self.block) = (true, GroupBlock::default());
                 Verdict::UseInstead
             }
         }
     }
 
-    /// What to do with a store in an outer tier. Such events don't name their group's kind.
-    pub(super) fn judge_outer(&self, stored: &Stored) -> Verdict {
+    /// What to do with a store in an outer tier. Such events may not name their group's kind.
+    pub(super) fn judge_outer(&mut self, stored: &Stored) -> Verdict {
+        self.has_connector |= stored.group.is_none();
         let is_other = stored.group.is_some() && self.primary.is_some() && stored.group != self.primary;
         match stored.spec_kind {
+            _ if is_other => Verdict::Limit,
             SpecKind::Window | SpecKind::State | SpecKind::Other => Verdict::Ignore,
-            SpecKind::Full | SpecKind::Unsaid if is_other => Verdict::Ignore,
             SpecKind::Full | SpecKind::Unsaid => Verdict::Use,
         }
     }
@@ -105,7 +118,7 @@ impl Groups {
             return false;
         }
         self.primary = None;
-        self.is_hybrid = true;
+        self.inexact.get_or_insert(Inexact::UndescribedGroup);
         true
     }
 
@@ -125,12 +138,12 @@ impl Mirror {
         let size = stored.block_size.max(1) as usize;
         let missing = (stored.tokens.len() / size).saturating_sub(stored.hashes.len());
         if missing > 1 && stored.parent.is_none() {
-            self.groups.is_hybrid = true;
+            self.groups.inexact.get_or_insert(Inexact::NoFullAttention);
         }
         let is_short = stored
             .sliding_window
             .is_some_and(|window| stored.tokens.len() <= window as usize);
-        if missing != 1 || !is_short || self.groups.is_hybrid {
+        if missing != 1 || !is_short || self.groups.inexact.is_some() {
             return Cow::Borrowed(stored);
         }
         let mut kept = stored.clone();

@@ -172,7 +172,7 @@ impl Mirror {
             };
             if self.blocks.set_copies(slot, 0, 1) {
                 self.inferred.changed(&self.blocks, slot, true);
-                self.ends.touch(slot);
+                self.ends.touch(&self.blocks, slot);
             }
             self.unverified.mark(&mut self.blocks, slot, 0);
             last = slot;
@@ -206,7 +206,7 @@ impl Mirror {
             self.unverified.mark(&mut self.blocks, slot, 0);
         }
         self.blocks.rename(slot, hash);
-        self.ends.touch(slot);
+        self.ends.touch(&self.blocks, slot);
     }
 
     /// Names the inferred parent of an event's first block, if that block is known: the engine stored another copy of it.
@@ -230,8 +230,7 @@ impl Mirror {
     /// Engines compute the last block of a prompt even if they hold it, so its absence proves nothing. Those that keep only a
     /// window of some layers may compute any block again.
     fn refute_inferred(&mut self, keys: &[BlockKey], reused: usize) {
-        let may_compute_any = self.groups.is_hybrid || self.ends.is_active();
-        if self.inferred.is_empty() || may_compute_any || reused + 1 >= keys.len() {
+        if self.inferred.is_empty() || self.may_compute_any() || reused + 1 >= keys.len() {
             return;
         }
         for key in keys[reused..].iter().rev() {

@@ -4,7 +4,7 @@ use cairn_blocks::BlockKey;
 use cairn_index::HolderDigest;
 
 use super::TIERS;
-use super::blocks::{Blocks, REPORTED, Slot};
+use super::blocks::{Blocks, Details, REPORTED, Slot};
 use crate::seeded_hash::SeededMap;
 
 /// Counts and digests of the keys that the index holds once it has applied all ops that were queued.
@@ -53,7 +53,7 @@ impl KnownKeys {
         blocks.set(slot, REPORTED << tier, true);
         let own = blocks.get(slot).key();
         match blocks.details(slot) {
-            Some(details) => self.add_counted(&details.keys, tier),
+            Some(details) => self.add_counted(&details.keys[unlisted(blocks, details, tier)..], tier),
             None if self.counts_all => self.add_counted(&[own], tier),
             None => self.digests[tier].add(own),
         }
@@ -78,7 +78,10 @@ impl KnownKeys {
         let above = blocks.get(blocks.get(slot).parent()).key();
         let own = blocks.get(slot).key();
         match blocks.details(slot) {
-            Some(details) => self.remove_counted(&details.keys, tier, above),
+            Some(details) => {
+                let (before, keys) = details.keys.split_at(unlisted(blocks, details, tier));
+                self.remove_counted(keys, tier, before.last().copied().unwrap_or(above))
+            }
             None if self.counts_all => self.remove_counted(&[own], tier, above),
             None => {
                 self.digests[tier].remove(own);
@@ -108,4 +111,9 @@ impl KnownKeys {
         }
         (removed, above)
     }
+}
+
+/// How many of a block's first keys the index doesn't list in a tier.
+fn unlisted(blocks: &Blocks, details: &Details, tier: usize) -> usize {
+    if blocks.is_sparse(tier) { details.keys.len().saturating_sub(1) } else { 0 }
 }

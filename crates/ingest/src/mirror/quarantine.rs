@@ -84,6 +84,10 @@ impl Quarantine {
         self.orphans
     }
 
+    pub(super) fn contains(&self, hash: EngineHash) -> bool {
+        self.blocks.contains_key(&hash)
+    }
+
     /// What determines the place of a block.
     pub(super) fn origin(&self, hash: EngineHash) -> Option<&Origin> {
         self.blocks.get(&hash)?.origin.as_ref()

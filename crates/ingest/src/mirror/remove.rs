@@ -9,13 +9,15 @@ impl Mirror {
         let Some(tier) = self.tier_of(removed.medium) else {
             return self.refuse(RefusalReason::NoHolder);
         };
-        if !self.groups.counts_removals_of(removed.group) {
-            if tier == 0 {
-                self.ends.groups.remove(removed);
-            }
-            return;
-        }
         self.unremoved.removed(removed, tier);
+        let has_only_states = self.groups.primary.is_none() && removed.group.is_some() && !self.ends.rule.is_empty();
+        if has_only_states || !self.groups.counts_removals_of(removed.group) {
+            return self.ends.groups.remove(removed, tier);
+        }
+        self.end_run();
+        if tier == 0 {
+            self.size.evicted += removed.hashes.len() as u64 * u64::from(self.block_tokens());
+        }
         if self.names_last_only(tier) {
             return self.remove_chunks(removed, tier);
         }

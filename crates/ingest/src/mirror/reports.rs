@@ -192,7 +192,9 @@ impl Reports {
     #[inline(never)]
     fn store(&mut self, blocks: &mut Blocks, slot: Slot, tier: usize) {
         // From `slot` upwards: first blocks that the tier holds, then those that only name the way. Counted in keys.
-        let (mut held, mut named) = (blocks.key_count(slot), 0);
+        let is_sparse = blocks.is_sparse(tier);
+        let mut held = if is_sparse { 1 } else { blocks.key_count(slot) };
+        let mut named = blocks.key_count(slot) - held;
         let mut at = blocks.get(slot).parent();
         let mut lowest_named = None;
         while !blocks.get(at).has(ROOT) {
@@ -205,7 +207,7 @@ impl Reports {
             }
             let keys = blocks.key_count(at);
             if keys > 0 {
-                if named == 0 && !node.has(REPORTED << tier) && blocks.is_complete(at, tier) {
+                if named == 0 && (keys == 1 || !is_sparse) && !node.has(REPORTED << tier) && blocks.is_complete(at, tier) {
                     held += keys;
                 } else if node.has_anywhere(REPORTED) {
                     break;
@@ -218,9 +220,9 @@ impl Reports {
         }
         let mut steps = Vec::new();
         if named >= MAX_KEYS {
-            // The GPU lacks that many ancestors only in models with sliding-window layers.
-            if let Some(lowest) = lowest_named.filter(|_| tier == 0) {
-                steps = self.name_ancestors(blocks, at, lowest);
+            // Other tiers can't use a block without that many ancestors.
+            if let Some(lowest) = lowest_named.filter(|_| tier == 0 || is_sparse) {
+                steps = self.name_ancestors(blocks, at, lowest, tier);
             }
             let Some((last, _)) = steps.last() else {
                 self.unanchored += 1;
@@ -238,7 +240,7 @@ impl Reports {
                 Some(details) => keys[start..end].copy_from_slice(&details.keys),
                 None => keys[start] = node.key(),
             }
-            if start >= named && start < end {
+            if end > named && start < end {
                 self.known.add(blocks, next, tier);
             }
             (next, end) = (node.parent(), start);

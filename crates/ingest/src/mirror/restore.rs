@@ -27,9 +27,11 @@ pub(crate) struct RestoredBlock {
 impl Mirror {
     /// Sets what a checkpoint says about the engine, before [`Mirror::restore`].
     pub(crate) fn set_learned(&mut self, gpu_stores: u64, groups: Groups, learned: Learned, ends: PrefixEnds) {
-        self.blocks.withhold_new(ends.is_active());
         self.unremoved.set_gpu_block(learned.block_size);
         (self.gpu_stores, self.groups, self.learned, self.ends) = (gpu_stores, groups, learned, ends);
+        // Later, this would forget which blocks were reported.
+        self.settle_ends();
+        self.ends.is_outdated = true;
     }
 
     /// Adds the blocks of a checkpoint to an empty mirror. `holders` are given if the index knows the blocks that are marked as
@@ -51,10 +53,8 @@ impl Mirror {
             slots[i] = Some(self.restore_block(block, &slots)?);
         }
         slots.into_iter().flatten().for_each(|slot| self.await_removal(slot));
-        if self.ends.is_active() {
-            // The marks decide which blocks should be reported.
-            self.ends.settle(&mut self.blocks);
-        }
+        // The marks decide which blocks should be reported.
+        self.set_guessed(self.ends.guesses);
         match holders {
             Some(holders) => self.reports.resume(&mut self.blocks, holders),
             None => self.start_reports(&[], true),

@@ -1,10 +1,12 @@
 //! Learns from an engine's stores which part of its caches it reuses. Engines don't report these settings.
 
-use cairn_index::ReuseRule;
+use cairn_index::{CacheNotes, ReuseRule};
 use smallvec::{SmallVec, smallvec};
 
 use super::Mirror;
-use super::blocks::{ROOT, Slot, UNVERIFIED, WITHHELD};
+use super::blocks::{ROOT, Slot, UNVERIFIED};
+use super::guessed::END_TOKENS;
+use crate::hit_rule::greatest_common_divisor;
 use crate::{EngineReuse, Medium, RefusalReason, Removed, Stored};
 
 /// This many more signs for than against a setting, or the reverse, decide.
@@ -65,22 +67,37 @@ impl Learned {
     }
 }
 
-fn greatest_common_divisor(mut a: u32, mut b: u32) -> u32 {
-    while b > 0 {
-        (a, b) = (b, a % b);
-    }
-    a
-}
-
 impl Mirror {
     /// How the engine reuses its caches, as far as its events have shown it.
     pub(crate) fn reuse(&self) -> EngineReuse {
-        EngineReuse {
-            rule: ReuseRule {
-                recomputed_tokens: self.learned.recomputed_tokens(),
-                sparse: self.ends.is_active(),
+        let (named, block) = (self.traits.block_tokens, self.block_tokens());
+        let (sparse, checks_hits) = (self.blocks.is_sparse(0), self.ends.guesses.is_some());
+        let rule = ReuseRule {
+            recomputed_tokens: self.learned.recomputed_tokens(),
+            sparse,
+            sparse_tiers: self.blocks.is_sparse(1),
+            unit: match sparse {
+                true => self.config.block_size.tokens(),
+                // vLLM may name the smallest block size of all groups.
+                false if (1..block).contains(&named) => block,
+                false => 0,
             },
+            end_tokens: match (checks_hits, self.has_tails()) {
+                (true, _) => END_TOKENS.saturating_add(named),
+                // From the end of the last block before the tail.
+                (false, true) => block.saturating_mul(2),
+                (false, false) => 0,
+            },
+            checks_hits,
+        };
+        EngineReuse {
+            rule,
             cpu_chunk: self.learned.large_chunk(),
+            notes: CacheNotes {
+                inexact: self.inexact(),
+                named_tokens: self.size.corrected.map(|_| self.named_tokens()),
+            },
+            capacity_tokens: self.size.corrected,
         }
     }
 
@@ -107,7 +124,7 @@ impl Mirror {
                 break;
             }
             known += 1;
-            if !node.has(WITHHELD) {
+            if self.blocks.is_end(slot, 0) {
                 last_end = known;
             }
             above = slot;
@@ -129,16 +146,14 @@ impl Mirror {
     fn add_sign(&mut self, recomputes: bool, block_size: u32) {
         self.learned.block_size = block_size;
         self.learned.add_sign(recomputes);
-        self.ends.groups.set_drops_last(self.learned.recomputes);
-        if self.learned.recomputes && !self.ends.groups.allows_drops() {
-            self.ignore_windows();
-        }
     }
 
     /// Learns the size of a chunk from a store in vLLM's CPU tier: chunks end at multiples of it.
     pub(super) fn learn_chunk(&mut self, stored: &Stored) {
         let is_single_block = self.learned.chunk > 0 && self.learned.chunk == self.learned.block_size;
-        if stored.group.is_none() || is_single_block {
+        let is_primary = stored.group.is_some() && self.groups.counts_removals_of(stored.group);
+        let is_tail = self.groups.tail_unit > 0 && (1..self.groups.block.tokens).contains(&stored.block_size);
+        if !is_primary || is_tail || is_single_block {
             return;
         }
         let before = self.learned.large_chunk();
@@ -146,7 +161,11 @@ impl Mirror {
             for hash in &stored.hashes {
                 if let Some(slot) = self.blocks.only(*hash) {
                     let node = self.blocks.get(slot);
-                    self.learned.block_size = node.end() - self.blocks.get(node.parent()).end();
+                    let tokens = node.end() - self.blocks.get(node.parent()).end();
+                    if self.groups.tail_unit > 0 && tokens < self.groups.block.tokens {
+                        continue;
+                    }
+                    self.learned.block_size = tokens;
                     self.learned.names_last_only = true;
                     self.learned.add_chunk(node.end());
                 }

@@ -25,9 +25,16 @@ impl Mirror {
         };
         match verdict {
             Verdict::Ignore => return,
-            Verdict::Limit => return self.store_limit(stored),
+            Verdict::Limit => return self.store_limit(stored, tier),
             Verdict::Use => {}
             Verdict::UseInstead => self.clear(),
+        }
+        let is_tail = match tier {
+            0 => self.groups.block.observe(stored, self.traits.block_tokens),
+            _ => self.groups.tail_unit > 0 && stored.group.is_some() && (1..self.groups.block.tokens).contains(&stored.block_size),
+        };
+        if is_tail {
+            return self.store_tail(stored, tier);
         }
         let kept;
         let stored = if tier == 0 && stored.spec_kind == SpecKind::Window {
@@ -48,11 +55,6 @@ impl Mirror {
                 return self.refuse(RefusalReason::Shape);
             }
             if tier == 0 {
-                if self.ends.is_active()
-                    && (self.groups.is_hybrid || stored.block_size != self.ends.groups.block_size())
-                {
-                    self.ignore_windows();
-                }
                 // Also counts blocks that are rejected below: the engine's cache has them.
                 self.gpu_stores += stored.hashes.len() as u64;
                 self.unremoved.set_gpu_block(stored.block_size);
@@ -116,6 +118,8 @@ impl Mirror {
         if tier == 0 {
             self.confirm_chain(parent);
         }
+        let is_held = |slot| self.blocks.get(slot).is_held_anywhere();
+        let is_new_run = self.ends.guesses.is_some() && !self.blocks.any(stored.hashes[0]).is_some_and(is_held);
         let (done, mut above) = self.append_new(parent, stored, tier);
         if done < stored.hashes.len() && has_duplicate(&stored.hashes) {
             self.remove_new(above, done, tier);
@@ -137,6 +141,9 @@ impl Mirror {
             };
             self.add_copies(slot, tier, 1, copies_after(stored, i));
             above = slot;
+        }
+        if is_new_run && above != parent {
+            self.guess_run(parent, above);
         }
         // A root below which nothing was stored isn't needed.
         self.blocks.release(parent);
@@ -195,10 +202,12 @@ impl Mirror {
                 }
                 self.resolve(*hash);
             } else {
-                self.refuse(match above {
-                    Some(_) => RefusalReason::UnknownParent,
-                    None => RefusalReason::Unresolved,
-                });
+                match above {
+                    Some(_) => self.refuse(RefusalReason::UnknownParent),
+                    // The GPU has published this tail.
+                    None if self.groups.tail_unit > 0 && self.quarantine.contains(*hash) => {}
+                    None => self.refuse(RefusalReason::Unresolved),
+                }
                 let origin = above.map(|parent| Origin::new(parent, tokens, &[]));
                 self.quarantine(*hash, tier, total, origin);
             }
@@ -282,7 +291,7 @@ impl Mirror {
         }
     }
 
-    fn quarantine(&mut self, hash: EngineHash, tier: usize, copies: Option<u32>, origin: Option<Origin>) {
+    pub(super) fn quarantine(&mut self, hash: EngineHash, tier: usize, copies: Option<u32>, origin: Option<Origin>) {
         let dropped = self.quarantine.add(hash, tier, copies.unwrap_or(1), origin);
         self.stats.refused.add_many(RefusalReason::QuarantineFull, dropped);
     }

@@ -46,7 +46,7 @@ impl Mirror {
         if for_good {
             self.quarantine.clear();
         }
-        self.ends.groups.distrust_all();
+        self.ends.groups.set_unverified(true);
         for slot in self.blocks.slots() {
             for tier in 0..TIERS {
                 if self.blocks.get(slot).is_held(tier) {
@@ -58,7 +58,7 @@ impl Mirror {
 
     /// No event was lost after all.
     pub(crate) fn trust_all(&mut self) {
-        self.ends.groups.trust_all();
+        self.ends.groups.set_unverified(false);
         self.key_index.clear();
         self.drop_inferred_ends();
         self.unmark_all();
@@ -143,7 +143,7 @@ impl Mirror {
         let prompt = (keys.len() as u32).saturating_mul(size);
         // Engines also compute blocks that they hold: those that they always drop, and those without their window's blocks.
         let recomputed = self.learned.recomputed_tokens();
-        let may_refute = !self.ends.is_active();
+        let may_refute = !self.may_compute_any();
         for (key, end) in keys.iter().zip((1..).map(|i: u32| i.saturating_mul(size))) {
             if self.unverified.len() == 0 {
                 return;

@@ -1,21 +1,69 @@
-//! What an engine's events have shown about the way in which it reuses its caches.
+//! How an engine reuses its caches: what its API says, what routers report, and what its events have shown.
 
-use cairn_index::{ReuseRule, SourceSpec, Tier};
+use cairn_blocks::BlockKey;
+use cairn_index::{CacheNotes, ReuseRule, SourceSpec, Tier};
+
+/// What an engine's API says about its caches.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CacheTraits {
+    /// Tokens in a block; 0 if unknown. It is the unit of [`crate::SourceConfig::capacity_blocks`].
+    pub block_tokens: u32,
+    /// The model has states or windows, and the events lack them.
+    pub hides_states: bool,
+    /// Other engines store blocks in its outer tiers too.
+    pub shares_tier: bool,
+}
+
+/// The end of a prompt that a router has sent to an engine.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PromptEnd {
+    /// Root key of the prompt's namespace.
+    pub root: BlockKey,
+    /// Number of blocks before `keys`.
+    pub skipped: u32,
+    /// Keys of the last full blocks.
+    pub keys: Vec<BlockKey>,
+    /// The cached tokens that the router had predicted and that the engine has reported, if it has responded.
+    pub hit: Option<(u32, u32)>,
+}
+
+impl PromptEnd {
+    /// Number of full blocks.
+    pub(crate) fn depth(&self) -> usize {
+        self.skipped as usize + self.keys.len()
+    }
+
+    /// The key after so many blocks, if it is known.
+    pub(crate) fn key(&self, depth: usize) -> Option<BlockKey> {
+        match depth {
+            0 => Some(self.root),
+            _ => self.keys.get(depth.checked_sub(self.skipped as usize + 1)?).copied(),
+        }
+    }
+}
 
 /// How an engine reuses its caches, as far as its events have shown it. The source's registration must say it, so that
 /// routers predict the cached tokens that the engine will report.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EngineReuse {
-    /// Which part of a prefix in the GPU cache it reuses.
+    /// Which part of a cached prefix it reuses.
     pub rule: ReuseRule,
     /// Tokens that it moves to or from its CPU tier at once, if more than a block.
     pub cpu_chunk: Option<u32>,
+    /// What operators should know.
+    pub notes: CacheNotes,
+    /// Tokens that fit into its GPU cache, if it names a wrong size.
+    pub capacity_tokens: Option<u64>,
 }
 
 impl EngineReuse {
     /// Adds this to a source's description.
-    pub fn describe(self, spec: &mut SourceSpec) {
-        spec.worker.engine_kind = format!("{}{}", spec.worker.engine_type().as_str(), self.rule);
+    pub fn describe(&self, spec: &mut SourceSpec) {
+        let worker = &mut spec.worker;
+        worker.engine_kind = format!("{}{}{}", worker.engine_type().as_str(), self.rule, self.notes);
+        if let Some(tokens) = self.capacity_tokens {
+            worker.capacity_blocks = tokens.div_ceil(worker.engine_block_size.max(1).into());
+        }
         if let Some(chunk) = self.cpu_chunk {
             let cpu = spec.holders.iter_mut().filter(|holder| holder.tier == Tier::Cpu);
             cpu.for_each(|holder| holder.fetch_unit = chunk);

@@ -11,6 +11,8 @@ mod delivery;
 mod engine;
 mod engine_events;
 mod histories;
+mod hybrid_engine;
+mod hybrid_hits;
 mod late_start;
 mod restored_index;
 mod stream;

@@ -55,6 +55,7 @@ fn worker_json(worker: &WorkerStatus, groups: &[LockstepGroup]) -> Value {
         "incarnation": worker.incarnation, "seq": worker.seq, "exact": worker.exact, "reason": reason(&worker.reason),
         "lease_live": worker.lease_live, "draining": worker.draining, "group": group.map(|group| &group.name),
         "revision": (!worker.revision.is_empty()).then_some(&worker.revision),
+        "inexact": (!worker.inexact.is_empty()).then_some(&worker.inexact),
         "blocks": {"gpu": worker.gpu_blocks, "cpu": worker.cpu_blocks, "shared": worker.shared_blocks},
         "lag_ms": last_heartbeat_ms(worker.lag_ms),
     })
@@ -222,7 +223,8 @@ fn print(status: &StatusReply) {
             (true, _) => "draining".to_owned(),
             (false, None) => "exact".to_owned(),
             (false, Some("unreachable")) => "unreachable".to_owned(),
-            (false, Some(reason)) => format!("degraded: {reason}"),
+            (false, Some(reason)) if w.inexact.is_empty() => format!("degraded: {reason}"),
+            (false, Some(reason)) => format!("degraded: {reason} ({})", w.inexact),
         };
         let name = format!("{}#{}", w.engine_url.trim_end_matches('/'), w.rank);
         let faults = status.findings.iter().filter(|found| found.worker == name);

@@ -47,6 +47,8 @@ fn check_name(field: &'static str, value: &str) -> Result<(), WireError> {
 /// # Errors
 /// [`WireError::TooMany`] if it has more keys than the longest prompt has blocks.
 pub fn check_reused(reused: &v1::Reused) -> Result<(), WireError> {
+    let end_keys = reused.end.as_ref().map_or(0, |end| end.keys.len());
+    count("reused.end.keys", end_keys, limits::REUSED_KEYS_MAX)?;
     count("reused.keys", reused.keys.len(), limits::REUSED_KEYS_MAX)
 }
 

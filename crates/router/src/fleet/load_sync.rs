@@ -40,7 +40,7 @@ const IDLE_WAIT: Duration = Duration::from_secs(3_600);
 /// Maximum number of frames that wait for a slow index node. More would be outdated when they arrive.
 const FRAMES_QUEUED_MAX: usize = 4;
 /// Maximum number of reuse reports between two frames; further ones are dropped.
-const REUSE_REPORTS_MAX: usize = 64;
+const REUSE_REPORTS_MAX: usize = 256;
 /// Maximum number of block keys in these reports: 2 MiB, a quarter of a message.
 const REUSE_KEYS_MAX: usize = 256 << 10;
 /// Longest time to live of a speculative prefix that the protocol allows.
@@ -77,7 +77,8 @@ impl LoadSync {
         if reports.contains(&report) {
             return;
         }
-        let keys = reports.iter().map(|r| r.keys.len()).sum::<usize>() + report.keys.len();
+        let keys_of = |r: &v1::Reused| r.keys.len() + r.end.as_ref().map_or(0, |end| end.keys.len());
+        let keys = reports.iter().map(keys_of).sum::<usize>() + keys_of(&report);
         if reports.len() < REUSE_REPORTS_MAX && keys <= REUSE_KEYS_MAX {
             reports.push(report);
         } else {

@@ -1,6 +1,7 @@
 //! What is wrong with workers, pools and responses at the moment. Status, console, metrics and `cairn doctor` all show this list.
 
 mod adapters;
+mod caches;
 mod features;
 mod groups;
 mod list;
@@ -172,6 +173,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
             findings.worker = worker.name();
             of_worker(worker, condition, &mut findings);
             of_edits(worker, &mut findings);
+            caches::check(worker, &mut findings);
             if let Some(predictions) = predictions.filter(|_| worker.sync_state == SyncState::Exact) {
                 of_predictions(predictions, &mut findings);
             }

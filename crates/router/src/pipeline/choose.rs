@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use cairn_index::{WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Attempts, CandidateTerms, Choice, DecisionRecord, Ending, Failure, KeySource, PolicyConfig, RequestEvent, Retry,
-    WaitReason,
+    Attempts, CandidateTerms, Choice, DecisionRecord, Ending, Failure, KeySource, PolicyConfig, RequestEvent,
+    RequestFacts, Retry, WaitReason,
 };
 
 use crate::body::Endpoint;
@@ -23,11 +23,13 @@ use crate::config::Config;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
+use crate::fleet::load_sync::LoadSync;
 use crate::fleet::pool::Worker;
 use crate::metrics::{Metrics, PolicyLabel, Reason, TierLabel};
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::track::Exchange;
+use crate::pipeline::track::cache_feedback::announce_prompt;
 use crate::tokenize::Degraded;
 use decision::{Decided, Decision, Explained, Unsent};
 use decisions::{PastDecision, RecentDecisions};
@@ -45,6 +47,7 @@ pub(crate) struct Chooser {
     pub config: Arc<Config>,
     pub cluster: Arc<Cluster>,
     pub routing: Arc<RoutingCore>,
+    pub load_sync: Arc<LoadSync>,
     pub decisions: RecentDecisions,
     pub metrics: Metrics,
 }
@@ -118,10 +121,11 @@ impl Chooser {
         let started = Instant::now();
         let overlaps = span.in_scope(|| routing.overlap(self.cluster.view()));
         drop(span);
-        let (facts, source) = (
-            routing.facts(&routing.unsuitable),
-            kv_source(routing, endpoint, &overlaps),
-        );
+        let facts = RequestFacts {
+            kept_tokens: routing.kept_tokens(self.cluster.view()),
+            ..routing.facts(&routing.unsuitable)
+        };
+        let source = kv_source(routing, endpoint, &overlaps);
         let mut decided = match &source {
             None => self.routing.decide(started, &facts, overlaps.as_slice(), event)?,
             Some(source) => self.routing.decide(started, &facts, &source.reuse(&overlaps), event)?,
@@ -229,6 +233,11 @@ impl Chooser {
             has_gateway: request.head.gateway.is_some(),
             engines: [choice.prefill_worker(), choice.answering_worker()].map(engine_of),
         });
+        let copy = decision.copy.as_ref().and_then(|copy| copy.plan()).map(|plan| plan.workers().0);
+        let (prefill, decode) = choice.plan.workers();
+        for (_, worker) in [Some(prefill), decode, copy].into_iter().filter_map(|id| fleet.worker(id?)) {
+            announce_prompt(request.routing.at(worker.id), worker, &self.load_sync);
+        }
         self.record(&fleet, request, &mut decision, waited, exchange, span);
         Chosen {
             fleet,

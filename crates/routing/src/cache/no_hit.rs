@@ -24,6 +24,10 @@ pub enum NoHitReason {
     WorkerMismatch,
     /// The agent is repairing the engine's event stream.
     WorkerCatchingUp,
+    /// The engine's events don't show where its hits can end.
+    WorkerInexact,
+    /// The worker has no state or window at any place of the prompt.
+    NoState,
     /// The worker has no cached blocks.
     CacheEmpty,
     /// The worker has cached blocks, but not the prompt's first one.
@@ -59,6 +63,14 @@ impl NoHitReason {
             }
             Self::WorkerCatchingUp => {
                 "the agent is repairing the engine's event stream; wait until `cairn status` shows the worker as exact"
+            }
+            Self::WorkerInexact => {
+                "the engine's events don't show all its cache groups, so it may reuse more or less than predicted; \
+                 `cairn status` names the cause"
+            }
+            Self::NoState => {
+                "the model has window or state layers, so a hit must end where an earlier prompt on this worker ended or \
+                 branched off, and this prompt has no such place; no action is needed"
             }
             Self::CacheEmpty => {
                 "the engine's cache is empty, because it has just started or its cache was reset; no action is needed"
@@ -96,6 +108,8 @@ pub struct NoHitFacts {
     pub held_blocks: u64,
     /// Whether the worker has the prompt's first block cached.
     pub first_block: bool,
+    /// Whether its hits can end only at some blocks, and some cache has kept the beginning of the prompt.
+    pub lacks_state: bool,
     /// Trust in predictions for the worker, in 1/1024.
     pub trust: u32,
 }
@@ -110,10 +124,10 @@ pub fn no_hit_reasons(facts: &NoHitFacts) -> Vec<NoHitReason> {
         SyncState::Degraded(
             DegradedReason::Gap
             | DegradedReason::Replaying
-            | DegradedReason::Hybrid
             | DegradedReason::LeaseLapsed
             | DegradedReason::Bounded,
         ) => Some(NoHitReason::WorkerCatchingUp),
+        SyncState::Degraded(DegradedReason::Hybrid) => None,
     };
     let has_keys = facts.keys > 0 && facts.key_source != KeySource::Text;
     let reasons = [
@@ -123,9 +137,11 @@ pub fn no_hit_reasons(facts: &NoHitFacts) -> Vec<NoHitReason> {
         (facts.view == ViewState::Absent).then_some(NoHitReason::NoView),
         of_events,
         (facts.held_blocks == 0).then_some(NoHitReason::CacheEmpty),
-        (facts.held_blocks > 0 && has_keys && !facts.first_block).then_some(NoHitReason::FirstBlockMissing),
+        (facts.held_blocks > 0 && facts.lacks_state).then_some(NoHitReason::NoState),
+        (facts.held_blocks > 0 && has_keys && !facts.first_block && !facts.lacks_state).then_some(NoHitReason::FirstBlockMissing),
         (facts.first_block && facts.trust < 64).then_some(NoHitReason::NotTrusted),
         (facts.first_block && facts.trust >= 64).then_some(NoHitReason::BelowFetchUnit),
+        (facts.sync_state.reason() == Some(DegradedReason::Hybrid)).then_some(NoHitReason::WorkerInexact),
     ];
     reasons.into_iter().flatten().collect()
 }
@@ -145,12 +161,19 @@ mod tests {
             sync_state: SyncState::Exact,
             held_blocks: 500,
             first_block: false,
+            lacks_state: false,
             trust: 1024,
         };
         let check = |facts: NoHitFacts, expect: NoHitReason| {
             assert_eq!(no_hit_reasons(&facts).first(), Some(&expect), "{facts:?}")
         };
         check(usual, NoHitReason::FirstBlockMissing);
+        let hybrid = NoHitFacts {
+            sync_state: SyncState::Degraded(DegradedReason::Hybrid),
+            lacks_state: true,
+            ..usual
+        };
+        assert_eq!(no_hit_reasons(&hybrid), [NoHitReason::NoState, NoHitReason::WorkerInexact]);
         check(
             NoHitFacts {
                 held_blocks: 0,

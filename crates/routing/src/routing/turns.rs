@@ -3,7 +3,7 @@
 use cairn_index::WorkerId;
 
 use super::{Decision, Routing, Ticket};
-use crate::cache::conversations::{Phase, Turn, mark_of, marked_tokens};
+use crate::cache::conversations::{Phase, Prompt, Turn, mark_of, marked_tokens};
 use crate::choice::risk::Aim;
 use crate::queue::ahead::Ahead;
 use crate::{DrainProgress, HandOver, KeySource, Micros, Plan, RequestFacts, ReuseByWorker, ViewState};
@@ -14,9 +14,15 @@ impl Routing {
         let (tokens, terms) = (request.prompt_tokens, &choice.terms);
         let previous = choice.rated.conversation.filter(|previous| !previous.is_continued);
         // Beyond its mark, the previous prompt may have been another one.
+        let kept_end = |previous: &Prompt| {
+            let marked = marked_tokens(previous.tokens, request.block_tokens);
+            let block = self.worker(previous.worker).map_or(0, |facts| facts.engine_block_tokens);
+            marked - marked % block.max(1)
+        };
+        // A prompt that branches off where an engine has no state is computed again, although nothing was evicted.
         let reused = choice.most_reused(request);
         let lost = previous
-            .filter(|previous| reused < marked_tokens(previous.tokens, request.block_tokens))
+            .filter(|previous| reused.max(request.kept_tokens) < kept_end(previous))
             .map_or(0, |previous| previous.tokens.min(tokens).saturating_sub(reused));
         // Up to the end of the previous prompt, a few blocks are always computed again.
         let lost = if lost > tokens / 16 { lost } else { 0 };

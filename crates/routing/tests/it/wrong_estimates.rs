@@ -75,3 +75,36 @@ fn short_prompts_that_differ_only_at_their_end_have_lost_nothing() {
         assert_eq!(last.lost_tokens.unwrap() > 0, is_lost, "{last:?}");
     }
 }
+
+#[test]
+fn prompt_that_misses_a_state_or_a_large_block_has_lost_nothing() {
+    // Cached and kept tokens of the second prompt, and the engine's block size.
+    for (cached, kept_tokens, block, is_lost) in [
+        (0, 1_600, 16, false),
+        (1_024, 0, 1_024, false),
+        (0, 512, 16, true),
+        (0, 0, 1_024, true),
+    ] {
+        let mut all = workers(1);
+        all[0].engine_block_tokens = block;
+        let mut routing = core(1, &all);
+        for (second, family) in [(1, 2), (2, 3)] {
+            let (now, keys) = (Micros::from_ms(second * 1_000), [keys(1, 100), keys(family, 2)].concat());
+            let facts = RequestFacts {
+                keys: &keys,
+                kept_tokens,
+                ..request(1_640)
+            };
+            let reuse = |_| Reuse {
+                gpu: cached,
+                ..Reuse::default()
+            };
+            let (_, ticket) = routing.send(now, &facts, &reuse);
+            routing.end(now, ticket, Ending::Cancelled);
+        }
+        let turns = routing.frame(Micros::from_ms(2_000)).turns;
+        let last = turns.iter().rfind(|turn| turn.phase == Phase::Started).unwrap();
+        assert!(last.previous.is_some());
+        assert_eq!(last.lost_tokens.unwrap() > 0, is_lost, "{last:?}");
+    }
+}

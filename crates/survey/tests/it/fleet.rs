@@ -84,6 +84,7 @@ pub fn worker(id: u32, capacity_blocks: usize) -> Worker {
         engine: "vllm",
         block_tokens: BLOCK,
         capacity_tokens: capacity_blocks as u64 * u64::from(BLOCK),
+        hides_states: false,
     }
 }
 

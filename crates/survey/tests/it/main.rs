@@ -4,4 +4,5 @@
 
 mod doubts;
 mod fleet;
+mod hybrid;
 mod surveys;

@@ -17,17 +17,15 @@ os.environ.update(VLLM_NO_USAGE_STATS="1", VLLM_HOST_IP="127.0.0.1", VLLM_CPU_OM
 # /server_info fails unless it can list the packages with uv, which has installed them.
 os.environ["PATH"] += f"{os.pathsep}{Path(sys.prefix).parent / 'boot/bin'}"
 
-import torch
 import vllm.distributed.utils
 import vllm.entrypoints.openai.api_server
 import vllm.envs
 import vllm.v1.engine.core
+from cache_groups import finished_transfers, layer_configs, layer_specs
 from lockstep import Lockstep
-from pacing import Ports, Settings, Timing, TimingFile, Work, words
+from pacing import Layer, Ports, Settings, Timing, TimingFile, Work, words
 from vllm.config import VllmConfig
 from vllm.platforms.cpu import CpuPlatform
-from vllm.v1 import kv_cache_interface as kv
-from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 from vllm.v1.executor.abstract import Executor
 from vllm.v1.outputs import DraftTokenIds, ModelRunnerOutput
 from vllm.v1.worker.worker_base import CompilationTimes
@@ -50,12 +48,19 @@ class PacedExecutor(Executor):  # type: ignore[misc]
     timing: TimingFile
     lockstep: Lockstep
     word_ids: list[int]
+    settings: Settings
 
     def _init_executor(self) -> None:
         self._prompt_tokens: dict[str, int] = {}
         self._rank: int = self.parallel_config.data_parallel_rank
         # The requests that got a token in the last step.
         self._decoding: list[str] = []
+        self._layers = [Layer(*values) for values in self.settings.layers] or [Layer("full_attention", self.cache_config.block_size)]
+        # vLLM derives these from a real model. The scheduler is made later, in this process.
+        if self.settings.lookahead_tokens:
+            self.vllm_config.num_hash_lookahead_tokens = self.settings.lookahead_tokens
+        for layer in (layer for layer in self._layers if layer.kind == "mamba"):
+            vars(self.cache_config).update(mamba_cache_mode="align", mamba_block_size=layer.block_size)
 
     @classmethod
     def supports_async_scheduling(cls) -> bool:
@@ -66,15 +71,10 @@ class PacedExecutor(Executor):  # type: ignore[misc]
 
     def collective_rpc(self, method: str, *_: Any, **__: Any) -> list[Any]:
         """Replies as one worker. All other calls prepare or release a device, and have no result."""
-        layer = {"block_size": self.cache_config.block_size, "num_kv_heads": 1, "head_size": 8, "dtype": torch.bfloat16}
         replies: dict[str, Callable[[], Any]] = {
             # vLLM 0.32 makes the first call, and 0.36 the second.
-            "get_kv_cache_spec": lambda: {"layer": kv.FullAttentionSpec(**layer)},
-            "get_kv_cache_layer_configs": lambda: {
-                "layer": kv.KVCacheLayerConfig(
-                    kv.ManagerConfig(FullAttentionManager, FullAttentionManager.Params()), kv.AttentionSpec(**layer)
-                )
-            },
+            "get_kv_cache_spec": lambda: layer_specs(self._layers),
+            "get_kv_cache_layer_configs": lambda: layer_configs(self._layers),
             "determine_available_memory": lambda: 1 << 40,
             "get_supported_tasks": lambda: ("generate",),
             "get_supported_kv_cache_layouts": lambda: ["LBNHC"],
@@ -106,7 +106,7 @@ class PacedExecutor(Executor):  # type: ignore[misc]
         fields: dict[str, Any] = {"req_ids": requests, "sampled_token_ids": sampled}
         if "req_id_to_index" in ModelRunnerOutput.__dataclass_fields__:
             fields["req_id_to_index"] = {request: at for at, request in enumerate(requests)}
-        self._step = Step(ModelRunnerOutput(**fields), end)
+        self._step = Step(ModelRunnerOutput(**fields, kv_connector_output=finished_transfers(plan)), end)
         return self.sample_tokens(None, non_block)
 
     def sample_tokens(self, grammar_output: Any, non_block: bool = False) -> Any:
@@ -159,7 +159,7 @@ def shape_arguments(timing: Timing) -> list[str]:
 
 def serve(model: Path, settings: Settings, ports: Ports) -> None:
     PacedExecutor.timing, PacedExecutor.word_ids = TimingFile(settings.timing_file), list(words(model).values())
-    timing = PacedExecutor.timing.current()
+    timing, PacedExecutor.settings = PacedExecutor.timing.current(), settings
     PacedExecutor.lockstep = Lockstep(PacedExecutor.timing, timing.ranks)
     restore_gpu_defaults()
     meet_on_loopback()
@@ -185,6 +185,7 @@ def serve(model: Path, settings: Settings, ports: Ports) -> None:
         "--enable-prefix-caching",
         "--enable-prompt-tokens-details",
         "--disable-uvicorn-access-log",
+        *(["--no-disable-hybrid-kv-cache-manager"] if settings.layers else []),
         *shape_arguments(timing),
         *settings.arguments,
     ]

@@ -38,6 +38,20 @@ class Settings:
     max_batched_tokens: int
     # Further flags of the engine itself.
     arguments: Sequence[str] = ()
+    # vLLM only: the values of each `Layer` of a hybrid model. `capacity_tokens / block_size` is the number of blocks that they share.
+    layers: Sequence[Sequence[Any]] = ()
+    # vLLM 0.35 and later: tokens after a block that its hash covers, as with MTP.
+    lookahead_tokens: int = 0
+
+
+class Layer(NamedTuple):
+    """A layer with a cache group of its own."""
+
+    # As in vLLM's events, such as `sliding_window` or `mamba`.
+    kind: str
+    block_size: int
+    # Tokens in its window or its chunk.
+    window: int = 0
 
 
 class Ports(NamedTuple):

@@ -21,8 +21,8 @@ const ANY_TIER: u16 = (1 << TIERS) - 1;
 pub(crate) const ROOT: u16 = 1 << 9;
 /// In the queue of ghost entries.
 pub(super) const GHOST: u16 = 1 << 10;
-/// The engine can't continue a prompt from the end of this block, so the index must not learn that the GPU holds it.
-pub(crate) const WITHHELD: u16 = 1 << 11;
+/// The engine's hits can end only at some blocks, so the block's marks say what the index learns of it.
+pub(super) const LIMITED: u16 = 1 << 11;
 /// Has an entry in the table of [`super::Details`].
 pub(super) const DETAILS: u16 = 1 << 12;
 /// An unverified block that was dropped after a full cache replacement. If the engine stores a block below it, the

@@ -145,7 +145,7 @@ impl Blocks {
         self.by_hash.insert(seeded_hash(hash.0, self.seed), slot);
     }
 
-    /// The place of a block that was read from a checkpoint. `None` if the values contradict each other.
+    /// The place of a block whose keys are known. `None` if the values contradict each other.
     ///
     /// `details` lacks the last key.
     pub(crate) fn restored_place(
@@ -158,7 +158,7 @@ impl Blocks {
         let size = self.block_size.tokens();
         let start = self.get(parent).end();
         let keys = (end / size).checked_sub(start / size)? as usize;
-        if end <= start || details.keys.len() != keys.saturating_sub(1) || details.tail.len() != (end % size) as usize {
+        if end <= start || end > MAX_END || details.keys.len() != keys.saturating_sub(1) || details.tail.len() != (end % size) as usize {
             return None;
         }
         if keys > 0 {

@@ -12,14 +12,14 @@ impl Reports {
     ///
     /// An op can only refer to a block that the holder has. So each op stores its last block, which must be removed again:
     /// returns these blocks and their removals.
-    pub(super) fn name_ancestors(&mut self, blocks: &Blocks, anchor: Slot, lowest: Slot) -> Vec<(Slot, Removal)> {
+    pub(super) fn name_ancestors(&mut self, blocks: &Blocks, anchor: Slot, lowest: Slot, tier: usize) -> Vec<(Slot, Removal)> {
         let mut path = Vec::new();
         let mut next = lowest;
         while next != anchor {
             path.push(next);
             next = blocks.get(next).parent();
         }
-        let (holder, mut above, mut keys, mut steps) = (self.holders[0], anchor, Vec::new(), Vec::new());
+        let (holder, mut above, mut keys, mut steps) = (self.holders[tier], anchor, Vec::new(), Vec::new());
         for slot in path.into_iter().rev() {
             let own = blocks.get(slot).key();
             match blocks.details(slot) {

@@ -236,6 +236,7 @@ impl RoutingRequest {
             longest_prompt: self.longest_prompt,
             block_tokens: self.pool.block_size.tokens(),
             keys: &self.keys,
+            kept_tokens: 0,
             key_source: self.key_source,
             affinity: &self.affinity,
             prefix: &self.text,
@@ -291,5 +292,16 @@ impl RoutingRequest {
             }
         }
         total
+    }
+
+    /// See [`cairn_index::IndexState::kept_tokens`].
+    pub(crate) fn kept_tokens(&self, view: &View) -> u32 {
+        view.index().kept_tokens(&Query {
+            pool: &self.pool.name,
+            keys: self.block_keys(),
+            prompt_tokens: self.first_prompt_tokens,
+            block_size: self.pool.block_size,
+            chunks: &[],
+        })
     }
 }

@@ -1,4 +1,4 @@
-//! Reports to agents what an engine's number of cached tokens says about caches whose events are missing.
+//! Reports to agents what an engine's number of cached tokens says about caches whose events are missing or incomplete.
 
 use cairn_blocks::{BlockKey, Depth};
 use cairn_index::{DegradedReason, IndexState, Reach, SyncState, Tier, WorkerId};
@@ -18,6 +18,8 @@ pub(crate) struct CacheFeedback {
     /// Report of what a worker reuses of the request, without the number of tokens. Only needed after events of the worker were
     /// lost: its agent learns from the report which blocks exist.
     reuse: Option<v1::Reused>,
+    /// Report of the prompt's end, without the numbers of tokens. Only for a worker whose events lack its states.
+    end: Option<v1::Reused>,
     /// Keys of the prompt's blocks, if the worker should have loaded some of them from a cache outside of its GPU. Not every
     /// such cache reports what it removes.
     outer: Vec<BlockKey>,
@@ -28,9 +30,7 @@ impl CacheFeedback {
     /// The feedback for a request that was sent to `worker`.
     pub(crate) fn new(request: &RoutingRequest, choice: &Choice, worker: &Worker) -> Self {
         let whole = matches!(choice.plan, Plan::Whole { .. });
-        let is_certain = request.key_source != KeySource::Text && request.degraded != Some(Degraded::Doubtful);
-        let has_keys = is_certain && request.more_prompts.is_empty();
-        if !whole || !has_keys || worker.source.is_empty() {
+        if !whole || !can_report(request, worker) {
             return Self::default();
         }
         let keys = || request.block_keys().iter().take(REUSED_KEYS_MAX);
@@ -43,6 +43,7 @@ impl CacheFeedback {
                 keys: keys().map(|key| key.0).collect(),
                 ..v1::Reused::default()
             }),
+            end: prompt_end(request, worker, true),
             outer: if loads { keys().copied().collect() } else { Vec::new() },
             block_tokens: request.pool.block_size.tokens(),
         }
@@ -53,6 +54,11 @@ impl CacheFeedback {
         if let Some(report) = self.reuse {
             let tokens = cached;
             load_sync.report_reuse(v1::Reused { tokens, ..report });
+        }
+        if let Some(mut report) = self.end {
+            report.tokens = cached;
+            report.end.iter_mut().for_each(|end| end.predicted = Some(predicted));
+            load_sync.report_reuse(report);
         }
         let blocks = cached.checked_div(self.block_tokens).unwrap_or(0);
         let Some(missed) = self.outer.get(blocks as usize) else {
@@ -70,6 +76,39 @@ impl CacheFeedback {
             });
         }
     }
+}
+
+fn can_report(request: &RoutingRequest, worker: &Worker) -> bool {
+    let is_certain = request.key_source != KeySource::Text && request.degraded != Some(Degraded::Doubtful);
+    is_certain && request.more_prompts.is_empty() && !worker.source.is_empty()
+}
+
+/// Sends the last keys of a prompt to a worker's agent, if that needs them to place the prompt's tail.
+pub(crate) fn announce_prompt(request: &RoutingRequest, worker: &Worker, load_sync: &LoadSync) {
+    if let Some(report) = prompt_end(request, worker, false).filter(|_| can_report(request, worker)) {
+        load_sync.report_reuse(report);
+    }
+}
+
+/// The report of a prompt's end, if the worker's agent needs it `after_response` or else before.
+fn prompt_end(request: &RoutingRequest, worker: &Worker, after_response: bool) -> Option<v1::Reused> {
+    let rule = worker.spec.reuse_rule();
+    if rule.end_tokens == 0 || rule.checks_hits != after_response || request.key_source != KeySource::Exact {
+        return None;
+    }
+    let keys = request.block_keys();
+    let count = rule.end_tokens.div_ceil(request.pool.block_size.tokens()) as usize + 1;
+    let skipped = keys.len().saturating_sub(count.min(REUSED_KEYS_MAX));
+    Some(v1::Reused {
+        worker: worker.id.0,
+        root: request.root.0,
+        end: Some(v1::PromptEnd {
+            skipped: skipped as u32,
+            keys: keys[skipped..].iter().map(|key| key.0).collect(),
+            predicted: None,
+        }),
+        ..v1::Reused::default()
+    })
 }
 
 /// The workers whose agents reported the block after depth `at` in a cache outside of a GPU that `reader` can read.

@@ -1,0 +1,36 @@
+//! Finds workers whose cache hits aren't known exactly, or whose cache has another size than the engine names.
+
+use cairn_index::Inexact;
+
+use super::list::{Findings, NOTE};
+use crate::fleet::pool::Worker;
+
+pub(super) fn check(worker: &Worker, findings: &mut Findings) {
+    let notes = worker.spec.cache_notes();
+    if let Some(named) = notes.named_tokens {
+        let used = worker.spec.capacity_blocks.saturating_mul(worker.spec.engine_block_size.into());
+        let problem = format!("it names a cache of {named} tokens, but its KV events show about {used}; routers use that size");
+        let change = "nothing; for models with window or state layers, the size depends on the length of the prompts";
+        findings.add(NOTE, "cache_size", problem, change);
+    }
+    let (problem, change) = match notes.inexact {
+        Some(Inexact::UnknownGroup(kind)) => (
+            format!("it has a cache group of the kind `{kind}`, whose rule for hits Cairn doesn't know"),
+            "nothing; its hits may be shorter than predicted",
+        ),
+        Some(Inexact::BlockSize) => (
+            "its cache hits can end inside of the pool's blocks, where routers don't see them".to_owned(),
+            "set the agents' block_size to a divisor of the engine's block size and of its --prefix-match-unit",
+        ),
+        // The worker's state names the others. They belong to the model or the engine.
+        Some(
+            Inexact::UndescribedGroup
+            | Inexact::NoFullAttention
+            | Inexact::DroppedBlock
+            | Inexact::HiddenStates
+            | Inexact::Connector,
+        )
+        | None => return,
+    };
+    findings.add(NOTE, "cache_groups", problem, change);
+}

@@ -1,0 +1,112 @@
+"""Predicted cache hits of hybrid models, judged by vLLM's own cache manager. Steps take no time."""
+
+import dataclasses
+import json
+import random
+from collections.abc import Iterator
+
+import client
+import pytest
+from paced_engines import MODEL, Deployment
+from paced_fleet import Fleet, tokens
+from pacing import COSTS, Layer
+from testkit import wait_until
+
+REQUESTS = 120
+# The share of all prompt tokens by which predicted and reported cached tokens may differ.
+ERROR_MAX = 0.02
+MAMBA = [Layer("mamba", 512)] * 3
+
+
+def model(layers: list[Layer], blocks: int, *arguments: str, batch: int = 2048) -> Deployment:
+    size = layers[-1].block_size
+    timing = dict.fromkeys(COSTS, 1e-9)
+    return Deployment(timing, blocks * size, 4, batch, size, arguments, layers, max_model_len=8192)
+
+
+def offloading(layers: list[Layer], blocks: int, **settings: int | bool) -> str:
+    """The flag for a CPU tier with so many blocks. Each has 32 bytes for each token of the largest."""
+    extra = {"cpu_bytes_to_use": blocks * 32 * max(layer.block_size for layer in layers), **settings}
+    connector = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": extra}
+    return f"--kv-transfer-config={json.dumps(connector)}"
+
+
+DEEPSEEK_V4 = [
+    *(Layer("sliding_window_mla", size, window) for size, window in ((64, 128), (4, 8), (8, 128))),
+    Layer("mla_attention", 256),
+]
+GEMMA_4 = [Layer("sliding_window", 32, 1024), Layer("full_attention", 16)]
+KIMI_K3 = [*MAMBA, Layer("mla_attention", 512)]
+GPT_OSS = [Layer("sliding_window", 128, 128), Layer("full_attention", 128)]
+QWEN_3_5 = [*MAMBA, Layer("full_attention", 512)]
+UNIT = "--prefix-match-unit=128"
+MODELS = {
+    "deepseek_v4": model(DEEPSEEK_V4, 1_000, batch=512),
+    "gemma_4": model(GEMMA_4, 2_000),
+    "kimi_k3": model(KIMI_K3, 160, UNIT),
+    "kimi_k3_mtp": dataclasses.replace(model(KIMI_K3, 160, UNIT), lookahead_tokens=1),
+    "window_cpu": model(GPT_OSS, 120, offloading(GPT_OSS, 400)),
+    "window_cpu_chunks": model(GPT_OSS, 120, offloading(GPT_OSS, 400, blocks_per_chunk=4)),
+    "mamba_cpu": model(QWEN_3_5, 50, offloading(QWEN_3_5, 200)),
+    "deepseek_v4_cpu": model(DEEPSEEK_V4, 520, offloading(DEEPSEEK_V4, 2_000), batch=512),
+    "kimi_k3_cpu": model(KIMI_K3, 50, UNIT, offloading(KIMI_K3, 250)),
+    "kimi_k3_cpu_described": model(KIMI_K3, 50, UNIT, offloading(KIMI_K3, 250, self_describing_kv_events=True)),
+}
+
+
+def prompts(earlier: list[tuple[list[int], list[int]]]) -> Iterator[list[int]]:
+    """New documents, questions about them, later turns with and without the answer, repetitions, and forks at any place."""
+    draw = random.Random(1)
+    documents: list[list[int]] = []
+    for at in range(REQUESTS):
+        kind, new = draw.random(), tokens(at, draw.randint(20, 600))
+        if kind < 0.15 or not earlier:
+            documents.append(tokens(f"document {at}", draw.randint(1_000, 3_500)))
+            yield documents[-1] + new
+            continue
+        prompt, answer = draw.choice(earlier[-draw.choice((4, 30)) :])
+        if kind < 0.4 or len(prompt) > 6_000:
+            yield draw.choice(documents[-5:]) + new
+        elif kind < 0.85:
+            yield prompt + (answer if kind < 0.7 else []) + new
+        else:
+            yield prompt if kind < 0.9 else prompt[: draw.randrange(len(prompt))] + new
+
+
+def predicted(fleet: Fleet, prompt: list[int]) -> tuple[int, int]:
+    """Tokens on the GPU and in the CPU tier."""
+    candidate = client.post(f"{fleet.url}/cairn/explain", {"model": MODEL, "prompt": prompt}).json()["candidates"][0]
+    return candidate["gpu_tokens"], candidate["cpu_tokens"]
+
+
+def settled(fleet: Fleet, prompt: list[int]) -> tuple[int, int]:
+    """The prediction once the view has stopped changing."""
+    seen = []
+
+    def is_steady() -> bool:
+        seen.append((predicted(fleet, prompt), fleet.get("/cairn/status")["workers"][0]["applied_seq"]))
+        return len(seen) >= 4 and len(set(seen[-4:])) == 1
+
+    wait_until("the view is steady", is_steady, pause=0.05)
+    return seen[-1][0]
+
+
+@pytest.mark.parametrize("name", [name if name == "kimi_k3_cpu" else pytest.param(name, marks=pytest.mark.soak) for name in MODELS])
+def test_predicted_hits_equal_reported_ones(name, tmp_path):
+    earlier: list[tuple[list[int], list[int]]] = []
+    total = cached = wrong = loaded = 0
+    with Fleet("vllm", [MODELS[name]], tmp_path) as fleet:
+        draw = random.Random(2)
+        for prompt in prompts(earlier):
+            gpu, cpu = settled(fleet, prompt)
+            reply = fleet.send(prompt, draw.choice((2, 10, 80)), stream=False)
+            earlier.append((prompt, reply.output))
+            total, cached, loaded = total + len(prompt), cached + reply.cached_tokens, loaded + cpu
+            wrong += abs(gpu + cpu - reply.cached_tokens)
+            if gpu + cpu != reply.cached_tokens:
+                print(f"request {len(earlier)} of {len(prompt)} tokens: predicted {gpu} + {cpu}, reported {reply.cached_tokens}")
+        status = fleet.get("/cairn/status")
+    print(f"\n{name}: {wrong / total:.2%} wrong, {cached / total:.0%} cached, {loaded / total:.0%} from the CPU tier")
+    assert wrong <= ERROR_MAX * total
+    assert status["workers"][0]["claim"] == "exact"
+    assert cached > total / 4 and (loaded > total / 20) == ("cpu" in name)
