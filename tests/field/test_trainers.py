@@ -84,7 +84,7 @@ class Step:
     def __init__(self, bed):
         self.engines, self.started, self.clients = [self.engine(), self.engine()], [], ThreadPoolExecutor(20)
         self.bed, self.router = bed, bed.router(self.engines, training=ON)
-        self.responses = [self.send("/generate", {"rid": str(number), "input_ids": tokens(number, 300)}) for number in range(12)]
+        self.responses = [self.send("/generate", {"rid": f"{number:02}", "input_ids": tokens(number, 300)}) for number in range(12)]
         self.wait_for(12)
 
     def engine(self):
@@ -156,15 +156,30 @@ def test_abort_at_the_router_reaches_removed_engines(today):
 
 def test_abort_of_one_request_or_engine_spares_the_others(today):
     step = Step(today)
-    waiting = next(number for number in range(12) if str(number) not in step.started)
-    assert post(f"{step.router.url}/abort_request", {"rid": str(waiting)}).status == 200
-    assert step.responses[waiting].result().json()["meta_info"]["id"] == str(waiting)
+    waiting = next(number for number in range(12) if f"{number:02}" not in step.started)
+    assert post(f"{step.router.url}/abort_request", {"rid": f"{waiting:02}"}).status == 200
+    assert step.responses[waiting].result().json()["meta_info"]["id"] == f"{waiting:02}"
     aborted = 1 + sum(request.path == "/generate" for request in step.engines[0].seen)
     step.engines[0].ends.set()
     today.eventually("the queue goes on", 0, lambda: sum(each.done() for each in step.responses) > aborted)
     step.engines[1].reason = "stop"
     step.engines[1].ends.set()
     assert step.reasons().count("abort") == aborted
+
+
+def test_abort_ends_the_waiting_requests_whose_ids_begin_with_it(today):
+    step, ids = Step(today), tokens(99, 300)
+    ended = [step.send("/generate", {"rid": rid, "input_ids": ids}) for rid in ("step3-", "step3-a")]
+    ended.append(step.send("/generate", {"rid": ["step3-b", "step3-c"], "input_ids": [ids, ids]}))
+    spared = [step.send("/generate", {"rid": rid, "input_ids": ids}) for rid in ("step3", "step30-a", ["step3-d", "step4-a"])]
+    step.wait_for(18)
+    assert post(f"{step.router.url}/abort_request", {"rid": "step3-"}).status == 200
+    assert all(b'"abort"' in each.result().body for each in ended)
+    spared.append(step.send("/generate", {"rid": "step3-later", "input_ids": ids}))
+    for engine in step.engines:
+        engine.reason = "stop"
+        engine.ends.set()
+    assert all(b'"stop"' in each.result().body for each in spared + step.responses)
 
 
 @pytest.mark.parametrize(

@@ -86,7 +86,7 @@ async fn answer(front: &Front, aborts: &Aborts, parts: &Parts, body: &mut Incomi
     }
 }
 
-/// Aborts one request or all, in the queue and on the engines.
+/// Aborts the requests whose ids begin with `rid`, or all, in the queue and on the engines.
 async fn abort(front: &Front, aborts: &Aborts, body: &ScannedBody) -> Result<Value, ApiError> {
     let id = body.value("rid");
     let id = match id.as_str().filter(|id| !id.is_empty()) {
@@ -114,7 +114,7 @@ async fn abort(front: &Front, aborts: &Aborts, body: &ScannedBody) -> Result<Val
         Some(first) => Err(ApiError::bad_gateway(
             "engine_failed",
             format!(
-                "the abort failed on {} of the engines ({first}); repeat it, or abort on the engines directly",
+                "the waiting requests were aborted, but the abort failed on {} of the engines; {first}",
                 problems.len()
             ),
         )),
@@ -135,10 +135,20 @@ async fn abort_at(front: &Front, engine: &Engine, id: Option<&str>) -> Result<()
     };
     let mut request = EngineRequest::own(engine, path, body.to_string().into());
     request.set.extend(key.header().map(|key| (header::AUTHORIZATION, key)));
+    let is_vllm = engine.engine_type() == cairn_index::EngineType::Vllm;
     let problem = match own_requests::send(&front.proxy.upstream, request, ABORT_TIMEOUT).await {
         Ok((status, _)) if status.is_success() => return Ok(()),
+        Ok((StatusCode::NOT_FOUND, _)) if is_vllm => {
+            return Err(format!(
+                "{} has no {path}: start vLLM with VLLM_SERVER_DEV_MODE=1",
+                engine.url
+            ));
+        }
         Ok((status, _)) => format!("status {}", status.as_u16()),
         Err(NoResponse::Silence(why) | NoResponse::Refusal(why)) => why,
     };
-    Err(format!("{}{path}: {problem}", engine.url))
+    Err(format!(
+        "{}{path}: {problem}; repeat the abort, or send it to the engine directly",
+        engine.url
+    ))
 }

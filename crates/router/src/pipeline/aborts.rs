@@ -3,8 +3,9 @@
 //! The routing core notices an abort on all engines. A trainer can also send its abort to the router.
 
 pub(crate) mod answer;
+mod prefixes;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -13,15 +14,13 @@ use cairn_index::WorkerId;
 use cairn_routing::Micros;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use xxhash_rust::xxh3::xxh3_64;
 
-use crate::body::ScannedBody;
+use crate::body::{Endpoint, ScannedBody};
 use crate::fleet::cluster::Cluster;
 use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::choose::routing_core::RoutingCore;
+use prefixes::{Prefixes, common_prefix};
 
-/// Number of aborted ids that are remembered. Their requests notice within moments.
-const IDS_MAX: usize = 16_384;
 /// Time between two looks at a wave by a request that isn't in the queue.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -37,15 +36,15 @@ pub(crate) struct Aborts {
 struct State {
     /// For each pool, the time before which all requests are aborted.
     pools: HashMap<String, Micros>,
-    /// The same for the hashes of single ids, and their order.
-    ids: HashMap<u64, Micros>,
-    order: VecDeque<u64>,
+    /// The same for ids.
+    ids: Prefixes,
 }
 
 /// A request that can be aborted.
 pub(crate) struct Rollout {
     aborts: Arc<Aborts>,
-    id: Option<u64>,
+    /// Empty if it has none.
+    id: Vec<u8>,
     received: Micros,
     is_counted: AtomicBool,
 }
@@ -60,28 +59,33 @@ impl Aborts {
         }
     }
 
-    pub(crate) fn follow(self: &Arc<Self>, body: &ScannedBody, received: Instant) -> Arc<Rollout> {
+    pub(crate) fn follow(
+        self: &Arc<Self>,
+        endpoint: Option<Endpoint>,
+        body: &ScannedBody,
+        received: Instant,
+    ) -> Arc<Rollout> {
+        let key = if endpoint == Some(Endpoint::Responses) {
+            "request_id"
+        } else {
+            "rid"
+        };
         Arc::new(Rollout {
             aborts: Arc::clone(self),
-            id: body.value("rid").as_str().map(|id| xxh3_64(id.as_bytes())),
+            id: common_prefix(&body.value(key)),
             received: self.routing.at(received),
             is_counted: AtomicBool::new(false),
         })
     }
 
-    /// Aborts the waiting request with an id, or all.
+    /// Aborts the waiting requests whose ids begin with `id`, or all.
     pub(crate) fn abort(&self, id: Option<&str>) {
         let (now, state) = (self.routing.now(), &mut *self.state.lock());
-        match id.map(|id| xxh3_64(id.as_bytes())) {
+        match id {
             None => state
                 .pools
                 .extend(self.cluster.fleet().known.values().map(|pool| (pool.clone(), now))),
-            Some(id) => state.order.extend(state.ids.insert(id, now).is_none().then_some(id)),
-        }
-        if state.order.len() > IDS_MAX
-            && let Some(oldest) = state.order.pop_front()
-        {
-            state.ids.remove(&oldest);
+            Some(id) => state.ids.insert(id.as_bytes(), now),
         }
         self.changed.notify_waiters();
     }
@@ -131,6 +135,6 @@ impl Rollout {
 
     pub(crate) fn is_aborted(&self, pool: &str) -> bool {
         let state = self.aborts.state.lock();
-        state.pools.get(pool).max(self.id.and_then(|id| state.ids.get(&id))) >= Some(&self.received)
+        state.pools.get(pool).max(state.ids.latest(&self.id)) >= Some(&self.received)
     }
 }

@@ -129,7 +129,7 @@ impl WaitingRoom {
         exchange.rollout = self
             .aborts
             .as_ref()
-            .map(|aborts| aborts.follow(&request.body, request.head.received));
+            .map(|aborts| aborts.follow(request.head.endpoint, &request.body, request.head.received));
         let offered = match self.offer(request, None, exchange).await {
             Offered::Failed(request, error) if MAY_BE_OUTDATED.contains(&error.code) => {
                 // Boxed, because few requests need it and every request's future would have to hold it.
