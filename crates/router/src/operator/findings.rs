@@ -122,11 +122,15 @@ fn find(operator: &Operator) -> Vec<Finding> {
     findings
         .all
         .extend(credentials::findings(&operator.name, operator.auth.credentials()));
-    of_absent_pools(&fleet, &mut findings);
+    of_absent_pools(&fleet, &operator.config, &mut findings);
     for pool in &fleet.pools {
         findings.pool.clone_from(&pool.name);
         findings.worker.clear();
-        of_pool(pool, &operator.config, &mut findings);
+        // Engines that have never named their model are no pool that a request could be for.
+        let is_starting = !pool.is_known() && fleet.workers().any(|(other, _)| other.is_known());
+        if !is_starting {
+            of_pool(pool, &operator.config, &mut findings);
+        }
         adapters::check(pool, &mut findings);
         revisions::check(pool, &mut findings);
         groups::check(&fleet, pool, operator.cluster.experts.of(&pool.name), &mut findings);
@@ -171,7 +175,17 @@ fn find(operator: &Operator) -> Vec<Finding> {
             condition.stalled.take_if(|_| is_paused);
             condition.slowdown.take_if(|_| is_training && !condition.stays_slow);
             findings.worker = worker.name();
-            of_worker(worker, condition, &mut findings);
+            match worker.engine.check_failure() {
+                Some(why) if is_starting && is_training => findings.add(
+                    WARNING,
+                    "health_check",
+                    format!(
+                        "it hasn't answered since it was registered ({why}), so the other engines get all requests"
+                    ),
+                    "nothing while it starts; else read its log, or remove it with DELETE /workers/ID",
+                ),
+                Some(_) | None => of_worker(worker, condition, &mut findings),
+            }
             of_edits(worker, &mut findings);
             caches::check(worker, &mut findings);
             if let Some(predictions) = predictions.filter(|_| worker.sync_state == SyncState::Exact) {
@@ -264,7 +278,18 @@ fn of_edits(worker: &Worker, findings: &mut Findings) {
     }
 }
 
-fn of_absent_pools(fleet: &Fleet, findings: &mut Findings) {
+/// What happens to the requests of a pool without engines.
+fn fate(config: &Config) -> String {
+    match config.queue.wait_for_engine_ms {
+        0 => "its requests get status 503".into(),
+        ms => format!(
+            "its requests wait for up to {} s, and then get status 503",
+            ms.div_ceil(1_000)
+        ),
+    }
+}
+
+fn of_absent_pools(fleet: &Fleet, config: &Config, findings: &mut Findings) {
     let has_engines = |name: &str| fleet.model(name).is_some_and(|target| !target.pool.workers.is_empty());
     let absent = fleet
         .known
@@ -277,7 +302,7 @@ fn of_absent_pools(fleet: &Fleet, findings: &mut Findings) {
         findings.add(
             severity,
             "no_engine",
-            "it has no engine, so its requests get status 503",
+            format!("it has no engine, so {}", fate(config)),
             "start an engine and its agent",
         );
     }
@@ -296,7 +321,7 @@ fn of_pool(pool: &Pool, config: &Config, findings: &mut Findings) {
                 "nothing, or resume them",
             );
         } else {
-            let problem = "all its engines are down, asleep or draining, so its requests get status 503";
+            let problem = format!("all its engines are down, asleep or draining, so {}", fate(config));
             findings.add(ERROR, "no_engine", problem, "start or wake an engine, or end a drain");
         }
     }

@@ -25,6 +25,7 @@ mod rendering;
 mod routing;
 mod targets;
 mod traces;
+mod training;
 mod uploads;
 
 /// A configuration with these engines and no index.
