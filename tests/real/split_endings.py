@@ -1,7 +1,7 @@
 """Ends disaggregated requests early: the client disconnects, the decode engine rejects the request, or one of the engines dies.
 
 Each must end without waiting for a timeout, and leave no KV blocks reserved on the engines that remain. An engine that waits for a decode engine in vain
-keeps the blocks of a prompt for 30 s (`kv_lease_duration`).
+keeps the blocks of a prompt for 30 s with NIXL, and for 480 s with Mooncake.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ FREE = 0.02  # share of the cache that counts as free: a prompt takes 17 %
 class Request:
     """A streamed request through the router, from before its prefill."""
 
-    def __init__(self, url: str, number: int, max_tokens: int, min_tokens: int = 0) -> None:
+    def __init__(self, url: str, number: int, max_tokens: int, min_tokens: object = 0) -> None:
         self.trace_id = f"{0xB4000 + number:032x}"
         self.connection = http.client.HTTPConnection(urllib.parse.urlsplit(url).netloc, timeout=120)
         body = {
@@ -52,7 +52,7 @@ def busy(url: str) -> Iterator[None]:
         request.connection.close()
 
 
-def start(url: str, max_tokens: int = 64, min_tokens: int = 0) -> Request:
+def start(url: str, max_tokens: int = 64, min_tokens: object = 0) -> Request:
     """Starts a request that the router disaggregates."""
     for _ in range(ATTEMPTS):
         with busy(url):
@@ -87,6 +87,13 @@ def decode_refuses(url: str, prefill: Engine, decode: Engine) -> None:
     assert response.status == 400, text
 
 
+def decode_cannot_parse(url: str, prefill: Engine, decode: Engine) -> None:
+    # vLLM releases no blocks for such a body, so the router has to.
+    response = start(url, min_tokens="many").connection.getresponse()
+    text = response.read()
+    assert response.status == 400, text
+
+
 def decode_killed(url: str, prefill: Engine, decode: Engine) -> None:
     response = start(url, max_tokens=2_000).connection.getresponse()
     response.readline()
@@ -103,4 +110,4 @@ def prefill_killed(url: str, prefill: Engine, decode: Engine) -> None:
     assert response.status == 200 and text.endswith(b"data: [DONE]\n\n"), text[-300:]
 
 
-ALL = (client_gone, decode_refuses, decode_killed, prefill_killed)
+ALL = (client_gone, decode_refuses, decode_cannot_parse, decode_killed, prefill_killed)

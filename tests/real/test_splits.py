@@ -1,7 +1,8 @@
 """Tests disaggregated requests: prefill and decode on separate engines give the same text as one engine, belong to one trace, and end early
 if the client or an engine is gone (`split_endings.py`).
 
-Two real vLLM engines transfer KV blocks over NIXL. The router disaggregates a request if the decode engine is busy with another prompt, so the
+Two real vLLM engines transfer KV blocks over NIXL or Mooncake, in the roles that the manual recommends.
+The router disaggregates a request if the decode engine is busy with another prompt, so the
 test sends one first. It aborts it once the request is being computed, so that the compared text comes from batches without other requests.
 JAEGER_BIN is the program of Jaeger, in which the traces are checked.
 """
@@ -9,29 +10,35 @@ JAEGER_BIN is the program of Jaeger, in which the traces are checked.
 import concurrent.futures
 import json
 import os
+import random
 
 import pytest
 import split_endings
+import testkit
 from load import tokens
 from processes import HERE, MODEL, Cluster, Engine, Process, call, call_json, free_ports, wait_until
 
 LENGTHS = (5_500, 6_500, 7_500)
 ATTEMPTS = 5
+MOONCAKE_DIR = os.environ.get("CAIRN_MOONCAKE_DIR") or str(testkit.CACHE / "mooncake")
 
 
-def engine(name, directory, role):
-    """Starts an engine that can send and receive KV blocks."""
-    transfer = {"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cpu"}
-    side = {"VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1", "VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_ports(1)[0])}
+def engine(connector, directory, role):
+    """Starts an engine that sends or receives KV blocks."""
+    transfer = {"kv_connector": connector, "kv_role": {"prefill": "kv_producer", "decode": "kv_consumer"}[role], "kv_buffer_device": "cpu"}
+    [port], start_env, settings = free_ports(1), {}, f'role = "{role}"\n'
+    env = {"VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1", "VLLM_NIXL_SIDE_CHANNEL_PORT": str(port)}
+    if connector == "MooncakeConnector":
+        if not os.path.isdir(MOONCAKE_DIR):
+            pytest.skip("Mooncake isn't installed: run tests/real/setup_mooncake.sh")
+        transfer |= {"kv_connector_module_path": "mooncake_on_cpu", "kv_connector_extra_config": {"mooncake_protocol": "tcp"}}
+        env, start_env = {"VLLM_MOONCAKE_BOOTSTRAP_PORT": str(port)}, {"PYTHONPATH": MOONCAKE_DIR}
+        settings += f'bootstrap = "127.0.0.1:{port}"\n' * (role == "prefill")
     # An engine frees the blocks of a cancelled request after its current step, which takes seconds with long steps on a CPU.
     steps = ["--max-num-batched-tokens", "1024"]
-    started = Engine(name, directory, arguments=["--kv-transfer-config", json.dumps(transfer), *steps], env=side)
-    started.role = role
+    started = Engine(role, directory, arguments=["--kv-transfer-config", json.dumps(transfer), *steps], env=env, start_env=start_env)
+    started.section = f'\n[[engine]]\nurl = "{started.url}"\n{settings}'
     return started
-
-
-def followed(engines):
-    return [f'\n[[engine]]\nurl = "{e.url}"\nrole = "{e.role}"\n' for e in engines]
 
 
 def spans(query, trace_id):
@@ -39,11 +46,11 @@ def spans(query, trace_id):
     return [span["operationName"] for span in found[0]["spans"]] if found else []
 
 
-def disaggregate(url, engines, body, headers):
+def disaggregate(url, path, engines, body, headers):
     """Sends a request while the decode engine computes another prompt, and returns its response."""
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         with split_endings.busy(url):
-            sent = pool.submit(call, url + "/v1/completions", body, headers)
+            sent = pool.submit(call, url + path, body, headers)
             wait_until("an engine to start the request", lambda: sent.done() or at_work(engines) > 1)
         return sent.result()
 
@@ -52,22 +59,36 @@ def at_work(engines):
     return sum(e.metric(f"vllm:num_requests_{state}") for e in engines for state in ("running", "waiting"))
 
 
-def check(n, length, engines, url):
+def request_of(path, seed, length):
+    """A request with a new prompt of about `length` tokens."""
+    common = {"model": MODEL, "temperature": 0}
+    if path == "/v1/completions":
+        return common | {"prompt": tokens(seed, length), "max_tokens": 16, "ignore_eos": True}
+    text = " ".join(random.Random(seed).choices(["the", "of", "and", "in", "is", "to", "for", "if"], k=length))
+    if path == "/v1/responses":
+        return common | {"input": text, "max_output_tokens": 16}
+    return common | {"messages": [{"role": "user", "content": text}], "max_tokens": 16}
+
+
+def text_of(response):
+    message = response["output"][0] if "output" in response else response
+    return (message.get("choices") or message["content"])[0]["text"]
+
+
+def check(n, length, engines, url, path="/v1/completions"):
     """Tests a prompt of `length` tokens and returns its trace id. Retries with another prompt if the router didn't disaggregate the
     request, which happens until it has measured the engines' speeds."""
     for attempt in range(ATTEMPTS):
-        body = {"model": MODEL, "prompt": tokens(900 + 10 * n + attempt, length), "max_tokens": 16, "temperature": 0, "ignore_eos": True}
+        body = request_of(path, 900 + 10 * n + attempt, length)
         trace_id = f"{0xA4000 + 16 * n + attempt:032x}"
-        status, _, response = disaggregate(url, engines, body, {"traceparent": f"00-{trace_id}-00000000000000a4-01"})
+        status, _, response = disaggregate(url, path, engines, body, {"traceparent": f"00-{trace_id}-00000000000000a4-01"})
         assert status == 200, response
-        text = json.loads(response)["choices"][0]["text"]
         plan = next(d for d in call_json(url + "/cairn/decisions?limit=10")["decisions"] if d["trace_id"] == trace_id)
         if not plan["decode"]:
             print(f"{length} tokens: {plan['reason']}", flush=True)
             continue
         call_json(engines[0].url + "/reset_prefix_cache", b"", method="POST")
-        single = call_json(engines[0].url + "/v1/completions", body)["choices"][0]["text"]
-        assert text == single
+        assert text_of(json.loads(response)) == text_of(call_json(engines[0].url + path, body))
         return trace_id
     pytest.fail(f"{length} tokens: the router disaggregated none of {ATTEMPTS} requests")
 
@@ -90,10 +111,10 @@ def jaeger(start, tmp_path_factory):
     return {name: f"http://127.0.0.1:{port}" for name, port in ports.items()}
 
 
-@pytest.fixture(scope="module")
-def cluster(start, tmp_path_factory, jaeger):
-    engines = [start(engine(role, tmp_path_factory.mktemp(role), role)) for role in ("prefill", "decode")]
-    settings = {"otlp": jaeger.get("OTLP", ""), "router_extra": "split = true", "agent_engines": followed(engines)}
+@pytest.fixture(scope="module", params=["NixlConnector", pytest.param("MooncakeConnector", marks=pytest.mark.soak)])
+def cluster(request, start, tmp_path_factory, jaeger):
+    engines = [start(engine(request.param, tmp_path_factory.mktemp(role), role)) for role in ("prefill", "decode")]
+    settings = {"otlp": jaeger.get("OTLP", ""), "router_extra": "split = true", "agent_engines": [each.section for each in engines]}
     return start(Cluster([each.wait() for each in engines], routers=1, **settings)).wait()
 
 
@@ -104,6 +125,22 @@ def trace_ids(cluster):
 
 def test_transferred_prompts_give_the_same_text(cluster, trace_ids):
     assert transferred(cluster.engines[1]) >= sum(LENGTHS) - len(LENGTHS) * 64
+
+
+@pytest.mark.parametrize(("n", "path"), [(3, "/v1/messages"), (4, "/v1/responses")])
+def test_requests_of_coding_agents_are_split(cluster, trace_ids, n, path):
+    before = transferred(cluster.engines[1])
+    check(n, LENGTHS[0], cluster.engines, cluster.router_urls[0], path)
+    assert transferred(cluster.engines[1]) - before >= LENGTHS[0] - 64
+
+
+def test_decode_engine_computes_a_prompt_itself(cluster):
+    decode = cluster.engines[1]
+    # Two choices are never split.
+    body, before = request_of("/v1/completions", 1, 200) | {"n": 2, "temperature": 1}, transferred(decode)
+    status, headers, response = call(cluster.router_urls[0] + "/v1/completions", body, {"x-cairn-debug": "1"})
+    assert (status, headers["x-cairn-worker"], transferred(decode)) == (200, f"{decode.url}#0", before)
+    assert json.loads(response)["usage"]["completion_tokens"] == 32
 
 
 @pytest.mark.skipif(not os.environ.get("JAEGER_BIN"), reason="set JAEGER_BIN")

@@ -143,6 +143,10 @@ pub struct EngineConfig {
     #[serde(default)]
     #[schemars(with = "serde_json::Value")]
     pub lockstep: cairn_index::LockstepSetting,
+    /// Address (`host:port`) of a prefill engine's bootstrap server. vLLM's `MooncakeConnector` needs it. Empty with SGLang: port
+    /// 8998 of the engine's host.
+    #[serde(default)]
+    pub bootstrap: String,
     /// Name of its pool; empty for the name of its model.
     #[serde(default)]
     pub pool: String,
@@ -171,6 +175,7 @@ impl EngineConfig {
             role: both(),
             ranks: 1,
             lockstep: cairn_index::LockstepSetting::Auto,
+            bootstrap: String::new(),
             pool: String::new(),
             allow_link_local: false,
             api_key_file: String::new(),

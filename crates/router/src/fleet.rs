@@ -27,6 +27,7 @@ pub(crate) mod registry;
 pub(crate) mod revision;
 pub(crate) mod store_check;
 pub(crate) mod target;
+pub(crate) mod transfers;
 pub(crate) mod trial;
 pub(crate) mod view;
 pub(crate) mod watch;

@@ -24,6 +24,7 @@ pub fn run(root: &Path) -> anyhow::Result<()> {
     for script in [
         "tests/setup.sh",
         "tests/real/setup.sh",
+        "tests/real/setup_mooncake.sh",
         "tests/lmcache/setup.sh",
         "tests/paced/setup.sh",
     ] {

@@ -75,8 +75,8 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = "/etc/cairn/engine-ca.pem")]
     pub ca_file: Option<PathBuf>,
-    /// Address (`host:port`) at which other engines fetch KV blocks: the bootstrap server of an SGLang prefill engine, if the
-    /// engine doesn't report it, or the `p2p` tier of a vLLM engine.
+    /// Address (`host:port`) at which other engines fetch KV blocks: the bootstrap server of a prefill engine, or the `p2p`
+    /// tier of a vLLM engine. SGLang reports its bootstrap server, and vLLM's `MooncakeConnector` doesn't.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = "10.0.0.5:8998")]
     pub bootstrap: Option<String>,

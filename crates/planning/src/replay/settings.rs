@@ -84,10 +84,15 @@ impl Settings {
                 steps.extend(lmcache("store.example:6379"));
             }
             Kind::Split => {
-                steps.push(vllm(
-                    r#"--kv-transfer-config '{"kv_connector":"NixlConnector","kv_role":"kv_both"}'"#,
-                ));
-                for (role, engines) in [("prefill", point.prefill), ("decode", point.engines - point.prefill)] {
+                for (role, kv_role, engines) in [
+                    ("prefill", "kv_producer", point.prefill),
+                    ("decode", "kv_consumer", point.engines - point.prefill),
+                ] {
+                    steps.push(step(
+                        "vllm",
+                        format!("In each {role} engine's `vllm serve` command"),
+                        format!(r#"--kv-transfer-config '{{"kv_connector":"NixlConnector","kv_role":"{kv_role}"}}'"#),
+                    ));
                     let place = format!(
                         "In the agents' configuration, for {} (use your URLs)",
                         counted(engines, "engine")

@@ -3,6 +3,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::endpoint::Endpoint;
 use super::json::JsonError;
 use super::lax;
 use super::scan::{Member, members};
@@ -31,6 +32,20 @@ pub(crate) struct EditPlan {
     pub replaced: Vec<(&'static str, String)>,
     /// Further members to add, as key and JSON text.
     pub extra: Vec<(&'static str, String)>,
+}
+
+impl EditPlan {
+    /// Makes a request compute its prompt and one token, and store no response.
+    pub(crate) fn end_after_prefill(&mut self, endpoint: Endpoint) {
+        let members: &[_] = match endpoint {
+            Endpoint::Responses => &[("max_output_tokens", "1"), ("store", "false"), ("background", "false")],
+            Endpoint::Tokens => &[("sampling_params", r#"{"max_tokens":1}"#)],
+            Endpoint::Generate => &[("sampling_params", r#"{"max_new_tokens":1}"#)],
+            Endpoint::Chat | Endpoint::Completions | Endpoint::Messages | Endpoint::Embeddings | Endpoint::Other => &[],
+        };
+        (self.request_usage, self.prefill_only) = (false, true);
+        self.replaced = members.iter().map(|&(key, json)| (key, json.to_owned())).collect();
+    }
 }
 
 /// An edited body.

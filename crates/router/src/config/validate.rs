@@ -103,6 +103,12 @@ impl Config {
                     ),
                 );
             }
+            let address = engine.bootstrap.parse::<http::uri::Authority>();
+            let is_valid = engine.role == "prefill" && address.is_ok_and(|address| address.port().is_some());
+            if !engine.bootstrap.is_empty() && !is_valid {
+                let problem = "must be HOST:PORT, such as \"10.0.0.5:8998\", and needs role = \"prefill\"";
+                return wrong(&format!("engine[{i}].bootstrap"), problem.into());
+            }
             if engine.ranks == 0 || engine.ranks > RANKS_MAX {
                 return wrong(&format!("engine[{i}].ranks"), format!("must be 1 to {RANKS_MAX}"));
             }

@@ -23,6 +23,7 @@ use crate::body::Endpoint;
 use crate::fleet::common_pauses::CommonPauses;
 use crate::fleet::edits::Edits;
 use crate::fleet::pause::Pause;
+use crate::fleet::transfers::Transfers;
 use crate::proxy::upstream::Origin;
 use crate::runtime::fresh::Fresh;
 
@@ -104,6 +105,8 @@ pub(crate) struct Engine {
     pub pause: Pause,
     /// Whether KV blocks move between it and other engines. Its weights are then read with each check.
     pub exchanges_kv: AtomicBool,
+    /// How it hands over the blocks of a prefill.
+    pub transfers: Transfers,
     /// Whether it was alive after its latest abort.
     pub survival: Fresh<bool>,
     /// When the last complete check began that has read everything.
@@ -172,6 +175,7 @@ impl Engine {
             failed_checks: AtomicU32::new(0),
             pause: Pause::default(),
             exchanges_kv: AtomicBool::new(false),
+            transfers: Transfers::default(),
             survival: Fresh::default(),
             read: Mutex::new(None),
             stuck: AtomicBool::new(false),

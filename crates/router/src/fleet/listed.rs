@@ -41,7 +41,7 @@ impl List {
         let listed = |(number, engine): (u32, &EngineConfig)| Listed {
             number,
             config: engine.clone(),
-            bootstrap: None,
+            bootstrap: Some(engine.bootstrap.clone()).filter(|address| !address.is_empty()),
             describes_itself: config.training.enabled,
             pool: Arc::default(),
         };

@@ -119,11 +119,18 @@ impl Worker {
         format!("{}#{}", self.engine.url, self.spec.rank)
     }
 
-    /// Whether requests to an endpoint reach this rank. Older versions of vLLM ignore the rank's header at `/v1/responses`, so
+    /// Whether requests to an endpoint reach this rank. vLLM before 0.33 ignores the rank's header at `/v1/responses`, so
     /// any rank of the engine may serve them.
     pub(crate) fn is_addressed_at(&self, endpoint: Endpoint) -> bool {
-        let is_ignored = self.spec.engine_type() == EngineType::Vllm && endpoint == Endpoint::Responses;
-        self.spec.ranks < 2 || (!is_ignored && self.rank_header().is_some())
+        let version = || {
+            let settings = self.engine.settings()?;
+            let mut numbers = settings.version.as_ref()?.split('.').map(str::parse::<u32>);
+            numbers.next()?.ok().zip(numbers.next()?.ok())
+        };
+        let is_ignored = || {
+            (self.spec.engine_type(), endpoint) == (EngineType::Vllm, Endpoint::Responses) && version() < Some((0, 33))
+        };
+        self.spec.ranks < 2 || (!is_ignored() && self.rank_header().is_some())
     }
 
     /// The value of the header that selects this rank; `None` if the engine needs or accepts none.

@@ -375,8 +375,7 @@ impl Preparer {
         request.prompts = u32::try_from(count).unwrap_or(u32::MAX).max(1);
         request.choices = fields.choices.max(1);
         request.policy = policy;
-        let splits = |prefill| can_split(prefill, parsed.endpoint, fields, count);
-        request.may_split = self.config.disaggregation && pool.prefill_type.is_some_and(splits);
+        request.may_split = self.config.disaggregation && can_split(pool, parsed.endpoint, reading.body, fields, count);
         Ok(request)
     }
 }

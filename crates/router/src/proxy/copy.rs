@@ -35,26 +35,18 @@ impl Proxy {
             return;
         };
         let Ok(worker) = attempt.worker(worker) else { return };
+        let endpoint = request.parsed.endpoint;
+        if matches!(endpoint, Endpoint::Embeddings | Endpoint::Other) {
+            return;
+        }
         let mut edits = attempt.edits(worker);
-        (edits.request_usage, edits.prefill_only, edits.removes_ids) = (false, true, true);
-        match request.parsed.endpoint {
-            // vLLM refuses a budget that isn't below `max_tokens`. There, it doesn't change the prompt.
-            Endpoint::Messages
-                if worker.engine.engine_type() == EngineType::Vllm
-                    && request.body.value("thinking")["type"] == "enabled" =>
-            {
-                edits.replaced.push(("thinking", "null".into()))
-            }
-            Endpoint::Chat | Endpoint::Completions | Endpoint::Messages => {}
-            Endpoint::Tokens => edits.replaced.push(("sampling_params", r#"{"max_tokens":1}"#.into())),
-            Endpoint::Responses => {
-                let members = [("max_output_tokens", "1"), ("store", "false"), ("background", "false")];
-                edits.extra.extend(members.map(|(key, json)| (key, json.to_owned())));
-            }
-            Endpoint::Generate => edits
-                .extra
-                .push(("sampling_params", r#"{"max_new_tokens":1}"#.to_owned())),
-            Endpoint::Embeddings | Endpoint::Other => return,
+        edits.end_after_prefill(endpoint);
+        edits.removes_ids = true;
+        // vLLM refuses a budget that isn't below `max_tokens`. There, it doesn't change the prompt.
+        if (endpoint, worker.engine.engine_type()) == (Endpoint::Messages, EngineType::Vllm)
+            && request.body.value("thinking")["type"] == "enabled"
+        {
+            edits.replaced.push(("thinking", "null".into()));
         }
         let Ok(edited) = attempt.edit(&edits) else { return };
         let span = tracing::info_span!("copy", otel.kind = "client", worker = worker.name());

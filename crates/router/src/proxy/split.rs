@@ -4,6 +4,7 @@
 //! How the blocks get from one engine to the other depends on the engine type: see [`vllm`] and [`sglang`]. Both
 //! engines' requests belong to one future, so a client that disconnects or an engine that fails ends both.
 
+mod mooncake;
 mod protocol;
 mod release;
 mod sglang;

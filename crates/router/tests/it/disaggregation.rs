@@ -11,7 +11,7 @@ use super::faults::{STREAM, WHOLE, nothing_is_reserved};
 
 /// A pool with `prefills` and `decodes` workers. The type of the prefill engines determines the protocol. The decode engines are SGLang's,
 /// which serve no aggregated requests, so every request is disaggregated.
-async fn pool(prefills: usize, decodes: usize, change: impl Fn(usize, &mut WorkerSpec)) -> TestCluster {
+pub async fn pool(prefills: usize, decodes: usize, change: impl Fn(usize, &mut WorkerSpec)) -> TestCluster {
     let describe = |i, worker: &mut WorkerSpec| {
         worker.role = Role::Prefill;
         change(i, worker);

@@ -23,6 +23,7 @@ mod picker;
 mod proxy;
 mod rendering;
 mod routing;
+mod split_apis;
 mod targets;
 mod traces;
 mod training;

@@ -150,8 +150,11 @@ impl Pod {
         let declared = containers.flat_map(|container| container.ports.iter().flatten());
         let ports = PodPorts::new(declared, self.metadata.annotations.as_ref());
         let engines = self.address().and_then(|ip| {
-            let servers = ports.servers(pool, &config.port)?.into_iter();
-            servers.map(|port| self.engine_at((ip, port).into(), config)).collect()
+            let servers = ports.servers(pool, &config.port)?;
+            // Each API server has a bootstrap server of its own.
+            let bootstrap = ports.bootstrap().filter(|_| servers.len() == 1);
+            let engine_at = |port| self.engine_at((ip, port).into(), bootstrap, config);
+            servers.into_iter().map(engine_at).collect()
         });
         let cost = self
             .metadata
@@ -198,12 +201,20 @@ impl Pod {
         ip.map_err(|_| "it has no address yet".to_owned())
     }
 
-    fn engine_at(&self, address: SocketAddr, config: &KubernetesConfig) -> Result<EngineConfig, String> {
+    fn engine_at(
+        &self,
+        address: SocketAddr,
+        bootstrap: Option<u16>,
+        config: &KubernetesConfig,
+    ) -> Result<EngineConfig, String> {
         let mut engine = config.engine.clone();
         let scheme = if engine.ca_file.is_some() { "https" } else { "http" };
         engine.url = format!("{scheme}://{address}");
         if engine.role == RoleConfig::Auto {
             engine.role = self.role()?;
+        }
+        if let Some(port) = bootstrap.filter(|_| engine.role == RoleConfig::Prefill) {
+            engine.bootstrap = Some(SocketAddr::new(address.ip(), port).to_string());
         }
         let labelled = REVISION_LABELS.into_iter().filter_map(|label| self.label(label));
         let names = [config.engine.revision.as_str()].into_iter().chain(labelled);
@@ -334,6 +345,20 @@ mod tests {
         assert_eq!(role("prefill-decode"), Ok(RoleConfig::Both));
         assert!(role("encode").unwrap_err().contains("llm-d.ai/role"));
         assert_eq!(engine(|_| ()).unwrap().role, RoleConfig::Auto);
+    }
+
+    #[test]
+    fn named_port_is_the_bootstrap_server_of_a_single_prefill_engine() {
+        let bootstrap = |role: &str, servers: &str| {
+            let change = |p: &mut Value| {
+                p["metadata"]["labels"][ROLE_LABEL] = json!(role);
+                p["metadata"]["annotations"]["cairn/port"] = json!(servers);
+                p["spec"]["containers"][1]["ports"][2] = json!({"name": "kv-bootstrap", "containerPort": 8998});
+            };
+            engine(change).unwrap().bootstrap
+        };
+        assert_eq!(bootstrap("prefill", "8200").unwrap(), "10.1.2.3:8998");
+        assert_eq!(bootstrap("decode", "8200").or(bootstrap("prefill", "8200-8201")), None);
     }
 
     #[test]

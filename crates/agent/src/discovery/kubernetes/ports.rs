@@ -10,6 +10,8 @@ use crate::config::MAX_POD_PORTS;
 const PORT_ANNOTATION: &str = "cairn/port";
 /// Annotations, current and deprecated, with those of its pool's ports that a Pod serves.
 const ACTIVE_ANNOTATIONS: [&str; 2] = ["llm-d.ai/active-ports", "inference.networking.k8s.io/active-ports"];
+/// Name of the port of a prefill engine's bootstrap server.
+const BOOTSTRAP_PORT: &str = "kv-bootstrap";
 /// Port of an engine whose Pod names no port: the default of vLLM.
 const DEFAULT_PORT: u16 = 8000;
 
@@ -70,6 +72,12 @@ impl<'a> PodPorts<'a> {
                  annotation {PORT_ANNOTATION}, as \"{first}-{last}\" or \"{first}\""
             )
         })
+    }
+
+    /// The port of the bootstrap server, if the Pod names one.
+    pub(super) fn bootstrap(&self) -> Option<u16> {
+        let named = self.declared.iter().find(|port| port.name == BOOTSTRAP_PORT);
+        named.map(|port| port.number)
     }
 
     fn annotation(&self, name: &str) -> Option<&'a str> {

@@ -19,7 +19,7 @@ pub(super) fn check(features: &Features, findings: &mut Findings) {
             Feature::Transfer => (
                 "transfer_fails",
                 "prefills of split requests returned no KV, so their prompts were computed twice",
-                "start the prefill engines with a KV connector, or set disaggregation = false",
+                "start the prefill engines with a KV connector, set `bootstrap` for MooncakeConnector, or set disaggregation = false",
             ),
         };
         findings.add(WARNING, check, format!("the last {failures} {what}"), change);

@@ -1,24 +1,66 @@
 //! Which requests can be split into a prefill and a decode request. All others have to be served whole.
 
-use cairn_index::EngineType;
+use cairn_index::{EngineType, Role};
 
-use crate::body::{Endpoint, Fields};
+use crate::body::{Endpoint, Fields, ScannedBody};
+use crate::fleet::pool::{Pool, Worker};
 
-/// Whether prefill engines of this type can serve a request together with a decode engine.
-pub(crate) fn can_split(prefill: EngineType, endpoint: Endpoint, fields: &Fields<'_>, prompts: usize) -> bool {
-    match prefill {
-        // The response of a prefill has the blocks of one sequence of one prompt, and none if the prompt's
-        // probabilities are requested. Beam search drops the parameters of the transfer.
-        EngineType::Vllm => {
-            matches!(endpoint, Endpoint::Chat | Endpoint::Completions)
-                && prompts == 1
-                && !fields.several_sequences
-                && !fields.computes_whole_prompt
+/// Tools that vLLM calls itself. It then generates again, with a longer prompt and the same parameters of the transfer.
+const ENGINE_TOOLS: [&str; 4] = ["web_search_preview", "code_interpreter", "container", "mcp"];
+
+/// Whether the prefill engines of a pool can serve a request together with a decode engine.
+pub(crate) fn can_split(
+    pool: &Pool,
+    endpoint: Endpoint,
+    body: &ScannedBody,
+    fields: &Fields<'_>,
+    prompts: usize,
+) -> bool {
+    let with_role = |role| pool.workers.iter().filter(move |worker| worker.spec.role == role);
+    match pool.prefill_type {
+        None => false,
+        Some(EngineType::Vllm) => {
+            // The response of a prefill has the blocks of one sequence of one prompt, and none if the prompt's
+            // probabilities are requested. Beam search drops the parameters of the transfer.
+            let has_blocks = prompts == 1 && !fields.several_sequences && !fields.computes_whole_prompt;
+            let all_transfer = || with_role(Role::Prefill).all(|worker| transfers_at(worker, endpoint));
+            has_blocks
+                && match endpoint {
+                    Endpoint::Chat | Endpoint::Completions => true,
+                    Endpoint::Messages => all_transfer(),
+                    Endpoint::Responses => all_transfer() && is_one_generation(body),
+                    // A trainer may need the experts of the prompt's tokens, which only the prefill's response has.
+                    Endpoint::Tokens => false,
+                    Endpoint::Generate | Endpoint::Embeddings | Endpoint::Other => false,
+                }
         }
         // Each sequence gets a room of its own.
-        EngineType::Sglang => matches!(
-            endpoint,
-            Endpoint::Chat | Endpoint::Completions | Endpoint::Responses | Endpoint::Generate
-        ),
+        Some(EngineType::Sglang) => match endpoint {
+            Endpoint::Chat | Endpoint::Completions | Endpoint::Responses | Endpoint::Generate => true,
+            // Its room is in headers, and no route says whether engines read them. So other engines go first.
+            Endpoint::Messages => with_role(Role::Both).next().is_none(),
+            Endpoint::Tokens | Endpoint::Embeddings | Endpoint::Other => false,
+        },
     }
+}
+
+/// Older versions of vLLM ignore `kv_transfer_params` at the newer endpoints. With `MooncakeConnector`, the router also has to know
+/// which rank has the blocks.
+fn transfers_at(prefill: &Worker, endpoint: Endpoint) -> bool {
+    !prefill.engine.transfers.has_missed(endpoint)
+        && (prefill.spec.bootstrap.is_none() || prefill.is_addressed_at(endpoint))
+}
+
+/// Whether any engine answers a body of `/v1/responses` at once, and from one prompt. Only one engine has a stored response.
+fn is_one_generation(body: &ScannedBody) -> bool {
+    let tools = body.value("tools");
+    let mut types = tools
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|tool| tool["type"].as_str());
+    let background = body.value("background");
+    body.value("previous_response_id").is_null()
+        && (background.is_null() || background == false)
+        && !types.any(|kind| ENGINE_TOOLS.contains(&kind))
 }

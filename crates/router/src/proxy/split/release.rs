@@ -20,29 +20,58 @@ use crate::proxy::upstream::Upstream;
 
 /// Name of a model that no engine has.
 const NO_MODEL: &str = "cairn:release-kv-blocks";
+/// Part of vLLM's message for a body that its parser rejects.
+const PARSER_ERROR: &[u8] = b" validation error";
 /// Maximum time for the request.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Frees the blocks of a prefill, named by `params`, if the decode engine didn't fetch them.
+/// The blocks that a prefill engine keeps, as the `kv_transfer_params` of the decode request.
+pub(super) enum Blocks {
+    /// The engine has returned the parameters. A second release does no harm.
+    Reported(String),
+    /// The router has made them. A second release would wait for the blocks for minutes, in one of the few tasks that send blocks.
+    Mooncake(String),
+}
+
+impl Blocks {
+    pub(super) fn params(&self) -> &str {
+        match self {
+            Self::Reported(params) | Self::Mooncake(params) => params,
+        }
+    }
+
+    /// Whether to release them after the decode engine has rejected the request with `outcome`.
+    fn outlive(&self, outcome: &Outcome) -> bool {
+        let is_unparsed = |body: &[u8]| memchr::memmem::find(body, PARSER_ERROR).is_some();
+        match self {
+            Self::Reported(_) => true,
+            Self::Mooncake(_) => outcome.sent.as_ref().is_ok_and(|response| is_unparsed(&response.first)),
+        }
+    }
+}
+
+/// Frees the blocks of a prefill if the decode engine didn't fetch them.
 pub(super) fn release_if_unused(
     upstream: &Upstream,
     decode: &Worker,
     attempt: &Attempt<'_>,
-    params: &str,
+    blocks: &Blocks,
     outcome: &Outcome,
 ) {
-    let messenger = match ending_of(&outcome.sent) {
-        Some(Ending::Refused | Ending::Failed(Failure::Overloaded { .. } | Failure::NotFound | Failure::TooLong)) => {
-            decode
-        }
-        Some(Ending::Failed(Failure::Unreachable)) => match other_decode_worker(attempt.fleet, decode) {
-            Some(other) => other,
-            // The blocks stay until the prefill engine's timeout.
-            None => return,
-        },
-        // The engine may have fetched them, and then they belong to other requests.
-        Some(_) | None => return,
-    };
+    let messenger =
+        match ending_of(&outcome.sent) {
+            Some(
+                Ending::Refused | Ending::Failed(Failure::Overloaded { .. } | Failure::NotFound | Failure::TooLong),
+            ) if blocks.outlive(outcome) => decode,
+            Some(Ending::Failed(Failure::Unreachable)) => match other_decode_worker(attempt.fleet, decode) {
+                Some(other) => other,
+                // The blocks stay until the prefill engine's timeout.
+                None => return,
+            },
+            // The engine may have fetched or released them, and then they belong to other requests.
+            Some(_) | None => return,
+        };
+    let params = blocks.params();
     let body = format!(r#"{{"model":"{NO_MODEL}","prompt":[0],"max_tokens":1,"kv_transfer_params":{params}}}"#);
     let mut request = attempt.engine_request(messenger, &tracing::Span::none(), Bytes::from(body));
     request.method = Method::POST;

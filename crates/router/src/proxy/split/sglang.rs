@@ -1,9 +1,11 @@
 //! SGLang's protocol: both engines get the same request at the same time. They find each other through the prefill
 //! engine's bootstrap server, by a number that the router gives to both (`bootstrap_room`).
 
+use http::{HeaderMap, HeaderName, HeaderValue};
 use tracing::Instrument;
 
 use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body, recipient};
+use crate::body::Endpoint;
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::pipeline::choose::reservation::Reservation;
@@ -53,6 +55,15 @@ fn room(random: u64, rank: u32, ranks: u32) -> u64 {
     random - random % ranks + u64::from(rank) % ranks
 }
 
+/// The headers that SGLang reads in place of members, with `SGLANG_ENABLE_REQUEST_HEADER_OVERRIDES`.
+fn as_headers(members: Vec<(&str, String)>) -> HeaderMap {
+    let header = |(key, json): (&str, String)| {
+        let name = HeaderName::try_from(format!("x-override-{}", key.replace('_', "-")));
+        name.ok().zip(HeaderValue::from_str(json.trim_matches('"')).ok())
+    };
+    members.into_iter().filter_map(header).collect()
+}
+
 async fn run_both(
     upstream: &Upstream,
     prefill: &Worker,
@@ -71,6 +82,11 @@ async fn run_both(
         // Further sequences of a request have the following rooms, whose remainders name other ranks.
         transfer.push(("disagg_prefill_dp_rank", rank.to_string()));
     }
+    // Anthropic's format has no such members.
+    let headers = match attempt.request.parsed.endpoint == Endpoint::Messages {
+        true => as_headers(std::mem::take(&mut transfer)),
+        false => HeaderMap::new(),
+    };
     let edited_for = |worker: &Worker| {
         let mut edits = attempt.edits(worker);
         edits.extra.extend_from_slice(&transfer);
@@ -81,8 +97,10 @@ async fn run_both(
     let decode_span = tracing::info_span!("decode", otel.kind = "client", worker = decode.name());
     let to_router = recipient(attempt, Expected::ANYTHING, reservation);
     let to_client = recipient(attempt, attempt.expected(&for_decode), reservation);
-    let prefill_request = attempt.engine_request(prefill, &prefill_span, for_prefill.body);
-    let decode_request = attempt.engine_request(decode, &decode_span, for_decode.body);
+    let mut prefill_request = attempt.engine_request(prefill, &prefill_span, for_prefill.body);
+    let mut decode_request = attempt.engine_request(decode, &decode_span, for_decode.body);
+    prefill_request.set.extend(headers.clone());
+    decode_request.set.extend(headers);
     let prefilling = forward::send(upstream, prefill_request, to_router).instrument(prefill_span.clone());
     let decoding = forward::send(upstream, decode_request, to_client).instrument(decode_span.clone());
     tokio::pin!(prefilling, decoding);

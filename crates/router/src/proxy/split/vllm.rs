@@ -1,13 +1,15 @@
 //! vLLM's protocol: the prefill engine's response contains `kv_transfer_params`, which the decode engine gets with its
-//! request.
+//! request. For one connector, the router makes them: see [`super::mooncake`].
 
 use cairn_telemetry::{KeyValue, propagation};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use tracing::Instrument;
 
+use super::mooncake::Transfer;
 use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body, recipient};
-use super::release::release_if_unused;
+use super::release::{Blocks, release_if_unused};
+use crate::body::Endpoint;
 use crate::error::ApiError;
 use crate::fleet::examine::survives;
 use crate::fleet::pool::Worker;
@@ -30,21 +32,29 @@ const PREFILL_PARAMS: &str = concat!(
 struct PrefillResponse<'a> {
     #[serde(borrow, default)]
     kv_transfer_params: Option<&'a RawValue>,
+    /// Only in Anthropic's format.
+    #[serde(default)]
+    stop_reason: serde_json::Value,
 }
 
 /// The result of a prefill request.
 enum Prefill {
     /// Done.
-    Done {
-        /// `kv_transfer_params` for the decode request. Without them, the decode engine computes the prompt.
-        params: Option<String>,
-        /// Cached tokens that the engine reported.
-        cached: Option<u64>,
-    },
+    Done(Computed),
     /// The engine rejected the request, or failed.
     Unserved(Box<Sent>),
     /// The engine has aborted the request.
     Aborted,
+}
+
+/// A prefill that has succeeded.
+struct Computed {
+    /// The `kv_transfer_params` in its response.
+    params: Option<String>,
+    /// Cached tokens that the engine reported.
+    cached: Option<u64>,
+    /// Whether the model has ended its turn with the first token.
+    has_ended_turn: bool,
 }
 
 /// See the module.
@@ -59,8 +69,9 @@ impl SplitProtocol for Vllm {
         attempt: &Attempt<'_>,
         reservation: &Reservation,
     ) -> Result<(Outcome, &'static str), ApiError> {
-        let (params, cached) = match run_prefill(upstream, prefill, attempt, reservation).await? {
-            Prefill::Done { params, cached } => (params, cached),
+        let transfer = Transfer::from(prefill);
+        let computed = match run_prefill(upstream, prefill, attempt, transfer.as_ref(), reservation).await? {
+            Prefill::Done(computed) => computed,
             Prefill::Aborted => {
                 attempt
                     .exchange
@@ -82,20 +93,24 @@ impl SplitProtocol for Vllm {
                 return Ok((outcome(prefill, *sent), reason));
             }
         };
-        reservation.prefill_done(cached);
-        let transfers = params.is_some();
-        if !transfers {
+        let cached = computed.cached;
+        let blocks = blocks_of(upstream, (prefill, attempt.request.parsed.endpoint), transfer, computed).await;
+        let transfers = blocks.is_ok();
+        reservation.prefill_done(cached.filter(|_| transfers));
+        if let Err(reason) = &blocks {
             tracing::warn!(
                 request_id = attempt.exchange.request_id.to_str().unwrap_or_default(),
                 engine = prefill.engine.url,
-                "the prefill engine's response has no kv_transfer_params; check that the engine has a KV connector"
+                reason,
+                "the prefill engine transfers no KV blocks, so the decode engine computes the prompt again"
             );
             // Not the engine's fault, but other pairs or whole requests cost less.
             reservation.transfer_failed();
         }
-        let outcome = run_decode(upstream, decode, attempt, params.as_deref(), reservation).await?;
-        if let Some(params) = &params {
-            release_if_unused(upstream, decode, attempt, params, &outcome);
+        let params = blocks.as_ref().ok().map(Blocks::params);
+        let outcome = run_decode(upstream, decode, attempt, params, reservation).await?;
+        if let Ok(blocks) = &blocks {
+            release_if_unused(upstream, decode, attempt, blocks, &outcome);
         }
         if outcome.sent.is_err() || has_broken(&outcome.sent) {
             reservation.transfer_failed();
@@ -109,14 +124,16 @@ async fn run_prefill(
     upstream: &Upstream,
     worker: &Worker,
     attempt: &Attempt<'_>,
+    transfer: Option<&Transfer<'_>>,
     reservation: &Reservation,
 ) -> Result<Prefill, ApiError> {
     let span = tracing::info_span!("prefill", otel.kind = "client", worker = worker.name());
     let mut edits = attempt.edits(worker);
-    edits.request_usage = false;
-    edits.replaced.clear();
-    edits.prefill_only = true;
+    edits.end_after_prefill(attempt.request.parsed.endpoint);
     edits.kv_transfer_params = Some(PREFILL_PARAMS.to_string());
+    if let Some(transfer) = transfer {
+        transfer.edit_prefill(attempt.request.parsed.endpoint, &mut edits);
+    }
     let edited = attempt.edit(&edits)?;
     let request = attempt.engine_request(worker, &span, edited.body);
     let work = async {
@@ -126,30 +143,52 @@ async fn run_prefill(
             Ok(response) if response.head.status.is_success() => read_body(response).await,
             sent => return Prefill::Unserved(Box::new(sent)),
         };
-        let body = match body {
-            Ok(body) => body,
-            Err(error) => return Prefill::Unserved(Box::new(Err(error))),
-        };
-        match serde_json::from_slice::<PrefillResponse<'_>>(&body) {
-            Ok(PrefillResponse {
-                kv_transfer_params: Some(params),
-            }) if params.get().starts_with('{') => Prefill::Done {
-                params: Some(params.get().to_string()),
-                cached: usage_in_tail(&body).as_ref().and_then(Usage::cached),
-            },
-            Ok(_) if Fault::find(&body) == Some(Fault::ABORT) => Prefill::Aborted,
-            Ok(_) => Prefill::Done {
-                params: None,
-                cached: None,
-            },
-            Err(_) => failed("the prefill engine's response isn't valid JSON".into()),
-        }
+        body.map_or_else(
+            |error| Prefill::Unserved(Box::new(Err(error))),
+            |body| read_prefill(&body),
+        )
     };
     let done = tokio::time::timeout(PREFILL_TIMEOUT, work.instrument(span.clone())).await;
     Ok(done.unwrap_or_else(|_| {
         propagation::annotate(&span, true, || vec![KeyValue::new("error.type", "timeout")]);
         failed(format!("the prefill took longer than {} s", PREFILL_TIMEOUT.as_secs()))
     }))
+}
+
+fn read_prefill(body: &[u8]) -> Prefill {
+    let Ok(response) = serde_json::from_slice::<PrefillResponse<'_>>(body) else {
+        return failed("the prefill engine's response isn't valid JSON".into());
+    };
+    let params = response.kv_transfer_params.map(RawValue::get);
+    let (params, usage) = (params.filter(|params| params.starts_with('{')), usage_in_tail(body));
+    // At `/v1/messages` and `/v1/responses`, only the missing token shows an abort.
+    let is_empty = usage.is_some_and(|usage| usage.completion_tokens == Some(0));
+    if params.is_none() && (is_empty || Fault::find(body) == Some(Fault::ABORT)) {
+        return Prefill::Aborted;
+    }
+    Prefill::Done(Computed {
+        params: params.map(str::to_owned),
+        cached: usage.as_ref().and_then(Usage::cached),
+        has_ended_turn: response.stop_reason == "end_turn",
+    })
+}
+
+/// The blocks that a prefill has left for the decode engine, or why there are none.
+async fn blocks_of(
+    upstream: &Upstream,
+    (prefill, endpoint): (&Worker, Endpoint),
+    transfer: Option<Transfer<'_>>,
+    computed: Computed,
+) -> Result<Blocks, String> {
+    match (computed.params, transfer) {
+        (Some(params), _) => Ok(Blocks::Reported(params)),
+        (None, Some(_)) if computed.has_ended_turn => Err("the model has ended its turn at once".into()),
+        (None, Some(transfer)) => transfer.decode_params(upstream).await.map(Blocks::Mooncake),
+        (None, None) => {
+            prefill.engine.transfers.miss(endpoint);
+            Err("its response has no kv_transfer_params; give it a KV connector, and set `bootstrap` for MooncakeConnector".into())
+        }
+    }
 }
 
 fn failed(reason: String) -> Prefill {

@@ -1,0 +1,90 @@
+//! What split requests have shown of how a prefill engine hands its KV blocks over.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::body::Endpoint;
+
+/// An endpoint without transfers is tried again after this time. Each try computes a prompt twice.
+const RETRY_AFTER: Duration = Duration::from_secs(300);
+/// A bootstrap server's response is used for this long. The ids change with a restart, which takes longer.
+const IDS_FRESH_FOR: Duration = Duration::from_secs(1);
+
+/// The ids by which `MooncakeConnector` knows the ranks of an engine, or why they are unknown.
+pub(crate) type RankIds = Result<BTreeMap<u32, String>, String>;
+
+/// What is known of one engine.
+#[derive(Default)]
+pub(crate) struct Transfers {
+    /// When a prefill at each endpoint has last returned no blocks.
+    missed: Mutex<HashMap<Endpoint, Instant>>,
+    /// The last response of its bootstrap server, and when it came.
+    ids: tokio::sync::Mutex<Option<(Instant, RankIds)>>,
+    lacks_ids: AtomicBool,
+}
+
+impl Transfers {
+    /// A prefill has returned no blocks.
+    pub(crate) fn miss(&self, endpoint: Endpoint) {
+        self.missed.lock().insert(endpoint, Instant::now());
+    }
+
+    /// Whether that has happened recently.
+    pub(crate) fn has_missed(&self, endpoint: Endpoint) -> bool {
+        let missed = self.missed.lock();
+        missed.get(&endpoint).is_some_and(|at| at.elapsed() < RETRY_AFTER)
+    }
+
+    /// The id of a rank. Concurrent callers share one `query`.
+    pub(crate) async fn id_of(&self, rank: u32, query: impl Future<Output = RankIds>) -> Result<String, String> {
+        let mut last = self.ids.lock().await;
+        let (_, ids) = match &mut *last {
+            Some(fresh) if fresh.0.elapsed() < IDS_FRESH_FOR => fresh,
+            outdated => {
+                let ids = query.await;
+                outdated.insert((Instant::now(), ids))
+            }
+        };
+        self.lacks_ids.store(ids.is_err(), Ordering::Relaxed);
+        let id = ids.as_ref().map_err(String::clone)?.get(&rank).cloned();
+        id.ok_or_else(|| format!("it doesn't list rank {rank}"))
+    }
+
+    /// Whether the last query has failed.
+    pub(crate) fn lacks_ids(&self) -> bool {
+        self.lacks_ids.load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn endpoint_without_transfers_is_tried_again() {
+        let transfers = Transfers::default();
+        transfers.miss(Endpoint::Messages);
+        assert!(transfers.has_missed(Endpoint::Messages) && !transfers.has_missed(Endpoint::Responses));
+        tokio::time::advance(RETRY_AFTER).await;
+        assert!(!transfers.has_missed(Endpoint::Messages));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ids_and_failures_are_kept_only_for_a_moment() {
+        let transfers = Transfers::default();
+        let id = async |answer: Result<&str, &str>| {
+            let ids = answer.map(|id| [(0, id.to_owned())].into()).map_err(str::to_owned);
+            (transfers.id_of(0, async { ids }).await.ok(), transfers.lacks_ids())
+        };
+        for (answer, expected) in [(Ok("a"), Some("a")), (Err("refused"), None), (Ok("b"), Some("b"))] {
+            let expected = (expected.map(str::to_owned), expected.is_none());
+            assert_eq!(id(answer).await, expected);
+            assert_eq!(id(Ok("unread")).await, expected);
+            tokio::time::advance(IDS_FRESH_FOR).await;
+        }
+    }
+}
