@@ -12,7 +12,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from testkit import HANG_SECONDS, cairn_binary
+from testkit import HANG_SECONDS, ROOT, cairn_binary
 
 PROFILE = "llama-70b-fp8-4xh100"
 TARGETS = "--slo-ttft 1s --slo-tpot 100ms"
@@ -63,6 +63,10 @@ def check_settings(plan: dict) -> None:
             index = "" if step["program"] == "tier" else 'index = ["http://127.0.0.1:1"]\n'
             Path("role.toml").write_text(index + step["text"])
             cairn(f"{step['program']} --check-config role.toml")
+        elif step["text"].startswith("pip install"):
+            assert step["text"] in (ROOT / "docs/tiering.md").read_text()
+    texts = str([step["text"] for step in plan["settings"]["steps"]])
+    assert ("LMCacheMPConnector" in texts) == ("pip install" in texts)
     [run] = report(plan["settings"]["replay"].removeprefix("cairn replay"))["runs"]
     assert (len(run["request_share"]), run["goodput"]["request_share"]) == (plan["best"]["engines"], plan["best"]["share"])
 
@@ -91,6 +95,8 @@ def test_split_is_advised_if_prefills_disturb_responses() -> None:
     plan = report(f"{trace} --advise --engines 4 --timing {PROFILE} --slo-ttft 500ms --slo-tpot 16ms")["plan"]
     assert plan["best"]["kind"] == "split", [(choice["name"], choice["engines"]) for choice in plan["choices"]]
     assert [choice["kind"] for choice in plan["choices"]] == ["policy", "kv_without_targets", "kv", "split"]
+    flags = [step["text"] for step in plan["settings"]["steps"] if step["program"] == "vllm"]
+    assert len(flags) == 2 and flags[0] in (ROOT / "docs/engines.md").read_text() and "kv_consumer" in flags[1]
     check_settings(plan)
 
 

@@ -116,7 +116,7 @@ agent:
     tolerations: [{key: nvidia.com/gpu, operator: Exists}]
 
 # A store for KV blocks in the CPU memory of each node, as the L2 of LMCache's server with the adapter "valkey". docs/tiering.md has its
-# settings. Don't use resp://: it can load the KV cache of another prompt.
+# settings. LMCache 0.5.7 needs vLLM 0.32 or 0.33. Don't use resp://: it can load the KV cache of another prompt.
 tier:
   enabled: false
   # Memory for blocks on each node. The Pod's memory request and limit follow from it.

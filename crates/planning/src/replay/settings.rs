@@ -169,9 +169,15 @@ fn vllm(flags: impl Into<String>) -> Step {
 }
 
 /// Connects the engines and the index to the store at `address`.
-fn lmcache(address: &str) -> [Step; 3] {
+fn lmcache(address: &str) -> [Step; 4] {
     let adapter = format!(r#"{{"type":"valkey","startup_nodes":"{address}","request_timeout":1}}"#);
     [
+        step(
+            "lmcache",
+            "Install these versions. LMCache 0.5.7 doesn't work with vLLM 0.34 or later; there, use \
+             `--kv-offloading-backend native`, which `--engines-per-host 1` replays",
+            "pip install vllm==0.33.0 lmcache==0.5.7.post1 valkey-glide-sync",
+        ),
         step(
             "lmcache",
             "On each host",
