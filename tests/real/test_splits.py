@@ -2,8 +2,8 @@
 if the client or an engine is gone (`split_endings.py`).
 
 Two real vLLM engines transfer KV blocks over NIXL or Mooncake, in the roles that the manual recommends.
-The router disaggregates a request if the decode engine is busy with another prompt, so the
-test sends one first. It aborts it once the request is being computed, so that the compared text comes from batches without other requests.
+The router disaggregates a request if the decode engine is busy with another prompt, so the test sends one first.
+It aborts it once the request is being computed, so that the compared text comes from batches without other requests.
 JAEGER_BIN is the program of Jaeger, in which the traces are checked.
 """
 

@@ -174,9 +174,9 @@ fn lmcache(address: &str) -> [Step; 4] {
     [
         step(
             "lmcache",
-            "Install these versions. LMCache 0.5.7 doesn't work with vLLM 0.34 or later; there, use \
+            "Install these versions. LMCache up to 0.5.7 doesn't fit vLLM 0.34 or later; there, use \
              `--kv-offloading-backend native`, which `--engines-per-host 1` replays",
-            "pip install vllm==0.33.0 lmcache==0.5.7.post1 valkey-glide-sync",
+            "pip install vllm==0.33.0 lmcache==0.5.6 valkey-glide-sync",
         ),
         step(
             "lmcache",
