@@ -77,6 +77,7 @@ fn development_route_names_the_group() {
             group: "",
             ranks: 4,
             first_rank: 0,
+            is_numbered: true,
         };
         let found = engine
             .settings(EngineType::Vllm, None)

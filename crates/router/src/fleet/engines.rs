@@ -337,6 +337,7 @@ impl Engine {
             group: "",
             ranks,
             first_rank: settings.ranks.first().copied().unwrap_or(0),
+            is_numbered: false,
         };
         settings.stepping.lockstep(place, rank)
     }
