@@ -108,7 +108,12 @@ impl ReachTables {
     /// See [`crate::IndexState::kept_tokens`].
     pub(crate) fn kept_tokens(&self, residency: &Residency, query: &Query<'_>) -> u32 {
         let pool = self.pool(query.pool).filter(|pool| pool.has_sparse);
-        pool.map_or(0, |_| residency.known_prefix(query.keys).0.saturating_mul(query.block_size.tokens()))
+        pool.map_or(0, |_| {
+            residency
+                .known_prefix(query.keys)
+                .0
+                .saturating_mul(query.block_size.tokens())
+        })
     }
 }
 
@@ -248,7 +253,10 @@ impl<'a> Prompt<'a> {
             };
             end.checked_sub(have).filter(|more| *more >= least).unwrap_or(0)
         };
-        let filled = caches.sparse.iter().filter(|cache| residency.holder_blocks(cache.holder) > 0);
+        let filled = caches
+            .sparse
+            .iter()
+            .filter(|cache| residency.holder_blocks(cache.holder) > 0);
         filled.map(more).max().unwrap_or(0)
     }
 

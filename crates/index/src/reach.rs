@@ -133,10 +133,15 @@ impl ReachTables {
                 match found.spec.tier {
                     Tier::Gpu if reach.rule.unit > 0 => {
                         let fetch_unit = reach.rule.unit;
-                        reach.gpu = Some(ReachableHolder { fetch_unit, ..reachable });
+                        reach.gpu = Some(ReachableHolder {
+                            fetch_unit,
+                            ..reachable
+                        });
                     }
                     Tier::Gpu => reach.gpu = Some(reachable),
-                    Tier::Cpu | Tier::Shared if reach.rule.sparse_tiers => reach.outer.of(found.spec.tier).sparse.push(reachable),
+                    Tier::Cpu | Tier::Shared if reach.rule.sparse_tiers => {
+                        reach.outer.of(found.spec.tier).sparse.push(reachable)
+                    }
                     Tier::Cpu | Tier::Shared => reach.outer.of(found.spec.tier).own.push(reachable),
                 }
             }

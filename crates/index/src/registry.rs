@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_blocks::{BlockSize, ChunkRule, ClusterSeed, InvalidChunkRule};
 
-use crate::{CacheNotes, EngineType, FeatureLevel, HolderId, Incarnation, LogIndex, ReuseRule, Seq, SourceId, SyncState, WorkerId};
+use crate::{
+    CacheNotes, EngineType, FeatureLevel, HolderId, Incarnation, LogIndex, ReuseRule, Seq, SourceId, SyncState,
+    WorkerId,
+};
 
 /// The part of a request that a worker can serve.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

@@ -196,7 +196,11 @@ impl HitRule {
                 Some(next)
             } else {
                 // No event names the chunks between two ends. They are stored and evicted together with the last one.
-                let between = if chunk == 1 { blocks_between(size, place.block) } else { 1 };
+                let between = if chunk == 1 {
+                    blocks_between(size, place.block)
+                } else {
+                    1
+                };
                 let missing = (0..between.min(needed).min(end / size)).find(lacks);
                 missing.map(|back| (end - back * size).saturating_add(needed.saturating_mul(size)))
             };

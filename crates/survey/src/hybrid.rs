@@ -60,7 +60,10 @@ impl Groups {
         for stored in gpu_stores(events) {
             if !self.is_primary(stored) && self.rule.learn(stored, self.named_block).is_some() {
                 let bit = stored.group.map_or(0, |group| 1u64 << group);
-                stored.hashes.iter().for_each(|hash| *holders.entry(*hash).or_default() |= bit);
+                stored
+                    .hashes
+                    .iter()
+                    .for_each(|hash| *holders.entry(*hash).or_default() |= bit);
             }
         }
         if self.rule.is_empty() {
@@ -77,7 +80,9 @@ impl Groups {
                     is_tail: false,
                     chunk_blocks: 1,
                 };
-                earliest = self.rule.step(earliest, place, |_, _| holders.get(hash).copied().unwrap_or(0));
+                earliest = self
+                    .rule
+                    .step(earliest, place, |_, _| holders.get(hash).copied().unwrap_or(0));
                 ends.extend((earliest == EarliestEnd::ANY).then_some(*hash));
             }
         }
@@ -117,7 +122,14 @@ impl HitEnds {
     }
 
     /// Goes on with a block, and returns what has turned out to be avoidable. `is_end` says that a hit can end there from now on.
-    pub(crate) fn next(&mut self, stretch: &mut Stretch, key: u64, found: Found, avoidable: Period, is_end: bool) -> Period {
+    pub(crate) fn next(
+        &mut self,
+        stretch: &mut Stretch,
+        key: u64,
+        found: Found,
+        avoidable: Period,
+        is_end: bool,
+    ) -> Period {
         stretch.avoidable = Period::sum(&[stretch.avoidable, avoidable]);
         match found {
             // The prompt has branched off.
@@ -127,7 +139,11 @@ impl HitEnds {
         }
         let was_end = self.keys.iter().any(|keys| keys.contains(&key));
         self.keys[0].extend((was_end || is_end).then_some(key));
-        if was_end { std::mem::take(stretch).avoidable } else { Period::default() }
+        if was_end {
+            std::mem::take(stretch).avoidable
+        } else {
+            Period::default()
+        }
     }
 
     /// Keeps the stretch with which an event ends.

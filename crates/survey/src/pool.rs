@@ -264,8 +264,10 @@ impl Pool {
                 EngineEvent::Stored(_) => {}
             }
         }
-                // These may be older blocks than those of the events.
-        ends.iter().flatten().for_each(|end| self.by_hash.hit_ends.add(key_of(end.0)));
+        // These may be older blocks than those of the events.
+        ends.iter()
+            .flatten()
+            .for_each(|end| self.by_hash.hit_ends.add(key_of(end.0)));
         self.workers.entry(id).and_modify(|state| state.groups = groups);
     }
 

@@ -172,7 +172,9 @@ impl Residency {
         let (mut base, mut next) = (0, keys.first().and_then(|&first| self.forest.first(first)));
         while let Some(id) = next {
             base += self.forest.common(self.forest.get(id), 0, &keys[base as usize..]);
-            next = keys.get(base as usize).and_then(|&key| self.forest.child(id, base, key));
+            next = keys
+                .get(base as usize)
+                .and_then(|&key| self.forest.child(id, base, key));
         }
         Depth(base)
     }

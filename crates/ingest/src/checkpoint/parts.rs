@@ -3,9 +3,9 @@
 use cairn_blocks::BlockKey;
 use cairn_index::{HolderId, Incarnation, Seq, SourceId, Tier};
 
-use super::{CheckpointError, FIRST_VERSION, GROUPS_VERSION};
 use super::bytes::{Reader, Writer};
 use super::reuse;
+use super::{CheckpointError, FIRST_VERSION, GROUPS_VERSION};
 use crate::mirror::{
     Blocks, Details, Groups, MAX_BLOCKS, MAX_END, Mirror, PERSISTED, ROOT, RestoredBlock, Slot, TIERS,
 };

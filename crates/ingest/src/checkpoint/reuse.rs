@@ -137,7 +137,9 @@ fn write_blocks(out: &mut Writer, ends: &PrefixEnds) {
     for holdings in &ends.groups.holdings {
         out.u32(holdings.len() as u32);
         for (hash, holding) in holdings {
-            [hash.0, holding.groups, holding.unverified].into_iter().for_each(|n| out.u64(n));
+            [hash.0, holding.groups, holding.unverified]
+                .into_iter()
+                .for_each(|n| out.u64(n));
         }
     }
     out.u32(ends.groups.extra_copies.len() as u32);

@@ -30,7 +30,10 @@ impl CacheSize {
             self.corrected = None;
             return;
         };
-        if self.corrected.is_none_or(|known| known.abs_diff(size) > known / STEP_PARTS) {
+        if self
+            .corrected
+            .is_none_or(|known| known.abs_diff(size) > known / STEP_PARTS)
+        {
             self.corrected = Some(size);
         }
     }

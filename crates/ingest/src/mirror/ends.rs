@@ -224,7 +224,11 @@ impl Mirror {
             return 0;
         }
         let knows_tiers = is_guessed || !self.groups.has_connector && !self.learned.recomputes;
-        if knows_tiers && !self.groups.shares_tier { (1 << TIERS) - 1 } else { 1 }
+        if knows_tiers && !self.groups.shares_tier {
+            (1 << TIERS) - 1
+        } else {
+            1
+        }
     }
 
     /// Why the engine's hits aren't known exactly, although no event was lost.

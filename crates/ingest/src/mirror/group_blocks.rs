@@ -38,7 +38,13 @@ pub(crate) struct GroupBlocks {
 
 impl GroupBlocks {
     /// The groups that hold a block in one of these tiers. It has `size` tokens, and ends `back` blocks before the one with `hash`.
-    pub(super) fn holders(&self, hash: EngineHash, size: u32, back: u32, tiers: std::ops::RangeInclusive<usize>) -> u64 {
+    pub(super) fn holders(
+        &self,
+        hash: EngineHash,
+        size: u32,
+        back: u32,
+        tiers: std::ops::RangeInclusive<usize>,
+    ) -> u64 {
         let meant = match back.checked_sub(1) {
             None => Some(&hash),
             Some(at) => self.inner.get(&(hash, size)).and_then(|inner| inner.get(at as usize)),
@@ -95,7 +101,11 @@ impl GroupBlocks {
                 continue;
             };
             let copy = (*hash, group, tier as u8);
-            if let Some(copies) = self.extra_copies.remove(&copy).filter(|_| holding.unverified & bit == 0) {
+            if let Some(copies) = self
+                .extra_copies
+                .remove(&copy)
+                .filter(|_| holding.unverified & bit == 0)
+            {
                 self.extra_copies.extend((copies > 1).then(|| (copy, copies - 1)));
                 continue;
             }
@@ -188,6 +198,10 @@ impl GroupBlocks {
     pub(super) fn memory_bytes(&self) -> usize {
         let holdings: usize = self.holdings.iter().map(SeededMap::allocation_size).sum();
         let lists = self.outer.len() * size_of::<EngineHash>();
-        holdings + lists + self.extra_copies.allocation_size() + self.inner.allocation_size() + self.outer.allocation_size()
+        holdings
+            + lists
+            + self.extra_copies.allocation_size()
+            + self.inner.allocation_size()
+            + self.outer.allocation_size()
     }
 }

@@ -116,13 +116,18 @@ impl Mirror {
         }
         if self.ends.guesses.is_some_and(|guesses| guesses.run != Some(parent)) {
             self.end_run();
-            let ended = self.round_down(parent, 1).filter(|slot| self.blocks.guess(*slot) & END != 0);
+            let ended = self
+                .round_down(parent, 1)
+                .filter(|slot| self.blocks.guess(*slot) & END != 0);
             match ended.filter(|_| self.blocks.get(parent).children() == 1) {
                 Some(slot) => self.set_marks(slot, self.blocks.guess(slot) & !END | PASSED),
                 None => self.mark(parent, STATE_GRID, BRANCH),
             }
         }
-        self.ends.guesses.iter_mut().for_each(|guesses| guesses.run = Some(last));
+        self.ends
+            .guesses
+            .iter_mut()
+            .for_each(|guesses| guesses.run = Some(last));
     }
 
     /// No later event continues the latest run.

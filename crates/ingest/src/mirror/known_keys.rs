@@ -115,5 +115,9 @@ impl KnownKeys {
 
 /// How many of a block's first keys the index doesn't list in a tier.
 fn unlisted(blocks: &Blocks, details: &Details, tier: usize) -> usize {
-    if blocks.is_sparse(tier) { details.keys.len().saturating_sub(1) } else { 0 }
+    if blocks.is_sparse(tier) {
+        details.keys.len().saturating_sub(1)
+    } else {
+        0
+    }
 }

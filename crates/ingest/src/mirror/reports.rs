@@ -207,7 +207,11 @@ impl Reports {
             }
             let keys = blocks.key_count(at);
             if keys > 0 {
-                if named == 0 && (keys == 1 || !is_sparse) && !node.has(REPORTED << tier) && blocks.is_complete(at, tier) {
+                if named == 0
+                    && (keys == 1 || !is_sparse)
+                    && !node.has(REPORTED << tier)
+                    && blocks.is_complete(at, tier)
+                {
                     held += keys;
                 } else if node.has_anywhere(REPORTED) {
                     break;

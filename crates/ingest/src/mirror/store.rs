@@ -31,7 +31,11 @@ impl Mirror {
         }
         let is_tail = match tier {
             0 => self.groups.block.observe(stored, self.traits.block_tokens),
-            _ => self.groups.tail_unit > 0 && stored.group.is_some() && (1..self.groups.block.tokens).contains(&stored.block_size),
+            _ => {
+                self.groups.tail_unit > 0
+                    && stored.group.is_some()
+                    && (1..self.groups.block.tokens).contains(&stored.block_size)
+            }
         };
         if is_tail {
             return self.store_tail(stored, tier);

@@ -62,10 +62,16 @@ impl Mirror {
         if self.tails.new == 0 {
             return;
         }
-        let (mut tails, mut prompts) = (std::mem::take(&mut self.tails.tails), std::mem::take(&mut self.tails.prompts));
+        let (mut tails, mut prompts) = (
+            std::mem::take(&mut self.tails.tails),
+            std::mem::take(&mut self.tails.prompts),
+        );
         let first = tails.len().saturating_sub(std::mem::take(&mut self.tails.new));
         for (hash, tokens) in tails.split_off(first) {
-            match prompts.iter().rposition(|prompt| self.place_tail(hash, &tokens, prompt)) {
+            match prompts
+                .iter()
+                .rposition(|prompt| self.place_tail(hash, &tokens, prompt))
+            {
                 Some(at) => drop(prompts.remove(at)),
                 None => tails.push_back((hash, tokens)),
             }
@@ -76,7 +82,10 @@ impl Mirror {
     /// Places the tail of a prompt, or keeps the prompt until its tail is published.
     pub(super) fn await_tail(&mut self, prompt: PromptEnd) {
         let mut tails = std::mem::take(&mut self.tails.tails);
-        match tails.iter().rposition(|(hash, tokens)| self.place_tail(*hash, tokens, &prompt)) {
+        match tails
+            .iter()
+            .rposition(|(hash, tokens)| self.place_tail(*hash, tokens, &prompt))
+        {
             Some(at) => drop(tails.remove(at)),
             None => push_bounded(&mut self.tails.prompts, prompt),
         }
@@ -92,9 +101,16 @@ impl Mirror {
         }
         let fits = |depth: &usize| {
             let mut blocks = (depth - unit..).zip(tokens.chunks_exact(size));
-            blocks.all(|(at, block)| prompt.key(at).is_some_and(|key| Some(next_key(key, block, &[])) == prompt.key(at + 1)))
+            blocks.all(|(at, block)| {
+                prompt
+                    .key(at)
+                    .is_some_and(|key| Some(next_key(key, block, &[])) == prompt.key(at + 1))
+            })
         };
-        let mut depths = (1..=prompt.depth() / unit).rev().take(LAST_UNITS).map(|units| units * unit);
+        let mut depths = (1..=prompt.depth() / unit)
+            .rev()
+            .take(LAST_UNITS)
+            .map(|units| units * unit);
         let Some(depth) = depths.find(fits).filter(|_| self.quarantine.contains(hash)) else {
             return false;
         };

@@ -58,7 +58,12 @@ fn with_windows(window_block: u32) -> Rig {
                 group: Some(group),
                 spec_kind,
                 sliding_window,
-                ..stored(&Vec::from_iter(list.iter().map(|hash| first + hash)), None, &prompt, size)
+                ..stored(
+                    &Vec::from_iter(list.iter().map(|hash| first + hash)),
+                    None,
+                    &prompt,
+                    size,
+                )
             })
         };
         let kept: &[u64] = if window_block == 32 { &[3, 4] } else { &[4] };
@@ -71,7 +76,9 @@ fn with_windows(window_block: u32) -> Rig {
 
 /// Restarts the agent of `rig` with a golden file, and registers it as an agent does.
 fn restart_from(rig: &mut Rig, name: &str) {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/golden")
+        .join(name);
     if name == "checkpoint_v4.bin" && std::env::var_os("CAIRN_BLESS").is_some() {
         std::fs::write(&path, rig.members[0].source.checkpoint()).unwrap();
     }
@@ -91,7 +98,11 @@ fn checkpoints_with_windows_are_read() {
         restart_from(&mut rig, name);
         let hits = [tokens(0, 128), tokens(100, 128), tokens(0, 96)].map(|prompt| rig.hit(&prompt).0);
         assert_eq!(hits, [128, 128, 0], "{name}");
-        assert_eq!((rig.sync_state(0), rig.audit(0)), (SyncState::Exact, AuditOutcome::Equal), "{name}");
+        assert_eq!(
+            (rig.sync_state(0), rig.audit(0)),
+            (SyncState::Exact, AuditOutcome::Equal),
+            "{name}"
+        );
     }
 }
 

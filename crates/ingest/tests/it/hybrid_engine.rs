@@ -61,11 +61,17 @@ impl Engine {
 
     /// The longest hit in a medium that goes on from `have` tokens, if only the groups count for which `counts` holds.
     fn longest(&self, hashes: &[EngineHash], medium: Medium, have: usize, counts: fn(SpecKind) -> bool) -> usize {
-        let step = if self.model.unit > 0 { self.model.unit } else { self.alignment };
+        let step = if self.model.unit > 0 {
+            self.model.unit
+        } else {
+            self.alignment
+        };
         let has = |group, end: usize| end <= have || self.held.contains(&(medium, group, hashes[end]));
         let groups = || (0..self.model.groups.len()).filter(|group| counts(self.model.groups[*group].0));
         let is_hit = |end: &usize| groups().all(|group| self.needed(group, *end).into_iter().all(|at| has(group, at)));
-        let mut ends = (have / step + 1..=(hashes.len() - 2) / step).rev().map(|steps| steps * step);
+        let mut ends = (have / step + 1..=(hashes.len() - 2) / step)
+            .rev()
+            .map(|steps| steps * step);
         ends.find(is_hit).unwrap_or(have)
     }
 
@@ -108,7 +114,8 @@ impl Engine {
     ) -> EngineEvent {
         let (spec_kind, _, window) = self.model.groups[group];
         let listed: Vec<EngineHash> = ends.iter().map(|end| hashes[*end]).collect();
-        self.copies.extend(listed.iter().map(|hash| (Medium::Gpu, group, *hash)));
+        self.copies
+            .extend(listed.iter().map(|hash| (Medium::Gpu, group, *hash)));
         self.held.extend(listed.iter().map(|hash| (Medium::Gpu, group, *hash)));
         EngineEvent::Stored(Stored {
             hashes: listed,

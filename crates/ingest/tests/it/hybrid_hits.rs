@@ -5,7 +5,9 @@ use std::collections::HashSet;
 use cairn_blocks::{BlockSize, Token};
 use cairn_index::{DegradedReason, Inexact, SourceSpec, SyncState};
 use cairn_ingest::SpecKind::{Full, State, Window};
-use cairn_ingest::{AuditOutcome, CacheTraits, EngineEvent, EngineHash, PromptEnd, Removed, ReplayEnd, SpecKind, Stored};
+use cairn_ingest::{
+    AuditOutcome, CacheTraits, EngineEvent, EngineHash, PromptEnd, Removed, ReplayEnd, SpecKind, Stored,
+};
 use cairn_testkit::rig::{self, Options, POOL, Rig, batch, offload, stored, tokens};
 use cairn_testkit::sources;
 use rand::rngs::SmallRng;
@@ -38,7 +40,12 @@ impl Worker {
             shares_tier: false,
         };
         rig.members[0].source.set_traits(traits);
-        let mut worker = Self { rig, api, traits, seq: 0 };
+        let mut worker = Self {
+            rig,
+            api,
+            traits,
+            seq: 0,
+        };
         worker.describe();
         worker
     }
@@ -114,7 +121,10 @@ fn check(groups: &[Group], unit: usize) {
     let block = groups.iter().find(|group| group.0 == Full).unwrap().1 as u32;
     for (seed, offloads) in (0..6).map(|seed| (seed, seed % 2 == 1)) {
         let groups = groups.to_vec();
-        let (mut rng, mut engine) = (SmallRng::seed_from_u64(seed), Engine::new(Model { groups, unit, offloads }));
+        let (mut rng, mut engine) = (
+            SmallRng::seed_from_u64(seed),
+            Engine::new(Model { groups, unit, offloads }),
+        );
         let (mut worker, mut earlier) = (Worker::new(block, 0, false), Vec::new());
         let (mut hits, mut loads, mut missed) = (0, 0, 0);
         // Routers learn from the first tail that the agent needs their prompts.
@@ -146,14 +156,23 @@ fn check(groups: &[Group], unit: usize) {
         }
         let all: usize = earlier.iter().map(Vec::len).sum();
         assert!(missed * 50 <= all, "seed {seed}: {missed} of {all} tokens");
-        assert!(hits > 15 && (loads > 0) == offloads, "seed {seed}: {hits} hits, {loads} loads");
-        assert_eq!((worker.rig.sync_state(0), worker.rig.audit(0)), (SyncState::Exact, AuditOutcome::Equal));
+        assert!(
+            hits > 15 && (loads > 0) == offloads,
+            "seed {seed}: {hits} hits, {loads} loads"
+        );
+        assert_eq!(
+            (worker.rig.sync_state(0), worker.rig.audit(0)),
+            (SyncState::Exact, AuditOutcome::Equal)
+        );
     }
 }
 
 #[test]
 fn hits_are_exact_with_four_block_sizes() {
-    check(&[(Full, 256, 0), (Window, 64, 128), (Window, 4, 8), (Window, 8, 128)], 0);
+    check(
+        &[(Full, 256, 0), (Window, 64, 128), (Window, 4, 8), (Window, 8, 128)],
+        0,
+    );
 }
 
 #[test]
@@ -163,7 +182,16 @@ fn hits_are_exact_with_larger_window_blocks() {
 
 #[test]
 fn hits_are_exact_with_any_mix_of_groups() {
-    check(&[(Window, 48, 200), (State, 96, 0), (Full, 32, 0), (Full, 16, 0), (Window, 16, 33)], 0);
+    check(
+        &[
+            (Window, 48, 200),
+            (State, 96, 0),
+            (Full, 32, 0),
+            (Full, 16, 0),
+            (Window, 16, 33),
+        ],
+        0,
+    );
 }
 
 #[test]
@@ -189,19 +217,34 @@ fn unknown_kind_of_group_is_named_also_after_a_restart() {
     let full = grouped(&[1, 2], &prompt[..32], 16, 1, Full);
     worker.publish([unknown, full].map(EngineEvent::Stored).into());
     worker.restart_agent();
-    assert_eq!((worker.rig.sync_state(0), worker.predicted(&prompt)), (HYBRID, (32, 32)));
-    assert_eq!(worker.inexact().unwrap().name(), "unknown_group:chunked_local_attention");
+    assert_eq!(
+        (worker.rig.sync_state(0), worker.predicted(&prompt)),
+        (HYBRID, (32, 32))
+    );
+    assert_eq!(
+        worker.inexact().unwrap().name(),
+        "unknown_group:chunked_local_attention"
+    );
 }
 
 #[test]
 fn connector_without_groups_makes_a_hybrid_model_inexact() {
     let (mut worker, prompt) = (Worker::new(16, 0, false), tokens(0, 49));
-    let (state, full) = (grouped(&[2], &prompt[..48], 16, 0, State), grouped(&[1, 2, 3], &prompt[..48], 16, 1, Full));
+    let (state, full) = (
+        grouped(&[2], &prompt[..48], 16, 0, State),
+        grouped(&[1, 2, 3], &prompt[..48], 16, 1, Full),
+    );
     worker.publish([state, full].map(EngineEvent::Stored).into());
     assert_eq!((worker.inexact(), worker.predicted(&prompt)), (None, (32, 32)));
     worker.publish(vec![offload(&[1, 2, 3])]);
-    assert_eq!((worker.inexact(), worker.predicted(&prompt)), (Some(Inexact::Connector), (32, 48)));
-    assert_eq!((worker.rig.sync_state(0), worker.rig.audit(0)), (HYBRID, AuditOutcome::Equal));
+    assert_eq!(
+        (worker.inexact(), worker.predicted(&prompt)),
+        (Some(Inexact::Connector), (32, 48))
+    );
+    assert_eq!(
+        (worker.rig.sync_state(0), worker.rig.audit(0)),
+        (HYBRID, AuditOutcome::Equal)
+    );
 }
 
 /// SGLang's tree, in which a hit ends at a state. Its events have one page each, and no states.
@@ -232,7 +275,10 @@ impl Sglang {
     /// Returns the predicted and the reported cached tokens.
     fn serve(&mut self, prompt: &[Token]) -> (usize, usize) {
         let mix = |hash: &mut u64, token: &Token| {
-            *hash = (*hash ^ u64::from(*token)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29) + 1;
+            *hash = (*hash ^ u64::from(*token))
+                .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+                .rotate_left(29)
+                + 1;
             Some(*hash)
         };
         let hashes: Vec<u64> = [0].into_iter().chain(prompt.iter().scan(u64::MAX, mix)).collect();
@@ -252,7 +298,12 @@ impl Sglang {
         self.pages.extend(new.iter().map(|end| hashes[*end]));
         let event = |end: &usize| {
             let parent = (*end > self.page).then(|| hashes[end - self.page]);
-            rig::store(&[hashes[*end]], parent, &prompt[end - self.page..*end], self.page as u32)
+            rig::store(
+                &[hashes[*end]],
+                parent,
+                &prompt[end - self.page..*end],
+                self.page as u32,
+            )
         };
         let (predicted, cached) = (self.worker.predicted(prompt).1, cached.unwrap_or(0));
         self.worker.publish(new.iter().map(event).collect());
@@ -262,7 +313,11 @@ impl Sglang {
 }
 
 fn question(document: u32, number: u32) -> Vec<Token> {
-    [tokens(document * 10_000, 1_000), tokens(document * 10_000 + number * 1_000, 300)].concat()
+    [
+        tokens(document * 10_000, 1_000),
+        tokens(document * 10_000 + number * 1_000, 300),
+    ]
+    .concat()
 }
 
 #[test]
@@ -305,7 +360,12 @@ fn reported_tokens_show_that_an_engine_keeps_more_states() {
         let mut wrong = Vec::new();
         for document in 0..12 {
             let turn = |first| [question(document, 2), tokens(first, 200)].concat();
-            let prompts = [question(document, 2), turn(500_000), turn(600_000), question(document, 3)];
+            let prompts = [
+                question(document, 2),
+                turn(500_000),
+                turn(600_000),
+                question(document, 3),
+            ];
             let hits = prompts.map(|prompt| engine.serve(&prompt));
             wrong.push(hits.iter().any(|(predicted, cached)| predicted != cached));
         }
@@ -336,8 +396,15 @@ fn cache_size_is_corrected_only_if_its_blocks_contradict_it() {
         fill(&mut worker, 110, 20);
         let spec = &worker.rig.members[0].spec.worker;
         let named = Some(named_blocks * 4).filter(|named| *named != expected);
-        assert_eq!((spec.capacity_blocks * 4, spec.cache_notes().named_tokens), (expected, named));
+        assert_eq!(
+            (spec.capacity_blocks * 4, spec.cache_notes().named_tokens),
+            (expected, named)
+        );
         let fork = [tokens(109 * 2_560, 500), tokens(0, 100)].concat();
-        assert_eq!(worker.predicted(&fork), (256, 256), "a hit ends with a block of the events");
+        assert_eq!(
+            worker.predicted(&fork),
+            (256, 256),
+            "a hit ends with a block of the events"
+        );
     }
 }

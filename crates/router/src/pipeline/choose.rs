@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use cairn_index::{WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Attempts, CandidateTerms, Choice, DecisionRecord, Ending, Failure, KeySource, PolicyConfig, RequestEvent,
+    Attempts, CandidateTerms, Choice, DecisionRecord, Ending, Failure, KeySource, Plan, PolicyConfig, RequestEvent,
     RequestFacts, Retry, WaitReason,
 };
 
@@ -233,9 +233,14 @@ impl Chooser {
             has_gateway: request.head.gateway.is_some(),
             engines: [choice.prefill_worker(), choice.answering_worker()].map(engine_of),
         });
-        let copy = decision.copy.as_ref().and_then(|copy| copy.plan()).map(|plan| plan.workers().0);
-        let (prefill, decode) = choice.plan.workers();
-        for (_, worker) in [Some(prefill), decode, copy].into_iter().filter_map(|id| fleet.worker(id?)) {
+        let copy = decision.copy.as_ref().and_then(|copy| copy.plan());
+        let copy = copy.map(|(Plan::Whole { worker } | Plan::Split { prefill: worker, .. })| worker);
+        let prefill = choice.prefill_worker();
+        let decode = Some(choice.answering_worker()).filter(|decode| *decode != prefill);
+        for (_, worker) in [Some(prefill), decode, copy]
+            .into_iter()
+            .filter_map(|id| fleet.worker(id?))
+        {
             announce_prompt(request.routing.at(worker.id), worker, &self.load_sync);
         }
         self.record(&fleet, request, &mut decision, waited, exchange, span);

@@ -1,6 +1,6 @@
 //! Tracks a request from its arrival to the end of its response: trace, access log, metrics, and what routing learns.
 
-pub(crate) pub(crate) mod cache_feedback;
+pub(crate) mod cache_feedback;
 mod choices;
 pub(crate) mod error_event;
 pub(crate) mod event;

@@ -122,10 +122,7 @@ pub fn no_hit_reasons(facts: &NoHitFacts) -> Vec<NoHitReason> {
         SyncState::Degraded(DegradedReason::Silent | DegradedReason::NoEvents) => Some(NoHitReason::WorkerSilent),
         SyncState::Degraded(DegradedReason::Mismatch) => Some(NoHitReason::WorkerMismatch),
         SyncState::Degraded(
-            DegradedReason::Gap
-            | DegradedReason::Replaying
-            | DegradedReason::LeaseLapsed
-            | DegradedReason::Bounded,
+            DegradedReason::Gap | DegradedReason::Replaying | DegradedReason::LeaseLapsed | DegradedReason::Bounded,
         ) => Some(NoHitReason::WorkerCatchingUp),
         SyncState::Degraded(DegradedReason::Hybrid) => None,
     };
@@ -138,7 +135,8 @@ pub fn no_hit_reasons(facts: &NoHitFacts) -> Vec<NoHitReason> {
         of_events,
         (facts.held_blocks == 0).then_some(NoHitReason::CacheEmpty),
         (facts.held_blocks > 0 && facts.lacks_state).then_some(NoHitReason::NoState),
-        (facts.held_blocks > 0 && has_keys && !facts.first_block && !facts.lacks_state).then_some(NoHitReason::FirstBlockMissing),
+        (facts.held_blocks > 0 && has_keys && !facts.first_block && !facts.lacks_state)
+            .then_some(NoHitReason::FirstBlockMissing),
         (facts.first_block && facts.trust < 64).then_some(NoHitReason::NotTrusted),
         (facts.first_block && facts.trust >= 64).then_some(NoHitReason::BelowFetchUnit),
         (facts.sync_state.reason() == Some(DegradedReason::Hybrid)).then_some(NoHitReason::WorkerInexact),
@@ -173,7 +171,10 @@ mod tests {
             lacks_state: true,
             ..usual
         };
-        assert_eq!(no_hit_reasons(&hybrid), [NoHitReason::NoState, NoHitReason::WorkerInexact]);
+        assert_eq!(
+            no_hit_reasons(&hybrid),
+            [NoHitReason::NoState, NoHitReason::WorkerInexact]
+        );
         check(
             NoHitFacts {
                 held_blocks: 0,

@@ -16,7 +16,9 @@ impl Routing {
         // Beyond its mark, the previous prompt may have been another one.
         let kept_end = |previous: &Prompt| {
             let marked = marked_tokens(previous.tokens, request.block_tokens);
-            let block = self.worker(previous.worker).map_or(0, |facts| facts.engine_block_tokens);
+            let block = self
+                .worker(previous.worker)
+                .map_or(0, |facts| facts.engine_block_tokens);
             marked - marked % block.max(1)
         };
         // A prompt that branches off where an engine has no state is computed again, although nothing was evicted.

@@ -89,7 +89,10 @@ fn prompt_that_misses_a_state_or_a_large_block_has_lost_nothing() {
         all[0].engine_block_tokens = block;
         let mut routing = core(1, &all);
         for (second, family) in [(1, 2), (2, 3)] {
-            let (now, keys) = (Micros::from_ms(second * 1_000), [keys(1, 100), keys(family, 2)].concat());
+            let (now, keys) = (
+                Micros::from_ms(second * 1_000),
+                [keys(1, 100), keys(family, 2)].concat(),
+            );
             let facts = RequestFacts {
                 keys: &keys,
                 kept_tokens,

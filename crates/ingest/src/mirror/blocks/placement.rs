@@ -158,7 +158,11 @@ impl Blocks {
         let size = self.block_size.tokens();
         let start = self.get(parent).end();
         let keys = (end / size).checked_sub(start / size)? as usize;
-        if end <= start || end > MAX_END || details.keys.len() != keys.saturating_sub(1) || details.tail.len() != (end % size) as usize {
+        if end <= start
+            || end > MAX_END
+            || details.keys.len() != keys.saturating_sub(1)
+            || details.tail.len() != (end % size) as usize
+        {
             return None;
         }
         if keys > 0 {

@@ -12,7 +12,13 @@ impl Reports {
     ///
     /// An op can only refer to a block that the holder has. So each op stores its last block, which must be removed again:
     /// returns these blocks and their removals.
-    pub(super) fn name_ancestors(&mut self, blocks: &Blocks, anchor: Slot, lowest: Slot, tier: usize) -> Vec<(Slot, Removal)> {
+    pub(super) fn name_ancestors(
+        &mut self,
+        blocks: &Blocks,
+        anchor: Slot,
+        lowest: Slot,
+        tier: usize,
+    ) -> Vec<(Slot, Removal)> {
         let mut path = Vec::new();
         let mut next = lowest;
         while next != anchor {

@@ -8,8 +8,12 @@ use crate::fleet::pool::Worker;
 pub(super) fn check(worker: &Worker, findings: &mut Findings) {
     let notes = worker.spec.cache_notes();
     if let Some(named) = notes.named_tokens {
-        let used = worker.spec.capacity_blocks.saturating_mul(worker.spec.engine_block_size.into());
-        let problem = format!("it names a cache of {named} tokens, but its KV events show about {used}; routers use that size");
+        let used = worker
+            .spec
+            .capacity_blocks
+            .saturating_mul(worker.spec.engine_block_size.into());
+        let problem =
+            format!("it names a cache of {named} tokens, but its KV events show about {used}; routers use that size");
         let change = "nothing; for models with window or state layers, the size depends on the length of the prompts";
         findings.add(NOTE, "cache_size", problem, change);
     }
