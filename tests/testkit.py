@@ -44,6 +44,14 @@ def tool(*names: str) -> str:
     pytest.skip(f"{names[0]} isn't installed")
 
 
+def chromium_options() -> dict[str, Any]:
+    """Playwright's arguments for the installed Chromium. Without these flags, it looks for updates."""
+    return {
+        "executable_path": os.environ.get("CHROMIUM") or tool("chromium", "chromium-browser", "google-chrome"),
+        "args": ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run", "--disable-quic"],
+    }
+
+
 def run(name: str, *arguments: str | Path) -> None:
     """Runs a tool in the repository's root. It must succeed."""
     subprocess.run([tool(name), *arguments], cwd=ROOT, check=True)

@@ -25,13 +25,11 @@ from client import get, post
 from cluster import LOG, chat, engine
 from made_up import fleet, history, queue
 from playwright.sync_api import Browser, Locator, Page, Route, expect, sync_playwright
-from testkit import HANG_SECONDS, ROOT, Role, cairn_binary, tool, wait_until
+from testkit import HANG_SECONDS, ROOT, Role, cairn_binary, chromium_options, wait_until
 
 # Routers rightly call an engine slow if it gets too little CPU on a busy machine.
 SERVES = re.compile("Ready|Slow")
 IMAGES = ROOT / "docs" / "images"
-# Without these, Chromium looks for updates.
-QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run", "--disable-quic"]
 CANARY = "canary-in-a-prompt-7f3a"
 TOKEN = "canary-operator-token-91c5"
 # Time that a picture's charts cover.
@@ -127,9 +125,8 @@ def talk(router: str, end: threading.Event, number: int) -> None:
 
 @pytest.fixture(scope="module")
 def chromium():
-    program = os.environ.get("CHROMIUM") or tool("chromium", "chromium-browser", "google-chrome")
     expect.set_options(timeout=1_000 * HANG_SECONDS)
-    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=program, args=QUIET) as launched:
+    with sync_playwright() as playwright, playwright.chromium.launch(**chromium_options()) as launched:
         yield launched
 
 

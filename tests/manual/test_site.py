@@ -7,7 +7,8 @@ from html.parser import HTMLParser
 from urllib.parse import unquote, urlsplit
 
 import pytest
-from testkit import CACHE, ROOT, tool
+from playwright.sync_api import sync_playwright
+from testkit import CACHE, HANG_SECONDS, ROOT, chromium_options, tool
 
 BOOK = tomllib.loads((ROOT / "book.toml").read_text())
 DOCS = ROOT / BOOK["book"]["src"]
@@ -60,6 +61,24 @@ def test_links_and_images_work_on_the_site(site):
 def test_search_covers_every_page(site):
     [index] = (path.read_text() for path in site.glob("searchindex*.js"))
     assert [page for page in LISTED if f'"{page.removesuffix(".md")}.html#' not in index] == []
+
+
+# Puts a page's content into the open page, which is faster than loading it.
+CUT_OFF = """content => {
+    document.querySelector("main").innerHTML = content;
+    const parts = [...document.querySelectorAll(".table-wrapper, pre > .language-sh")];
+    return parts.filter(part => part.scrollWidth > part.clientWidth + 2).map(part => part.innerText.slice(0, 60));
+}"""
+
+
+def test_tables_and_commands_are_not_cut_off(site):
+    contents = {path.name: re.findall("<main>(.*)</main>", path.read_text(), re.DOTALL) for path in site.rglob("*.html")}
+    with sync_playwright() as playwright, playwright.chromium.launch(**chromium_options()) as browser:
+        page = browser.new_page(viewport={"width": 1280, "height": 720})
+        page.goto((site / "index.html").as_uri(), timeout=1_000 * HANG_SECONDS)
+        cut = {name: page.evaluate(CUT_OFF, "".join(content)) for name, content in contents.items()}
+        assert page.evaluate(CUT_OFF, f'<div class="table-wrapper"><table><td>{"x" * 500}</td></table></div>')
+    assert contents["configuration.html"] and {name: parts for name, parts in cut.items() if parts} == {}
 
 
 def test_broken_links_are_found(tmp_path):
