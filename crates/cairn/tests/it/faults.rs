@@ -254,10 +254,13 @@ fn lost_events_are_replayed_or_reported_as_degraded() {
         predicted <= cached * 1.01,
         "predicted {predicted} cached tokens, engines reported {cached}"
     );
-    // The cached tokens that engines report verify blocks, long before the whole cache is replaced. The load may have
-    // moved to the other engines during the loss, so these prompts are ones that only this engine had.
-    (0..OWN_PROMPTS).for_each(|n| send_long_prompt(&cluster.router(0), 3_000 + n));
+    // The cached tokens that engines report verify blocks, long before the whole cache is replaced. After a long loss, routers
+    // distrust this engine's hits and may avoid it. So it is the only one left for the prompts that it had.
+    for other in 1..4 {
+        support::run(&["drain", &cluster.engine(other), "--index", &cluster.index()]);
+    }
     eventually_blocking("an unverified block is confirmed or removed", || {
+        (0..OWN_PROMPTS).for_each(|n| send_long_prompt(&cluster.router(0), 3_000 + n));
         let agents = texts(&cluster.ready["agents"]);
         let counted = |name| agents.iter().any(|ops| metric_at(&format!("http://{ops}"), name) > 0.0);
         counted("cairn_agent_suspects_confirmed_total") || counted("cairn_agent_suspects_cut_total")
