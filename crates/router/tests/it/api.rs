@@ -66,23 +66,34 @@ async fn every_generating_path_goes_to_the_cached_prompt() {
 
 #[tokio::test]
 async fn cache_hit_is_compared_only_if_the_chosen_rank_served_the_request() {
-    // At this path, SGLang serves the request on the rank in the header, and vLLM on any.
+    // At this path, SGLang serves the request on the rank in the header, and vLLM before 0.33 on any.
     let body = json!({"model": "m", "input": "hi"}).to_string();
-    for (sglang, ranks, compared) in [(false, 1, 64.0), (false, 2, 0.0), (true, 2, 64.0)] {
-        let engine = Engine::start("m").await;
+    for (version, ranks, compared) in [
+        (Some("0.32.0"), 1, 64.0),
+        (Some("0.32.0"), 2, 0.0),
+        (Some("0.33.0"), 2, 64.0),
+        (None, 2, 64.0),
+    ] {
+        let (engine, sglang) = (Engine::start("m").await, version.is_none());
         {
             let mut state = engine.state.lock();
             state.root = Some("cairn:embedded".into());
             state.cached_tokens = 64;
             state.sglang = sglang;
         }
-        let mut config = config(&[&engine]);
+        let relay = Engine::relaying(engine.addr, move |seen, response| {
+            if seen.path == "/version" && !sglang {
+                response.body = json!({"version": version}).to_string();
+            }
+        })
+        .await;
+        let mut config = config(&[&relay]);
         config.engine[0].ranks = ranks;
         let router = router(config).await;
         status_when(&router, |s| s["pools"][0]["tokenizer"].to_string().contains("built in")).await;
         ok(router.addr, post("/v1/responses", body.clone())).await;
         let total = scrape(router.addr, "cairn_router_cached_tokens_total").await;
-        assert_eq!(total, compared, "{ranks} ranks, SGLang: {sglang}");
+        assert_eq!(total, compared, "{ranks} ranks, vLLM: {version:?}");
     }
 }
 
