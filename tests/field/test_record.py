@@ -94,6 +94,7 @@ def test_each_choice_is_a_row_of_its_own(today):
     recorder = Recorder(today, [router])
     assert router.complete(request(1, n=3)).status == 200
     rows = recorder.finish()
+    assert rows[0]["recorded"].pop("cached_tokens") == 0, "the engine reports one number for all choices"
     assert rows == [rows[0]] * 3 and rows[0]["output_length"] == 5
 
 

@@ -28,16 +28,33 @@ impl Interrupt {
     /// # Errors
     /// If the signal handlers can't be installed.
     pub fn watch() -> anyhow::Result<Self> {
+        Self::start(false)
+    }
+
+    /// Like [`Interrupt::watch`], but a terminal that closes also ends the command, unless that runs under `nohup`.
+    ///
+    /// # Errors
+    /// If the signal handlers can't be installed.
+    pub fn watch_with_hangup() -> anyhow::Result<Self> {
+        Self::start(hangup_would_kill())
+    }
+
+    fn start(with_hangup: bool) -> anyhow::Result<Self> {
         let interrupt = Self::default();
         let state = interrupt.0.clone();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .context("cannot start the async runtime")?;
-        let (mut interrupts, mut terminations) = {
+        let (mut interrupts, mut terminations, mut hangups) = {
             let _entered = runtime.enter();
             let listen = |kind| signal(kind).context("cannot watch for signals");
-            (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?)
+            let hangups = with_hangup.then(|| listen(SignalKind::hangup())).transpose()?;
+            (
+                listen(SignalKind::interrupt())?,
+                listen(SignalKind::terminate())?,
+                hangups,
+            )
         };
         std::thread::spawn(move || {
             runtime.block_on(async {
@@ -45,6 +62,8 @@ impl Interrupt {
                     tokio::select! {
                         _ = interrupts.recv() => {}
                         _ = terminations.recv() => {}
+                        // Both the shell and the kernel send one, so the second doesn't end the process.
+                        Some(()) = async { hangups.as_mut()?.recv().await }, if is_first => {}
                     }
                     if is_first {
                         state.is_requested.store(true, Ordering::Relaxed);
@@ -90,4 +109,12 @@ impl Interrupt {
         anyhow::ensure!(!self.is_requested(), "interrupted; the results are incomplete");
         Ok(())
     }
+}
+
+/// Whether SIGHUP is known not to be ignored. A handler would undo `nohup`.
+fn hangup_would_kill() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    // SIGHUP is the lowest bit.
+    mask.is_some_and(|mask| u64::from_str_radix(mask.trim(), 16).is_ok_and(|ignored| ignored & 1 == 0))
 }

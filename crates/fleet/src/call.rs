@@ -32,6 +32,10 @@ pub struct Request {
     pub pool: &'static str,
     /// One for each full block of the prompt. Equal keys mean equal prefixes for the same adapter.
     pub keys: Vec<BlockKey>,
+    /// The keys of the next blocks, which the response fills, as far as a later prompt contains them. Routers don't know them.
+    pub answer_keys: Vec<BlockKey>,
+    /// Leading tokens that were cached before the world began. Any engine loads them like those of its host's tier.
+    pub warm_tokens: u32,
     /// Tokens of the prompt.
     pub tokens: u32,
     /// Tokens of the whole response. Routers know only `max_tokens`.
@@ -62,6 +66,8 @@ impl Default for Request {
             client: 0,
             pool: POOL,
             keys: Vec::new(),
+            answer_keys: Vec::new(),
+            warm_tokens: 0,
             tokens: 0,
             output: 0,
             max_tokens: None,

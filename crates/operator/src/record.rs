@@ -1,7 +1,12 @@
 //! `cairn record`: polls routers for their requests, and writes a trace and its fleet file.
 
+mod census;
+mod costs;
+mod fit;
 mod fleet;
+mod kinds;
 mod recording;
+mod timeline;
 mod trace;
 
 use std::cell::RefCell;
@@ -13,6 +18,7 @@ use anyhow::{Context, anyhow, ensure};
 use cairn_cli::block_on;
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::output;
+use cairn_cli::output::counted;
 use cairn_cli::progress::Progress;
 use cairn_fleet::engine_model::Micros;
 use cairn_replay::RecordedFleet;
@@ -31,6 +37,12 @@ use crate::inspect::access::AccessArgs;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest wait for the output lengths of requests that run at the end.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
+/// One poll in so many asks for a description of each worker.
+const POLLS_PER_ROSTER: u64 = 8;
+/// The fleet file is saved at this interval, so that a command that is killed leaves one.
+const SAVE_INTERVAL: Duration = Duration::from_secs(5);
+/// After a save, the next one waits for this multiple of its time, if that is longer.
+const SAVE_PAUSE_FACTOR: u32 = 100;
 
 /// Arguments of `cairn record`.
 #[derive(Args, Debug)]
@@ -38,7 +50,7 @@ pub struct RecordArgs {
     /// Base URL of a router [default: http://127.0.0.1:8080]; repeat for more. Name every router, not their load balancer.
     #[arg(long, value_name = "URL", env = "CAIRN_ROUTER", value_delimiter = ',')]
     router: Vec<String>,
-    /// New file for the trace. The engines' timings and cache size go to FILE.fleet.json.
+    /// New file for the trace. Each kind of engine goes to FILE.fleet.json.
     #[arg(long, short, value_name = "FILE")]
     output: PathBuf,
     /// How long to record, such as 90s or 2h. Ctrl-C ends the recording earlier, and keeps it.
@@ -84,7 +96,7 @@ pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
     let poller = Poller {
         args,
         key,
-        interrupt: Interrupt::watch()?,
+        interrupt: Interrupt::watch_with_hangup()?,
         started: Instant::now(),
         progress: Progress::counter("recorded requests"),
     };
@@ -96,9 +108,7 @@ pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
         std::fs::remove_file(&args.output).with_context(|| format!("cannot remove the empty file {name}"))?;
     }
     let (requests, fleet) = recorded?;
-    let fleet_file = format!("{name}{}", RecordedFleet::SUFFIX);
-    std::fs::write(&fleet_file, format!("{:#}\n", json!(fleet)))
-        .with_context(|| format!("cannot write {fleet_file}"))?;
+    let fleet_file = save(args, &fleet)?;
     if args.json {
         output::line(json!({"requests": requests, "fleet": fleet}).to_string());
         return Ok(());
@@ -109,10 +119,13 @@ pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
     ));
     output::line(format!(
         "{fleet_file}: engines {}, routers {}, policy {}",
-        fleet.engines,
+        fleet.engine_count(),
         fleet.routers,
         fleet.policy.name()
     ));
+    for kind in &fleet.kinds {
+        output::line(format!("  {}: {kind}", counted(kind.engines, "engine")));
+    }
     for doubt in &fleet.doubts {
         output::line(format!("note: {doubt}"));
     }
@@ -121,6 +134,16 @@ pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
         "Next, with your own targets: cairn replay --trace '{quoted}' --advise --slo-ttft 2s --slo-tpot 50ms"
     ));
     Ok(())
+}
+
+/// Replaces the fleet file in one step, and returns its name.
+fn save(args: &RecordArgs, fleet: &RecordedFleet) -> anyhow::Result<String> {
+    let file = format!("{}{}", args.output.display(), RecordedFleet::SUFFIX);
+    let draft = format!("{file}.part");
+    std::fs::write(&draft, format!("{:#}\n", json!(fleet)))
+        .and_then(|()| std::fs::rename(&draft, &file))
+        .with_context(|| format!("cannot write {file}"))?;
+    Ok(file)
 }
 
 /// The client of one recording.
@@ -142,19 +165,22 @@ impl Poller<'_> {
                 "recording for {seconds} s; Ctrl-C ends the recording and keeps it"
             ));
             let end = Instant::now() + Duration::from_secs_f64(seconds);
-            try_join_all(urls.iter().map(|url| self.follow(url, end, &recording))).await?;
+            tokio::select! {
+                followed = try_join_all(urls.iter().map(|url| self.follow(url, end, &recording))) => drop(followed?),
+                saved = self.keep_saving(&recording) => saved?,
+            }
             recording.into_inner().finish()
         };
         let recorded = following.await;
         // A router that misses this forgets the recording by itself.
-        let stop = |url| tokio::time::timeout(4 * POLL_INTERVAL, self.poll(url, Then::Stop));
+        let stop = |url| tokio::time::timeout(4 * POLL_INTERVAL, self.poll(url, Then::Stop, false));
         join_all(urls.iter().map(String::as_str).map(stop)).await;
         recorded
     }
 
     /// Fails unless every router records.
     async fn start(&self, urls: &[String], file: File) -> anyhow::Result<Recording> {
-        let polls = join_all(urls.iter().map(|url| self.poll(url, Then::Record)));
+        let polls = join_all(urls.iter().map(|url| self.poll(url, Then::Record, true)));
         let pages = self
             .interrupt
             .or(polls)
@@ -177,18 +203,34 @@ impl Poller<'_> {
         Ok(recording)
     }
 
+    /// Returns only with an error.
+    async fn keep_saving(&self, recording: &RefCell<Recording>) -> anyhow::Result<()> {
+        let mut took = Duration::ZERO;
+        loop {
+            tokio::time::sleep(SAVE_INTERVAL.max(SAVE_PAUSE_FACTOR * took)).await;
+            let began = Instant::now();
+            if let Some(fleet) = recording.borrow().fleet_so_far() {
+                save(self.args, &fleet)?;
+            }
+            took = began.elapsed();
+        }
+    }
+
     /// Polls one router until the end, also after failures.
     async fn follow(&self, url: &str, end: Instant, recording: &RefCell<Recording>) -> anyhow::Result<()> {
+        let mut polls = 0u64;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
+            polls += 1;
             let is_last = self.interrupt.is_requested() || Instant::now() >= end + FINISH_TIMEOUT;
             let is_over = is_last || Instant::now() >= end;
             let given_up = async {
                 self.interrupt.or(std::future::pending::<()>()).await;
                 tokio::time::sleep(8 * POLL_INTERVAL).await;
             };
+            let then = if is_over { Then::Finish } else { Then::Record };
             let polled = tokio::select! {
-                polled = self.poll(url, if is_over { Then::Finish } else { Then::Record }) => polled,
+                polled = self.poll(url, then, is_over || polls.is_multiple_of(POLLS_PER_ROSTER)) => polled,
                 () = given_up => Err(anyhow!("{url} did not respond")),
             };
             let has_running = polled
@@ -213,12 +255,13 @@ impl Poller<'_> {
     }
 
     /// Returns a page, and when it came.
-    async fn poll(&self, url: &str, then: Then) -> anyhow::Result<(Page, Duration)> {
+    async fn poll(&self, url: &str, then: Then, wants_workers: bool) -> anyhow::Result<(Page, Duration)> {
         let poll = Poll {
             key: self.key,
             model: self.args.model.clone(),
             block_size: self.args.block_size,
             then,
+            wants_workers,
         };
         let (path, body) = (format!("{url}/cairn/record"), serde_json::to_vec(&poll)?);
         let page = self

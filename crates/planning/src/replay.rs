@@ -10,6 +10,7 @@ mod fleet;
 mod limits;
 mod model;
 mod need;
+mod past;
 mod plan;
 mod profiles;
 mod run;
@@ -36,6 +37,7 @@ use self::assumptions::Assumptions;
 use self::document::Part;
 use self::fleet::Fleet;
 use self::need::{Choice, Need};
+use self::past::Past;
 use self::plan::Plan;
 use self::run::Simulator;
 
@@ -70,10 +72,11 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
     if !args.json {
         output::line(trace.summary().to_string());
     }
+    let past = Past::check(&Simulator::new(&trace, &args, &interrupt), &args, &fleet, &options)?;
     let trace = options.scenario.shape(trace);
     let replay = Replay {
         simulator: Simulator::new(&trace, &args, &interrupt),
-        assumptions: Assumptions::new(&args, &fleet, &trace, &options),
+        assumptions: Assumptions::new(&args, &fleet, &trace, &options, past),
         args: &args,
         options: &options,
     };

@@ -8,6 +8,7 @@ use serde::de::value::StrDeserializer;
 use serde::{Deserialize, Serialize};
 
 use crate::autoscaler::Autoscaler;
+use crate::engine_kinds::Kinds;
 use crate::trace::{Row, Trace};
 use cairn_fleet::engine_model::{CpuStorePolicy, CpuTierConfig, Micros, ModelConfig, Timing, constants};
 
@@ -109,6 +110,8 @@ const OVERLOAD_WAITING: u32 = 32;
 pub struct Options {
     /// Number of engines at the start. The ranks that [`Options::timing`] has in lockstep are one engine.
     pub engines: u32,
+    /// How those engines differ from each other.
+    pub kinds: Kinds,
     /// Capacity of each rank's GPU KV cache, in tokens.
     pub capacity_tokens: u64,
     /// Tokens per engine block. 0: the trace's own block size, limited to 16 to 128 for the default model.
@@ -158,6 +161,8 @@ pub struct Options {
     pub prefill: u32,
     /// Which requests are split if there are prefill engines.
     pub split: SplitRule,
+    /// Whether decode engines can also serve whole requests. Those of vLLM can, and those of SGLang can't.
+    pub decoders_serve_whole: bool,
     /// Whether requests carry their session's name, for policies that use it.
     pub session_ids: bool,
     /// Whether the policy `kv` lets requests wait in the routers.
@@ -180,12 +185,15 @@ pub struct Options {
     pub users: u32,
     /// Time for which those users send requests.
     pub duration: Micros,
+    /// Whether the result has the times of each request.
+    pub keeps_requests: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
         Self {
             engines: 8,
+            kinds: Kinds::default(),
             capacity_tokens: 3_000_000,
             block_size: 0,
             max_num_seqs: ModelConfig::default().max_num_seqs,
@@ -208,6 +216,7 @@ impl Default for Options {
             shared_tokens: 0,
             prefill: 0,
             split: SplitRule::Auto,
+            decoders_serve_whole: true,
             session_ids: false,
             queue: true,
             target: None,
@@ -219,6 +228,7 @@ impl Default for Options {
             slo_tpot: None,
             users: 0,
             duration: Micros(3_600_000_000),
+            keeps_requests: false,
         }
     }
 }

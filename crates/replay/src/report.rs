@@ -108,6 +108,20 @@ pub struct Run {
     pub scaling: Option<Scaling>,
     /// Results per time window.
     pub windows: Vec<Window>,
+    /// With [`crate::Options::keeps_requests`], the response to each row; `None` if it got none.
+    #[serde(skip)]
+    pub requests: Vec<Option<Response>>,
+}
+
+/// What a request got.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Response {
+    /// Time from its arrival to its first token.
+    pub ttft_ms: f64,
+    /// Time from its arrival to its last token.
+    pub e2e_ms: f64,
+    /// Prompt tokens that no engine had to compute.
+    pub cached_tokens: u32,
 }
 
 /// Default of [`Run::simulated`] for reports of earlier versions.

@@ -12,11 +12,11 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::ControlFlow;
 
-use cairn_fleet::engine_model::{InvalidModel, Micros, ModelConfig};
+use cairn_fleet::engine_model::{InvalidModel, Micros};
 use cairn_fleet::{Caches, Outcome, Settings, World};
-use cairn_index::Role;
 use cairn_routing::{Failure, PolicyConfig, PolicyError, QueueLimits, Targets};
 
+use crate::engine_kinds::Member;
 use crate::options::{InvalidOptions, Model, Options, Scenario};
 use crate::report::Run;
 use crate::trace::Trace;
@@ -66,14 +66,15 @@ pub fn run_until(
     let options = &options.for_trace(trace);
     options.validate()?;
     let longest = trace.rows.iter().map(|row| row.input + row.output).max().unwrap_or(2);
-    let engine = options.model_config(longest);
-    engine.validate()?;
+    for member in options.fleet() {
+        options.config_of(&member, longest).validate()?;
+    }
     policy.build()?;
     let mut simulation = Simulation {
         trace,
         options,
         world: World::new(&settings(options, policy, seed)),
-        engine,
+        longest,
         requests: Requests::new(trace, options, policy),
         heap: BinaryHeap::new(),
         order: 0,
@@ -151,8 +152,8 @@ struct Simulation<'a> {
     trace: &'a Trace,
     options: &'a Options,
     world: World,
-    /// The configuration of each rank.
-    engine: ModelConfig,
+    /// The greatest sum of prompt and output tokens in the trace.
+    longest: u32,
     requests: Requests<'a>,
     /// (time, sequence number, event); the sequence number gives simultaneous events a fixed order.
     heap: BinaryHeap<Reverse<(Micros, u64, Event)>>,
@@ -175,8 +176,8 @@ impl Simulation<'_> {
     }
 
     fn start(&mut self) {
-        for engine in 0..self.options.engines as usize {
-            self.add_engine(self.options.role(engine));
+        for member in self.options.fleet() {
+            self.add_engine(&member);
         }
         if let Some(first) = self.trace.rows.first().filter(|_| self.options.users == 0) {
             self.schedule(first.at, Event::Arrival(0));
@@ -292,7 +293,7 @@ impl Simulation<'_> {
         let result = &mut self.results[index];
         result.retries = result.retries.saturating_add(call.errors as u8);
         if call.is_served() {
-            result.set_served(call, now, self.options);
+            result.set_served(call, &self.world, self.options);
         } else if call.outcome() == Some(&Outcome::Failed) && call.failure == Some(Failure::Broken) {
             // The client sends a request again whose engine has restarted.
             return self.send(index);
@@ -307,12 +308,14 @@ impl Simulation<'_> {
         }
     }
 
-    fn add_engine(&mut self, role: Role) -> usize {
-        let (options, config) = (self.options, self.engine);
+    fn add_engine(&mut self, member: &Member) -> usize {
+        let (options, config) = (self.options, self.options.config_of(member, self.longest));
         // The reference model runs one request at a time. Routers don't know that limit.
         let names_slots = options.slots_known && options.model != Model::Reference;
         self.world.add_engine(config, |facts| {
-            facts.role = role;
+            facts.role = member.role;
+            facts.decode_serves_whole = options.decoders_serve_whole;
+            facts.adapters.clone_from(&self.requests.adapters);
             facts.lockstep &= options.lockstep_known;
             facts.max_num_seqs = if names_slots { config.max_num_seqs } else { 0 };
             facts.capacity_tokens = u64::from(config.gpu_blocks - 1) * u64::from(config.block_size);
@@ -332,9 +335,13 @@ impl Simulation<'_> {
                 let back = self.world.now.plus(self.options.engine_start());
                 self.schedule(back, Event::EngineRestarted(0));
             }
-            Scenario::Cold => (0..self.world.engines.len())
-                .step_by(self.options.ranks() as usize)
-                .for_each(|engine| self.world.restart(engine)),
+            Scenario::Cold => {
+                for rank in 0..self.world.engines.len() {
+                    if self.world.ranks_of(rank).start == rank {
+                        self.world.restart(rank);
+                    }
+                }
+            }
         }
     }
 

@@ -10,6 +10,7 @@ mod decode;
 mod dynamo;
 mod error;
 mod fields;
+mod hidden_blocks;
 mod key_values;
 mod lines;
 pub(crate) mod mix;
@@ -21,6 +22,7 @@ mod order;
 mod prompt;
 mod read;
 mod reading;
+mod recorded;
 mod request_log;
 mod sessions;
 mod summary;
@@ -38,6 +40,7 @@ pub use fields::{NamedField, UsedFields};
 pub use models::TraceModel;
 pub use prompt::PromptTokenizer;
 pub use read::{ReadOptions, each_text, read};
+pub use recorded::{Recorded, RecordedOutcome, RecordedRows};
 pub use summary::TraceSummary;
 pub use synthetic::{SYNTHETIC_NAMES, synthetic};
 
@@ -57,6 +60,8 @@ pub struct Row {
     pub last: u32,
     /// Session number, 0 for none; [`Trace::session`] returns the name.
     pub session: u32,
+    /// Number of what a recording has seen, 0 for none; [`Trace::recorded`] returns that.
+    pub recorded: u32,
 }
 
 /// The blocks of a trace as a tree. A block is identified by its parent and its id, so equal numbers mean equal content
@@ -72,6 +77,11 @@ impl Chains {
     #[must_use]
     pub fn depth(&self, last: u32) -> u32 {
         self.blocks[last as usize].1
+    }
+
+    /// The block before `last`; 0 for the first.
+    pub(crate) fn parent(&self, last: u32) -> u32 {
+        self.blocks[last as usize].0
     }
 
     /// Writes the numbers of the chain's blocks to `out`, first block first.
@@ -147,6 +157,8 @@ pub struct Trace {
     pub chains: Chains,
     /// Session names; session number `n` is at index `n - 1`.
     pub sessions: Vec<String>,
+    /// What a recording has seen.
+    pub recorded: RecordedRows,
     /// Step costs of the engines that the trace describes, if it describes any. The default model then uses them.
     pub timing: Option<Timing>,
 }
@@ -182,7 +194,7 @@ impl Trace {
         hits as f64 / self.prompt_tokens().max(1) as f64
     }
 
-    /// Leading tokens of each row that an earlier row had too. The last token of a prompt never counts, because an
+    /// Leading tokens of each row that an earlier row had too, or that a recording has found cached. The last token of a prompt never counts, because an
     /// engine always computes it.
     #[must_use]
     pub fn oracle_tokens(&self) -> Vec<u32> {
@@ -196,7 +208,12 @@ impl Trace {
                 seen[at as usize] = true;
                 at = self.chains.blocks[at as usize].0;
             }
-            out.push((self.chains.depth(at) * self.block).min(row.input - 1));
+            let cached = self.recorded(row).and_then(|recorded| recorded.cached_tokens);
+            out.push(
+                (self.chains.depth(at) * self.block)
+                    .max(cached.unwrap_or(0))
+                    .min(row.input - 1),
+            );
         }
         out
     }
@@ -229,7 +246,7 @@ impl Trace {
         }
         self.chains = builder.chains;
         self.origin.prefixes_known = true;
-        self
+        self.with_hidden_blocks()
     }
 
     /// Writes one hash for each full block of `size` tokens of a row's prompt to `out`; `path` holds the numbers of the
@@ -243,9 +260,14 @@ impl Trace {
             let end = path
                 .get(within as usize)
                 .map_or(OWN | index as u64, |number| u64::from(*number));
-            out.push(EngineHash(mix(mix(end) ^ u64::from(block))));
+            out.push(block_hash(end, block));
         }
     }
+}
+
+/// The hash of the engine's block at a position, whose last token is in the trace's block with the number `end`.
+pub(crate) fn block_hash(end: u64, position: u32) -> EngineHash {
+    EngineHash(mix(mix(end) ^ u64::from(position)))
 }
 
 /// Set in ids that belong to one row only, to keep them apart from block numbers.

@@ -64,6 +64,8 @@ pub struct HashedPrompt {
     pub tokens: u32,
     /// One hash for each full block.
     pub hashes: Vec<EngineHash>,
+    /// Those of the next blocks, which the output fills, as far as a later prompt contains them.
+    pub answer_hashes: Vec<EngineHash>,
 }
 
 /// A request to the engine.
@@ -159,6 +161,8 @@ pub(crate) struct Sequence {
     pub(crate) phase: Phase,
     /// One hash for each full block of prompt and output.
     pub(crate) hashes: Vec<EngineHash>,
+    /// Given hashes of the blocks after these, the next one last.
+    answer_hashes: Vec<EngineHash>,
     pub(crate) blocks: Vec<BlockId>,
     /// Blocks of sliding-window layers, [`NULL`] before the window. Empty if the model has no such layers.
     pub(crate) window: Vec<BlockId>,
@@ -185,7 +189,11 @@ impl Sequence {
     pub(crate) fn new(request: Request, now: Micros, root: EngineHash, block_size: usize) -> Self {
         let prompt_len = request.prompt_len();
         let has_tokens = request.hashed_prompt.is_none();
-        let mut hashes = request.hashed_prompt.map_or_else(Vec::new, |prompt| prompt.hashes);
+        let given = request
+            .hashed_prompt
+            .map(|prompt| (prompt.hashes, prompt.answer_hashes));
+        let (mut hashes, mut answer_hashes) = given.unwrap_or_default();
+        answer_hashes.reverse();
         hashes.truncate(prompt_len / block_size);
         let mut sequence = Self {
             id: request.id,
@@ -201,6 +209,7 @@ impl Sequence {
             hold: request.hold,
             phase: Phase::Waiting,
             hashes,
+            answer_hashes,
             blocks: Vec::new(),
             window: Vec::new(),
             diverged_at: 0,
@@ -232,8 +241,8 @@ impl Sequence {
             } else {
                 &own[..]
             };
-            self.hashes
-                .push(hash::next(parent, block, self.adapter.as_deref(), salt));
+            let computed = || hash::next(parent, block, self.adapter.as_deref(), salt);
+            self.hashes.push(self.answer_hashes.pop().unwrap_or_else(computed));
         }
     }
 

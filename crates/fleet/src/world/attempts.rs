@@ -58,12 +58,14 @@ impl World {
         let prompt = HashedPrompt {
             tokens: request.tokens,
             hashes: request.keys.iter().map(|key| EngineHash(key.0)).collect(),
+            answer_hashes: request.answer_keys.iter().map(|key| EngineHash(key.0)).collect(),
         };
         let remote_tokens = if call.cached.is_some() {
             call.fetch = None;
             request.tokens
         } else {
             let fetch = self.tiers.available(fetch, &self.engines, engine, &prompt.hashes);
+            let fetch = fetch.with_host(request.warm_tokens);
             call.fetch = Some(fetch).filter(|fetch| fetch.end() > 0);
             fetch.end()
         };

@@ -26,6 +26,14 @@ impl Fetch {
         self.host_end.max(self.peer_end).max(self.shared_end)
     }
 
+    /// The same if the host's tier has at least so many tokens.
+    pub(super) fn with_host(self, tokens: u32) -> Self {
+        Self {
+            host_end: self.host_end.max(tokens),
+            ..self
+        }
+    }
+
     pub(super) fn has_source(self) -> bool {
         self.end() > 0
     }

@@ -57,6 +57,12 @@ impl World {
         self.groups[self.engines[engine].group].ranks()
     }
 
+    /// The number of the engine that has this rank. Engines are numbered in the order of their positions.
+    #[must_use]
+    pub fn engine_of(&self, rank: usize) -> usize {
+        self.engines[rank].group
+    }
+
     /// Stops an engine with all its ranks, and routers forget it. The next new engine of its size takes its positions.
     pub fn remove_engine(&mut self, engine: usize) {
         self.restart(engine);

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use cairn_cli::output::counted;
-use cairn_replay::RecordedFleet;
+use cairn_replay::{Doubt, DoubtCode, RecordedFleet};
 use cairn_router::record::{Counts, Engines, Page, Stamp};
 
-use super::fleet::FleetSummary;
+use super::fleet::{FleetSummary, Gaps};
 use super::trace::TraceWriter;
 
 /// A smaller share of the engines' requests shows other clients. Load reports lag, so the share is never exactly 1.
@@ -88,7 +88,10 @@ impl Recording {
         for (stamp, outcome) in page.ends {
             self.trace.end(place(stamp), outcome);
         }
-        self.trace.write_due(now_us)
+        for (stamp, course) in page.courses {
+            self.trace.set_course(place(stamp), course);
+        }
+        self.trace.write_due(now_us, &mut self.fleet.census)
     }
 
     /// A poll has failed. Returns whether the one before it hadn't.
@@ -98,14 +101,25 @@ impl Recording {
     }
 
     /// Completes the trace. Returns the number of its rows, and their fleet.
-    pub fn finish(self) -> anyhow::Result<(u64, RecordedFleet)> {
-        let unseen = self.unseen_share();
-        let routers = self.router_count();
-        let (rows, mut doubts) = self.trace.finish()?;
+    pub fn finish(mut self) -> anyhow::Result<(u64, RecordedFleet)> {
+        self.trace.write_all(&mut self.fleet.census)?;
         ensure!(
-            rows > 0,
+            self.trace.rows() > 0,
             "no request with a prompt was recorded; record while clients use these routers"
         );
+        Ok((self.trace.rows(), self.fleet.describe(self.router_count(), self.gaps())))
+    }
+
+    /// The fleet of the rows that are written so far; `None` without any.
+    pub fn fleet_so_far(&self) -> Option<RecordedFleet> {
+        let mut gaps = self.gaps();
+        let sentence = "The recording hadn't ended when its fleet was saved, so the fleet may lack the last changes.";
+        gaps.doubts.push(Doubt::new(DoubtCode::Other, sentence));
+        (self.trace.rows() > 0).then(|| self.fleet.describe(self.router_count(), gaps))
+    }
+
+    fn gaps(&self) -> Gaps {
+        let (unseen, mut doubts) = (self.unseen_share(), self.trace.guesses());
         let sum = |of: fn(&Part) -> u64| self.parts.values().map(of).sum::<u64>();
         let (late, unread) = (
             sum(|part| part.counts.arrived.saturating_sub(part.received)),
@@ -131,13 +145,21 @@ impl Recording {
                     .map(|url| format!("{url} {event}. Some of its requests may be missing.")),
             );
         }
+        let of_requests = |sentence| Doubt::new(DoubtCode::Requests, sentence);
+        let mut doubts: Vec<Doubt> = doubts.into_iter().map(of_requests).collect();
         if unseen > 0.0 {
             let percent = (100.0 * (1.0 - unseen)).floor();
-            doubts.push(format!(
+            let sentence = format!(
                 "The recording saw only about {percent} % of the engines' load. Record all routers, for the whole time."
-            ));
+            );
+            doubts.push(Doubt::new(DoubtCode::Load, sentence));
         }
-        Ok((rows, self.fleet.finish(routers, late + unread, unseen, doubts)))
+        Gaps {
+            dropped: late + unread,
+            dropped_share: late as f64 / sum(|part| part.counts.arrived).max(1) as f64,
+            unseen_share: unseen,
+            doubts,
+        }
     }
 
     fn router_count(&self) -> u32 {

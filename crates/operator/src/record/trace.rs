@@ -5,15 +5,18 @@ use std::fs::File;
 use std::io::Write;
 
 use anyhow::Context;
-use cairn_router::record::{Arrival, Outcome};
+use cairn_replay::trace::{Recorded, RecordedOutcome};
+use cairn_router::record::{Arrival, Course, Fate, Outcome};
 use serde::Serialize;
+
+use super::census::Census;
 
 /// Time that a row waits for earlier ones of other routers.
 const REORDER_US: u64 = 5_000_000;
 /// Memory of the rows that wait. Above it, the oldest request is written without its end.
 const PENDING_BYTES_MAX: usize = 256 << 20;
 /// Memory of a row without its ids.
-const ROW_BYTES: usize = 256;
+const ROW_BYTES: usize = 512;
 /// Number of recent output lengths from which unknown ones are taken.
 const OUTPUTS_KEPT: usize = 1_024;
 /// Output length if none is known, as in `vllm bench serve`.
@@ -24,14 +27,43 @@ const CHOICES_MAX: u32 = 1_024;
 /// A request's arrival in microseconds, its part, and its number there.
 type Place = (u64, u64, u64);
 
+/// A request, as far as its router has reported it.
+pub struct Request {
+    pub at_us: u64,
+    pub arrival: Arrival,
+    pub outcome: Option<Outcome>,
+    pub course: Option<Course>,
+}
+
+impl Request {
+    /// The output tokens for each choice of each prompt. Engines report only their sum.
+    pub fn output_tokens(&self) -> Option<u64> {
+        match self.outcome? {
+            Outcome::Tokens(count) | Outcome::Events(count) => {
+                count.checked_div(self.arrival.prompts.len() as u64 * u64::from(self.arrival.choices.max(1)))
+            }
+            Outcome::Unknown | Outcome::Invalid => None,
+        }
+    }
+
+    /// The cached tokens of all prompts of a served request: as its engine has reported them, or else by the index.
+    pub fn cached_tokens(&self) -> Option<u64> {
+        let course = self.course.filter(|course| course.fate == Fate::Served)?;
+        course.cached_tokens.or(course.attempt?.predicted_tokens.map(u64::from))
+    }
+}
+
 /// A trace file, and the requests that aren't in it yet.
 pub struct TraceWriter {
     file: File,
     model: String,
     block_size: u32,
-    pending: BTreeMap<Place, (Arrival, Option<Outcome>)>,
+    pending: BTreeMap<Place, Request>,
     pending_bytes: usize,
     outputs: VecDeque<u64>,
+    /// The number for each keyed hash.
+    tenants: BTreeMap<u64, u32>,
+    adapters: BTreeMap<u64, u32>,
     rows: u64,
     /// The number of rows for each kind of guess.
     guesses: BTreeMap<&'static str, u64>,
@@ -46,6 +78,8 @@ struct Row<'a> {
     block_size: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     session_id: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    recorded: Option<Recorded>,
     hash_ids: &'a [u64],
 }
 
@@ -58,6 +92,8 @@ impl TraceWriter {
             pending: BTreeMap::new(),
             pending_bytes: 0,
             outputs: VecDeque::new(),
+            tenants: BTreeMap::new(),
+            adapters: BTreeMap::new(),
             rows: 0,
             guesses: BTreeMap::new(),
         }
@@ -65,51 +101,72 @@ impl TraceWriter {
 
     pub fn arrive(&mut self, place: Place, arrival: Arrival) {
         self.pending_bytes += bytes_of(&arrival);
-        self.pending.insert(place, (arrival, None));
+        let request = Request {
+            at_us: place.0,
+            arrival,
+            outcome: None,
+            course: None,
+        };
+        self.pending.insert(place, request);
     }
 
     pub fn end(&mut self, place: Place, outcome: Outcome) {
-        if let Some((arrival, end)) = self.pending.get_mut(&place) {
-            *end = Some(outcome);
-            if let Some(tokens) = output_of(arrival, outcome) {
+        if let Some(request) = self.pending.get_mut(&place) {
+            request.outcome = Some(outcome);
+            if let Some(tokens) = request.output_tokens() {
                 self.outputs.push_front(tokens);
                 self.outputs.truncate(OUTPUTS_KEPT);
             }
         }
     }
 
+    pub fn set_course(&mut self, place: Place, course: Course) {
+        if let Some(request) = self.pending.get_mut(&place) {
+            request.course = Some(course);
+        }
+    }
+
     /// Writes the rows that needn't or can't wait any longer.
-    pub fn write_due(&mut self, now_us: u64) -> anyhow::Result<()> {
-        while let Some(((at_us, ..), (_, end))) = self.pending.first_key_value()
+    pub fn write_due(&mut self, now_us: u64, census: &mut Census) -> anyhow::Result<()> {
+        while let Some((_, first)) = self.pending.first_key_value()
             && (self.pending_bytes > PENDING_BYTES_MAX
-                || (end.is_some() && now_us.saturating_sub(*at_us) >= REORDER_US))
+                || (first.outcome.is_some() && now_us.saturating_sub(first.at_us) >= REORDER_US))
         {
-            self.write_first()?;
+            self.write_first(census)?;
         }
         Ok(())
     }
 
-    /// Writes all rows. Returns their number, and what was guessed.
-    pub fn finish(mut self) -> anyhow::Result<(u64, Vec<String>)> {
+    pub fn write_all(&mut self, census: &mut Census) -> anyhow::Result<()> {
         while !self.pending.is_empty() {
-            self.write_first()?;
+            self.write_first(census)?;
         }
-        let doubts = self
-            .guesses
-            .iter()
-            .map(|(guess, count)| format!("{count} of {} requests {guess}.", self.rows));
-        Ok((self.rows, doubts.collect()))
+        Ok(())
     }
 
-    fn write_first(&mut self) -> anyhow::Result<()> {
-        let Some(((at_us, ..), (arrival, end))) = self.pending.pop_first() else {
+    /// The number of rows that are written.
+    pub fn rows(&self) -> u64 {
+        self.rows
+    }
+
+    /// What was guessed in them, as sentences.
+    pub fn guesses(&self) -> Vec<String> {
+        let sentence = |(guess, count)| format!("{count} of {} requests {guess}.", self.rows);
+        self.guesses.iter().map(sentence).collect()
+    }
+
+    fn write_first(&mut self, census: &mut Census) -> anyhow::Result<()> {
+        let Some((_, request)) = self.pending.pop_first() else {
             return Ok(());
         };
-        self.pending_bytes -= bytes_of(&arrival);
+        let (arrival, end) = (&request.arrival, request.outcome);
+        self.pending_bytes -= bytes_of(arrival);
         if end == Some(Outcome::Invalid) {
             return Ok(());
         }
-        let output = end.and_then(|outcome| output_of(&arrival, outcome)).unwrap_or_else(|| {
+        census.add_request(&request);
+        let recorded = self.recorded(&request);
+        let output = request.output_tokens().unwrap_or_else(|| {
             let other = self.outputs.get(self.rows as usize % self.outputs.len().max(1));
             other
                 .copied()
@@ -144,13 +201,20 @@ impl TraceWriter {
         }
         for (choice, prompt) in (0..choices).flat_map(|choice| std::iter::repeat(choice).zip(&arrival.prompts)) {
             let mut line = serde_json::to_vec(&Row {
-                timestamp: at_us / 1_000,
+                timestamp: request.at_us / 1_000,
                 input_length: prompt.tokens,
                 output_length: output,
                 model: &self.model,
                 block_size: self.block_size,
                 // The requests of a session follow each other, and choices don't.
                 session_id: arrival.session.filter(|_| choice == 0),
+                // An engine reports one number of cached tokens for all prompts and choices.
+                recorded: recorded.map(|recorded| Recorded {
+                    cached_tokens: recorded
+                        .cached_tokens
+                        .filter(|_| choice == 0 && arrival.prompts.len() == 1),
+                    ..recorded
+                }),
                 hash_ids: &prompt.ids,
             })?;
             line.push(b'\n');
@@ -160,15 +224,38 @@ impl TraceWriter {
         }
         Ok(())
     }
-}
 
-/// The output tokens for each choice of each prompt. Engines report only their sum.
-fn output_of(arrival: &Arrival, outcome: Outcome) -> Option<u64> {
-    match outcome {
-        Outcome::Tokens(count) | Outcome::Events(count) => {
-            count.checked_div(arrival.prompts.len() as u64 * u64::from(arrival.choices.max(1)))
-        }
-        Outcome::Unknown | Outcome::Invalid => None,
+    /// `None` if its router is of release 0.4.0.
+    fn recorded(&mut self, request: &Request) -> Option<Recorded> {
+        let (sender, course) = (request.arrival.sender?, request.course);
+        let number = |known: &mut BTreeMap<u64, u32>, hash: u64| {
+            let next = known.len() as u32;
+            *known.entry(hash).or_insert(next)
+        };
+        let (ms, narrow) = (
+            |us: u64| (us / 100) as f32 / 10.0,
+            |value: u64| u32::try_from(value).unwrap_or(u32::MAX),
+        );
+        Some(Recorded {
+            outcome: course.map_or(RecordedOutcome::Unknown, |course| match course.fate {
+                Fate::Served => RecordedOutcome::Served,
+                Fate::Refused => RecordedOutcome::Refused,
+                Fate::Left => RecordedOutcome::Left,
+                Fate::Failed => RecordedOutcome::Failed,
+            }),
+            stream: sender.is_streamed,
+            ttft_ms: course.and_then(|course| course.first_token_us).map(ms),
+            e2e_ms: course.map(|course| ms(course.end_us)),
+            cached_tokens: request.cached_tokens().map(narrow),
+            max_tokens: request.arrival.max_tokens,
+            class: sender.class,
+            tenant: number(&mut self.tenants, sender.tenant),
+            weight: (sender.weight != 1).then_some(sender.weight),
+            adapter: sender.adapter.map(|hash| number(&mut self.adapters, hash)),
+            target_ttft_ms: sender.targets_ms[0].map(narrow),
+            target_tpot_ms: sender.targets_ms[1].map(narrow),
+            sheddable: sender.is_sheddable,
+        })
     }
 }
 

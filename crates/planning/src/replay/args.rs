@@ -9,7 +9,7 @@ use cairn_cli::progress::Progress;
 use cairn_cli::{TraceOptions, open_trace, time};
 use cairn_fleet::engine_model::Micros;
 use cairn_replay::trace::{TimeUnit, Trace};
-use cairn_replay::{Model, Options, Scenario, SplitRule};
+use cairn_replay::{Kinds, Model, Options, Scenario, SplitRule};
 use cairn_routing::{PolicyConfig, TargetShare};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
@@ -40,7 +40,7 @@ pub struct ReplayArgs {
     /// The policy that routes these requests today, such as least-requests. Default: the recorded one.
     #[arg(long, value_name = "POLICY")]
     present_policy: Option<String>,
-    /// Number of engines at the start; ranks in lockstep are one engine. Default: the recorded workers divided by the ranks in --timing, or else 8.
+    /// Number of engines at the start; ranks in lockstep are one engine. A recorded fleet keeps its mix of kinds and roles. Default: the recorded number, or else 8.
     #[arg(long, value_name = "N")]
     pub engines: Option<u32>,
     /// GPU cache size of each engine, or of each of its ranks, in KV tokens. Default: that in --timing, the recorded one, or else 3000000.
@@ -83,22 +83,22 @@ pub struct ReplayArgs {
     #[arg(long, value_name = "NAME", default_value = "steady", value_parser = PossibleValuesParser::new(Scenario::NAMES))]
     pub scenario: String,
     /// Number of prefill engines, for disaggregated serving: they only compute prompts and transfer the blocks to a decode
-    /// engine. Needs --decode, replaces --engines.
-    #[arg(long, value_name = "N", requires = "decode", conflicts_with_all = ["engines", "advise"], value_parser = clap::value_parser!(u32).range(1..))]
+    /// engine. Needs --decode, replaces --engines. With 0, all engines serve whole requests. Default: the recorded number, or else 0.
+    #[arg(long, value_name = "N", requires = "decode", conflicts_with_all = ["engines", "advise"])]
     prefill: Option<u32>,
     /// Number of decode engines; they also serve complete requests when that is faster.
     #[arg(long, value_name = "M", requires = "prefill", value_parser = clap::value_parser!(u32).range(1..))]
     decode: Option<u32>,
     /// Which requests use a prefill and a decode engine: `auto` (those for which the router expects a gain), `never` (decode
-    /// engines serve all), or a number: those with more uncached tokens.
-    #[arg(long, value_name = "auto|never|TOKENS", default_value = "auto", requires = "prefill", value_parser = split_rule)]
-    split: SplitRule,
+    /// engines serve all), or a number: those with more uncached tokens. Default: as recorded, or else auto.
+    #[arg(long, value_name = "auto|never|TOKENS", requires = "prefill", value_parser = split_rule)]
+    split: Option<SplitRule>,
     /// Let engines fetch blocks from each other.
     #[arg(long)]
     peer_fetch: bool,
-    /// Size of a cache that all engines share, in KV tokens; 0: none.
-    #[arg(long, value_name = "TOKENS", default_value_t = 0)]
-    shared_tokens: u64,
+    /// Size of a cache that all engines share, in KV tokens; 0: none. Default: the recorded size, or else 0.
+    #[arg(long, value_name = "TOKENS")]
+    pub shared_tokens: Option<u64>,
     /// Seconds until a started engine accepts requests, with --autoscale and in the scenarios scale-out and restart; default: 215 with the default
     /// model, 0 with the reference model.
     #[arg(long, value_name = "S")]
@@ -125,12 +125,13 @@ pub struct ReplayArgs {
     /// Use only the requests of this model, if the trace has several.
     #[arg(long, value_name = "NAME")]
     trace_model: Option<String>,
-    /// CPU cache size of each engine, or of each of its ranks, in KV tokens; 0: none.
-    #[arg(long, value_name = "TOKENS", default_value_t = 0)]
-    cpu_tokens: u64,
+    /// CPU cache size of each engine, or of each of its ranks, in KV tokens; 0: none. Default: the recorded size, or else 0.
+    #[arg(long, value_name = "TOKENS")]
+    pub cpu_tokens: Option<u64>,
     /// Number of engines that share one CPU cache, because they run on one host. It is as large as theirs would be together.
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    engines_per_host: u32,
+    /// Default: the recorded number, or else 1.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    engines_per_host: Option<u32>,
     /// Bytes of KV cache per token, for sizes in GiB. Default: that of the profile in --timing, or else 327680 (Llama-70B in 16 bits).
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..=1 << 30))]
     pub kv_bytes_per_token: Option<u64>,
@@ -152,6 +153,9 @@ pub struct ReplayArgs {
     /// Let `kv` send every request at once, like a router with `queue.enabled = false`.
     #[arg(long)]
     no_queue: bool,
+    /// Don't take the routers' targets, deadline and `queue.enabled` from the recording. --advise never takes them.
+    #[arg(long)]
+    no_recorded_settings: bool,
     /// Let `kv` send those requests first that can still have their first token within this time, such as 3s. --autoscale
     /// aims at it.
     #[arg(long, value_name = "TIME", value_parser = time)]
@@ -293,40 +297,23 @@ impl ReplayArgs {
                 "--autoscale follows targets only with the queue; leave out --no-queue, or use --slo-ttft and --slo-tpot"
             );
         }
-        let defaults = fleet.options();
-        let mut options = Options {
-            engines: match (self.prefill, self.decode) {
-                (Some(prefill), Some(decode)) => prefill.saturating_add(decode),
-                (Some(_) | None, _) => self.engines.unwrap_or(defaults.engines),
-            },
-            prefill: self.prefill.unwrap_or(0),
-            split: self.split,
-            capacity_tokens: self.capacity_tokens.unwrap_or(defaults.capacity_tokens),
-            block_size: self.block_size.unwrap_or(0),
-            max_num_seqs: self.max_num_seqs.unwrap_or(defaults.max_num_seqs),
-            slots_known: self.slots_known,
-            lockstep_known: !self.hide_lockstep,
-            prefill_hold: self.prefill_hold,
+        let mut defaults = self.given_fleet(fleet)?;
+        if !self.advise && !self.no_recorded_settings {
+            defaults = fleet.with_settings(defaults);
+        }
+        let options = Options {
             streamed: !self.no_stream,
-            model: match self.model {
-                ModelName::Default => Model::Default,
-                ModelName::Reference => Model::Reference,
-            },
-            target_share: self.target_share.unwrap_or_default(),
-            cpu_tokens: self.cpu_tokens,
-            engines_per_host: self.engines_per_host,
+            target_share: self.target_share.unwrap_or(defaults.target_share),
             routers: self.routers.unwrap_or(defaults.routers),
             index_lag: Micros(self.index_lag_ms.saturating_mul(1_000)),
             scenario: Scenario::by_name(&self.scenario).context("--scenario is unknown")?,
             window: Micros(self.window_s.max(1).saturating_mul(1_000_000)),
-            peer_fetch: self.peer_fetch,
-            shared_tokens: self.shared_tokens,
             engine_start: self.engine_start_s.map(Micros::from_seconds),
-            session_ids: self.session_ids,
-            queue: !self.no_queue,
-            target: self.target_ttft,
-            deadline: self.deadline,
-            target_tpot: self.target_tpot,
+            session_ids: self.session_ids || defaults.session_ids,
+            queue: defaults.queue && !self.no_queue,
+            target: self.target_ttft.or(defaults.target),
+            deadline: self.deadline.or(defaults.deadline),
+            target_tpot: self.target_tpot.or(defaults.target_tpot),
             autoscaler,
             slo_ttft: self.slo_ttft.or(self.target_ttft),
             slo_tpot: self.slo_tpot.or(self.target_tpot),
@@ -350,10 +337,6 @@ impl ReplayArgs {
                 .check_steps_end()
                 .context("with the costs of --timing, the replay would never end")?;
         }
-        let is_given = self.engines.is_some() || self.prefill.and(self.decode).is_some();
-        if let Some(recording) = fleet.recording().filter(|_| !is_given) {
-            options.engines = recording.engines_of(options.ranks())?;
-        }
         match fleet.recording() {
             Some(recording) => options
                 .validate()
@@ -361,6 +344,47 @@ impl ReplayArgs {
             None => options.validate()?,
         }
         Ok(options)
+    }
+
+    /// The engines, as the options or else the files describe them.
+    fn given_fleet(&self, fleet: &Fleet) -> anyhow::Result<Options> {
+        let mut options = self.described_engines(fleet.options());
+        if matches!(self.model, ModelName::Reference) {
+            options.engines = fleet
+                .recording()
+                .map_or(options.engines, |recording| recording.fleet.engines);
+            (options.model, options.kinds, options.prefill) = (Model::Reference, Kinds::default(), 0);
+        } else if let Some(counts) = fleet.regrouped(options.ranks()) {
+            match counts {
+                Ok(counts) => (options.engines, options.prefill) = counts,
+                Err(error) if self.engines.or(self.decode).is_none() => return Err(error),
+                Err(_) => {}
+            }
+        }
+        if let Some((prefill, decode)) = self.prefill.zip(self.decode) {
+            (options.engines, options.prefill) = (prefill.saturating_add(decode), prefill);
+        } else if let Some(engines) = self.engines {
+            options = options.resized(engines);
+        }
+        Ok(options)
+    }
+
+    /// Applies the options that say what each engine is like.
+    pub fn described_engines(&self, defaults: Options) -> Options {
+        Options {
+            split: self.split.unwrap_or(defaults.split),
+            capacity_tokens: self.capacity_tokens.unwrap_or(defaults.capacity_tokens),
+            max_num_seqs: self.max_num_seqs.unwrap_or(defaults.max_num_seqs),
+            slots_known: self.slots_known || defaults.slots_known,
+            lockstep_known: !self.hide_lockstep,
+            prefill_hold: self.prefill_hold,
+            cpu_tokens: self.cpu_tokens.unwrap_or(defaults.cpu_tokens),
+            engines_per_host: self.engines_per_host.unwrap_or(defaults.engines_per_host),
+            peer_fetch: self.peer_fetch,
+            shared_tokens: self.shared_tokens.unwrap_or(defaults.shared_tokens),
+            block_size: self.block_size.unwrap_or(0),
+            ..defaults
+        }
     }
 
     /// The policies to simulate; naming one twice is an error.

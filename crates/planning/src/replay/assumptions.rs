@@ -4,12 +4,13 @@ use cairn_cli::output::counted;
 use cairn_fleet::engine_model::{Micros, Timing};
 use cairn_page::{grouped, percent};
 use cairn_replay::trace::{Trace, TraceSummary};
-use cairn_replay::{Model, Options, Scenario};
+use cairn_replay::{Doubt, DoubtCode, Model, Options, Scenario};
 use serde_json::{Value, json};
 
 use super::args::ReplayArgs;
 use super::document::Part;
 use super::fleet::{Fleet, Hardware, Recording};
+use super::past::Past;
 
 /// The profile whose costs apply if nothing names others.
 const DEFAULT_PROFILE: &str = "llama-70b-8gpu";
@@ -37,12 +38,14 @@ pub struct Assumptions {
     pub knows_prefixes: bool,
     /// Guesses that no range can cover. With any, a number of engines is only an example.
     pub unknowns: Vec<&'static str>,
+    /// `None` unless the trace is a recording with outcomes.
+    past: Option<Past>,
     terms: Vec<(&'static str, String)>,
     fleet: Value,
 }
 
 impl Assumptions {
-    pub fn new(args: &ReplayArgs, fleet: &Fleet, trace: &Trace, options: &Options) -> Self {
+    pub fn new(args: &ReplayArgs, fleet: &Fleet, trace: &Trace, options: &Options, past: Option<Past>) -> Self {
         let summary = trace.summary();
         let kv_bytes = args
             .kv_bytes_per_token
@@ -61,10 +64,12 @@ impl Assumptions {
             routers_have_targets: fleet.recording().is_some_and(|recording| recording.fleet.has_targets),
             knows_prefixes: summary.repeated.is_some(),
             unknowns: Vec::new(),
+            past,
             fleet: json!({
                 "hardware": hardware, "engines": options.engines, "routers": options.routers,
                 "capacity_tokens": options.capacity_tokens, "slots": options.max_num_seqs, "ranks": options.ranks(),
                 "recording": fleet.recording().map(|recording| &recording.file), "dropped": dropped,
+                "prefill": options.prefill, "kinds": options.kinds.0,
             }),
             terms: vec![
                 ("Simulated engines", hardware),
@@ -73,11 +78,17 @@ impl Assumptions {
             ],
         };
         this.terms.extend(in_time(options).map(|text| ("In time", text)));
+        this.terms.extend(
+            options
+                .kinds
+                .0
+                .iter()
+                .map(|kind| ("Recorded kind", format!("{}: {kind}", counted(kind.engines, "engine")))),
+        );
+        this.check_past(fleet, options);
         if !is_measured {
             this.unknowns.push("the speed of your engines");
-            this.doubt("The speed of the simulated engines wasn't measured. Record your own, or name a measured profile in --timing.");
-        } else if matches!(&fleet.hardware, Hardware::Recorded(recording) if recording.fleet.is_timing_unfit) {
-            this.unknowns.push("the speed of each of your engines");
+            this.doubt("The speed of the simulated engines wasn't measured, so yours may be much faster or slower. Record your own, or name a measured profile in --timing.");
         }
         if trace.origin.lacks_most_outputs {
             this.unknowns.push("the lengths of your answers");
@@ -86,7 +97,7 @@ impl Assumptions {
             this.unknowns.push("the size of your caches");
             let (tokens, owner) = (grouped(options.capacity_tokens), cache_owner(options));
             this.doubt(format!(
-                "The cache of {tokens} tokens per {owner} is a guess, and larger than most. Set --capacity-tokens."
+                "The cache of {tokens} tokens per {owner} is a guess, and larger than most, so you may need more engines. Set --capacity-tokens."
             ));
         }
         let is_rate_guessed = trace.origin.times_are_invented || trace.origin.time_unit_is_guessed;
@@ -96,17 +107,11 @@ impl Assumptions {
         if args.advise && this.knows_prefixes && kv_bytes.is_none() {
             let bytes = grouped(KV_BYTES_PER_TOKEN);
             this.doubt(format!(
-                "Sizes in GiB assume {bytes} bytes per token, as for Llama-70B. Set --kv-bytes-per-token."
+                "Your model may need more or less memory: sizes in GiB assume {bytes} bytes per token, as for Llama-70B. Set --kv-bytes-per-token."
             ));
         }
         if this.full_load > FULL_LOAD_MAX {
             this.unknowns.push("most of your requests");
-        }
-        let slots = args
-            .max_num_seqs
-            .or_else(|| fleet.recordings().find_map(|recording| recording.fleet.slots));
-        if slots.is_none() && fleet.recording().is_some() {
-            this.doubt(format!("The recording doesn't show how many requests an engine runs at once, so {} is a guess. Set --max-num-seqs.", options.max_num_seqs));
         }
         if dropped > 0 {
             this.doubt(format!(
@@ -114,14 +119,48 @@ impl Assumptions {
                 counted(dropped, "request")
             ));
         }
-        for recording in fleet.recordings() {
-            for doubt in open_doubts(args, fleet, recording, options) {
-                this.doubt(doubt);
-            }
-        }
+        this.check_recordings(args, fleet, options);
         this.check_model(fleet, trace);
         this.check_simulation(trace, &summary, options);
         this
+    }
+
+    /// One check covers all that a replay may lack. Without it, only the known gaps can withhold a number.
+    fn check_past(&mut self, fleet: &Fleet, options: &Options) {
+        let has_targets = in_time(options).is_some();
+        if self.differs_from_past() {
+            self.unknowns.push("how your fleet behaves");
+        }
+        if let Some(past) = &self.past {
+            self.doubts
+                .extend(past.doubts(has_targets).into_iter().map(str::to_owned));
+        } else if fleet.of_trace.is_some() {
+            self.doubt("The replay wasn't checked against what happened, because the recording doesn't show that. Record again, with the command and routers of release 0.5.0 or later.");
+        }
+        let is_confirmed = self.past.as_ref().is_some_and(Past::confirms_times);
+        if !is_confirmed
+            && matches!(&fleet.hardware, Hardware::Recorded(it) if it.fleet.is_timing_unfit && it.fleet.timing.is_some())
+        {
+            self.unknowns.push("the speed of each of your engines");
+        }
+    }
+
+    fn check_recordings(&mut self, args: &ReplayArgs, fleet: &Fleet, options: &Options) {
+        if args.max_num_seqs.or(fleet.slots()).is_none() && fleet.recording().is_some() {
+            self.doubt(format!("The recording doesn't show how many requests an engine can run at once, so {} is a guess. With fewer, a smaller fleet may be slower than here. Set --max-num-seqs.", options.max_num_seqs));
+        }
+        for recording in fleet.recordings() {
+            for doubt in open_doubts(args, fleet, recording, options) {
+                let unknown = match doubt.code {
+                    DoubtCode::Roles => Some("which of your engines only prefill"),
+                    DoubtCode::Tier => Some("the size of your tier"),
+                    _ => None,
+                };
+                let is_new = |unknown: &&str| !self.unknowns.contains(unknown);
+                self.unknowns.extend(unknown.filter(is_new));
+                self.doubt(doubt.sentence);
+            }
+        }
     }
 
     /// One model can have several names, so another name is only a doubt.
@@ -162,7 +201,7 @@ impl Assumptions {
         let token_s = timing.step_base_s / timing.accepted;
         if options.model != Model::Reference && options.slo_tpot.is_some_and(|target| target.as_seconds() < token_s) {
             self.doubt(format!(
-                "Even an idle engine takes {:.1} ms for each token, so no number of engines meets --slo-tpot.",
+                "Even an idle engine takes {:.1} ms for each token, so no number of engines meets the target. Raise --slo-tpot.",
                 token_s * 1e3
             ));
         }
@@ -191,59 +230,54 @@ impl Assumptions {
         }
     }
 
+    /// Whether a replay of the recorded fleet contradicts what happened.
+    pub fn differs_from_past(&self) -> bool {
+        self.past.as_ref().is_some_and(|past| !past.has_passed())
+    }
+
     /// The sentence that goes before numbers of engines if they can't be trusted.
     pub fn caveat(&self) -> Option<String> {
         let unknowns = self.unknowns.join(" or ");
-        (!unknowns.is_empty())
-            .then(|| format!("These numbers are only an example, because the replay doesn't know {unknowns}."))
+        let sentence = format!("These numbers are only an example, because the replay doesn't know {unknowns}.");
+        let sentences = [Some(sentence), self.past.as_ref().and_then(Past::failure)];
+        (!unknowns.is_empty()).then(|| sentences.into_iter().flatten().collect::<Vec<_>>().join(" "))
     }
 
     /// What follows a verdict.
-    pub fn parts(&self) -> [Part; 3] {
-        [
-            Part::Doubts(self.doubts.clone()),
-            Part::Heading("Assumptions".into()),
-            Part::Terms(self.terms.clone()),
-        ]
+    pub fn parts(&self) -> Vec<Part> {
+        let mut parts = vec![Part::Doubts(self.doubts.clone())];
+        parts.extend(self.past.iter().flat_map(Past::parts));
+        parts.extend([Part::Heading("Assumptions".into()), Part::Terms(self.terms.clone())]);
+        parts
     }
 
     /// Adds the same to a JSON report.
     pub fn add_to(&self, report: &mut Value) {
         report["fleet"] = self.fleet.clone();
+        report["past"] = self.past.as_ref().map(Past::json).into();
         report["doubts"] = json!(self.doubts);
         report["is_example"] = json!(!self.unknowns.is_empty());
     }
 }
 
-/// The doubts of a recording that the options haven't settled. Its file has only sentences, so their words tell what they are about.
-fn open_doubts<'a>(
-    args: &ReplayArgs,
-    fleet: &Fleet,
-    recording: &'a Recording,
-    options: &Options,
-) -> impl Iterator<Item = &'a String> + use<'a> {
+/// The doubts of a recording that the options haven't settled.
+fn open_doubts(args: &ReplayArgs, fleet: &Fleet, recording: &Recording, options: &Options) -> Vec<Doubt> {
     let gives_costs = matches!(&fleet.hardware, Hardware::Recorded(source) if source.file == recording.file);
-    let has_other_costs = !gives_costs || options.model == Model::Reference;
     let capacity = args.capacity_tokens.or(fleet.capacity_tokens());
-    let has_other_capacity = capacity.is_some() && capacity != recording.fleet.capacity_tokens;
-    let topics = [
-        ("timings", has_other_costs),
-        ("times to load or transfer", has_other_costs),
-        ("--capacity-tokens", has_other_capacity),
-        ("mean size was saved", has_other_capacity),
-        ("rank counts as one engine", options.ranks() > 1),
-        ("--prefill and --decode", options.prefill > 0),
-        (
-            "--cpu-tokens or --shared-tokens",
-            options.cpu_tokens > 0 || options.shared_tokens > 0,
-        ),
-    ];
-    let is_open = move |doubt: &&String| {
-        !topics
-            .iter()
-            .any(|(words, is_settled)| *is_settled && doubt.contains(words))
-    };
-    recording.fleet.doubts.iter().filter(is_open)
+    let mut doubts = Doubt::list(&recording.fleet.doubts, &recording.fleet.doubt_codes);
+    doubts.retain(|doubt| match doubt.code {
+        DoubtCode::Timings | DoubtCode::LoadTimes | DoubtCode::UnequalSpeeds => {
+            gives_costs && options.model != Model::Reference
+        }
+        DoubtCode::CacheSize | DoubtCode::UnequalCaches => {
+            capacity.is_none() || capacity == recording.capacity_tokens()
+        }
+        DoubtCode::Ranks => options.ranks() == 1,
+        DoubtCode::Roles => options.prefill == 0,
+        DoubtCode::Tier | DoubtCode::TierSize => args.cpu_tokens.or(args.shared_tokens).is_none(),
+        DoubtCode::Requests | DoubtCode::Load | DoubtCode::Other => true,
+    });
+    doubts
 }
 
 /// The source of the engines' costs in words, and whether they were measured.
@@ -260,7 +294,7 @@ fn hardware(fleet: &Fleet, trace: &Trace, options: &Options) -> (String, bool) {
             profile.server_error.is_some(),
         ),
         Hardware::Calibrated(file, _) => (format!("with the costs in {file}"), true),
-        Hardware::Recorded(recording) if options.timing.is_some() => {
+        Hardware::Recorded(recording) if recording.fleet.timing.is_some() => {
             let (model, file) = (&recording.fleet.model, &recording.file);
             (format!("{model}, with the costs that were recorded in {file}"), true)
         }
@@ -297,6 +331,10 @@ fn shape(args: &ReplayArgs, fleet: &Fleet, options: &Options) -> String {
         ),
     );
     let extras = [
+        (
+            options.kinds.0.len() > 1,
+            "that is the mean of a mix of the recorded kinds".into(),
+        ),
         (ranks > 1, format!("an engine has {ranks} ranks in lockstep")),
         (!options.lockstep_known, "the routers don't know that".into()),
         (options.prefill_hold, "the ranks gather their prefills".into()),

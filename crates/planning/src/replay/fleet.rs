@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use cairn_cli::config_file;
 use cairn_cli::output::counted;
 use cairn_fleet::engine_model::{Micros, Profile, Timing, TimingFile};
-use cairn_replay::{Options, RecordedFleet};
+use cairn_replay::{ENGINES_MAX, EngineKind, EngineRole, InvalidOptions, Kinds, Options, RecordedFleet, SplitRule};
 use cairn_routing::PolicyConfig;
 use serde_json::{Value, json};
 
@@ -55,6 +55,14 @@ impl Fleet {
         Ok(Self { hardware, of_trace })
     }
 
+    /// The trace's own recording, as if no option named other engines.
+    pub fn as_recorded(&self) -> Option<Self> {
+        Some(Self {
+            hardware: Hardware::Recorded(self.of_trace.clone()?),
+            of_trace: self.of_trace.clone(),
+        })
+    }
+
     /// The recording that gives the numbers of engines and routers, and the policy.
     pub fn recording(&self) -> Option<&Recording> {
         self.recordings().last()
@@ -86,31 +94,78 @@ impl Fleet {
             Hardware::Calibrated(_, file) => file.capacity_tokens,
             Hardware::Unknown | Hardware::Recorded(_) => None,
         };
-        of_timing.or_else(|| self.recordings().find_map(|recording| recording.fleet.capacity_tokens))
+        of_timing.or_else(|| self.recordings().find_map(Recording::capacity_tokens))
     }
 
     /// The options that apply unless the command line has others.
     pub fn options(&self) -> Options {
         let (defaults, recording) = (Options::default(), self.recording());
-        let slots = self.recordings().find_map(|recording| recording.fleet.slots);
+        let kinds = self.recordings().next().map(Recording::kinds).unwrap_or_default();
+        let routing = recording.and_then(|recording| recording.fleet.routing);
         Options {
-            engines: recording.map_or(defaults.engines, |recording| recording.fleet.engines),
+            engines: recording.map_or(defaults.engines, |recording| recording.fleet.engine_count()),
+            prefill: recording.map_or(0, |recording| recording.prefill(|kind| kind.engines)),
+            split: match routing {
+                Some(routing) if !routing.disaggregation && routing.decoders_serve_whole => SplitRule::Never,
+                Some(_) | None => defaults.split,
+            },
+            decoders_serve_whole: routing.is_none_or(|routing| routing.decoders_serve_whole),
+            slots_known: routing.is_some_and(|routing| routing.slots_known),
+            session_ids: routing.is_some(),
+            cpu_tokens: kinds.usual_cpu_tokens(),
+            shared_tokens: recording.map_or(0, |recording| recording.fleet.shared_tokens),
+            engines_per_host: recording.map_or(1, |recording| recording.fleet.engines_per_host.max(1)),
             routers: recording.map_or(defaults.routers, |recording| recording.fleet.routers),
             capacity_tokens: self.capacity_tokens().unwrap_or(defaults.capacity_tokens),
-            max_num_seqs: slots.unwrap_or(defaults.max_num_seqs),
+            max_num_seqs: self.slots().unwrap_or(defaults.max_num_seqs),
             timing: match &self.hardware {
                 Hardware::Unknown => None,
                 Hardware::Profile(Profile { timing, .. }) | Hardware::Calibrated(_, TimingFile { timing, .. }) => {
                     Some(*timing)
                 }
-                Hardware::Recorded(recording) => recording.fleet.timing,
+                Hardware::Recorded(recording) => kinds.usual_timing().or(recording.fleet.timing),
             },
             request_overhead: match &self.hardware {
                 Hardware::Recorded(recording) => Micros::from_seconds(recording.fleet.request_overhead_s),
                 Hardware::Unknown | Hardware::Profile(_) | Hardware::Calibrated(..) => defaults.request_overhead,
             },
+            kinds,
             ..defaults
         }
+    }
+
+    /// The slots of a rank, if a recording has them.
+    pub fn slots(&self) -> Option<u32> {
+        self.recordings().find_map(|recording| match recording.kinds() {
+            kinds if kinds.is_recorded() => kinds.usual_slots(),
+            _ => recording.fleet.slots,
+        })
+    }
+
+    /// The same options with the queue, the targets and the deadline of the recorded routers.
+    pub fn with_settings(&self, options: Options) -> Options {
+        let Some(routing) = self.recording().and_then(|recording| recording.fleet.routing) else {
+            return options;
+        };
+        let time = |ms: Option<u64>| ms.map(|ms| Micros(ms.saturating_mul(1_000)));
+        Options {
+            queue: routing.queue,
+            target: time(routing.target_ttft_ms),
+            target_tpot: time(routing.target_tpot_ms),
+            target_share: routing.target_share,
+            deadline: time(routing.deadline_ms),
+            ..options
+        }
+    }
+
+    /// The numbers of all engines and of prefill engines, if other costs than the recorded ones have so many `ranks`.
+    pub fn regrouped(&self, ranks: u32) -> Option<anyhow::Result<(u32, u32)>> {
+        let recording = self.recording()?;
+        let has_own_kinds = matches!(&self.hardware, Hardware::Recorded(source)
+            if source.file == recording.file && !source.fleet.kinds.is_empty());
+        let prefill = recording.prefill(|kind| kind.engines * kind.ranks).div_ceil(ranks);
+        let with_prefill = |engines: u32| (engines, prefill.min(engines.saturating_sub(1)));
+        (!has_own_kinds).then(|| recording.engines_of(ranks).map(with_prefill))
     }
 
     /// The recorded policy as `--policies` would name it.
@@ -163,8 +218,27 @@ impl Hardware {
 }
 
 impl Recording {
-    /// The number of its engines if each has so many `ranks`. A recording counts every rank as an engine.
-    pub fn engines_of(&self, ranks: u32) -> anyhow::Result<u32> {
+    pub fn kinds(&self) -> Kinds {
+        Kinds(self.fleet.kinds.clone())
+    }
+
+    /// The usual size of a rank's cache.
+    pub fn capacity_tokens(&self) -> Option<u64> {
+        self.kinds().usual_capacity_tokens().or(self.fleet.capacity_tokens)
+    }
+
+    /// The sum of a `count` over the kinds that only prefill; 0 unless there are others.
+    fn prefill(&self, count: fn(&EngineKind) -> u32) -> u32 {
+        let prefill = self.fleet.kinds.iter().filter(|kind| kind.role == EngineRole::Prefill);
+        if self.kinds().is_split() {
+            prefill.map(count).sum()
+        } else {
+            0
+        }
+    }
+
+    /// The number of its engines if each has so many `ranks`. The field `engines` counts every rank.
+    fn engines_of(&self, ranks: u32) -> anyhow::Result<u32> {
         let (file, workers) = (&self.file, self.fleet.engines);
         ensure!(
             workers.is_multiple_of(ranks),
@@ -185,7 +259,9 @@ impl Recording {
             version <= u64::from(known),
             "it has version {version}, and this release reads version {known}; use a newer Cairn"
         );
-        for (name, cost) in value["timing"].as_object().into_iter().flatten() {
+        let kinds = value["kinds"].as_array().into_iter().flatten();
+        let timings = kinds.chain([&value]).filter_map(|owner| owner["timing"].as_object());
+        for (name, cost) in timings.flatten().filter(|(name, _)| name.ends_with("_s")) {
             let is_possible = cost.as_f64().is_some_and(|cost| (0.0..=COST_S_MAX).contains(&cost));
             ensure!(
                 is_possible,
@@ -195,6 +271,13 @@ impl Recording {
         let fleet: RecordedFleet = serde_json::from_value(value)?;
         fleet.policy.build()?;
         fleet.timing.iter().try_for_each(Timing::validate)?;
+        ensure!(
+            fleet.kinds.len() <= ENGINES_MAX as usize,
+            "it has more than {ENGINES_MAX} kinds"
+        );
+        for (at, kind) in fleet.kinds.iter().enumerate() {
+            check_kind(kind).with_context(|| format!("kinds[{at}] is invalid"))?;
+        }
         let overhead = fleet.request_overhead_s;
         ensure!(
             (0.0..=COST_S_MAX).contains(&overhead),
@@ -210,4 +293,24 @@ impl Recording {
             fleet,
         })
     }
+}
+
+fn check_kind(kind: &EngineKind) -> anyhow::Result<()> {
+    let timing = Timing {
+        ranks: kind.ranks,
+        ..kind.timing.unwrap_or_default()
+    };
+    timing.validate()?;
+    let defaults = Options::default();
+    let options = Options {
+        engines: kind.engines,
+        capacity_tokens: kind.capacity_tokens.unwrap_or(defaults.capacity_tokens),
+        max_num_seqs: kind.slots.unwrap_or(defaults.max_num_seqs),
+        ..defaults
+    };
+    let InvalidOptions { field, value, range } = match options.validate() {
+        Ok(()) => return Ok(()),
+        Err(invalid) => invalid,
+    };
+    bail!("{} is {value}; give {range}", field.replace("max_num_seqs", "slots"))
 }

@@ -1,11 +1,13 @@
 //! Turns the rows of a trace into the requests that clients send.
 
+use std::collections::BTreeSet;
+
 use cairn_blocks::BlockKey;
 use cairn_fleet::Request;
 use cairn_routing::{Claim, Micros, PolicyConfig};
 
 use crate::options::Options;
-use crate::trace::Trace;
+use crate::trace::{Recorded, Trace, block_hash};
 
 /// Bytes of text per token; about right for English with a large vocabulary.
 const BYTES_PER_TOKEN: u32 = 4;
@@ -15,7 +17,8 @@ const SILENT_WAIT_MAX: Micros = Micros(45_000_000);
 pub(super) struct Requests<'a> {
     trace: &'a Trace,
     options: &'a Options,
-    claim: Claim,
+    /// The names of all adapters that the requests use.
+    pub(super) adapters: Vec<String>,
     /// Number of leading prompt bytes that the policy reads.
     prefix_bytes: usize,
     /// Whether requests carry their session's name.
@@ -26,21 +29,16 @@ pub(super) struct Requests<'a> {
 
 impl<'a> Requests<'a> {
     pub(super) fn new(trace: &'a Trace, options: &'a Options, policy: &PolicyConfig) -> Self {
-        let usual = Claim::default();
+        let adapters: BTreeSet<u32> = trace
+            .recorded
+            .all()
+            .iter()
+            .filter_map(|recorded| recorded.adapter)
+            .collect();
         Self {
             trace,
             options,
-            claim: Claim {
-                target: options.target,
-                token_target: options.target_tpot,
-                deadline: options.deadline,
-                max_wait: if options.streamed {
-                    usual.max_wait
-                } else {
-                    SILENT_WAIT_MAX
-                },
-                ..usual
-            },
+            adapters: adapters.iter().map(u32::to_string).collect(),
             prefix_bytes: policy.text_bytes() as usize,
             has_sessions: options.session_ids || matches!(policy, PolicyConfig::Session(_)),
             path: Vec::new(),
@@ -54,17 +52,58 @@ impl<'a> Requests<'a> {
         let mut hashes = Vec::with_capacity((row.input / block_size) as usize);
         self.trace.block_hashes(index, block_size, &self.path, &mut hashes);
         let session = if self.has_sessions { self.trace.session(row) } else { "" };
+        let hidden = self.trace.hidden(row);
+        let recorded = self.trace.recorded(row).copied().unwrap_or(Recorded {
+            stream: true,
+            ..Recorded::default()
+        });
+        let streamed = self.options.streamed && recorded.stream;
         Request {
             client: index,
+            answer_keys: self.answer_keys(hashes.len() as u32, hidden.answer_last),
             keys: hashes.into_iter().map(|hash| BlockKey(hash.0)).collect(),
+            warm_tokens: hidden.warm_tokens / block_size * block_size,
             tokens: row.input,
             output: self.options.output_tokens(row),
-            streamed: self.options.streamed,
-            claim: self.claim,
+            max_tokens: recorded.max_tokens,
+            streamed,
+            adapter: recorded.adapter.map(|number| number.to_string()).unwrap_or_default(),
+            claim: self.claim(&recorded, streamed),
             affinity: session.into(),
             prefix: self.prefix(index),
             ..Request::default()
         }
+    }
+
+    fn claim(&self, recorded: &Recorded, is_streamed: bool) -> Claim {
+        let usual = Claim::default();
+        let target = |own: Option<u32>, general| own.map_or(general, |ms| (ms > 0).then(|| Micros::from_ms(ms.into())));
+        Claim {
+            tenant: recorded.tenant.into(),
+            owner: recorded.tenant.into(),
+            weight: recorded.weight.unwrap_or(usual.weight).max(1),
+            class: recorded.class,
+            target: target(recorded.target_ttft_ms, self.options.target),
+            token_target: target(recorded.target_tpot_ms, self.options.target_tpot),
+            is_sheddable: recorded.sheddable,
+            deadline: self.options.deadline,
+            max_wait: if is_streamed { usual.max_wait } else { SILENT_WAIT_MAX },
+            ..usual
+        }
+    }
+
+    /// The keys of the engine's blocks after the `first` ones, up to the trace's block with the number `last`.
+    fn answer_keys(&self, first: u32, mut last: u32) -> Vec<BlockKey> {
+        let (chains, block, size) = (&self.trace.chains, self.trace.block, self.options.block_size);
+        let mut keys = Vec::new();
+        for position in (first..chains.depth(last) * block / size).rev() {
+            while (chains.depth(last) - 1) * block >= (position + 1) * size {
+                last = chains.parent(last);
+            }
+            keys.push(BlockKey(block_hash(last.into(), position).0));
+        }
+        keys.reverse();
+        keys
     }
 
     /// Text that stands for the start of the prompt, as long as the policy reads. Equal blocks give equal text.

@@ -5,10 +5,10 @@ use cairn_routing::{PolicyConfig, Reason};
 use super::Simulation;
 use crate::latency::{Latency, curve, quantile, time_per_output_token};
 use crate::options::Options;
-use crate::report::{Goodput, Run, Window};
+use crate::report::{Goodput, Response, Run, Window};
 use crate::trace::Row;
 use cairn_fleet::engine_model::Micros;
-use cairn_fleet::{Call, Engine};
+use cairn_fleet::{Call, Engine, World};
 
 /// Result of one request.
 #[derive(Clone, Copy, Default)]
@@ -35,19 +35,27 @@ pub(super) struct RequestResult {
 }
 
 impl RequestResult {
-    /// Records that a call was served at `end`. Its client gets every token later by the request overhead.
-    pub(super) fn set_served(&mut self, call: &Call, end: Micros, options: &Options) {
-        let (overhead, ranks) = (options.request_overhead, options.ranks() as usize);
+    /// Records that a call was served just now. Its client gets every token later by the request overhead.
+    pub(super) fn set_served(&mut self, call: &Call, world: &World, options: &Options) {
+        let (overhead, end) = (options.request_overhead, world.now);
         let (first, cached) = (call.first_token.unwrap_or(end), call.cached.unwrap_or_default());
         self.done = true;
-        self.engine = (call.prefill_engine / ranks) as u16;
-        self.decode_engine = (call.decode_engine / ranks) as u16;
+        self.engine = world.engine_of(call.prefill_engine) as u16;
+        self.decode_engine = world.engine_of(call.decode_engine) as u16;
         self.disaggregated = call.is_split();
         self.prompt = call.request.tokens;
         self.cached = cached.total();
         self.fetched = cached.cpu + cached.remote;
         self.wait_us = first.since(self.sent.unwrap_or(end)).plus(overhead).0;
         self.decode_us = end.since(first).0;
+    }
+
+    fn response(&self) -> Option<Response> {
+        self.done.then(|| Response {
+            ttft_ms: self.wait_ms(),
+            e2e_ms: self.wait_ms() + self.decode_ms(),
+            cached_tokens: self.cached,
+        })
     }
 
     fn wait_ms(&self) -> f64 {
@@ -140,8 +148,9 @@ impl Simulation<'_> {
             None => engines.max(1) as f64 * end as f64 / 1e6,
         };
         let choices = &self.world.choices;
-        let busy =
-            Micros(self.world.engines.iter().map(|rank| rank.busy().0).sum::<u64>() / u64::from(self.options.ranks()));
+        let part = |(at, rank): (usize, &Engine)| rank.busy().0 / self.world.ranks_of(at).len() as u64;
+        let busy = Micros(self.world.engines.iter().enumerate().map(part).sum());
+        let kept = self.results.iter().filter(|_| self.options.keeps_requests);
         Run {
             policy: policy.name().to_owned(),
             parameters: policy.clone(),
@@ -178,12 +187,13 @@ impl Simulation<'_> {
             changes_s: self.changes.iter().map(|at| at.as_seconds()).collect(),
             scaling: self.options.autoscaler.map(|_| self.deployments.report()),
             windows: self.windows(),
+            requests: kept.map(RequestResult::response).collect(),
         }
     }
 
     /// The most engines that the fleet has had.
     fn engines(&self) -> usize {
-        self.world.engines.len() / self.options.ranks() as usize
+        self.world.engine_of(self.world.engines.len() - 1) + 1
     }
 
     /// Summary and curve of a time of the finished requests. `ms` gets a request with its number of output tokens.

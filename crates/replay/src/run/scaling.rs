@@ -48,11 +48,13 @@ pub(super) struct Deployments {
 
 impl Deployments {
     pub(super) fn new(options: &Options) -> Self {
+        let fleet = options.fleet();
         let of_role = |role| {
-            let serving: Vec<usize> = (0..options.engines as usize)
-                .filter(|engine| options.role(*engine) == role)
-                .map(|engine| engine * options.ranks() as usize)
-                .collect();
+            let (mut serving, mut first_rank) = (Vec::new(), 0);
+            for member in &fleet {
+                serving.extend((member.role == role).then_some(first_rank));
+                first_rank += member.ranks as usize;
+            }
             (!serving.is_empty()).then(|| Deployment {
                 role,
                 starting: VecDeque::new(),
@@ -160,7 +162,7 @@ impl Simulation<'_> {
         {
             deployment.starting.pop_front();
             let role = deployment.role;
-            let engine = self.add_engine(role);
+            let engine = self.add_engine(&self.options.further_member(role));
             self.deployments.all[at].serving.push(engine);
         }
     }

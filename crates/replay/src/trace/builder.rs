@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use super::error::{TraceError, invalid};
 use super::models::Models;
-use super::{Chains, Origin, Row, Trace};
+use super::{Chains, Origin, Recorded, RecordedRows, Row, Trace};
 use cairn_fleet::engine_model::hash::LookupMap;
 use cairn_fleet::engine_model::hash::mix;
 
@@ -19,6 +19,7 @@ pub(crate) struct Builder {
     /// Blocks that repeat one id, by (parent of the first, id).
     pub(super) repeated: LookupMap<(u32, u64), Vec<u32>>,
     pub(super) sessions: Vec<String>,
+    pub(super) recorded: Vec<Recorded>,
     pub(super) session_numbers: HashMap<String, u32>,
     /// Maximum number of distinct blocks.
     pub(super) blocks_max: usize,
@@ -40,6 +41,7 @@ impl Builder {
             known: LookupMap::default(),
             repeated: LookupMap::default(),
             sessions: Vec::new(),
+            recorded: Vec::new(),
             session_numbers: HashMap::new(),
             blocks_max: DISTINCT_BLOCKS_MAX,
             models: Models::default(),
@@ -149,7 +151,9 @@ impl Builder {
             rows: self.rows,
             chains: self.chains,
             sessions: self.sessions,
+            recorded: RecordedRows::new(self.recorded),
             timing: None,
         }
+        .with_hidden_blocks()
     }
 }

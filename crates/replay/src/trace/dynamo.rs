@@ -44,6 +44,7 @@ pub(super) fn event(line: usize, text: &str, builder: &mut Builder) -> Result<Op
         output: output.max(1),
         last: builder.chain(ids),
         session: session.map_or(0, |name| builder.session(name)),
+        recorded: 0,
     };
     builder.check_size(line)?;
     builder.push(row);

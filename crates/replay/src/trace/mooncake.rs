@@ -1,5 +1,5 @@
 //! Reads the JSON lines of Mooncake traces: `timestamp` (ms), `input_length`, `output_length`, `hash_ids`, and
-//! optionally `session_id`, `model` and `block_size`.
+//! optionally `session_id`, `model`, `block_size` and `recorded`.
 //! Alibaba's Bailian traces add `chat_id` and `parent_chat_id`, and have times in seconds.
 
 use serde::Deserialize;
@@ -34,6 +34,8 @@ struct Fields<'a> {
     chat_id: Option<&'a RawValue>,
     #[serde(borrow)]
     parent_chat_id: Option<&'a RawValue>,
+    #[serde(borrow)]
+    recorded: Option<&'a RawValue>,
     model: Option<Value>,
     model_name: Option<Value>,
     block_size: Option<Value>,
@@ -113,6 +115,9 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
         output: length(line, "output_length", fields.output_length)?,
         last: 0,
         session: session.map_or(0, |name| reading.builder.session(name)),
+        recorded: fields
+            .recorded
+            .map_or(0, |value| reading.add_recorded(line, value.get())),
     };
     reading.add_with_ids(line, arrival, row, &ids)
 }

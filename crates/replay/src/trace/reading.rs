@@ -187,6 +187,7 @@ impl<'a> Reading<'a> {
             } else {
                 self.builder.session(facts.session)
             },
+            recorded: 0,
         };
         if !facts.ids.is_empty() {
             return self.add_with_ids(line, facts.arrival, row, &facts.ids);

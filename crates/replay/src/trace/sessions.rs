@@ -161,6 +161,7 @@ fn requests(line: usize, value: &Value, scope: &Scope, builder: &mut Builder) ->
             output: output.max(1),
             last,
             session,
+            recorded: 0,
         });
     }
     Ok(())

@@ -387,6 +387,7 @@ fn push_request(builder: &mut Builder, at: f64, output: u32, segments: &[(u64, u
         output,
         last,
         session,
+        recorded: 0,
     });
 }
 

@@ -83,6 +83,8 @@ pub(crate) struct Engine {
     pub edits: Edits,
     /// Whether it has several data-parallel ranks.
     pub has_ranks: AtomicBool,
+    /// The most adapters that each of its ranks runs at once, for recordings; 0 if that is unknown.
+    pub adapter_slots: AtomicU32,
     /// Whether these ranks wait for each other, if they aren't known as a group.
     pub pauses: Mutex<CommonPauses>,
     /// The endpoint of the last request that failed, and whether it was streamed.
@@ -160,6 +162,7 @@ impl Engine {
             tag: hash.fold(0, |number, byte| number << 8 | u64::from(byte)),
             edits: Edits::default(),
             has_ranks: AtomicBool::new(false),
+            adapter_slots: AtomicU32::new(0),
             pauses: Mutex::default(),
             last_failed: Mutex::new((Endpoint::Completions, false)),
             failure: Mutex::new(None),

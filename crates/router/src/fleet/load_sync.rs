@@ -6,6 +6,7 @@
 mod slack;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cairn_blocks::BlockKey;
@@ -177,6 +178,7 @@ impl LoadSink for LoadSync {
                     let engine = &rank.engine;
                     self.metrics.savings.on_load_report(worker, &pool.name, &load);
                     engine.pause.report_asleep(load.asleep);
+                    engine.adapter_slots.store(load.adapter_slots, Ordering::Relaxed);
                     let mut handle = |event: WorkerEvent<'_>| routing.handle_worker(now, worker, event);
                     if load.asleep {
                         handle(WorkerEvent::CacheLost);

@@ -1,5 +1,7 @@
 //! Serves `POST /cairn/record`: the recorded requests with keyed ids, and what the router knows of their engines.
 
+mod roster;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,12 +46,24 @@ pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<St
         None => start(operator, &poll).await?,
     };
     let key = SipHasher24::new_with_key(&poll.key);
-    let engines = engines(operator, &recording, &key, in_flight(operator, &recording).await);
+    let mut engines = engines(operator, &recording, &key, in_flight(operator, &recording).await);
+    if let Some(engines) = engines.as_mut().filter(|_| poll.wants_workers) {
+        engines.roster = roster::read(operator, &recording, &key).await;
+    }
     let (mut buffer, counts) = operator.recordings.collect(&recording, poll.then);
     // A full buffer takes too long for a thread that also carries requests.
     let writing = tokio::task::spawn_blocking(move || {
         for arrival in &mut buffer.arrivals {
             apply_key(arrival, &key, recording.block_size);
+        }
+        for attempt in buffer
+            .courses
+            .iter_mut()
+            .filter_map(|(_, course)| course.attempt.as_mut())
+        {
+            for place in std::iter::once(&mut attempt.prefill).chain(&mut attempt.decode) {
+                place.engine = keyed(&key, place.engine, 0);
+            }
         }
         let page = Page {
             part: recording.part,
@@ -57,6 +71,7 @@ pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<St
             counts,
             arrivals: buffer.arrivals,
             ends: buffer.ends,
+            courses: buffer.courses,
             engines,
         };
         serde_json::to_string(&page).expect("a page has no maps")
@@ -94,7 +109,10 @@ async fn start(operator: &Operator, poll: &Poll) -> Result<Arc<Recording>, ApiEr
         .filter(|worker| worker.spec.capacity_blocks == 0 && !worker.engine.is_down());
     let reads: Vec<_> = without_size
         .take(ENGINES_READ_MAX)
-        .map(|worker| properties::settings(&worker.engine, &operator.upstream, true))
+        .map(|worker| async move {
+            let settings = properties::settings(&worker.engine, &operator.upstream, true).await?;
+            Some((worker.engine.tag, settings))
+        })
         .collect();
     let settings = join_all(reads).await.into_iter().flatten().collect();
     let pools = std::iter::once(target.pool)
@@ -117,6 +135,10 @@ fn keyed(key: &SipHasher24, value: u64, position: usize) -> u64 {
 /// Replaces all hashes that follow from content alone. Blocks without a key get ids that no other prompt has.
 fn apply_key(arrival: &mut Arrival, key: &SipHasher24, block_size: u32) {
     arrival.session = arrival.session.map(|session| keyed(key, session, 0));
+    if let Some(sender) = &mut arrival.sender {
+        sender.tenant = keyed(key, sender.tenant, 0);
+        sender.adapter = sender.adapter.map(|adapter| keyed(key, adapter, 0));
+    }
     for prompt in &mut arrival.prompts {
         prompt.ids.resize((prompt.tokens / block_size) as usize, rand::random());
         for (position, id) in prompt.ids.iter_mut().enumerate() {
@@ -167,16 +189,14 @@ fn engines(
     };
     let locked = operator.routing.lock();
     let routing = locked.status();
-    let serves =
-        |facts: &&WorkerFacts| pools.contains(&facts.pool) && facts.healthy && !facts.draining && !facts.asleep;
-    let workers: Vec<&WorkerFacts> = routing.workers().filter(serves).collect();
+    let workers: Vec<&WorkerFacts> = routing.workers().filter(|facts| serves(facts, pools)).collect();
     let ids = || workers.iter().map(|facts| facts.worker);
     let mut speeds: Vec<_> = ids().filter_map(|id| routing.speeds(id)).collect();
     speeds.sort_unstable_by_key(|speeds| speeds.prefill_ns_per_token);
     let sizes: Vec<u64> = workers
         .iter()
         .map(|facts| facts.capacity_tokens)
-        .chain(settings.iter().map(|settings| settings.cache.capacity_tokens()))
+        .chain(settings.iter().map(|(_, settings)| settings.cache.capacity_tokens()))
         .filter(|tokens| *tokens > 0)
         .collect();
     let (own_requests, all_requests) = in_flight.unwrap_or_default();
@@ -192,44 +212,55 @@ fn engines(
     let targets = operator.config.targets_of(&pool.name);
     let accuracy = routing.accuracy(&pool.name);
     let is_unfit = accuracy.unfit() != Accuracy::default();
+    let is_split = workers.iter().any(|facts| facts.role != Role::Both);
     let doubts = [
         (
             in_flight.is_none(),
+            "load",
             "The engines' load couldn't be read, so the recording assumes that they have no other clients.",
         ),
         (
             are_unequal(sizes.iter().copied()),
+            "unequal_caches",
             "The engines' caches differ in size. The mean size was saved.",
         ),
         (
             are_unlike || are_unequal(speeds.iter().map(|speeds| speeds.prefill_ns_per_token.into())),
+            "unequal_speeds",
             "The engines differ in speed. The timings are those of the median engine. `cairn doctor` names very slow ones.",
         ),
         (
-            workers.iter().any(|facts| facts.role != Role::Both),
+            is_split,
+            "roles",
             "The fleet has prefill and decode engines. Replay needs --prefill and --decode to simulate that.",
         ),
         (
             workers.iter().any(|facts| facts.has_tier),
+            "tier",
             "The fleet has a CPU tier or a store. Replay needs its size in --cpu-tokens or --shared-tokens.",
         ),
         (
             pool.workers.iter().any(|worker| worker.spec.ranks > 1),
+            "ranks",
             "Each data-parallel rank counts as one engine.",
         ),
         (
             workers.iter().any(|facts| facts.is_approximate()),
+            "timings",
             "Without KV events from agents, the routers estimated cache hits, so the timings are less exact.",
         ),
         (
             accuracy.first_token.is_none(),
+            "timings",
             "Without streamed responses, the routers saw no first tokens, so the timings are less exact.",
         ),
         (
             is_unfit,
+            "timings",
             "The timings predicted the engines badly. Measure them with `cairn calibrate`.",
         ),
     ];
+    let doubts = || doubts.iter().filter(|(holds, ..)| *holds);
     Some(Engines {
         model: pool.models.first().unwrap_or(&pool.name).clone(),
         namespace: keyed(key, namespace.root().0, 0),
@@ -240,23 +271,29 @@ fn engines(
         is_timing_unfit: are_unlike || is_unfit,
         observations: routing.observations(&pool.name),
         capacity_tokens: sizes.iter().sum::<u64>().checked_div(sizes.len() as u64),
-        slots: ids()
-            .filter_map(|id| routing.slots(id))
+        // Prompts wait in a prefill engine however few of them run, and the others may have its number from it.
+        slots: workers
+            .iter()
+            .filter(|facts| !is_split || (facts.role != Role::Prefill && facts.max_num_seqs > 0))
+            .filter_map(|facts| routing.slots(facts.worker))
             .chain(
                 settings
                     .iter()
-                    .map(|settings| settings.slots)
+                    .map(|(_, settings)| settings.slots)
                     .filter(|slots| *slots > 0),
             )
             .min(),
         own_requests,
         all_requests,
-        doubts: doubts
-            .iter()
-            .filter(|(holds, _)| *holds)
-            .map(|(_, doubt)| (*doubt).to_owned())
-            .collect(),
+        doubts: doubts().map(|(_, _, sentence)| (*sentence).to_owned()).collect(),
+        doubt_codes: doubts().map(|(_, code, _)| (*code).to_owned()).collect(),
+        roster: None,
     })
+}
+
+/// Whether a worker takes the requests of these pools.
+fn serves(facts: &WorkerFacts, pools: &[String]) -> bool {
+    pools.contains(&facts.pool) && facts.healthy && !facts.draining && !facts.asleep
 }
 
 fn are_unequal(values: impl Iterator<Item = u64>) -> bool {

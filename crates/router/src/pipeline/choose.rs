@@ -224,6 +224,9 @@ impl Chooser {
             fleet = self.cluster.fleet();
         }
         exchange.journal.chosen(choice, || chosen_worker(&fleet, choice));
+        if let Some(followed) = &mut exchange.journal.followed {
+            followed.send(&request.routing, choice, &fleet, self.cluster.view());
+        }
         let engine_of = |id| fleet.worker(id).map(|(_, worker)| Arc::clone(&worker.engine));
         decision.reservation.origin = Some(Origin {
             request_id: exchange.request_id.clone(),

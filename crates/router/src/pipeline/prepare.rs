@@ -156,7 +156,7 @@ pub(crate) struct Parsed {
     /// What it may wait for in the queue.
     pub claim: cairn_routing::Claim,
     /// The targets that replace those of its pool.
-    own_targets: TargetsConfig,
+    pub own_targets: TargetsConfig,
     /// Whether the router owns the engines' priority, and the class that engines get as that.
     pub priority: Option<Option<i32>>,
     /// Counts what the cache saves; `None` if the request is only explained.
@@ -309,7 +309,7 @@ impl Preparer {
             request.affinity = session.to_vec();
         }
         if let Some(journal) = journal {
-            journal.prepared(&request, fields.several_sequences);
+            journal.prepared(&request, &parsed, head.queue(&self.config), fields.several_sequences);
         }
         parsed.restrict(&mut request, &target, head.gateway.as_deref())?;
         Ok((parsed, request))

@@ -1,7 +1,7 @@
 //! A request's load on its workers, and the events of its response.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cairn_index::WorkerId;
 use cairn_routing::{
@@ -32,6 +32,7 @@ pub(crate) struct Reservation {
 struct Usage {
     /// Cached tokens that the prefill engine of a disaggregated request reported.
     prefill_cached: Option<u64>,
+    prefilled: Option<Instant>,
     output_tokens: Option<u32>,
     shown: Shown,
 }
@@ -65,8 +66,15 @@ impl Reservation {
 
     /// The prefill engine of a disaggregated request is done, and reported this number of cached tokens.
     pub(crate) fn prefill_done(&self, cached: Option<u64>) {
-        self.usage.lock().prefill_cached = cached;
+        let mut usage = self.usage.lock();
+        (usage.prefill_cached, usage.prefilled) = (cached, Some(Instant::now()));
+        drop(usage);
         self.change(ResponseEvent::PrefillDone);
+    }
+
+    /// When that was.
+    pub(crate) fn prefilled(&self) -> Option<Instant> {
+        self.usage.lock().prefilled
     }
 
     /// The transfer from the prefill engine to the decode engine failed.

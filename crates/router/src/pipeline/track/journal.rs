@@ -10,14 +10,16 @@ use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, Method, Uri, header};
 
 use crate::body::Endpoint;
+use crate::config::QueueConfig;
 use crate::metrics::savings::Account;
 use crate::metrics::targets::Outcome as TargetOutcome;
+use crate::pipeline::prepare::Parsed;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
-use crate::pipeline::track::recordings::Followed;
+use crate::pipeline::track::recordings::{Followed, sender_of};
 use crate::pipeline::track::slow_requests::SlowRequests;
 use crate::pipeline::track::targets::TargetedRequest;
 use crate::pipeline::track::timeliness::Timeliness;
-use crate::record::Outcome;
+use crate::record::{Fate, Outcome};
 
 /// A prediction is wrong if it differs from the engine's number of cached tokens by this share of the prompt ...
 const MISPREDICTED_SHARE: f64 = 0.1;
@@ -31,7 +33,8 @@ const CLIENT_GONE: u16 = 499;
 #[derive(Default)]
 pub(crate) struct Journal {
     entries: Option<Box<Entries>>,
-    followed: Option<Box<Followed>>,
+    /// `None` unless somebody records.
+    pub followed: Option<Box<Followed>>,
     pub timeliness: Timeliness,
 }
 
@@ -97,6 +100,8 @@ pub(crate) struct Ended {
     pub cached_tokens: Option<u64>,
     /// Whether the prediction can be compared with them.
     pub comparable: bool,
+    /// When the prefill engine of a split was done.
+    pub prefilled: Option<Instant>,
 }
 
 impl Journal {
@@ -173,9 +178,15 @@ impl Journal {
     }
 
     /// The request is ready for routing.
-    pub(crate) fn prepared(&mut self, request: &RoutingRequest, has_several_answers: bool) {
+    pub(crate) fn prepared(
+        &mut self,
+        request: &RoutingRequest,
+        parsed: &Parsed,
+        queue: &QueueConfig,
+        has_several_answers: bool,
+    ) {
         if let Some(followed) = &mut self.followed {
-            followed.arrive(request, has_several_answers);
+            followed.arrive(request, sender_of(request, parsed, queue), has_several_answers);
         }
     }
 
@@ -207,6 +218,9 @@ impl Journal {
     /// The first token of a streamed response came, `after` the request did.
     pub(crate) fn first_token(&mut self, after: Duration) {
         self.timeliness.first_token(after);
+        if let Some(followed) = &mut self.followed {
+            followed.first_token(after);
+        }
         if let Some(entries) = &mut self.entries {
             entries.first_token = Some(after);
         }
@@ -215,7 +229,7 @@ impl Journal {
     /// Completes the root span and writes the access log line.
     pub(crate) fn end(&mut self, ended: Ended) {
         if let Some(followed) = self.followed.take() {
-            followed.end(ended.outcome());
+            followed.end(&ended);
         }
         let targeted = self.timeliness.end(ended.status, ended.error);
         let Some(entries) = self.entries.take() else { return };
@@ -255,7 +269,7 @@ impl Drop for Journal {
 }
 
 impl Ended {
-    fn outcome(&self) -> Outcome {
+    pub(super) fn outcome(&self) -> Outcome {
         match (self.status, self.output_tokens) {
             (429 | CLIENT_GONE, _) => Outcome::Unknown,
             (400..500, _) => Outcome::Invalid,
@@ -263,6 +277,16 @@ impl Ended {
             (_, Some(tokens)) => Outcome::Tokens(tokens),
             _ if self.estimated_tokens > 0 => Outcome::Events(self.estimated_tokens),
             _ => Outcome::Unknown,
+        }
+    }
+
+    pub(super) fn fate(&self) -> Fate {
+        match (self.status, self.error) {
+            (429, _) => Fate::Refused,
+            _ if self.has_failed() => Fate::Failed,
+            (_, Some("client_gone")) if self.outcome() == Outcome::Unknown => Fate::Left,
+            (..400, _) => Fate::Served,
+            _ => Fate::Failed,
         }
     }
 

@@ -2,16 +2,25 @@
 //!
 //! A request only appends to a bounded buffer, and a reader only swaps that buffer. Without a recording, a request reads one flag.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use cairn_facts::Settings;
+use cairn_index::SyncState;
+use cairn_routing::{Choice, KeySource};
 use parking_lot::Mutex;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::config::QueueConfig;
+use crate::fleet::Fleet;
+use crate::fleet::pool::Worker;
+use crate::fleet::view::View;
+use crate::pipeline::prepare::Parsed;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
-use crate::record::{Arrival, Counts, Outcome, Prompt, Stamp, Then};
+use crate::pipeline::track::journal::Ended;
+use crate::record::{Arrival, Attempt, Counts, Course, Outcome, Place, Prompt, Sender, Stamp, Then};
 
 /// Each recording costs a buffer, and a copy of each request's keys.
 pub(crate) const RECORDINGS_MAX: usize = 4;
@@ -35,8 +44,8 @@ pub(crate) struct Recording {
     pub part: u64,
     pub started: Instant,
     pub pools: Vec<String>,
-    /// The settings of some engines whose cache size routing doesn't know.
-    pub settings: Vec<Settings>,
+    /// The settings of some engines whose cache size routing doesn't know, each with its engine's tag.
+    pub settings: Vec<(u64, Settings)>,
     pub block_size: u32,
     state: Mutex<State>,
 }
@@ -53,6 +62,7 @@ struct State {
 pub(crate) struct Buffer {
     pub arrivals: Vec<Arrival>,
     pub ends: Vec<(Stamp, Outcome)>,
+    pub courses: Vec<(Stamp, Course)>,
     ids: usize,
 }
 
@@ -66,7 +76,7 @@ impl Recordings {
         self: &Arc<Self>,
         key: [u8; 16],
         pools: Vec<String>,
-        settings: Vec<Settings>,
+        settings: Vec<(u64, Settings)>,
         block_size: u32,
     ) -> Option<Arc<Recording>> {
         let mut all = self.all.lock();
@@ -133,6 +143,7 @@ impl Recordings {
                 received,
                 unread: open.map(Arc::downgrade).collect(),
                 arrived: Vec::new(),
+                course: Course::default(),
             })
         })
     }
@@ -145,11 +156,15 @@ pub(crate) struct Followed {
     unread: Vec<Weak<Recording>>,
     /// Those that have counted it. It has no stamp where it was dropped.
     arrived: Vec<(Weak<Recording>, Option<Stamp>)>,
+    course: Course,
 }
 
 impl Followed {
     /// Its prompts were read. Only the first call counts.
-    pub(crate) fn arrive(&mut self, request: &RoutingRequest, has_several_answers: bool) {
+    pub(crate) fn arrive(&mut self, request: &RoutingRequest, sender: Sender, has_several_answers: bool) {
+        if !self.unread.is_empty() {
+            self.course.read_us = self.received.elapsed().as_micros() as u64;
+        }
         let recordings = self.unread.drain(..).filter_map(|recording| recording.upgrade());
         for recording in recordings.filter(|recording| recording.pools.contains(&request.pool.name)) {
             if request.prompt_tokens == 0 {
@@ -179,13 +194,43 @@ impl Followed {
                     is_exact: request.degraded.is_none(),
                     has_several_answers,
                     choices: request.choices,
+                    sender: Some(sender),
                 });
             }
             self.arrived.push((Arc::downgrade(&recording), fits.then_some(stamp)));
         }
     }
 
-    pub(crate) fn end(&self, outcome: Outcome) {
+    /// It is sent to the workers of `choice`.
+    pub(crate) fn send(&mut self, request: &RoutingRequest, choice: &Choice, fleet: &Fleet, view: &View) {
+        let (prefill, decode) = (choice.prefill_worker(), choice.answering_worker());
+        let decode = (decode != prefill).then_some(decode);
+        let worker = |id| fleet.worker(id).map(|(_, worker)| worker);
+        let of_decode = decode.and_then(|id| request.overlap(view).into_iter().find(|found| found.worker == id));
+        self.course.attempt = worker(prefill).map(|prefill| Attempt {
+            sent_us: self.received.elapsed().as_micros() as u64,
+            prefill: place_of(prefill),
+            decode: decode.and_then(worker).map(place_of),
+            predicted_tokens: (request.key_source == KeySource::Exact && prefill.sync_state == SyncState::Exact)
+                .then(|| choice.predicted.tokens()),
+            loaded_tokens: choice.predicted.tokens() - choice.predicted.gpu,
+            transferred_tokens: of_decode.map_or(0, |found| request.prompt_tokens.saturating_sub(found.overlap.gpu)),
+        });
+    }
+
+    pub(crate) fn first_token(&mut self, after: Duration) {
+        self.course.first_token_us = Some(after.as_micros() as u64);
+    }
+
+    pub(crate) fn end(&self, ended: &Ended) {
+        let (outcome, since_arrival) = (ended.outcome(), |at: Instant| (at - self.received).as_micros() as u64);
+        let course = Course {
+            fate: ended.fate(),
+            prefilled_us: ended.prefilled.map(since_arrival),
+            end_us: since_arrival(Instant::now()),
+            cached_tokens: ended.cached_tokens,
+            ..self.course
+        };
         for recording in self.unread.iter().filter_map(Weak::upgrade) {
             recording.state.lock().counts.unread += u64::from(outcome != Outcome::Invalid);
         }
@@ -194,7 +239,39 @@ impl Followed {
             let mut state = recording.state.lock();
             state.counts.ended += 1;
             state.buffer.ends.extend(stamp.map(|stamp| (stamp, outcome)));
+            state.buffer.courses.extend(stamp.map(|stamp| (stamp, course)));
         }
+    }
+}
+
+/// The sender of a request. Its hashes aren't keyed yet.
+pub(crate) fn sender_of(request: &RoutingRequest, parsed: &Parsed, queue: &QueueConfig) -> Sender {
+    let (claim, own) = (parsed.claim, parsed.own_targets);
+    let between = claim.class.min(1)..=claim.class.max(-1);
+    let classes: BTreeSet<i32> = queue.classes.values().copied().chain([claim.class]).collect();
+    let places = classes.iter().filter(|class| between.contains(class)).count();
+    Sender {
+        is_streamed: parsed.streamed,
+        class: claim.class.signum() * places as i32,
+        tenant: claim.tenant,
+        weight: claim.weight,
+        adapter: (!request.adapter.is_empty()).then(|| xxh3_64(request.adapter.as_bytes())),
+        targets_ms: [own.target_ttft_ms, own.target_tpot_ms],
+        is_sheddable: claim.is_sheddable,
+    }
+}
+
+/// The place of a worker. Its hash isn't keyed yet.
+pub(crate) fn place_of(worker: &Worker) -> Place {
+    match worker.group() {
+        Some(group) => Place {
+            engine: group.id,
+            rank: group.workers.iter().position(|id| *id == worker.id).unwrap_or(0) as u32,
+        },
+        None => Place {
+            engine: xxh3_64_with_seed(&worker.spec.rank.to_le_bytes(), worker.engine.tag),
+            rank: 0,
+        },
     }
 }
 

@@ -354,6 +354,7 @@ impl TrackedResponse {
             estimated_tokens: length.map_or(0, |length| with_carried(length.total)),
             cached_tokens: cached,
             comparable: self.comparable,
+            prefilled: reservation.prefilled(),
         });
         let predicted = reservation.predicted();
         if let (Ending::Done { .. }, Some(check), Some(usage)) = (ending, &self.check, &usage) {

@@ -1,0 +1,228 @@
+//! Follows each engine through a recording: what the routers said about it, and the requests that it has served.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use cairn_fleet::engine_model::ModelConfig;
+use cairn_fleet::engine_model::constants::RANKS_MAX;
+use cairn_replay::{EngineKind, EngineRole};
+use cairn_router::record::{Fate, Place, Roster, Worker};
+
+use super::costs::{self, Mean};
+use super::fit::{Limits, fit};
+use super::kinds::Measured;
+use super::timeline::Visit;
+use super::trace::Request;
+
+/// The latest visits that are kept of each engine, in 0.5 MiB.
+const VISITS_MAX: usize = 8_192;
+/// An engine has shown its slots if so many requests found them all taken.
+const SLOT_WAITS_MIN: usize = 5;
+/// A tier that holds fewer tokens is as good as none.
+const TIER_TOKENS_MIN: u64 = 4_096;
+/// The times of an engine show its costs if the recording has this share of the requests with their courses.
+const KNOWN_SHARE_MIN: f64 = 0.95;
+
+/// The engines of a recording.
+#[derive(Default)]
+pub struct Census {
+    engines: BTreeMap<u64, Engine>,
+    /// The latest one, without its workers, and with the largest sizes of tiers.
+    pub roster: Option<Roster>,
+    /// The weight of all rosters.
+    weight: f64,
+    /// Requests that have ended, and those among them whose work is unknown.
+    requests: u64,
+    unknown_requests: u64,
+    /// The time that routers took to read the prompts of the others.
+    read_s: f64,
+}
+
+#[derive(Default)]
+struct Engine {
+    /// Its first rank in the latest roster that had it, with the largest size of a tier.
+    worker: Option<Worker>,
+    ranks: u32,
+    /// The weight of the rosters that had it.
+    weight: f64,
+    learned: Mean,
+    visits: VecDeque<Visit>,
+}
+
+impl Census {
+    /// Adds a roster. It stands for so many `requests`, and its speeds have the weight `trust` for each.
+    pub fn add_roster(&mut self, mut roster: Roster, requests: usize, trust: f64) {
+        // A roster without requests counts only if there are no others.
+        let weight = requests as f64 + 1e-6;
+        self.weight += weight;
+        roster.workers.sort_by_key(|worker| worker.place);
+        roster.workers.dedup_by_key(|worker| worker.place);
+        for ranks in std::mem::take(&mut roster.workers).chunk_by(|a, b| a.place.engine == b.place.engine) {
+            let engine = self.engines.entry(ranks[0].place.engine).or_default();
+            let held = ranks.iter().chain(&engine.worker).map(|worker| worker.cpu_tokens).max();
+            engine.worker = Some(Worker {
+                cpu_tokens: held.unwrap_or(0),
+                assumed_slots: ranks.iter().map(|worker| worker.assumed_slots).max().flatten(),
+                ..ranks[0]
+            });
+            engine.ranks = engine.ranks.max(ranks.len() as u32).min(RANKS_MAX);
+            engine.weight += weight;
+            engine.learned.add(&costs::learned(&ranks[0].speeds), weight * trust);
+        }
+        if let Some(before) = &self.roster {
+            roster.shared_tokens = roster.shared_tokens.max(before.shared_tokens);
+            roster.engines_per_host = roster.engines_per_host.max(before.engines_per_host);
+        }
+        roster.shared_tokens = as_tier(roster.shared_tokens);
+        self.roster = Some(roster);
+    }
+
+    /// Adds a request that is written to the trace.
+    pub fn add_request(&mut self, request: &Request) {
+        if request.outcome.is_none() || request.course.is_some_and(|course| course.fate != Fate::Served) {
+            return;
+        }
+        self.requests += 1;
+        let Some(visits) = visits_of(request) else {
+            self.unknown_requests += 1;
+            return;
+        };
+        self.read_s += request.course.map_or(0.0, |course| course.read_us as f64 / 1e6);
+        for (place, visit) in visits {
+            let kept = &mut self.engines.entry(place.engine).or_default().visits;
+            if kept.len() == VISITS_MAX {
+                kept.pop_front();
+            }
+            let rank = place.rank.min(RANKS_MAX);
+            kept.push_back(Visit { rank, ..visit });
+        }
+    }
+
+    /// The mean time that a router takes to read a prompt.
+    pub fn read_s(&self) -> f64 {
+        self.read_s / (self.requests - self.unknown_requests).max(1) as f64
+    }
+
+    /// Whether all engines have named their slots.
+    pub fn are_slots_named(&self) -> bool {
+        self.workers().all(|(_, worker)| worker.named_slots.is_some())
+    }
+
+    /// Each engine. The recording lacks the share `missing` of their requests.
+    pub fn measure(&self, missing: f64) -> Vec<Measured> {
+        let known = (1.0 - missing) * (1.0 - self.unknown_requests as f64 / self.requests.max(1) as f64);
+        let is_complete = known >= KNOWN_SHARE_MIN;
+        // Routers also assume slots where prompts wait for prefills or transfers, and pass that number on to other workers.
+        let is_split = self.workers().any(|(_, worker)| !worker.decodes);
+        let has_shown = |(engine, worker): (&Engine, &Worker)| {
+            let slots = worker.assumed_slots.filter(|_| worker.decodes)?;
+            (engine.slot_waits(slots) >= SLOT_WAITS_MIN || !(is_complete || is_split)).then_some(slots)
+        };
+        let shown: Vec<u32> = self.workers().filter_map(has_shown).collect();
+        // Without agents, routers have read these of some engines only.
+        let adapter_slots = self.workers().find_map(|(_, worker)| worker.adapter_slots);
+        let capacity_tokens = self.workers().find_map(|(_, worker)| worker.capacity_tokens);
+        let measure = |(engine, worker): (&Engine, &Worker)| {
+            let assumed = worker
+                .assumed_slots
+                .filter(|slots| worker.decodes && shown.contains(slots));
+            let kind = EngineKind {
+                engines: 1,
+                role: match (worker.prefills, worker.decodes) {
+                    (true, true) => EngineRole::Both,
+                    (true, false) => EngineRole::Prefill,
+                    (false, _) => EngineRole::Decode,
+                },
+                ranks: engine.ranks,
+                timing: None,
+                capacity_tokens: worker.capacity_tokens.or(capacity_tokens),
+                slots: worker.named_slots.or(assumed),
+                cpu_tokens: as_tier(worker.cpu_tokens),
+                adapter_slots: worker.adapter_slots.or(adapter_slots),
+                step_tokens: worker.step_tokens,
+            };
+            let limits = Limits {
+                slots: kind.slots,
+                step_tokens: kind.step_tokens.unwrap_or(ModelConfig::default().max_batched_tokens),
+            };
+            let mut visits = Vec::from_iter(engine.visits.iter().copied().filter(|_| is_complete));
+            visits.sort_by(|a, b| a.sent.total_cmp(&b.sent));
+            let learned = engine.learned.get();
+            Measured {
+                kind,
+                presence: engine.weight / self.weight,
+                learned,
+                fit: learned.and_then(|learned| fit(&visits, learned, limits)),
+            }
+        };
+        self.workers().map(measure).collect()
+    }
+
+    fn workers(&self) -> impl Iterator<Item = (&Engine, &Worker)> {
+        self.engines
+            .values()
+            .filter_map(|engine| Some((engine, engine.worker.as_ref()?)))
+    }
+}
+
+impl Engine {
+    /// The number of requests that found so many others running on their rank.
+    fn slot_waits(&self, slots: u32) -> usize {
+        let changes = self.visits.iter().flat_map(|visit| {
+            let (begins, sequences) = (visit.first.unwrap_or(visit.sent), visit.sequences as i64);
+            [(visit.sent, 0), (begins, sequences), (visit.end, -sequences)].map(|(at, change)| (visit.rank, at, change))
+        });
+        let mut changes: Vec<(u32, f64, i64)> = changes.collect();
+        changes.sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        let mut running = 0;
+        let finds_full = |(_, _, change): &(u32, f64, i64)| {
+            running += change;
+            *change == 0 && running >= i64::from(slots)
+        };
+        changes.into_iter().filter(finds_full).count()
+    }
+}
+
+fn as_tier(tokens: u64) -> u64 {
+    if tokens < TIER_TOKENS_MIN { 0 } else { tokens }
+}
+
+/// The visits of a request that was served; `None` if its work is unknown.
+fn visits_of(request: &Request) -> Option<Vec<(Place, Visit)>> {
+    let (course, cached, output) = (request.course?, request.cached_tokens()?, request.output_tokens()?);
+    let (attempt, arrival) = (course.attempt?, &request.arrival);
+    let at = |after_us: u64| request.at_us.saturating_add(after_us) as f64 / 1e6;
+    let prompts = || arrival.prompts.iter().map(|prompt| prompt.tokens as f32);
+    let (all, choices) = (prompts().sum::<f32>().max(1.0), arrival.choices.max(1) as f32);
+    let cached_share = (cached as f32 / all).min(1.0);
+    let whole = Visit {
+        sent: at(attempt.sent_us),
+        first: course.first_token_us.map(at),
+        end: at(course.end_us),
+        tokens: all * (1.0 - cached_share),
+        pairs: prompts().map(|tokens| tokens * tokens / 2.0).sum::<f32>() * (1.0 - cached_share.powi(2)),
+        loaded: (attempt.loaded_tokens as f32).min(cached as f32),
+        sequences: choices * prompts().len() as f32,
+        context: choices * prompts().map(|tokens| tokens + output as f32 / 2.0).sum::<f32>(),
+        output: u32::try_from(output).ok()?,
+        ..Visit::default()
+    };
+    let Some(decode) = attempt.decode else {
+        return Some(vec![(attempt.prefill, whole)]);
+    };
+    let prefilled = at(course.prefilled_us?);
+    let prompt = Visit {
+        first: Some(prefilled),
+        end: prefilled,
+        output: 1,
+        ..whole
+    };
+    let response = Visit {
+        sent: prefilled,
+        tokens: 0.0,
+        pairs: 0.0,
+        loaded: 0.0,
+        transferred: Some(attempt.transferred_tokens as f32),
+        ..whole
+    };
+    Some(vec![(attempt.prefill, prompt), (decode, response)])
+}
