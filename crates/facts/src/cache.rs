@@ -13,6 +13,8 @@ pub struct CacheFacts {
     pub block_size: u32,
     /// GPU blocks of that size; 0 if it is unknown.
     pub blocks: u64,
+    /// Whether `blocks` is vLLM's own count, because it names no size in tokens. All cache groups share these blocks.
+    pub counts_blocks: bool,
     /// Data type and layout, if they aren't the engine's defaults.
     pub layout: String,
     /// Who can read the CPU cache of the engine's KV connector.
@@ -45,6 +47,7 @@ impl CacheFacts {
         Self {
             block_size: ranks().find_map(|rank| rank.block_size).unwrap_or(0),
             blocks: ranks().find_map(|rank| rank.blocks).unwrap_or(0),
+            counts_blocks: ranks().any(|rank| rank.blocks.is_some() && rank.capacity_tokens.unwrap_or(0) == 0),
             layout: ranks().find_map(|rank| rank.kv_layout.clone()).unwrap_or_default(),
             cpu_readers: ranks().map(|rank| rank.cpu_readers).max().unwrap_or_default(),
             prefix_caching: ranks().find_map(|rank| rank.prefix_caching),

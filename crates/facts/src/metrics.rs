@@ -110,7 +110,7 @@ pub struct RankMetrics {
     /// The cache holds tokens of layers with a sliding window.
     pub(crate) holds_windows: bool,
     /// Tokens that fit into the KV cache, if the engine reports it.
-    capacity_tokens: Option<u64>,
+    pub(crate) capacity_tokens: Option<u64>,
     /// Who can read the CPU cache of the engine's KV connector.
     pub cpu_readers: CpuReaders,
 }

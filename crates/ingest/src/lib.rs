@@ -29,7 +29,7 @@ pub use event::{BlockExtra, EngineEvent, EngineHash, EventBatch, ExtraValue, Med
 pub use hit_rule::{EarliestEnd, GroupBlock, HitRule, Place};
 pub use refusal::{RefusalCounts, RefusalReason};
 pub use source::{
-    AuditOutcome, CacheTraits, Effect, EngineReuse, HolderAudit, PromptEnd, Registration, ReplayEnd, Served, Source,
-    SourceConfig, SourceStats,
+    AuditOutcome, CacheTraits, Effect, EngineReuse, Hidden, HolderAudit, PromptEnd, Registration, ReplayEnd, Served,
+    Source, SourceConfig, SourceStats,
 };
 pub use time::Millis;

@@ -169,8 +169,9 @@ impl Mirror {
     pub(crate) fn set_traits(&mut self, traits: CacheTraits) {
         self.traits = traits;
         self.groups.shares_tier = traits.shares_tier;
-        if traits.hides_states != self.ends.guesses.is_some() {
-            self.set_guessed(traits.hides_states.then(Guesses::default));
+        let guesses = Guesses::of(traits.hidden);
+        if guesses.is_some() != self.ends.guesses.is_some() {
+            self.set_guessed(guesses);
         }
         self.settle_ends();
     }
@@ -315,8 +316,13 @@ impl Mirror {
     #[inline]
     pub(crate) fn check_size(&mut self) {
         if self.named_tokens() > 0 {
-            let held = self.blocks.held(0) * u64::from(self.block_tokens());
-            self.size.observe(self.named_tokens(), held, self.groups.is_certain);
+            let (named, block) = (self.named_tokens(), u64::from(self.block_tokens()));
+            let expected = match self.traits.counts_blocks {
+                true => named.max(self.config.capacity.saturating_mul(block)),
+                false => named,
+            };
+            let held = self.blocks.held(0) * block;
+            self.size.observe(named, expected, held, self.groups.is_certain);
         }
     }
 

@@ -14,7 +14,7 @@ use crate::outbox::{NextStep, Outbox, ReportedBlocks};
 use crate::session::{Session, Step};
 use crate::{EngineEvent, EventBatch, Millis};
 
-pub use reuse::{CacheTraits, EngineReuse, PromptEnd};
+pub use reuse::{CacheTraits, EngineReuse, Hidden, PromptEnd};
 pub use stats::SourceStats;
 pub use terms::{AuditOutcome, Effect, HolderAudit, Registration, ReplayEnd, Served, SourceConfig};
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cairn_blocks::BlockSize;
 use cairn_facts::{CpuReaders, EngineMetrics, RankMetrics};
 use cairn_index::{EngineType, HolderSpec, PoolSpec, Reach, SourceSpec, Tier, WorkerSpec};
-use cairn_ingest::{CacheTraits, Served};
+use cairn_ingest::{CacheTraits, Hidden, Served};
 use cairn_proto::limits;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -89,7 +89,12 @@ impl Ranks {
             let spec = Arc::new(self.spec(facts, &plan, advertised, number));
             let mut traits = CacheTraits {
                 block_tokens: facts.block_size,
-                hides_states: facts.settings.cache.hides_states(),
+                counts_blocks: facts.settings.cache.counts_blocks,
+                hidden: match (facts.settings.cache.has_states, facts.settings.cache.has_windows) {
+                    (true, _) => Hidden::States,
+                    (false, true) => Hidden::Windows,
+                    (false, false) => Hidden::Nothing,
+                },
                 shares_tier: spec.holders.iter().any(|holder| holder.reach != Reach::Worker),
             };
             self.context.models.learn(&spec.pool);
@@ -97,7 +102,9 @@ impl Ranks {
                 Some(present) if present.plan == plan && !present.task.is_finished() => {
                     present.view.send_if_modified(|view| {
                         // Older versions of SGLang show their states only while they hold some.
-                        traits.hides_states |= view.traits.hides_states && view.start == start;
+                        if view.start == start {
+                            traits.hidden = traits.hidden.max(view.traits.hidden);
+                        }
                         let changed = view.spec != spec || view.start != start || view.traits != traits;
                         (view.spec, view.start, view.traits) = (spec, start, traits);
                         changed

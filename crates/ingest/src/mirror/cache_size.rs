@@ -2,7 +2,7 @@
 //!
 //! The groups of a hybrid model share one pool of blocks, and older engines name only the number of these.
 
-/// The cache has held this share of the named size, in quarters: the size is too small.
+/// The cache has held this share of the expected size, in quarters: the size is too small.
 const TOO_SMALL_QUARTERS: u64 = 5;
 /// A corrected size changes when it is off by this part. Each change is a new registration.
 const STEP_PARTS: u64 = 8;
@@ -17,17 +17,17 @@ pub(super) struct CacheSize {
 }
 
 impl CacheSize {
-    /// The cache holds `held` tokens, and the engine says that `named` fit. `shows_running` says whether its events include the
-    /// blocks of running requests. Otherwise these may be what fills the cache.
-    pub(super) fn observe(&mut self, named: u64, held: u64, shows_running: bool) {
+    /// The cache holds `held` tokens, and the engine says that `named` fit. With the block size of its events, `expected` do.
+    /// `shows_running` says whether these include the blocks of running requests. Otherwise those may be what fills the cache.
+    pub(super) fn observe(&mut self, named: u64, expected: u64, held: u64, shows_running: bool) {
         self.peak = self.peak.max(held);
-        let size = if self.peak > (named / 4).saturating_mul(TOO_SMALL_QUARTERS) {
+        let size = if self.peak > (expected / 4).saturating_mul(TOO_SMALL_QUARTERS) {
             // A cache that has evicted nothing has room for more.
             if self.evicted == 0 { 2 * self.peak } else { self.peak }
-        } else if shows_running && self.evicted >= named && (1..named / 2).contains(&self.peak) {
+        } else if shows_running && self.evicted >= expected && (1..expected / 2).contains(&self.peak) {
             self.peak
         } else {
-            self.corrected = None;
+            self.corrected = (expected != named).then_some(expected);
             return;
         };
         if self

@@ -1,12 +1,13 @@
 //! Guesses where an engine has states or windows that its events lack, and corrects that with the cached tokens that it reports.
 //!
 //! SGLang publishes only the pages of full attention. By default it keeps a state where a request ends, and where one branches off.
-//! It drops a state once a request has gone on from it without a branch (`unified_cache/components/mamba.py`). Its events show these
-//! places: each request publishes one run of new pages. Other settings keep more, which only its responses show.
+//! A request that goes on from a state drops the earlier ones on its path, except at branches (`_evict_excess_path_states` in
+//! `unified_cache/components/mamba.py`). The events show these places: each request publishes one run of new pages. Other settings keep
+//! more, which only the responses show.
 
 use super::Mirror;
 use super::blocks::{ROOT, Slot};
-use crate::PromptEnd;
+use crate::{Hidden, PromptEnd};
 
 /// A request ended here.
 const END: u8 = 1;
@@ -16,6 +17,8 @@ const BRANCH: u8 = 1 << 1;
 const PASSED: u8 = 1 << 2;
 /// The engine has lacked a state here.
 const DENIED: u8 = 1 << 3;
+/// It was passed, but only by the latest request on its path.
+const PREVIOUS: u8 = 1 << 4;
 
 /// SGLang computes states at multiples of this many tokens (`mamba_cache_chunk_size`).
 const STATE_GRID: u32 = 64;
@@ -58,6 +61,14 @@ pub(crate) struct Guesses {
 }
 
 impl Guesses {
+    /// What holds before any response. `None` if there is nothing to guess.
+    pub(super) fn of(hidden: Hidden) -> Option<Self> {
+        (hidden != Hidden::Nothing).then(|| Self {
+            keeps_passed: Belief::new(hidden == Hidden::Windows),
+            ..Self::default()
+        })
+    }
+
     pub(super) fn without_blocks(self) -> Self {
         Self { run: None, ..self }
     }
@@ -65,7 +76,7 @@ impl Guesses {
     /// Whether a block with these marks probably has a state.
     pub(super) fn has_state(self, marks: u8) -> bool {
         let is_believed = self.keeps_all.holds || self.keeps_passed.holds && marks & PASSED != 0;
-        marks & (END | BRANCH) != 0 || is_believed && marks & DENIED == 0
+        marks & (END | BRANCH | PREVIOUS) != 0 || is_believed && marks & DENIED == 0
     }
 }
 
@@ -116,11 +127,12 @@ impl Mirror {
         }
         if self.ends.guesses.is_some_and(|guesses| guesses.run != Some(parent)) {
             self.end_run();
+            self.drop_previous(parent);
             let ended = self
                 .round_down(parent, 1)
                 .filter(|slot| self.blocks.guess(*slot) & END != 0);
             match ended.filter(|_| self.blocks.get(parent).children() == 1) {
-                Some(slot) => self.set_marks(slot, self.blocks.guess(slot) & !END | PASSED),
+                Some(slot) => self.set_marks(slot, self.blocks.guess(slot) & !END | PASSED | PREVIOUS),
                 None => self.mark(parent, STATE_GRID, BRANCH),
             }
         }
@@ -128,6 +140,18 @@ impl Mirror {
             .guesses
             .iter_mut()
             .for_each(|guesses| guesses.run = Some(last));
+    }
+
+    /// A request has gone on from `slot`, so the state from which the one before it went on is no longer protected.
+    fn drop_previous(&mut self, mut slot: Slot) {
+        while !self.blocks.get(slot).has(ROOT) {
+            let marks = self.blocks.guess(slot);
+            // The request that made such a mark has done this for the blocks above.
+            if marks & (PASSED | BRANCH) != 0 && marks & END == 0 {
+                return self.set_marks(slot, marks & !PREVIOUS);
+            }
+            slot = self.blocks.get(slot).parent();
+        }
     }
 
     /// No later event continues the latest run.
@@ -165,13 +189,15 @@ impl Mirror {
         if let Some(slot) = next.filter(|_| cached > predicted) {
             let marks = self.blocks.guess(slot);
             // Otherwise the request has gone on from the end of one whose events came after the prediction.
-            if has_own_start || marks != PASSED {
+            if has_own_start || marks != PASSED | PREVIOUS {
                 has_passed = marks & PASSED != 0;
                 has_any = marks & (END | PASSED | DENIED) == 0 && cached - predicted > STATE_GRID;
                 self.mark(slot, 1, BRANCH);
             }
         }
         let Some(guesses) = &mut self.ends.guesses else { return };
+        // Only an eviction removes a window.
+        lacks_passed &= self.traits.hidden == Hidden::States;
         let beliefs = [
             (&mut guesses.keeps_passed, has_passed, lacks_passed),
             (&mut guesses.keeps_all, has_any, lacks_any),

@@ -1,5 +1,5 @@
-//! Finds blocks by key. Only reports of reused tokens need this, so the index exists only from the first such report after
-//! events were lost until the source is exact again.
+//! Finds blocks by key. Only the reports of routers need this, so the index is built at the first search. It is freed when a
+//! source is exact again after lost events.
 
 use cairn_blocks::BlockKey;
 

@@ -8,10 +8,24 @@ use cairn_index::{CacheNotes, ReuseRule, SourceSpec, Tier};
 pub struct CacheTraits {
     /// Tokens in a block; 0 if unknown. It is the unit of [`crate::SourceConfig::capacity_blocks`].
     pub block_tokens: u32,
-    /// The model has states or windows, and the events lack them.
-    pub hides_states: bool,
+    /// The engine names the size of its cache only in blocks. Each can hold a block of any group, also a larger one.
+    pub counts_blocks: bool,
+    /// What a hit needs besides the blocks in the events.
+    pub hidden: Hidden,
     /// Other engines store blocks in its outer tiers too.
     pub shares_tier: bool,
+}
+
+/// What an engine's events lack. A model with windows and states has the limits of states.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum Hidden {
+    /// They show all that a hit needs.
+    #[default]
+    Nothing,
+    /// Sliding windows, which stay until they are evicted.
+    Windows,
+    /// Mamba states, which later requests on their path may drop.
+    States,
 }
 
 /// The end of a prompt that a router has sent to an engine.

@@ -6,7 +6,7 @@ use cairn_blocks::{BlockSize, Token};
 use cairn_index::{DegradedReason, Inexact, SourceSpec, SyncState};
 use cairn_ingest::SpecKind::{Full, State, Window};
 use cairn_ingest::{
-    AuditOutcome, CacheTraits, EngineEvent, EngineHash, PromptEnd, Removed, ReplayEnd, SpecKind, Stored,
+    AuditOutcome, CacheTraits, EngineEvent, EngineHash, Hidden, PromptEnd, Removed, ReplayEnd, SpecKind, Stored,
 };
 use cairn_testkit::rig::{self, Options, POOL, Rig, batch, offload, stored, tokens};
 use cairn_testkit::sources;
@@ -26,7 +26,7 @@ struct Worker {
 }
 
 impl Worker {
-    fn new(block_tokens: u32, capacity: u64, hides_states: bool) -> Self {
+    fn new(block_tokens: u32, capacity: u64, hidden: Hidden) -> Self {
         let mut rig = Rig::new(&Options {
             capacity,
             ..Options::default()
@@ -36,8 +36,8 @@ impl Worker {
         api.worker.engine_block_size = block_tokens;
         let traits = CacheTraits {
             block_tokens,
-            hides_states,
-            shares_tier: false,
+            hidden,
+            ..CacheTraits::default()
         };
         rig.members[0].source.set_traits(traits);
         let mut worker = Self {
@@ -125,7 +125,7 @@ fn check(groups: &[Group], unit: usize) {
             SmallRng::seed_from_u64(seed),
             Engine::new(Model { groups, unit, offloads }),
         );
-        let (mut worker, mut earlier) = (Worker::new(block, 0, false), Vec::new());
+        let (mut worker, mut earlier) = (Worker::new(block, 0, Hidden::Nothing), Vec::new());
         let (mut hits, mut loads, mut missed) = (0, 0, 0);
         // Routers learn from the first tail that the agent needs their prompts.
         worker.publish(engine.serve(&tokens(60_000, 700)).2);
@@ -209,7 +209,7 @@ fn grouped(list: &[u64], tokens: &[Token], size: u32, group: u32, spec_kind: Spe
 
 #[test]
 fn unknown_kind_of_group_is_named_also_after_a_restart() {
-    let (mut worker, prompt) = (Worker::new(16, 0, false), tokens(0, 33));
+    let (mut worker, prompt) = (Worker::new(16, 0, Hidden::Nothing), tokens(0, 33));
     let unknown = Stored {
         spec_name: Some("chunked_local_attention".into()),
         ..grouped(&[1, 2], &prompt[..32], 16, 0, SpecKind::Other)
@@ -229,7 +229,7 @@ fn unknown_kind_of_group_is_named_also_after_a_restart() {
 
 #[test]
 fn connector_without_groups_makes_a_hybrid_model_inexact() {
-    let (mut worker, prompt) = (Worker::new(16, 0, false), tokens(0, 49));
+    let (mut worker, prompt) = (Worker::new(16, 0, Hidden::Nothing), tokens(0, 49));
     let (state, full) = (
         grouped(&[2], &prompt[..48], 16, 0, State),
         grouped(&[1, 2, 3], &prompt[..48], 16, 1, Full),
@@ -257,18 +257,21 @@ struct Sglang {
     states: HashSet<u64>,
     /// The ends of requests that no other has gone on from.
     leaves: HashSet<u64>,
+    /// Those that one request has gone on from.
+    passed: HashSet<u64>,
 }
 
 impl Sglang {
     fn new(page: usize) -> Self {
         Self {
-            worker: Worker::new(page as u32, 0, true),
+            worker: Worker::new(page as u32, 0, Hidden::States),
             page,
             keeps_passed: false,
             keeps_all: false,
             pages: HashSet::new(),
             states: HashSet::new(),
             leaves: HashSet::new(),
+            passed: HashSet::new(),
         }
     }
 
@@ -289,9 +292,12 @@ impl Sglang {
         let branch = hashes[usable().next_back().unwrap_or(0)];
         self.states.insert(branch);
         if let Some(last) = new.last() {
-            if self.leaves.remove(&branch) && !self.keeps_passed {
-                self.states.remove(&branch);
+            for hash in usable().map(|end| hashes[end]) {
+                if self.passed.remove(&hash) && hash != branch && !self.keeps_passed {
+                    self.states.remove(&hash);
+                }
             }
+            self.passed.extend(self.leaves.take(&branch));
             self.states.insert(hashes[*last]);
             self.leaves.insert(hashes[*last]);
         }
@@ -330,9 +336,13 @@ fn hidden_states_are_predicted_at_ends_and_branches() {
         engine.worker.restart_agent();
         let turn = |number| [question(0, 4), tokens(number, 200)].concat();
         assert_eq!(engine.serve(&turn(50_000)), (1_280, 1_280));
-        // The second turn has replaced the state of the first.
-        assert_eq!(engine.serve(&turn(60_000)), (960, 960));
-        assert_eq!(engine.serve(&turn(70_000)), (1_280, 1_280));
+        assert_eq!(engine.serve(&turn(60_000)), (1_280, 1_280), "a second try of the turn");
+        let later = |first, turns: u32| [turn(60_000), tokens(first, 200 * turns)].concat();
+        assert_eq!(engine.serve(&later(70_000, 1)), (1_472, 1_472));
+        assert_eq!(engine.serve(&later(70_000, 2)), (1_664, 1_664));
+        // That turn has dropped the state of the one before the last.
+        assert_eq!(engine.serve(&later(80_000, 1)), (1_280, 1_280));
+        assert_eq!(engine.serve(&later(90_000, 1)), (1_472, 1_472));
         assert_eq!(engine.worker.inexact(), Some(Inexact::HiddenStates));
         assert_eq!(engine.worker.rig.audit(0), AuditOutcome::Equal);
     }
@@ -363,6 +373,7 @@ fn reported_tokens_show_that_an_engine_keeps_more_states() {
             let prompts = [
                 question(document, 2),
                 turn(500_000),
+                [turn(500_000), tokens(700_000, 200)].concat(),
                 turn(600_000),
                 question(document, 3),
             ];
@@ -370,6 +381,25 @@ fn reported_tokens_show_that_an_engine_keeps_more_states() {
             wrong.push(hits.iter().any(|(predicted, cached)| predicted != cached));
         }
         assert!(wrong[0] && !wrong[6..].contains(&true), "{keeps_all}: {wrong:?}");
+    }
+}
+
+#[test]
+fn windows_stay_when_requests_go_on_although_some_were_evicted() {
+    let mut engine = Sglang {
+        worker: Worker::new(64, 0, Hidden::Windows),
+        keeps_passed: true,
+        ..Sglang::new(64)
+    };
+    for document in 0..6 {
+        let turn = |first, turns: u32| [question(document, 2), tokens(first, 200 * turns)].concat();
+        (0..3).for_each(|turns| _ = engine.serve(&turn(500_000, turns)));
+        let is_evicted = document < 5;
+        if is_evicted {
+            engine.states.clear();
+        }
+        let cached = if is_evicted { 0 } else { 1_280 };
+        assert_eq!(engine.serve(&turn(600_000, 1)), (1_280, cached));
     }
 }
 
@@ -392,7 +422,7 @@ fn fill(worker: &mut Worker, prompts: u64, fit: u64) {
 fn cache_size_is_corrected_only_if_its_blocks_contradict_it() {
     for (named_blocks, expected) in [(800, 51_200), (12_800, 51_200), (16_000, 64_000), (51_200, 51_200)] {
         // The engine names blocks of 4 tokens.
-        let mut worker = Worker::new(4, named_blocks, false);
+        let mut worker = Worker::new(4, named_blocks, Hidden::Nothing);
         fill(&mut worker, 110, 20);
         let spec = &worker.rig.members[0].spec.worker;
         let named = Some(named_blocks * 4).filter(|named| *named != expected);
@@ -405,6 +435,21 @@ fn cache_size_is_corrected_only_if_its_blocks_contradict_it() {
             worker.predicted(&fork),
             (256, 256),
             "a hit ends with a block of the events"
+        );
+    }
+}
+
+#[test]
+fn first_event_corrects_a_size_in_the_smallest_blocks() {
+    for (counts_blocks, prompts, expected) in [(false, 1, 3_200), (true, 1, 204_800), (true, 110, 51_200)] {
+        let mut worker = Worker::new(4, 800, Hidden::Nothing);
+        worker.traits.counts_blocks = counts_blocks;
+        worker.rig.members[0].source.set_traits(worker.traits);
+        fill(&mut worker, prompts, 20);
+        let spec = &worker.rig.members[0].spec.worker;
+        assert_eq!(
+            (spec.capacity_blocks * 4, spec.cache_notes().named_tokens),
+            (expected, counts_blocks.then_some(3_200))
         );
     }
 }
