@@ -47,7 +47,7 @@ class Deployment:
     block_size: int | None = None
     # Further flags of the engine itself.
     arguments: Sequence[str] = ()
-    # vLLM only: the layers of a hybrid model. They share `capacity_tokens / block_size` blocks.
+    # The layers of a hybrid model. In vLLM, they share `capacity_tokens / block_size` blocks.
     layers: Sequence[Layer] = ()
     # vLLM 0.35 and later: tokens after a block that its hash covers, as with MTP.
     lookahead_tokens: int = 0
@@ -131,8 +131,8 @@ class Engine:
     def __init__(self, kind: str, deployment: Deployment, name: str, folder: Path) -> None:
         self.name, self.log, self._timing_file = name, folder / f"{name}.log", folder / f"{name}.timing.json"
         self.ranks = Timing(deployment.timing).ranks
-        if kind != "vllm" and (deployment.layers or deployment.lookahead_tokens):
-            raise ValueError("only a paced vLLM can have `layers` and `lookahead_tokens`")
+        if kind != "vllm" and deployment.lookahead_tokens:
+            raise ValueError("only a paced vLLM can have `lookahead_tokens`")
         server = launcher(kind)
         self.set_timing(deployment.timing)
         block_size = deployment.block_size or BLOCK_SIZES[kind]

@@ -74,6 +74,8 @@ class Fleet:
         if not deployments:
             raise ValueError("a fleet needs at least one deployment")
         self.folder = folder.resolve()
+        # SGLang's events lack the states and windows of a hybrid model.
+        self._claims = {"hybrid" if kind == "sglang" and each.layers else "exact" for each in deployments}
         self.folder.mkdir(parents=True, exist_ok=True)
         with ExitStack() as self._processes:
             self.engines: list[Engine] = []
@@ -200,7 +202,8 @@ class Fleet:
         self.url: str = self._router.ready["http"]
 
         def knows_all_caches() -> bool:
-            known = [each["engine_url"] for each in self.get("/cairn/status")["workers"] if each["eligible"] and each["claim"] == "exact"]
+            workers = self.get("/cairn/status")["workers"]
+            known = [each["engine_url"] for each in workers if each["eligible"] and each["claim"] in self._claims]
             return all(known.count(engine.url) == engine.ranks for engine in self.engines)
 
         wait_until("the router knows the caches of all engines", knows_all_caches)

@@ -1,9 +1,10 @@
-"""Predicted cache hits of hybrid models, judged by vLLM's own cache manager. Steps take no time."""
+"""Predicted cache hits of hybrid models, judged by the engines' own cache managers. Steps take no time."""
 
 import dataclasses
 import json
 import random
 from collections.abc import Iterator
+from pathlib import Path
 
 import client
 import pytest
@@ -15,6 +16,11 @@ from testkit import wait_until
 REQUESTS = 120
 # The share of all prompt tokens by which predicted and reported cached tokens may differ.
 ERROR_MAX = 0.02
+SGLANG_ERROR_MAX = 0.05
+# Fewer evicted hits would show that a cache is too large for the test.
+EVICTED_MIN = 3
+# The largest block or chunk of the models.
+BLOCK_MAX = 512
 MAMBA = [Layer("mamba", 512)] * 3
 
 
@@ -52,6 +58,10 @@ MODELS = {
     "kimi_k3_cpu": model(KIMI_K3, 50, UNIT, offloading(KIMI_K3, 250)),
     "kimi_k3_cpu_described": model(KIMI_K3, 50, UNIT, offloading(KIMI_K3, 250, self_describing_kv_events=True)),
 }
+SGLANG_MODELS = {
+    "windows": model([Layer("sliding_window", 64, 128), Layer("full_attention", 64)], 400),
+    "states": model([Layer("mamba", 64), Layer("full_attention", 64)], 400, "--max-mamba-cache-size=40"),
+}
 
 
 def prompts(earlier: list[tuple[list[int], list[int]]]) -> Iterator[list[int]]:
@@ -64,7 +74,7 @@ def prompts(earlier: list[tuple[list[int], list[int]]]) -> Iterator[list[int]]:
             documents.append(tokens(f"document {at}", draw.randint(1_000, 3_500)))
             yield documents[-1] + new
             continue
-        prompt, answer = draw.choice(earlier[-draw.choice((4, 30)) :])
+        prompt, answer = draw.choice(earlier[-draw.choice((4, 20, REQUESTS)) :])
         if kind < 0.4 or len(prompt) > 6_000:
             yield draw.choice(documents[-5:]) + new
         elif kind < 0.85:
@@ -91,22 +101,51 @@ def settled(fleet: Fleet, prompt: list[int]) -> tuple[int, int]:
     return seen[-1][0]
 
 
-@pytest.mark.parametrize("name", [name if name == "kimi_k3_cpu" else pytest.param(name, marks=pytest.mark.soak) for name in MODELS])
-def test_predicted_hits_equal_reported_ones(name, tmp_path):
+@dataclasses.dataclass
+class Outcome:
+    """Shares of all prompt tokens, and the worker's state at the end."""
+
+    too_many: float
+    too_few: float
+    cached: float
+    loaded: float
+    # Requests that went on from an earlier prompt, and found much less of it cached.
+    evicted: int
+    claim: str
+
+
+def compare(kind: str, deployment: Deployment, folder: Path) -> Outcome:
     earlier: list[tuple[list[int], list[int]]] = []
-    total = cached = wrong = loaded = 0
-    with Fleet("vllm", [MODELS[name]], tmp_path) as fleet:
+    errors, cached, loaded, evicted = [], 0, 0, 0
+    with Fleet(kind, [deployment], folder) as fleet:
         draw = random.Random(2)
         for prompt in prompts(earlier):
             gpu, cpu = settled(fleet, prompt)
-            reply = fleet.send(prompt, draw.choice((2, 10, 80)), stream=False)
+            reply = fleet.send(prompt, draw.choice((2, 2, 10, 70)), stream=False)
+            evicted += any(reply.cached_tokens + 2 * BLOCK_MAX < len(old) and prompt[: len(old)] == old for old, _ in earlier)
             earlier.append((prompt, reply.output))
-            total, cached, loaded = total + len(prompt), cached + reply.cached_tokens, loaded + cpu
-            wrong += abs(gpu + cpu - reply.cached_tokens)
-            if gpu + cpu != reply.cached_tokens:
+            errors.append(gpu + cpu - reply.cached_tokens)
+            cached, loaded = cached + reply.cached_tokens, loaded + cpu
+            if errors[-1]:
                 print(f"request {len(earlier)} of {len(prompt)} tokens: predicted {gpu} + {cpu}, reported {reply.cached_tokens}")
-        status = fleet.get("/cairn/status")
-    print(f"\n{name}: {wrong / total:.2%} wrong, {cached / total:.0%} cached, {loaded / total:.0%} from the CPU tier")
-    assert wrong <= ERROR_MAX * total
-    assert status["workers"][0]["claim"] == "exact"
-    assert cached > total / 4 and (loaded > total / 20) == ("cpu" in name)
+        claim = fleet.get("/cairn/status")["workers"][0]["claim"]
+    total = sum(len(prompt) for prompt, _ in earlier)
+    too_many, too_few = (sum(max(0, sign * error) for error in errors) for sign in (1, -1))
+    print(f"\nOf {total} tokens: {too_many} too many, {too_few} too few, {cached} cached, {loaded} loaded. {evicted} evicted prompts.")
+    return Outcome(too_many / total, too_few / total, cached / total, loaded / total, evicted, claim)
+
+
+@pytest.mark.parametrize("name", [name if name == "kimi_k3_cpu" else pytest.param(name, marks=pytest.mark.soak) for name in MODELS])
+def test_predicted_hits_equal_reported_ones(name, tmp_path):
+    outcome = compare("vllm", MODELS[name], tmp_path)
+    assert outcome.too_many + outcome.too_few <= ERROR_MAX and outcome.claim == "exact"
+    # Only what the GPU has evicted comes from a CPU tier.
+    assert outcome.cached > 0.25 and (outcome.loaded > 0.05 if "cpu" in name else outcome.evicted >= EVICTED_MIN)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", SGLANG_MODELS)
+def test_estimated_hits_of_sglang_are_near_reported_ones(name, tmp_path):
+    outcome = compare("sglang", SGLANG_MODELS[name], tmp_path)
+    assert outcome.too_many + outcome.too_few <= SGLANG_ERROR_MAX and outcome.claim == "hybrid"
+    assert outcome.cached > 0.25 and outcome.evicted >= EVICTED_MIN

@@ -20,13 +20,14 @@ use tokio::sync::Mutex;
 
 use crate::router::MODEL;
 
-const SCRIPTS: [(&str, &str); 6] = [
+const SCRIPTS: [(&str, &str); 7] = [
     ("cache_groups.py", include_str!("paced/cache_groups.py")),
     ("launcher.py", include_str!("paced/launcher.py")),
     ("lockstep.py", include_str!("paced/lockstep.py")),
     ("pacing.py", include_str!("paced/pacing.py")),
     ("paced_sglang.py", include_str!("paced/paced_sglang.py")),
     ("paced_vllm.py", include_str!("paced/paced_vllm.py")),
+    ("sglang_layers.py", include_str!("paced/sglang_layers.py")),
 ];
 /// Longest wait for the launcher, and for an engine. The first start also compiles the engine's Python files.
 const START_TIMEOUT: Duration = Duration::from_secs(900);

@@ -13,7 +13,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from pacing import Ports, Settings, TimingFile, Work, words
+from pacing import Layer, Ports, Settings, TimingFile, Work, words
 
 
 class MissingKernel(ModuleType):
@@ -54,6 +54,7 @@ import torch  # noqa: E402
 from sglang.srt.layers.logits_processor import LogitsProcessorOutput  # noqa: E402
 from sglang.srt.managers.scheduler import Scheduler  # noqa: E402
 from sglang.srt.model_executor.model_runner import ModelRunner, ModelRunnerOutput  # noqa: E402
+from sglang_layers import with_layers  # noqa: E402
 
 
 class PacedGpu:
@@ -115,6 +116,8 @@ def serve(model: Path, settings: Settings, ports: Ports) -> None:
     torch.seed()
     fork_subprocesses()
     meet_in_memory()
+    if settings.layers:
+        model = with_layers(model, [Layer(*values) for values in settings.layers])
     events = {"publisher": "zmq", "endpoint": f"tcp://*:{ports.events}", "replay_endpoint": f"tcp://*:{ports.replay}"}
     sys.argv[1:] = [
         f"--model-path={model}",

@@ -38,7 +38,7 @@ class Settings:
     max_batched_tokens: int
     # Further flags of the engine itself.
     arguments: Sequence[str] = ()
-    # vLLM only: the values of each `Layer` of a hybrid model. `capacity_tokens / block_size` is the number of blocks that they share.
+    # The values of each `Layer` of a hybrid model. In vLLM, they share `capacity_tokens / block_size` blocks.
     layers: Sequence[Sequence[Any]] = ()
     # vLLM 0.35 and later: tokens after a block that its hash covers, as with MTP.
     lookahead_tokens: int = 0
