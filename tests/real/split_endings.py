@@ -1,7 +1,7 @@
 """Ends disaggregated requests early: the client disconnects, the decode engine rejects the request, or one of the engines dies.
 
-Each must end without waiting for a timeout, and leave no KV blocks reserved on the engines that remain. An engine that waits for a decode engine in vain
-keeps the blocks of a prompt for 30 s with NIXL, and for 480 s with Mooncake.
+Each must end without waiting for a timeout, and leave no KV blocks reserved on the engines that remain. An engine that waits for a
+decode engine in vain keeps the blocks of a prompt for 30 s with NIXL, and for 480 s with Mooncake.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from processes import MODEL, Engine, call_json, wait_until
 
 LENGTH = 5_500
 ATTEMPTS = 5
+SLOTS = 4  # sequences that an engine runs at once
 NUMBERS = itertools.count(1)  # gives each request a prompt of its own
 FREE = 0.02  # share of the cache that counts as free: a prompt takes 17 %
 
@@ -60,7 +61,7 @@ def start(url: str, max_tokens: int = 64, min_tokens: object = 0) -> Request:
             plan = wait_until("the router's decision", lambda sent=request: sent.plan(url))
         if plan["decode"]:
             return request
-        request.connection.getresponse().read()
+        request.connection.getresponse().readline()
         request.connection.close()
     raise RuntimeError(f"the router disaggregated none of {ATTEMPTS} requests")
 
@@ -108,6 +109,22 @@ def prefill_killed(url: str, prefill: Engine, decode: Engine) -> None:
     response = request.connection.getresponse()
     text = response.read()
     assert response.status == 200 and text.endswith(b"data: [DONE]\n\n"), text[-300:]
+
+
+def prefill_killed_before_transfer(url: str, prefill: Engine, decode: Engine) -> None:
+    request = start(url)
+    before = prefill.metric("vllm:request_success_total")
+    # The decode engine fetches no blocks while other sequences have all its slots.
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", decode.port)) as others:
+        body = {"model": MODEL, "prompt": [7], "n": SLOTS, "max_tokens": 4_000, "ignore_eos": True}
+        others.request("POST", "/v1/completions", json.dumps(body), {"content-type": "application/json"})
+        wait_until("the prefill to end", lambda: prefill.metric("vllm:request_success_total") > before)
+        wait_until("the decode request to wait", lambda: decode.metric("vllm:num_requests_waiting") > 0)
+        assert reserved(prefill) > FREE, "the blocks are gone already"
+        prefill.kill()
+    response = request.connection.getresponse()
+    text = response.read()
+    assert response.status == 200 and b'"error"' not in text and text.endswith(b"data: [DONE]\n\n"), text[-300:]
 
 
 ALL = (client_gone, decode_refuses, decode_cannot_parse, decode_killed, prefill_killed)

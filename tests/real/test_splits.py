@@ -1,7 +1,7 @@
 """Tests disaggregated requests: prefill and decode on separate engines give the same text as one engine, belong to one trace, and end early
 if the client or an engine is gone (`split_endings.py`).
 
-Two real vLLM engines transfer KV blocks over NIXL or Mooncake, in the roles that the manual recommends.
+Two real vLLM engines transfer KV blocks over NIXL or Mooncake, in the roles that the manual recommends, or in NIXL's deprecated `kv_both`.
 The router disaggregates a request if the decode engine is busy with another prompt, so the test sends one first.
 It aborts it once the request is being computed, so that the compared text comes from batches without other requests.
 JAEGER_BIN is the program of Jaeger, in which the traces are checked.
@@ -21,11 +21,18 @@ from processes import HERE, MODEL, Cluster, Engine, Process, call, call_json, fr
 LENGTHS = (5_500, 6_500, 7_500)
 ATTEMPTS = 5
 MOONCAKE_DIR = os.environ.get("CAIRN_MOONCAKE_DIR") or str(testkit.CACHE / "mooncake")
+ROLES = {"prefill": "kv_producer", "decode": "kv_consumer"}
+SET_UPS = [
+    pytest.param(("NixlConnector", ROLES), id="nixl"),
+    pytest.param(("NixlConnector", dict.fromkeys(ROLES, "kv_both")), id="kv_both", marks=pytest.mark.soak),
+    pytest.param(("MooncakeConnector", ROLES), id="mooncake", marks=pytest.mark.soak)]
 
 
-def engine(connector, directory, role):
+def engine(connector, directory, role, kv_role):
     """Starts an engine that sends or receives KV blocks."""
-    transfer = {"kv_connector": connector, "kv_role": {"prefill": "kv_producer", "decode": "kv_consumer"}[role], "kv_buffer_device": "cpu"}
+    transfer = {"kv_connector": connector, "kv_role": kv_role, "kv_buffer_device": "cpu"}
+    if role == "decode":
+        transfer["kv_load_failure_policy"] = "recompute"
     [port], start_env, settings = free_ports(1), {}, f'role = "{role}"\n'
     env = {"VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1", "VLLM_NIXL_SIDE_CHANNEL_PORT": str(port)}
     if connector == "MooncakeConnector":
@@ -36,7 +43,8 @@ def engine(connector, directory, role):
         settings += f'bootstrap = "127.0.0.1:{port}"\n' * (role == "prefill")
     # An engine frees the blocks of a cancelled request after its current step, which takes seconds with long steps on a CPU.
     steps = ["--max-num-batched-tokens", "1024"]
-    started = Engine(role, directory, arguments=["--kv-transfer-config", json.dumps(transfer), *steps], env=env, start_env=start_env)
+    arguments = ["--kv-transfer-config", json.dumps(transfer), *steps]
+    started = Engine(role, directory, seqs=split_endings.SLOTS, arguments=arguments, env=env, start_env=start_env)
     started.section = f'\n[[engine]]\nurl = "{started.url}"\n{settings}'
     return started
 
@@ -75,11 +83,19 @@ def text_of(response):
     return (message.get("choices") or message["content"])[0]["text"]
 
 
-def check(n, length, engines, url, path="/v1/completions"):
+def text_of_stream(response):
+    """The text of a complete stream of `/v1/messages` or `/v1/responses`."""
+    events = [json.loads(line[5:]) for line in response.splitlines() if line.startswith(b"data: {")]
+    assert events[-1]["type"] in ("message_stop", "response.completed", "response.incomplete"), events[-1]
+    deltas = [event["delta"] for event in events if event["type"] in ("content_block_delta", "response.output_text.delta")]
+    return "".join(delta if isinstance(delta, str) else delta["text"] for delta in deltas)
+
+
+def check(n, length, engines, url, path="/v1/completions", stream=False):
     """Tests a prompt of `length` tokens and returns its trace id. Retries with another prompt if the router didn't disaggregate the
     request, which happens until it has measured the engines' speeds."""
     for attempt in range(ATTEMPTS):
-        body = request_of(path, 900 + 10 * n + attempt, length)
+        body = request_of(path, 900 + 10 * n + attempt, length) | {"stream": stream}
         trace_id = f"{0xA4000 + 16 * n + attempt:032x}"
         status, _, response = disaggregate(url, path, engines, body, {"traceparent": f"00-{trace_id}-00000000000000a4-01"})
         assert status == 200, response
@@ -88,7 +104,9 @@ def check(n, length, engines, url, path="/v1/completions"):
             print(f"{length} tokens: {plan['reason']}", flush=True)
             continue
         call_json(engines[0].url + "/reset_prefix_cache", b"", method="POST")
-        assert text_of(json.loads(response)) == text_of(call_json(engines[0].url + path, body))
+        split, whole = (
+            text_of_stream(each) if stream else text_of(json.loads(each)) for each in (response, call(engines[0].url + path, body)[2]))
+        assert split and split == whole
         return trace_id
     pytest.fail(f"{length} tokens: the router disaggregated none of {ATTEMPTS} requests")
 
@@ -111,9 +129,10 @@ def jaeger(start, tmp_path_factory):
     return {name: f"http://127.0.0.1:{port}" for name, port in ports.items()}
 
 
-@pytest.fixture(scope="module", params=["NixlConnector", pytest.param("MooncakeConnector", marks=pytest.mark.soak)])
+@pytest.fixture(scope="module", params=SET_UPS)
 def cluster(request, start, tmp_path_factory, jaeger):
-    engines = [start(engine(request.param, tmp_path_factory.mktemp(role), role)) for role in ("prefill", "decode")]
+    connector, roles = request.param
+    engines = [start(engine(connector, tmp_path_factory.mktemp(role), role, kv_role)) for role, kv_role in roles.items()]
     settings = {"otlp": jaeger.get("OTLP", ""), "router_extra": "split = true", "agent_engines": [each.section for each in engines]}
     return start(Cluster([each.wait() for each in engines], routers=1, **settings)).wait()
 
@@ -127,10 +146,14 @@ def test_transferred_prompts_give_the_same_text(cluster, trace_ids):
     assert transferred(cluster.engines[1]) >= sum(LENGTHS) - len(LENGTHS) * 64
 
 
-@pytest.mark.parametrize(("n", "path"), [(3, "/v1/messages"), (4, "/v1/responses")])
-def test_requests_of_coding_agents_are_split(cluster, trace_ids, n, path):
+@pytest.mark.parametrize(("n", "path", "stream"), [
+    (3, "/v1/messages", True),
+    (4, "/v1/responses", True),
+    pytest.param(5, "/v1/messages", False, marks=pytest.mark.soak),
+    pytest.param(6, "/v1/responses", False, marks=pytest.mark.soak)])
+def test_requests_of_coding_agents_are_split(cluster, trace_ids, n, path, stream):
     before = transferred(cluster.engines[1])
-    check(n, LENGTHS[0], cluster.engines, cluster.router_urls[0], path)
+    check(n, LENGTHS[0], cluster.engines, cluster.router_urls[0], path, stream)
     assert transferred(cluster.engines[1]) - before >= LENGTHS[0] - 64
 
 
@@ -151,7 +174,7 @@ def test_prefill_and_decode_are_in_one_trace(jaeger, trace_ids):
     wait_until("the traces in Jaeger", lambda: all(map(has_both, trace_ids)))
 
 
-@pytest.mark.parametrize("ending", split_endings.ALL)
+@pytest.mark.parametrize("ending", [*split_endings.ALL, pytest.param(split_endings.prefill_killed_before_transfer, marks=pytest.mark.soak)])
 def test_early_end_frees_all_blocks(cluster, trace_ids, ending):
     for each in cluster.engines:
         if not each.alive():

@@ -84,14 +84,15 @@ impl Settings {
                 steps.extend(lmcache("store.example:6379"));
             }
             Kind::Split => {
-                for (role, kv_role, engines) in [
-                    ("prefill", "kv_producer", point.prefill),
-                    ("decode", "kv_consumer", point.engines - point.prefill),
+                let consumer = r#""kv_role":"kv_consumer","kv_load_failure_policy":"recompute""#;
+                for (role, members, engines) in [
+                    ("prefill", r#""kv_role":"kv_producer""#, point.prefill),
+                    ("decode", consumer, point.engines - point.prefill),
                 ] {
                     steps.push(step(
                         "vllm",
                         format!("In each {role} engine's `vllm serve` command"),
-                        format!(r#"--kv-transfer-config '{{"kv_connector":"NixlConnector","kv_role":"{kv_role}"}}'"#),
+                        format!(r#"--kv-transfer-config '{{"kv_connector":"NixlConnector",{members}}}'"#),
                     ));
                     let place = format!(
                         "In the agents' configuration, for {} (use your URLs)",

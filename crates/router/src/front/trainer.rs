@@ -138,9 +138,10 @@ async fn abort_at(front: &Front, engine: &Engine, id: Option<&str>) -> Result<()
     let is_vllm = engine.engine_type() == cairn_index::EngineType::Vllm;
     let problem = match own_requests::send(&front.proxy.upstream, request, ABORT_TIMEOUT).await {
         Ok((status, _)) if status.is_success() => return Ok(()),
-        Ok((StatusCode::NOT_FOUND, _)) if is_vllm => {
+        // With `--tokens-only`, vLLM has a route of this name that needs ids.
+        Ok((StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST, _)) if is_vllm => {
             return Err(format!(
-                "{} has no {path}: start vLLM with VLLM_SERVER_DEV_MODE=1",
+                "{} can't abort all requests: start vLLM with VLLM_SERVER_DEV_MODE=1",
                 engine.url
             ));
         }
