@@ -118,6 +118,10 @@ def transferred(engine):
     return sum(float(line.rsplit(" ", 1)[1]) for line in own)
 
 
+def version_of(engine):
+    return tuple(map(int, call_json(engine.url + "/version")["version"].split(".")[:2]))
+
+
 @pytest.fixture(scope="module")
 def jaeger(start, tmp_path_factory):
     """Jaeger's URLs by protocol, if it is installed."""
@@ -180,6 +184,9 @@ def test_early_end_frees_all_blocks(cluster, trace_ids, ending):
         if not each.alive():
             each.start()
             each.wait()
+    has_old_mooncake = "MooncakeConnector" in str(cluster.engines[1].command) and version_of(cluster.engines[1]) < (0, 36)
+    if has_old_mooncake and ending is split_endings.prefill_killed_before_transfer:
+        pytest.skip("an older MooncakeConnector keeps waiting for a dead prefill engine")
     ending(cluster.wait().router_urls[0], *cluster.engines)
     left = [each for each in cluster.engines if each.alive()]
     wait_until("free caches", lambda: all(split_endings.reserved(each) < split_endings.FREE for each in left))
