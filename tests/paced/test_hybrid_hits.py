@@ -3,15 +3,18 @@
 import dataclasses
 import json
 import random
+import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import client
 import pytest
+from conversations import Conversations
 from paced_engines import MODEL, Deployment
 from paced_fleet import Fleet, tokens
 from pacing import COSTS, Layer
-from testkit import wait_until
+from testkit import cairn_binary, wait_until
 
 REQUESTS = 120
 # The share of all prompt tokens by which predicted and reported cached tokens may differ.
@@ -149,3 +152,27 @@ def test_estimated_hits_of_sglang_are_near_reported_ones(name, tmp_path):
     outcome = compare("sglang", SGLANG_MODELS[name], tmp_path)
     assert outcome.too_many + outcome.too_few <= SGLANG_ERROR_MAX and outcome.claim == "hybrid"
     assert outcome.cached > 0.25 and outcome.evicted >= EVICTED_MIN
+
+
+@pytest.mark.soak
+def test_conversations_with_states_are_handed_over_without_a_miss(tmp_path):
+    # If a miss were free, routers would rightly prefer it to any wait for the old engine.
+    timing = dict.fromkeys(COSTS, 1e-9) | {"step_base_s": 0.02, "prefill_token_s": 0.001}
+    deployment = dataclasses.replace(model(KIMI_K3, 2_000, UNIT), timing=timing, max_model_len=32_768)
+    with Fleet("vllm", [deployment] * 2, tmp_path) as fleet:
+
+        def send(body):
+            connection = client.connect(fleet.url)
+            connection.request("POST", "/v1/completions", json.dumps(body), {"content-type": "application/json", "connection": "close"})
+            return connection.getresponse()
+
+        with Conversations(send, MODEL, users=4, tokens=2_000, turns=10_000, pause_s=1) as load:
+            wait_until("all have begun", lambda: sum(not turn.is_later for turn in load.done) == 4 and len(load.done) >= 24, 600)
+            start, old = time.monotonic(), fleet.engines[0]
+            drain = [cairn_binary(), "drain", old.url, "--index", fleet.index, "--router", fleet.url, "--wait", "--timeout", "300s"]
+            subprocess.run(drain, check=True)
+            old.stop()
+            before = len(load.done)
+            wait_until("more turns", lambda: len(load.done) > before + 12, 600)
+        assert load.since(start)[1:] == (0, [])
+        assert 'cairn_router_hand_over_copies_total{reason="done"}' in client.get(f"{fleet.url}/metrics").body.decode()
