@@ -1,4 +1,4 @@
-"""Gives a paced vLLM the layers of a hybrid model, and a CPU tier that copies nothing. vLLM itself groups the layers and manages their blocks."""
+"""Gives a paced vLLM the layers of a hybrid model, and a CPU tier that copies nothing. vLLM itself groups and manages the blocks."""
 
 import math
 from collections.abc import Sequence
