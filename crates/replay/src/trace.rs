@@ -1,6 +1,8 @@
 //! Request traces: arrival times, prompt and output lengths, and the leading blocks that requests share.
 
+mod block_ids;
 mod builder;
+mod cached;
 mod clock;
 mod conversation;
 mod date;
@@ -16,6 +18,7 @@ mod lines;
 pub(crate) mod mix;
 mod models;
 mod mooncake;
+mod named_values;
 mod names;
 mod number;
 mod order;
@@ -125,6 +128,8 @@ pub struct Origin {
     pub unread_requests: u64,
     /// Whether most requests have no output length, or one of 0.
     pub lacks_most_outputs: bool,
+    /// Whether the lengths of prompts lack tokens that the file counts as cached.
+    pub lacks_cached_tokens: bool,
     /// The models that are replayed, largest first; empty if the file names none.
     pub models: Vec<TraceModel>,
     /// Which fields were taken for what, if the format has names for them.

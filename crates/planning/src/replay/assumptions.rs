@@ -90,6 +90,9 @@ impl Assumptions {
             this.unknowns.push("the speed of your engines");
             this.doubt("The speed of the simulated engines wasn't measured, so yours may be much faster or slower. Record your own, or name a measured profile in --timing.");
         }
+        if trace.origin.lacks_cached_tokens {
+            this.unknowns.push("the lengths of your prompts");
+        }
         if trace.origin.lacks_most_outputs {
             this.unknowns.push("the lengths of your answers");
         }

@@ -91,9 +91,13 @@ const TURN_MEAN_S: f64 = 30.0;
 const INTERVAL_SEED: u64 = 11;
 /// The years 2020 to 2049 in the days that spreadsheets count.
 const SERIAL_DATES: std::ops::Range<f64> = 43_831.0..54_789.0;
-/// Requests per second above which times are probably not milliseconds. Fractions are usual only in seconds.
+/// Requests per second above which times are probably not milliseconds.
 const RATE_MAX: f64 = 1_000.0;
-const RATE_WITH_FRACTIONS_MAX: f64 = 50.0;
+/// The same for times with fractions, if milliseconds would make a log shorter than any that people keep.
+const RATE_OF_SHORT_LOG_MAX: f64 = 50.0;
+const SHORT_LOG_MS: f64 = 10_000.0;
+/// Unix time of the year 2050. Later numbers may come from a clock with another start and unit.
+const UNIX_TIME_USUAL_MAX_US: f64 = 2.524_608e15;
 /// Fewer requests say nothing about the rate or the precision of a trace.
 pub(super) const REQUESTS_MIN: usize = 20;
 /// Longest trace whose times are guessed to be seconds: eight days. As milliseconds, it would last under 12 minutes.
@@ -189,7 +193,11 @@ impl Clock {
         let are_dates =
             numbers().all(|number| SERIAL_DATES.contains(&number) && number - first < 366.0) && has_fractions;
         let (unit, is_guessed) = match (self.given.or(TimeUnit::of_unix_time(first)), self.format) {
-            (Some(unit), _) | (None, Some(unit @ TimeUnit::Seconds)) => (unit, false),
+            (Some(unit), _) => (
+                unit,
+                self.given.is_none() && first * unit.micros() > UNIX_TIME_USUAL_MAX_US,
+            ),
+            (None, Some(unit @ TimeUnit::Seconds)) => (unit, false),
             _ if are_dates => (TimeUnit::Days, true),
             (None, Some(unit)) if !has_fractions => (unit, false),
             _ => (self.guess(span, has_fractions), span > 0.0),
@@ -205,8 +213,8 @@ impl Clock {
 
     /// Milliseconds, unless they would make the trace both short and improbably busy.
     fn guess(&self, span: f64, has_fractions: bool) -> TimeUnit {
-        let per_second_max = match has_fractions && self.format.is_none() {
-            true => RATE_WITH_FRACTIONS_MAX,
+        let per_second_max = match has_fractions && self.format.is_none() && span < SHORT_LOG_MS {
+            true => RATE_OF_SHORT_LOG_MAX,
             false => RATE_MAX,
         };
         let has_evidence = span > 0.0 && (has_fractions || self.numbers.len() >= REQUESTS_MIN);

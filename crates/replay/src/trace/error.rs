@@ -47,18 +47,6 @@ pub enum TraceError {
         /// Why.
         source: Box<TraceError>,
     },
-    /// No block size fits the number of ids of every row.
-    #[error(
-        "line {line}: hash_ids has {ids} ids for {input} prompt tokens, which fits no block size of 512, 128, 64 or 16; set the size with --trace-block-size"
-    )]
-    BlockSize {
-        /// The first row that the best-fitting block size doesn't fit.
-        line: usize,
-        /// Number of its ids.
-        ids: u32,
-        /// Its prompt tokens.
-        input: u32,
-    },
     /// A file is in none of the known formats.
     #[error(transparent)]
     Format(Box<TraceError>),

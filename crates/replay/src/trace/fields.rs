@@ -3,9 +3,9 @@
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
-use super::names::{Field, plain, unit_in};
+use super::names::{Field, plain, plain_letters, unit_in};
 
 /// What a field can be taken for, as `--field` names it.
 pub(super) const MEANINGS: [(&str, Field); 9] = [
@@ -136,9 +136,13 @@ pub(super) fn shortened<'a>(names: impl Iterator<Item = &'a str>) -> Vec<String>
         .collect()
 }
 
-/// The names of a record's members, for a message.
+/// The names of a record's members, for a message. A long list begins with the likely ones.
 pub(super) fn names_in(record: &Value) -> String {
-    shortened(members(record).iter().map(|(name, _)| name.as_str())).join(", ")
+    let mut all = members(record);
+    if all.len() > NAMES_MAX {
+        all.sort_by_cached_key(|(name, value)| (value.is_object(), !is_count(name), !is_time(name)));
+    }
+    shortened(all.iter().map(|(name, _)| name.as_str())).join(", ")
 }
 
 /// The remedy for a record in which nothing was found for `meaning`.
@@ -166,11 +170,30 @@ pub(super) fn members(record: &Value) -> Vec<(String, &Value)> {
     all
 }
 
-/// The member with a name or a path, in any case and spacing.
+/// The member with a name or a path, in any case and spacing. A dot leads into an object, or is part of a key.
 pub(super) fn member<'v>(record: &'v Value, path: &str) -> Option<&'v Value> {
-    let child = |object: &'v Value, name: &str| {
-        let similar = || object.as_object()?.iter().find(|(key, _)| plain(key) == plain(name));
-        object.get(name).or_else(|| Some(similar()?.1))
+    let similar = |object: &'v Value, name: &str| {
+        let mut members = object.as_object()?.iter();
+        Some(members.find(|(key, _)| plain_letters(key).eq(plain_letters(name)))?.1)
     };
-    path.split('.').try_fold(record, child).or_else(|| child(record, path))
+    follow(record, path, &|object, name| object.get(name)).or_else(|| follow(record, path, &similar))
+}
+
+fn follow<'v>(
+    object: &'v Value,
+    path: &str,
+    child: &impl Fn(&'v Value, &str) -> Option<&'v Value>,
+) -> Option<&'v Value> {
+    path.match_indices('.')
+        .find_map(|(at, _)| follow(child(object, &path[..at])?, &path[at + 1..], child))
+        .or_else(|| child(object, path))
+}
+
+/// The object within a record that has this very value, and the value's key there.
+pub(super) fn owner<'v>(record: &'v Value, value: &Value) -> Option<(&'v Map<String, Value>, &'v str)> {
+    let object = record.as_object()?;
+    object.iter().find_map(|(key, inner)| match std::ptr::eq(inner, value) {
+        true => Some((object, key.as_str())),
+        false => owner(inner, value),
+    })
 }

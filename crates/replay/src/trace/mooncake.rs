@@ -11,7 +11,7 @@ use super::clock::{Arrival, TimeUnit};
 use super::error::{LENGTH_MAX, TraceError, invalid, json};
 use super::fields::{UsedFields, hint, members};
 use super::reading::Reading;
-use super::request_log::text_of;
+use super::request_log::{has_failed, text_of};
 use cairn_fleet::engine_model::Micros;
 
 /// Name of Alibaba's format.
@@ -48,11 +48,14 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
         ("output_length", "output-tokens", fields.output_length),
     ] {
         if value.is_none() {
-            return Err(invalid(
-                line,
-                name,
-                format!("is missing; {}", hint(meaning, &json(line, text)?)),
-            ));
+            let record = json(line, text)?;
+            match has_failed(&record, reading) {
+                true => reading.leave_out("that failed"),
+                false => {
+                    reading.leave_incomplete(|| invalid(line, name, format!("is missing; {}", hint(meaning, &record))))
+                }
+            }
+            return Ok(());
         }
     }
     let model = fields.model.as_ref().or(fields.model_name.as_ref()).map(text_of);
@@ -97,17 +100,10 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
         let used = used.map(|used| names().filter(|name| *name == used).collect());
         reading.origin.fields = Some(UsedFields::new(used, names()));
     }
-    let ids: Vec<u64> = match fields.hash_ids {
-        None => Vec::new(),
-        Some(ids) if ids.get() == "null" => Vec::new(),
-        Some(ids) => serde_json::from_str(ids.get()).map_err(|error| {
-            invalid(
-                line,
-                "hash_ids",
-                format!("has to be a list of whole numbers from 0: {error}"),
-            )
-        })?,
-    };
+    let ids = fields
+        .hash_ids
+        .map(|ids| reading.parse_ids(line, ids.get()))
+        .unwrap_or_default();
     let arrival = Arrival::Number(number(line, "timestamp", fields.timestamp)?);
     let row = Row {
         at: Micros(0),

@@ -21,6 +21,8 @@ pub(super) enum Field {
     Prompt,
     /// Whether the request succeeded.
     Status,
+    /// Why the request failed; empty if it didn't.
+    Error,
     /// Name of the model.
     Model,
     /// An adapter or a cache salt: only requests with equal values share blocks.
@@ -144,6 +146,10 @@ pub(super) fn field(name: &str) -> Option<(Field, usize)> {
         (Field::Messages, rank(&["messages"])),
         (Field::Prompt, rank(&["prompt", "prompttext", "text"])),
         (Field::Status, rank(&["status", "statuscode", "httpstatus"])),
+        (
+            Field::Error,
+            rank(&["error", "errormessage", "errortype", "errorcode", "exception"]),
+        ),
         (Field::ProxyCacheHit, rank(&["cachehit"])),
     ];
     if let Some((field, Some(rank))) = listed.into_iter().find(|(_, rank)| rank.is_some()) {
@@ -169,8 +175,13 @@ fn rank_of_time(name: &str) -> Option<usize> {
 
 /// The name in lower case, without spaces and punctuation: `Context Tokens` and `context_tokens` are equal.
 pub(super) fn plain(name: &str) -> String {
+    plain_letters(name).collect()
+}
+
+/// The letters of the [`plain`] name.
+pub(super) fn plain_letters(name: &str) -> impl Iterator<Item = char> {
     let letters = name.chars().filter(|letter| letter.is_alphanumeric());
-    letters.map(|letter| letter.to_ascii_lowercase()).collect()
+    letters.map(|letter| letter.to_ascii_lowercase())
 }
 
 #[cfg(test)]

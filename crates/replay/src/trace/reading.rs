@@ -1,17 +1,17 @@
 //! Collects the requests of a trace, and what isn't known about them.
 
+use super::block_ids::BLOCK_DEFAULT;
 use super::builder::{DISTINCT_BLOCKS_MAX, hash_text};
 use super::clock::{Arrival, Clock, REQUESTS_MIN};
 use super::error::{DURATION_USUAL_MAX, LENGTH_MAX, TraceError, invalid};
 use super::models::Models;
+use super::named_values::NamedValues;
 use super::prompt::{Prompt, PromptTokenizer, block_ids};
 use super::read::{ReadOptions, SESSIONS};
 use super::{Builder, Origin, Row, Trace, request_log, sessions};
 use cairn_fleet::engine_model::Micros;
 use cairn_fleet::engine_model::hash::mix;
 
-/// Block sizes to try if the file doesn't give one, most common first.
-const BLOCKS: [u32; 4] = [512, 64, 16, 128];
 /// Tokens per block of prompts that are texts: vLLM's default.
 const TEXT_BLOCK: u32 = 16;
 /// Output tokens of a request whose log doesn't have them, as in `vllm bench serve`.
@@ -69,8 +69,9 @@ pub(super) struct Reading<'a> {
     pub(super) notes: Vec<(&'static str, String)>,
     /// Sessions that continue another one.
     links: Vec<(u32, u32)>,
-    /// Whether block ids come from a column of a table, which can do without them.
-    pub(super) ids_are_optional: bool,
+    pub(super) named: NamedValues,
+    /// What the first request without lengths lacks. That is an error if no other request has them.
+    incomplete: Option<TraceError>,
     /// The requests of tables without times. In an archive with other requests, such tables are only statistics.
     pub(super) untimed: Option<Box<Self>>,
 }
@@ -99,7 +100,8 @@ impl<'a> Reading<'a> {
             tokenized: false,
             notes: Vec::new(),
             links: Vec::new(),
-            ids_are_optional: false,
+            named: NamedValues::default(),
+            incomplete: None,
             untimed: None,
         }
     }
@@ -272,6 +274,12 @@ impl<'a> Reading<'a> {
         self.leave_out(reason);
     }
 
+    /// Counts a request whose record lacks its lengths. `error` explains that if the file has no others.
+    pub(super) fn leave_incomplete(&mut self, error: impl FnOnce() -> TraceError) {
+        self.incomplete.get_or_insert_with(error);
+        self.leave_unread("without numbers of tokens");
+    }
+
     /// Counts a request that isn't replayed.
     pub(super) fn leave_out(&mut self, reason: &'static str) {
         match self.left_out.iter_mut().find(|(known, _)| *known == reason) {
@@ -301,6 +309,10 @@ impl<'a> Reading<'a> {
     }
 
     pub(super) fn finish(mut self, name: &str) -> Result<Trace, TraceError> {
+        self.named.check(self.options.fields)?;
+        if let Some(error) = self.incomplete.take().filter(|_| self.builder.models.is_empty()) {
+            return Err(error);
+        }
         let mut model_notes = Vec::new();
         self.origin.models = self.builder.models.finish(&mut model_notes)?;
         if self.builder.rows().is_empty() {
@@ -316,16 +328,8 @@ impl<'a> Reading<'a> {
         }
         let block = match self.options.block.or(self.block) {
             Some(block) => block,
-            None if self.infer => match infer(&self.builder) {
-                Err(error) if self.ids_are_optional => {
-                    self.note("the block ids are ignored", || error.to_string());
-                    self.builder.rows.iter_mut().for_each(|row| row.last = 0);
-                    self.origin.prefixes_known = false;
-                    BLOCKS[0]
-                }
-                block => block?,
-            },
-            None => BLOCKS[0],
+            None if self.infer => self.infer_block(),
+            None => BLOCK_DEFAULT,
         };
         let mut origin = std::mem::take(&mut self.origin);
         self.describe(&mut origin);
@@ -431,34 +435,4 @@ fn note_gaps(trace: &mut Trace) {
     if origin.prefixes_known && hidden > 0 {
         origin.notes.push(format!("{hidden} requests show less than half of their prompt; the rest counts as new, so cache hits may be too low"));
     }
-}
-
-/// Finds the block size at which every row has one id per full block, or also one for a partial last block.
-fn infer(builder: &Builder) -> Result<u32, TraceError> {
-    let (rows, chains) = (builder.rows(), builder.chains());
-    if chains.is_empty() {
-        return Ok(BLOCKS[0]);
-    }
-    let misfit = |size: u32, up: bool| {
-        rows.iter().position(|row| {
-            let blocks = if up { row.input.div_ceil(size) } else { row.input / size };
-            let ids = chains.depth(row.last);
-            // A row of length 0 was raised to 1.
-            ids != blocks && !(row.input == 1 && ids == 0)
-        })
-    };
-    let mut latest = 0;
-    for size in BLOCKS {
-        for up in [true, false] {
-            match misfit(size, up) {
-                None => return Ok(size),
-                Some(at) => latest = latest.max(at),
-            }
-        }
-    }
-    Err(TraceError::BlockSize {
-        line: latest + 1,
-        ids: chains.depth(rows[latest].last),
-        input: rows[latest].input,
-    })
 }

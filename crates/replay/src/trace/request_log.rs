@@ -8,11 +8,12 @@ use serde_json::{Map, Value};
 use super::clock::{Arrival, TimeUnit};
 use super::date::{has_short_year, parse_date_time};
 use super::error::{TraceError, invalid};
-use super::fields::{MEANINGS, NamedField, UsedFields, hint, member, members, names_in};
-use super::names::{Field, field};
+use super::fields::{MEANINGS, NamedField, UsedFields, hint, member, members, owner};
+use super::named_values::combined;
+use super::names::{Field, field, plain};
 use super::prompt::Prompt;
 use super::reading::{Facts, Reading};
-use super::{conversation, number};
+use super::{cached, conversation, number};
 
 /// Maximum depth of objects that are searched for fields.
 const DEPTH_MAX: u32 = 5;
@@ -72,75 +73,46 @@ pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) ->
         }
         parse_embedded(fields, 0);
     }
-    let mut found = Found::default();
-    let mut names = std::mem::take(&mut reading.names);
-    search(&record, 0, &mut names, &mut found);
-    reading.names = names;
-    let (named, mut parts) = (reading.options.fields, Vec::new());
-    for field in named {
-        match field
-            .names
-            .iter()
-            .map(|name| member(&record, name).ok_or(name))
-            .collect::<Result<Vec<_>, _>>()
-        {
-            Ok(values) => parts.push(values),
-            Err(name) if reading.origin.fields.is_none() && !found.has_level && !found.failed => {
-                let names = names_in(&record);
-                return Err(invalid(
-                    line,
-                    "the record",
-                    format!("has no field {name:?}, which --field names; it has {names}"),
-                ));
-            }
-            Err(_) => {
-                let reason = "without a field that --field names";
-                if found.is_message() || found.failed {
-                    reading.leave_out(reason);
-                } else {
-                    reading.leave_unread(reason);
-                }
-                return Ok(());
-            }
+    read_one(line, &record, reading)
+}
+
+fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<(), TraceError> {
+    let (mut found, named) = (Found::of(record, reading), reading.options.fields);
+    let is_ordinary = !found.is_message() && !found.failed;
+    let Some(parts) = reading.named.of(line, record, named, is_ordinary) else {
+        match (is_ordinary, found.failed) {
+            (true, _) => reading.leave_unread("without a field that --field names"),
+            (false, true) => reading.leave_out("that failed"),
+            (false, false) => reading.leave_out("without a field that --field names"),
         }
-    }
+        return Ok(());
+    };
     let sums = named
         .iter()
         .zip(&parts)
         .map(|(field, values)| combined(line, field.field, values))
         .collect::<Result<Vec<_>, _>>()?;
     for ((field, values), sum) in named.iter().zip(&parts).zip(&sums) {
-        found.set(field.field, sum.as_ref().unwrap_or(values[0]));
+        found.set(field.field, sum.as_ref().unwrap_or_else(|| values[0]));
     }
-    if reading.origin.fields.is_none() && !found.is_message() {
-        reading.origin.fields = Some(found.describe(&record, named));
+    let inputs = match named.iter().rposition(|field| field.means(Field::Input)) {
+        Some(at) => parts[at].clone(),
+        None => found.input_parts(record, reading),
+    };
+    let total = combined(line, Field::Input, &inputs)?;
+    if let Some(total) = total.as_ref().filter(|_| inputs.len() > 1) {
+        found.set(Field::Input, total);
     }
-    request(line, &record, &found, reading)
+    found.check_cached(line, record, &inputs, reading);
+    if reading.origin.fields.is_none() && found.has_prompt() && !(found.failed && found.output.is_none()) {
+        reading.origin.fields = Some(found.describe(record, named, &inputs));
+    }
+    request(line, record, &found, reading)
 }
 
-/// The sum of several numbers of tokens, or the body of a chat; `None` if the value can be used as it is.
-fn combined(line: usize, field: Field, values: &[&Value]) -> Result<Option<Value>, TraceError> {
-    if field == Field::Messages {
-        let messages = match values[0] {
-            Value::String(text) => serde_json::from_str(text).ok().filter(Value::is_array),
-            value => (value.is_array() || value.is_null()).then(|| value.clone()),
-        };
-        let problem = "is no list; name the field with the messages, or use prompt=NAME for a text";
-        let messages = messages.ok_or_else(|| invalid(line, "the field of --field messages", problem))?;
-        return Ok(Some(serde_json::json!({ "messages": messages })));
-    }
-    if values.len() == 1 {
-        return Ok(None);
-    }
-    let texts = values
-        .iter()
-        .filter(|value| !value.is_null())
-        .map(|value| text_of(value));
-    let counts = texts.map(|text| number::count(&text).map(u64::from));
-    let sum = counts
-        .sum::<Result<u64, _>>()
-        .map_err(|problem| invalid(line, "a field of --field", problem))?;
-    Ok(Some(sum.into()))
+/// Whether a record says that its request failed.
+pub(super) fn has_failed(record: &Value, reading: &mut Reading<'_>) -> bool {
+    Found::of(record, reading).failed
 }
 
 pub(super) fn text_of(value: &Value) -> String {
@@ -148,9 +120,47 @@ pub(super) fn text_of(value: &Value) -> String {
 }
 
 impl<'v> Found<'v> {
+    fn of(record: &'v Value, reading: &mut Reading<'_>) -> Self {
+        let mut found = Self::default();
+        search(record, 0, &mut reading.names, &mut found);
+        found
+    }
+
+    fn has_prompt(&self) -> bool {
+        self.input.is_some() || self.chat.is_some() || self.prompt.is_some()
+    }
+
     /// Whether the record is a line of a server's log about something else than a request.
     fn is_message(&self) -> bool {
-        self.has_level && self.input.is_none() && self.chat.is_none() && self.prompt.is_none()
+        self.has_level && !self.has_prompt()
+    }
+
+    /// The prompt tokens, and the cached ones next to them that they lack.
+    fn input_parts(&self, record: &'v Value, reading: &mut Reading<'_>) -> Vec<&'v Value> {
+        let mut parts: Vec<_> = self.input.iter().map(|input| input.1).collect();
+        if let Some((object, key)) = self.input.and_then(|input| owner(record, input.1)) {
+            let added = cached::added(key, object.keys().map(String::as_str));
+            parts.extend(added.iter().filter_map(|at| object.values().nth(*at)));
+            if parts.len() > 1 {
+                reading.note_added_tokens(key);
+            }
+        }
+        parts
+    }
+
+    /// Notes a field next to the `inputs` that has more cached tokens than their sum.
+    fn check_cached(&self, line: usize, record: &Value, inputs: &[&Value], reading: &mut Reading<'_>) {
+        let count = |value: &Value| value.as_f64().or_else(|| value.as_str()?.trim().parse().ok());
+        let Some(tokens) = self.input.and_then(|input| count(input.1)) else {
+            return;
+        };
+        let neighbours = inputs.first().and_then(|input| owner(record, input));
+        let mut neighbours = neighbours.into_iter().flat_map(|(object, _)| object);
+        let larger = neighbours
+            .find(|(name, value)| count(value).is_some_and(|n| n > tokens) && cached::is_part_of_prompt(name));
+        if let Some((name, _)) = larger {
+            reading.note_missing_tokens(line, name);
+        }
     }
 
     /// Takes the value that the user has named.
@@ -166,24 +176,26 @@ impl<'v> Found<'v> {
             Field::Messages => self.chat = value["messages"].as_array().map(|messages| (value, &messages[..])),
             Field::Prompt => (self.prompt, self.chat) = (given, None),
             Field::Status => self.failed = is_failure(&text_of(value)),
-            Field::Salt | Field::ProxyCacheHit | Field::Container => {}
+            Field::Salt | Field::Error | Field::ProxyCacheHit | Field::Container => {}
         }
     }
 
-    fn describe(&self, record: &Value, named: &[NamedField]) -> UsedFields {
+    fn describe(&self, record: &Value, named: &[NamedField], inputs: &[&Value]) -> UsedFields {
         let all = members(record);
         let used = MEANINGS.map(|(_, meaning)| {
             let values: Vec<&Value> = match (named.iter().rfind(|named| named.means(meaning)), meaning) {
                 (Some(named), _) => named.names.iter().filter_map(|name| member(record, name)).collect(),
                 (None, Field::Time(_)) => self.time.iter().map(|time| time.1).collect(),
-                (None, Field::Input) => self.input.iter().map(|input| input.1).collect(),
+                (None, Field::Input) => inputs.to_vec(),
                 (None, Field::Output) => self.output.iter().map(|output| output.1).collect(),
                 (None, Field::Session) => self.session.iter().map(|session| session.1).collect(),
                 (None, Field::Ids) => self.ids.into_iter().collect(),
                 (None, Field::Messages) => self.chat.iter().filter_map(|chat| member(chat.0, "messages")).collect(),
                 (None, Field::Prompt) => self.prompt.into_iter().filter(|_| self.chat.is_none()).collect(),
                 (None, Field::Model) => self.model.iter().map(|model| model.1).collect(),
-                (None, Field::Status | Field::Salt | Field::ProxyCacheHit | Field::Container) => Vec::new(),
+                (None, Field::Status | Field::Error | Field::Salt | Field::ProxyCacheHit | Field::Container) => {
+                    Vec::new()
+                }
             };
             let found = all
                 .iter()
@@ -248,6 +260,9 @@ fn search<'v>(object: &'v Value, depth: u32, names: &mut KnownNames, found: &mut
             }
             Field::Input if is_count => better(&mut found.input, rank, value),
             Field::Output if is_count => better(&mut found.output, rank, value),
+            // A placeholder such as "n/a" is no text of the request.
+            Field::Input | Field::Output
+                if value.is_string() && !["input", "output"].contains(&plain(name).as_str()) => {}
             Field::Session if !value.is_object() => better(&mut found.session, rank, value),
             Field::Ids => found.ids = Some(value),
             Field::Model if !value.is_object() => better(&mut found.model, rank, value),
@@ -265,6 +280,7 @@ fn search<'v>(object: &'v Value, depth: u32, names: &mut KnownNames, found: &mut
                     other => other.as_f64().is_some_and(|code| code >= FAILED_FROM),
                 };
             }
+            Field::Error => found.failed |= names_error(&text_of(value)),
             Field::ProxyCacheHit => {
                 let text = value.as_str().unwrap_or_default();
                 found.proxy_cache_hit |= value == true || text.eq_ignore_ascii_case("true");
@@ -289,6 +305,14 @@ pub(super) fn is_failure(status: &str) -> bool {
             .iter()
             .any(|word| status.trim().eq_ignore_ascii_case(word)),
     }
+}
+
+/// Whether a field for errors has one. Logs have many ways to say that there is none.
+pub(super) fn names_error(text: &str) -> bool {
+    ![
+        "", "null", "none", "nil", "false", "no", "0", "na", "nan", "ok", "200", "success",
+    ]
+    .contains(&plain(text).as_str())
 }
 
 fn better<'v>(best: &mut Option<(usize, &'v Value)>, rank: usize, value: &'v Value) {
@@ -344,16 +368,7 @@ fn request(line: usize, record: &Value, found: &Found<'_>, reading: &mut Reading
         // Without time and usage, this is a recorded conversation, such as data for fine-tuning.
         return conversation::read(line, body, model.as_deref(), reading);
     }
-    let ids = match found.ids {
-        None => Vec::new(),
-        Some(ids) => serde_json::from_value(ids.clone()).map_err(|error| {
-            invalid(
-                line,
-                "hash_ids",
-                format!("has to be a list of whole numbers from 0: {error}"),
-            )
-        })?,
-    };
+    let ids = found.ids.map(|ids| reading.ids(line, ids)).unwrap_or_default();
     let session = found.session.map(|(_, value)| text_of(value));
     let prompt = match (found.chat, found.prompt) {
         (Some((body, _)), _) => Some(Prompt::Chat(body)),
@@ -362,11 +377,15 @@ fn request(line: usize, record: &Value, found: &Found<'_>, reading: &mut Reading
         (None, None) => None,
     };
     if input.is_none() && prompt.is_none() {
-        let problem = format!(
-            "has neither a number of prompt tokens nor a prompt; {}",
-            hint("prompt-tokens", record)
-        );
-        return Err(invalid(line, "the request", problem));
+        reading.leave_incomplete(|| {
+            let remedy = hint("prompt-tokens", record);
+            invalid(
+                line,
+                "the request",
+                format!("has neither a number of prompt tokens nor a prompt; {remedy}"),
+            )
+        });
+        return Ok(());
     }
     let facts = Facts {
         arrival,

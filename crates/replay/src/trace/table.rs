@@ -1,22 +1,22 @@
 //! Reads tables with a header: the Azure and BurstGPT traces, and exports of logs. The header may be below a title, and
 //! fields may be separated by commas, semicolons, tabs or bars.
 
+mod row;
+
 use std::cell::Cell;
 use std::io::{Cursor, Read};
 use std::rc::Rc;
 
 use csv::{ByteRecord, ReaderBuilder};
-use serde_json::{Value, json};
 
-use super::clock::{Arrival, TimeUnit};
+use self::row::add_row;
+use super::cached;
+use super::clock::TimeUnit;
 use super::error::{RECORD_BYTES_MAX, TraceError, invalid};
 use super::fields::{NamedField, UsedFields, shortened};
 use super::mooncake::BAILIAN;
 use super::names::{Field, field, plain};
-use super::number;
-use super::prompt::Prompt;
-use super::reading::{Facts, Reading};
-use super::request_log::{is_failure, parse_arrival};
+use super::reading::Reading;
 use super::unpack::Content;
 
 /// Number of bytes and of lines in which the header is searched.
@@ -35,11 +35,15 @@ struct Columns {
     messages: Option<(usize, usize)>,
     prompt: Option<(usize, usize)>,
     status: Option<(usize, usize)>,
+    error: Option<(usize, usize)>,
     model: Option<(usize, usize)>,
     proxy_cache_hit: Option<(usize, usize)>,
     parent_chat: Option<(usize, usize)>,
     /// Further columns that are added to the prompt's or the output's tokens, and all columns with salts.
     added: Vec<(Field, usize)>,
+    /// Whether cached tokens are added without `--field`, and the columns that may have such tokens.
+    adds_cached: bool,
+    cached: Vec<usize>,
     /// A name of `--field` that no column has.
     missing: Option<String>,
     unit: Option<TimeUnit>,
@@ -97,6 +101,7 @@ impl Columns {
                 Field::Messages => &mut columns.messages,
                 Field::Prompt => &mut columns.prompt,
                 Field::Status => &mut columns.status,
+                Field::Error => &mut columns.error,
                 Field::ProxyCacheHit => &mut columns.proxy_cache_hit,
                 Field::Model => &mut columns.model,
                 Field::Salt => {
@@ -113,7 +118,20 @@ impl Columns {
         if columns.session.map(|(_, at)| at) == position("chatid") {
             columns.parent_chat = position("parentchatid").map(|at| (0, at));
         }
+        columns.find_cached();
         columns
+    }
+
+    fn find_cached(&mut self) {
+        let names = self.names.iter().map(String::as_str);
+        // The rank of a column that `--field` names is 0.
+        if let Some((1.., at)) = self.input {
+            let added = cached::added(&self.names[at], names.clone());
+            self.adds_cached = !added.is_empty();
+            self.added.extend(added.into_iter().map(|at| (Field::Input, at)));
+        }
+        let cached = names.enumerate().filter(|(_, name)| cached::is_part_of_prompt(name));
+        self.cached = cached.map(|(at, _)| at).collect();
     }
 
     /// The positions of all columns whose numbers are added up for a field.
@@ -186,6 +204,9 @@ pub(super) fn read(mut input: Content<'_>, reading: &mut Reading<'_>) -> Result<
     }
     let header = find_header(&head, reading.options.fields).map_err(|error| TraceError::Format(Box::new(error)))?;
     let options = reading.options;
+    for name in options.fields.iter().flat_map(|field| &field.names) {
+        reading.named.mark_found(name);
+    }
     let reading = match header.columns.time {
         Some(_) => reading,
         None => reading.untimed.get_or_insert_with(|| Box::new(Reading::new(options))),
@@ -198,7 +219,9 @@ pub(super) fn read(mut input: Content<'_>, reading: &mut Reading<'_>) -> Result<
         reading.clock.assume_unit(TimeUnit::Seconds);
     }
     reading.origin.fields.get_or_insert_with(|| header.columns.describe());
-    reading.ids_are_optional |= header.columns.ids.is_some();
+    if let Some((_, at)) = header.columns.input.filter(|_| header.columns.adds_cached) {
+        reading.note_added_tokens(&header.columns.names[at]);
+    }
     // Old Mac files have no line feeds, which the CSV reader counts.
     let counts_lines = head.contains(&b'\n');
     let watched = Rc::new(Watched::default());
@@ -326,104 +349,6 @@ fn find_header(head: &[u8], named: &[NamedField]) -> Result<Header, TraceError> 
     let problem =
         format!("has no column; name it for example {names}, or add --field {meaning}=NAME with one of {own}");
     Err(invalid(line, field, problem))
-}
-
-fn add_row(line: usize, row: &ByteRecord, header: &Header, reading: &mut Reading<'_>) -> Result<(), TraceError> {
-    let columns = &header.columns;
-    let cell = |column: Option<(usize, usize)>| {
-        let cell = column.and_then(|(_, at)| row.get(at)).map(|cell| cell.trim_ascii());
-        cell.map(String::from_utf8_lossy)
-    };
-    for column in [columns.session, columns.messages, columns.prompt] {
-        let cell = column.and_then(|(_, at)| row.get(at)).unwrap_or_default();
-        // All letters of another encoding would be equal, and so would be their prompts. A text that was cut off can end within a
-        // letter.
-        if std::str::from_utf8(cell).is_err_and(|error| error.error_len().is_some()) {
-            let problem = columns.explain(column, "isn't UTF-8 text; save the file as UTF-8");
-            return Err(invalid(line, "the row", problem));
-        }
-    }
-    // Such rows often have no numbers of tokens.
-    let has_no_output = || cell(columns.output).is_none_or(|cell| cell.is_empty() || number::count(&cell) == Ok(0));
-    if cell(columns.status).is_some_and(|status| is_failure(&status)) && has_no_output() {
-        reading.leave_out("that failed");
-        return Ok(());
-    }
-    let count = |name: &'static str, field: Field, first: Option<(usize, usize)>| {
-        columns.parts(field, first).try_fold(None, |sum: Option<u32>, at| {
-            let wrong = |problem: &str| invalid(line, name, columns.explain(Some((0, at)), problem));
-            let text = cell(Some((0, at))).ok_or_else(|| wrong("is missing; complete the row, or remove it"))?;
-            let count = number::count(&text).map_err(|problem| wrong(&problem))?;
-            Ok::<_, TraceError>(Some(count.saturating_add(sum.unwrap_or(0))))
-        })
-    };
-    let wrong_time = |problem: &str| invalid(line, "time", columns.explain(columns.time, problem));
-    let arrival = match (columns.time, cell(columns.time)) {
-        (None, _) => Arrival::Unknown,
-        (Some(_), None) => return Err(wrong_time("is missing; complete the row, or remove it")),
-        (Some(_), Some(time)) => {
-            parse_arrival(&time, header.separator == b',', reading).map_err(|problem| wrong_time(&problem))?
-        }
-    };
-    let (input, output) = (
-        count("input", Field::Input, columns.input)?,
-        count("output", Field::Output, columns.output)?,
-    );
-    if columns.format == BURST_GPT && output == Some(0) {
-        reading.leave_out("that failed (no response tokens)");
-        return Ok(());
-    }
-    let is_cache_hit = cell(columns.proxy_cache_hit).is_some_and(|cell| cell.eq_ignore_ascii_case("true"));
-    if columns.format == LITELLM && is_cache_hit {
-        reading.leave_out("that LiteLLM answered from its own cache");
-        return Ok(());
-    }
-    let ids = match cell(columns.ids) {
-        None => Vec::new(),
-        Some(ids) if ids.is_empty() => Vec::new(),
-        Some(ids) => serde_json::from_str(&ids).unwrap_or_else(|_| {
-            reading.note(
-                "values of hash_ids that aren't a list like \"[1, 2]\" are ignored",
-                || format!("line {line}"),
-            );
-            Vec::new()
-        }),
-    };
-    let messages: Option<Value> = match cell(columns.messages) {
-        Some(text) if text.starts_with('[') => match serde_json::from_str::<Value>(&text) {
-            Ok(messages) => Some(json!({ "messages": messages })),
-            Err(_) if input.is_some() => {
-                reading.note("messages that aren't JSON are ignored", || format!("line {line}"));
-                None
-            }
-            Err(error) => return Err(invalid(line, "messages", format!("is not valid JSON: {error}"))),
-        },
-        Some(_) | None => None,
-    };
-    let text = cell(columns.prompt).filter(|text| !text.is_empty());
-    let session = cell(columns.session);
-    if let (Some(chat), Some(parent)) = (&session, cell(columns.parent_chat)) {
-        reading.continue_chat(chat, &parent);
-    }
-    let salts: Vec<_> = columns
-        .parts(Field::Salt, None)
-        .filter_map(|at| cell(Some((0, at))))
-        .collect();
-    let facts = Facts {
-        arrival,
-        input,
-        output,
-        output_text: None,
-        ids,
-        prompt: messages
-            .as_ref()
-            .map(Prompt::Chat)
-            .or(text.as_deref().map(Prompt::Text)),
-        session: session.as_deref().unwrap_or_default(),
-        model: &cell(columns.model).unwrap_or_default(),
-        salt: &salts.join("\n"),
-    };
-    reading.request(line, facts)
 }
 
 /// What was read since the last row.

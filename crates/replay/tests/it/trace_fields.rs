@@ -9,7 +9,7 @@ const TABLE: &str = "session_id,arrival_time,prefix_len,input_len,output_len\n1,
 const LOG: &str = r#"{"api_receive_ts": 1780000000.5, "stats": {"in": 500, "cached": 20, "out": 5}, "prompt_tokens": 7}
 {"api_receive_ts": 1780000002.5, "stats": {"in": 300, "cached": null, "out": 6}, "prompt_tokens": 7}"#;
 
-fn with(text: &str, fields: &[&str]) -> Result<Trace, TraceError> {
+pub fn with(text: &str, fields: &[&str]) -> Result<Trace, TraceError> {
     let fields: Vec<NamedField> = fields.iter().map(|field| field.parse().unwrap()).collect();
     let options = ReadOptions {
         fields: &fields,

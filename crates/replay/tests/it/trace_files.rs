@@ -5,6 +5,7 @@ mod assumptions;
 mod damaged;
 mod formats;
 mod forms;
+mod gateways;
 mod models;
 use cairn_testkit::heap;
 mod public;

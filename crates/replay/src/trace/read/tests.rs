@@ -46,10 +46,6 @@ fn parse_error_names_line_and_field() {
             "line 1: input_length is missing",
         ),
         (
-            "{\"timestamp\":0,\"input_length\":9,\"output_length\":1,\"hash_ids\":[-4]}",
-            "line 1: hash_ids",
-        ),
-        (
             "{\"timestamp\":0,\"input_length\":99999999999,\"output_length\":1}",
             "line 1: input_length",
         ),
@@ -66,10 +62,6 @@ fn parse_error_names_line_and_field() {
         (
             "{\"event\":{\"event_type\":\"request_end\",\"request\":{\"output_tokens\":3}}}",
             "line 1: request.input_tokens is missing",
-        ),
-        (
-            "{\"timestamp\":0,\"input_length\":700,\"output_length\":5,\"hash_ids\":[0,1,2,3,4,5,6,7,8]}",
-            "line 1: hash_ids",
         ),
     ] {
         let error = error(line);

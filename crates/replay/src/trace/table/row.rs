@@ -1,0 +1,126 @@
+//! Turns a row of a table into a request.
+
+use csv::ByteRecord;
+use serde_json::{Value, json};
+
+use super::{BURST_GPT, Header, LITELLM};
+use crate::trace::clock::Arrival;
+use crate::trace::error::{TraceError, invalid};
+use crate::trace::names::Field;
+use crate::trace::number;
+use crate::trace::prompt::Prompt;
+use crate::trace::reading::{Facts, Reading};
+use crate::trace::request_log::{is_failure, names_error, parse_arrival};
+
+pub(super) fn add_row(
+    line: usize,
+    row: &ByteRecord,
+    header: &Header,
+    reading: &mut Reading<'_>,
+) -> Result<(), TraceError> {
+    let columns = &header.columns;
+    let cell = |column: Option<(usize, usize)>| {
+        let cell = column.and_then(|(_, at)| row.get(at)).map(|cell| cell.trim_ascii());
+        cell.map(String::from_utf8_lossy)
+    };
+    for column in [columns.session, columns.messages, columns.prompt] {
+        let cell = column.and_then(|(_, at)| row.get(at)).unwrap_or_default();
+        // All letters of another encoding would be equal, and so would be their prompts. A text that was cut off can end within a
+        // letter.
+        if std::str::from_utf8(cell).is_err_and(|error| error.error_len().is_some()) {
+            let problem = columns.explain(column, "isn't UTF-8 text; save the file as UTF-8");
+            return Err(invalid(line, "the row", problem));
+        }
+    }
+    // Such rows often have no numbers of tokens.
+    let has_no_output = || cell(columns.output).is_none_or(|cell| cell.is_empty() || number::count(&cell) == Ok(0));
+    let has_failed = cell(columns.status).is_some_and(|status| is_failure(&status))
+        || cell(columns.error).is_some_and(|error| names_error(&error));
+    if has_failed && has_no_output() {
+        reading.leave_out("that failed");
+        return Ok(());
+    }
+    let is_empty = |column| cell(column).is_some_and(|cell| cell.is_empty());
+    if is_empty(columns.input) && is_empty(columns.output) {
+        let problem = "is empty in every row; name another column with --field";
+        reading.leave_incomplete(|| invalid(line, "input", columns.explain(columns.input, problem)));
+        return Ok(());
+    }
+    let count = |name: &'static str, field: Field, first: Option<(usize, usize)>| {
+        columns.parts(field, first).try_fold(None, |sum: Option<u32>, at| {
+            let wrong = |problem: &str| invalid(line, name, columns.explain(Some((0, at)), problem));
+            let text = cell(Some((0, at))).ok_or_else(|| wrong("is missing; complete the row, or remove it"))?;
+            if text.is_empty() && sum.is_some() {
+                return Ok(sum);
+            }
+            let count = number::count(&text).map_err(|problem| wrong(&problem))?;
+            Ok::<_, TraceError>(Some(count.saturating_add(sum.unwrap_or(0))))
+        })
+    };
+    let wrong_time = |problem: &str| invalid(line, "time", columns.explain(columns.time, problem));
+    let arrival = match (columns.time, cell(columns.time)) {
+        (None, _) => Arrival::Unknown,
+        (Some(_), None) => return Err(wrong_time("is missing; complete the row, or remove it")),
+        (Some(_), Some(time)) => {
+            parse_arrival(&time, header.separator == b',', reading).map_err(|problem| wrong_time(&problem))?
+        }
+    };
+    let (input, output) = (
+        count("input", Field::Input, columns.input)?,
+        count("output", Field::Output, columns.output)?,
+    );
+    let exceeds_input = |at: &&usize| {
+        let tokens = cell(Some((0, **at))).and_then(|text| number::count(&text).ok());
+        input.is_some() && tokens > input
+    };
+    if let Some(at) = columns.cached.iter().find(exceeds_input) {
+        reading.note_missing_tokens(line, &columns.names[*at]);
+    }
+    if columns.format == BURST_GPT && output == Some(0) {
+        reading.leave_out("that failed (no response tokens)");
+        return Ok(());
+    }
+    let is_cache_hit = cell(columns.proxy_cache_hit).is_some_and(|cell| cell.eq_ignore_ascii_case("true"));
+    if columns.format == LITELLM && is_cache_hit {
+        reading.leave_out("that LiteLLM answered from its own cache");
+        return Ok(());
+    }
+    let ids = cell(columns.ids)
+        .map(|ids| reading.parse_ids(line, &ids))
+        .unwrap_or_default();
+    let messages: Option<Value> = match cell(columns.messages) {
+        Some(text) if text.starts_with('[') => match serde_json::from_str::<Value>(&text) {
+            Ok(messages) => Some(json!({ "messages": messages })),
+            Err(_) if input.is_some() => {
+                reading.note("messages that aren't JSON are ignored", || format!("line {line}"));
+                None
+            }
+            Err(error) => return Err(invalid(line, "messages", format!("is not valid JSON: {error}"))),
+        },
+        Some(_) | None => None,
+    };
+    let text = cell(columns.prompt).filter(|text| !text.is_empty());
+    let session = cell(columns.session);
+    if let (Some(chat), Some(parent)) = (&session, cell(columns.parent_chat)) {
+        reading.continue_chat(chat, &parent);
+    }
+    let salts: Vec<_> = columns
+        .parts(Field::Salt, None)
+        .filter_map(|at| cell(Some((0, at))))
+        .collect();
+    let facts = Facts {
+        arrival,
+        input,
+        output,
+        output_text: None,
+        ids,
+        prompt: messages
+            .as_ref()
+            .map(Prompt::Chat)
+            .or(text.as_deref().map(Prompt::Text)),
+        session: session.as_deref().unwrap_or_default(),
+        model: &cell(columns.model).unwrap_or_default(),
+        salt: &salts.join("\n"),
+    };
+    reading.request(line, facts)
+}
