@@ -63,9 +63,10 @@ def test_search_covers_every_page(site):
     assert [page for page in LISTED if f'"{page.removesuffix(".md")}.html#' not in index] == []
 
 
-# Puts a page's content into the open page, which is faster than loading it.
+# Puts a page's content into the open page, which is faster than loading it. The site's script gives all code the class `hljs`.
 CUT_OFF = """content => {
     document.querySelector("main").innerHTML = content;
+    document.querySelectorAll("main code").forEach(code => code.classList.add("hljs"));
     const parts = [...document.querySelectorAll(".table-wrapper, pre > .language-sh")];
     return parts.filter(part => part.scrollWidth > part.clientWidth + 2).map(part => part.innerText.slice(0, 60));
 }"""
