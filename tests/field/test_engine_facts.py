@@ -154,6 +154,23 @@ def test_requests_share_the_slow_load_of_an_adapter(today):
     assert (engine.asked, without_resolver.completions()) == (["sql"], [])
 
 
+def test_frozen_engine_does_not_keep_an_unknown_name_from_its_404(today):
+    frozen, thawed = threading.Event(), threading.Event()
+
+    class Freezing(Resolving):
+        def intercept(self, request):
+            if frozen.is_set():
+                thawed.wait(60)
+            return super().intercept(request)
+
+    router = today.router([Resolving(), Freezing()])
+    frozen.set()
+    try:
+        assert status(router, "nobody") == 404
+    finally:
+        thawed.set()
+
+
 def test_client_without_the_engines_key_loads_no_adapter(today, tmp_path):
     (key := tmp_path / "key").write_text("secret")
     engine = Resolving("sql", key="secret")

@@ -214,6 +214,7 @@ impl OnDemand {
         let response = loop {
             match timeout(LIST_INTERVAL, &mut sending).await {
                 Ok(response) => break response,
+                Err(_) if !engine.serves() => return Found::Nowhere,
                 Err(_) if is_listed().await => return Found::Loaded,
                 Err(_) => {}
             }
