@@ -25,6 +25,8 @@ pub(crate) struct Doubts {
     pub(crate) is_short: bool,
     /// Whether only one worker was named.
     pub(crate) is_alone: bool,
+    /// Whether the engines leave out events by design, so that another survey would see no more.
+    pub(crate) is_lasting: bool,
     pub(crate) notes: Vec<String>,
 }
 
@@ -132,13 +134,18 @@ impl Doubts {
         let all = computed + counted.generated_tokens as f64;
         // The last block of a request is partial, and has no event.
         let missing = (1.0 - (stored + counted.prompts as f64 * pool.block_tokens as f64) / all).max(0.0);
-        self.note(
-            missing > NOTED_MIN,
-            format!(
-                "The KV events lack {} of the tokens that the metrics count.",
-                percent(missing)
-            ),
+        self.is_lasting = missing > NOTED_MIN && pool.hides_states() && pool.lost_messages == 0;
+        let cause = match self.is_lasting {
+            true => {
+                " SGLang computes a cached prefix again if it lacks the state or window there, and publishes no event for that."
+            }
+            false => "",
+        };
+        let lack = format!(
+            "The KV events lack {} of the tokens that the metrics count.",
+            percent(missing)
         );
+        self.note(missing > NOTED_MIN, lack + cause);
         let lost = pool.lost_messages as f64 / (pool.lost_messages as f64 + pool.messages as f64);
         self.note(
             lost > 0.0,

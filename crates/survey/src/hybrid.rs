@@ -18,7 +18,7 @@ pub(crate) struct Groups {
     rule: HitRule,
     /// The block size in its metrics.
     named_block: u32,
-    hides_states: bool,
+    pub(crate) hides_states: bool,
 }
 
 fn gpu_stores(events: &[EngineEvent]) -> impl Iterator<Item = &Stored> {

@@ -343,6 +343,11 @@ impl Pool {
         }
     }
 
+    /// Whether the events of a worker lack its states or windows.
+    pub(crate) fn hides_states(&self) -> bool {
+        self.workers.values().any(|worker| worker.groups.hides_states)
+    }
+
     /// Whether equal blocks have other hashes in any worker.
     pub(crate) fn hashes_differ(&self) -> bool {
         self.ends.seeds.differ()

@@ -43,7 +43,11 @@ pub(super) fn conclude(report: &PoolReport, doubts: &Doubts, has_counters: bool)
             "Cairn's routing would save {} of the prefill{time}. The survey saw too little to be more exact.",
             range(routing.low, routing.high)
         );
-        return (verdict, format!("{REPEAT} Or, {SIZE}"));
+        let lead = match doubts.is_lasting && doubts.notes.len() == 1 {
+            true => "Next:".into(),
+            false => format!("{REPEAT} Or,"),
+        };
+        return (verdict, format!("{lead} {SIZE}"));
     }
     let saved = |saving: &Saving| {
         format!(

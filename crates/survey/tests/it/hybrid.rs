@@ -1,7 +1,7 @@
 //! Models whose hits end only where an earlier prompt ended or branched off.
 
 use cairn_ingest::{EngineEvent, SpecKind, Stored};
-use cairn_survey::{Observation, Survey, Worker};
+use cairn_survey::{Counters, Observation, Survey, Worker};
 
 use crate::fleet::{Cache, worker};
 
@@ -53,5 +53,43 @@ fn only_hits_that_the_engine_could_have_had_are_avoidable() {
         check(layers, avoidable(layers, 3, |_| 10), 40.0 / 150.0);
         // A later turn goes on from the end of the first.
         check(layers, avoidable(layers, 2, |id| 10 * id), 40.0 / 90.0);
+    }
+}
+
+#[test]
+fn prefix_that_sglang_computes_again_is_no_fault_to_correct() {
+    for hides_states in [false, true] {
+        let (mut survey, mut caches) = (Survey::default(), [Cache::default(), Cache::default()]);
+        for id in 0..2 {
+            let found = Worker {
+                hides_states,
+                ..worker(id, 200)
+            };
+            survey.add(0.0, Observation::Found(id, found));
+        }
+        for document in 0..200 {
+            let (id, at_s) = (document % 2, f64::from(document) * 5.0);
+            let prompt = Vec::from_iter(document * 1_000..document * 1_000 + 50);
+            let (_, batch) = caches[id as usize].serve(&prompt, 0, 200);
+            survey.add(at_s, Observation::Events(id, batch));
+            let tokens = 80 * u64::from(worker(id, 200).block_tokens);
+            let counted = Counters {
+                seconds: 10.0,
+                is_followed: true,
+                prompts: 2,
+                prompt_tokens: tokens,
+                computed_tokens: tokens,
+                ..Counters::default()
+            };
+            survey.add(at_s, Observation::Counted(id, counted));
+        }
+        let pool = &survey.report(1_000.0).pools[0];
+        assert_eq!(
+            pool.notes[0].contains("lacks the state"),
+            hides_states,
+            "{:?}",
+            pool.notes
+        );
+        assert_eq!(pool.next_step.contains("repeat"), !hides_states, "{:?}", pool.notes);
     }
 }
