@@ -87,6 +87,7 @@ fn write_rule(out: &mut Writer, groups: &Groups, ends: &PrefixEnds) {
         ends.guesses.is_some(),
         guesses.keeps_passed.holds,
         guesses.keeps_all.holds,
+        guesses.loses_branches.holds,
     ];
     flags.into_iter().for_each(|flag| out.u8(flag.into()));
     out.u32(ends.rule.groups().len() as u32);
@@ -111,6 +112,7 @@ fn read_rule(input: &mut Reader<'_>, groups: &mut Groups, ends: &mut PrefixEnds)
     let (is_guessed, mut guesses) = (input.flag("states")?, Guesses::default());
     guesses.keeps_passed = Belief::new(input.flag("states")?);
     guesses.keeps_all = Belief::new(input.flag("states")?);
+    guesses.loses_branches = Belief::new(input.flag("states")?);
     ends.guesses = is_guessed.then_some(guesses);
     for _ in 0..input.count("groups", 14)? {
         let number = input.u32("groups")?;

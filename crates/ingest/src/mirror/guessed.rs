@@ -3,7 +3,7 @@
 //! SGLang publishes only the pages of full attention. By default it keeps a state where a request ends, and where one branches off.
 //! A request that goes on from a state drops the earlier ones on its path, except at branches (`_evict_excess_path_states` in
 //! `unified_cache/components/mamba.py`). The events show these places: each request publishes one run of new pages. Other settings keep
-//! more, which only the responses show.
+//! more, and a small pool of states keeps fewer. Only the responses show that.
 
 use super::Mirror;
 use super::blocks::{ROOT, Slot};
@@ -56,6 +56,8 @@ pub(crate) struct Guesses {
     pub(crate) keeps_passed: Belief,
     /// It can go on from any page.
     pub(crate) keeps_all: Belief,
+    /// It has no state at a branch by the time that another request needs it.
+    pub(crate) loses_branches: Belief,
     /// The last block of the run that the next event of this message may continue.
     run: Option<Slot>,
 }
@@ -76,7 +78,8 @@ impl Guesses {
     /// Whether a block with these marks probably has a state.
     pub(super) fn has_state(self, marks: u8) -> bool {
         let is_believed = self.keeps_all.holds || self.keeps_passed.holds && marks & PASSED != 0;
-        marks & (END | BRANCH | PREVIOUS) != 0 || is_believed && marks & DENIED == 0
+        let branch = if self.loses_branches.holds { 0 } else { BRANCH };
+        marks & (END | branch | PREVIOUS) != 0 || is_believed && marks & DENIED == 0
     }
 }
 
@@ -168,7 +171,7 @@ impl Mirror {
         let Some(deepest) = keys.find_map(|key| self.key_index.find(&self.blocks, *key)) else {
             return;
         };
-        let (mut has_own_start, mut lacks_passed, mut lacks_any) = (false, false, false);
+        let (mut has_own_start, mut lacks_passed, mut lacks_any, mut lacks_branch) = (false, false, false, false);
         let mut next = Some(deepest);
         while let Some(slot) = next.filter(|slot| self.blocks.get(*slot).end() > cached) {
             let (end, marks) = (self.blocks.get(slot).end(), self.blocks.guess(slot));
@@ -177,6 +180,7 @@ impl Mirror {
             if is_own_start {
                 lacks_any = marks & PASSED == 0 && end > cached.saturating_add(STATE_GRID);
                 lacks_passed = marks == PASSED | BRANCH;
+                lacks_branch = marks == BRANCH && end <= predicted;
             } else if marks != 0 && slot != deepest {
                 lacks_passed |= marks == PASSED;
                 if end <= predicted {
@@ -185,13 +189,15 @@ impl Mirror {
             }
             next = self.round_down(self.blocks.get(slot).parent(), 1);
         }
+        let has_branch = next.is_some_and(|slot| self.blocks.guess(slot) == BRANCH);
         let (mut has_passed, mut has_any) = (false, false);
         if let Some(slot) = next.filter(|_| cached > predicted) {
             let marks = self.blocks.guess(slot);
             // Otherwise the request has gone on from the end of one whose events came after the prediction.
             if has_own_start || marks != PASSED | PREVIOUS {
                 has_passed = marks & PASSED != 0;
-                has_any = marks & (END | PASSED | DENIED) == 0 && cached - predicted > STATE_GRID;
+                let is_doubted = has_branch && self.ends.guesses.is_some_and(|guesses| guesses.loses_branches.holds);
+                has_any = marks & (END | PASSED | DENIED) == 0 && !is_doubted && cached - predicted > STATE_GRID;
                 self.mark(slot, 1, BRANCH);
             }
         }
@@ -201,6 +207,7 @@ impl Mirror {
         let beliefs = [
             (&mut guesses.keeps_passed, has_passed, lacks_passed),
             (&mut guesses.keeps_all, has_any, lacks_any),
+            (&mut guesses.loses_branches, lacks_branch, has_branch),
         ];
         for (belief, is_for, is_against) in beliefs {
             self.ends.is_outdated |= is_for != is_against && belief.add_sign(is_for);

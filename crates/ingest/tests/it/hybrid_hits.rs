@@ -360,6 +360,25 @@ fn reported_tokens_remove_a_state_that_was_evicted() {
 }
 
 #[test]
+fn reported_tokens_show_whether_states_at_branches_last() {
+    let mut engine = Sglang::new(64);
+    let ask = |engine: &mut Sglang, numbers: std::ops::Range<u32>, is_evicted: bool| {
+        let serve = |number| {
+            engine.states.retain(|_| !is_evicted);
+            engine.serve(&question(0, number))
+        };
+        numbers.map(serve).collect::<Vec<_>>()
+    };
+    let hits = ask(&mut engine, 2..12, true);
+    assert_eq!((hits[2], &hits[6..]), ((960, 0), &[(0, 0); 4][..]));
+    engine.worker.restart_agent();
+    assert_eq!(ask(&mut engine, 12..13, true), [(0, 0)]);
+    let hits = ask(&mut engine, 13..19, false);
+    assert_eq!((hits[0], hits[5]), ((0, 960), (960, 960)));
+    assert_eq!(engine.worker.rig.audit(0), AuditOutcome::Equal);
+}
+
+#[test]
 fn reported_tokens_show_that_an_engine_keeps_more_states() {
     for keeps_all in [false, true] {
         let mut engine = Sglang {
