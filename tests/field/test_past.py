@@ -77,7 +77,8 @@ def test_options_may_ask_about_other_fleets_or_correct_the_recorded_one(tmp_path
 
 def test_codes_settle_doubts_whatever_their_words(tmp_path):
     file = recording(tmp_path, doubts=["First.", "The timings stay.", "Third."], doubt_codes=["timings", "requests", "of_a_later_release"])
-    assert {"First.", "The timings stay.", "Third."} & set(report(file, "--timing", "llama-8b-h100")["doubts"]) == {"The timings stay.", "Third."}
+    doubts = report(file, "--timing", "llama-8b-h100")["doubts"]
+    assert "First." not in doubts and {"The timings stay.", "Third."} <= set(doubts)
 
 
 def test_tier_that_a_file_of_0_4_only_names_withholds_the_number(tmp_path):
@@ -137,7 +138,8 @@ def test_senders_are_recorded_under_numbers(today):
         (today.folder / name).write_text(key)
         engine.control("/v1/load_lora_adapter", {"lora_name": f"{name}-lora", "lora_path": "/a"})
     tenants = [{"name": name, "api_key_file": str(today.folder / name), "highest_class": 9_173, "weight": 3} for name in keys]
-    queue = {"classes": {"secret-gold": 9_173, "secret-silver": 77, "secret-batch": -5}, "class_targets": {"secret-gold": {"target_ttft_ms": 900}}}
+    classes = {"secret-gold": 9_173, "secret-silver": 77, "secret-batch": -5}
+    queue = {"classes": classes, "class_targets": {"secret-gold": {"target_ttft_ms": 900}}}
     router = router_of(today, engine, tenant=tenants, queue=queue)
     recorder = Recorder(today, [router])
     poll(router, 1), poll(router, 2)

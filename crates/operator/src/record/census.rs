@@ -8,7 +8,7 @@ use cairn_replay::{EngineKind, EngineRole};
 use cairn_router::record::{Fate, Place, Roster, Worker};
 
 use super::costs::{self, Mean};
-use super::fit::{Limits, fit};
+use super::fit::{COST_S_MAX, Limits, fit};
 use super::kinds::Measured;
 use super::timeline::Visit;
 use super::trace::Request;
@@ -55,7 +55,6 @@ impl Census {
         let weight = requests as f64 + 1e-6;
         self.weight += weight;
         roster.workers.sort_by_key(|worker| worker.place);
-        roster.workers.dedup_by_key(|worker| worker.place);
         for ranks in std::mem::take(&mut roster.workers).chunk_by(|a, b| a.place.engine == b.place.engine) {
             let engine = self.engines.entry(ranks[0].place.engine).or_default();
             let held = ranks.iter().chain(&engine.worker).map(|worker| worker.cpu_tokens).max();
@@ -99,7 +98,7 @@ impl Census {
 
     /// The mean time that a router takes to read a prompt.
     pub fn read_s(&self) -> f64 {
-        self.read_s / (self.requests - self.unknown_requests).max(1) as f64
+        (self.read_s / (self.requests - self.unknown_requests).max(1) as f64).min(COST_S_MAX)
     }
 
     /// Whether all engines have named their slots.
@@ -225,4 +224,51 @@ fn visits_of(request: &Request) -> Option<Vec<(Place, Visit)>> {
         ..whole
     };
     Some(vec![(attempt.prefill, prompt), (decode, response)])
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_routing::DEFAULT_SPEEDS;
+
+    use super::*;
+
+    /// A router assumes two slots. Each second, the engine gets one more request, which runs until so many later ones have come.
+    fn engine(decodes: bool, overlap: f64) -> Engine {
+        let visit = |second: u32| Visit {
+            sent: second.into(),
+            first: Some(f64::from(second) + 0.2),
+            end: f64::from(second) + overlap + 0.1,
+            sequences: 1.0,
+            ..Visit::default()
+        };
+        let worker = Worker {
+            place: Place { engine: 0, rank: 0 },
+            prefills: !decodes,
+            decodes,
+            speeds: DEFAULT_SPEEDS,
+            capacity_tokens: None,
+            cpu_tokens: 0,
+            named_slots: None,
+            assumed_slots: Some(2),
+            adapter_slots: None,
+            step_tokens: None,
+        };
+        Engine {
+            worker: Some(worker),
+            visits: (0..20).map(visit).collect(),
+            ..Engine::default()
+        }
+    }
+
+    #[test]
+    fn slots_count_only_if_responses_have_filled_them() {
+        for (overlap, expected) in [(1.0, None), (2.0, Some(2))] {
+            let census = Census {
+                engines: [(0, engine(false, 2.0)), (1, engine(true, overlap))].into(),
+                ..Census::default()
+            };
+            let slots = census.measure(0.0).into_iter().map(|engine| engine.kind.slots);
+            assert_eq!(Vec::from_iter(slots), [None, expected]);
+        }
+    }
 }

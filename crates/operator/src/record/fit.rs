@@ -16,6 +16,8 @@ const ROUNDS: usize = 8;
 const SWEEPS: usize = 1_000;
 /// A round may change a cost by this factor. That keeps costs positive.
 const CHANGE_MAX: f64 = 4.0;
+/// No engine takes so many seconds for any part. Replay refuses a file with twice as much.
+pub const COST_S_MAX: f64 = 30.0;
 /// The weight with which a cost holds on to its last value, as if that were known to 50 %. It decides where the times don't.
 const INERTIA: f64 = 4.0;
 /// The error of any time: a fixed part, and a share of it.
@@ -141,10 +143,13 @@ fn improve(equations: &[Equation], costs: &Parts) -> Parts {
         let change = (right[at] - time_s(&matrix[at], &factors)) / matrix[at][at];
         factors[at] = (factors[at] + change).clamp(1.0 / CHANGE_MAX, CHANGE_MAX);
     }
-    from_fn(|at| costs[at] * factors[at])
+    from_fn(|at| (costs[at] * factors[at]).min(COST_S_MAX))
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
     let middle = values.len() / 2;
     *values.select_nth_unstable_by(middle, f64::total_cmp).1
 }
+
+#[cfg(test)]
+mod tests;

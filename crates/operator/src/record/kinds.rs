@@ -124,3 +124,48 @@ fn kind_of(group: &[&Measured], engines: u32, has_store: bool) -> EngineKind {
         ..first.kind
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use cairn_replay::EngineRole;
+    use cairn_routing::DEFAULT_SPEEDS;
+
+    use super::*;
+
+    fn engine(slowdown: f64, capacity_tokens: u64, presence: f64) -> Measured {
+        Measured {
+            kind: EngineKind {
+                engines: 1,
+                role: EngineRole::Both,
+                ranks: 1,
+                timing: None,
+                capacity_tokens: Some(capacity_tokens),
+                slots: None,
+                cpu_tokens: 0,
+                adapter_slots: None,
+                step_tokens: None,
+            },
+            presence,
+            learned: Some(costs::learned(&DEFAULT_SPEEDS).map(|cost| cost * slowdown)),
+            fit: None,
+        }
+    }
+
+    fn counts(engines: &[Measured]) -> Vec<u32> {
+        kinds(engines, false).iter().map(|kind| kind.engines).collect()
+    }
+
+    #[test]
+    fn only_clear_differences_make_kinds() {
+        let usual = || engine(1.0, 100, 1.0);
+        assert_eq!(counts(&[usual(), engine(1.05, 103, 1.0)]), [2]);
+        assert_eq!(counts(&[usual(), engine(1.2, 100, 1.0), usual()]), [1, 2]);
+        assert_eq!(counts(&[usual(), engine(1.0, 50, 1.0), usual()]), [1, 2]);
+    }
+
+    #[test]
+    fn engines_that_replace_each_other_count_once() {
+        assert_eq!(counts(&[engine(1.0, 100, 0.6), engine(1.0, 100, 0.4)]), [1]);
+        assert_eq!(counts(&[engine(1.0, 100, 0.5), engine(2.0, 100, 0.5)]), [1]);
+    }
+}

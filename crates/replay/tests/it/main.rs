@@ -5,6 +5,7 @@ mod autoscaling;
 mod group_targets;
 mod groups;
 mod overload;
+mod recorded;
 mod replay;
 mod response_times;
 mod slots_and_streams;

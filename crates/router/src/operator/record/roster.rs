@@ -17,10 +17,10 @@ use crate::operator::Operator;
 use crate::pipeline::track::recordings::{Recording, place_of};
 use crate::record::{self, Place, Roster};
 
-/// `None` if the recording's pools are gone.
+/// `None` for a recording without a pool.
 pub(super) async fn read(operator: &Operator, recording: &Recording, key: &SipHasher24) -> Option<Roster> {
     let fleet = operator.cluster.fleet();
-    let pools = || recording.pools.iter().filter_map(|name| fleet.pool(name));
+    let pools = || fleet.pools.iter().filter(|pool| recording.pools.contains(&pool.name));
     let all: Vec<&Worker> = pools().flat_map(|pool| &pool.workers).collect();
     sample_adapter_slots(operator, &all).await;
     let tiers = Tiers::of(&operator.cluster.view().index(), &fleet, &recording.pools);
@@ -60,7 +60,7 @@ pub(super) async fn read(operator: &Operator, recording: &Recording, key: &SipHa
         })
     });
     let engines = |places: &BTreeSet<Place>| places.iter().map(|place| place.engine).collect::<BTreeSet<_>>().len();
-    let targets = config.targets_of(&pools().next()?.name);
+    let targets = config.targets_of(recording.pools.first()?);
     Some(Roster {
         workers: workers.collect(),
         engines_per_host: hosts.values().map(engines).max().unwrap_or(0) as u32,
