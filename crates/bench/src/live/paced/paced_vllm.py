@@ -60,7 +60,8 @@ class PacedExecutor(Executor):  # type: ignore[misc]
         if self.settings.lookahead_tokens:
             self.vllm_config.num_hash_lookahead_tokens = self.settings.lookahead_tokens
         for layer in (layer for layer in self._layers if layer.kind == "mamba"):
-            vars(self.cache_config).update(mamba_cache_mode="align", mamba_block_size=layer.block_size)
+            cache: Any = self.cache_config
+            cache.mamba_cache_mode, cache.mamba_block_size = "align", layer.block_size
 
     @classmethod
     def supports_async_scheduling(cls) -> bool:
