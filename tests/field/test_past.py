@@ -53,7 +53,7 @@ def recording(folder, change=lambda at: {}, kinds=(KIND,), **fleet):
 def test_more_than_five_points_withhold_the_number(tmp_path, count, change, doubt):
     result = report(recording(tmp_path, lambda at: change if at < count else {}), *TARGETS, "--no-sizing")
     assert (result["is_example"], result["past"]["differences"]) == ((True, ["in_time"]) if doubt else (False, []))
-    assert not doubt or doubt in str(result["doubts"])
+    assert doubt in str(result["doubts"]) if doubt else "aren't used" not in str(result["doubts"])
 
 
 def test_plan_shows_the_past_and_says_what_differs(tmp_path):

@@ -79,7 +79,8 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
     reading.clock.assume_unit(TimeUnit::Milliseconds);
     if reading.origin.fields.is_none() {
         let record = serde_json::from_str(text).unwrap_or_default();
-        let all = members(&record);
+        let mut all = members(&record);
+        all.retain(|(name, _)| !name.starts_with("recorded."));
         let names = || all.iter().map(|(name, _)| name.as_str());
         let session = if fields.session_id.is_none() && session.is_some() {
             "chat_id"
