@@ -34,6 +34,7 @@ fn fixed(engines: u32, profile: &str, [ttft, tpot]: [u64; 2]) -> Options {
 }
 
 const LLAMA: &str = "llama-70b-fp8-4xh100";
+const QWEN: &str = "qwen3-32b-bf16-2xh100";
 
 fn steps(run: &Run) -> &[ScalingStep] {
     &run.scaling.as_ref().unwrap().roles[0].steps
@@ -167,6 +168,75 @@ fn prefill_and_decode_engines_scale_apart() {
         "{prefill} {decode} {:?}",
         run.goodput
     );
+}
+
+/// Scales a split from several fleets of prefill and decode engines. Each must end in a fleet that meets the targets, and in the
+/// same one within an engine for each role. Returns the largest.
+fn settled_split(trace: &Trace, targets: [u64; 2], starts: &[[u32; 2]]) -> [u32; 2] {
+    let split = |[prefill, decode]: [u32; 2]| Options {
+        prefill,
+        autoscaler: None,
+        ..fixed(prefill + decode, QWEN, targets)
+    };
+    let settle = |start: &[u32; 2]| {
+        let options = Options {
+            autoscaler: Some(Autoscaler {
+                stabilization: seconds(300),
+                ..Autoscaler::between(1, 32)
+            }),
+            ..split(*start)
+        };
+        let roles = kv(trace, &options).scaling.unwrap().roles;
+        [0, 1].map(|role| {
+            let replicas = || roles[role].steps.iter().map(|step| step.replicas);
+            let (most, end) = (replicas().max().unwrap(), replicas().next_back().unwrap());
+            assert!(
+                start[role] < end + 2 || most <= start[role],
+                "{start:?}: a role with spare engines grew to {most}"
+            );
+            end
+        })
+    };
+    let ends: Vec<[u32; 2]> = starts.iter().map(settle).collect();
+    let [least, most] =
+        [u32::min, u32::max].map(|pick| [0, 1].map(|role| ends.iter().map(|end| end[role]).reduce(pick).unwrap()));
+    assert!(most[0] <= least[0] + 1 && most[1] <= least[1] + 1, "{ends:?}");
+    let share = in_time(&kv(trace, &split(least)));
+    assert!(share >= 0.95, "{ends:?}: {share}");
+    most
+}
+
+#[test]
+fn ratio_of_a_split_follows_the_load_from_both_sides() {
+    for (input, output, prompts_lead) in [(20_000, 100, true), (3_000, 1_500, false)] {
+        let mut trace = first("unique", 1.0, seconds(60));
+        let row = |number: u32| {
+            let percent = 30 + number * 37 % 141;
+            Row {
+                at: Micros(u64::from(number) * 400_000),
+                input: input * percent / 100,
+                output: output * (200 - percent) / 100,
+                last: 0,
+                ..trace.rows[0]
+            }
+        };
+        trace.rows = (0..3_300).map(row).collect();
+        let [prefill, decode] = settled_split(&trace, [5_000, 25], &[[1, 8], [8, 1]]);
+        assert!(
+            (prefill > decode) == prompts_lead && prefill + decode <= 6,
+            "{prefill} and {decode}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs CAIRN_DATA"]
+fn scaled_split_of_chat_beats_equal_engines_needs_data() {
+    let mut trace = crate::targets::data("mooncake_conversation.jsonl.gz");
+    trace.rows.retain(|row| row.at < seconds(1_500));
+    let [prefill, decode] = settled_split(&trace, [10_000, 25], &[[1, 8], [8, 1], [7, 3]]);
+    let equal = in_time(&kv(&trace, &fixed(prefill + decode, QWEN, [10_000, 25])));
+    assert!(equal < 0.95, "{prefill} and {decode}: {equal}");
 }
 
 /// The runs without a change and with a scale-in from 8 engines to 6.

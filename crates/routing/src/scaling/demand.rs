@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cairn_index::Role;
 
 use super::seen::{Present, longest_wait};
-use super::sizer::Sizer;
+use super::sizer::{Sizer, Slots};
 use crate::fleet::WorkerState;
 use crate::ids::Slot;
 use crate::load::ledger::Backlog;
@@ -93,11 +93,11 @@ struct Use {
 }
 
 impl Use {
-    fn add(&mut self, state: &WorkerState, load: &Load, batch: &Batch) {
+    fn add(&mut self, state: &WorkerState, slots: u32, load: &Load, batch: &Batch) {
         let (requests, speeds) = (f64::from(load.in_flight()), &state.speeds);
         self.requests += requests;
-        if state.slots > 0 {
-            self.slots += requests / f64::from(state.slots);
+        if slots > 0 {
+            self.slots += requests / f64::from(slots);
         }
         self.memory += f64::from(load.kv_usage) / 1024.0;
         self.prefills += batch.prefill_share;
@@ -143,6 +143,7 @@ impl Sizer<'_> {
         let by_use = demand.workers_by_role.unwrap_or([0.0, demand.workers_for_compute]);
         let present = Present {
             busy: [0, 1].map(|role| by_use[role].max(demand.ranks_by_role[role].into())),
+            estimated: sizing.by_role.unwrap_or([0.0, sizing.workers]),
             places: uses[1].for_responses(),
             overdue: overdue.count() as f64,
             is_in_reach: sizing.least_first_token.or(sizing.least_output_token).is_none(),
@@ -180,16 +181,14 @@ impl Sizer<'_> {
         let (all, plan) = (self.ledger.backlog(self.now, pool, own), gate.plan());
         let held = |backlog: Backlog| if gate.is_limited() { backlog.beginning } else { 0 };
         let (mut prefill, mut decode) = (Use::default(), Use::default());
-        // One role may have been scaled to zero.
-        let mut splits = false;
+        let slots = Slots::of(self.fleet.states(self.fleet.pool(pool)));
         for slot in self.fleet.pool(pool) {
             let Some(state) = self.fleet.get(*slot) else { continue };
             let load = self.ledger.load(self.now, *slot);
             let batch = state.batch(&state.speeds, &load, self.ledger.work_rate(self.now, *slot));
-            splits |= matches!(state.facts.role, Role::Prefill | Role::Decode);
             match state.facts.role == Role::Prefill {
-                true => prefill.add(state, &load, &batch),
-                false => decode.add(state, &load, &batch),
+                true => prefill.add(state, slots.of_worker(state), &load, &batch),
+                false => decode.add(state, slots.of_worker(state), &load, &batch),
             }
         }
         let running = prefill.requests + decode.requests;
@@ -209,7 +208,7 @@ impl Sizer<'_> {
         });
         let by_prefills =
             (prefill.prefills + decode.prefills) * gate.useful_share() * with_held + ready_us / CATCH_UP_US;
-        let by_role = splits.then(|| {
+        let by_role = slots.splits.then(|| {
             // Decode workers compute prompts only because the prefill workers are busy, or because they are short.
             let for_prompts = prefill.prefills + decode.prefills + (prefill.backlog_us + ready_us) / CATCH_UP_US;
             let for_responses = decode.for_responses() * (1.0 + ready / decode.requests.max(1.0));

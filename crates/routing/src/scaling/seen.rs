@@ -58,12 +58,28 @@ impl Punctuality {
 pub(super) struct Present {
     /// The workers that the load keeps busy, and at least those of one engine.
     pub(super) busy: [f64; 2],
+    /// The workers that the estimate asks for.
+    pub(super) estimated: [f64; 2],
     /// The workers whose slots or memory the running responses fill.
     pub(super) places: f64,
     /// Requests that have been in this router's queue for more than the [`longest_wait`].
     pub(super) overdue: f64,
     /// Whether enough workers would meet the targets.
     pub(super) is_in_reach: bool,
+}
+
+impl Present {
+    /// The role that late requests lack. The target that they miss points to a `suspect`, but can mislead: first tokens also wait for a
+    /// place on a decode worker, and decode workers are slow if they have to compute prompts.
+    fn short_role(&self, suspect: usize, workers: [f64; 2]) -> usize {
+        let is_tight = |role: usize| self.estimated[role] >= USE_MAX * workers[role];
+        let other = 1 - suspect;
+        if is_tight(other) && !is_tight(suspect) {
+            other
+        } else {
+            suspect
+        }
+    }
 }
 
 /// What this router has seen of one pool.
@@ -112,7 +128,10 @@ impl Seen {
         // Some prompts are too long for any fleet, so a pool of the right size can have more late requests than allowed.
         let is_short = late > (2.0 * allowed).min((1.0 + allowed) / 2.0) * (late + in_time);
         if late >= LATE_MIN && (is_short || (is_full && present.overdue >= LATE_MIN)) {
-            let role = usize::from(settled[0] == 0.0 || is_full || slow > late_first);
+            let role = match settled[0] == 0.0 || is_full {
+                true => 1,
+                false => present.short_role(usize::from(slow > late_first), settled),
+            };
             let growth = 1.0 + (late / (late + in_time) - allowed).max(allowed);
             // Workers that have little to do aren't what the requests lack.
             floor[role] = floor[role].max((growth * settled[role]).min(GROWTH_MAX * present.busy[role]));
@@ -132,6 +151,7 @@ mod tests {
 
     const BUSY: Present = Present {
         busy: [4.0; 2],
+        estimated: [4.0; 2],
         places: 0.0,
         overdue: 0.0,
         is_in_reach: true,
@@ -174,6 +194,14 @@ mod tests {
             floor(&minute([5, 10], 2, first), Present { places: 9.0, ..BUSY }),
             [0.0, 14.0]
         );
+    }
+
+    #[test]
+    fn role_with_spare_workers_does_not_grow_while_the_other_is_tight() {
+        let [first, slow] = [Punctuality::LateFirstToken, Punctuality::SlowTokens];
+        assert_eq!(floor(&minute([10, 2], 2, first), BUSY), [0.0, 2.8]);
+        assert_eq!(floor(&minute([2, 10], 2, slow), BUSY), [2.8, 0.0]);
+        assert_eq!(floor(&minute([4, 2], 2, first), BUSY), [5.6, 0.0]);
     }
 
     #[test]

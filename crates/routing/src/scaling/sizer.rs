@@ -190,8 +190,9 @@ impl Sizer<'_> {
     /// The speeds of a pool, with the mean limits of its prefill workers or of its other ones.
     fn mean_worker(&self, pool: &str, is_prefill: bool, ranks_by_role: [u32; 2]) -> Option<Worker> {
         let states = self.fleet.states(self.fleet.pool(pool));
+        let slots = Slots::of(states.clone());
         let of_role = states.filter(|state| (state.facts.role == Role::Prefill) == is_prefill);
-        let mean = |of: fn(&WorkerState) -> u64| {
+        let mean = |of: &dyn Fn(&WorkerState) -> u64| {
             let known = of_role.clone().map(of).filter(|limit| *limit > 0);
             let (workers, sum) = known.fold((0.0, 0.0), |(workers, sum), limit| (workers + 1.0, sum + limit as f64));
             if workers > 0.0 { sum / workers } else { f64::INFINITY }
@@ -201,10 +202,41 @@ impl Sizer<'_> {
         Some(Worker {
             ranks: if is_group { ranks.max(1).into() } else { 1.0 },
             speeds: self.fleet.model(pool)?.speeds,
-            slots: mean(|state| state.slots.into()),
-            capacity_tokens: mean(|state| state.facts.capacity_tokens),
+            slots: mean(&|state| slots.of_worker(state).into()),
+            capacity_tokens: mean(&|state| state.facts.capacity_tokens),
             spends_slack: matches!(self.policies.by_pool.get(pool), None | Some(PolicyConfig::Kv(_))),
         })
+    }
+}
+
+/// The sequence slots by which a pool is sized.
+///
+/// Routers assume the slots that one worker has shown for all. In a split, that misleads: prompts wait on a prefill worker and transfers on
+/// a decode worker, although both have free slots. More workers would each run fewer requests, and so never disprove the number.
+pub(super) struct Slots {
+    /// Whether the pool has roles. One of them may have been scaled to zero.
+    pub(super) splits: bool,
+    /// The most requests that a prefill worker has run at once, and the same for the others.
+    peaks: [u32; 2],
+}
+
+impl Slots {
+    pub(super) fn of<'a>(pool: impl Iterator<Item = &'a WorkerState>) -> Self {
+        let (mut splits, mut peaks) = (false, [0; 2]);
+        for state in pool {
+            splits |= matches!(state.facts.role, Role::Prefill | Role::Decode);
+            let peak = &mut peaks[usize::from(state.facts.role != Role::Prefill)];
+            *peak = state.counters.peak.max(*peak);
+        }
+        Self { splits, peaks }
+    }
+
+    /// 0 if they are unknown. A split counts named slots, and those that the worker has shown unless another of its role has run more.
+    pub(super) fn of_worker(&self, state: &WorkerState) -> u32 {
+        let peak = self.peaks[usize::from(state.facts.role != Role::Prefill)];
+        let is_shown = state.slots == state.counters.slots && state.slots >= peak;
+        let counts = !self.splits || state.slots == state.facts.max_num_seqs || is_shown;
+        if counts { state.slots } else { 0 }
     }
 }
 

@@ -69,10 +69,11 @@ pub(crate) fn size(load: &Workload, worker: &Worker, prefill: Option<&Worker>, t
     let stages = match prefill {
         None => vec![Stage::new(load, worker, targets, f64::INFINITY)],
         // Decode workers compute only the prompts for which their responses have slack.
-        Some(prefill) => vec![
-            Stage::new(load, prefill, targets, f64::INFINITY).only_prefill(),
-            Stage::new(load, worker, targets, 0.0),
-        ],
+        Some(prefill) => {
+            let prefill = Stage::new(load, prefill, targets, f64::INFINITY).only_prefill();
+            let decode = Stage::new(load, worker, targets, 0.0).after(&prefill);
+            vec![prefill, decode]
+        }
     };
     let response_s = stages.iter().map(|stage| stage.fit(load.per_s).response_s).sum();
     let per_s = rate_with_enough_workers(load, response_s);
@@ -114,8 +115,11 @@ struct Stage {
     steps: f64,
     step_s: f64,
     sequence_s: f64,
-    /// Requests that fit into the slots and the memory.
+    /// Requests that fit into the slots and the memory, and whether the memory is the limit.
     places: f64,
+    is_memory_bound: bool,
+    /// Time for which a request has its place before the stage begins.
+    reserved_s: f64,
     /// Share of the requests that stay with the worker that has their conversation.
     bound_share: f64,
     spends_slack: bool,
@@ -169,6 +173,8 @@ impl Stage {
             step_s: f64::from(speeds.step_us) / 1e6 + (own_s - shared_s),
             sequence_s: shared_s + speeds.experts_us(1.0) / 1e6,
             places: worker.ranks * worker.slots.min(fitting).max(1.0),
+            is_memory_bound: fitting < worker.slots,
+            reserved_s: 0.0,
             bound_share: load.later_share,
             spends_slack: worker.spends_slack,
             ranks: worker.ranks,
@@ -184,6 +190,20 @@ impl Stage {
             start_s: self.start_s + self.transfer_s,
             steps: 0.0,
             output_token_max_s: f64::INFINITY,
+            ..self
+        }
+    }
+
+    /// A split request has its place on the decode worker during its prefill. A long prompt holds more memory, and for longer.
+    fn after(self, prefill: &Self) -> Self {
+        let moment = |power| prefill.moment(power, f64::INFINITY);
+        let prefill_s = if self.is_memory_bound {
+            moment(2) / moment(1).max(1e-9)
+        } else {
+            moment(1)
+        };
+        Self {
+            reserved_s: prefill.start_s + prefill_s,
             ..self
         }
     }
@@ -246,7 +266,7 @@ impl Stage {
             per_s,
             prefill_use,
             time_use,
-            place_use: per_s * response_s / self.places,
+            place_use: per_s * (self.reserved_s + response_s) / self.places,
             together,
             stretch,
             step_s: token_s * (1.0 - prefill_use),
