@@ -150,13 +150,13 @@ class Testbed:
             router.wait_for(engines)
         return router
 
-    def index(self) -> str:
+    def index(self, **settings: object) -> str:
         """Starts an index of one node. Returns its address."""
         address = str(self._hold())
         self._role(
             self.program,
             "index",
-            {"cluster": "field", "listen": address, "advertise": address, "data_dir": self._data("index")},
+            {"cluster": "field", "listen": address, "advertise": address, "data_dir": self._data("index"), **settings},
         )
         return address
 

@@ -1,0 +1,53 @@
+"""Replays explain five kinds of live fleets, and predict each with one more engine. See docs/record.md."""
+
+import json
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from recorded_fleets import LAYOUTS, TPOT_MS, TTFT_MS, conversations, share_in_time, start
+from testkit import wait_until
+
+# The shortest recording that the sizing guide allows. In less time, chance alone moves a share by 5 points.
+SECONDS = 600
+SEED = int(os.environ.get("CAIRN_FORECAST_SEED", "1"))
+POINTS_MAX = 5
+
+
+@pytest.mark.soak
+def test_past_is_explained_and_one_more_engine_predicted(today):
+    fleets = {name + suffix: (layout, further) for name, layout in LAYOUTS.items() for further, suffix in enumerate(["", "_more"])}
+    routers, recorders = start(today, fleets), []
+    for name, layout in LAYOUTS.items():
+        options = ["--router", ",".join(routers[at].url for at in layout.routers), "--model", name, "--duration", "1h"]
+        recorders.append(today.start(f"record-{name}", ["record", "--output", str(today.folder / name), *options]))
+    wait_until("all record", lambda: all(recorder.text().startswith("recording") for recorder in recorders))
+
+    def load(model):
+        layout, _ = fleets[model]
+        return 100 * share_in_time([routers[at] for at in layout.routers], conversations(layout, model, SECONDS, SEED))
+
+    with ThreadPoolExecutor(len(fleets)) as loads:
+        live = dict(zip(fleets, loads.map(load, fleets), strict=True))
+    for recorder in recorders:
+        recorder.signal(signal.SIGINT)
+        assert recorder.wait() == 0
+
+    print("\n| fleet | requests | in time: live | replay | cached: live | replay | one more engine: live | forecast |")
+    misses = []
+    for name, layout in LAYOUTS.items():
+        options = f"--engines {len(layout.engines) + 1} --policies {layout.policy} --seeds 1 --no-sizing --json"
+        targets = f"--slo-ttft {TTFT_MS}ms --slo-tpot {TPOT_MS}ms"
+        report = json.loads(today.run("replay", "--trace", str(today.folder / name), *options.split(), *targets.split()))
+        past, forecast = report["past"], 100 * report["runs"][0]["goodput"]["request_share"]
+        checked = [100 * past[side][figure] for figure in ("in_time", "cached") for side in ("live", "replayed")]
+        print(f"| {name} | {past['live']['requests']} |", *(f"{each:.1f} |" for each in [*checked, live[name + "_more"], forecast]))
+        marks = {
+            "70 to 95 % in time": 70 <= live[name] <= 95,
+            "routers see what clients see": abs(checked[0] - live[name]) <= 2,
+            "check": past["passed"],
+            "forecast": abs(forecast - live[name + "_more"]) <= POINTS_MAX,
+        }
+        misses += [f"{name}: {mark}" for mark, is_met in marks.items() if not is_met]
+    assert not misses
