@@ -64,7 +64,8 @@ impl EngineModel {
             });
             Phase::LoadingRemote
         } else {
-            self.host_link_free = self.host_link_free.max(start).plus(span);
+            // Only a later step can finish the load, so it needs some time even if the timings give it none.
+            self.host_link_free = self.host_link_free.max(start).plus(span.max(Micros(1)));
             Phase::LoadingHost(self.host_link_free)
         };
         let Some(sequence) = self.sequences.get_mut(&id.0) else {

@@ -266,6 +266,21 @@ fn host_memory_serves_evicted_blocks_and_publishes_a_step_later() {
 }
 
 #[test]
+fn load_from_host_memory_ends_although_it_costs_nothing() {
+    let mut config = small(17, 16);
+    config.cpu = Some(CpuTierConfig {
+        blocks: 64,
+        store: CpuStorePolicy::OnStore,
+    });
+    (config.timing.host_load_base_s, config.timing.host_load_token_s) = (0.0, 0.0);
+    let mut model = EngineModel::new(config).unwrap();
+    let (_, _, now) = run(&mut model, Micros(0), request(1, prompt(1, 160), 2));
+    let (_, _, now) = run(&mut model, now, request(2, prompt(2, 250), 1));
+    let (_, finish, _) = run(&mut model, now, request(3, prompt(1, 160), 1));
+    assert_eq!(finish.cached.cpu, 159);
+}
+
+#[test]
 fn store_on_second_use_writes_far_fewer_blocks() {
     let written = |store| {
         let mut config = small(33, 16);
