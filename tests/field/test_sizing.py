@@ -74,10 +74,12 @@ def check_settings(plan: dict) -> None:
 @pytest.mark.parametrize(
     ("options", "kind", "setting"),
     [
-        ("--capacity-tokens 36000 --cpu-tokens 0 --engines-per-host 2", "kv", "target_ttft_ms = 1000"),
+        ("--capacity-tokens 9000 --kv-bytes-per-token 4 --target-share 0.8", "kv", "target_ttft_ms = 1000"),
+        # Four choices need two engines, and `kv` has the fewest requests in time.
+        ("--capacity-tokens 36000 --cpu-tokens 0 --engines-per-host 2", "kv_without_targets", 'policy = "kv"'),
         ("--capacity-tokens 9000 --kv-bytes-per-token 4000000", "cpu_tier", "--kv-offloading-size 256"),
         ("--capacity-tokens 9000 --engines-per-host 2", "cpu_tier", "memory_mib = 65536"),
-        ("--capacity-tokens 9000 --kv-bytes-per-token 4", "shared_store", "maxmemory 256gb"),
+        ("--capacity-tokens 13000 --kv-bytes-per-token 4", "shared_store", "maxmemory 256gb"),
         ("--present-policy prefix:prefix_length=2048 --no-queue", "policy", "prefix_length"),
     ],
 )
@@ -87,6 +89,7 @@ def test_advised_settings_are_valid_and_give_the_share(options: str, kind: str, 
     assert plan["best"]["kind"] == kind and setting in str(plan["settings"]), [(c["name"], c["engines"]) for c in plan["choices"]]
     assert {"now", "twice_the_capacity", "cpu_tier", "shared_store", "split", "one_engine_more", "prefix", "advice"} < set(advice)
     assert plan["best"]["engines"] == min(choice["engines"] for choice in plan["choices"])
+    assert plan["best"]["share"] == max(choice["share"] for choice in plan["choices"] if choice["engines"] == plan["best"]["engines"])
     check_settings(plan)
 
 
@@ -262,7 +265,7 @@ def test_long_search_shows_progress_and_can_be_interrupted() -> None:
         progress = search.stderr.readline()
         search.send_signal(signal.SIGINT)
         advice = json.loads(search.communicate(timeout=HANG_SECONDS)[0])
-    assert re.fullmatch(r"simulation \d+: .* engines?; requests so far: \d+\n", progress)
+    assert re.fullmatch(r"simulation \d+ \(.* engines?\): +\d+ %, about \d+ s left \[.*\]\n", progress)
     assert search.returncode and "interrupted" in advice["plan"]["verdict"] and advice["plan"]["settings"] is None
 
 

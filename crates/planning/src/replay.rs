@@ -2,9 +2,13 @@
 
 mod additions;
 mod advise;
+mod answer;
 mod args;
 mod assumptions;
 mod autoscale;
+mod choice;
+mod cost;
+mod course;
 mod document;
 mod fleet;
 mod limits;
@@ -12,10 +16,14 @@ mod model;
 mod need;
 mod past;
 mod plan;
+mod point;
+mod policies;
 mod profiles;
 mod run;
+mod scope;
 mod search;
 mod settings;
+mod simulator;
 mod sizing;
 mod verify;
 
@@ -31,15 +39,18 @@ use cairn_page::Page;
 use cairn_replay::{Model, Options, Report};
 use serde_json::json;
 
+use self::answer::Answer;
 use self::args::PolicyArg;
 pub use self::args::ReplayArgs;
 use self::assumptions::Assumptions;
+use self::cost::Costs;
 use self::document::Part;
 use self::fleet::Fleet;
-use self::need::{Choice, Need};
 use self::past::Past;
 use self::plan::Plan;
-use self::run::Simulator;
+use self::policies::Policies;
+use self::scope::Peak;
+use self::simulator::{Effort, Simulator};
 
 /// Runs the command.
 pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
@@ -72,16 +83,22 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
     if !args.json {
         output::line(trace.summary().to_string());
     }
-    let past = Past::check(&Simulator::new(&trace, &args, &interrupt), &args, &fleet, &options)?;
+    let past = Past::check(
+        &Simulator::new(&trace, run::threads(&args), &interrupt),
+        &args,
+        &fleet,
+        &options,
+    )?;
     let trace = options.scenario.shape(trace);
     let replay = Replay {
-        simulator: Simulator::new(&trace, &args, &interrupt),
         assumptions: Assumptions::new(&args, &fleet, &trace, &options, past),
+        simulator: Simulator::new(&trace, run::threads(&args), &interrupt),
+        costs: Costs::new(&args.cost, fleet.profile()),
         args: &args,
         options: &options,
     };
     if args.advise {
-        replay.advise(present, args.engines.is_some() || fleet.recording().is_some())?;
+        replay.advise(present.as_ref(), args.engines.is_some() || fleet.recording().is_some())?;
     } else {
         replay.compare(&policies)?;
     }
@@ -105,6 +122,9 @@ fn warn_of_options(args: &ReplayArgs, options: &Options, policies: &[PolicyArg])
     if args.target_share.is_some() && options.slo_ttft.or(options.slo_tpot).is_none() {
         output::note("warning: without --slo-ttft or --slo-tpot, --target-share is ignored");
     }
+    if args.cost.gpu_price.is_some() && (args.no_sizing || options.slo_ttft.or(options.slo_tpot).is_none()) {
+        output::note("warning: only a search for engines uses --gpu-price; add --slo-ttft or --slo-tpot");
+    }
 }
 
 /// A trace and a fleet, ready to be simulated.
@@ -113,34 +133,67 @@ struct Replay<'a> {
     options: &'a Options,
     simulator: Simulator<'a>,
     assumptions: Assumptions,
+    costs: Costs,
 }
 
 impl Replay<'_> {
     /// With targets, people get only the plan, so that there is one answer. JSON always has the effects of single changes too.
-    fn advise(mut self, present: Option<PolicyArg>, knows_fleet: bool) -> anyhow::Result<()> {
-        let (args, options) = (self.args, self.options);
+    fn advise(mut self, present: Option<&PolicyArg>, knows_fleet: bool) -> anyhow::Result<()> {
+        let (args, options, trace) = (self.args, self.options, self.simulator.trace);
         let has_plan = options.slo_ttft.or(options.slo_tpot).is_some() && !args.no_sizing;
-        let search = || {
-            Plan::search(
-                &self.simulator,
-                present.clone(),
-                knows_fleet,
-                options,
-                &mut self.assumptions,
-            )
+        let (has_advice, peak) = (args.json || !has_plan, Peak::find(trace, options, args.whole_trace));
+        let only = peak
+            .as_ref()
+            .filter(|peak| peak.replaces_trace)
+            .map(|peak| &peak.samples[0]);
+        let wants_whole = args.json && only.is_none();
+        let of_plan = answer::efforts(&self.simulator, peak.as_ref(), plan::RUNS, wants_whole);
+        let of_plan: u64 = of_plan.iter().map(|effort| effort.runs * effort.requests as u64).sum();
+        let requests = only.map_or(trace.rows.len(), |sample| sample.requests(trace));
+        let efforts = [
+            (u64::from(has_plan), of_plan as usize),
+            (u64::from(has_advice) * advise::RUNS, requests),
+        ];
+        let [of_plan, of_advice] = self
+            .simulator
+            .stages(efforts.map(|(runs, requests)| Effort { runs, requests }));
+        let search = |simulator: &Simulator, samples: &[_]| {
+            Plan::search(simulator, samples, (present, knows_fleet), options, &self.assumptions)
         };
-        let plan = has_plan.then(search).transpose()?;
-        let find = || advise::find(&self.simulator, present.as_ref(), options, &self.assumptions, args.json);
-        let advice = (args.json || !has_plan).then(find).transpose()?.unwrap_or_default();
+        let answer = has_plan.then(|| Answer::find(&{ of_plan }, peak.as_ref(), (plan::RUNS, wants_whole), search));
+        let answer = answer.transpose()?;
+        let sampled = Options {
+            stretch: only.and_then(|sample| sample.stretch.clone()),
+            ..options.clone()
+        };
+        let advice = has_advice.then(|| advise::find(&{ of_advice }, present, &sampled, &self.assumptions, args.json));
+        let advice = advice.transpose()?.unwrap_or_default();
+        if let Some(period) = only.and_then(|sample| sample.period.as_ref()).filter(|_| has_advice) {
+            self.assumptions.doubt(format!(
+                "The traffic is large, so the figures are for {}, and not for all requests. For all, add --whole-trace.",
+                scope::busiest(period)
+            ));
+        }
+        let plan = answer.as_ref().and_then(|answer| Some((answer, answer.lead()?)));
+        if let Some((answer, plan)) = plan {
+            plan.add_doubts(&mut self.assumptions);
+            self.add_doubts(answer.doubt());
+        }
         self.end_simulations();
-        let (title, parts) = match &plan {
-            Some(plan) => ("Engines for", plan.parts(options, &self.assumptions)),
-            None => ("Advice for", advice.parts(&self.assumptions)),
+        let (assumptions, costs) = (&self.assumptions, &self.costs);
+        let (title, parts) = match plan {
+            Some((answer, plan)) => (
+                "Engines for",
+                plan.parts(options, assumptions, costs, answer.parts(costs, assumptions)),
+            ),
+            None => ("Advice for", advice.parts(assumptions)),
         };
         if args.json {
             let mut value = advice.into_json();
-            if let Some(plan) = plan {
-                value["plan"] = plan.json(&self.assumptions);
+            if let Some((answer, plan)) = plan {
+                value["plan"] = answer.whole.as_ref().unwrap_or(plan).json(assumptions, costs);
+                value["plan"]["verdict"] = json!(plan.verdict(assumptions, costs));
+                value["plan"]["peak"] = answer.peak_json(costs, |plan| plan.json(assumptions, costs));
             }
             self.print_json(value);
         } else {
@@ -156,28 +209,33 @@ impl Replay<'_> {
             trace,
             run::all(trace, policies, args, self.options, self.simulator.interrupt)?,
         );
-        let needs = if args.searches_fleet() {
-            self.needs(&report)?
-        } else {
-            Vec::new()
-        };
-        self.assumptions
-            .doubts
-            .extend(needs.iter().filter_map(Need::smaller_fleet));
-        needs.iter().for_each(|need| need.add_doubts(&mut self.assumptions));
+        let answer = args.searches_fleet().then(|| self.needs(&report)).transpose()?;
+        let needs = answer
+            .as_ref()
+            .and_then(|answer| Some((answer, answer.lead().filter(|needs| !needs.0.is_empty())?)));
+        if let Some((answer, needs)) = needs {
+            needs.add_doubts(&mut self.assumptions);
+            self.add_doubts(answer.doubt());
+        }
         self.end_simulations();
-        let caveat = self.assumptions.caveat().filter(|_| !needs.is_empty());
-        let sentences = caveat
-            .into_iter()
-            .chain(needs.iter().map(|need| need.sentence(&self.assumptions)));
-        let mut parts: Vec<Part> = sentences.map(Part::Verdict).chain(self.assumptions.parts()).collect();
+        let (assumptions, costs) = (&self.assumptions, &self.costs);
+        let mut parts = needs
+            .map(|(_, needs)| needs.answer(assumptions, costs))
+            .unwrap_or_default();
+        parts.extend(assumptions.parts());
+        parts.extend(needs.iter().flat_map(|(answer, _)| answer.parts(costs, assumptions)));
         if args.json {
             let mut value = serde_json::to_value(&report)?;
-            if args.searches_fleet() {
-                let engines =
-                    |policy: &PolicyArg| needs.iter().find(|need| need.choice.name == policy.label)?.engines();
-                value["engines_needed"] = policies.iter().map(|policy| (&policy.label, engines(policy))).collect();
-                value["sizing"] = needs.iter().map(Need::json).collect();
+            if let Some((answer, whole)) = answer
+                .as_ref()
+                .and_then(|answer| Some((answer, answer.whole.as_ref()?)))
+            {
+                whole.add_to(&mut value, policies, costs);
+                value["peak"] = answer.peak_json(costs, |needs| {
+                    let mut value = json!({});
+                    needs.add_to(&mut value, policies, costs);
+                    value
+                });
             }
             if args.compare.is_some() {
                 value["compare"] = json!(report.compare());
@@ -192,11 +250,11 @@ impl Replay<'_> {
             parts.iter().for_each(Part::print);
             output::note(format!("{:.1} s", started.elapsed().as_secs_f64()));
         }
-        if needs.is_empty() {
-            parts.insert(0, Part::Verdict(report.verdict.clone()));
-        } else {
-            parts.extend(need::parts(&needs, self.options, &self.assumptions));
+        if let Some((_, needs)) = needs {
+            parts.extend(need::parts(&needs.0, self.options, assumptions, costs));
             parts.extend((policies.len() > 1).then(|| Part::Text(format!("On the given fleet, {}.", report.verdict))));
+        } else {
+            parts.insert(0, Part::Verdict(report.verdict.clone()));
         }
         if args.compare.is_some() {
             parts.extend([
@@ -207,19 +265,38 @@ impl Replay<'_> {
         self.write_page("Replay of", &parts, |page| report.add_to(page))
     }
 
-    /// Sizes each policy with the parameters of its runs, which `--tune` may have chosen.
-    fn needs(&self, report: &Report) -> anyhow::Result<Vec<Need>> {
-        let simulator = &self.simulator;
-        let firsts: Vec<_> = report.runs.iter().filter(|run| run.seed == 1).collect();
-        run::in_parallel(&firsts, simulator.threads, simulator.interrupt, |run| {
-            let (label, config) = (run.policy.clone(), run.parameters.clone());
-            let choice = Choice::of(PolicyArg { label, config }, self.options);
-            sizing::need(simulator, choice, self.options.engines, self.assumptions.full_load)
-        })
+    /// Sizes each policy. JSON always has the number for the whole trace.
+    fn needs(&self, report: &Report) -> anyhow::Result<Answer<Policies>> {
+        let Simulator {
+            trace,
+            threads,
+            interrupt,
+            ..
+        } = self.simulator;
+        // A new one doesn't count the time of the report in its estimate.
+        let simulator = Simulator::new(trace, threads, interrupt);
+        let peak = Peak::find(trace, self.options, self.args.whole_trace);
+        let runs = sizing::RUNS * report.runs.iter().filter(|run| run.seed == 1).count() as u64;
+        let fleet = (self.options, self.args.prefill.is_some());
+        Answer::find(
+            &simulator,
+            peak.as_ref(),
+            (runs, self.args.json),
+            |simulator, samples| Policies::search(simulator, samples, report, fleet, self.assumptions.full_load),
+        )
+    }
+
+    /// Adds the doubts that each search for engines can have.
+    fn add_doubts(&mut self, of_peak: Option<String>) {
+        let of_costs = self.costs.doubt().map(String::from);
+        of_peak
+            .into_iter()
+            .chain(of_costs)
+            .for_each(|doubt| self.assumptions.doubt(doubt));
     }
 
     fn end_simulations(&mut self) {
-        self.simulator.progress.clear();
+        self.simulator.clear();
         if self.simulator.interrupt.is_requested() {
             self.assumptions
                 .doubt("The replay was interrupted, so this report is incomplete.");

@@ -1,5 +1,7 @@
 //! Options of a replay: the fleet, the engine model and the scenario.
 
+use std::sync::Arc;
+
 use cairn_fleet::SplitRule;
 use cairn_index::Role;
 use cairn_routing::TargetShare;
@@ -9,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::autoscaler::Autoscaler;
 use crate::engine_kinds::Kinds;
+use crate::stretch::Stretch;
 use crate::trace::{Row, Trace};
 use cairn_fleet::engine_model::{CpuStorePolicy, CpuTierConfig, Micros, ModelConfig, Timing, constants};
 
@@ -187,6 +190,10 @@ pub struct Options {
     pub duration: Micros,
     /// Whether the result has the times of each request.
     pub keeps_requests: bool,
+    /// The part of the trace to simulate; `None` for all. It needs requests that arrive at their recorded times.
+    pub stretch: Option<Arc<Stretch>>,
+    /// Whether the run may end early once the fleet can't reach `target_share`.
+    pub gives_up: bool,
 }
 
 impl Default for Options {
@@ -229,6 +236,8 @@ impl Default for Options {
             users: 0,
             duration: Micros(3_600_000_000),
             keeps_requests: false,
+            stretch: None,
+            gives_up: false,
         }
     }
 }

@@ -80,6 +80,9 @@ pub struct Run {
     pub utilisation: f64,
     /// Finished requests per second of trace time.
     pub throughput_rps: f64,
+    /// Seconds from the last request to the last first token.
+    #[serde(default)]
+    pub backlog_s: f64,
     /// Decisions that didn't use the preferred worker because of its load.
     pub overflow: u64,
     /// Number of decisions by reason.

@@ -1,5 +1,6 @@
 //! Runs one policy on one trace. This module is the clients and the operator of a fleet in virtual time.
 
+mod extent;
 mod requests;
 mod results;
 mod scaling;
@@ -20,6 +21,7 @@ use crate::engine_kinds::Member;
 use crate::options::{InvalidOptions, Model, Options, Scenario};
 use crate::report::Run;
 use crate::trace::Trace;
+use extent::Extent;
 use requests::Requests;
 use results::RequestResult;
 use scaling::Deployments;
@@ -54,7 +56,7 @@ pub fn run(
 }
 
 /// Like [`run`], but stops when `progress` returns [`ControlFlow::Break`]. The result then covers the requests that have
-/// finished.
+/// finished, as it does after [`Options::gives_up`].
 pub fn run_until(
     trace: &Trace,
     policy: &PolicyConfig,
@@ -70,6 +72,7 @@ pub fn run_until(
         options.config_of(&member, longest).validate()?;
     }
     policy.build()?;
+    let extent = Extent::new(trace, options);
     let mut simulation = Simulation {
         trace,
         options,
@@ -80,15 +83,16 @@ pub fn run_until(
         order: 0,
         deployments: Deployments::new(options),
         results: vec![RequestResult::default(); trace.rows.len()],
-        unfinished: if options.users > 0 { 0 } else { trace.rows.len() },
+        unfinished: if options.users > 0 { 0 } else { extent.sent.len() },
         conversations: (options.users > 0).then(|| Conversations::of(trace)),
-        arrived: trace.rows.len(),
+        arrived: extent.sent.len(),
+        extent,
         changes: Vec::new(),
     };
     simulation.start();
     simulation.run(progress);
     simulation.deployments.count_time(simulation.world.now);
-    Ok(simulation.summarize(policy, seed))
+    Ok(simulation.finish(|simulation| simulation.summarize(policy, seed)))
 }
 
 fn settings(options: &Options, policy: &PolicyConfig, seed: u64) -> Settings {
@@ -142,7 +146,7 @@ enum Event {
 }
 
 /// Number of arrivals between two progress reports.
-const PROGRESS_EVERY: usize = 256;
+const PROGRESS_EVERY: usize = 128;
 /// Number of the operator's looks between two progress reports while no request arrives.
 const LOOKS_EVERY: u64 = 4_096;
 /// In [`Scenario::LostEvents`], one in this many event batches is lost and can't be replayed.
@@ -167,6 +171,7 @@ struct Simulation<'a> {
     arrived: usize,
     /// Times at which the fleet changed.
     changes: Vec<Micros>,
+    extent: Extent,
 }
 
 impl Simulation<'_> {
@@ -179,8 +184,9 @@ impl Simulation<'_> {
         for member in self.options.fleet() {
             self.add_engine(&member);
         }
-        if let Some(first) = self.trace.rows.first().filter(|_| self.options.users == 0) {
-            self.schedule(first.at, Event::Arrival(0));
+        if self.options.users == 0 {
+            self.prime();
+            self.read_responses();
         }
         for user in 0..u64::from(self.options.users) {
             // Users join during the first tenth of the time.
@@ -222,12 +228,12 @@ impl Simulation<'_> {
                         looks += 1;
                         looks
                             .is_multiple_of(LOOKS_EVERY)
-                            .then(|| arrived.min(self.trace.rows.len() - 1))
+                            .then(|| arrived.min(self.extent.sent.len() - 1))
                     }
                     Event::FleetChange | Event::Autoscale | Event::EngineRestarted(_) | Event::EngineAdded(_) => None,
                 };
                 if let Some(before) = before
-                    && progress(before).is_break()
+                    && (progress(before).is_break() || self.is_hopeless())
                 {
                     self.arrived = before;
                     return;
@@ -238,15 +244,16 @@ impl Simulation<'_> {
             self.read_responses();
         }
         // All requests have finished, so there is nothing left to stop.
-        let _ = progress(self.trace.rows.len());
+        let _ = progress(self.extent.sent.len());
     }
 
     fn handle(&mut self, event: Event) {
         match event {
             Event::Arrival(index) => {
-                if let Some(next) = self.trace.rows.get(index + 1).filter(|_| self.options.users == 0) {
-                    self.schedule(next.at, Event::Arrival(index + 1));
+                if self.options.users == 0 {
+                    self.schedule_arrival(index + 1);
                 }
+                self.note_arrival(index);
                 self.results[index].sent = Some(self.world.now);
                 self.send(index);
             }
@@ -279,7 +286,7 @@ impl Simulation<'_> {
         self.world.decided.clear();
         while !self.world.ended.is_empty() {
             for id in std::mem::take(&mut self.world.ended) {
-                if !self.world.calls[id].is_copy {
+                if !self.world.calls[id].is_copy && !self.ends_primer(self.world.calls[id].request.client) {
                     self.read_response(id);
                 }
                 self.world.recycle(id);
@@ -300,6 +307,7 @@ impl Simulation<'_> {
         } else {
             result.rejected = true;
         }
+        self.note_end(index);
         self.unfinished -= 1;
         let next = self.conversations.as_mut().and_then(|all| all.after(self.trace, index));
         if let Some((next, pause)) = next.filter(|(_, pause)| now.plus(*pause) < self.options.duration) {

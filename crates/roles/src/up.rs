@@ -1,5 +1,6 @@
 //! `cairn up`: a whole cluster on this machine, with one process per role instance.
 
+mod agents;
 mod plan;
 mod report;
 mod supervise;
@@ -7,7 +8,7 @@ mod supervise;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use cairn_index::LockstepSetting;
 use clap::Args;
 
@@ -33,6 +34,12 @@ pub struct UpArgs {
     /// that has several API servers. Give it once for all, or once for each --engine in their order [default: auto].
     #[arg(long, value_name = "VALUE", requires = "engine")]
     lockstep: Vec<LockstepSetting>,
+    /// Role of the engines in a split fleet. Give it once for each engine, in their order [default: auto, the role that an engine reports].
+    #[arg(long, value_name = "ROLE", value_parser = ["auto", "both", "prefill", "decode"])]
+    role: Vec<String>,
+    /// URL of a store that the engines use through LMCache, such as redis://store:6379; repeat for more. Routers then know its chunks.
+    #[arg(long, value_name = "URL", value_parser = parse_store)]
+    store: Vec<String>,
     /// File with the API key of the running engines (their --api-key).
     #[arg(long, value_name = "FILE", requires = "engine")]
     engine_api_key_file: Option<PathBuf>,
@@ -72,11 +79,6 @@ pub struct UpArgs {
 }
 
 impl UpArgs {
-    /// The setting of the running engine at a position.
-    fn lockstep_of(&self, engine: usize) -> Option<&LockstepSetting> {
-        self.lockstep.get(engine).or(self.lockstep.first())
-    }
-
     fn engine_source(&self) -> EngineSource {
         if self.engine.is_empty() {
             EngineSource::Simulated(self.engines)
@@ -105,6 +107,13 @@ fn parse_simulated(text: &str) -> Result<u32, String> {
     count.ok_or_else(|| format!("`{text}` is not sim:N with N from 1 to 64; for running engines use --engine URL"))
 }
 
+fn parse_store(text: &str) -> Result<String, &'static str> {
+    let is_store = text.starts_with("redis://") || text.starts_with("rediss://");
+    is_store
+        .then(|| text.to_owned())
+        .ok_or("use a URL such as redis://store:6379")
+}
+
 fn parse_index_nodes(text: &str) -> Result<u32, String> {
     match text {
         "1" => Ok(1),
@@ -116,11 +125,6 @@ fn parse_index_nodes(text: &str) -> Result<u32, String> {
 
 /// Starts the cluster, supervises it until a shutdown request, and stops it.
 pub fn run(args: UpArgs) -> anyhow::Result<()> {
-    let (given, engines) = (args.lockstep.len(), args.engine.len());
-    ensure!(
-        given < 2 || given == engines,
-        "--lockstep is given {given} times; give it once, or once for each --engine"
-    );
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -38,6 +38,9 @@ pub fn run(root: &Path) -> anyhow::Result<()> {
         });
     }
     steps.run("real engines", |step| step.run(&mut pytest(root, "--soak -m soak")));
+    steps.run("time and memory of plans", |step| {
+        step.run(&mut command(root, "python3 tests/plans/speed.py"))
+    });
     steps.run("a hundred million block locations", |step| {
         let huge = "cargo run --release --manifest-path tests/comparison/Cargo.toml -- --only huge --strict";
         step.run(&mut command(root, huge))

@@ -15,6 +15,7 @@ mod late_agent;
 mod monitoring;
 mod multi_host;
 mod operators;
+mod plans;
 mod profiles;
 mod quick_start;
 mod release_4ebd320;

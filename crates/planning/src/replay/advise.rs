@@ -1,7 +1,8 @@
 //! `--advise`: finds what limits a workload, and simulates changes to the fleet that may help.
 
+use anyhow::Context;
 use cairn_page::{milliseconds, percent};
-use cairn_replay::{ENGINES_MAX, Options, Run, smallest_useful};
+use cairn_replay::{ENGINES_MAX, Options, Run, best, grid, smallest_useful};
 use cairn_routing::PolicyConfig;
 use cairn_routing::policy::Prefix;
 use serde_json::{Map, Value, json};
@@ -11,8 +12,15 @@ use super::args::PolicyArg;
 use super::assumptions::Assumptions;
 use super::document::Part;
 use super::limits;
-use super::run::{Simulator, tuned};
+use super::simulator::{Effort, Simulator};
 
+/// Expected simulations for the changes, for the parameters of `prefix`, and in all.
+const CHANGE_RUNS: u64 = 14;
+const PREFIX_RUNS: u64 = 28;
+pub const RUNS: u64 = CHANGE_RUNS + PREFIX_RUNS / 2;
+
+/// With more requests, the search for `prefix` begins with every third parameter set. These still have each length and each threshold.
+const WHOLE_GRID_REQUESTS_MAX: usize = 5_000;
 /// Smallest relevant improvement: share of the P90 time to first token.
 const RELEVANT: f64 = 0.03;
 /// Smallest relevant improvement of the hit rate by a larger cache.
@@ -58,7 +66,12 @@ pub fn find(
     advice.metrics.insert("requests".into(), json!(trace.rows.len()));
     advice.metrics.insert("oracle_hit".into(), json!(trace.oracle_hit()));
     advice.metrics.insert("summary".into(), json!(trace.summary()));
+    let tries_prefix = advice.knows_prefixes || as_json;
+    // Its simulations are faster than those of `kv`.
+    let runs = [CHANGE_RUNS, if tries_prefix { PREFIX_RUNS / 2 } else { 0 }];
+    let [of_changes, of_prefix] = simulator.stages(runs.map(|runs| Effort { runs, requests: 1 }));
     let mut collect = || {
+        let simulator = &of_changes;
         let current = simulator.one("kv", &PolicyConfig::default(), options)?;
         advice.metrics.insert("now".into(), figures(&current));
         advice.current = Some(current.clone());
@@ -85,8 +98,8 @@ pub fn find(
                 run: simulator.one(label, config, options)?,
             });
         }
-        if advice.knows_prefixes || as_json {
-            try_prefix(simulator, options, &current, &mut advice)?;
+        if tries_prefix {
+            try_prefix(&of_prefix, options, &current, &mut advice)?;
         }
         Ok(())
     };
@@ -164,10 +177,7 @@ fn try_engines(simulator: &Simulator, options: &Options, advice: &mut Advice) ->
         .min_by(|a, b| a.run.ttft_ms.mean.total_cmp(&b.run.ttft_ms.mean));
     advice.changes.extend(best);
     if options.engines < ENGINES_MAX {
-        let wider = Options {
-            engines: options.engines + 1,
-            ..options.clone()
-        };
+        let wider = options.resized(options.engines + 1);
         advice.changes.push(Change {
             name: "one_engine_more",
             change: "one more engine".to_owned(),
@@ -179,21 +189,12 @@ fn try_engines(simulator: &Simulator, options: &Options, advice: &mut Advice) ->
 }
 
 fn try_prefix(simulator: &Simulator, options: &Options, current: &Run, advice: &mut Advice) -> anyhow::Result<()> {
-    simulator.progress.clear();
-    let prefix = PolicyConfig::by_name("prefix")?;
-    let prefix = tuned(
-        simulator.trace,
-        "prefix",
-        &prefix,
-        options,
-        simulator.threads,
-        simulator.interrupt,
-    )?;
-    let best_prefix = simulator.one("prefix", &prefix, options)?;
+    let runs = prefix_runs(simulator, options)?;
+    let best_prefix = best(&runs).context("no parameter set was simulated completely")?;
     let PolicyConfig::Prefix(Prefix {
         prefix_length,
         concurrency_threshold,
-    }) = prefix
+    }) = best_prefix.parameters
     else {
         anyhow::bail!("tuning the prefix policy returned another policy");
     };
@@ -208,9 +209,28 @@ fn try_prefix(simulator: &Simulator, options: &Options, current: &Run, advice: &
     ));
     advice.metrics.insert(
         "prefix".into(),
-        json!({"prefix_length": prefix_length, "concurrency_threshold": concurrency_threshold, "figures": figures(&best_prefix)}),
+        json!({"prefix_length": prefix_length, "concurrency_threshold": concurrency_threshold, "figures": figures(best_prefix)}),
     );
     Ok(())
+}
+
+/// The runs of all parameter sets of `prefix`; for a larger trace, of a third and of those next to their best.
+fn prefix_runs(simulator: &Simulator, options: &Options) -> anyhow::Result<Vec<Run>> {
+    let all = grid(&PolicyConfig::by_name("prefix")?);
+    let every = if simulator.trace.rows.len() > WHOLE_GRID_REQUESTS_MAX {
+        3
+    } else {
+        1
+    };
+    let first: Vec<_> = all.iter().step_by(every).collect();
+    let [of_first, of_next] = simulator.stages([first.len() as u64, 4].map(|runs| Effort { runs, requests: 1 }));
+    let simulate = |simulator: &Simulator, set: &&PolicyConfig| simulator.one("prefix", set, options);
+    let mut runs = of_first.each(&first, |_| 1, simulate)?;
+    let at = best(&runs).and_then(|run| all.iter().position(|set| *set == run.parameters));
+    let around = at.map_or(0..0, |at| at.saturating_sub(every - 1)..all.len().min(at + every));
+    let next: Vec<_> = all[around].iter().filter(|set| !first.contains(set)).collect();
+    runs.extend(of_next.each(&next, |_| 1, simulate)?);
+    simulator.interrupt.check().map(|()| runs)
 }
 
 /// Numbers of prefill engines to try: a quarter and half of the fleet. None if the options allow no split, or if the model has

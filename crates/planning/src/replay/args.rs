@@ -15,6 +15,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
 
 use super::autoscale::AutoscaleArgs;
+use super::cost::CostArgs;
 use super::fleet::Fleet;
 
 /// Maximum number of seeds: more would hardly narrow the confidence intervals.
@@ -85,7 +86,7 @@ pub struct ReplayArgs {
     /// Number of prefill engines, for disaggregated serving: they only compute prompts and transfer the blocks to a decode
     /// engine. Needs --decode, replaces --engines. With 0, all engines serve whole requests. Default: the recorded number, or else 0.
     #[arg(long, value_name = "N", requires = "decode", conflicts_with_all = ["engines", "advise"])]
-    prefill: Option<u32>,
+    pub prefill: Option<u32>,
     /// Number of decode engines; they also serve complete requests when that is faster.
     #[arg(long, value_name = "M", requires = "prefill", value_parser = clap::value_parser!(u32).range(1..))]
     decode: Option<u32>,
@@ -181,6 +182,11 @@ pub struct ReplayArgs {
     /// With --slo-ttft or --slo-tpot, don't search for the number of engines.
     #[arg(long, requires = "slo")]
     pub no_sizing: bool,
+    /// Also simulate all requests of a trace that has more than 50,000. Otherwise searches and --advise use only its busiest minutes.
+    #[arg(long)]
+    pub whole_trace: bool,
+    #[command(flatten)]
+    pub(super) cost: CostArgs,
     /// Let so many users work through the trace's conversations. Each waits for an answer before the next turn.
     #[arg(long, default_value_t = 0)]
     users: u32,

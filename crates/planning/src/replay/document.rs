@@ -1,7 +1,10 @@
 //! The parts of a report, which the terminal and the HTML page show alike.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use cairn_cli::output;
 use cairn_page::{Chart, Page};
+use chrono::DateTime;
 
 /// A part of a report.
 pub enum Part {
@@ -19,6 +22,16 @@ pub enum Part {
 }
 
 impl Part {
+    /// Sentences with numbers of engines. With a caveat, only that stands out.
+    pub fn answer(caveat: Option<String>, sentences: impl IntoIterator<Item = String>) -> Vec<Self> {
+        let part = if caveat.is_some() { Self::Text } else { Self::Verdict };
+        caveat
+            .map(Self::Verdict)
+            .into_iter()
+            .chain(sentences.into_iter().map(part))
+            .collect()
+    }
+
     pub fn print(&self) {
         match self {
             Self::Heading(text) => output::line(format!("\n{text}")),
@@ -50,6 +63,14 @@ impl Part {
 /// A page with `parts`, then the `details`, and then the words that its readers may not know.
 pub fn page(title: &str, parts: &[Part], details: impl FnOnce(&mut Page)) -> String {
     let mut page = Page::new(title);
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    if let Some(date) = DateTime::from_timestamp(now.as_secs() as i64, 0) {
+        page.text(&format!(
+            "Made on {} (UTC) by Cairn {}.",
+            date.date_naive(),
+            env!("CARGO_PKG_VERSION")
+        ));
+    }
     parts.iter().for_each(|part| part.add_to(&mut page));
     details(&mut page);
     page.heading("Terms");

@@ -8,9 +8,9 @@ use cairn_cli::output::counted;
 use cairn_page::{milliseconds, percent};
 use cairn_replay::{ENGINES_MAX, Options, Run};
 
-use super::need::Point;
-use super::run::Simulator;
-use super::search::next_size;
+use super::point::Point;
+use super::search::{Precision, next_size};
+use super::simulator::Simulator;
 
 /// Smallest relevant gain of cached tokens, as a share of those that repeat.
 const RELEVANT_HITS: f64 = 0.03;
@@ -38,16 +38,7 @@ pub fn find(simulator: &Simulator, options: &Options, current: &Run, doubled: &R
             "memory is a limit: twice the KV capacity would raise the hit rate from {from} to {to}"
         ));
     }
-    let on = |engines| {
-        simulator.one(
-            "kv",
-            &current.parameters,
-            &Options {
-                engines,
-                ..options.clone()
-            },
-        )
-    };
+    let on = |engines| simulator.one("kv", &current.parameters, &options.resized(engines));
     let wider = on((2 * options.engines).min(ENGINES_MAX))?;
     // `doubled` has as much memory as `wider`, so what is left between them is load.
     if !Point::of(current, simulator.trace, options).is_enough
@@ -77,8 +68,9 @@ fn spare_engines(
     on: impl Fn(u32) -> anyhow::Result<Run>,
 ) -> anyhow::Result<Option<String>> {
     let (given, mut words) = (options.engines, None);
+    let least = options.engines_per_host.max(1 + u32::from(options.prefill > 0));
     let mut tried = BTreeMap::from([(given, true)]);
-    while let Some(engines) = next_size(&tried, given, &(options.engines_per_host..=given)) {
+    while let Some(engines) = next_size(&tried, given, &(least..=given), Precision::Exact) {
         let run = on(engines)?;
         let is_enough = !is_slower(&run, current);
         tried.insert(engines, is_enough);

@@ -1,120 +1,23 @@
 //! The engines that a choice needs, in words, as a table, as a chart and as JSON.
 
 use cairn_cli::output::counted;
-use cairn_page::{Axis, Chart, Scale, Series, milliseconds, percent};
-use cairn_replay::trace::Trace;
-use cairn_replay::{Latency, Options, Run};
-use serde::Serialize;
+use cairn_page::{Axis, Chart, Scale, Series, grouped, milliseconds, percent};
+use cairn_replay::{Options, Period};
 use serde_json::{Value, json};
 
-use super::args::PolicyArg;
 use super::assumptions::Assumptions;
+use super::choice::{Choice, Kind};
+use super::cost::Costs;
 use super::document::Part;
+use super::point::Point;
+use super::scope;
 
 /// A result is narrow if it leaves less than this part of the late requests that are allowed.
 const MARGIN: f64 = 0.15;
 /// Late requests wait long from this multiple of the target on.
 const LONG_WAIT: f64 = 5.0;
-
-/// A fleet keeps up if the work that is left at the end of the trace takes at most this share of the trace's time, or so many
-/// seconds. Bursts leave that much.
-const BACKLOG_SHARE_MAX: f64 = 0.05;
-const BACKLOG_S_MAX: f64 = 20.0;
-
-/// A way to serve the trace.
-#[derive(Clone)]
-pub struct Choice {
-    pub kind: Kind,
-    /// In words.
-    pub name: String,
-    pub policy: PolicyArg,
-    /// The given fleet, with the changes of this choice.
-    pub options: Options,
-    /// The size of the tier of each host, or of the store, that it adds.
-    pub gib: Option<u64>,
-}
-
-/// What a choice changes, the simplest first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Kind {
-    /// Nothing: the policy is one that the user or the recording named.
-    Policy,
-    /// `kv`, with the targets in the routers' settings.
-    Kv,
-    KvWithoutTargets,
-    CpuTier,
-    SharedStore,
-    Split,
-}
-
-impl Choice {
-    /// A policy on the given fleet.
-    pub fn of(policy: PolicyArg, options: &Options) -> Self {
-        Self {
-            kind: Kind::Policy,
-            name: policy.label.clone(),
-            policy,
-            options: options.clone(),
-            gib: None,
-        }
-    }
-}
-
-/// The result of a choice on one number of engines.
-#[derive(Clone, Copy, Serialize)]
-pub struct Point {
-    pub engines: u32,
-    /// Those among them that only prefill.
-    pub prefill: u32,
-    /// Share of the requests in time.
-    pub share: f64,
-    /// Set if the fleet falls behind: the seconds from the last request to the last first token.
-    behind_s: Option<f64>,
-    pub is_enough: bool,
-    hit: f64,
-    ttft_ms: Latency,
-    tpot_ms: Option<Latency>,
-}
-
-impl Point {
-    pub fn of(run: &Run, trace: &Trace, options: &Options) -> Self {
-        let share = run.goodput.map_or(0.0, |good| good.request_share);
-        let behind_s = behind_s(run, trace, options);
-        Self {
-            engines: options.engines,
-            prefill: options.prefill,
-            share,
-            behind_s,
-            is_enough: behind_s.is_none() && share >= f64::from(options.target_share),
-            hit: run.hit,
-            ttft_ms: run.ttft_ms,
-            tpot_ms: run.tpot_ms,
-        }
-    }
-
-    /// Higher is better, and 1 is the most.
-    pub fn score(&self) -> f64 {
-        self.behind_s.map_or(self.share, |seconds| -seconds)
-    }
-
-    /// The share in percent. It is rounded down, so that a miss never looks like the goal.
-    pub fn percent(&self) -> String {
-        percent((self.share * 1e3 + 1e-9).floor() / 1e3)
-    }
-}
-
-/// A fleet that is too small can serve most requests in time by putting off the longest until the trace ends. Real traffic doesn't end.
-fn behind_s(run: &Run, trace: &Trace, options: &Options) -> Option<f64> {
-    let duration_s = trace.rows.last()?.at.as_seconds();
-    let served: u64 = run.windows.iter().map(|window| window.requests).sum();
-    let backlog_s = served as f64 / run.throughput_rps - duration_s;
-    let longest = trace.rows.iter().map(|row| row.input).max()?;
-    let timing = options.for_trace(trace).model_config(longest).timing;
-    let own_s = (timing.prefill_s(0, longest.into()) + timing.expert_token_s * f64::from(longest))
-        .max(options.slo_ttft.unwrap_or_default().as_seconds());
-    (options.users == 0 && backlog_s > own_s + BACKLOG_S_MAX.max(BACKLOG_SHARE_MAX * duration_s)).then_some(backlog_s)
-}
+const OUT_OF_REACH: &str = "More engines may never meet these targets, because some requests take longer even on an idle engine. \
+    Allow more time with --slo-ttft or --slo-tpot, or let the search go further with --engines.";
 
 /// The result of a search.
 pub struct Need {
@@ -123,6 +26,8 @@ pub struct Need {
     pub points: Vec<Point>,
     /// The engines that are needed with the requests that the trace lacks.
     pub engines_high: Option<u32>,
+    /// The busiest time for this choice; `None` if the search was only for the whole trace.
+    pub period: Option<Period>,
 }
 
 impl Need {
@@ -137,6 +42,30 @@ impl Need {
 
     pub fn at(&self, engines: u32) -> Option<&Point> {
         self.points.iter().find(|point| point.engines == engines)
+    }
+
+    /// The fewest engines come first, then the most requests in time, and then the simplest choice.
+    pub fn rank(&self) -> impl Ord + use<> {
+        let engines = [self.engines_high, self.engines()].map(|engines| engines.unwrap_or(u32::MAX));
+        // Shares aren't negative, so their bits have their order.
+        let share = self.found().map(|point| point.share.to_bits());
+        (engines, std::cmp::Reverse(share), self.choice.kind)
+    }
+
+    /// The fleet of so many engines, with the split that was found for it.
+    pub fn fleet(&self, engines: u32) -> Options {
+        let fleet = self.choice.fleet(engines);
+        let prefill = self.at(engines).map_or(fleet.prefill, |point| point.prefill);
+        Options { prefill, ..fleet }
+    }
+
+    fn gpus(&self, engines: Option<u32>, costs: &Costs) -> Option<u64> {
+        Some(costs.gpus(&self.fleet(engines?)))
+    }
+
+    /// Its GPUs and their cost in words.
+    pub fn cost(&self, costs: &Costs) -> Option<String> {
+        Some(costs.words(self.gpus(self.engines(), costs)?, self.gpus(self.engines_high, costs)))
     }
 
     /// The choice in words, with its split.
@@ -163,10 +92,11 @@ impl Need {
 
     /// The result as a sentence without a full stop.
     pub fn sentence(&self, assumptions: &Assumptions) -> String {
-        let (name, goal) = (
-            self.name(),
-            format!("{} of the requests in time", self.choice.options.target_share),
-        );
+        let (name, share) = (self.name(), self.choice.options.target_share);
+        let goal = match &self.period {
+            Some(period) => format!("{share} of the requests in time, also in {}", scope::busiest(period)),
+            None => format!("{share} of the requests in time"),
+        };
         let condition = if assumptions.knows_prefixes {
             ""
         } else {
@@ -176,13 +106,10 @@ impl Need {
             return format!("{name} needs {amount} to serve {goal}{condition}");
         }
         let most = self.points.last().map(|point| {
-            let (engines, share) = (point.engines, point.percent());
-            format!(" even with {engines} engines, which serve {share}")
+            let share = (!point.is_given_up).then(|| format!(", which serve {}", point.percent()));
+            format!(" even with {} engines{}", point.engines, share.unwrap_or_default())
         });
-        format!(
-            "{name} doesn't serve {goal}{}{condition}; raise --slo-ttft, --slo-tpot or --engines",
-            most.unwrap_or_default()
-        )
+        format!("{name} doesn't serve {goal}{}{condition}", most.unwrap_or_default())
     }
 
     /// Says why a smaller fleet that reaches the share doesn't count, if there is one.
@@ -193,13 +120,15 @@ impl Need {
             .last()?;
         let (name, engines, seconds) = (&self.choice.name, counted(point.engines, "engine"), point.behind_s?);
         Some(format!(
-            "On {engines}, {name} reaches the share but falls behind: requests still wait {seconds:.0} s after the last one came."
+            "{engines} would look enough for {name}, but its queue keeps growing. It falls behind by {seconds:.0} s, so that fleet doesn't count."
         ))
     }
 
     /// Adds what the number alone would hide.
     pub fn add_doubts(&self, assumptions: &mut Assumptions) {
-        let Some(point) = self.found() else { return };
+        let Some(point) = self.found() else {
+            return assumptions.doubt(OUT_OF_REACH);
+        };
         let (options, name, engines) = (&self.choice.options, self.name(), counted(point.engines, "engine"));
         if 1.0 - point.share > options.target_share.late() * (1.0 - MARGIN) {
             let share = point.percent();
@@ -212,30 +141,37 @@ impl Need {
             .is_some_and(|target| point.ttft_ms.p99 > LONG_WAIT * target.as_seconds() * 1e3)
         {
             let wait = milliseconds(point.ttft_ms.p99);
-            assumptions.doubt(format!("On {engines}, {name} lets 1 % of the requests wait {wait} or more. If that is too long, raise --target-share."));
+            assumptions.doubt(format!("On {engines}, {name} lets 1 % of the requests wait {wait} or more. Shorter waits may take more engines. To see how many, raise --target-share."));
         }
         if point.engines > 1 && point.engines == options.engines_per_host {
-            assumptions.doubt("The search tried no fleet that is smaller than one host.");
+            assumptions.doubt("Fewer engines than one host has may be enough. The search tried no such fleet.");
         }
     }
 
-    pub fn json(&self) -> Value {
-        let (choice, found) = (&self.choice, self.found());
+    pub fn json(&self, costs: &Costs) -> Value {
+        let (choice, found, gpus) = (&self.choice, self.found(), self.gpus(self.engines(), costs));
+        let (given_up, points): (Vec<&Point>, _) = self.points.iter().partition(|point| point.is_given_up);
         json!({
             "kind": choice.kind, "name": self.name(), "policy": choice.policy.label, "gib": choice.gib,
             "engines": self.engines(), "engines_high": self.engines_high, "prefill": found.map(|point| point.prefill),
-            "share": found.map(|point| point.share), "points": self.points,
+            "share": found.map(|point| point.share), "points": points,
+            "given_up": given_up.iter().map(|point| point.engines).collect::<Vec<_>>(),
+            "gpus": gpus, "are_gpus_known": costs.knows_gpus(), "monthly_cost": gpus.and_then(|gpus| costs.monthly(gpus as f64)),
+            "period": self.period.as_ref().map(scope::json),
         })
     }
 }
 
 /// A chart and a table that compare the needs.
-pub fn parts(needs: &[Need], options: &Options, assumptions: &Assumptions) -> [Part; 3] {
+pub fn parts(needs: &[Need], options: &Options, assumptions: &Assumptions, costs: &Costs) -> Vec<Part> {
     // Large fleets that a search passed through would squeeze the others.
     let most = needs.iter().filter_map(Need::engines).max();
     let most = most.map_or(u32::MAX, |most| (2 * most).max(options.engines));
     let series = needs.iter().map(|need| {
-        let points = need.points.iter().filter(|point| point.engines <= most);
+        let points = need
+            .points
+            .iter()
+            .filter(|point| point.engines <= most && !point.is_given_up);
         Series {
             name: need.choice.name.clone(),
             points: points
@@ -249,35 +185,61 @@ pub fn parts(needs: &[Need], options: &Options, assumptions: &Assumptions) -> [P
         y: Axis::new("Requests in time", Scale::Percent).mark(f64::from(goal) * 100.0, &format!("goal: {goal}")),
         series: series.collect(),
     };
-    let given = format!("On the given {}", options.engines);
-    let header = [
-        "Choice",
-        "Needs",
-        "In time",
-        "With one fewer",
-        &given,
-        "Cached",
-        "99 % start within",
-    ];
-    let mut rows = vec![header.map(str::to_owned).to_vec()];
-    rows.extend(needs.iter().map(|need| {
-        let found = need.found();
-        let cells = [
-            Some(need.name()),
-            need.amount().or(Some("out of reach".into())),
-            found.map(Point::percent),
-            found.and_then(|point| need.at(point.engines - 1)).map(Point::percent),
-            need.at(options.engines).map(Point::percent),
-            found
-                .filter(|_| assumptions.knows_prefixes)
-                .map(|point| percent(point.hit)),
-            found.map(|point| milliseconds(point.ttft_ms.p99)),
-        ];
-        cells.map(|cell| cell.unwrap_or_else(|| "-".into())).to_vec()
+    let mut heading = "Engines for each choice".to_owned();
+    heading.extend(assumptions.caveat().map(|_| ", as an example"));
+    let mut parts = vec![Part::Heading(heading)];
+    let busiest = needs
+        .iter()
+        .min_by_key(|need| need.rank())
+        .and_then(|need| need.period.as_ref());
+    parts.extend(busiest.map(|period| {
+        Part::Text(format!(
+            "The shares are those of the busiest time. {}",
+            scope::words(period)
+        ))
     }));
-    [
-        Part::Heading("Engines for each choice".into()),
+    parts.extend([
         Part::Chart(chart),
-        Part::Table(rows),
-    ]
+        Part::Table(table(needs, options.engines, assumptions, costs)),
+    ]);
+    parts.extend(costs.basis().map(Part::Text));
+    parts
+}
+
+/// A header, and the cell of a need.
+type Column<'a> = (&'a str, &'a dyn Fn(&Need) -> Option<String>);
+
+/// A row for each need. Columns without any value are left out.
+fn table(needs: &[Need], given: u32, assumptions: &Assumptions, costs: &Costs) -> Vec<Vec<String>> {
+    let on_given = format!("On the given {given}");
+    let gpus = |need: &Need| need.gpus(need.engines(), costs);
+    let columns: [Column; 9] = [
+        ("Choice", &|need| Some(need.name())),
+        ("Needs", &|need| need.amount().or(Some("out of reach".into()))),
+        (if costs.knows_gpus() { "GPUs" } else { "GPUs, at least" }, &|need| {
+            gpus(need).map(grouped)
+        }),
+        ("A month", &|need| costs.money(gpus(need)? as f64)),
+        ("In time", &|need| need.found().map(Point::percent)),
+        ("With one fewer", &|need| {
+            need.at(need.engines()? - 1).map(Point::percent)
+        }),
+        (&on_given, &|need| need.at(given).map(Point::percent)),
+        ("Cached", &|need| {
+            Some(percent(need.found().filter(|_| assumptions.knows_prefixes)?.hit))
+        }),
+        ("99 % start within", &|need| {
+            Some(milliseconds(need.found()?.ttft_ms.p99))
+        }),
+    ];
+    let mut rows = vec![Vec::new(); needs.len() + 1];
+    for (header, cell) in columns {
+        if needs.iter().any(|need| cell(need).is_some()) {
+            let cells = needs.iter().map(|need| cell(need).unwrap_or_else(|| "-".into()));
+            for (row, cell) in rows.iter_mut().zip([header.to_owned()].into_iter().chain(cells)) {
+                row.push(cell);
+            }
+        }
+    }
+    rows
 }

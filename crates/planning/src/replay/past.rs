@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::args::ReplayArgs;
 use super::document::Part;
 use super::fleet::Fleet;
-use super::run::Simulator;
+use super::simulator::Simulator;
 
 /// A replay explains the past if its shares are off by at most this much.
 const DIFFERENCE_MAX: f64 = 0.05;

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use anyhow::Context;
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::output;
-use cairn_cli::output::counted;
 use cairn_cli::progress::Progress;
 use cairn_replay::trace::Trace;
 use cairn_replay::{Options, Run, best, grid};
@@ -26,16 +25,9 @@ struct Job {
 impl Job {
     fn run(&self, trace: &Trace, options: &Options, progress: &Progress, interrupt: &Interrupt) -> anyhow::Result<Run> {
         let mut before = 0;
-        let mut on_progress = |done: usize| {
-            progress.add(done.saturating_sub(before) as u64);
-            before = done;
-            if interrupt.is_requested() {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            }
-        };
-        let run = cairn_replay::run_until(trace, &self.config, self.seed, options, &mut on_progress)?;
+        let run = until_interrupted(trace, (&self.config, self.seed), options, interrupt, |done| {
+            progress.add(done.saturating_sub(std::mem::replace(&mut before, done)) as u64);
+        })?;
         Ok(Run {
             policy: self.label.clone(),
             ..run
@@ -91,67 +83,32 @@ pub fn all(
 }
 
 /// Number of simulations that run in parallel.
-fn threads(args: &ReplayArgs) -> usize {
+pub fn threads(args: &ReplayArgs) -> usize {
     args.threads
         .or_else(|| std::thread::available_parallelism().ok())
         .map_or(1, NonZeroUsize::get)
 }
 
-/// Runs the single simulations of a search, with one display of progress for all of them.
-pub struct Simulator<'a> {
-    pub trace: &'a Trace,
-    pub threads: usize,
-    pub interrupt: &'a Interrupt,
-    pub progress: Progress,
-    started: AtomicUsize,
-}
-
-impl<'a> Simulator<'a> {
-    pub fn new(trace: &'a Trace, args: &ReplayArgs, interrupt: &'a Interrupt) -> Self {
-        Self {
-            trace,
-            threads: threads(args),
-            interrupt,
-            progress: Progress::counter("").logged(),
-            started: AtomicUsize::new(0),
-        }
-    }
-
-    /// One simulation with the first seed. An interruption is an error.
-    pub fn one(&self, task: &str, config: &PolicyConfig, options: &Options) -> anyhow::Result<Run> {
-        self.one_of(self.trace, task, config, options)
-    }
-
-    /// The same for another trace.
-    pub fn one_of(&self, trace: &Trace, task: &str, config: &PolicyConfig, options: &Options) -> anyhow::Result<Run> {
-        self.interrupt.check()?;
-        let number = self.started.fetch_add(1, Ordering::Relaxed) + 1;
-        let engines = counted(options.engines, "engine");
-        self.progress
-            .rename(format!("simulation {number}: {task}, {engines}; requests so far"));
-        let job = Job {
-            label: config.name().to_owned(),
-            config: config.clone(),
-            seed: 1,
-        };
-        let run = job.run(trace, options, &self.progress, self.interrupt)?;
-        self.interrupt.check().map(|()| run)
-    }
-}
-
-/// The parameters with the lowest P90 time to first token. A policy without parameters is returned as it is.
-pub fn tuned(
+/// One simulation, which an interruption ends early. `on_progress` gets the number of requests so far.
+pub fn until_interrupted(
     trace: &Trace,
-    label: &str,
-    config: &PolicyConfig,
+    (config, seed): (&PolicyConfig, u64),
     options: &Options,
-    threads: usize,
     interrupt: &Interrupt,
-) -> anyhow::Result<PolicyConfig> {
-    Ok(tune(trace, label, config, options, threads, interrupt)?.0)
+    mut on_progress: impl FnMut(usize),
+) -> anyhow::Result<Run> {
+    Ok(cairn_replay::run_until(trace, config, seed, options, &mut |done| {
+        on_progress(done);
+        if interrupt.is_requested() {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
+    })?)
 }
 
-/// Like [`tuned`], with the run of these parameters. After an interruption, they are the best so far.
+/// The parameters with the lowest P90 time to first token, and their run. A policy without parameters is returned as it is. After an
+/// interruption, they are the best so far.
 fn tune(
     trace: &Trace,
     label: &str,

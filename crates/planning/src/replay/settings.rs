@@ -5,11 +5,13 @@ use cairn_fleet::engine_model::Micros;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::choice::{Choice, Kind};
 use super::document::Part;
-use super::need::{Choice, Kind, Need, Point};
+use super::need::Need;
+use super::point::Point;
 
 /// Options without a value that a plain replay leaves out.
-const DROPPED_SWITCHES: [&str; 2] = ["--advise", "--json"];
+const DROPPED_SWITCHES: [&str; 3] = ["--advise", "--json", "--no-recorded-settings"];
 
 /// All that has to be set for a choice.
 #[derive(Serialize)]
@@ -18,6 +20,9 @@ pub struct Settings {
     /// The same in words, with its range.
     #[serde(skip)]
     amount: String,
+    /// Whether the choice counts on a tier or store of the given fleet.
+    #[serde(skip)]
+    keeps_caches: bool,
     steps: Vec<Step>,
     /// A shell command that replays the choice.
     replay: String,
@@ -26,7 +31,7 @@ pub struct Settings {
 /// The settings of one program.
 #[derive(Serialize)]
 struct Step {
-    /// `router`, `agent` or `tier` for TOML of that role; or else `vllm`, `lmcache` or `valkey`.
+    /// `router`, `agent` or `tier` for TOML of that role; or else `vllm`, `lmcache`, `valkey` or `up`.
     program: &'static str,
     /// Where the text goes, in words.
     place: String,
@@ -53,12 +58,17 @@ impl Settings {
             "[[engine]]\nurl = \"http://127.0.0.1:8000\"{}",
             lockstep.unwrap_or_default()
         );
-        if is_group && choice.kind != Kind::Split {
+        if is_group && point.prefill == 0 {
             steps.push(step("agent", "In the agents' configuration (use your URLs)", &engine));
         }
         steps.extend(choice.options.prefill_hold.then(|| vllm("--enable-prefill-hold")));
         match choice.kind {
-            Kind::Policy | Kind::Kv | Kind::KvWithoutTargets => {}
+            Kind::Policy | Kind::Kv | Kind::KvWithoutTargets | Kind::Split => {}
+            Kind::Unsplit => steps.push(step(
+                "agent",
+                "In the agents' configuration (use your URLs). Also remove the engines' flags for prefill and decode",
+                format!("{engine}\nrole = \"both\""),
+            )),
             Kind::CpuTier if choice.options.engines_per_host == 1 => {
                 // Each data-parallel rank has a tier of this size.
                 let gib = gib as f64 / f64::from(choice.options.ranks());
@@ -83,46 +93,83 @@ impl Settings {
                 ));
                 steps.extend(lmcache("store.example:6379"));
             }
-            Kind::Split => {
-                let consumer = r#""kv_role":"kv_consumer","kv_load_failure_policy":"recompute""#;
-                for (role, members, engines) in [
-                    ("prefill", r#""kv_role":"kv_producer""#, point.prefill),
-                    ("decode", consumer, point.engines - point.prefill),
-                ] {
-                    steps.push(step(
-                        "vllm",
-                        format!("In each {role} engine's `vllm serve` command"),
-                        format!(r#"--kv-transfer-config '{{"kv_connector":"NixlConnector",{members}}}'"#),
-                    ));
-                    let place = format!(
-                        "In the agents' configuration, for {} (use your URLs)",
-                        counted(engines, "engine")
-                    );
-                    steps.push(step("agent", place, format!("{engine}\nrole = \"{role}\"")));
-                }
-            }
         }
+        steps.extend(roles(point, &engine));
+        steps.push(up(choice, point));
         Some(Self {
             engines: point.engines,
             amount: need.amount()?,
+            keeps_caches: (choice.options.cpu_tokens > 0 && choice.kind != Kind::CpuTier)
+                || (choice.options.shared_tokens > 0 && choice.kind != Kind::SharedStore),
             steps,
             replay: replay(choice, point),
         })
     }
 
-    pub fn parts(self) -> Vec<Part> {
-        let mut parts = vec![
-            Part::Text("This command replays the best choice:".into()),
-            Part::Code(self.replay),
-            Part::Heading(format!("Settings for {}", self.amount)),
-        ];
+    pub fn parts(self, is_example: bool) -> Vec<Part> {
+        let mut parts = vec![Part::Heading(format!(
+            "Settings for {}{}",
+            self.amount,
+            if is_example { ", as an example" } else { "" }
+        ))];
+        parts.extend(
+            self.keeps_caches
+                .then(|| Part::Text("Keep the CPU tier or store that you have.".into())),
+        );
         parts.extend(
             self.steps
                 .into_iter()
                 .flat_map(|step| [Part::Text(step.place + ":"), Part::Code(step.text)]),
         );
+        parts.extend([
+            Part::Text("This command replays the best choice:".into()),
+            Part::Code(self.replay),
+        ]);
         parts
     }
+}
+
+/// The steps for prefill and decode engines, if the fleet has any. `engine` is an agent's table without a role.
+fn roles(point: &Point, engine: &str) -> Vec<Step> {
+    let consumer = r#""kv_role":"kv_consumer","kv_load_failure_policy":"recompute""#;
+    let roles = [
+        ("prefill", r#""kv_role":"kv_producer""#, point.prefill),
+        ("decode", consumer, point.engines - point.prefill),
+    ];
+    let steps = |(role, members, engines): (&str, &str, u32)| {
+        let flag = format!(r#"--kv-transfer-config '{{"kv_connector":"NixlConnector",{members}}}'"#);
+        let place = format!(
+            "In the agents' configuration, for {} (use your URLs)",
+            counted(engines, "engine")
+        );
+        [
+            step("vllm", format!("In each {role} engine's `vllm serve` command"), flag),
+            step("agent", place, format!("{engine}\nrole = \"{role}\"")),
+        ]
+    };
+    roles
+        .into_iter()
+        .filter(|_| point.prefill > 0)
+        .flat_map(steps)
+        .collect()
+}
+
+/// The options of `cairn up` that take the place of the routers' and agents' configuration.
+fn up(choice: &Choice, point: &Point) -> Step {
+    let options = &choice.options;
+    let mut text = "cairn up --router-config router.toml".to_owned();
+    text += match point.prefill {
+        0 => " --engine http://gpu-1:8000 --engine http://gpu-2:8000",
+        _ => " --engine http://gpu-1:8000 --role prefill --engine http://gpu-2:8000 --role decode",
+    };
+    text.extend((options.ranks() > 1).then(|| format!(" --lockstep {}", options.lockstep_known)));
+    text.extend((choice.kind == Kind::SharedStore).then_some(" --store redis://store.example:6379"));
+    text.extend(
+        (choice.kind == Kind::CpuTier && options.engines_per_host > 1).then_some(" --store redis://127.0.0.1:6380"),
+    );
+    let mut place = "With `cairn up`, save the router's lines as router.toml. These options replace the agents' lines (name all your engines)".to_owned();
+    place.extend((options.engines_per_host > 1).then_some(". It takes all engines for those of one host"));
+    step("up", place, text)
 }
 
 fn router(
@@ -201,15 +248,16 @@ fn lmcache(address: &str) -> [Step; 4] {
 fn replay(Choice { policy, options, .. }: &Choice, point: &Point) -> String {
     let time = |time: Option<Micros>| time.map(|time| format!("{}ms", time.0 as f64 / 1e3));
     let any = |count: u64| (count > 0).then(|| count.to_string());
+    let has_roles = point.prefill > 0 || options.kinds.is_split();
     let replaced = [
         ("--html", None),
         ("--present-policy", None),
         ("--policies", Some(policy.label.clone())),
-        ("--engines", (point.prefill == 0).then(|| point.engines.to_string())),
-        ("--prefill", any(point.prefill.into())),
+        ("--engines", (!has_roles).then(|| point.engines.to_string())),
+        ("--prefill", has_roles.then(|| point.prefill.to_string())),
         (
             "--decode",
-            (point.prefill > 0).then(|| (point.engines - point.prefill).to_string()),
+            has_roles.then(|| (point.engines - point.prefill).to_string()),
         ),
         ("--cpu-tokens", any(options.cpu_tokens)),
         ("--shared-tokens", any(options.shared_tokens)),
@@ -238,6 +286,7 @@ fn replay(Choice { policy, options, .. }: &Choice, point: &Point) -> String {
             .iter()
             .filter_map(|(name, value)| Some(format!("{name} {}", quoted(value.as_ref()?)))),
     );
+    words.extend(options.kinds.is_recorded().then(|| "--no-recorded-settings".into()));
     words.join(" ") + " --no-sizing"
 }
 

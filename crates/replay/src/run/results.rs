@@ -58,6 +58,13 @@ impl RequestResult {
         })
     }
 
+    /// Whether it was served within the targets.
+    pub(super) fn is_in_time(&self, row: &Row, options: &Options) -> bool {
+        let later_tokens = u64::from(options.output_tokens(row).saturating_sub(1));
+        let keeps_pace = |slo: Micros| later_tokens == 0 || self.decode_us <= slo.0.saturating_mul(later_tokens);
+        self.done && options.slo_ttft.is_none_or(|slo| self.wait_us <= slo.0) && options.slo_tpot.is_none_or(keeps_pace)
+    }
+
     fn wait_ms(&self) -> f64 {
         self.wait_us as f64 / 1e3
     }
@@ -117,12 +124,7 @@ impl Simulation<'_> {
             of.filter(|one| one.done && one.first_us() <= rated_us).count() as f64 / (rated_us as f64 / 1e6)
         };
         let (slo_ttft, slo_tpot) = (self.options.slo_ttft, self.options.slo_tpot);
-        let is_good = |(one, row): &(&RequestResult, &Row)| {
-            let later_tokens = u64::from(self.options.output_tokens(row).saturating_sub(1));
-            one.done
-                && slo_ttft.is_none_or(|slo| one.wait_us <= slo.0)
-                && slo_tpot.is_none_or(|slo| later_tokens == 0 || one.decode_us <= slo.0.saturating_mul(later_tokens))
-        };
+        let is_good = |(one, row): &(&RequestResult, &Row)| one.is_in_time(row, self.options);
         let goodput = slo_ttft.or(slo_tpot).map(|_| {
             let good = || {
                 self.results
@@ -148,14 +150,12 @@ impl Simulation<'_> {
             None => engines.max(1) as f64 * end as f64 / 1e6,
         };
         let choices = &self.world.choices;
-        let part = |(at, rank): (usize, &Engine)| rank.busy().0 / self.world.ranks_of(at).len() as u64;
-        let busy = Micros(self.world.engines.iter().enumerate().map(part).sum());
         let kept = self.results.iter().filter(|_| self.options.keeps_requests);
         Run {
             policy: policy.name().to_owned(),
             parameters: policy.clone(),
             seed,
-            simulated: self.arrived as f64 / self.trace.rows.len().max(1) as f64,
+            simulated: self.arrived as f64 / self.extent.sent.len().max(1) as f64,
             hit,
             oracle_fraction: if oracle > 0.0 { hit / oracle } else { 1.0 },
             fetched: fetched as f64 / prompt.max(1) as f64,
@@ -168,8 +168,9 @@ impl Simulation<'_> {
             e2e_ms: e2e_ms.unwrap_or_default(),
             e2e_curve_ms,
             // Engines also decode after the last first token, which matters in short traces.
-            utilisation: (busy.as_seconds() / engine_s).min(1.0),
+            utilisation: (self.busy().as_seconds() / engine_s).min(1.0),
             throughput_rps: rate(&mut self.results.iter()),
+            backlog_s: self.backlog_s(),
             goodput,
             queued: self.results.iter().filter(|one| one.was_queued).count() as u64,
             overflow: choices.reasons.get(Reason::Overflow.as_str()).copied().unwrap_or(0),
@@ -189,6 +190,22 @@ impl Simulation<'_> {
             windows: self.windows(),
             requests: kept.map(RequestResult::response).collect(),
         }
+    }
+
+    /// The time in which engines were busy, summed over them.
+    pub(super) fn busy(&self) -> Micros {
+        let part = |(at, rank): (usize, &Engine)| rank.busy().0 / self.world.ranks_of(at).len() as u64;
+        Micros(self.world.engines.iter().enumerate().map(part).sum())
+    }
+
+    /// Seconds from the last request to the last first token.
+    pub(super) fn backlog_s(&self) -> f64 {
+        let results = &self.results[self.extent.sent.clone()];
+        let last_sent = results.iter().filter_map(|one| one.sent).max();
+        let last_first = results.iter().filter(|one| one.done).map(RequestResult::first_us).max();
+        Micros(last_first.unwrap_or(0))
+            .since(last_sent.unwrap_or_default())
+            .as_seconds()
     }
 
     /// The most engines that the fleet has had.

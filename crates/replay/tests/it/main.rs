@@ -10,6 +10,7 @@ mod replay;
 mod response_times;
 mod slots_and_streams;
 mod splits;
+mod stretches;
 mod targets;
 mod trace_fields;
 mod trace_files;

@@ -14,7 +14,7 @@ use cairn_cli::{config_file, output};
 use cairn_net::HeldPort;
 use cairn_net::security::read_text_file;
 
-use super::{EngineSource, UpArgs};
+use super::{EngineSource, UpArgs, agents};
 
 /// First ports of the other roles, as offsets from the first router's port. They are fixed, so that the next `cairn up` on the
 /// same data directory has the same addresses.
@@ -36,6 +36,8 @@ pub struct Plan {
     pub index: Vec<u16>,
     /// Base URLs of all engines.
     pub engines: Vec<String>,
+    /// The agents' settings for each of them.
+    pub engine_settings: Vec<toml::Table>,
     /// Whether the engines are simulated.
     pub simulated: bool,
     /// API key of the engines, if they have one.
@@ -85,6 +87,9 @@ impl Plan {
                 .map(|url| base_url("--engine", url))
                 .collect::<anyhow::Result<_>>()?,
         };
+        let settings = args.router_config.as_deref().map(router_settings).transpose();
+        let settings = settings.context("cannot use --router-config")?;
+        let engine_settings = agents::engines(args, &engines, settings.as_ref())?;
         let metrics_count = index.len() + AGENTS_MAX;
         let metrics = ports.take(METRICS_PORTS_FROM, u32::try_from(metrics_count)?)?;
         let simulated = matches!(source, EngineSource::Simulated(_));
@@ -105,6 +110,7 @@ impl Plan {
             routers,
             index,
             engines,
+            engine_settings,
             simulated,
             engine_key,
             engine_key_file,
@@ -114,7 +120,7 @@ impl Plan {
             _ports: ports.held,
             stages: Vec::new(),
         };
-        plan.write(args, &engine_ports, &metrics)?;
+        plan.write(args, settings.as_ref(), &engine_ports, &metrics)?;
         Ok(plan)
     }
 
@@ -139,7 +145,13 @@ impl Plan {
         }
     }
 
-    fn write(&mut self, args: &UpArgs, engine_ports: &[u16], metrics: &[u16]) -> anyhow::Result<()> {
+    fn write(
+        &mut self,
+        args: &UpArgs,
+        settings: Option<&toml::Table>,
+        engine_ports: &[u16],
+        metrics: &[u16],
+    ) -> anyhow::Result<()> {
         let telemetry = telemetry(&args.otlp);
         let mut first = Vec::new();
         for (i, port) in engine_ports.iter().enumerate() {
@@ -161,15 +173,9 @@ impl Plan {
             let text = self.agent_config(agent, engines, args, metrics[self.index.len() + agent], &telemetry)?;
             second.push(self.role_spec(&format!("agent-{}", agent + 1), "agent", &text)?);
         }
-        let settings = args
-            .router_config
-            .as_deref()
-            .map(router_settings)
-            .transpose()
-            .context("cannot use --router-config")?;
         for (i, port) in self.routers.clone().iter().enumerate() {
             let mut text = self.router_config(i, *port, args, &telemetry);
-            if let Some(settings) = settings.clone() {
+            if let Some(settings) = settings.cloned() {
                 let mut all: toml::Table = text.parse()?;
                 all.extend(settings);
                 text = all.to_string();
@@ -234,13 +240,14 @@ impl Plan {
             n = i + 1,
         );
         for engine in engines {
-            let _ = write!(text, "\n[[engine]]\nurl = \"{}\"\n", self.engines[engine]);
-            if let Some(setting) = args.lockstep_of(engine) {
-                let _ = writeln!(text, "lockstep = {}", toml::Value::try_from(setting)?);
-            }
+            let _ = write!(text, "\n[[engine]]\n{}", self.engine_settings[engine]);
             if let Some(file) = &self.engine_key_file {
                 let _ = writeln!(text, "api_key_file = {}", quoted(file));
             }
+        }
+        // One agent is enough for each store.
+        for url in args.store.iter().filter(|_| i == 0) {
+            let _ = write!(text, "\n[[store]]\nurl = {}\n", toml::Value::from(url.as_str()));
         }
         Ok(text + telemetry)
     }

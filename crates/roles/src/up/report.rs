@@ -10,6 +10,7 @@ use cairn_cli::{http, output};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::agents;
 use super::plan::Plan;
 
 /// Longest wait until every router can reach every simulated engine, counted from the last ready line.
@@ -37,7 +38,7 @@ pub async fn wait_until_serving(plan: &Plan, processes: &[RoleProcess]) -> anyho
             let status = http::get_json(&format!("http://127.0.0.1:{port}/cairn/status")).await;
             let waiting_for = match &status {
                 Ok(status) => match missing(plan, status) {
-                    None => break,
+                    None => break warn_of_roles(plan, *port, status),
                     Some(reason) => reason,
                 },
                 Err(error) => error.to_string(),
@@ -131,6 +132,24 @@ fn missing(plan: &Plan, status: &Value) -> Option<String> {
         }
     }
     None
+}
+
+/// An engine that reports its own role can overrule the given one.
+fn warn_of_roles(plan: &Plan, port: u16, status: &Value) {
+    let workers = status["workers"].as_array().filter(|_| port == plan.routers[0]);
+    for (url, settings) in plan.engines.iter().zip(&plan.engine_settings) {
+        let worker = workers
+            .into_iter()
+            .flatten()
+            .find(|worker| worker["engine_url"] == **url);
+        if let Some((given, role)) = agents::role(settings).zip(worker.and_then(|worker| worker["role"].as_str()))
+            && given != role
+        {
+            output::note(format!(
+                "warning: {url} has the role {role}, and not {given}; start the engine in that mode"
+            ));
+        }
+    }
 }
 
 /// The first model name that the first router serves.

@@ -1,0 +1,60 @@
+//! The ways to serve a trace that a report compares.
+
+use cairn_replay::Options;
+use serde::Serialize;
+
+use super::args::PolicyArg;
+
+/// A way to serve the trace.
+#[derive(Clone)]
+pub struct Choice {
+    pub kind: Kind,
+    /// In words.
+    pub name: String,
+    pub policy: PolicyArg,
+    /// The given fleet, with the changes of this choice.
+    pub options: Options,
+    /// The size of the tier of each host, or of the store, that it adds.
+    pub gib: Option<u64>,
+    /// Whether a fleet of any size has the given number of prefill engines, instead of their share.
+    pub fixes_prefill: bool,
+}
+
+/// What a choice changes, the simplest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    /// Nothing: the policy is one that the user or the recording named.
+    Policy,
+    /// `kv`, with the targets in the routers' settings.
+    Kv,
+    KvWithoutTargets,
+    /// A split fleet gives up its roles.
+    Unsplit,
+    CpuTier,
+    SharedStore,
+    Split,
+}
+
+impl Choice {
+    /// A policy on the given fleet.
+    pub fn of(policy: PolicyArg, options: &Options) -> Self {
+        Self {
+            kind: Kind::Policy,
+            name: policy.label.clone(),
+            policy,
+            options: options.clone(),
+            gib: None,
+            fixes_prefill: false,
+        }
+    }
+
+    /// Its fleet with another number of engines.
+    pub fn fleet(&self, engines: u32) -> Options {
+        let mut fleet = self.options.resized(engines);
+        if self.fixes_prefill {
+            fleet.prefill = self.options.prefill;
+        }
+        fleet
+    }
+}

@@ -1,0 +1,103 @@
+//! A part of a trace that a replay simulates instead of all of it, with the caches and the load that it would find.
+
+use std::ops::Range;
+
+use cairn_fleet::engine_model::Micros;
+
+use crate::options::Options;
+use crate::trace::Trace;
+
+/// The time before the judged requests is at least this part of theirs. Queues and batches fill in it.
+const LEAD_SHARE: f64 = 0.4;
+/// The time after them is this part of theirs, so that the last responses have company.
+const TAIL_SHARE: f64 = 0.1;
+/// Long responses make the lead longer, up to so many seconds.
+const LEAD_S_MAX: f64 = 1_800.0;
+
+/// Some consecutive requests of a trace, and those that have to be simulated for their sake.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Stretch {
+    /// The rows that count in the results.
+    pub judged: Range<usize>,
+    /// The rows that are sent: those, and some before and after them.
+    pub sent: Range<usize>,
+    /// In the order of the trace.
+    primers: Vec<Primer>,
+}
+
+/// An earlier request that was the last to use blocks which the stretch uses again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Primer {
+    row: usize,
+    /// Tokens of all other blocks that were used between the two uses. A smaller cache has evicted the blocks.
+    distance_tokens: u64,
+}
+
+impl Stretch {
+    /// The stretch that judges these rows, of which there is at least one.
+    #[must_use]
+    pub fn new(trace: &Trace, judged: Range<usize>, options: &Options) -> Self {
+        let rows = &trace.rows;
+        let (from, to) = (rows[judged.start].at, rows[judged.end - 1].at);
+        let length_s = to.since(from).as_seconds();
+        let timing = options.for_trace(trace).model_config(1).timing;
+        let mut outputs: Vec<u32> = rows[judged.clone()]
+            .iter()
+            .map(|row| options.output_tokens(row))
+            .collect();
+        outputs.sort_unstable();
+        // A step of a busy engine takes about twice that of an idle one.
+        let response_s = f64::from(outputs[outputs.len() * 95 / 100]) * 2.0 * timing.step_base_s / timing.accepted;
+        let lead = Micros::from_seconds((LEAD_SHARE * length_s).max(response_s.min(LEAD_S_MAX)));
+        let end = to.plus(Micros::from_seconds(TAIL_SHARE * length_s));
+        let sent = rows.partition_point(|row| row.at.plus(lead) < from)..rows.partition_point(|row| row.at <= end);
+        Self {
+            judged,
+            primers: primers(trace, &sent),
+            sent,
+        }
+    }
+
+    /// The earlier rows that a fleet with so much cache still has when the stretch needs them, the oldest first.
+    pub(crate) fn primers(&self, capacity_tokens: u64) -> impl DoubleEndedIterator<Item = usize> {
+        let kept = self
+            .primers
+            .iter()
+            .filter(move |primer| primer.distance_tokens <= capacity_tokens);
+        kept.map(|primer| primer.row)
+    }
+}
+
+fn primers(trace: &Trace, sent: &Range<usize>) -> Vec<Primer> {
+    const UNUSED: u32 = u32::MAX;
+    let (rows, mut path) = (&trace.rows, Vec::new());
+    // For each block the last earlier row that used it, and for each such row the blocks that later ones used.
+    let (mut last_use, mut later_blocks) = (vec![UNUSED; trace.chains.len() + 1], vec![0u32; sent.start]);
+    let mut blocks = 0;
+    for row in (0..sent.start).rev() {
+        later_blocks[row] = blocks;
+        trace.chains.path(rows[row].last, &mut path);
+        for block in path.iter().rev() {
+            if last_use[*block as usize] != UNUSED {
+                break;
+            }
+            last_use[*block as usize] = row as u32;
+            blocks += 1;
+        }
+    }
+    let (mut primers, mut is_used, mut blocks) = (Vec::new(), vec![false; last_use.len()], 0);
+    for row in &rows[sent.clone()] {
+        trace.chains.path(row.last, &mut path);
+        path.retain(|block| !std::mem::replace(&mut is_used[*block as usize], true));
+        // The row that has the longest prefix also has the shorter ones.
+        let mut earlier = path.iter().rev().map(|block| last_use[*block as usize]);
+        primers.extend(earlier.find(|row| *row != UNUSED).map(|row| Primer {
+            row: row as usize,
+            distance_tokens: (u64::from(later_blocks[row as usize]) + blocks) * u64::from(trace.block),
+        }));
+        blocks += path.iter().filter(|block| last_use[**block as usize] == UNUSED).count() as u64;
+    }
+    primers.sort_by_key(|primer| primer.row);
+    primers.dedup_by_key(|primer| primer.row);
+    primers
+}
