@@ -87,7 +87,7 @@ def measure(program: Path, name: str, folder: Path) -> bool:
     case, trace, report = CASES[name], folder / f"{name}.jsonl", folder / f"{name}.json"
     if not Path(f"{trace}.fleet.json").exists():
         write(case, trace)
-    options = f"--advise --json --slo-ttft {case.slo_ttft} --slo-tpot 50ms --threads {CORES}".split()
+    options = f"--advise --json --peak-only --slo-ttft {case.slo_ttft} --slo-tpot 50ms --threads {CORES}".split()
     began = time.monotonic()
     with report.open("w") as output:
         advice = subprocess.Popen([program, "replay", "--trace", trace, "--html", folder / f"{name}.html", *options], stdout=output)

@@ -141,11 +141,15 @@ impl Replay<'_> {
     fn advise(mut self, present: Option<&PolicyArg>, knows_fleet: bool) -> anyhow::Result<()> {
         let (args, options, trace) = (self.args, self.options, self.simulator.trace);
         let has_plan = options.slo_ttft.or(options.slo_tpot).is_some() && !args.no_sizing;
-        let (has_advice, peak) = (args.json || !has_plan, Peak::find(trace, options, args.whole_trace));
-        let only = peak
-            .as_ref()
-            .filter(|peak| peak.replaces_trace)
-            .map(|peak| &peak.samples[0]);
+        let (has_advice, peak) = (args.json || !has_plan, Peak::find(trace, options));
+        let of_large = peak.as_ref().filter(|peak| peak.replaces_trace);
+        let only = of_large.filter(|_| !args.json || args.peak_only);
+        let only = only.map(|peak| &peak.samples[0]);
+        if of_large.is_some() && only.is_none() {
+            output::note(
+                "warning: JSON has results for all requests, which can take hours; --peak-only simulates only the busiest time",
+            );
+        }
         let wants_whole = args.json && only.is_none();
         let of_plan = answer::efforts(&self.simulator, peak.as_ref(), plan::RUNS, wants_whole);
         let of_plan: u64 = of_plan.iter().map(|effort| effort.runs * effort.requests as u64).sum();
@@ -170,7 +174,7 @@ impl Replay<'_> {
         let advice = advice.transpose()?.unwrap_or_default();
         if let Some(period) = only.and_then(|sample| sample.period.as_ref()).filter(|_| has_advice) {
             self.assumptions.doubt(format!(
-                "The traffic is large, so the figures are for {}, and not for all requests. For all, add --whole-trace.",
+                "The traffic is large, so the figures are for {}, and not for all requests. --json without --peak-only has those for all.",
                 scope::busiest(period)
             ));
         }
@@ -275,7 +279,7 @@ impl Replay<'_> {
         } = self.simulator;
         // A new one doesn't count the time of the report in its estimate.
         let simulator = Simulator::new(trace, threads, interrupt);
-        let peak = Peak::find(trace, self.options, self.args.whole_trace);
+        let peak = Peak::find(trace, self.options);
         let runs = sizing::RUNS * report.runs.iter().filter(|run| run.seed == 1).count() as u64;
         let fleet = (self.options, self.args.prefill.is_some());
         Answer::find(

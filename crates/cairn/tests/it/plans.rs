@@ -142,8 +142,8 @@ fn hopeless_fleets_are_given_up() {
 #[test]
 fn large_trace_is_simulated_only_in_parts() {
     let traffic = Traffic::new(3_000, |minute| if minute / 60 == 30 { 0.9 } else { 0.3 });
-    let report = traffic.json("--advise --no-sizing");
-    assert_contains!(report["doubts"].to_string(), "busiest 15 minutes", "--whole-trace");
+    let report = traffic.json("--advise --no-sizing --peak-only");
+    assert_contains!(report["doubts"].to_string(), "busiest 15 minutes", "--peak-only");
     let busy = report["now"]["utilisation"].as_f64().unwrap();
     assert!((0.38..0.46).contains(&busy), "{busy}");
 }

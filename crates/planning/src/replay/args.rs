@@ -182,9 +182,9 @@ pub struct ReplayArgs {
     /// With --slo-ttft or --slo-tpot, don't search for the number of engines.
     #[arg(long, requires = "slo")]
     pub no_sizing: bool,
-    /// Also simulate all requests of a trace that has more than 50,000. Otherwise searches and --advise use only its busiest minutes.
-    #[arg(long)]
-    pub whole_trace: bool,
+    /// With --advise --json and more than 50,000 requests, give all fields for the busiest minutes. Simulating all requests can take hours.
+    #[arg(long, requires = "advise")]
+    pub peak_only: bool,
     #[command(flatten)]
     pub(super) cost: CostArgs,
     /// Let so many users work through the trace's conversations. Each waits for an answer before the next turn.

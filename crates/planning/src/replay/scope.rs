@@ -40,18 +40,18 @@ pub struct Peak<'a> {
     pub load: Load<'a>,
     /// A fleet has to serve each. The first has the most work. The last is the whole trace, unless that is too large.
     pub samples: Vec<Sample>,
-    /// Whether no simulation covers the whole trace.
+    /// Whether the trace is too large for a search on all of it.
     pub replaces_trace: bool,
 }
 
 impl<'a> Peak<'a> {
     /// `None` if the whole trace is the better sample: it is short or even, or its times aren't those of the simulation.
-    pub fn find(trace: &'a Trace, options: &Options, wants_whole: bool) -> Option<Self> {
+    pub fn find(trace: &'a Trace, options: &Options) -> Option<Self> {
         if options.users > 0 || options.scenario.changes_fleet() {
             return None;
         }
         let load = Load::of(trace, options)?;
-        let (periods, replaces_trace) = (load.busiest(), !wants_whole && trace.rows.len() > WHOLE_REQUESTS_MAX);
+        let (periods, replaces_trace) = (load.busiest(), trace.rows.len() > WHOLE_REQUESTS_MAX);
         if !replaces_trace && !periods.iter().any(|period| load.is_peak(period)) {
             return None;
         }
