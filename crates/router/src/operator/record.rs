@@ -1,9 +1,9 @@
 //! Serves `POST /cairn/record`: the recorded requests with keyed ids, and what the router knows of their engines.
 
+mod keys;
 mod roster;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use cairn_blocks::Namespace;
 use cairn_index::Role;
@@ -12,6 +12,8 @@ use futures::future::join_all;
 use hyper::body::Incoming;
 use siphasher::sip::SipHasher24;
 
+use self::keys::keyed;
+use self::roster::{LOAD_TIMEOUT, serves};
 use crate::error::ApiError;
 use crate::fleet::{loads, properties};
 use crate::operator::Operator;
@@ -20,16 +22,12 @@ use crate::pipeline::prepare::target_of;
 use crate::pipeline::track::recordings::{RECORDINGS_MAX, Recording};
 use crate::record::{Arrival, BLOCK_SIZES, Engines, Page, Poll};
 
-/// Ids have 53 bits, which every JSON reader keeps.
-const ID_MASK: u64 = (1 << 53) - 1;
 /// Without agents, the router reads the cache size of so many engines.
 const ENGINES_READ_MAX: usize = 16;
 /// Workers differ if one has this multiple of another's cache size or prefill time.
 const UNEQUAL_FROM: f64 = 1.2;
 /// One worker can't stand for all if the others differ from it by more than this share on average.
 const DEVIATION_MAX: f64 = 0.15;
-/// A poll waits so long for an engine's load.
-const LOAD_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Answers a poll with the JSON of a [`Page`].
 pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<String, ApiError> {
@@ -126,10 +124,6 @@ async fn start(operator: &Operator, poll: &Poll) -> Result<Arc<Recording>, ApiEr
                 format!("{RECORDINGS_MAX} recordings are running; stop one. One without a reader ends after a minute");
             ApiError::unavailable("too_many_recordings", message)
         })
-}
-
-fn keyed(key: &SipHasher24, value: u64, position: usize) -> u64 {
-    key.hash([value.to_le_bytes(), (position as u64).to_le_bytes()].as_flattened()) & ID_MASK
 }
 
 /// Replaces all hashes that follow from content alone. Blocks without a key get ids that no other prompt has.
@@ -289,11 +283,6 @@ fn engines(
         doubt_codes: doubts().map(|(_, code, _)| (*code).to_owned()).collect(),
         roster: None,
     })
-}
-
-/// Whether a worker takes the requests of these pools.
-fn serves(facts: &WorkerFacts, pools: &[String]) -> bool {
-    pools.contains(&facts.pool) && facts.healthy && !facts.draining && !facts.asleep
 }
 
 fn are_unequal(values: impl Iterator<Item = u64>) -> bool {

@@ -6,6 +6,7 @@ pub(crate) mod gateway;
 mod identity;
 mod prompts;
 pub(crate) mod routing_request;
+pub(crate) mod sender;
 mod split_rules;
 pub(crate) mod stored_responses;
 pub(crate) mod wanted;
@@ -309,7 +310,8 @@ impl Preparer {
             request.affinity = session.to_vec();
         }
         if let Some(journal) = journal {
-            journal.prepared(&request, &parsed, head.queue(&self.config), fields.several_sequences);
+            let sender = || parsed.sender(&request.adapter, head.queue(&self.config));
+            journal.prepared(&request, sender, fields.several_sequences);
         }
         parsed.restrict(&mut request, &target, head.gateway.as_deref())?;
         Ok((parsed, request))

@@ -2,20 +2,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use cairn_facts::EngineMetrics;
 use cairn_index::{EngineType, IndexState, Reach, Role, Tier, WorkerId};
-use cairn_routing::Micros;
+use cairn_routing::{Micros, WorkerFacts};
 use rand::seq::IndexedRandom;
 use siphasher::sip::SipHasher24;
 
-use super::{LOAD_TIMEOUT, keyed, serves};
+use super::keys::keyed;
 use crate::fleet::Fleet;
 use crate::fleet::engine_api::EngineApi;
 use crate::fleet::pool::Worker;
 use crate::operator::Operator;
 use crate::pipeline::track::recordings::{Recording, place_of};
 use crate::record::{self, Place, Roster};
+
+/// A poll waits so long for an engine's load.
+pub(super) const LOAD_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Whether a worker takes the requests of these pools.
+pub(super) fn serves(facts: &WorkerFacts, pools: &[String]) -> bool {
+    pools.contains(&facts.pool) && facts.healthy && !facts.draining && !facts.asleep
+}
 
 /// `None` for a recording without a pool.
 pub(super) async fn read(operator: &Operator, recording: &Recording, key: &SipHasher24) -> Option<Roster> {

@@ -10,16 +10,14 @@ use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, Method, Uri, header};
 
 use crate::body::Endpoint;
-use crate::config::QueueConfig;
 use crate::metrics::savings::Account;
 use crate::metrics::targets::Outcome as TargetOutcome;
-use crate::pipeline::prepare::Parsed;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
-use crate::pipeline::track::recordings::{Followed, sender_of};
+use crate::pipeline::track::recordings::Followed;
 use crate::pipeline::track::slow_requests::SlowRequests;
 use crate::pipeline::track::targets::TargetedRequest;
 use crate::pipeline::track::timeliness::Timeliness;
-use crate::record::{Fate, Outcome};
+use crate::record::{Fate, Outcome, Sender};
 
 /// A prediction is wrong if it differs from the engine's number of cached tokens by this share of the prompt ...
 const MISPREDICTED_SHARE: f64 = 0.1;
@@ -181,12 +179,11 @@ impl Journal {
     pub(crate) fn prepared(
         &mut self,
         request: &RoutingRequest,
-        parsed: &Parsed,
-        queue: &QueueConfig,
+        sender: impl FnOnce() -> Sender,
         has_several_answers: bool,
     ) {
         if let Some(followed) = &mut self.followed {
-            followed.arrive(request, sender_of(request, parsed, queue), has_several_answers);
+            followed.arrive(request, sender(), has_several_answers);
         }
     }
 
@@ -229,7 +226,7 @@ impl Journal {
     /// Completes the root span and writes the access log line.
     pub(crate) fn end(&mut self, ended: Ended) {
         if let Some(followed) = self.followed.take() {
-            followed.end(&ended);
+            followed.end(ended.outcome(), ended.fate(), ended.prefilled, ended.cached_tokens);
         }
         let targeted = self.timeliness.end(ended.status, ended.error);
         let Some(entries) = self.entries.take() else { return };

@@ -2,7 +2,6 @@
 //!
 //! A request only appends to a bounded buffer, and a reader only swaps that buffer. Without a recording, a request reads one flag.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -11,16 +10,13 @@ use cairn_facts::Settings;
 use cairn_index::SyncState;
 use cairn_routing::{Choice, KeySource};
 use parking_lot::Mutex;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::config::QueueConfig;
 use crate::fleet::Fleet;
 use crate::fleet::pool::Worker;
 use crate::fleet::view::View;
-use crate::pipeline::prepare::Parsed;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
-use crate::pipeline::track::journal::Ended;
-use crate::record::{Arrival, Attempt, Counts, Course, Outcome, Place, Prompt, Sender, Stamp, Then};
+use crate::record::{Arrival, Attempt, Counts, Course, Fate, Outcome, Place, Prompt, Sender, Stamp, Then};
 
 /// Each recording costs a buffer, and a copy of each request's keys.
 pub(crate) const RECORDINGS_MAX: usize = 4;
@@ -222,13 +218,13 @@ impl Followed {
         self.course.first_token_us = Some(after.as_micros() as u64);
     }
 
-    pub(crate) fn end(&self, ended: &Ended) {
-        let (outcome, since_arrival) = (ended.outcome(), |at: Instant| (at - self.received).as_micros() as u64);
+    pub(crate) fn end(&self, outcome: Outcome, fate: Fate, prefilled: Option<Instant>, cached_tokens: Option<u64>) {
+        let since_arrival = |at: Instant| (at - self.received).as_micros() as u64;
         let course = Course {
-            fate: ended.fate(),
-            prefilled_us: ended.prefilled.map(since_arrival),
+            fate,
+            prefilled_us: prefilled.map(since_arrival),
             end_us: since_arrival(Instant::now()),
-            cached_tokens: ended.cached_tokens,
+            cached_tokens,
             ..self.course
         };
         for recording in self.unread.iter().filter_map(Weak::upgrade) {
@@ -241,23 +237,6 @@ impl Followed {
             state.buffer.ends.extend(stamp.map(|stamp| (stamp, outcome)));
             state.buffer.courses.extend(stamp.map(|stamp| (stamp, course)));
         }
-    }
-}
-
-/// The sender of a request. Its hashes aren't keyed yet.
-pub(crate) fn sender_of(request: &RoutingRequest, parsed: &Parsed, queue: &QueueConfig) -> Sender {
-    let (claim, own) = (parsed.claim, parsed.own_targets);
-    let between = claim.class.min(1)..=claim.class.max(-1);
-    let classes: BTreeSet<i32> = queue.classes.values().copied().chain([claim.class]).collect();
-    let places = classes.iter().filter(|class| between.contains(class)).count();
-    Sender {
-        is_streamed: parsed.streamed,
-        class: claim.class.signum() * places as i32,
-        tenant: claim.tenant,
-        weight: claim.weight,
-        adapter: (!request.adapter.is_empty()).then(|| xxh3_64(request.adapter.as_bytes())),
-        targets_ms: [own.target_ttft_ms, own.target_tpot_ms],
-        is_sheddable: claim.is_sheddable,
     }
 }
 
