@@ -69,7 +69,7 @@ pub enum RecordedOutcome {
     Unknown,
 }
 
-/// Those objects of a trace, and what follows from them. Copies of the trace share them.
+/// Those objects of a trace, and the values derived from them. Copies of the trace share them.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct RecordedRows {
     /// Number `n` is at index `n - 1`.

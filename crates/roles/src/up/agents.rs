@@ -1,4 +1,4 @@
-//! What the agents are told about engines: from the options, and from `[[engine]]` in the routers' settings.
+//! The agents' settings for engines: from the options, and from `[[engine]]` in the routers' settings.
 
 use anyhow::ensure;
 use cairn_cli::http::without_path;

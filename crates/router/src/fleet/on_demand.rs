@@ -26,7 +26,7 @@ use crate::fleet::pool::{Pool, Worker};
 use crate::fleet::trial::Trial;
 use crate::proxy::upstream::Upstream;
 
-/// Engines of each pool and role that are asked for an unknown name. During a rollout, not all have a resolver.
+/// The router queries so many engines of each pool and role for an unknown name. During a rollout, not all have a resolver.
 const ENGINES_ASKED: usize = 4;
 /// Open requests to all engines together, for unknown names and for adapters in use. Neither kind holds up the other.
 const SEARCHING_MAX: usize = 64;
@@ -56,7 +56,7 @@ pub(crate) struct Demand {
     pub key: Key,
 }
 
-/// The key with which engines are asked. It is that of the client's request, so that a client without a valid one loads nothing.
+/// The API key for these queries. It is that of the client's request, so that a client without a valid one loads nothing.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Key {
     /// The router's own, for a tenant.
@@ -114,7 +114,7 @@ impl OnDemand {
         *result.borrow()
     }
 
-    /// Notes a request for a listed adapter. If that was loaded on demand, the engines that lack it are asked for it too.
+    /// Notes a request for a listed adapter. If that was loaded on demand, the router requests it from the other engines too.
     pub(crate) fn offer(self: &Arc<Self>, name: &str, demand: impl FnOnce() -> Demand) {
         let now = Instant::now();
         match self.loaded.lock().get_mut(name) {
