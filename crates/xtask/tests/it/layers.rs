@@ -23,6 +23,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-ingest",
             "cairn-page",
             "cairn-routing",
+            "cairn-trial",
         ],
     ),
     (
@@ -37,6 +38,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("cairn-facts", &["cairn-index"]),
     ("cairn-page", &[]),
+    ("cairn-trial", &["cairn-page"]),
     ("cairn-survey", &["cairn-ingest", "cairn-page"]),
     ("cairn-proto", &["cairn-blocks", "cairn-index"]),
     ("cairn-net", &[]),
@@ -101,6 +103,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-replay",
             "cairn-telemetry",
             "cairn-tokens",
+            "cairn-trial",
         ],
     ),
     (
@@ -127,6 +130,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-page",
             "cairn-replay",
             "cairn-routing",
+            "cairn-trial",
         ],
     ),
     (
@@ -160,6 +164,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-routing",
             "cairn-survey",
             "cairn-telemetry",
+            "cairn-trial",
         ],
     ),
     (
@@ -179,7 +184,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// Core libraries. They are sans-IO.
-const CORES: [&str; 10] = [
+const CORES: [&str; 11] = [
+    "cairn-trial",
     "cairn-facts",
     "cairn-fleet",
     "cairn-page",

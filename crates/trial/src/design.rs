@@ -1,0 +1,80 @@
+//! What a trial compares, and by which rules.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// Two hours of chat can show that a loss is smaller than this.
+const MARGIN: f64 = 0.02;
+
+/// The settings of a trial. All shares are from 0 to 1.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Design {
+    /// The pool's name. It may be empty.
+    pub pool: String,
+    /// The rival's policy or address.
+    pub rival: String,
+    /// Whether the rival is another router.
+    pub rival_is_router: bool,
+    /// All engines of the pool.
+    pub engines: u32,
+    /// The engines that Cairn leaves unused.
+    pub spare: u32,
+    /// The TTFT SLO.
+    pub slo_ttft_ms: Option<f64>,
+    /// The TPOT SLO.
+    pub slo_tpot_ms: Option<f64>,
+    /// The priority classes that have other SLOs than these.
+    pub class_slos: BTreeMap<String, Slo>,
+    /// The SLO attainment below which the trial stops. `None` follows the rival's: see [`Design::floor_words`].
+    pub floor: Option<f64>,
+    /// The loss of SLO attainment that still counts as "as good". `None` is 2 points.
+    pub margin: Option<f64>,
+    /// The GPUs of an engine. Without it, the report counts at least one.
+    pub gpus_per_engine: Option<f64>,
+    /// The price of one GPU for one hour.
+    pub gpu_hour_price: Option<f64>,
+    /// The text before and after an amount of money, such as `$` or ` EUR`.
+    pub currency: (String, String),
+    /// What the plan expects.
+    pub forecast: Option<Forecast>,
+    /// Whether the engines are simulated.
+    pub simulated: bool,
+}
+
+/// The SLOs of a request.
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Slo {
+    /// The TTFT SLO.
+    pub ttft_ms: Option<f64>,
+    /// The TPOT SLO.
+    pub tpot_ms: Option<f64>,
+}
+
+/// What the plan expects of Cairn.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Forecast {
+    /// The engines that the plan gives Cairn.
+    pub engines: u32,
+    /// Its SLO attainment on them.
+    pub attainment: f64,
+}
+
+impl Design {
+    pub(crate) fn slo(&self, class: Option<&str>) -> Slo {
+        let own = class.and_then(|class| self.class_slos.get(class));
+        own.copied().unwrap_or(Slo {
+            ttft_ms: self.slo_ttft_ms,
+            tpot_ms: self.slo_tpot_ms,
+        })
+    }
+
+    pub(crate) fn margin(&self) -> f64 {
+        self.margin.unwrap_or(MARGIN)
+    }
+
+    pub(crate) fn cairn_engines(&self) -> u32 {
+        self.engines.saturating_sub(self.spare)
+    }
+}

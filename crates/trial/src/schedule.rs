@@ -1,0 +1,167 @@
+//! Whose turn it is, and how long a turn should be.
+
+use serde::{Deserialize, Serialize};
+
+/// A trial keeps histograms for each slice, so their number has a limit.
+pub(crate) const PAIRS_MAX: u64 = 1_000;
+const SLICE_MS_MIN: u64 = 100;
+
+/// An automatic slice leaves at least this many pairs. With fewer, Student's quantile widens the interval quickly.
+const PAIRS_WANTED_MIN: u64 = 8;
+/// More pairs than these hardly narrow the interval, but add switches and their carry-over.
+const PAIRS_WANTED: u64 = 30;
+/// Unless the traffic needs longer slices, they end before the load has drifted much.
+const DRIFT_MS: f64 = 600_000.0;
+/// Routers need a moment to switch.
+const AUTOMATIC_MS_MIN: f64 = 10_000.0;
+/// The warm-up, a quarter of the slice, then outlasts nearly all of the other side's requests.
+const RESPONSES_PER_SLICE: f64 = 8.0;
+/// In the warm-up, most conversations then have a turn, and move to the engine that this side prefers.
+const TURNS_PER_SLICE: f64 = 8.0;
+const REQUESTS_PER_SLICE: f64 = 40.0;
+
+/// One of the two that take turns.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Side {
+    /// Cairn's own routing, without the spare engines.
+    Cairn,
+    /// The other router or policy, on all engines.
+    Rival,
+}
+
+/// Why there is no such schedule.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum InvalidSchedule {
+    /// The slices are too short.
+    #[error("a slice of {0} ms is too short; give at least {SLICE_MS_MIN} ms")]
+    ShortSlice(u64),
+    /// The duration has no whole pair.
+    #[error("the trial is shorter than one pair of slices; make it longer, or the slices shorter")]
+    NoPair,
+    /// The duration has too many pairs.
+    #[error("the trial would have {0} pairs of slices, and the limit is {PAIRS_MAX}; make the slices longer")]
+    ManyPairs(u64),
+}
+
+/// Pairs of slices, each in a random order. The order depends only on the seed, in every release.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "Unchecked")]
+pub struct Schedule {
+    seed: u64,
+    slice_ms: u64,
+    duration_ms: u64,
+}
+
+#[derive(Deserialize)]
+struct Unchecked {
+    seed: u64,
+    slice_ms: u64,
+    duration_ms: u64,
+}
+
+impl TryFrom<Unchecked> for Schedule {
+    type Error = InvalidSchedule;
+
+    fn try_from(fields: Unchecked) -> Result<Self, Self::Error> {
+        Self::new(fields.seed, fields.slice_ms, fields.duration_ms)
+    }
+}
+
+impl Schedule {
+    /// As many whole pairs as fit into `duration_ms`.
+    pub fn new(seed: u64, slice_ms: u64, duration_ms: u64) -> Result<Self, InvalidSchedule> {
+        if slice_ms < SLICE_MS_MIN {
+            return Err(InvalidSchedule::ShortSlice(slice_ms));
+        }
+        match duration_ms / slice_ms / 2 {
+            0 => Err(InvalidSchedule::NoPair),
+            pairs @ 1..=PAIRS_MAX => Ok(Self {
+                seed,
+                slice_ms,
+                duration_ms: pairs * 2 * slice_ms,
+            }),
+            pairs => Err(InvalidSchedule::ManyPairs(pairs)),
+        }
+    }
+
+    /// The number of the slice at this time, from 0, and its side. `None` after the end.
+    #[must_use]
+    pub fn slice_at(&self, ms: u64) -> Option<(usize, Side)> {
+        let slice = (ms < self.duration_ms).then(|| ms / self.slice_ms)?;
+        let cairn_is_second = mix(mix(self.seed).wrapping_add(slice / 2)) >> 63;
+        let is_cairn = slice % 2 == cairn_is_second;
+        Some((slice as usize, if is_cairn { Side::Cairn } else { Side::Rival }))
+    }
+
+    /// The seed of the order.
+    #[must_use]
+    pub fn seed(&self) -> u64 {
+        self.seed
+    }
+
+    /// The length of a slice.
+    #[must_use]
+    pub fn slice_ms(&self) -> u64 {
+        self.slice_ms
+    }
+
+    /// The length of all pairs.
+    #[must_use]
+    pub fn duration_ms(&self) -> u64 {
+        self.duration_ms
+    }
+
+    /// The number of pairs.
+    #[must_use]
+    pub fn pairs(&self) -> usize {
+        (self.duration_ms / self.pair_ms()) as usize
+    }
+
+    /// The start of each slice, which doesn't count.
+    #[must_use]
+    pub fn warm_up_ms(&self) -> u64 {
+        self.slice_ms / 4
+    }
+
+    pub(crate) fn pair_ms(&self) -> u64 {
+        2 * self.slice_ms
+    }
+}
+
+/// The output function of SplitMix64.
+fn mix(value: u64) -> u64 {
+    let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
+}
+
+/// What the length of a slice depends on. A value of 0 is unknown.
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Traffic {
+    /// The request rate.
+    pub requests_per_s: f64,
+    /// The end-to-end p90.
+    pub end_to_end_p90_ms: f64,
+    /// The typical time from one turn of a conversation to the next.
+    pub turn_gap_ms: Option<f64>,
+}
+
+/// A slice that is long enough for the traffic, as far as the duration allows. Whole pairs of it fill the duration.
+#[must_use]
+pub fn slice_length_ms(traffic: &Traffic, duration_ms: u64) -> u64 {
+    let needs = [
+        RESPONSES_PER_SLICE * traffic.end_to_end_p90_ms,
+        TURNS_PER_SLICE * traffic.turn_gap_ms.unwrap_or(0.0),
+        REQUESTS_PER_SLICE * 1e3 / traffic.requests_per_s,
+        DRIFT_MS.min((duration_ms / (2 * PAIRS_WANTED)) as f64),
+    ];
+    let known = needs.into_iter().filter(|ms| ms.is_finite());
+    let wanted = known.fold(AUTOMATIC_MS_MIN, f64::max) as u64;
+    let pairs = (duration_ms / wanted / 2).clamp(PAIRS_WANTED_MIN, PAIRS_MAX / 2);
+    match duration_ms / (2 * pairs) {
+        short @ ..10_000 => short.max(SLICE_MS_MIN),
+        long => long / 1_000 * 1_000,
+    }
+}

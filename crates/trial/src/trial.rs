@@ -1,0 +1,171 @@
+//! The state of a trial. Its size doesn't grow with the number of requests.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::design::Design;
+use crate::floor::{Stop, Watch};
+use crate::histogram::Histogram;
+use crate::report::{Ending, Report};
+use crate::request::{Judgement, Outcome, Request};
+use crate::schedule::{Schedule, Side};
+use crate::tally::{Count, Slice};
+
+/// Further priority classes share one row.
+const CLASSES_MAX: usize = 16;
+const OTHER_CLASSES: &str = "(others)";
+const NO_CLASS: &str = "(none)";
+const NOTES_MAX: usize = 32;
+/// The output that an open request is given time for, until any response has ended.
+const LONG_OUTPUT_TOKENS: u64 = 500;
+
+/// A running or finished trial.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Trial {
+    pub(crate) design: Design,
+    pub(crate) schedule: Schedule,
+    pub(crate) pairs: Vec<Pair>,
+    pub(crate) notes: Vec<String>,
+    classes: BTreeSet<String>,
+    outputs: Histogram,
+    watch: Watch,
+}
+
+/// One slice of each side.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Pair {
+    /// Cairn's, then the rival's.
+    pub(crate) slices: [Slice; 2],
+    pub(crate) excluded: Option<String>,
+}
+
+impl Trial {
+    /// A trial without requests.
+    #[must_use]
+    pub fn new(design: Design, schedule: Schedule) -> Self {
+        Self {
+            design,
+            schedule,
+            pairs: vec![Pair::default(); schedule.pairs()],
+            notes: Vec::new(),
+            classes: BTreeSet::new(),
+            outputs: Histogram::default(),
+            watch: Watch::default(),
+        }
+    }
+
+    /// Its settings.
+    #[must_use]
+    pub fn design(&self) -> &Design {
+        &self.design
+    }
+
+    /// Its schedule.
+    #[must_use]
+    pub fn schedule(&self) -> &Schedule {
+        &self.schedule
+    }
+
+    /// Counts a request that has ended, once. The order doesn't matter. A request that arrived after the last slice is ignored.
+    pub fn observe(&mut self, request: Request) {
+        let judgement = self.learn(&request);
+        self.watch.add(&self.schedule, &request, judgement);
+        self.count(&request, judgement);
+    }
+
+    /// Learns from a request that ended shortly before the trial; its arrival and side are ignored. It isn't in the result.
+    ///
+    /// Such requests stand in for the rival's while the floor has none, so pass those that were watched to choose the slices.
+    pub fn observe_before(&mut self, request: &Request) {
+        let judgement = self.learn(request);
+        self.watch.add_before(request, judgement);
+    }
+
+    /// Drops the pairs that overlap this time, both ends included. The report names them with their first reason.
+    pub fn exclude(&mut self, from_ms: u64, to_ms: u64, reason: &str) {
+        let overlapping = from_ms / self.schedule.pair_ms()..=to_ms / self.schedule.pair_ms();
+        for (_, pair) in (0..).zip(&mut self.pairs).filter(|(at, _)| overlapping.contains(at)) {
+            pair.excluded.get_or_insert_with(|| reason.into());
+        }
+    }
+
+    /// Adds a sentence to the report, unless it is there already.
+    pub fn note(&mut self, text: &str) {
+        if self.notes.len() <= NOTES_MAX && !self.notes.iter().any(|note| note == text) {
+            let is_full = self.notes.len() == NOTES_MAX;
+            self.notes
+                .push(if is_full { "Further notes are left out." } else { text }.into());
+        }
+    }
+
+    /// Says whether the trial must stop, because Cairn's side is clearly below the floor. `open` are all requests that haven't ended.
+    #[must_use]
+    pub fn check_floor(&self, now_ms: u64, open: &[Request]) -> Option<Stop> {
+        let mut watch = self.watch.clone();
+        for (request, judgement) in self.judged(open) {
+            watch.add(&self.schedule, request, judgement);
+        }
+        watch.check(&self.schedule, self.design.floor, now_ms)
+    }
+
+    /// The result so far. `open` are all requests that haven't ended. A pair counts when it is over and its requests can be judged.
+    #[must_use]
+    pub fn report(&self, now_ms: u64, ending: &Ending, open: &[Request]) -> Report {
+        let mut trial = self.clone();
+        for (request, judgement) in self.judged(open) {
+            trial.count(request, judgement);
+        }
+        Report::new(&trial, now_ms, ending)
+    }
+
+    fn judged<'a>(&self, open: &'a [Request]) -> impl Iterator<Item = (&'a Request, Judgement)> {
+        let long_output = self.outputs.quantile(0.99).map(|tokens| tokens.ceil() as u64);
+        open.iter().map(move |request| {
+            let slo = self.design.slo(request.class.as_deref());
+            (request, request.judge(slo, long_output.unwrap_or(LONG_OUTPUT_TOKENS)))
+        })
+    }
+
+    /// Judges a request that won't be seen again, and notes the length of its output.
+    fn learn(&mut self, request: &Request) -> Judgement {
+        let is_done = request.outcome == Outcome::Done;
+        self.outputs.add(is_done.then_some(request.output_tokens as f64));
+        // If it is open, nobody will see it end. So it gets no benefit of the doubt.
+        match request.judge(self.design.slo(request.class.as_deref()), 0) {
+            Judgement::Pending => Judgement::Missed,
+            judgement @ (Judgement::Met | Judgement::Missed | Judgement::Unchecked) => judgement,
+        }
+    }
+
+    fn count(&mut self, request: &Request, judgement: Judgement) {
+        let (slice_ms, warm_up_ms) = (self.schedule.slice_ms(), self.schedule.warm_up_ms());
+        let Some(((number, side), counted_ms)) =
+            (self.schedule.slice_at(request.arrival_ms)).zip((request.arrival_ms % slice_ms).checked_sub(warm_up_ms))
+        else {
+            return;
+        };
+        let class = self.row_of(request.class.as_deref());
+        let Some(pair) = self.pairs.get_mut(number / 2) else {
+            return;
+        };
+        let slice = &mut pair.slices[usize::from(request.side == Side::Rival)];
+        slice.halves[usize::from(counted_ms >= (slice_ms - warm_up_ms) / 2)] += Count::one(judgement);
+        slice.off_schedule += u64::from(side != request.side);
+        slice.pending += u64::from(judgement == Judgement::Pending);
+        let length = request.prompt_tokens.checked_ilog2().map_or(0, |bits| 1 << bits);
+        slice.by_length.entry(length).or_default().add(request, judgement);
+        slice.by_class.entry(class).or_default().add(request, judgement);
+    }
+
+    fn row_of(&mut self, class: Option<&str>) -> String {
+        let class = class.unwrap_or(NO_CLASS);
+        if !self.classes.contains(class) {
+            if self.classes.len() >= CLASSES_MAX {
+                return OTHER_CLASSES.into();
+            }
+            self.classes.insert(class.into());
+        }
+        class.into()
+    }
+}

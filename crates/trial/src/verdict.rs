@@ -1,0 +1,95 @@
+//! Turns an interval into a verdict.
+
+use serde::{Deserialize, Serialize};
+
+use crate::estimate::Interval;
+use crate::report::{Ending, Report};
+
+/// A verdict needs this many pairs in which both sides had requests.
+pub const PAIRS_MIN: usize = 4;
+/// Below this SLO attainment, a fleet is overloaded or its SLOs are out of reach. Being as good as that proves nothing.
+const ATTAINMENT_MIN: f64 = 0.5;
+
+/// The result of a trial.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Verdict {
+    /// Cairn's SLO attainment is higher.
+    Better,
+    /// It is lower by less than the margin, if at all (non-inferiority).
+    AsGood,
+    /// It is lower, and perhaps by more than the margin.
+    Worse,
+    /// The trial doesn't tell. [`Report::obstacle`] says why.
+    Undecided,
+    /// Cairn's side fell below the floor.
+    Stopped,
+}
+
+/// Why a trial is undecided.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Obstacle {
+    /// It hasn't run to its end. Whoever ends a trial when it looks good finds gains that don't exist.
+    Unfinished,
+    /// Too few pairs count.
+    FewPairs,
+    /// The interval is too wide.
+    WideInterval,
+    /// The result for Cairn may come from what it inherited.
+    CarryOver,
+    /// Cairn missed the SLOs for most requests, like the rival.
+    MostRequestsMiss,
+    /// No SLO applied to most requests.
+    NoSlo,
+}
+
+impl Verdict {
+    /// Whether Cairn can do without the spare engines.
+    #[must_use]
+    pub fn is_for_cairn(self) -> bool {
+        matches!(self, Self::Better | Self::AsGood)
+    }
+
+    fn of(interval: Interval, margin: f64) -> Self {
+        match interval {
+            Interval { low, .. } if low > 0.0 => Self::Better,
+            Interval { low, .. } if low > -margin => Self::AsGood,
+            Interval { high, .. } if high < 0.0 => Self::Worse,
+            _ => Self::Undecided,
+        }
+    }
+}
+
+/// Reads the figures of a report whose verdict is still open.
+pub(crate) fn decide(report: &Report) -> Result<Verdict, Obstacle> {
+    let interval = report.difference.filter(|_| report.pairs_counted >= PAIRS_MIN);
+    let verdict = interval.map(|interval| Verdict::of(interval, report.margin));
+    let verdict = match (&report.ending, verdict) {
+        (Ending::Stopped(_), _) => return Ok(Verdict::Stopped),
+        (Ending::Complete | Ending::Interrupted(_), Some(Verdict::Worse)) => return Ok(Verdict::Worse),
+        (Ending::Running | Ending::Interrupted(_), _) => return Err(Obstacle::Unfinished),
+        (Ending::Complete, verdict) => verdict.ok_or(Obstacle::FewPairs)?,
+    };
+    let cairn = &report.all.cairn;
+    // If Cairn loses ground during its slices, their later halves are nearer to the truth.
+    let late = (report.carry_over.as_ref())
+        .filter(|carry_over| carry_over.late.value < carry_over.early.value)
+        .map(|carry_over| Verdict::of(carry_over.late, report.margin));
+    let verdict = match late {
+        Some(Verdict::AsGood) if verdict == Verdict::Better => Verdict::AsGood,
+        Some(late) if verdict.is_for_cairn() && !late.is_for_cairn() => return Err(Obstacle::CarryOver),
+        _ => verdict,
+    };
+    match verdict {
+        Verdict::Better => Ok(verdict),
+        _ if 2 * cairn.unchecked > cairn.requests => Err(Obstacle::NoSlo),
+        _ if most_requests_miss(report) => Err(Obstacle::MostRequestsMiss),
+        Verdict::Undecided => Err(Obstacle::WideInterval),
+        Verdict::AsGood | Verdict::Worse | Verdict::Stopped => Ok(verdict),
+    }
+}
+
+pub(crate) fn most_requests_miss(report: &Report) -> bool {
+    (report.all.cairn.attainment).is_some_and(|share| share < ATTAINMENT_MIN)
+}
