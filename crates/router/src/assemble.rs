@@ -49,6 +49,7 @@ pub(crate) fn assemble(
     let bodies = BodyReader::new(limits, config.body_memory_bytes);
     let operator = Arc::new(Operator {
         name,
+        url: Default::default(),
         config: config.clone(),
         auth: OperatorAuth::new(credentials.clone()),
         cluster: cluster.clone(),
@@ -105,6 +106,7 @@ fn proxy(
     });
     let preparer = Arc::new(Preparer {
         target_headers: Default::default(),
+        trials: Default::default(),
         config: config.clone(),
         cluster: cluster.clone(),
         on_demand: Arc::new(OnDemand::new(cluster.clone(), upstream.clone())),

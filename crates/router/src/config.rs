@@ -21,6 +21,15 @@ pub use pool::PoolConfig;
 pub use queue::{QueueConfig, TargetsConfig};
 pub use training::TrainingConfig;
 
+/// Stands in place of a policy for a pool whose requests go to another router.
+pub const PASS_THROUGH: &str = "pass-through";
+
+/// The policy that routes where `name` is set. A pool that passes through still routes the requests of gateways, and those that the
+/// other router can't take.
+pub(crate) fn routing_policy(name: &str) -> &str {
+    if name == PASS_THROUGH { "kv" } else { name }
+}
+
 /// The configuration of a router.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -58,8 +67,11 @@ pub struct Config {
     pub download_tokenizers: bool,
     /// A header with a session id for the policy `session`, in addition to the usual ones; empty for none.
     pub session_header: String,
-    /// Routing policy of pools for which neither `pool` nor the cluster sets one.
+    /// Routing policy of pools for which neither `pool` nor the cluster sets one, or `pass-through`.
     pub policy: String,
+    /// Base URL of another router. The policy `pass-through` and `cairn trial` can send requests there, and nowhere else. Empty for
+    /// none.
+    pub pass_through_url: String,
     /// A policy that is evaluated and recorded for each request, but never used to route; empty for none. Options follow its
     /// name, as in `prefix:prefix_length=8192`.
     #[serde(alias = "shadow")]
@@ -252,6 +264,7 @@ impl Default for Config {
             download_tokenizers: true,
             session_header: String::new(),
             policy: "kv".into(),
+            pass_through_url: String::new(),
             shadow_policy: String::new(),
             allow_policy_header: false,
             data_dir: String::new(),
@@ -388,6 +401,19 @@ mod tests {
             check(&format!("[[engine]]\nurl = \"{url}\""), "engine[0].url");
         }
         check("policy = \"fastest\"", "policy");
+        check("policy = \"pass-through\"", "pass_through_url");
+        check(
+            "[[pool]]\nname = \"p\"\npolicy = \"pass-through\"",
+            "pool[0].pass_through_url",
+        );
+        for url in [
+            "old-router:8000",
+            "http://169.254.169.254",
+            "http://a/?b",
+            "http://:key@a",
+        ] {
+            check(&format!("pass_through_url = \"{url}\""), "pass_through_url");
+        }
         check("[[pool]]\nname = \"p\"\npolicy = \"bogus\"", "pool[0].policy");
         check("max_body_bytes = 3", "max_body_bytes");
         check(

@@ -26,8 +26,10 @@ mod start;
 #[doc(hidden)]
 pub mod testing;
 mod tokenize;
+pub mod trial;
 
 pub use config::{
-    Config, ConfigError, EngineConfig, PickerConfig, PickerTls, PoolConfig, QueueConfig, TenantConfig, TrainingConfig,
+    Config, ConfigError, EngineConfig, PASS_THROUGH, PickerConfig, PickerTls, PoolConfig, QueueConfig, TenantConfig,
+    TrainingConfig,
 };
 pub use start::{Running, StartError, check, start};

@@ -148,6 +148,8 @@ pub(crate) struct Metrics {
     pub audited_prompt_tokens: Counter,
     pub prediction_error_ratio: Gauge<f64, AtomicU64>,
     pub splits: Family<Reason, Counter>,
+    /// Requests for another router, by what became of them.
+    pub passed_through: Family<Reason, Counter>,
     pub view_applied_index: Gauge,
     pub view_age_ms: Gauge,
     pub view_switches: Family<Reason, Counter>,
@@ -295,6 +297,11 @@ impl Metrics {
                     r,
                     "prediction_drift_ratio",
                     "Running mean of |predicted - cached| / prompt tokens per request",
+                ),
+                passed_through: add(
+                    r,
+                    "passed_through",
+                    "Requests for another router: passed, or routed by Cairn because of unreachable, broken or loop",
                 ),
                 splits: add(
                     r,

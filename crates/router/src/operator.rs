@@ -11,6 +11,7 @@ pub(crate) mod queue_page;
 pub(crate) mod readiness;
 mod recent;
 pub(crate) mod record;
+mod trial;
 
 use std::sync::Arc;
 
@@ -18,12 +19,13 @@ use crate::access::operator_auth::OperatorAuth;
 use crate::config::Config;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::load_sync::LoadSync;
+use crate::fleet::pool::Pool;
 use crate::front::read_body::BodyReader;
 use crate::metrics::Metrics;
 use crate::metrics::history::History;
 use crate::pipeline::admit::Admission;
-use crate::pipeline::choose::Chooser;
 use crate::pipeline::choose::routing_core::RoutingCore;
+use crate::pipeline::choose::{Chooser, policies};
 use crate::pipeline::prepare::Preparer;
 use crate::pipeline::track::recordings::Recordings;
 use crate::pipeline::waiting_room::WaitingRoom;
@@ -33,6 +35,8 @@ use crate::proxy::upstream::Upstream;
 pub(crate) struct Operator {
     /// The router's name in the cluster.
     pub name: String,
+    /// Its base URL, once that is known.
+    pub url: std::sync::OnceLock<String>,
     pub config: Arc<Config>,
     pub auth: OperatorAuth,
     pub cluster: Arc<Cluster>,
@@ -48,4 +52,11 @@ pub(crate) struct Operator {
     pub history: Arc<History>,
     pub recent: recent::Recent,
     pub recordings: Arc<Recordings>,
+}
+
+impl Operator {
+    /// Whether another router gets a pool's requests, outside of a trial.
+    pub(crate) fn passes_through(&self, pool: &Pool) -> bool {
+        policies::passes_through(&self.config, pool) && self.cluster.other_routers.of(Some(&pool.name)).is_some()
+    }
 }

@@ -10,4 +10,5 @@ pub(crate) mod prepare;
 pub(crate) mod queue;
 pub(crate) mod send;
 pub(crate) mod track;
+pub(crate) mod trials;
 pub(crate) mod waiting_room;

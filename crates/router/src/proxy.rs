@@ -3,6 +3,7 @@
 pub(crate) mod continuation;
 mod copy;
 pub(crate) mod forward;
+pub(crate) mod pass_through;
 pub(crate) mod relay;
 pub(crate) mod split;
 mod state;

@@ -210,6 +210,9 @@ pub struct Engines {
     pub namespace: u64,
     /// The router's policy.
     pub policy: PolicyConfig,
+    /// Whether another router chooses the workers instead. Routers up to 0.5.0 don't say.
+    #[serde(default)]
+    pub passes_through: bool,
     /// Whether the router has latency targets for them.
     pub has_targets: bool,
     /// Their number.

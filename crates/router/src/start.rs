@@ -129,6 +129,7 @@ async fn open(config: Config) -> Result<Running, StartError> {
     ));
     let (picker, [picker_addr, picker_health_addr]) =
         open_picker(&front, &credentials, &io_threads, &mut tasks).await?;
+    tasks.spawn(find_own_url(front.operator.clone(), addr));
     spawn_background(&front, credentials, last_registry, &mut tasks);
     tracing::info!(%addr, router = front.operator.name, "router started");
     Ok(Running {
@@ -143,6 +144,24 @@ async fn open(config: Config) -> Result<Running, StartError> {
         _io_threads: io_threads,
         _ops: ops,
     })
+}
+
+/// Finds the URL under which `cairn trial` reaches this router. The names of index nodes may not resolve at first.
+async fn find_own_url(operator: Arc<crate::operator::Operator>, bound: SocketAddr) {
+    const RETRY_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
+    while !operator.config.index.is_empty() {
+        let (config, (found, url)) = (operator.config.clone(), tokio::sync::oneshot::channel());
+        let has_tls = config.security.tls_cert_file.is_some();
+        // The runtime would wait for a blocking task of its own when the router stops.
+        std::thread::spawn(move || found.send(crate::fleet::routers::own_url(bound, has_tls, &config.index)));
+        if let Ok(Some(url)) = url.await {
+            operator.url.get_or_init(|| url);
+            break;
+        }
+        tokio::time::sleep(RETRY_AFTER).await;
+    }
+    // The router stops if one of its tasks ends.
+    std::future::pending().await
 }
 
 async fn bind(field: &'static str, address: &str) -> Result<(TcpListener, SocketAddr), StartError> {

@@ -23,6 +23,8 @@ pub(crate) struct EditPlan {
     pub removes_ids: bool,
     /// Removes the client's `priority`.
     pub removes_priority: bool,
+    /// Keeps the members that only a router may set, because another router judges them.
+    pub keeps_reserved: bool,
     /// New value of `kv_transfer_params`, as JSON text.
     pub kv_transfer_params: Option<String>,
     /// Makes the body that of a prefill request: one output token, not streamed. Replaces `max_tokens`,
@@ -98,12 +100,14 @@ pub(crate) fn edit(body: &Bytes, members: &[Member<'_>], plan: &EditPlan) -> Res
             "model" if plan.model.is_some() => out.drop_member(),
             "priority" if plan.removes_priority => out.drop_member(),
             "rid" | "request_id" if plan.removes_ids => out.drop_member(),
-            key if REMOVED.contains(&key) => out.drop_member(),
+            key if REMOVED.contains(&key) && !plan.keeps_reserved => out.drop_member(),
             key if plan.replaced.iter().any(|(replaced, _)| *replaced == key) => out.drop_member(),
-            key if key == EXTRA_ARGUMENTS || key == SAMPLING.0 => match without_removed(value, key == SAMPLING.0)? {
-                Some(new) => out.replace(key, &new),
-                None => out.keep(&body[member.whole.clone()]),
-            },
+            key if (key == EXTRA_ARGUMENTS || key == SAMPLING.0) && !plan.keeps_reserved => {
+                match without_removed(value, key == SAMPLING.0)? {
+                    Some(new) => out.replace(key, &new),
+                    None => out.keep(&body[member.whole.clone()]),
+                }
+            }
             "max_tokens" | "max_completion_tokens" | "min_tokens" | "stream" | "n" | "stream_options"
                 if plan.prefill_only =>
             {

@@ -17,6 +17,8 @@ pub struct PoolConfig {
     pub tokenizer: String,
     /// Routing policy; empty for that of the cluster or the router.
     pub policy: String,
+    /// Replaces the router's `pass_through_url` for this pool.
+    pub pass_through_url: String,
     /// Replaces `queue.target_ttft_ms` for this pool. 0: no target.
     #[schemars(example = 10_000)]
     pub target_ttft_ms: Option<u64>,
@@ -69,7 +71,10 @@ impl PoolConfig {
         };
         // Without a policy of its own, the pool has that of the cluster, which may be any.
         let (name, are_used) = match self.policy.as_str() {
-            "" => (default, PolicyConfig::NAMES.into_iter().any(uses_all)),
+            "" => (
+                super::routing_policy(default),
+                PolicyConfig::NAMES.into_iter().any(uses_all),
+            ),
             own => (own, uses_all(own)),
         };
         match self.with_options(name) {

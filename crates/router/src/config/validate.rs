@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use cairn_routing::PolicyConfig;
 
-use super::{Config, ConfigError};
+use super::{Config, ConfigError, PASS_THROUGH, routing_policy};
 use crate::runtime::io_threads::IO_THREADS_MAX;
 
 impl Config {
@@ -27,6 +27,37 @@ impl Config {
                 .find(|(_, other)| address.zip(*other).is_some_and(overlap))?;
             Some((*field, *other))
         })
+    }
+
+    fn validate_pass_through(&self) -> Result<(), ConfigError> {
+        let own = ("pass_through_url".to_owned(), &self.pass_through_url, &self.policy);
+        let of_pools = self.pool.iter().enumerate();
+        let of_pools = of_pools.map(|(i, pool)| {
+            (
+                format!("pool[{i}].pass_through_url"),
+                &pool.pass_through_url,
+                &pool.policy,
+            )
+        });
+        for (field, text, policy) in std::iter::once(own).chain(of_pools) {
+            let url = url::Url::parse(text).ok();
+            let has_more = |url: &url::Url| url.password().or(url.query()).or(url.fragment()).is_some();
+            let problem = match &url {
+                _ if text.is_empty() && (policy != PASS_THROUGH || !self.pass_through_url.is_empty()) => continue,
+                _ if text.is_empty() => "is missing, but the policy is pass-through; write the other router's base URL",
+                Some(url) if url.host_str().is_some_and(cairn_net::security::names_link_local) => {
+                    "is a link-local or metadata address; write another address of that router"
+                }
+                Some(url) if !has_more(url) && check_url(&field, text).is_ok() && text.parse::<http::Uri>().is_ok() => {
+                    continue;
+                }
+                Some(_) | None => {
+                    "is not a base URL; write one such as \"http://old-router:8000\", without a password or query"
+                }
+            };
+            return Err(ConfigError::new(&field, problem.into()));
+        }
+        Ok(())
     }
 
     /// Checks all fields without using the network or reading files.
@@ -62,10 +93,11 @@ impl Config {
             return wrong(field, problem);
         }
         self.validate_training()?;
+        self.validate_pass_through()?;
         if let Some((field, other)) = self.shared_port() {
             return wrong(field, format!("has the same port as {other}; choose another one"));
         }
-        if let Err(error) = PolicyConfig::by_name(&self.policy) {
+        if let Err(error) = PolicyConfig::by_name(routing_policy(&self.policy)) {
             return wrong("policy", error.to_string());
         }
         if let Err(error) = PolicyConfig::from_label(&self.shadow_policy) {
@@ -137,7 +169,7 @@ impl Config {
                     "is missing; write the name of the pool to configure".into(),
                 );
             }
-            if let Err(error) = PolicyConfig::by_name(&pool.policy) {
+            if let Err(error) = PolicyConfig::by_name(routing_policy(&pool.policy)) {
                 return wrong(&format!("pool[{i}].policy"), error.to_string());
             }
         }

@@ -16,6 +16,8 @@ use crate::fleet::engines::{Engine, Engines};
 use crate::fleet::health_checks::{self, CheckTimes};
 use crate::fleet::listed::List;
 use crate::fleet::memory::Memory;
+use crate::fleet::other_routers::OtherRouters;
+use crate::fleet::routers::Routers;
 use crate::fleet::store_check::StoreCheck;
 use crate::fleet::view::View;
 use crate::proxy::upstream::Upstream;
@@ -39,6 +41,8 @@ pub(crate) struct Cluster {
     pub memory: Memory,
     pub listed: List,
     pub experts: Experts,
+    pub routers: Routers,
+    pub other_routers: OtherRouters,
     reading: Fresh<()>,
     /// Whether the router has been able to use an engine, or has known that there is none.
     pub has_started: std::sync::OnceLock<()>,
@@ -58,6 +62,8 @@ impl Cluster {
             memory: Memory::default(),
             listed: List::of(config),
             experts: Experts::default(),
+            routers: Routers::default(),
+            other_routers: OtherRouters::new(config),
             reading: Fresh::default(),
             has_started: std::sync::OnceLock::new(),
             changed,

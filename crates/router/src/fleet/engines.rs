@@ -151,13 +151,10 @@ impl Engine {
     /// An engine that wasn't checked yet; `None` if `url` isn't a base URL.
     pub(crate) fn new(url: &str, key: EngineKey) -> Option<Self> {
         let trimmed = url.trim_end_matches('/');
-        let uri: http::Uri = trimmed.parse().ok()?;
-        let parts = uri.into_parts();
-        let path = parts.path_and_query.as_ref().map_or("", |path| path.path());
         let hash = Sha256::digest(trimmed).into_iter().take(8);
         Some(Self {
             url: trimmed.to_string(),
-            origin: Origin::with_path(parts.scheme?, parts.authority?, path)?,
+            origin: Origin::of_url(trimmed)?,
             admin_key: key.clone(),
             tag: hash.fold(0, |number, byte| number << 8 | u64::from(byte)),
             edits: Edits::default(),

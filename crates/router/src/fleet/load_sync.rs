@@ -210,6 +210,10 @@ impl LoadSink for LoadSync {
                     }
                 }
                 Some(v1::soft_frame::Frame::Router(mut frame)) => {
+                    let url = frame.notes.as_ref().map(|notes| notes.url.as_str());
+                    self.cluster
+                        .routers
+                        .heard(&frame.router, url, std::time::Instant::now());
                     if frame
                         .notes
                         .take()

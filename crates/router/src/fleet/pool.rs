@@ -98,6 +98,11 @@ impl Worker {
         self.group.as_ref().map_or(self.engine.tag, |group| group.id)
     }
 
+    /// Whether it runs, is awake and isn't being drained.
+    pub(crate) fn takes_requests(&self) -> bool {
+        !self.engine.is_down() && !self.engine.is_asleep() && !self.draining
+    }
+
     /// Its number among the ranks of all API servers of its engine.
     pub(crate) fn number(&self) -> u32 {
         self.lockstep.first_rank.saturating_add(self.spec.rank)

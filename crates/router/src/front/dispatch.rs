@@ -164,7 +164,13 @@ async fn forward(
             && form::field(&head.headers, start, "model").is_some()
     };
     let held = front.bodies.read_until(body, expects_continue, has_model).await?;
-    let upload = (!held.is_whole).then(|| Upload::new(held.bytes.clone(), body, front.bodies.limits()));
+    let mut upload = (!held.is_whole).then(|| Upload::new(held.bytes.clone(), body, front.bodies.limits()));
+    if !front.cluster.other_routers.is_empty() {
+        // Boxed, because few routers need it and every request's future would have to hold it.
+        if let Some(response) = Box::pin(front.proxy.pass_through(&head, &held, upload.as_mut(), exchange)).await? {
+            return Ok(Forwarded::Response(response.map(ResponseBody::Passed)));
+        }
+    }
     let room = &front.waiting_room;
     let (mut request, chosen) = match room.enter(head, held, exchange).await? {
         Entered::Chosen(request, chosen) => (request, chosen),

@@ -10,6 +10,7 @@ use http_body_util::Full;
 use hyper::body::{Body, Frame, SizeHint};
 
 use crate::error::ApiError;
+use crate::proxy::pass_through::response::PassedResponse;
 use crate::proxy::relay::{Relay, RelayError};
 
 /// The body of a response to a client.
@@ -18,6 +19,8 @@ pub(crate) enum ResponseBody {
     Own(Full<Bytes>),
     /// An engine's response.
     Relay(Box<Relay>),
+    /// The response of the router to which the request was passed through.
+    Passed(Box<PassedResponse>),
     /// Comments while the request waits, and then an engine's response.
     Waiting(crate::front::long_wait::Events),
 }
@@ -32,6 +35,7 @@ impl Body for ResponseBody {
                 .poll_frame(cx)
                 .map_err(|never: Infallible| match never {}),
             Self::Relay(relay) => Pin::new(relay.as_mut()).poll_frame(cx),
+            Self::Passed(passed) => Pin::new(passed.as_mut()).poll_frame(cx),
             Self::Waiting(events) => events.as_mut().poll_next(cx).map_ok(Frame::data),
         }
     }
@@ -40,6 +44,7 @@ impl Body for ResponseBody {
         match self {
             Self::Own(full) => full.is_end_stream(),
             Self::Relay(relay) => relay.is_end_stream(),
+            Self::Passed(passed) => passed.is_end_stream(),
             Self::Waiting(_) => false,
         }
     }
@@ -48,6 +53,7 @@ impl Body for ResponseBody {
         match self {
             Self::Own(full) => full.size_hint(),
             Self::Relay(relay) => relay.size_hint(),
+            Self::Passed(passed) => passed.size_hint(),
             Self::Waiting(_) => SizeHint::default(),
         }
     }

@@ -125,11 +125,16 @@ pub(crate) fn update_gauges(operator: &Operator) {
                 metrics.model_error_ratio.get_or_create(&labels).set(errors.median);
             }
         }
-        if !sees_demand {
+        // The demand of a pool that passes through is the other router's to tell.
+        if !sees_demand || fleet.pool(name).is_some_and(|pool| operator.passes_through(pool)) {
             continue;
         }
+        // A trial must not shrink its pool. The rival's slices hide demand, and Cairn's need fewer engines.
+        let trial = operator.preparer.trials.recent(name, std::time::Instant::now());
+        let held = trial.map_or([0.0; 2], |trial| trial.engines.map(f64::from));
         let [compute, working_set] = demand.engines_needed();
-        let by_role = engines_by_role(&demand);
+        let compute = compute.max(held[0] + held[1]);
+        let by_role = engines_by_role(&demand).map(|needed| [0, 1].map(|role| needed[role].max(held[role])));
         for (role, engines) in ["prefill", "decode"].into_iter().zip(by_role.into_iter().flatten()) {
             let labels = PoolRole {
                 role,

@@ -18,7 +18,7 @@ use crate::fleet::store_check::StoreCheck;
 use crate::front::response::{self, ResponseBody};
 use crate::operator::Operator;
 use crate::operator::readiness::ready;
-use crate::operator::{console, drain, findings, record};
+use crate::operator::{console, drain, findings, record, trial};
 use crate::pipeline::choose::decisions::DecisionFilter;
 use crate::pipeline::choose::explain::{Misses, explain};
 use crate::pipeline::choose::policies::pool_policy;
@@ -91,6 +91,10 @@ pub(crate) async fn serve(
             Ok(page) => response::json(StatusCode::OK, page),
             Err(error) => response::error(&error),
         },
+        ("/cairn/trial", &Method::POST) => match Box::pin(trial::serve(operator, body)).await {
+            Ok(page) => response::json(StatusCode::OK, page),
+            Err(error) => response::error(&error),
+        },
         ("/cairn/explain", &Method::POST) => match explain_request(operator, parts, body).await {
             Ok(value) => response::json(StatusCode::OK, value.to_string()),
             Err(error) => response::error(&error),
@@ -102,7 +106,7 @@ pub(crate) async fn serve(
             format!(
                 "no such operator endpoint: {method} {path}; use GET /cairn/console, /cairn/status, /cairn/fleet, \
                  /cairn/history, /cairn/queue, /cairn/events, /cairn/prefixes, /cairn/members, /cairn/savings or \
-                 /cairn/decisions, or POST /cairn/explain, /cairn/record or /cairn/drain"
+                 /cairn/decisions, or POST /cairn/explain, /cairn/record, /cairn/trial or /cairn/drain"
             ),
         )),
     }
@@ -339,7 +343,11 @@ pub(crate) fn status(operator: &Operator) -> Value {
                 "queue": crate::operator::demand::to_json(operator, pool),
                 "block_size": pool.block_size.tokens(),
                 "max_model_len": pool.max_model_len,
-                "policy": policy.map_or_else(|error| error, |policy| policy.name().to_string()),
+                "policy": match operator.passes_through(pool) {
+                    true => crate::PASS_THROUGH.to_owned(),
+                    false => policy.map_or_else(|error| error, |policy| policy.name().to_string()),
+                },
+                "in_trial": operator.preparer.trials.running(&pool.name, Instant::now()).is_some(),
                 "tokenizer": tokenizers.iter().map(status).collect::<Vec<_>>().join(". "),
                 "tokenizer_loaded": tokenizers.iter().all(|(tokenizer, _)| tokenizer.is_loaded()),
                 "tokens_differ": differing,

@@ -5,6 +5,7 @@ mod caches;
 mod features;
 mod groups;
 mod list;
+mod pass_through;
 mod revisions;
 
 use std::collections::BTreeSet;
@@ -64,6 +65,7 @@ pub(crate) fn notes(operator: &Operator) -> RouterNotes {
         adapters: operator.cluster.memory.adapters(),
         least_used: crate::operator::demand::least_used(operator),
         groups: described_groups(&operator.cluster.fleet()),
+        url: operator.url.get().cloned().unwrap_or_default(),
     }
 }
 
@@ -133,6 +135,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         }
         adapters::check(pool, &mut findings);
         revisions::check(pool, &mut findings);
+        pass_through::check(operator, pool, &mut findings);
         groups::check(&fleet, pool, operator.cluster.experts.of(&pool.name), &mut findings);
         let demand = crate::operator::demand::of(operator, &pool.name);
         // A trainer sends all rollouts of a step at once.

@@ -3,6 +3,7 @@
 mod keys;
 mod roster;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cairn_blocks::Namespace;
@@ -144,24 +145,29 @@ fn apply_key(arrival: &mut Arrival, key: &SipHasher24, block_size: u32) {
 /// This router's requests in flight, and those of all clients. Without agents, each call samples one worker. Routing never sees that sample.
 async fn in_flight(operator: &Operator, recording: &Recording) -> Option<(u64, u64)> {
     let fleet = operator.cluster.fleet();
-    let pools = recording.pools.iter().filter_map(|name| fleet.pool(name));
+    let names = BTreeSet::from_iter(&recording.pools);
+    let pools = names.iter().filter_map(|name| fleet.pool(name));
     let workers: Vec<_> = pools
         .flat_map(|pool| &pool.workers)
         .filter(|worker| worker.engine.serves())
         .collect();
+    let of_pool = |pool: &String| Some(operator.cluster.other_routers.of(Some(pool))?.in_flight(pool));
+    let passed: u64 = names.into_iter().filter_map(of_pool).sum();
     if workers.iter().all(|worker| !worker.source.is_empty()) {
         let routing = operator.routing.lock();
         let loads = workers.iter().map(|worker| routing.status().load(worker.id));
-        return Some(loads.fold((0, 0), |(own, all), load| {
+        return Some(loads.fold((passed, 0), |(own, all), load| {
             (own + u64::from(load.own.requests), all + u64::from(load.in_flight()))
         }));
     }
     let worker = workers[rand::random_range(0..workers.len())];
     let report = loads::read(&worker.engine, &operator.upstream, LOAD_TIMEOUT).await(worker)?;
     let own = operator.routing.lock().status().load(worker.id).own;
+    // Requests that were passed through may be on any worker, so the sample then stands for all.
+    let times = if passed > 0 { workers.len() as u64 } else { 1 };
     Some((
-        own.requests.into(),
-        u64::from(report.running) + u64::from(report.waiting),
+        times * u64::from(own.requests) + passed,
+        times * (u64::from(report.running) + u64::from(report.waiting)),
     ))
 }
 
@@ -259,6 +265,7 @@ fn engines(
         model: pool.models.first().unwrap_or(&pool.name).clone(),
         namespace: keyed(key, namespace.root().0, 0),
         policy: pool_policy(&operator.config, pool).ok()?,
+        passes_through: operator.passes_through(pool),
         workers: workers.len() as u32,
         has_targets: targets.first_token.or(targets.output_token).is_some(),
         speeds: median,

@@ -384,7 +384,11 @@ impl Chooser {
 
 /// The engine from which others can read blocks of the request. Blocks of one variant are of no use to another.
 fn kv_source<'a>(routing: &'a RoutingRequest, endpoint: Endpoint, overlaps: &[WorkerOverlap]) -> Option<KvSource<'a>> {
-    KvSource::find(&routing.pool, endpoint, overlaps).filter(|_| routing.variants.is_empty())
+    let mut readable = std::borrow::Cow::Borrowed(overlaps);
+    if !routing.spare.is_empty() {
+        readable.to_mut().retain(|found| !routing.spare.contains(&found.worker));
+    }
+    KvSource::find(&routing.pool, endpoint, &readable).filter(|_| routing.variants.is_empty())
 }
 
 /// Name of the worker that will send the response; empty if it was just removed.

@@ -9,13 +9,14 @@ pub(crate) mod routing_request;
 pub(crate) mod sender;
 mod split_rules;
 pub(crate) mod stored_responses;
+mod trial;
 pub(crate) mod wanted;
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use cairn_index::EngineType;
+use cairn_index::{EngineType, WorkerOverlap};
 use cairn_routing::PolicyConfig;
 use http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
 
@@ -41,6 +42,8 @@ use crate::pipeline::prepare::stored_responses::StoredResponse;
 use crate::pipeline::queue::claim::claim_of;
 use crate::pipeline::queue::target_headers::TargetHeaders;
 use crate::pipeline::track::journal::Journal;
+use crate::pipeline::trials::Trials;
+use crate::pipeline::trials::participant::Participant;
 use crate::tokenize::pools::Tokenizers;
 use crate::tokenize::{Degraded, too_long};
 
@@ -162,6 +165,8 @@ pub(crate) struct Parsed {
     pub priority: Option<Option<i32>>,
     /// Counts what the cache saves; `None` if the request is only explained.
     pub account: Option<Arc<Account>>,
+    /// `None` unless its pool has a trial.
+    pub trial: Option<Participant>,
 }
 
 /// The stage that prepares requests.
@@ -171,6 +176,7 @@ pub(crate) struct Preparer {
     pub on_demand: Arc<OnDemand>,
     pub tenants: Tenants,
     pub target_headers: TargetHeaders,
+    pub trials: Trials,
     pub tokenizers: Arc<Tokenizers>,
     pub metrics: Metrics,
 }
@@ -214,6 +220,22 @@ impl Preparer {
         Ok(fleet)
     }
 
+    /// Reads a request that another router gets, for its journal; `None` if Cairn would reject it. For a recording, it also returns
+    /// what each worker has cached.
+    pub(crate) async fn measure(
+        &self,
+        fleet: &Fleet,
+        head: &RequestHead,
+        body: &ScannedBody,
+        journal: &mut Journal,
+    ) -> Option<(Parsed, RoutingRequest, Vec<WorkerOverlap>)> {
+        let options = ExplainOptions::default();
+        let (parsed, request) = self.read(fleet, head, body, &options, Some(journal)).await.ok()?;
+        journal.prompt_tokens(request.prompt_tokens);
+        let cached = journal.followed.as_ref().map(|_| request.overlap(self.cluster.view()));
+        Some((parsed, request, cached.unwrap_or_default()))
+    }
+
     /// Reads what doesn't depend on the fleet.
     pub(crate) fn parse<'a>(
         &self,
@@ -249,6 +271,7 @@ impl Preparer {
             salt,
             tenant,
             account: None,
+            trial: None,
         };
         Ok((parsed, fields))
     }
@@ -268,7 +291,8 @@ impl Preparer {
         let target = parsed.target(fleet)?;
         let mut variants = target.variants();
         let pool = variants.next().unwrap_or(target.pool);
-        parsed.set_targets(&self.config, &pool.name);
+        self.join_pool(&mut parsed, &pool.name, head, journal.as_deref_mut());
+        let selected = options.policy.or(selected_policy(&self.config, &head.headers)?);
         parsed.account = journal.as_mut().map(|journal| {
             let account = self
                 .metrics
@@ -283,7 +307,7 @@ impl Preparer {
             target,
             body,
             parsed: &parsed,
-            policy: options.policy.or(selected_policy(&self.config, &head.headers)?),
+            policy: parsed.policy(selected, head),
             token_ids: options.token_ids,
         };
         let mut request = self.read_prompts(&reading, pool, &mut fields).await?;
@@ -395,7 +419,7 @@ struct Reading<'a> {
 }
 
 /// Validates a body. A compressed one gets an error that says so.
-fn scan(head: &RequestHead, bytes: &Bytes) -> Result<ScannedBody, ApiError> {
+pub(crate) fn scan(head: &RequestHead, bytes: &Bytes) -> Result<ScannedBody, ApiError> {
     let headers = &head.headers;
     // It may have any format, and the engine checks it. But the router must be able to remove members of an object.
     if head.endpoint == Some(Endpoint::Other) && !may_be_object(bytes) {

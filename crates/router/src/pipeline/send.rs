@@ -134,7 +134,7 @@ impl Attempt<'_> {
         let generates = !matches!(endpoint, Endpoint::Embeddings | Endpoint::Other);
         Expected {
             endpoint,
-            choices: routing.prompts.saturating_mul(routing.choices),
+            choices: routing.sequences(),
             has_output: generates && routing.max_tokens != Some(0),
             strip_usage: edited.strip_usage,
         }

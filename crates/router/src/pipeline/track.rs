@@ -20,6 +20,7 @@ pub(crate) mod usage;
 pub(crate) mod watch;
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use cairn_routing::Choice;
 use cairn_telemetry::{TraceContext, propagation};
@@ -148,7 +149,33 @@ impl Tracker {
         self.count_response(endpoint.map_or("invocations", Endpoint::label), error.status);
     }
 
-    fn count_response(&self, endpoint: &'static str, status: StatusCode) {
+    /// The first token of a stream has come, `after` its request.
+    pub(crate) fn first_token(&self, journal: &mut Journal, after: Duration) {
+        self.metrics.ttft_seconds.observe(after.as_secs_f64());
+        self.history.add_ttft(after);
+        journal.first_token(after);
+    }
+
+    /// Judges the times of a complete response, by the `tokens` of its longest choice. `shows_tpot`: their number is good enough
+    /// for the histogram of TPOT.
+    pub(crate) fn served(
+        &self,
+        journal: &Journal,
+        received: Instant,
+        first_token: Option<Instant>,
+        tokens: Option<u32>,
+        shows_tpot: bool,
+    ) {
+        let now = Instant::now();
+        journal.served(tokens);
+        self.metrics.response_seconds.observe((now - received).as_secs_f64());
+        if let (Some(first), Some(tokens @ 2..), true) = (first_token, tokens, shows_tpot) {
+            let each_s = (now - first).as_secs_f64() / f64::from(tokens - 1);
+            self.metrics.tpot_seconds.observe(each_s);
+        }
+    }
+
+    pub(crate) fn count_response(&self, endpoint: &'static str, status: StatusCode) {
         self.history.count_response(status);
         self.metrics.answered.inc();
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {

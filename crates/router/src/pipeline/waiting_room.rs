@@ -341,7 +341,7 @@ impl WaitingRoom {
     }
 
     /// Has a request judged by its targets. Only the first call for a request with a target counts.
-    fn time(&self, exchange: &mut Exchange, pool: &str, head: &RequestHead, parsed: &Parsed) {
+    pub(crate) fn time(&self, exchange: &mut Exchange, pool: &str, head: &RequestHead, parsed: &Parsed) {
         let targets = [parsed.claim.target, parsed.claim.token_target];
         if targets == [None; 2] || parsed.endpoint == Endpoint::Other || exchange.targets.is_some() {
             return;

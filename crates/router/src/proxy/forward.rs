@@ -197,18 +197,28 @@ pub(crate) async fn send_upload(
     upload.pass_on(feed, sending).await
 }
 
-async fn exchange(upstream: &Upstream, from: EngineRequest, to: Recipient<'_>, body: RequestBody) -> Sent {
+/// Sends a request with the client's `headers` and this `body`, and waits only for the head of the response.
+pub(super) async fn send_head(
+    upstream: &Upstream,
+    from: EngineRequest,
+    headers: &HeaderMap,
+    body: RequestBody,
+) -> Result<Response<EngineBody>, UpstreamError> {
     let mut request = Request::new(body);
     *request.method_mut() = from.method;
     *request.uri_mut() = from.path;
-    *request.headers_mut() = forwarded(to.headers);
+    *request.headers_mut() = forwarded(headers);
     for name in from.remove {
         request.headers_mut().remove(name);
     }
     request.headers_mut().extend(from.set);
-    let response = upstream.send(&from.origin, request).await?;
-    let (mut head, rest) = Response::into_parts(response);
-    strip_response(&mut head.headers);
+    let mut response = upstream.send(&from.origin, request).await?;
+    strip_response(response.headers_mut());
+    Ok(response)
+}
+
+async fn exchange(upstream: &Upstream, from: EngineRequest, to: Recipient<'_>, body: RequestBody) -> Sent {
+    let (mut head, rest) = send_head(upstream, from, to.headers, body).await?.into_parts();
     let mut reader = ResponseReader::new(to.expected, head.status, &head.headers);
     if reader.has_events() {
         reader.recorder = to.records.then(Box::default);

@@ -15,7 +15,7 @@ use crate::proxy::upstream::{EngineBody, EngineBodyError};
 /// notices.
 #[derive(Debug, thiserror::Error)]
 #[error("the engine's response ended early")]
-pub(crate) struct RelayError(#[source] Option<EngineBodyError>);
+pub(crate) struct RelayError(#[source] pub(super) Option<EngineBodyError>);
 
 /// A response body that is being relayed.
 pub(crate) struct Relay {

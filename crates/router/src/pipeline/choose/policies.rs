@@ -2,12 +2,21 @@
 
 use cairn_routing::PolicyConfig;
 
-use crate::config::Config;
+use crate::config::{Config, PASS_THROUGH, routing_policy};
 use crate::fleet::pool::Pool;
 
-/// Name of the policy that routes a pool's requests: the one under `[[pool]]`, else the cluster's, else the router's
-/// default.
+/// Name of the policy that routes a pool's requests.
 pub(crate) fn pool_policy_name<'a>(config: &'a Config, pool: &'a Pool) -> &'a str {
+    routing_policy(setting(config, pool))
+}
+
+/// Whether a pool's requests should go to another router.
+pub(crate) fn passes_through(config: &Config, pool: &Pool) -> bool {
+    setting(config, pool) == PASS_THROUGH
+}
+
+/// The policy under `[[pool]]`, else the cluster's, else the router's default.
+fn setting<'a>(config: &'a Config, pool: &'a Pool) -> &'a str {
     let own = config.pool.iter().find(|own| own.name == pool.name);
     [own.map_or("", |own| &own.policy), &pool.policy]
         .into_iter()

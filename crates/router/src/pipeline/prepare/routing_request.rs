@@ -76,6 +76,8 @@ pub(crate) struct RoutingRequest {
     pub ignores_pause: bool,
     /// Workers that can't be chosen, because their engines don't know the model's name.
     pub unsuitable: Vec<WorkerId>,
+    /// Those among them that a trial leaves unused. Their caches aren't read either.
+    pub spare: Vec<WorkerId>,
 }
 
 impl RoutingRequest {
@@ -165,6 +167,7 @@ impl RoutingRequest {
             fingerprint: Fingerprint::default(),
             fetches: false,
             unsuitable: Vec::new(),
+            spare: Vec::new(),
         }
     }
 
@@ -193,6 +196,11 @@ impl RoutingRequest {
         let hash = xxh3_64_with_seed(key.as_bytes(), self.root.0);
         self.keys.iter_mut().for_each(|block| block.0 ^= hash);
         (self.key_source, self.blocks) = (KeySource::Text, 0);
+    }
+
+    /// Number of choices, for all prompts together.
+    pub(crate) fn sequences(&self) -> u32 {
+        self.prompts.saturating_mul(self.choices)
     }
 
     /// The keys of the first prompt that the index may have.

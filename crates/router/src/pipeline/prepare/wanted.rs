@@ -2,19 +2,24 @@
 
 use std::sync::Arc;
 
+use cairn_routing::Micros;
+
 use super::gateway::Gateway;
 use super::routing_request::RoutingRequest;
 use super::stored_responses::StoredResponse;
+use super::trial::leave_spare_engines;
 use super::{Parsed, Prepared, target_of};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::target::Target;
+use crate::pipeline::trials::participant::Participant;
 
 /// What a waiting request says about its workers.
 pub(crate) struct Wanted {
     model: Option<String>,
     stored: Option<StoredResponse>,
     gateway: Option<Arc<Gateway>>,
+    trial: Option<Participant>,
 }
 
 impl Wanted {
@@ -23,6 +28,7 @@ impl Wanted {
             model: request.parsed.model.clone(),
             stored: request.parsed.stored,
             gateway: request.head.gateway.clone(),
+            trial: request.parsed.trial.clone(),
         }
     }
 
@@ -31,6 +37,7 @@ impl Wanted {
         let target = target(fleet, self.model.as_deref(), self.stored).ok();
         if let Some(target) = target.filter(|target| target.pools().any(|pool| pool.name == request.pool.name)) {
             restrict(request, &target, self.stored, self.gateway.as_deref());
+            leave_spare_engines(request, &target, self.trial.as_ref());
         }
     }
 }
@@ -38,7 +45,12 @@ impl Wanted {
 impl Parsed {
     /// Call once its pool is known.
     pub(crate) fn set_targets(&mut self, config: &crate::config::Config, pool: &str) {
-        let targets = self.own_targets.over(config.targets_of(pool));
+        let mut of_pool = config.targets_of(pool);
+        if let Some([ttft_ms, tpot_ms]) = self.trial.as_ref().map(Participant::slos_ms) {
+            of_pool.first_token = of_pool.first_token.or(ttft_ms.map(Micros::from_ms));
+            of_pool.output_token = of_pool.output_token.or(tpot_ms.map(Micros::from_ms));
+        }
+        let targets = self.own_targets.over(of_pool);
         (self.claim.target, self.claim.token_target) = (targets.first_token, targets.output_token);
     }
 
@@ -65,6 +77,7 @@ impl Parsed {
         gateway: Option<&Gateway>,
     ) -> Result<(), ApiError> {
         restrict(request, target, self.stored, gateway);
+        leave_spare_engines(request, target, self.trial.as_ref());
         gateway.map_or(Ok(()), |gateway| gateway.check(target))
     }
 }

@@ -3,7 +3,7 @@
 use cairn_routing::QueueLimits;
 use cairn_telemetry::ConfigWarning;
 
-use crate::config::Config;
+use crate::config::{Config, routing_policy};
 
 pub(crate) fn limits(config: &Config) -> QueueLimits {
     QueueLimits {
@@ -19,7 +19,8 @@ pub(crate) fn limits(config: &Config) -> QueueLimits {
 /// Settings of the queue that don't do what they say.
 pub(crate) fn warnings(config: &Config) -> impl Iterator<Item = ConfigWarning> {
     let queue = &config.queue;
-    let has_kv = config.policy == "kv" || config.pool.iter().any(|pool| pool.policy == "kv");
+    let is_kv = |policy: &str| routing_policy(policy) == "kv";
+    let has_kv = is_kv(&config.policy) || config.pool.iter().any(|pool| is_kv(&pool.policy));
     let without_queue = |is_set: bool| is_set && !(queue.enabled && has_kv);
     let no_queue = (
         "has no effect, because no pool has a queue",

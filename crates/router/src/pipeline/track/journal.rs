@@ -17,7 +17,9 @@ use crate::pipeline::track::recordings::Followed;
 use crate::pipeline::track::slow_requests::SlowRequests;
 use crate::pipeline::track::targets::TargetedRequest;
 use crate::pipeline::track::timeliness::Timeliness;
+use crate::pipeline::trials::participant::Participant;
 use crate::record::{Fate, Outcome, Sender};
+use crate::trial::Outcome as TrialOutcome;
 
 /// A prediction is wrong if it differs from the engine's number of cached tokens by this share of the prompt ...
 const MISPREDICTED_SHARE: f64 = 0.1;
@@ -34,6 +36,8 @@ pub(crate) struct Journal {
     /// `None` unless somebody records.
     pub followed: Option<Box<Followed>>,
     pub timeliness: Timeliness,
+    /// `None` unless its pool has a trial.
+    pub trial: Option<Participant>,
 }
 
 struct Entries {
@@ -61,6 +65,7 @@ struct Entries {
     queue_us: u64,
     waited: Option<(Duration, &'static str)>,
     overflowed: bool,
+    is_passed: bool,
     retries: Vec<&'static str>,
     first_token: Option<Duration>,
 }
@@ -117,6 +122,7 @@ impl Journal {
                 entries: None,
                 followed,
                 timeliness: Timeliness::default(),
+                trial: None,
             };
         }
         let entries = Some(Box::new(Entries {
@@ -142,6 +148,7 @@ impl Journal {
             queue_us: 0,
             waited: None,
             overflowed: false,
+            is_passed: false,
             retries: Vec::new(),
             first_token: None,
         }));
@@ -149,6 +156,7 @@ impl Journal {
             entries,
             followed,
             timeliness: Timeliness::default(),
+            trial: None,
         }
     }
 
@@ -185,6 +193,27 @@ impl Journal {
         if let Some(followed) = &mut self.followed {
             followed.arrive(request, sender(), has_several_answers);
         }
+        if let Some(trial) = &self.trial {
+            trial.prepared(request.prompt_tokens, request.sequences(), request.block_keys());
+        }
+    }
+
+    /// The request is sent to another router.
+    pub(crate) fn passed_through(&mut self) {
+        self.timeliness.chosen();
+        self.trial.iter().for_each(Participant::pass);
+        if let Some(entries) = &mut self.entries {
+            entries.is_passed = true;
+        }
+    }
+
+    /// Cairn routes the request instead of that router. `has_failed`: that one didn't respond.
+    pub(crate) fn taken_back(&mut self, has_failed: bool) {
+        self.trial.iter().for_each(|trial| trial.take_back(has_failed));
+        self.retry("pass_through");
+        if let Some(entries) = &mut self.entries {
+            entries.is_passed = false;
+        }
     }
 
     /// A worker was chosen. `name` returns its name.
@@ -215,6 +244,7 @@ impl Journal {
     /// The first token of a streamed response came, `after` the request did.
     pub(crate) fn first_token(&mut self, after: Duration) {
         self.timeliness.first_token(after);
+        self.trial.iter().for_each(|trial| trial.first_token(after));
         if let Some(followed) = &mut self.followed {
             followed.first_token(after);
         }
@@ -223,10 +253,19 @@ impl Journal {
         }
     }
 
+    /// The response is complete. `tokens` are those of its longest choice; `None` if they are unknown.
+    pub(crate) fn served(&self, tokens: Option<u32>) {
+        self.timeliness.served(tokens);
+        self.trial.iter().for_each(|trial| trial.served(tokens));
+    }
+
     /// Completes the root span and writes the access log line.
     pub(crate) fn end(&mut self, ended: Ended) {
         if let Some(followed) = self.followed.take() {
             followed.end(ended.outcome(), ended.fate(), ended.prefilled, ended.cached_tokens);
+        }
+        if let Some(trial) = self.trial.take() {
+            trial.end(ended.in_trial(), ended.cached_tokens);
         }
         let targeted = self.timeliness.end(ended.status, ended.error);
         let Some(entries) = self.entries.take() else { return };
@@ -284,6 +323,15 @@ impl Ended {
             (_, Some("client_gone")) if self.outcome() == Outcome::Unknown => Fate::Left,
             (..400, _) => Fate::Served,
             _ => Fate::Failed,
+        }
+    }
+
+    /// Any error is a failure, because one side may reject what the other one serves.
+    fn in_trial(&self) -> TrialOutcome {
+        match self.error {
+            Some("client_gone") => TrialOutcome::Abandoned,
+            None if self.status < 300 && !self.failed => TrialOutcome::Done,
+            Some(_) | None => TrialOutcome::Failed,
         }
     }
 
@@ -383,6 +431,7 @@ impl Entries {
             self.waited
                 .map(|(time, _)| KeyValue::new("cairn.wait_ms", rounded_ms(time))),
             label("cairn.wait_reason", self.waited.map(|(_, reason)| reason)),
+            self.is_passed.then(|| KeyValue::new("cairn.passed_through", true)),
             number("cairn.retries", Some(self.retries.len() as u64)),
             text("cairn.retry_reasons", retries.as_deref()),
             label(NOTABLE, notable),
@@ -423,6 +472,7 @@ impl Entries {
             model = self.model.as_deref(),
             pool = account.map(|account| account.pool()),
             worker = self.worker.as_deref(),
+            passed_through = self.is_passed.then_some(true),
             endpoint = self.endpoint.map(Endpoint::label),
             status = ended.status,
             code = ended.error,

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::Bytes;
-use cairn_routing::{End, Micros, Observed, Shown};
+use cairn_routing::{End, Ending, Failure, Micros, Observed, Shown};
 use http::{HeaderMap, StatusCode, header};
 
 use super::choices::Choices;
@@ -185,6 +185,19 @@ impl ResponseReader {
             output_tokens,
             cached_tokens: usage.as_ref().and_then(Usage::cached).map(count),
             end,
+        }
+    }
+
+    /// How the response has ended, as a metric's label, and whether that is a failure. An error status counts with the head.
+    pub(crate) fn end_reason(&self) -> (&'static str, bool) {
+        let observed = self.observed();
+        match (observed.ending().and_then(Ending::failure), observed.end) {
+            _ if observed.error.is_some() => ("failed", true),
+            _ if observed.is_aborted => ("aborted", false),
+            (Some(Failure::Empty), _) => ("empty", true),
+            (_, Some(End::Cut | End::GivenUp | End::Unreachable)) => ("upstream_cut", true),
+            (_, Some(End::ClientGone) | None) => ("client_gone", false),
+            (_, Some(End::Complete)) => ("done", false),
         }
     }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use cairn_facts::Settings;
-use cairn_index::SyncState;
+use cairn_index::{SyncState, WorkerOverlap};
 use cairn_routing::{Choice, KeySource};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -211,6 +211,34 @@ impl Followed {
                 .then(|| choice.predicted.tokens()),
             loaded_tokens: choice.predicted.tokens() - choice.predicted.gpu,
             transferred_tokens: of_decode.map_or(0, |found| request.prompt_tokens.saturating_sub(found.overlap.gpu)),
+        });
+    }
+
+    /// Another router has chosen its worker. That is the only one whose GPU has the whole prompt now. `before` is what the workers
+    /// had at its arrival.
+    pub(crate) fn find_worker(&mut self, request: &RoutingRequest, before: &[WorkerOverlap], view: &View) {
+        let now = request.overlap(view);
+        let Some(most) = now.iter().map(|found| found.overlap.gpu).max() else {
+            return;
+        };
+        let mut best = now.iter().filter(|found| found.overlap.gpu == most);
+        let (Some(found), None) = (best.next(), best.next()) else {
+            return;
+        };
+        let worker = request.pool.workers.iter().find(|worker| worker.id == found.worker);
+        let had = before.iter().find(|had| had.worker == found.worker);
+        self.course.attempt = worker.zip(had).and_then(|(worker, had)| {
+            let block = worker.spec.engine_block_size.max(request.pool.block_size.tokens());
+            let is_whole = most > 0 && most.saturating_add(block) >= request.prompt_tokens;
+            let reused = had.overlap.gpu.max(had.overlap.cpu).max(had.overlap.shared);
+            (is_whole && request.pool.prefill_type.is_none()).then(|| Attempt {
+                sent_us: 0,
+                prefill: place_of(worker),
+                decode: None,
+                predicted_tokens: (worker.sync_state == SyncState::Exact).then_some(reused),
+                loaded_tokens: reused - had.overlap.gpu,
+                transferred_tokens: 0,
+            })
         });
     }
 

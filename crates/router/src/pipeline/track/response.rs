@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use cairn_index::WorkerId;
-use cairn_routing::{End, Ending, Failure, KeySource, Length};
+use cairn_routing::{End, Ending, Failure, KeySource};
 use http::HeaderMap;
 
 use super::cache_feedback::CacheFeedback;
@@ -176,21 +176,7 @@ impl TrackedResponse {
     fn note_first_token(&mut self) {
         if let (None, Some(at)) = (self.first_token, self.reader.first_token()) {
             let ttft = self.first_token.insert(at).duration_since(self.received);
-            self.tracker.metrics.ttft_seconds.observe(ttft.as_secs_f64());
-            self.tracker.history.add_ttft(ttft);
-            self.journal.first_token(ttft);
-        }
-    }
-
-    /// Judges the times of a complete response, by its longest choice. `is_counted`: the engine has reported its usage.
-    fn record_times(&self, length: Option<Length>, is_counted: bool) {
-        let (metrics, now) = (&self.tracker.metrics, Instant::now());
-        let tokens = length.map(|length| length.longest.saturating_add(self.carried.unwrap_or(0)));
-        self.journal.timeliness.served(tokens);
-        metrics.response_seconds.observe((now - self.received).as_secs_f64());
-        if let (Some(first), Some(tokens @ 2..), true) = (self.first_token, tokens, is_counted) {
-            let each_s = (now - first).as_secs_f64() / f64::from(tokens - 1);
-            metrics.tpot_seconds.observe(each_s);
+            self.tracker.first_token(&mut self.journal, ttft);
         }
     }
 
@@ -302,15 +288,10 @@ impl TrackedResponse {
             .ending()
             .filter(|ending| !is_given_up || ending.failure().is_some());
         let ending = ending.unwrap_or(Ending::Cancelled);
-        // An error status has been counted with the head.
-        let (reason, has_failed) = match (ending.failure(), observed.end) {
-            _ if observed.error.is_some() => ("failed", true),
-            _ if self.note_abort_of(reservation) => ("aborted", false),
-            (Some(Failure::Empty), _) => ("empty", true),
-            (_, Some(End::Cut | End::GivenUp | End::Unreachable)) => ("upstream_cut", true),
-            _ if is_given_up => ("failed", true),
-            (_, Some(End::ClientGone) | None) => ("client_gone", false),
-            (_, Some(End::Complete)) => ("done", false),
+        let is_aborted = self.note_abort_of(reservation);
+        let (reason, has_failed) = match self.reader.end_reason() {
+            (_, false) if is_given_up && !is_aborted => ("failed", true),
+            ended => ended,
         };
         metrics.responses_ended.inc(&Reason { reason });
         metrics.failed.inc_by(u64::from(has_failed));
@@ -339,7 +320,14 @@ impl TrackedResponse {
             self.journal.timeliness.failed(status);
         }
         if let Ending::Done { .. } = ending {
-            self.record_times(length, counted.is_some());
+            let tokens = length.map(|length| length.longest.saturating_add(self.carried.unwrap_or(0)));
+            self.tracker.served(
+                &self.journal,
+                self.received,
+                self.first_token,
+                tokens,
+                counted.is_some(),
+            );
         } else if self.first_token.is_none() && shown.events > 0 {
             self.journal.timeliness.left_after_unseen_token();
         }

@@ -25,6 +25,13 @@ struct Parts {
 }
 
 impl Origin {
+    /// `None` unless it is a base URL.
+    pub(crate) fn of_url(url: &str) -> Option<Self> {
+        let parts = url.parse::<http::Uri>().ok()?.into_parts();
+        let path = parts.path_and_query.as_ref().map_or("", |path| path.path());
+        Self::with_path(parts.scheme?, parts.authority?, path)
+    }
+
     /// `None` if the host isn't a valid header value.
     pub(crate) fn with_path(scheme: Scheme, authority: Authority, path: &str) -> Option<Self> {
         let default_port = match authority.port_u16() {

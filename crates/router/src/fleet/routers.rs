@@ -1,0 +1,87 @@
+//! The cluster's other routers, as their frames show them.
+
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::trial::Router;
+
+/// A router is forgotten after this time without a frame. It sends notes every two seconds.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
+/// More than an index relays the frames of.
+const ROUTERS_MAX: usize = 4_096;
+
+/// By their names, each with its latest frame and its URL.
+#[derive(Default)]
+pub(crate) struct Routers(Mutex<BTreeMap<String, (Instant, String)>>);
+
+impl Routers {
+    /// A frame has come. It has the router's `url` if it has notes.
+    pub(crate) fn heard(&self, name: &str, url: Option<&str>, now: Instant) {
+        let mut all = self.0.lock();
+        if !all.contains_key(name) {
+            all.retain(|_, (heard, _)| now < *heard + FORGOTTEN_AFTER);
+            if all.len() < ROUTERS_MAX {
+                all.insert(name.to_owned(), (now, String::new()));
+            }
+        }
+        if let Some((heard, known)) = all.get_mut(name) {
+            *heard = now;
+            url.inspect(|url| (*url).clone_into(known));
+        }
+    }
+
+    pub(crate) fn list(&self, now: Instant) -> Vec<Router> {
+        let all = self.0.lock();
+        let present = all.iter().filter(|(_, (heard, _))| now < *heard + FORGOTTEN_AFTER);
+        let describe = |(name, (_, url)): (&String, &(Instant, String))| Router {
+            name: name.clone(),
+            url: url.clone(),
+        };
+        present.map(describe).collect()
+    }
+}
+
+/// The base URL of a router that listens at `bound`. For all addresses, it has the one from which this host reaches an index node.
+/// Blocks while that node's name is resolved.
+pub(crate) fn own_url(bound: SocketAddr, has_tls: bool, index: &[String]) -> Option<String> {
+    let towards = |node: &String| {
+        let authority = node.rsplit("://").next()?.trim_end_matches('/');
+        let mut addresses = authority.to_socket_addrs().ok()?;
+        let node = addresses.find(|node| node.is_ipv4() == bound.is_ipv4())?;
+        // Connecting a UDP socket only looks the route up, and sends nothing.
+        let socket = UdpSocket::bind((bound.ip(), 0)).ok()?;
+        socket.connect(node).and_then(|()| socket.local_addr()).ok()
+    };
+    let ip = match bound.ip().is_unspecified() {
+        true => index.iter().find_map(towards)?.ip(),
+        false => bound.ip(),
+    };
+    let scheme = if has_tls { "https" } else { "http" };
+    Some(format!("{scheme}://{}", SocketAddr::new(ip, bound.port())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn router_keeps_its_url_until_it_falls_silent() {
+        let (routers, start) = (Routers::default(), Instant::now());
+        routers.heard("a", Some("http://a:1"), start);
+        routers.heard("a", None, start + FORGOTTEN_AFTER / 2);
+        assert_eq!(routers.list(start + FORGOTTEN_AFTER)[0].url, "http://a:1");
+        assert_eq!(routers.list(start + 2 * FORGOTTEN_AFTER), []);
+    }
+
+    #[test]
+    fn wildcard_becomes_the_address_towards_the_index() {
+        let index = ["http://127.0.0.1:7400/".to_owned()];
+        let url = |bound: &str, index| own_url(bound.parse().unwrap(), true, index);
+        assert_eq!(url("0.0.0.0:80", &index).unwrap(), "https://127.0.0.1:80");
+        assert_eq!(url("[::1]:80", &index).unwrap(), "https://[::1]:80");
+        assert_eq!(url("0.0.0.0:80", &[]), None);
+    }
+}

@@ -1,0 +1,32 @@
+//! Finds pools that should pass their requests through, but don't.
+
+use super::list::{Findings, WARNING};
+use crate::fleet::pool::Pool;
+use crate::operator::Operator;
+use crate::pipeline::choose::policies::passes_through;
+
+pub(super) fn check(operator: &Operator, pool: &Pool, findings: &mut Findings) {
+    let Some(other) = operator.cluster.other_routers.of(Some(&pool.name)) else {
+        if passes_through(&operator.config, pool) {
+            let problem = format!(
+                "its policy is pass-through, but router {} has no address for that, so it routes by kv",
+                operator.name
+            );
+            findings.add(
+                WARNING,
+                "pass_through_unset",
+                problem,
+                "set pass_through_url in each router's configuration",
+            );
+        }
+        return;
+    };
+    if let Some(reason) = other.failure() {
+        let problem = format!(
+            "{} couldn't take requests ({reason}), so Cairn has routed them",
+            other.url
+        );
+        let change = "start that router, or correct pass_through_url. If it is retired, use the policy kv and remove the setting";
+        findings.add(WARNING, "pass_through_failed", problem, change);
+    }
+}

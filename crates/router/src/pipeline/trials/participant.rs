@@ -1,0 +1,104 @@
+//! A request in a trial.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cairn_blocks::BlockKey;
+
+use super::lease::{Lease, Rival, ms};
+use crate::trial::{Outcome, Request, Side};
+
+/// The policy of Cairn's side, whatever the pool uses outside of the trial.
+const CAIRN_POLICY: &str = "kv";
+
+/// Says how the request is routed, and reports what happens to it. The request's journal ends it.
+#[derive(Clone)]
+pub(crate) struct Participant {
+    lease: Arc<Lease>,
+    number: u64,
+    /// `None` before the first slice and after the last one.
+    pub side: Option<Side>,
+}
+
+impl Participant {
+    /// `request` has what is known at its arrival.
+    pub(crate) fn new(lease: Arc<Lease>, received: Instant, request: Request) -> Self {
+        let (number, side) = lease.open(received, request);
+        Self { lease, number, side }
+    }
+
+    /// The policy of its side; `None` if that is the other router, or it has no side.
+    pub(crate) fn policy(&self) -> Option<&'static str> {
+        match (self.side?, self.lease.rival) {
+            (Side::Cairn, _) => Some(CAIRN_POLICY),
+            (Side::Rival, Rival::Policy(name)) => Some(name),
+            (Side::Rival, Rival::Router) => None,
+        }
+    }
+
+    /// Whether its side passes requests through; `None` if it has no side.
+    pub(crate) fn passes_through(&self) -> Option<bool> {
+        self.side.map(|_| self.policy().is_none())
+    }
+
+    /// The TTFT and TPOT SLO in ms that stand in for those that its pool lacks.
+    pub(crate) fn slos_ms(&self) -> [Option<u64>; 2] {
+        self.side.map_or([None; 2], |_| self.lease.slos_ms)
+    }
+
+    /// Ids of the engines that it shouldn't use now.
+    pub(crate) fn spare(&self) -> Option<Arc<[u64]>> {
+        let is_cairn = self.side == Some(Side::Cairn);
+        is_cairn.then(|| self.lease.spare(Instant::now()))?
+    }
+
+    /// It isn't routed as its side would.
+    pub(crate) fn cross_over(&self) {
+        self.lease.update(self.number, |request| request.is_crossover = true);
+    }
+
+    /// The other router gets it.
+    pub(crate) fn pass(&self) {
+        self.lease.update(self.number, |request| request.is_passed = true);
+    }
+
+    /// Cairn routes it after all. `has_failed`: the other router didn't respond.
+    pub(crate) fn take_back(&self, has_failed: bool) {
+        self.lease.update(self.number, |request| request.is_passed = false);
+        if has_failed && self.passes_through() == Some(true) {
+            self.cross_over();
+            self.lease.count_rescue();
+        }
+    }
+
+    pub(crate) fn prepared(&self, prompt_tokens: u32, sequences: u32, keys: &[BlockKey]) {
+        let gap = self
+            .side
+            .is_none()
+            .then(|| self.lease.turn_gap(self.number, keys))
+            .flatten();
+        self.lease.update(self.number, |request| {
+            request.turn_gap_ms = request.turn_gap_ms.or(gap.map(ms));
+            (request.prompt_tokens, request.sequences) = (prompt_tokens.into(), sequences);
+        });
+    }
+
+    pub(crate) fn first_token(&self, after: Duration) {
+        self.lease
+            .update(self.number, |request| request.ttft_ms = Some(ms(after)));
+    }
+
+    /// Its response is complete, and its longest choice has these `tokens`.
+    pub(crate) fn served(&self, tokens: Option<u32>) {
+        self.lease.update(self.number, |request| {
+            request.output_tokens = tokens.unwrap_or(0).into()
+        });
+    }
+
+    pub(crate) fn end(self, outcome: Outcome, cached_tokens: Option<u64>) {
+        self.lease.update(self.number, |request| {
+            (request.outcome, request.cached_tokens) = (outcome, cached_tokens);
+        });
+        self.lease.close(self.number, Instant::now());
+    }
+}

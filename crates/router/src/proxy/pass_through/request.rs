@@ -1,0 +1,83 @@
+//! Builds the request to the other router. Its body is the client's, byte for byte, with two exceptions.
+//!
+//! - A tenant's request gets the tenant's salt and the engines' key, or tenants would share a cache.
+//! - In a trial or a recording, a stream also requests its usage, which the client doesn't get. Engines join tokens into one event,
+//!   so counting events would make the other router's TPOT look worse than Cairn's.
+
+use cairn_index::EngineType;
+use http::{HeaderMap, header};
+
+use crate::body::{EditPlan, Endpoint, ScannedBody, edit};
+use crate::error::ApiError;
+use crate::fleet::edits::Edit;
+use crate::fleet::other_routers::OtherRouter;
+use crate::fleet::pool::Pool;
+use crate::pipeline::admit::body_memory::HeldBody;
+use crate::pipeline::prepare::{Parsed, RequestHead};
+use crate::pipeline::send::engine_request::EngineRequest;
+use crate::pipeline::send::headers::{API_KEY, OVERRIDE_ID};
+use crate::pipeline::track::Exchange;
+use crate::pipeline::track::sse::StreamFormat;
+
+/// A request that Cairn could read.
+#[derive(Clone, Copy)]
+pub(super) struct Known<'a> {
+    pub body: &'a ScannedBody,
+    pub parsed: &'a Parsed,
+    pub pool: &'a Pool,
+}
+
+/// The request, and whether its usage event must be removed from the response. Its trace context is a child of `span`.
+pub(super) fn build(
+    head: &RequestHead,
+    held: &HeldBody,
+    known: Option<Known<'_>>,
+    exchange: &Exchange,
+    router: &OtherRouter,
+    span: &tracing::Span,
+) -> Result<(EngineRequest, bool), ApiError> {
+    let mut request = EngineRequest {
+        origin: router.origin.clone(),
+        method: head.method.clone(),
+        path: head.uri.clone(),
+        remove: Vec::new(),
+        set: HeaderMap::new(),
+        body: held.bytes.clone(),
+    };
+    if exchange.is_recorded {
+        let context = cairn_telemetry::propagation::outgoing(span, exchange.trace);
+        cairn_telemetry::propagation::inject(&mut request.set, context);
+    }
+    let Some(Known { body, parsed, pool }) = known else {
+        return Ok((request, false));
+    };
+    let engines = || pool.workers.iter().map(|worker| &worker.engine);
+    let is_tenant = parsed.tenant.is_some();
+    if is_tenant {
+        request.remove.extend([header::AUTHORIZATION, API_KEY, OVERRIDE_ID]);
+        let key = engines().find_map(|engine| engine.key.header());
+        request.set.extend(key.map(|key| (header::AUTHORIZATION, key)));
+    }
+    let needs_usage = (exchange.journal.followed.is_some() || exchange.journal.trial.is_some())
+        && parsed.streamed
+        && StreamFormat::of(parsed.endpoint) == StreamFormat::Chunks
+        && engines().all(|engine| engine.edits.allows(Edit::Usage));
+    let members = body.members();
+    if members.is_empty() || !(is_tenant || needs_usage) {
+        return Ok((request, false));
+    }
+    let has_sglang = pool.engine_types.contains(&EngineType::Sglang);
+    let has_salt = parsed.endpoint != Endpoint::Other || !has_sglang;
+    let plan = EditPlan {
+        keeps_reserved: !is_tenant,
+        cache_salt: (is_tenant && has_salt).then(|| parsed.salt.clone()),
+        removes_ids: is_tenant && (has_sglang || parsed.endpoint == Endpoint::Responses),
+        removes_priority: is_tenant && parsed.priority.is_some(),
+        request_usage: needs_usage,
+        has_default_usage: engines().any(|engine| engine.has_default_usage()),
+        ..EditPlan::default()
+    };
+    let edited = edit(body.bytes(), &members, &plan)?;
+    request.body = edited.body;
+    Ok((request, edited.strip_usage))
+}

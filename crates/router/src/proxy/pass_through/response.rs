@@ -1,0 +1,229 @@
+//! Relays the other router's response as it comes, and measures it like an engine's.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Instant;
+
+use bytes::Bytes;
+use cairn_index::WorkerOverlap;
+use cairn_routing::{End, Ending};
+use http::{Response, header};
+use hyper::body::{Body, Frame, SizeHint};
+
+use crate::body::Endpoint;
+use crate::fleet::other_routers::{InFlight, OtherRouter};
+use crate::metrics::Reason;
+use crate::metrics::savings::{Account, CacheUse};
+use crate::pipeline::admit::Admitted;
+use crate::pipeline::prepare::routing_request::RoutingRequest;
+use crate::pipeline::prepare::{Parsed, RequestHead};
+use crate::pipeline::send::headers::REQUEST_ID;
+use crate::pipeline::track::journal::{Ended, Journal};
+use crate::pipeline::track::reader::{Expected, ResponseReader};
+use crate::pipeline::track::sse::Stage;
+use crate::pipeline::track::{Exchange, Tracker};
+use crate::proxy::relay::RelayError;
+use crate::proxy::upstream::EngineBody;
+
+/// A request that the other router has responded to.
+pub(super) struct Passed<'a> {
+    pub head: &'a RequestHead,
+    /// `None` if Cairn can't read its body.
+    pub parsed: Option<&'a Parsed>,
+    /// `None` if Cairn would have rejected it.
+    pub read: Option<(Parsed, RoutingRequest, Vec<WorkerOverlap>)>,
+    pub router: &'a Arc<OtherRouter>,
+    pub strip_usage: bool,
+}
+
+/// The body of its response. Dropping it before its end means that the client is gone.
+pub(crate) struct PassedResponse {
+    /// `None` after the end.
+    upstream: Option<EngineBody>,
+    /// Bytes left to relay, if that is known.
+    length: Option<u64>,
+    /// Whether the client gets what the reader has left over, instead of the original bytes.
+    is_filtered: bool,
+    reader: ResponseReader,
+    tracker: Arc<Tracker>,
+    journal: Journal,
+    received: Instant,
+    first_token: Option<Instant>,
+    sequences: u32,
+    prompt_tokens: u32,
+    account: Option<Arc<Account>>,
+    /// For a recording: the request, and what each worker had cached of it at its arrival.
+    recorded: Option<(RoutingRequest, Vec<WorkerOverlap>)>,
+    /// `None` after the end.
+    counted: Option<(Option<Admitted>, Option<InFlight>)>,
+}
+
+impl PassedResponse {
+    pub(super) fn start(
+        tracker: &Arc<Tracker>,
+        exchange: &mut Exchange,
+        passed: Passed<'_>,
+        response: Response<EngineBody>,
+    ) -> Response<Box<Self>> {
+        let (mut head, upstream) = response.into_parts();
+        let endpoint = passed.parsed.map(|parsed| parsed.endpoint).or(passed.head.endpoint);
+        tracker.count_response(endpoint.map_or("invocations", Endpoint::label), head.status);
+        let routing = passed.read.as_ref().map(|(_, routing, _)| routing);
+        let sequences = routing.map_or(1, RoutingRequest::sequences);
+        let endpoint = endpoint.unwrap_or(Endpoint::Other);
+        let expected = Expected {
+            endpoint,
+            choices: sequences,
+            has_output: !matches!(endpoint, Endpoint::Embeddings | Endpoint::Other)
+                && routing.is_some_and(|routing| routing.max_tokens != Some(0)),
+            strip_usage: passed.strip_usage,
+        };
+        let reader = ResponseReader::new(expected, head.status, &head.headers);
+        let is_filtered = passed.strip_usage && reader.has_events();
+        if is_filtered {
+            head.headers.remove(header::CONTENT_LENGTH);
+        }
+        head.headers.entry(REQUEST_ID).or_insert(exchange.request_id.clone());
+        let in_flight = routing.map(|routing| passed.router.count(&routing.pool.name, sequences));
+        let prompt_tokens = routing.map_or(0, |routing| routing.prompt_tokens);
+        let (parsed, recorded) = passed
+            .read
+            .map(|(parsed, routing, before)| (parsed, (routing, before)))
+            .unzip();
+        let mut body = Box::new(Self {
+            length: upstream.size_hint().exact().filter(|_| !is_filtered),
+            upstream: Some(upstream),
+            is_filtered,
+            reader,
+            tracker: Arc::clone(tracker),
+            received: passed.head.received,
+            first_token: None,
+            sequences,
+            prompt_tokens,
+            account: parsed.and_then(|parsed| parsed.account),
+            recorded: recorded.filter(|_| exchange.journal.followed.is_some()),
+            journal: std::mem::take(&mut exchange.journal),
+            counted: Some((exchange.admitted.take(), in_flight)),
+        });
+        if body.length == Some(0) {
+            body.end(End::Complete);
+        }
+        Response::from_parts(head, body)
+    }
+
+    /// Reads a chunk, and returns the bytes for the client.
+    fn chunk(&mut self, data: Bytes) -> Bytes {
+        let filtered = self.reader.push(data.clone());
+        if self.reader.stage() == Stage::Output {
+            self.note_first_token();
+        }
+        self.length = self.length.map(|left| left.saturating_sub(data.len() as u64));
+        // The server doesn't poll a body again after the last byte of its length.
+        if self.length == Some(0) {
+            self.end(End::Complete);
+        }
+        if self.is_filtered { filtered } else { data }
+    }
+
+    fn note_first_token(&mut self) {
+        if let (None, Some(at)) = (self.first_token, self.reader.first_token()) {
+            self.first_token = Some(at);
+            self.tracker
+                .first_token(&mut self.journal, at.duration_since(self.received));
+        }
+    }
+
+    /// Returns the last bytes for the client. Only the first call counts.
+    fn end(&mut self, end: End) -> Bytes {
+        self.upstream = None;
+        let last = self.reader.end(end);
+        if self.counted.take().is_some() {
+            self.record();
+        }
+        if self.is_filtered { last } else { Bytes::new() }
+    }
+
+    fn record(&mut self) {
+        let (observed, shown, status) = (self.reader.observed(), self.reader.shown(), self.reader.status());
+        let (reason, has_failed) = self.reader.end_reason();
+        let metrics = &self.tracker.metrics;
+        metrics.responses_ended.inc(&Reason { reason });
+        metrics.failed.inc_by(u64::from(has_failed));
+        let counted = observed.output_tokens.filter(|_| observed.end == Some(End::Complete));
+        let streamed = shown.tokens.unwrap_or(shown.events);
+        let cached_tokens = observed.cached_tokens.map(u64::from);
+        if has_failed || !status.is_success() {
+            self.journal.timeliness.failed(status);
+        }
+        if let Some(Ending::Done { .. }) = observed.ending() {
+            self.note_first_token();
+            let longest = counted.map(|total| streamed.clamp(total.div_ceil(self.sequences), total));
+            let longest = longest.or((streamed > 0).then_some(streamed));
+            // Without the usage, TPOT is the time for each event.
+            self.tracker
+                .served(&self.journal, self.received, self.first_token, longest, true);
+            if let Some(account) = &self.account {
+                account.add(CacheUse {
+                    prompt_tokens: self.prompt_tokens,
+                    reported: cached_tokens,
+                    predicted: 0,
+                    speeds: None,
+                });
+            }
+        }
+        if let Some(((request, before), followed)) = self.recorded.take().zip(self.journal.followed.as_mut()) {
+            followed.find_worker(&request, &before, &self.tracker.view);
+        }
+        self.journal.end(Ended {
+            status: observed
+                .error
+                .filter(|_| !observed.has_output)
+                .unwrap_or(status.as_u16()),
+            error: (reason != "done").then_some(reason),
+            failed: has_failed,
+            output_tokens: observed.output_tokens.map(u64::from),
+            estimated_tokens: u64::from(streamed) * u64::from(self.sequences),
+            cached_tokens,
+            ..Ended::default()
+        });
+    }
+}
+
+impl Body for PassedResponse {
+    type Data = Bytes;
+    type Error = RelayError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, RelayError>>> {
+        let this = self.get_mut();
+        while let Some(upstream) = &mut this.upstream {
+            let data = match ready!(Pin::new(upstream).poll_frame(cx)) {
+                // Trailers aren't relayed.
+                Some(Ok(frame)) => frame.into_data().map(|data| this.chunk(data)).unwrap_or_default(),
+                None => this.end(End::Complete),
+                Some(Err(error)) => {
+                    this.end(End::Cut);
+                    return Poll::Ready(Some(Err(RelayError(Some(error)))));
+                }
+            };
+            if !data.is_empty() {
+                return Poll::Ready(Some(Ok(Frame::data(data))));
+            }
+        }
+        Poll::Ready(None)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.upstream.is_none()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.length.map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}
+
+impl Drop for PassedResponse {
+    fn drop(&mut self) {
+        self.end(End::ClientGone);
+    }
+}
