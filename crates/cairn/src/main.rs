@@ -58,6 +58,8 @@ enum Command {
     Record(operator::RecordArgs),
     /// Compare routing policies on a request trace: simulated engines, and the routers' own decision code.
     Replay(Box<replay::ReplayArgs>),
+    /// Let Cairn and your present router take turns on one fleet, and compare their SLO attainment. Cairn can leave engines unused.
+    Trial(Box<operator::TrialArgs>),
     /// Measure a running engine, and fit the engine model of `cairn replay` to it.
     Calibrate(calibrate::CalibrateArgs),
     /// Benchmark Cairn itself.
@@ -106,6 +108,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Policy(args) => operator::policy(args),
         Command::Record(args) => operator::record(&args),
         Command::Replay(args) => replay::run(*args),
+        Command::Trial(args) => operator::trial(&args),
         Command::Calibrate(args) => calibrate::run(args),
         Command::Bench(command) => cairn_bench::run(command),
         Command::Completions(args) => manual::completions(&args, Cli::command()),

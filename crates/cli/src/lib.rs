@@ -8,6 +8,7 @@ pub mod manual;
 pub mod open_files;
 pub mod output;
 pub mod output_file;
+mod price;
 pub mod progress;
 mod random_prompt;
 pub mod role_process;
@@ -17,6 +18,7 @@ mod time;
 mod tokenizer;
 mod trace;
 
+pub use price::Price;
 pub use random_prompt::{RandomPrompts, TOKEN_IDS};
 pub use runtime::block_on;
 pub use time::time;

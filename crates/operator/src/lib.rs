@@ -5,12 +5,14 @@
 //! - `index` saves and restores the index.
 //! - `record` writes the requests of routers as a trace.
 //! - `survey` reads the KV events of engines that Cairn doesn't serve yet.
+//! - `trial` lets Cairn and another router take turns on one fleet.
 
 mod doctor;
 mod index;
 mod inspect;
 mod record;
 mod survey;
+mod trial;
 
 pub use doctor::{DoctorArgs, run as doctor};
 pub use index::{IndexArgs, run as index};
@@ -23,3 +25,4 @@ pub use inspect::status::{StatusArgs, run as status};
 pub use inspect::top::{TopArgs, run as top};
 pub use record::{RecordArgs, run as record};
 pub use survey::{SurveyArgs, run as survey};
+pub use trial::{TrialArgs, run as trial};

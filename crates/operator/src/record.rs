@@ -22,6 +22,7 @@ use cairn_cli::output::counted;
 use cairn_cli::progress::Progress;
 use cairn_fleet::engine_model::Micros;
 use cairn_replay::RecordedFleet;
+use cairn_router::PASS_THROUGH;
 use cairn_router::record::{BLOCK_SIZES, Page, Poll, Then};
 use clap::Args;
 use futures::future::{join_all, try_join_all};
@@ -121,7 +122,11 @@ pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
         "{fleet_file}: engines {}, routers {}, policy {}",
         fleet.engine_count(),
         fleet.routers,
-        fleet.policy.name()
+        if fleet.passes_through {
+            PASS_THROUGH
+        } else {
+            fleet.policy.name()
+        }
     ));
     for kind in &fleet.kinds {
         output::line(format!("  {}: {kind}", counted(kind.engines, "engine")));

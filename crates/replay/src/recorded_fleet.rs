@@ -17,6 +17,9 @@ pub struct RecordedFleet {
     pub model: String,
     /// The policy of the routers.
     pub policy: PolicyConfig,
+    /// Whether another router chose the engines instead, by a policy that is unknown.
+    #[serde(default)]
+    pub passes_through: bool,
     /// Whether the routers had latency targets.
     #[serde(default)]
     pub has_targets: bool,

@@ -61,6 +61,11 @@ pub struct UpArgs {
     data: Option<PathBuf>,
     #[arg(long, default_value = "kv", help = policy_help(), value_parser = parse_policy)]
     policy: String,
+    /// Base URL of the router that serves the engines today. Cairn passes all requests through to it, and only measures them,
+    /// until `cairn policy` or `cairn trial` changes that.
+    #[arg(long, value_name = "URL", requires = "engine", conflicts_with = "policy")]
+    #[arg(value_parser = |url: &str| cairn_cli::http::base_url("--pass-through", url))]
+    pass_through: Option<String>,
     /// File with further settings of the routers, such as their targets. It overrides the options. Paths in it must be absolute.
     #[arg(long, value_name = "FILE")]
     router_config: Option<PathBuf>,

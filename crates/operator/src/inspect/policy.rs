@@ -2,6 +2,7 @@
 
 use cairn_cli::{block_on, output};
 use cairn_proto::v1::SetPolicyRequest;
+use cairn_router::PASS_THROUGH;
 use cairn_routing::PolicyConfig;
 use clap::Args;
 use serde_json::json;
@@ -25,6 +26,7 @@ pub struct PolicyArgs {
 
 fn policies() -> String {
     let policies = PolicyConfig::NAMES.into_iter().zip(PolicyConfig::DESCRIPTIONS);
+    let policies = policies.chain([(PASS_THROUGH, "none: the router at `pass_through_url` gets all requests")]);
     let lines = policies.map(|(name, description)| format!("\n  {name:<16}{description}"));
     format!(
         "Policies, and the workers that they choose:{}",
@@ -36,6 +38,8 @@ fn policies() -> String {
 pub fn run(args: PolicyArgs) -> anyhow::Result<()> {
     let policy = if args.policy == "default" {
         String::new()
+    } else if args.policy == PASS_THROUGH {
+        args.policy.clone()
     } else {
         PolicyConfig::by_name(&args.policy)?.name().to_owned()
     };

@@ -107,7 +107,7 @@ impl Census {
     }
 
     /// Each engine. The recording lacks the share `missing` of their requests.
-    pub fn measure(&self, missing: f64) -> Vec<Measured> {
+    pub fn measure(&self, missing: f64, passes_through: bool) -> Vec<Measured> {
         let known = (1.0 - missing) * (1.0 - self.unknown_requests as f64 / self.requests.max(1) as f64);
         let is_complete = known >= KNOWN_SHARE_MIN;
         // Routers also assume slots where prompts wait for prefills or transfers, and pass that number on to other workers.
@@ -146,11 +146,13 @@ impl Census {
             let mut visits = Vec::from_iter(engine.visits.iter().copied().filter(|_| is_complete));
             visits.sort_by(|a, b| a.sent.total_cmp(&b.sent));
             let learned = engine.learned.get();
+            // Routers learn nothing from requests that they pass through, so the fit then begins with their defaults.
+            let start = learned.or(passes_through.then(|| costs::learned(&worker.speeds)));
             Measured {
                 kind,
                 presence: engine.weight / self.weight,
                 learned,
-                fit: learned.and_then(|learned| fit(&visits, learned, limits)),
+                fit: start.and_then(|start| fit(&visits, start, limits)),
             }
         };
         self.workers().map(measure).collect()
@@ -267,7 +269,7 @@ mod tests {
                 engines: [(0, engine(false, 2.0)), (1, engine(true, overlap))].into(),
                 ..Census::default()
             };
-            let slots = census.measure(0.0).into_iter().map(|engine| engine.kind.slots);
+            let slots = census.measure(0.0, false).into_iter().map(|engine| engine.kind.slots);
             assert_eq!(Vec::from_iter(slots), [None, expected]);
         }
     }

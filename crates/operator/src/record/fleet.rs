@@ -86,7 +86,8 @@ impl FleetSummary {
         for doubt in doubts {
             *self.by_doubt.entry(doubt).or_default() += requests;
         }
-        self.has_several_policies |= engines.policy != self.last.policy;
+        self.has_several_policies |=
+            engines.policy != self.last.policy || engines.passes_through != self.last.passes_through;
         self.has_several_namespaces |= engines.namespace != self.last.namespace;
         self.last = Engines {
             capacity_tokens: engines.capacity_tokens.or(self.last.capacity_tokens),
@@ -98,7 +99,7 @@ impl FleetSummary {
     /// The fleet file.
     pub fn describe(&self, routers: u32, gaps: Gaps) -> RecordedFleet {
         let (census, last) = (&self.census, &self.last);
-        let engines = census.measure(gaps.dropped_share + gaps.unseen_share);
+        let engines = census.measure(gaps.dropped_share + gaps.unseen_share, last.passes_through);
         let shared_tokens = census.roster.as_ref().map_or(0, |roster| roster.shared_tokens);
         let kinds = Kinds(kinds(&engines, shared_tokens > 0));
         let (mut mean, mut trip) = (Mean::default(), Mean::default());
@@ -112,6 +113,7 @@ impl FleetSummary {
             version: RecordedFleet::VERSION,
             model: last.model.clone(),
             policy: last.policy.clone(),
+            passes_through: last.passes_through,
             has_targets: last.has_targets,
             engines: usual.map_or(last.workers, |(workers, _)| *workers),
             routers,
@@ -163,7 +165,9 @@ impl FleetSummary {
                 "The routers saw too few responses to learn timings. Record for longer, or give replay --timing.",
             ),
             (
-                fleet.timing.is_some() && self.observations < OBSERVATIONS_ENOUGH,
+                fleet.timing.is_some()
+                    && self.observations < OBSERVATIONS_ENOUGH
+                    && !(fleet.passes_through && is_fitted),
                 DoubtCode::Timings,
                 "The timings were learned from few responses. Record for longer.",
             ),

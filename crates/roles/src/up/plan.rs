@@ -253,13 +253,17 @@ impl Plan {
     }
 
     fn router_config(&self, i: usize, port: u16, args: &UpArgs, telemetry: &str) -> String {
+        let policy = args.pass_through.as_ref().map(|_| cairn_router::PASS_THROUGH);
         let mut text = format!(
             "listen = \"127.0.0.1:{port}\"\nname = \"router-{}\"\nindex = [{}]\npolicy = {}\ndata_dir = {}\n",
             i + 1,
             self.index_addresses(),
-            toml::Value::String(args.policy.clone()),
+            toml::Value::from(policy.unwrap_or(&args.policy)),
             quoted(&self.data.join(format!("router-{}", i + 1))),
         );
+        if let Some(url) = &args.pass_through {
+            let _ = writeln!(text, "pass_through_url = {}", toml::Value::from(url.as_str()));
+        }
         if let Some(folder) = &args.tokenizer {
             let _ = writeln!(text, "tokenizer = {}", quoted(folder));
         }

@@ -1,0 +1,195 @@
+"""`cairn trial` on running routers. Errors decide these trials, not times, so that a busy machine gives the same verdicts."""
+
+import itertools
+import json
+import os
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+import client
+import pytest
+from mock_engine import CUT, MockEngine, Reply
+from other_router import OtherRouter, pool_of, steady_clients
+from test_groups import Vllm
+from test_model import series
+from testkit import HANG_SECONDS, Port, wait_until
+
+RELEASES = os.environ.get("CAIRN_RELEASES")
+SLOS = "--slo-ttft", "50s", "--slo-tpot", "10s"
+ERROR = Reply(400, {"error": {"message": "no", "code": 400}})
+# With this seed, Cairn has the first slice.
+CAIRN_FIRST = "--seed", "1"
+LONG = "--duration", "1h", "--slice", "10m", *CAIRN_FIRST
+
+
+class Trial:
+    def __init__(self, bed, routers, against, *options):
+        self.file = bed.folder / f"trial-{time.monotonic_ns()}.json"
+        urls = ",".join(router.url for router in routers)
+        self.process = bed.start(self.file.stem, ["trial", "--router", urls, "--against", against, "-o", str(self.file), *SLOS, *options])
+
+    def report(self):
+        return json.loads(self.file.read_text()) if self.file.exists() else {}
+
+    def wait_for_slices(self):
+        wait_until("the slices have begun", lambda: self.report().get("elapsed_ms"))
+
+    def finish(self, status=0):
+        assert self.process.wait() == status, self.process.text()
+        return self.report()
+
+    def reasons(self):
+        return " ".join(each["reason"] for each in self.report().get("excluded", []))
+
+
+def cluster(bed, engines, routers=1, **settings):
+    index = bed.index()
+    bed.agent(index, [{"url": engine.url} for engine in engines])
+    return index, [bed.router_of(index, engines, **settings) for _ in range(routers)]
+
+
+def by_name(count):
+    """Engines in the order in which the trial uses them, so the last ones are spare."""
+    return sorted((MockEngine() for _ in range(count)), key=lambda engine: engine.url)
+
+
+def error_of(bed, router, *options):
+    command = [bed.today, "trial", "--router", router.url, *options]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, cwd=bed.folder, check=False)
+    assert done.returncode != 0 and not list(bed.folder.glob("trial-??????????.json*"))
+    return done.stderr
+
+
+def test_cairn_beats_a_failing_router_without_its_spare_engine(today):
+    engines, numbers, other = by_name(3), itertools.count(), OtherRouter()
+    other.respond = lambda request: other.complete(request) if next(numbers) % 2 else ERROR
+    _, routers = cluster(today, engines, 2, pass_through_url=other.url, policy="pass-through")
+    html = today.folder / "trial.html"
+    with steady_clients([router.url for router in routers] * 2):
+        # The first router names the second one.
+        options = "--spare", "1", "--duration", "24s", "--slice", "2s", "--html", str(html), "--gpu-price", "$2", "--gpus-per-engine", "8"
+        trial = Trial(today, routers[:1], other.url, *options)
+        report = trial.finish()
+    assert "on 2 routers" in trial.process.text()
+    assert report["verdict"] == "better" and report["difference"]["low"] < 0.5 < report["difference"]["high"], report
+    assert report["sentence"].startswith("On 2 of your 3 engines, Cairn met the SLOs for 100")
+    assert report["saving"] == {"engines": 1, "gpus": 8, "monthly": 11_680} and "$11,680" in html.read_text()
+    assert engines[0].completions() and not engines[2].completions()
+    assert not any(pool_of(router)["in_trial"] for router in routers)
+
+
+def test_spare_engines_are_whole_groups_and_the_signal_keeps_them(today):
+    engines, index = [Vllm(0, 1) for _ in range(3)], today.index()
+    today.agent(index, [{"url": engine.url, "lockstep": True} for engine in engines])
+    router = today.router_of(index, engines, policy="random")
+    wait_until("three groups", lambda: len([worker for worker in router.status()["workers"] if worker["group"]]) == 6)
+
+    def decided(policy):
+        decisions = client.get(f"{router.url}/cairn/decisions?limit=1000").json()["decisions"]
+        return [each["chosen"].partition("#")[0] for each in decisions if each["policy"] == policy]
+
+    with steady_clients([router.url] * 4, lambda: {"model": "m", "prompt": [7], "max_tokens": 2, "stream": True}, 0.2) as statuses:
+        trial = Trial(today, [router], "round-robin", "--spare", "1", "--duration", "8s", "--slice", "2s")
+        trial.wait_for_slices()
+        assert max(series(router, "cairn_router_engines_needed").values()) >= 3
+        report = trial.finish()
+    assert set(statuses) == {200} and (report["verdict"], report["obstacle"]) == ("undecided", "few_pairs")
+    urls = sorted(engine.url for engine in engines)
+    assert decided("kv") and urls[2] not in decided("kv") and set(decided("round-robin")) == set(urls)
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP, signal.SIGHUP])
+def test_routers_return_to_their_configuration_if_the_command_dies(today, number):
+    engines, other = by_name(2), OtherRouter()
+    router = today.router(engines, pass_through_url=other.url, policy="pass-through")
+    with steady_clients([router.url]) as statuses:
+        trial = Trial(today, [router], "pass-through", "--spare", "1", *LONG)
+        trial.wait_for_slices()
+        wait_until("Cairn's slice", lambda: len(engines[0].completions()) > 5)
+        trial.process.signal(number)
+        passed = len(other.seen)
+        wait_until("the configuration holds again", lambda: len(other.seen) > passed + 5)
+        trial.process.signal(signal.SIGKILL if number == signal.SIGSTOP else 0)
+    trial.process.wait()
+    assert set(statuses) == {200} and not pool_of(router)["in_trial"]
+    assert trial.report()["verdict"] == "undecided" and trial.report()["pairs"][0]["first"] == "cairn"
+
+
+def test_trial_stops_below_its_floor(today):
+    engines, other = by_name(2), OtherRouter()
+    engines[0].routes["/v1/completions"] = lambda _: ERROR
+    router = today.router(engines, pass_through_url=other.url, policy="pass-through")
+    with steady_clients([router.url] * 2):
+        trial = Trial(today, [router], other.url, "--spare", "1", "--floor", "90%", *LONG)
+        report = trial.finish(1)
+    assert report["verdict"] == "stopped" and report["elapsed_ms"] < 60_000 and report["saving"] is None
+    assert "The floor was 90" in trial.process.text() and router.complete({"model": "m", "prompt": "a"}).status == 200
+
+
+def test_death_of_the_other_router_ends_the_trial_and_fails_no_request(today):
+    other = OtherRouter()
+    router = today.router(by_name(2), pass_through_url=other.url)
+    with steady_clients([router.url] * 2) as statuses:
+        trial = Trial(today, [router], other.url, "--duration", "10m", "--slice", "2s")
+        trial.wait_for_slices()
+        other.respond = lambda _: CUT
+        report = trial.finish(1)
+    assert set(statuses) == {200} and report["verdict"] == "undecided" and "didn't respond" in report["ending"]["cause"]
+
+
+def test_restarted_router_and_changed_fleet_are_named_and_left_out(today):
+    engines, port = by_name(3), Port()
+    index, [router] = cluster(today, engines)
+    second = today.router_of(index, engines, name="second", listen=str(port))
+    with steady_clients([router.url]) as statuses:
+        trial = Trial(today, [router], "random", "--spare", "1", "--duration", "10m", "--slice", "1s")
+        trial.wait_for_slices()
+        second.role.kill()
+        second = today.router_of(index, engines, name="second", listen=str(port))
+        wait_until("it takes part again", lambda: pool_of(second)["in_trial"] and "router second" in trial.reasons())
+        today.run("drain", engines[0].url, "--index", index)
+        wait_until("the change shows", lambda: "more or fewer engines" in trial.reasons())
+        # The spare engine takes the place of the drained one.
+        pairs = len(trial.report()["pairs"])
+        wait_until("further pairs", lambda: len(trial.report()["pairs"]) > pairs + 1)
+        trial.process.signal(signal.SIGINT)
+        report = trial.finish(1)
+    assert set(statuses) == {200} and not any(pair["counts"] for pair in report["pairs"][pairs:])
+    port.release()
+
+
+@pytest.mark.skipif(not RELEASES, reason="set CAIRN_RELEASES to a directory with the program cairn-403a90e")
+def test_router_of_an_earlier_release_is_named(today):
+    engines = by_name(2)
+    index, [router] = cluster(today, engines)
+    today.program = Path(f"{RELEASES}/cairn-403a90e")
+    old = today.router_of(index, engines, name="old")
+    assert f"{old.url} can't take part" in error_of(today, old, "--against", "random", *SLOS)
+    with steady_clients([old.url]):
+        assert "router old can't be reached" in error_of(today, router, "--against", "random", *SLOS)
+
+
+def test_only_operators_start_a_trial_and_only_against_the_configured_address(today):
+    token, other, stranger = today.folder / "token", OtherRouter(), OtherRouter()
+    token.write_text("0123456789abcdef" * 2)
+    router = today.router(by_name(2), wait=False, pass_through_url=other.url, operator_token_file=str(token))
+    wait_until("the router serves", lambda: router.complete({"model": "m", "prompt": "a"}).status == 200)
+    assert "--operator-token-file" in error_of(today, router, "--against", other.url, *SLOS)
+    with_token = "--operator-token-file", str(token)
+    for options, remedy in [
+        (("--against", stranger.url, *SLOS), f"only allows passing requests through to {other.url}"),
+        (("--against", f"{other.url}@{stranger.url[7:]}", *SLOS), "only allows"),
+        (("--against", "old-router:8000", *SLOS), "with its scheme"),
+        (("--against", "fastest", *SLOS), "least-requests"),
+        (("--against", "random"), "give --slo-ttft"),
+        (("--against", "random", "--spare", "2", *SLOS), "at most 1 can be spare"),
+        (("--against", "random", "--pool", "x", *SLOS), "--pool with one of: m"),
+        (("--against", "random", "--duration", "5s", *SLOS), "--duration is too short"),
+        (("--against", "random", "--html", "missing/a.html", *SLOS), "cannot write --html"),
+    ]:
+        assert remedy in error_of(today, router, *with_token, *options)
+    Trial(today, [router], "random", *with_token, *LONG).wait_for_slices()
+    assert "another trial runs" in error_of(today, router, *with_token, "--against", "random", *SLOS)
+    assert not stranger.seen
