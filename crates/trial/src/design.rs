@@ -1,8 +1,8 @@
 //! What a trial compares, and by which rules.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
+
+use crate::request::Request;
 
 /// Two hours of chat can show that a loss is smaller than this.
 const MARGIN: f64 = 0.02;
@@ -25,8 +25,6 @@ pub struct Design {
     pub slo_ttft_ms: Option<f64>,
     /// The TPOT SLO.
     pub slo_tpot_ms: Option<f64>,
-    /// The priority classes that have other SLOs than these.
-    pub class_slos: BTreeMap<String, Slo>,
     /// The SLO attainment below which the trial stops. `None` follows the rival's: see [`Design::floor_words`].
     pub floor: Option<f64>,
     /// The loss of SLO attainment that still counts as "as good". `None` is 2 points.
@@ -62,12 +60,15 @@ pub struct Forecast {
 }
 
 impl Design {
-    pub(crate) fn slo(&self, class: Option<&str>) -> Slo {
-        let own = class.and_then(|class| self.class_slos.get(class));
-        own.copied().unwrap_or(Slo {
+    pub(crate) fn slo(&self) -> Slo {
+        Slo {
             ttft_ms: self.slo_ttft_ms,
             tpot_ms: self.slo_tpot_ms,
-        })
+        }
+    }
+
+    pub(crate) fn slo_of(&self, request: &Request) -> Slo {
+        request.slo.unwrap_or(self.slo())
     }
 
     pub(crate) fn margin(&self) -> f64 {

@@ -203,10 +203,6 @@ impl Report {
 
     fn settings(&self) -> Vec<(&'static str, String)> {
         let (design, schedule) = (&self.design, &self.schedule);
-        let classes = design.class_slos.iter();
-        let classes: String = classes
-            .map(|(name, slo)| format!("; class {name}: {}", slo_words(*slo)))
-            .collect();
         let slices = format!(
             "{} each, with a warm-up of {} that doesn't count. The result has {} of {}.",
             span(schedule.slice_ms()),
@@ -216,7 +212,7 @@ impl Report {
         );
         let all = [
             ("Pool", design.pool.clone()),
-            ("SLOs", slo_words(design.slo(None)) + &classes),
+            ("SLOs", slo_words(design.slo())),
             ("Slices", slices),
             ("Margin", self.margin_words()),
             ("Floor", design.floor_words()),

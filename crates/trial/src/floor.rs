@@ -1,6 +1,6 @@
 //! Stops a trial in which Cairn's side is clearly below the floor.
 //!
-//! The watch counts each side's requests by the second of their arrival, on a clock that runs only in that side's slices. An open
+//! The watch counts Cairn's requests by the second of their arrival, on a clock that runs only in its slices. An open
 //! request counts as met until it is overdue, so a window that is below the floor now can't recover. The watch tries all recent
 //! windows of three lengths, like a multiwindow alert on an SLO's burn rate.
 
@@ -72,68 +72,76 @@ impl Design {
     }
 }
 
-/// The recent requests of both sides.
+/// What the floor needs to know of both sides.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Watch {
+    /// Cairn's recent requests, by their second.
     cairn: BTreeMap<u64, Count>,
-    rival: BTreeMap<u64, Count>,
-    /// The requests before the trial.
-    before: Count,
-    /// For a slice of Cairn: how long after its start the rival's late requests still got their first tokens.
-    backlog_ms: BTreeMap<usize, u64>,
+    /// The rival's slices, by the number of the slice that follows. 0 has the requests before the trial.
+    rival: BTreeMap<usize, RivalSlice>,
 }
 
-/// The time that a side has had, at a time in one of its slices.
-fn own_ms(schedule: &Schedule, ms: u64) -> u64 {
-    ms / schedule.pair_ms() * schedule.slice_ms() + ms % schedule.slice_ms()
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
+struct RivalSlice {
+    all: Count,
+    /// The requests of its last seconds.
+    end: Count,
+    /// How long after its end its late requests still got their first tokens.
+    backlog_ms: u64,
+}
+
+/// A running sum of Cairn's requests, and of those that the floor wants in time.
+#[derive(Clone, Copy, Default)]
+struct Sum {
+    count: Count,
+    wanted: f64,
 }
 
 impl Watch {
     pub(crate) fn add(&mut self, schedule: &Schedule, request: &Request, judgement: Judgement) {
-        let slice = schedule.slice_at(request.arrival_ms);
-        let Some((slice, side)) = slice.filter(|(_, side)| *side == request.side) else {
-            return;
-        };
-        let seconds = match side {
-            Side::Cairn => &mut self.cairn,
-            Side::Rival => &mut self.rival,
-        };
-        *seconds.entry(own_ms(schedule, request.arrival_ms) / 1_000).or_default() += Count::one(judgement);
-        let newest = seconds.last_key_value().map_or(0, |(second, _)| *second);
-        while let Some(oldest) = seconds.first_entry().filter(|oldest| oldest.key() + KEPT_S <= newest) {
-            oldest.remove();
-        }
-        if side == Side::Rival {
-            let left_ms = schedule.slice_ms() - request.arrival_ms % schedule.slice_ms();
-            self.note_backlog(slice + 1, left_ms, request, judgement);
+        let in_slice_ms = request.arrival_ms % schedule.slice_ms();
+        match (schedule.slice_at(request.arrival_ms)).filter(|(_, side)| *side == request.side) {
+            Some((slice, Side::Cairn)) => {
+                let second = (slice as u64 / 2 * schedule.slice_ms() + in_slice_ms) / 1_000;
+                *self.cairn.entry(second).or_default() += Count::one(judgement);
+                while let Some(oldest) = self
+                    .cairn
+                    .first_entry()
+                    .filter(|oldest| oldest.key() + KEPT_S <= second)
+                {
+                    oldest.remove();
+                }
+            }
+            Some((slice, Side::Rival)) => {
+                self.add_rival(slice + 1, schedule.slice_ms() - in_slice_ms, request, judgement)
+            }
+            None => {}
         }
     }
 
-    pub(crate) fn add_before(&mut self, request: &Request, judgement: Judgement) {
-        self.before += Count::one(judgement);
-        self.note_backlog(0, 0, request, judgement);
-    }
-
-    /// Only a request that got a response shows a backlog, so a fleet that hangs excuses nothing.
-    fn note_backlog(&mut self, slice: usize, until_slice_ms: u64, request: &Request, judgement: Judgement) {
-        let wait_ms = request.wait_ms().filter(|_| judgement == Judgement::Missed);
-        if let Some(after_ms) = wait_ms.and_then(|ms| (ms as u64).checked_sub(until_slice_ms)) {
-            let longest = self.backlog_ms.entry(slice).or_default();
-            *longest = after_ms.max(*longest);
+    /// Adds a request that arrived `left_ms` before the slice `next`.
+    pub(crate) fn add_rival(&mut self, next: usize, left_ms: u64, request: &Request, judgement: Judgement) {
+        let slice = self.rival.entry(next).or_default();
+        // An open request of the rival must not raise the floor.
+        let is_open = judgement == Judgement::Pending;
+        let count = Count::one(if is_open { Judgement::Missed } else { judgement });
+        slice.all += count;
+        if left_ms <= WINDOW_S_MIN * 1_000 {
+            slice.end += count;
+        }
+        // Only a request that got a response shows a backlog, so a fleet that hangs excuses nothing.
+        if let Some(wait_ms) = request.wait_ms().filter(|_| judgement == Judgement::Missed) {
+            slice.backlog_ms = slice.backlog_ms.max((wait_ms as u64).saturating_sub(left_ms));
         }
     }
 
     pub(crate) fn check(&self, schedule: &Schedule, floor: Option<f64>, now_ms: u64) -> Option<Stop> {
-        let floor = floor.unwrap_or_else(|| self.default_floor(schedule));
         let sums = self.running_sums(schedule, floor);
         let shortest = (schedule.slice_ms() / 1_000).clamp(WINDOW_S_MIN, WINDOW_S_MAX) as usize;
         WINDOWS.into_iter().find_map(|multiple| {
             let seconds = shortest * multiple;
-            let allowance = BURST_ALLOWANCE.min((1.0 - floor) / 2.0);
-            let limit = if multiple == 1 { floor - allowance } else { floor };
             let mut windows = sums.windows(seconds + 1).rev();
-            let window = windows.find(|window| is_clearly_below(window, limit, floor))?;
-            let count = window[seconds] - window[0];
+            let (count, floor) = windows.find_map(|window| clearly_below(window, multiple == 1))?;
             Some(Stop {
                 at_ms: now_ms,
                 floor,
@@ -144,74 +152,71 @@ impl Watch {
         })
     }
 
-    /// The rival's last slice counts if it was worse than usual: a peak that hurts both sides is no reason to stop.
-    fn default_floor(&self, schedule: &Schedule) -> f64 {
-        let measured = |count: Count| count.share().filter(|_| count.requests >= MEASURED_REQUESTS);
-        let newest = self.rival.last_key_value().map_or(0, |(second, _)| *second);
-        let last_slice = self.rival.range(newest.saturating_sub(schedule.slice_ms() / 1_000)..);
-        let last = measured(last_slice.map(|(_, count)| *count).sum());
-        let usual = measured(self.rival.values().copied().sum());
-        let rival = usual.map(|usual| usual.min(last.unwrap_or(1.0)));
-        rival
-            .or(measured(self.before))
-            .map_or(UNMEASURED, |rival| OF_RIVAL * rival)
-    }
-
-    /// Cairn's requests before each of its seconds, without the seconds in which it worked off the rival's backlog.
-    fn running_sums(&self, schedule: &Schedule, floor: f64) -> Vec<Count> {
-        let mut sums = vec![Count::default()];
+    /// The sums before each of Cairn's seconds, without the seconds in which it worked off the rival's backlog.
+    fn running_sums(&self, schedule: &Schedule, floor: Option<f64>) -> Vec<Sum> {
+        let (mut sum, mut sums) = (Sum::default(), vec![Sum::default()]);
         let (Some(first), Some(last)) = (self.cairn.keys().next(), self.cairn.keys().next_back()) else {
             return sums;
         };
-        let (mut sum, mut excused) = (Count::default(), (u64::MAX, 0));
-        for second in *first..=*last {
-            let (pair, in_slice_ms) = (
-                second * 1_000 / schedule.slice_ms(),
-                second * 1_000 % schedule.slice_ms(),
-            );
-            if excused.0 != pair {
-                excused = (pair, self.excused_ms(schedule, pair, floor));
+        let (mut pair, mut slice_floor, mut excused_ms) = (None, 0.0, 0);
+        for second in *first.max(&last.saturating_sub(KEPT_S))..=*last {
+            let of_second = second * 1_000 / schedule.slice_ms();
+            if pair.replace(of_second) != Some(of_second) {
+                let is_second = matches!(
+                    schedule.slice_at(of_second * schedule.pair_ms()),
+                    Some((_, Side::Rival))
+                );
+                let slice = 2 * of_second as usize + usize::from(is_second);
+                slice_floor = floor.unwrap_or_else(|| self.default_floor(slice));
+                excused_ms = self.excused_ms(slice, slice_floor).min(schedule.slice_ms() / 2);
             }
-            if in_slice_ms >= excused.1 {
-                sum += self.cairn.get(&second).copied().unwrap_or_default();
+            if second * 1_000 % schedule.slice_ms() >= excused_ms {
+                let count = self.cairn.get(&second).copied().unwrap_or_default();
+                sum.count += count;
+                sum.wanted += slice_floor * count.requests as f64;
                 sums.push(sum);
             }
         }
         sums
     }
 
-    /// The start of Cairn's slice is excused if the rival was below the floor just before, and left a backlog. Requests that queued
-    /// behind that backlog take about as long again. The second half of a slice is never excused.
-    fn excused_ms(&self, schedule: &Schedule, pair: u64, floor: f64) -> u64 {
-        let is_second = matches!(schedule.slice_at(pair * schedule.pair_ms()), Some((_, Side::Rival)));
-        let slice = 2 * pair + u64::from(is_second);
-        let just_before = if slice == 0 {
-            self.before
-        } else {
-            let end = (pair + u64::from(is_second)) * schedule.slice_ms() / 1_000;
-            let seconds = self.rival.range(end.saturating_sub(WINDOW_S_MIN)..end);
-            seconds.map(|(_, count)| *count).sum()
+    /// It follows the rival's earlier slices. A bad last one lowers it by up to half: a peak that hurts both sides is no reason to stop.
+    fn default_floor(&self, slice: usize) -> f64 {
+        let measured = |count: Count| count.share().filter(|_| count.requests >= MEASURED_REQUESTS);
+        let mut earlier = self.rival.range(..=slice).map(|(_, slice)| slice.all);
+        let Some(usual) = measured(earlier.clone().sum()) else {
+            return UNMEASURED;
         };
-        let backlog_ms = self.backlog_ms.get(&(slice as usize));
-        backlog_ms
-            .filter(|_| just_before.share().is_some_and(|share| share < floor))
-            .map_or(0, |ms| ms.saturating_mul(2).min(schedule.slice_ms() / 2))
+        let last = earlier.next_back().and_then(measured).unwrap_or(usual);
+        OF_RIVAL * last.clamp(usual / 2.0, usual)
+    }
+
+    /// The start of Cairn's slice is excused if the rival was below the floor just before, and left a backlog. The requests that queued
+    /// behind that backlog take about as long again.
+    fn excused_ms(&self, slice: usize, floor: f64) -> u64 {
+        let was_below = |before: &&RivalSlice| before.end.share().is_some_and(|share| share < floor);
+        (self.rival.get(&slice).filter(was_below)).map_or(0, |before| before.backlog_ms.saturating_mul(2))
     }
 }
 
-/// `sums` are the running sums over a window. Each third must be below `limit`, so that one burst isn't enough.
-fn is_clearly_below(sums: &[Count], limit: f64, floor: f64) -> bool {
+/// The requests of a window and their floor, if they are clearly below it. Each third must be, so that one burst isn't enough.
+fn clearly_below(sums: &[Sum], is_shortest: bool) -> Option<(Count, f64)> {
     let edge = |third: usize| sums[(sums.len() - 1) * third / 3];
-    let is_below = |third| {
-        (edge(third + 1) - edge(third))
-            .share()
-            .is_some_and(|share| share < limit)
+    let all = edge(3).count - edge(0).count;
+    let (share, floor) = (
+        all.share()?,
+        ((edge(3).wanted - edge(0).wanted) / all.requests as f64).min(1.0),
+    );
+    let allowance = if is_shortest {
+        BURST_ALLOWANCE.min((1.0 - floor) / 2.0)
+    } else {
+        0.0
     };
-    let all = edge(3) - edge(0);
-    (0..3).all(is_below)
-        && all
-            .share()
-            .is_some_and(|share| all.requests as f64 * divergence(share, floor) > SURPRISE)
+    let is_below = |third: usize| {
+        let share = (edge(third + 1).count - edge(third).count).share();
+        share.is_some_and(|share| share < floor - allowance)
+    };
+    ((0..3).all(is_below) && all.requests as f64 * divergence(share, floor) > SURPRISE).then_some((all, floor))
 }
 
 /// The Kullback-Leibler divergence between two shares.

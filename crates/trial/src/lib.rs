@@ -22,7 +22,7 @@ pub use design::{Design, Forecast, Slo};
 pub use estimate::Interval;
 pub use floor::Stop;
 pub use histogram::Percentiles;
-pub use report::{CarryOver, Ending, Exclusion, Group, PairResult, Report, Saving, Sides};
+pub use report::{CarryOver, Ending, Exclusion, Group, MONTH_HOURS, PairResult, Report, Saving, Sides};
 pub use request::{Outcome, Request};
 pub use schedule::{InvalidSchedule, Schedule, Side, Traffic, slice_length_ms};
 pub use tally::Summary;

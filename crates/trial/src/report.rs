@@ -12,8 +12,8 @@ use crate::tally::{Count, Slice, Summary, Tally};
 use crate::trial::{Pair, Trial};
 use crate::verdict::{self, Obstacle, PAIRS_MIN, Verdict};
 
-/// A twelfth of a year.
-pub(crate) const MONTH_HOURS: f64 = 730.0;
+/// The hours of a month: a twelfth of a year.
+pub const MONTH_HOURS: f64 = 730.0;
 /// A pair counts although one request in this many is open and in time. Else one endless response would hide its pair.
 const PENDING_ONE_IN: u64 = 50;
 /// A pair is dropped if more than one request in this many ran on the wrong side.
@@ -286,7 +286,7 @@ fn long_prompts(pairs: &[&Pair]) -> Option<Group> {
         long.map(|(_, tally)| tally.count.requests).sum()
     };
     let (lengths, all): (BTreeSet<u64>, _) = (tallies().map(|(length, _)| *length).collect(), from(0));
-    let mut longest_first = lengths.into_iter().rev().filter(|least| from(*least) < all);
+    let mut longest_first = lengths.iter().copied().rev().filter(|least| from(*least) < all);
     let longest = longest_first.clone().next()?;
     let least = longest_first.find(|least| from(*least) * LONG_ONE_IN >= all);
     let least = least.unwrap_or(longest);

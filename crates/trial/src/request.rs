@@ -51,6 +51,8 @@ pub struct Request {
     pub output_tokens: u64,
     /// Its priority class.
     pub class: Option<String>,
+    /// Its own SLOs, if its class or its headers replace those of the trial.
+    pub slo: Option<Slo>,
 }
 
 /// Whether a request has met its SLOs.

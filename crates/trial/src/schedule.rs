@@ -9,7 +9,7 @@ const SLICE_MS_MIN: u64 = 100;
 /// An automatic slice leaves at least this many pairs. With fewer, Student's quantile widens the interval quickly.
 const PAIRS_WANTED_MIN: u64 = 8;
 /// More pairs than these hardly narrow the interval, but add switches and their carry-over.
-const PAIRS_WANTED: u64 = 30;
+const PAIRS_WANTED: u64 = 16;
 /// Unless the traffic needs longer slices, they end before the load has drifted much.
 const DRIFT_MS: f64 = 600_000.0;
 /// Routers need a moment to switch.

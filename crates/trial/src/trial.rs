@@ -79,7 +79,7 @@ impl Trial {
     /// Such requests stand in for the rival's while the floor has none, so pass those that were watched to choose the slices.
     pub fn observe_before(&mut self, request: &Request) {
         let judgement = self.learn(request);
-        self.watch.add_before(request, judgement);
+        self.watch.add_rival(0, 0, request, judgement);
     }
 
     /// Drops the pairs that overlap this time, both ends included. The report names them with their first reason.
@@ -122,7 +122,7 @@ impl Trial {
     fn judged<'a>(&self, open: &'a [Request]) -> impl Iterator<Item = (&'a Request, Judgement)> {
         let long_output = self.outputs.quantile(0.99).map(|tokens| tokens.ceil() as u64);
         open.iter().map(move |request| {
-            let slo = self.design.slo(request.class.as_deref());
+            let slo = self.design.slo_of(request);
             (request, request.judge(slo, long_output.unwrap_or(LONG_OUTPUT_TOKENS)))
         })
     }
@@ -132,7 +132,7 @@ impl Trial {
         let is_done = request.outcome == Outcome::Done;
         self.outputs.add(is_done.then_some(request.output_tokens as f64));
         // If it is open, nobody will see it end. So it gets no benefit of the doubt.
-        match request.judge(self.design.slo(request.class.as_deref()), 0) {
+        match request.judge(self.design.slo_of(request), 0) {
             Judgement::Pending => Judgement::Missed,
             judgement @ (Judgement::Met | Judgement::Missed | Judgement::Unchecked) => judgement,
         }

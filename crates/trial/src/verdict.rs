@@ -69,6 +69,7 @@ pub(crate) fn decide(report: &Report) -> Result<Verdict, Obstacle> {
         (Ending::Stopped(_), _) => return Ok(Verdict::Stopped),
         (Ending::Complete | Ending::Interrupted(_), Some(Verdict::Worse)) => return Ok(Verdict::Worse),
         (Ending::Running | Ending::Interrupted(_), _) => return Err(Obstacle::Unfinished),
+        (Ending::Complete, _) if report.elapsed_ms < report.schedule.duration_ms() => return Err(Obstacle::Unfinished),
         (Ending::Complete, verdict) => verdict.ok_or(Obstacle::FewPairs)?,
     };
     let cairn = &report.all.cairn;
@@ -82,11 +83,11 @@ pub(crate) fn decide(report: &Report) -> Result<Verdict, Obstacle> {
         _ => verdict,
     };
     match verdict {
-        Verdict::Better => Ok(verdict),
+        Verdict::Better | Verdict::Worse | Verdict::Stopped => Ok(verdict),
         _ if 2 * cairn.unchecked > cairn.requests => Err(Obstacle::NoSlo),
         _ if most_requests_miss(report) => Err(Obstacle::MostRequestsMiss),
         Verdict::Undecided => Err(Obstacle::WideInterval),
-        Verdict::AsGood | Verdict::Worse | Verdict::Stopped => Ok(verdict),
+        Verdict::AsGood => Ok(verdict),
     }
 }
 

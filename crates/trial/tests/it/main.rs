@@ -1,0 +1,9 @@
+//! The integration tests of the crate, in one program.
+#![allow(clippy::unwrap_used, missing_docs)]
+
+mod counting;
+mod floor;
+mod schedule;
+mod statistics;
+mod support;
+mod verdicts;
