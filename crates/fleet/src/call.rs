@@ -1,6 +1,7 @@
 //! A client's request, and the record of what happened to it.
 
 use cairn_blocks::BlockKey;
+use cairn_index::WorkerId;
 use cairn_routing::{Claim, Failure, Fingerprint, Micros, Refusal, RequestFacts, Shown, Terms};
 
 use crate::engine_model::hash::mix;
@@ -48,6 +49,10 @@ pub struct Request {
     pub adapter: String,
     /// Its class, tenant and targets.
     pub claim: Claim,
+    /// The name of its policy; `None` for the pool's.
+    pub policy: Option<&'static str>,
+    /// The ranks that must not get it.
+    pub excluded: Vec<WorkerId>,
     /// The name of its session, if it has one.
     pub affinity: Vec<u8>,
     /// The beginning of its text, for policies that read it.
@@ -74,6 +79,8 @@ impl Default for Request {
             streamed: false,
             adapter: String::new(),
             claim: Claim::default(),
+            policy: None,
+            excluded: Vec::new(),
             affinity: Vec::new(),
             prefix: Vec::new(),
             body: None,
@@ -244,6 +251,8 @@ impl Call {
             expected_output: request.max_tokens.unwrap_or(EXPECTED_OUTPUT).min(EXPECTED_OUTPUT),
             max_output: request.max_tokens.unwrap_or(0),
             streamed: request.streamed,
+            policy: request.policy,
+            excluded: &request.excluded,
             may_split,
             fingerprint: Fingerprint(request.body.map_or(self.number, |body| !body)),
             ..RequestFacts::default()

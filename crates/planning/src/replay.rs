@@ -25,6 +25,7 @@ mod search;
 mod settings;
 mod simulator;
 mod sizing;
+mod trial;
 mod verify;
 
 use std::path::Path;
@@ -69,6 +70,7 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
     let options = args.options(&fleet)?;
     let present = args.present_policy(&fleet)?;
     let policies = args.policies(present.as_ref())?;
+    let rehearsal = args.trial.rehearsal(&options)?;
     if let Some(file) = &args.html {
         output_file::check("--html", file)?;
         let inputs = args
@@ -97,7 +99,9 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
         args: &args,
         options: &options,
     };
-    if args.advise {
+    if let Some(rehearsal) = rehearsal {
+        replay.rehearse(rehearsal)?;
+    } else if args.advise {
         replay.advise(present.as_ref(), args.engines.is_some() || fleet.recording().is_some())?;
     } else {
         replay.compare(&policies)?;

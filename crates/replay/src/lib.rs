@@ -1,6 +1,7 @@
 //! Replays a request trace through simulated engines and the real routing code, in seeded virtual time.
 //!
-//! [`trace`] reads and generates workloads. [`run`] runs a trace through a fleet of `cairn-fleet` under one policy.
+//! [`trace`] reads and generates workloads. [`run`] runs a trace through a fleet of `cairn-fleet` under one policy, and
+//! [`rehearse`] lets two policies take turns.
 //! The crate does no I/O, reads no clock and draws all randomness from the given seed, so equal input gives equal output.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
@@ -32,7 +33,7 @@ pub use load::{Load, Period};
 pub use options::{ENGINES_MAX, InvalidOptions, Model, Options, ROUTERS_MAX, Scenario, reference_timing};
 pub use recorded_fleet::{Doubt, DoubtCode, RecordedFleet, RecordedRouting};
 pub use report::{Difference, Goodput, Report, Response, Run, Window};
-pub use run::{Conversations, ReplayError, run, run_until};
+pub use run::{Conversations, InvalidRehearsal, Rehearsal, ReplayError, rehearse, run, run_until};
 pub use scaling_report::{RoleScaling, Scaling, ScalingStep};
 pub use stretch::Stretch;
 pub use tune::{best, grid};

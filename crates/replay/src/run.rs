@@ -1,12 +1,14 @@
 //! Runs one policy on one trace. This module is the clients and the operator of a fleet in virtual time.
 
 mod extent;
+mod rehearsal;
 mod requests;
 mod results;
 mod scaling;
 mod signal;
 mod users;
 
+pub use rehearsal::{InvalidRehearsal, Rehearsal, rehearse};
 pub use users::Conversations;
 
 use std::cmp::Reverse;
@@ -22,6 +24,7 @@ use crate::options::{InvalidOptions, Model, Options, Scenario};
 use crate::report::Run;
 use crate::trace::Trace;
 use extent::Extent;
+use rehearsal::Turns;
 use requests::Requests;
 use results::RequestResult;
 use scaling::Deployments;
@@ -38,6 +41,9 @@ pub enum ReplayError {
     /// The policy's parameters are invalid.
     #[error(transparent)]
     Policy(#[from] PolicyError),
+    /// The trial doesn't fit the fleet or the trace.
+    #[error(transparent)]
+    Rehearsal(#[from] InvalidRehearsal),
 }
 
 /// Runs one policy with one seed. `progress` is called regularly with the number of requests that have arrived.
@@ -64,35 +70,29 @@ pub fn run_until(
     options: &Options,
     progress: &mut dyn FnMut(usize) -> ControlFlow<()>,
 ) -> Result<Run, ReplayError> {
-    options.validate()?;
-    let options = &options.for_trace(trace);
-    options.validate()?;
-    let longest = trace.rows.iter().map(|row| row.input + row.output).max().unwrap_or(2);
-    for member in options.fleet() {
-        options.config_of(&member, longest).validate()?;
-    }
-    policy.build()?;
-    let extent = Extent::new(trace, options);
-    let mut simulation = Simulation {
-        trace,
-        options,
-        world: World::new(&settings(options, policy, seed)),
-        longest,
-        requests: Requests::new(trace, options, policy),
-        heap: BinaryHeap::new(),
-        order: 0,
-        deployments: Deployments::new(options),
-        results: vec![RequestResult::default(); trace.rows.len()],
-        unfinished: if options.users > 0 { 0 } else { extent.sent.len() },
-        conversations: (options.users > 0).then(|| Conversations::of(trace)),
-        arrived: extent.sent.len(),
-        extent,
-        changes: Vec::new(),
-    };
+    let options = &checked(trace, policy, options)?;
+    let mut simulation = Simulation::new(trace, policy, seed, options);
     simulation.start();
     simulation.run(progress);
     simulation.deployments.count_time(simulation.world.now);
     Ok(simulation.finish(|simulation| simulation.summarize(policy, seed)))
+}
+
+/// The options with what the trace determines, if all of it is valid.
+fn checked(trace: &Trace, policy: &PolicyConfig, options: &Options) -> Result<Options, ReplayError> {
+    options.validate()?;
+    let options = options.for_trace(trace);
+    options.validate()?;
+    let longest = longest(trace);
+    for member in options.fleet() {
+        options.config_of(&member, longest).validate()?;
+    }
+    policy.build()?;
+    Ok(options)
+}
+
+fn longest(trace: &Trace) -> u32 {
+    trace.rows.iter().map(|row| row.input + row.output).max().unwrap_or(2)
 }
 
 fn settings(options: &Options, policy: &PolicyConfig, seed: u64) -> Settings {
@@ -172,9 +172,32 @@ struct Simulation<'a> {
     /// Times at which the fleet changed.
     changes: Vec<Micros>,
     extent: Extent,
+    /// `None` unless a trial is rehearsed.
+    turns: Option<Turns>,
 }
 
-impl Simulation<'_> {
+impl<'a> Simulation<'a> {
+    fn new(trace: &'a Trace, policy: &PolicyConfig, seed: u64, options: &'a Options) -> Self {
+        let extent = Extent::new(trace, options);
+        Self {
+            trace,
+            options,
+            world: World::new(&settings(options, policy, seed)),
+            longest: longest(trace),
+            requests: Requests::new(trace, options, policy),
+            heap: BinaryHeap::new(),
+            order: 0,
+            deployments: Deployments::new(options),
+            results: vec![RequestResult::default(); trace.rows.len()],
+            unfinished: if options.users > 0 { 0 } else { extent.sent.len() },
+            conversations: (options.users > 0).then(|| Conversations::of(trace)),
+            arrived: extent.sent.len(),
+            extent,
+            changes: Vec::new(),
+            turns: None,
+        }
+    }
+
     fn schedule(&mut self, moment: Micros, event: Event) {
         self.order += 1;
         self.heap.push(Reverse((moment, self.order, event)));
@@ -215,6 +238,7 @@ impl Simulation<'_> {
     fn run(&mut self, progress: &mut dyn FnMut(usize) -> ControlFlow<()>) {
         let (mut arrived, mut looks) = (0, 0u64);
         while self.unfinished > 0
+            && !self.turns.as_ref().is_some_and(Turns::is_stopped)
             && let Some(&Reverse((moment, _, event))) = self.heap.peek()
         {
             if !self.world.step(moment) {
@@ -243,7 +267,7 @@ impl Simulation<'_> {
             }
             self.read_responses();
         }
-        // All requests have finished, so there is nothing left to stop.
+        // The run is over, so there is nothing left to stop.
         let _ = progress(self.extent.sent.len());
     }
 
@@ -259,6 +283,7 @@ impl Simulation<'_> {
             }
             Event::Look => {
                 self.stop_drained();
+                self.check_floor();
                 self.schedule(self.world.now.plus(self.options.load_period), Event::Look);
             }
             Event::FleetChange => self.change_fleet(),
@@ -275,9 +300,9 @@ impl Simulation<'_> {
     }
 
     fn send(&mut self, index: usize) {
-        let id = self
-            .world
-            .send(index % self.world.routers.len(), self.requests.of_row(index));
+        let mut request = self.requests.of_row(index);
+        self.take_side(&mut request);
+        let id = self.world.send(index % self.world.routers.len(), request);
         self.results[index].was_queued |= self.world.calls[id].was_queued;
     }
 
@@ -308,6 +333,7 @@ impl Simulation<'_> {
             result.rejected = true;
         }
         self.note_end(index);
+        self.observe(index);
         self.unfinished -= 1;
         let next = self.conversations.as_mut().and_then(|all| all.after(self.trace, index));
         if let Some((next, pause)) = next.filter(|(_, pause)| now.plus(*pause) < self.options.duration) {

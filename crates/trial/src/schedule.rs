@@ -16,8 +16,11 @@ const DRIFT_MS: f64 = 600_000.0;
 const AUTOMATIC_MS_MIN: f64 = 10_000.0;
 /// The warm-up, a quarter of the slice, then outlasts nearly all of the other side's requests.
 const RESPONSES_PER_SLICE: f64 = 8.0;
-/// In the warm-up, most conversations then have a turn, and move to the engine that this side prefers.
-const TURNS_PER_SLICE: f64 = 8.0;
+/// After a switch, a conversation may move and lose its cache. That should happen in the warm-up. The gaps between turns have a long
+/// tail, so the warm-up lasts ten typical ones.
+const TURNS_PER_SLICE: f64 = 40.0;
+/// Few engines keep a cache through a longer warm-up than that of such a slice.
+const TURNS_MS_MAX: f64 = 1_200_000.0;
 const REQUESTS_PER_SLICE: f64 = 40.0;
 
 /// One of the two that take turns.
@@ -153,7 +156,7 @@ pub struct Traffic {
 pub fn slice_length_ms(traffic: &Traffic, duration_ms: u64) -> u64 {
     let needs = [
         RESPONSES_PER_SLICE * traffic.end_to_end_p90_ms,
-        TURNS_PER_SLICE * traffic.turn_gap_ms.unwrap_or(0.0),
+        (TURNS_PER_SLICE * traffic.turn_gap_ms.unwrap_or(0.0)).clamp(0.0, TURNS_MS_MAX),
         REQUESTS_PER_SLICE * 1e3 / traffic.requests_per_s,
         DRIFT_MS.min((duration_ms / (2 * PAIRS_WANTED)) as f64),
     ];

@@ -6,7 +6,8 @@ use crate::step::Steps;
 use crate::tools::{command, nextest, pytest};
 
 /// Rust tests that a variable makes longer: crate, module, variable and value. nextest fails if it finds no such test.
-const LONGER: [(&str, &str, &str, &str); 9] = [
+const LONGER: [(&str, &str, &str, &str); 10] = [
+    ("cairn-replay", "trial_accuracy", "CAIRN_TRIAL_SEEDS", "40"),
     ("cairn-sim", "isolation", "CAIRN_QUEUE_SEEDS", "1000"),
     ("cairn-sim", "targets", "CAIRN_TARGETS_SEEDS", "500"),
     ("cairn-sim", "seeds", "CAIRN_SIM_SEEDS", "20000"),

@@ -18,6 +18,7 @@ mod operators;
 mod plans;
 mod profiles;
 mod quick_start;
+mod rehearsal;
 mod release_4ebd320;
 mod releases;
 mod replay_compat;

@@ -17,6 +17,7 @@ use clap::{Args, ValueEnum};
 use super::autoscale::AutoscaleArgs;
 use super::cost::CostArgs;
 use super::fleet::Fleet;
+use super::trial::TrialArgs;
 
 /// Maximum number of seeds: more would hardly narrow the confidence intervals.
 const SEEDS_MAX: u64 = 100;
@@ -203,6 +204,8 @@ pub struct ReplayArgs {
     /// or prefill and decode engines; then the settings for the best choice. Without targets, report what limits the given fleet.
     #[arg(long, conflicts_with_all = ["compare", "policies", "tune"])]
     pub advise: bool,
+    #[command(flatten)]
+    pub(super) trial: TrialArgs,
     /// Repeat the routing decisions of this file and report differences. The file has JSON lines, or the response of a
     /// router's /cairn/decisions.
     #[arg(long, value_name = "FILE")]

@@ -50,7 +50,7 @@ impl RequestResult {
         self.decode_us = end.since(first).0;
     }
 
-    fn response(&self) -> Option<Response> {
+    pub(super) fn response(&self) -> Option<Response> {
         self.done.then(|| Response {
             ttft_ms: self.wait_ms(),
             e2e_ms: self.wait_ms() + self.decode_ms(),
@@ -69,7 +69,7 @@ impl RequestResult {
         self.wait_us as f64 / 1e3
     }
 
-    fn decode_ms(&self) -> f64 {
+    pub(super) fn decode_ms(&self) -> f64 {
         self.decode_us as f64 / 1e3
     }
 

@@ -1,6 +1,6 @@
 //! Users who wait for each answer before their next turn, and begin the trace's next conversation when one ends.
 
-use crate::trace::Trace;
+use crate::trace::{Row, Trace};
 use cairn_fleet::engine_model::Micros;
 
 /// Longest pause between two turns. Recorded sessions pause for hours.
@@ -44,6 +44,14 @@ impl Conversations {
         }
         unused.reverse();
         Self { unused, next }
+    }
+
+    /// The median time from one turn to the next; `None` if no conversation has two.
+    pub(super) fn median_gap(&self, trace: &Trace) -> Option<Micros> {
+        let gap = |(row, next): (&Row, &Option<usize>)| Some(trace.rows[(*next)?].at.since(row.at));
+        let mut gaps: Vec<Micros> = trace.rows.iter().zip(&self.next).filter_map(gap).collect();
+        gaps.sort_unstable();
+        gaps.get(gaps.len() / 2).copied()
     }
 
     /// The first turn of another conversation.

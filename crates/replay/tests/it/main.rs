@@ -14,5 +14,7 @@ mod stretches;
 mod targets;
 mod trace_fields;
 mod trace_files;
+mod trial_accuracy;
+mod trials;
 mod waiting;
 mod whole_responses;
