@@ -11,7 +11,7 @@ use cairn_fleet::engine_model::{Micros, Profile};
 use cairn_replay::trace::{ReadOptions, Row, Trace, read};
 use cairn_replay::{Options, Rehearsal, rehearse, run};
 use cairn_routing::PolicyConfig;
-use cairn_trial::{Design, Report, Verdict};
+use cairn_trial::{Design, Interval, Report, Verdict};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -198,68 +198,97 @@ impl Case {
             let options = self.options.resized(engines);
             rehearse(&self.trace, &rehearsal, &options, &mut |_| ControlFlow::Continue(())).unwrap()
         };
-        (1..=size().seeds).map(trial).collect()
+        let every_other = |first: u64| Vec::from_iter((first..=size().seeds).step_by(2).map(trial));
+        std::thread::scope(|scope| {
+            let even = scope.spawn(|| every_other(2));
+            [every_other(1), even.join().unwrap()].concat()
+        })
     }
 
-    /// A trial that the floor stops counts as wrong.
-    fn check(&self, name: &str) {
+    fn check_truth(&self, name: &str) {
         let (all, fewer) = (self.options.engines, self.options.engines - self.spare);
         let (cairn, rival) = (self.alone("kv", fewer), self.alone(self.rival, all));
-        let (trials, twins) = std::thread::scope(|scope| {
-            let twins = scope.spawn(|| self.trials("kv", fewer, 0));
-            (self.trials(self.rival, all, self.spare), twins.join().unwrap())
-        });
-        let count = |reports: &[Report], of: &dyn Fn(&Report) -> bool| reports.iter().filter(|one| of(one)).count();
-        let is_stopped = |report: &Report| report.verdict == Verdict::Stopped;
-        let misses = |report: &Report, truth: f64| {
-            is_stopped(report)
-                || !report
-                    .difference
-                    .is_some_and(|found| (found.low..=found.high).contains(&truth))
-        };
-        let wrong = count(&trials, &|report| misses(report, cairn - rival));
-        let winners = count(&twins, &|report| misses(report, 0.0));
-        let intervals: Vec<_> = trials.iter().filter_map(|report| report.difference).collect();
-        let mean = |of: fn(&cairn_trial::Interval) -> f64| {
-            100.0 * intervals.iter().map(of).sum::<f64>() / intervals.len() as f64
-        };
-        let seeds = trials.len();
-        eprintln!(
-            "{name}: kv on {fewer} has {:.1} %, {} on {all} has {:.1} %: {:+.1} points. Slices of {} s find {:+.1} ± {:.1} on average. \
-             Of {seeds} trials, {} contain the truth, {} stop, and {} show carry-over. With kv on both sides, {winners} name a winner or \
-             stop, {} stop, and {} show carry-over.",
+        let name = format!(
+            "{name}, with {:.1} % on {fewer} against {:.1} % on {all}",
             100.0 * cairn,
-            self.rival,
-            100.0 * rival,
-            100.0 * (cairn - rival),
-            trials[0].schedule.slice_ms() / 1_000,
-            mean(|found| found.value),
-            mean(|found| (found.high - found.low) / 2.0),
-            seeds - wrong,
-            count(&trials, &is_stopped),
-            count(&trials, &|report| report.carry_over.is_some()),
-            count(&twins, &is_stopped),
-            count(&twins, &|report| report.carry_over.is_some()),
+            100.0 * rival
         );
-        assert!(wrong <= (seeds * 6).div_ceil(40) && winners <= (seeds * 5).div_ceil(40));
+        check(&name, &self.trials(self.rival, all, self.spare), cairn - rival, 6);
+    }
+
+    fn check_twins(&self, name: &str) {
+        let trials = self.trials("kv", self.options.engines - self.spare, 0);
+        check(&format!("{name}, with kv on both sides"), &trials, 0.0, 5);
     }
 }
 
-#[test]
-#[ignore = "needs CAIRN_DATA"]
-fn trials_of_chat_find_the_truth_needs_data() {
-    Case::new(chat, 60_000, ("qwen3-32b-bf16-2xh100", 25), ("lmetric", 10, 1)).check("chat");
+/// A trial that the floor stops counts as wrong.
+fn check(name: &str, trials: &[Report], truth: f64, wrong_of_40_max: usize) {
+    let count = |of: &dyn Fn(&Report) -> bool| trials.iter().filter(|report| of(report)).count();
+    let is_stopped = |report: &Report| report.verdict == Verdict::Stopped;
+    let contains = |found: Interval| (found.low..=found.high).contains(&truth);
+    let wrong = count(&|report| is_stopped(report) || !report.difference.is_some_and(contains));
+    let intervals: Vec<_> = trials.iter().filter_map(|report| report.difference).collect();
+    let mean = |of: fn(&Interval) -> f64| 100.0 * intervals.iter().map(of).sum::<f64>() / intervals.len() as f64;
+    eprintln!(
+        "{name}: the truth is {:+.1}, and slices of {} s find {:+.1} ± {:.1} on average. Of {} trials, {wrong} are wrong, {} stop, and {} \
+         show carry-over.",
+        100.0 * truth,
+        trials[0].schedule.slice_ms() / 1_000,
+        mean(|found| found.value),
+        mean(|found| (found.high - found.low) / 2.0),
+        trials.len(),
+        count(&is_stopped),
+        count(&|report| report.carry_over.is_some()),
+    );
+    assert!(wrong <= (trials.len() * wrong_of_40_max).div_ceil(40));
+}
+
+fn chat_case() -> Case {
+    Case::new(chat, 60_000, ("qwen3-32b-bf16-2xh100", 25), ("lmetric", 10, 1))
 }
 
 /// The sessions take a while to add up to a steady load.
-#[test]
-#[ignore = "needs CAIRN_DATA"]
-fn trials_of_agents_find_the_truth_needs_data() {
-    Case::new(agents, HOUR_MS / 2, ("llama-70b-fp8-4xh100", 50), ("session", 10, 2)).check("agents");
+fn agents_case() -> Case {
+    Case::new(agents, HOUR_MS / 2, ("llama-70b-fp8-4xh100", 50), ("session", 10, 2))
+}
+
+fn dp_groups_case() -> Case {
+    Case::new(chat, 60_000, ("glm-5.2-8xb200", 33), ("lmetric", 3, 1))
 }
 
 #[test]
 #[ignore = "needs CAIRN_DATA"]
-fn trials_of_dp_groups_find_the_truth_needs_data() {
-    Case::new(chat, 60_000, ("glm-5.2-8xb200", 33), ("lmetric", 3, 1)).check("DP groups");
+fn interval_has_the_truth_on_chat_needs_data() {
+    chat_case().check_truth("chat");
+}
+
+#[test]
+#[ignore = "needs CAIRN_DATA"]
+fn twins_have_no_winner_on_chat_needs_data() {
+    chat_case().check_twins("chat");
+}
+
+#[test]
+#[ignore = "needs CAIRN_DATA"]
+fn interval_has_the_truth_on_agents_needs_data() {
+    agents_case().check_truth("agents");
+}
+
+#[test]
+#[ignore = "needs CAIRN_DATA"]
+fn twins_have_no_winner_on_agents_needs_data() {
+    agents_case().check_twins("agents");
+}
+
+#[test]
+#[ignore = "needs CAIRN_DATA"]
+fn interval_has_the_truth_on_dp_groups_needs_data() {
+    dp_groups_case().check_truth("DP groups");
+}
+
+#[test]
+#[ignore = "needs CAIRN_DATA"]
+fn twins_have_no_winner_on_dp_groups_needs_data() {
+    dp_groups_case().check_twins("DP groups");
 }
