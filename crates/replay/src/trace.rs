@@ -28,6 +28,7 @@ mod reading;
 mod recorded;
 mod request_log;
 mod sessions;
+mod spans;
 mod summary;
 pub(crate) mod synthetic;
 mod table;

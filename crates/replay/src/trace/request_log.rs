@@ -13,12 +13,21 @@ use super::named_values::combined;
 use super::names::{Field, field, plain};
 use super::prompt::Prompt;
 use super::reading::{Facts, Reading};
-use super::{cached, conversation, number};
+use super::{cached, conversation, number, spans};
 
 /// Maximum depth of objects that are searched for fields.
 const DEPTH_MAX: u32 = 5;
 /// Members that hold the records of a log that is one object.
-const LISTS: [&str; 7] = ["data", "logs", "records", "rows", "items", "results", "hits"];
+const LISTS: [&str; 8] = [
+    "data",
+    "logs",
+    "records",
+    "rows",
+    "items",
+    "results",
+    "hits",
+    "observations",
+];
 /// Lowest HTTP status of a failed request.
 const FAILED_FROM: f64 = 400.0;
 /// Maximum number of remembered names. Logs have a few dozen; more come from content.
@@ -78,6 +87,15 @@ pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) ->
 
 fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<(), TraceError> {
     let (mut found, named) = (Found::of(record, reading), reading.options.fields);
+    let model_fields = named.iter().filter(|field| field.means(Field::Model));
+    let mut models = model_fields.filter_map(|field| member(record, &field.names[0]));
+    if spans::is_other(
+        record,
+        found.model.is_some() || models.any(|model| !model.is_null() && model != ""),
+    ) {
+        reading.leave_out(spans::REASON);
+        return Ok(());
+    }
     let is_ordinary = !found.is_message() && !found.failed;
     let Some(parts) = reading.named.of(line, record, named, is_ordinary) else {
         match (is_ordinary, found.failed) {

@@ -17,6 +17,7 @@ use super::fields::{NamedField, UsedFields, shortened};
 use super::mooncake::BAILIAN;
 use super::names::{Field, field, plain};
 use super::reading::Reading;
+use super::spans::{self, KindField};
 use super::unpack::Content;
 
 /// Number of bytes and of lines in which the header is searched.
@@ -39,6 +40,8 @@ struct Columns {
     model: Option<(usize, usize)>,
     proxy_cache_hit: Option<(usize, usize)>,
     parent_chat: Option<(usize, usize)>,
+    /// The columns that may say what kind of span a row is.
+    span_kinds: Vec<(KindField, usize)>,
     /// Further columns that are added to the prompt's or the output's tokens, and all columns with salts.
     added: Vec<(Field, usize)>,
     /// Whether cached tokens are added without `--field`, and the columns that may have such tokens.
@@ -118,6 +121,9 @@ impl Columns {
         if columns.session.map(|(_, at)| at) == position("chatid") {
             columns.parent_chat = position("parentchatid").map(|at| (0, at));
         }
+        let has_trace_id = columns.names.iter().any(|name| spans::is_trace_id(name));
+        let kind = |(at, name): (usize, &String)| Some((KindField::named(name, has_trace_id)?, at));
+        columns.span_kinds = columns.names.iter().enumerate().filter_map(kind).collect();
         columns.find_cached();
         columns
     }

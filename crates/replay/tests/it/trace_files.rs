@@ -10,6 +10,7 @@ mod models;
 use cairn_testkit::heap;
 mod public;
 mod random;
+mod spans;
 
 use cairn_replay::trace::{PromptTokenizer, ReadOptions, TimeUnit, Trace, TraceError, read};
 use serde_json::Value;

@@ -11,6 +11,7 @@ use crate::trace::number;
 use crate::trace::prompt::Prompt;
 use crate::trace::reading::{Facts, Reading};
 use crate::trace::request_log::{is_failure, names_error, parse_arrival};
+use crate::trace::spans::{self, KindField};
 
 pub(super) fn add_row(
     line: usize,
@@ -31,6 +32,14 @@ pub(super) fn add_row(
             let problem = columns.explain(column, "isn't UTF-8 text; save the file as UTF-8");
             return Err(invalid(line, "the row", problem));
         }
+    }
+    let is_other_span = |(field, at): &(KindField, usize)| {
+        let names_model = cell(columns.model).is_some_and(|model| !model.is_empty() && model != "null");
+        cell(Some((0, *at))).is_some_and(|kind| field.excludes(&kind, names_model))
+    };
+    if columns.span_kinds.iter().any(is_other_span) {
+        reading.leave_out(spans::REASON);
+        return Ok(());
     }
     // Such rows often have no numbers of tokens.
     let has_no_output = || cell(columns.output).is_none_or(|cell| cell.is_empty() || number::count(&cell) == Ok(0));
