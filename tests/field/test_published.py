@@ -1,0 +1,65 @@
+"""Replay finds the collapse of a run that llm-d has published, and docs/replay-results.md has its errors. Nothing is fitted to this run.
+
+Qwen3-32B ran on 8 vLLM engines of 2 H100. The results are those of llm-d/llm-d at 43e7be2d, in
+guides/optimized-baseline/benchmark-results/qwen3-32b-h100/README.md. The load is that of llm-d/llm-d-benchmark, in
+workload/profiles/inference-perf/guide_optimized-baseline_1.yaml.in."""
+
+import json
+import random
+import statistics
+import subprocess
+
+from testkit import HANG_SECONDS, ROOT, cairn_binary
+
+# Requests per second, and seconds. The first stage warms the caches.
+STAGES = [(15, 50), (3, 20), (10, 20), (15, 20), (20, 38), (22, 34), (25, 30), (30, 25), (35, 21), (40, 38), (43, 36), (46, 33)]
+STAGES += [(49, 30), (52, 29), (55, 27), (57, 26), (60, 25)]
+# The measured TTFT p90 of the other stages in seconds, by the policy that stands in for a Kubernetes Service, and for llm-d's router.
+MEASURED = {
+    "random": [0.522, 1.014, 1.593, 35.3, 39.4, 42.8, 46.0, 45.2, 126.2, 130.3, 129.8, 133.7, 135.0, 134.0, 135.0, 138.7],
+    "max-hit": [0.162, 0.172, 0.187, 0.283, 0.148, 0.146, 0.148, 0.150, 0.216, 0.218, 0.220, 0.209, 0.219, 0.215, 0.217, 0.217],
+}
+# The generator waits for all responses of a stage, so each has a window of its own.
+WINDOW_S = 400
+# The run names no cache size. This is the one that llm-d reported for the same deployment in 2025.
+FLEET = "--timing qwen3-32b-bf16-2xh100 --engines 8 --capacity-tokens 307328 --max-num-seqs 1024 --block-size 80"
+SATURATED_S = 10
+MANUAL_RATES = [3, 15, 20, 30, 40, 60]
+
+
+def requests():
+    """150 prefixes of 6,000 tokens have 5 questions of 1,200 each. Every stage cycles through them in the same order."""
+    draw, prompts = random.Random(1), [(group, question) for group in range(150) for question in range(5)]
+    draw.shuffle(prompts)
+    for stage, (rate, seconds) in enumerate(STAGES):
+        now = stage * WINDOW_S
+        for number in range(rate * seconds):
+            group, question = prompts[number % len(prompts)]
+            ids = [100 * group + block for block in [*range(15), *range(20 + 3 * question, 23 + 3 * question)]]
+            yield {"timestamp": round(1_000 * now) + 1, "input_length": 7_200, "output_length": 1_000, "block_size": 400, "hash_ids": ids}
+            now += draw.expovariate(rate) + (0.001 if number == 0 else 0)
+
+
+def test_replay_finds_the_published_collapse(tmp_path):
+    (tmp_path / "t").write_text("".join(json.dumps(row) + "\n" for row in requests()))
+    options = f"{FLEET} --policies {','.join(MEASURED)} --seeds 1 --threads 1 --window-s {WINDOW_S} --json".split()
+    runs = json.loads(subprocess.check_output([cairn_binary(), "replay", "--trace", tmp_path / "t", *options], timeout=HANG_SECONDS))[
+        "runs"
+    ]
+    replayed = {run["policy"]: [each["ttft_p90_ms"] / 1e3 for each in run["windows"] if each["requests"]][1:] for run in runs}
+    pairs = {policy: list(zip(MEASURED[policy], replayed[policy], strict=True)) for policy in MEASURED}
+    every = [pair for of_policy in pairs.values() for pair in of_policy]
+    assert all((real > SATURATED_S) == (ours > SATURATED_S) for real, ours in every)
+
+    saturated, unsaturated = ([100 * (ours / real - 1) for real, ours in every if (real > SATURATED_S) == side] for side in (True, False))
+    assert max(map(abs, saturated)) <= 35
+    expected = [
+        f"off by {min(saturated):+.0f} to {max(saturated):+.0f} %, with a median of {statistics.median(saturated):+.0f} %",
+        f"{-max(unsaturated):.0f} to {-min(unsaturated):.0f} % too short",
+    ]
+    for at, (rate, _) in enumerate(STAGES[1:]):
+        cells = [f"{seconds:.2f}" if seconds < SATURATED_S else f"{seconds:.0f}" for policy in MEASURED for seconds in pairs[policy][at]]
+        expected += [f"| {rate} | {' | '.join(cells)} |"] if rate in MANUAL_RATES else []
+    print("", *expected, sep="\n")
+    manual = (ROOT / "docs/replay-results.md").read_text().replace("\N{MINUS SIGN}", "-")
+    assert [text for text in expected if text not in manual] == []
