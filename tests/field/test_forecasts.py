@@ -34,7 +34,7 @@ def test_past_is_explained_and_one_more_engine_predicted(today):
         recorder.signal(signal.SIGINT)
         assert recorder.wait() == 0
 
-    print("\n| fleet | requests | in time: live | replay | cached: live | replay | one more engine: live | forecast |")
+    print("\n| fleet | requests | SLO attainment: live | replay | cached: live | replay | one more engine: live | forecast |")
     misses = []
     for name, layout in LAYOUTS.items():
         options = f"--engines {len(layout.engines) + 1} --policies {layout.policy} --seeds 1 --no-sizing --json"

@@ -60,7 +60,85 @@ def test_plan_shows_the_past_and_says_what_differs(tmp_path):
     file = recording(tmp_path, kinds=[KIND | {"timing": COSTS | {"prefill_token_s": 6e-4}}])
     printed = replay(file, "--advise", "--slo-ttft", "1200ms", "--html", tmp_path / "page")
     for shown in (printed, (tmp_path / "page").read_text()):
-        assert "only an example" in shown and "0.0 % of the requests in time instead of 100.0 %" in shown and "What happened" in shown
+        assert "only an example" in shown and "SLO attainment: 0.0 % instead of 100.0 %" in shown and "What happened" in shown
+
+
+def edit_rows(file, change):
+    rows = [json.loads(line) for line in file.read_text().splitlines()]
+    file.write_text("".join(json.dumps(row | change(at, row)) + "\n" for at, row in enumerate(rows)))
+
+
+@pytest.mark.parametrize(
+    ("costs", "difference", "doubt"),
+    [
+        ({"prefill_token_s": 2.5e-5}, "ttft_p50", "were slower"),
+        ({"prefill_token_s": 6.5e-5}, "ttft_p50", "were slower"),
+        ({"prefill_token_s": 1.5e-4}, "ttft_p50", "were faster"),
+        ({"step_base_s": 0.013}, "tpot_p50", "were slower"),
+        ({"step_base_s": 0.03}, "tpot_p50", "were faster"),
+        ({"step_base_s": 0.022, "prefill_token_s": 9e-5}, None, None),
+    ],
+)
+def test_wrong_costs_fail_although_all_meet_the_slos(tmp_path, costs, difference, doubt):
+    file = recording(tmp_path, kinds=[KIND | {"timing": COSTS | costs}], is_timing_unfit=True)
+    result = report(file, *TARGETS, "--policies", "kv")
+    assert result["past"]["live"]["in_time"] == result["past"]["replayed"]["in_time"] == 1
+    if difference:
+        assert result["is_example"] and difference in result["past"]["differences"] and doubt in str(result["doubts"])
+    assert (result["past"]["passed"], result["is_example"], result["trial"] is None) == (not doubt, bool(doubt), bool(doubt))
+
+
+def test_wrong_cost_of_a_few_long_prompts_fails(tmp_path):
+    file = recording(tmp_path)
+    rows = [json.loads(line) for line in file.read_text().splitlines()] * 3
+    file.write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+    def change(at, row):
+        long = {"input_length": 8_000, "recorded": row["recorded"] | {"ttft_ms": 2_500, "e2e_ms": 2_700}}
+        return {"timestamp": 3_000 * at, "hash_ids": []} | (long if at % 18 == 0 else {})
+
+    edit_rows(file, change)
+    assert report(file, "--slo-ttft", "5s", "--no-sizing")["past"]["differences"] == ["long_ttft_p50"]
+
+
+@pytest.mark.parametrize(("e2e_ms", "is_unfit", "is_example"), [(425, False, False), (850, False, True), (425, True, True)])
+def test_whole_responses_are_checked_but_confirm_no_ttft(tmp_path, e2e_ms, is_unfit, is_example):
+    file = recording(tmp_path, lambda _: {"stream": False, "ttft_ms": None, "e2e_ms": e2e_ms}, is_timing_unfit=is_unfit)
+    result = report(file, *TARGETS, "--no-sizing")
+    assert result["is_example"] == is_example and "TTFT and TPOT weren't checked" in str(result["doubts"])
+
+
+@pytest.mark.parametrize(("response_ms", "passes"), [(450, True), (650, False)])
+def test_queue_may_multiply_a_small_error(tmp_path, response_ms, passes):
+    def waited(at):
+        e2e_ms = response_ms + at * (response_ms - 430)
+        return {"ttft_ms": e2e_ms - 200, "e2e_ms": e2e_ms}
+
+    file = recording(tmp_path, waited, kinds=[KIND | {"engines": 1, "slots": 1}], engines=1)
+    edit_rows(file, lambda at, _: {"timestamp": 430 * at})
+    past = report(file, "--slo-ttft", "60s", "--no-sizing")["past"]
+    assert past["live"]["ttft_ms"]["p50"] > 5 * past["replayed"]["ttft_ms"]["p50"] and past["passed"] == passes
+
+
+def test_another_router_needs_a_policy_that_explains_it(tmp_path):
+    """Three prompts take turns on eight engines with small caches. The router sent each to its own engine."""
+    hit = {"ttft_ms": 71, "e2e_ms": 271, "cached_tokens": 1_536}
+    kind = KIND | {"engines": 8, "capacity_tokens": 4_096}
+    file = recording(tmp_path, lambda at: hit if at >= 3 else {}, [kind], engines=8, policy={"name": "pass-through"})
+    edit_rows(file, lambda at, _: {"hash_ids": [*range(3 * (at % 3), 3 * (at % 3) + 3), 100 + at]})
+    assumed = report(file, *TARGETS, "--advise")
+    assert assumed["is_example"] and assumed["past"]["stand_in_policy"] == "round-robin" and "--present-policy" in str(assumed["doubts"])
+    named = report(file, *TARGETS, "--advise", "--present-policy", "max-hit")
+    assert not named["is_example"] and named["plan"]["present"]["policy"] == "max-hit"
+    assert named["trial"]["command"].startswith("cairn trial --against pass-through --spare 7 ")
+
+
+def test_recording_without_costs_checks_those_of_the_options(tmp_path):
+    file = recording(tmp_path, kinds=[KIND | {"timing": None}], timing=None, policy={"name": "pass-through"})
+    for step_base_s, is_example in [(0.02, False), (0.005, True)]:
+        (tmp_path / "costs").write_text(json.dumps(COSTS | {"step_base_s": step_base_s}))
+        result = report(file, *TARGETS, "--no-sizing", "--timing", tmp_path / "costs")
+        assert result["is_example"] == is_example and result["past"]["replayed"]["tpot_ms"]["p50"] == pytest.approx(1e3 * step_base_s)
 
 
 def test_options_may_ask_about_other_fleets_or_correct_the_recorded_one(tmp_path):

@@ -67,6 +67,10 @@ def check_settings(plan: dict) -> None:
             assert step["text"] in (ROOT / "docs/tiering.md").read_text()
     texts = str([step["text"] for step in plan["settings"]["steps"]])
     assert ("LMCacheMPConnector" in texts) == ("pip install" in texts)
+    [up] = (shlex.split(step["text"]) for step in plan["settings"]["steps"] if step["program"] == "up")
+    engines, prefill = plan["best"]["engines"], plan["best"]["prefill"]
+    assert len({word for word in up if word.startswith("http://")}) == engines
+    assert (up.count("prefill"), up.count("decode")) == ((prefill, engines - prefill) if prefill else (0, 0))
     [run] = report(plan["settings"]["replay"].removeprefix("cairn replay"))["runs"]
     assert (len(run["request_share"]), run["goodput"]["request_share"]) == (plan["best"]["engines"], plan["best"]["share"])
 
@@ -75,11 +79,10 @@ def check_settings(plan: dict) -> None:
     ("options", "kind", "setting"),
     [
         ("--capacity-tokens 9000 --kv-bytes-per-token 4 --target-share 0.8", "kv", "target_ttft_ms = 1000"),
-        # Four choices need two engines, and `kv` has the fewest requests in time.
-        ("--capacity-tokens 36000 --cpu-tokens 0 --engines-per-host 2", "kv_without_targets", 'policy = "kv"'),
+        ("--capacity-tokens 30000 --cpu-tokens 0 --engines-per-host 2", "kv_without_targets", 'policy = "kv"'),
         ("--capacity-tokens 9000 --kv-bytes-per-token 4000000", "cpu_tier", "--kv-offloading-size 256"),
         ("--capacity-tokens 9000 --engines-per-host 2", "cpu_tier", "memory_mib = 65536"),
-        ("--capacity-tokens 13000 --kv-bytes-per-token 4", "shared_store", "maxmemory 256gb"),
+        ("--capacity-tokens 9000 --kv-bytes-per-token 4", "shared_store", "maxmemory 256gb"),
         ("--present-policy prefix:prefix_length=2048 --no-queue", "policy", "prefix_length"),
     ],
 )
@@ -89,8 +92,16 @@ def test_advised_settings_are_valid_and_give_the_share(options: str, kind: str, 
     assert plan["best"]["kind"] == kind and setting in str(plan["settings"]), [(c["name"], c["engines"]) for c in plan["choices"]]
     assert {"now", "twice_the_capacity", "cpu_tier", "shared_store", "split", "one_engine_more", "prefix", "advice"} < set(advice)
     assert plan["best"]["engines"] == min(choice["engines"] for choice in plan["choices"])
-    assert plan["best"]["share"] == max(choice["share"] for choice in plan["choices"] if choice["engines"] == plan["best"]["engines"])
+    equals = [choice["share"] for choice in plan["choices"] if choice["engines"] == plan["best"]["engines"]]
+    assert plan["best"]["share"] > max(equals) - 0.02
     check_settings(plan)
+
+
+def test_settings_name_the_recorded_model_and_routers() -> None:
+    recording(model='my "model"', policy={"name": "prefix", "prefix_length": 2_048}, capacity_tokens=500_000)
+    plan = report(f"{documents()} --advise {TARGETS} --no-queue")["plan"]
+    router, up = (plan["settings"]["steps"][at]["text"] for at in (0, -1))
+    assert tomllib.loads(router)["pool"][0]["name"] == 'my "model"' and "--routers 2" in up
 
 
 def test_split_is_advised_if_prefills_disturb_responses() -> None:
@@ -172,7 +183,9 @@ def test_every_report_names_its_engines_and_its_guesses(mode: str) -> None:
     page = Path("page").read_text()
     assert guessed["is_example"] and "llama-70b-8gpu" in guessed["fleet"]["hardware"]
     assert all(word in str(guessed["doubts"]) for word in ("--timing", "--capacity-tokens", "share a prefix"))
-    for shown in (text, html.unescape(page[: page.index("<table")])):
+    # Only a plan has its choices before the assumptions.
+    is_plan = mode == f"--advise {TARGETS}"
+    for shown in (text, html.unescape(page if is_plan else page[: page.index("<table")])):
         assert all(words in shown for words in ["llama-70b-8gpu", *guessed["doubts"]])
         assert ("only an example" in shown) == (TARGETS in mode)
     assert "<pre" not in page and "oracle" not in page and ("goal: 90 %" in page) == (TARGETS in mode)

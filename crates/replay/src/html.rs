@@ -17,15 +17,19 @@ impl Report {
             policies: self.by_policy(),
         };
         details.overview();
-        details.times("Time to first token", |run| Some(run.ttft_ms), |run| &run.ttft_curve_ms);
-        let y = Axis::new("Time within which 90 % had their first token (ms)", Scale::Linear);
-        details.over_time(y, |window| window.ttft_p90_ms);
-        details.times("Time per output token", |run| run.tpot_ms, |run| &run.tpot_curve_ms);
         details.times(
-            "Time of the whole response",
-            |run| Some(run.e2e_ms),
-            |run| &run.e2e_curve_ms,
+            "Time to first token (TTFT)",
+            |run| Some(run.ttft_ms),
+            |run| &run.ttft_curve_ms,
         );
+        let y = Axis::new("TTFT p90 (ms)", Scale::Linear);
+        details.over_time(y, |window| window.ttft_p90_ms);
+        details.times(
+            "Time per output token (TPOT)",
+            |run| run.tpot_ms,
+            |run| &run.tpot_curve_ms,
+        );
+        details.times("End-to-end latency", |run| Some(run.e2e_ms), |run| &run.e2e_curve_ms);
         details.scaling();
         details.caches();
         details.work();
@@ -81,8 +85,10 @@ impl Details<'_> {
     fn overview(&mut self) {
         let any = |value: f64| (value > 0.0).then_some(value);
         let rows = vec![
-            self.row("Requests in time", percent, |run| Some(run.goodput?.request_share)),
-            self.row("Prompt tokens in time", percent, |run| Some(run.goodput?.token_share)),
+            self.row("SLO attainment", percent, |run| Some(run.goodput?.request_share)),
+            self.row("SLO attainment by prompt tokens", percent, |run| {
+                Some(run.goodput?.token_share)
+            }),
             self.row("Requests per second", decimal, |run| Some(run.throughput_rps)),
             self.row("Time in which an engine had a request", percent, |run| {
                 Some(run.utilisation)
@@ -106,15 +112,15 @@ impl Details<'_> {
             return;
         }
         let rows = vec![
-            self.row("Half of the requests within", milliseconds, |run| Some(of(run)?.p50)),
-            self.row("90 % within", milliseconds, |run| Some(of(run)?.p90)),
-            self.row("99 % within", milliseconds, |run| Some(of(run)?.p99)),
+            self.row("p50", milliseconds, |run| Some(of(run)?.p50)),
+            self.row("p90", milliseconds, |run| Some(of(run)?.p90)),
+            self.row("p99", milliseconds, |run| Some(of(run)?.p99)),
             self.row("Mean", milliseconds, |run| Some(of(run)?.mean)),
         ];
         self.section(title, rows);
         let shares = CURVE_QUANTILES.map(|share| share * 100.0);
         self.page.chart(&Chart {
-            x: Axis::new(&format!("{}, ms", title.to_lowercase()), Scale::Logarithmic),
+            x: Axis::new(&format!("{title}, ms"), Scale::Logarithmic),
             y: Axis::new("Requests within a time", Scale::Percent),
             series: self.series("", |run| curve(run).iter().copied().zip(shares).collect()),
         });
@@ -154,7 +160,7 @@ impl Details<'_> {
             self.row("Most engines", count, |run| {
                 Some(run.scaling.as_ref()?.most_engines().into())
             }),
-            self.row("Time with a target out of reach", percent, |run| {
+            self.row("Time with an SLO out of reach", percent, |run| {
                 Some(run.scaling.as_ref()?.unreachable_share)
             }),
         ];

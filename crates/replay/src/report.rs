@@ -187,8 +187,8 @@ impl Report {
         let width = width.unwrap_or_default().max(15);
         let _ = writeln!(
             text,
-            "{:<width$} {:>6} {:>9} {:>9} {:>9} {:>9} {:>9} {:>7} {:>6} {:>9}",
-            "policy", "hit %", "of oracle", "p50 ms", "p90 ms", "p99 ms", "mean ms", "req/s", "busy %", "work max"
+            "{:<width$} {:>6} {:>9} {:>11} {:>9} {:>9} {:>9} {:>7} {:>6} {:>9}",
+            "policy", "hit %", "of oracle", "TTFT p50 ms", "p90 ms", "p99 ms", "mean ms", "req/s", "busy %", "work max"
         );
         let splits = self.runs.iter().any(|run| run.split_share > 0.0);
         for (policy, runs) in self.by_policy() {
@@ -205,7 +205,7 @@ impl Report {
                 let (requests, tokens) = (good(|g| g.request_share * 100.0), good(|g| g.token_share * 100.0));
                 let _ = write!(
                     remark,
-                    "  in time: {requests:.1} % of requests, {tokens:.1} % of tokens, {:.2} req/s",
+                    "  SLO attainment: {requests:.1} % of requests, {tokens:.1} % of tokens, {:.2} req/s",
                     good(|g| g.rps)
                 );
             }
@@ -223,7 +223,7 @@ impl Report {
             };
             let _ = writeln!(
                 text,
-                "{policy:<width$} {:>6} {:>9} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>7.2} {:>6.1} {:>9.2}{remark}",
+                "{policy:<width$} {:>6} {:>9} {:>11.1} {:>9.1} {:>9.1} {:>9.1} {:>7.2} {:>6.1} {:>9.2}{remark}",
                 known(format!("{:.1}", mean(&|r| r.hit * 100.0))),
                 known(format!("{:.3}", mean(&|r| r.oracle_fraction))),
                 mean(&|r| r.ttft_ms.p50),
@@ -242,7 +242,7 @@ impl Report {
     /// Renders the times per output token and of whole responses. `width` is that of the policies' names.
     fn response_table(&self, width: usize) -> String {
         let line = |name: &str, [tpot, e2e]: [[String; 4]; 2]| {
-            let cells = |[p50, p90, p99, mean]: [String; 4]| format!("{p50:>16} {p90:>9} {p99:>9} {mean:>9}");
+            let cells = |[p50, p90, p99, mean]: [String; 4]| format!("{p50:>11} {p90:>9} {p99:>9} {mean:>9}");
             format!("{name:<width$} {} {}\n", cells(tpot), cells(e2e))
         };
         let head = |first| [first, "p90 ms", "p99 ms", "mean ms"].map(str::to_owned);
@@ -250,7 +250,7 @@ impl Report {
             Some(ms) => [ms.p50, ms.p90, ms.p99, ms.mean].map(|ms| format!("{ms:.1}")),
             None => ["-"; 4].map(str::to_owned),
         };
-        let mut text = line("policy", [head("per token p50 ms"), head("response p50 ms")]);
+        let mut text = line("policy", [head("TPOT p50 ms"), head("E2E p50 ms")]);
         for (policy, runs) in self.by_policy() {
             let tpot = Latency::mean_of(runs.iter().filter_map(|run| run.tpot_ms));
             let e2e = Latency::mean_of(runs.iter().map(|run| run.e2e_ms));
@@ -392,15 +392,14 @@ fn title(figure: &str) -> String {
         "hit" => "Cached share of the prompt tokens",
         "throughput_rps" => "Requests per second",
         "work_max_over_mean" => "Work of the busiest engine, times the mean",
-        "ttft_ms" => "Time to first token",
-        "tpot_ms" => "Time per output token",
-        "e2e_ms" => "Time of the whole response",
+        "ttft_ms" => "TTFT",
+        "tpot_ms" => "TPOT",
+        "e2e_ms" => "End-to-end",
         other => other,
     };
-    match statistic.strip_prefix('p') {
-        Some(percent) => format!("{name}, {percent} % within (ms)"),
-        None if statistic.is_empty() => name.into(),
-        None => format!("{name}, {statistic} (ms)"),
+    match statistic {
+        "" => name.into(),
+        _ => format!("{name} {statistic} (ms)"),
     }
 }
 

@@ -284,7 +284,7 @@ impl Advice {
                     format!("{:+.0} %", longer * 100.0),
                 ]
             };
-            let header = ["With", "Cached", "Half start within", "90 % start within", "Change"];
+            let header = ["With", "Cached", "TTFT p50", "TTFT p90", "Change"];
             let mut rows = vec![
                 header.map(str::to_owned).to_vec(),
                 row("kv on the fleet as it is", current),
@@ -295,7 +295,7 @@ impl Advice {
         parts.extend(self.prefix.clone().map(Part::Text));
         if self.current.as_ref().is_some_and(|run| run.goodput.is_none()) {
             parts.push(Part::Text(
-                "For an answer in engines, add your targets, such as --slo-ttft 2s --slo-tpot 50ms.".into(),
+                "For an answer in engines, add your SLOs, such as --slo-ttft 2s --slo-tpot 50ms.".into(),
             ));
         }
         parts

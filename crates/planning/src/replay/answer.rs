@@ -57,7 +57,7 @@ impl<T: Needs> Answer<T> {
         let (name, amount) = (whole.name(), whole.amount()?);
         let Some(busiest) = self.busiest.as_ref()?.best() else {
             return Some(
-                "No fleet meets the targets in the busiest time, so the numbers are for all requests together.".into(),
+                "No fleet meets the SLOs in the busiest time, so the numbers are for all requests together.".into(),
             );
         };
         let (time, needed) = (scope::busiest(busiest.period.as_ref()?), busiest.amount()?);

@@ -1,19 +1,23 @@
-//! What a replay simulated and what it had to guess. Both stand next to every verdict.
+//! What a replay simulated and what it had to guess. Every report has both.
+
+mod forecast;
+mod terms;
 
 use cairn_cli::output::counted;
-use cairn_fleet::engine_model::{Micros, Timing};
-use cairn_page::{grouped, percent};
+use cairn_page::grouped;
 use cairn_replay::trace::{Trace, TraceSummary};
-use cairn_replay::{Doubt, DoubtCode, Model, Options, Scenario};
+use cairn_replay::{Doubt, DoubtCode, Model, Options};
 use serde_json::{Value, json};
 
+pub use self::forecast::Forecast;
+use self::forecast::LiveFleet;
+use self::terms::{cache_owner, hardware, shape, slos, traffic};
 use super::args::ReplayArgs;
 use super::document::Part;
 use super::fleet::{Fleet, Hardware, Recording};
+use super::need::Need;
 use super::past::Past;
 
-/// The profile whose costs apply if nothing names others.
-const DEFAULT_PROFILE: &str = "llama-70b-8gpu";
 /// KV bytes per token of a 70B model with grouped-query attention: 2 x 80 layers x 8 heads x 128 x 2 bytes.
 const KV_BYTES_PER_TOKEN: u64 = 327_680;
 /// A smaller trace can end before the caches are full, or before the queue of a small fleet has grown.
@@ -38,6 +42,11 @@ pub struct Assumptions {
     pub knows_prefixes: bool,
     /// Guesses that no range can cover. With any, a number of engines is only an example.
     pub unknowns: Vec<&'static str>,
+    /// The name of the model, if a recording or the trace has it.
+    pub model: Option<String>,
+    /// `None` until a search has found a smaller fleet than the live one.
+    pub forecast: Option<Forecast>,
+    live_fleet: Option<LiveFleet>,
     /// `None` unless the trace is a recording with outcomes.
     past: Option<Past>,
     terms: Vec<(&'static str, String)>,
@@ -64,6 +73,13 @@ impl Assumptions {
             routers_have_targets: fleet.recording().is_some_and(|recording| recording.fleet.has_targets),
             knows_prefixes: summary.repeated.is_some(),
             unknowns: Vec::new(),
+            model: fleet
+                .recording()
+                .map(|recording| recording.fleet.model.clone())
+                .or_else(|| Some(trace.origin.models.first()?.name.clone()))
+                .filter(|name| !name.is_empty()),
+            forecast: None,
+            live_fleet: LiveFleet::of(args, fleet, options),
             past,
             fleet: json!({
                 "hardware": hardware, "engines": options.engines, "routers": options.routers,
@@ -77,7 +93,7 @@ impl Assumptions {
                 ("Traffic", traffic(args, &summary, options)),
             ],
         };
-        this.terms.extend(in_time(options).map(|text| ("In time", text)));
+        this.terms.extend(slos(options).map(|text| ("SLOs", text)));
         this.terms.extend(
             options
                 .kinds
@@ -130,13 +146,12 @@ impl Assumptions {
 
     /// One check covers all that a replay may lack. Without it, only the known gaps can withhold a number.
     fn check_past(&mut self, fleet: &Fleet, options: &Options) {
-        let has_targets = in_time(options).is_some();
+        let has_targets = slos(options).is_some();
         if self.differs_from_past() {
             self.unknowns.push("how your fleet behaves");
         }
         if let Some(past) = &self.past {
-            self.doubts
-                .extend(past.doubts(has_targets).into_iter().map(str::to_owned));
+            self.doubts.extend(past.doubts(has_targets));
         } else if fleet.of_trace.is_some() {
             self.doubt("The replay wasn't checked against what happened, because the recording doesn't show that. Record again, with the command and routers of release 0.5.0 or later.");
         }
@@ -176,7 +191,7 @@ impl Assumptions {
                 .map(|model| &model.name)
                 .filter(|name| !name.is_empty())
         };
-        for Recording { file, fleet } in fleet.recordings() {
+        for Recording { file, fleet, .. } in fleet.recordings() {
             if let Some(main) = named().next()
                 && named().all(|name| *name != fleet.model)
             {
@@ -204,12 +219,12 @@ impl Assumptions {
         let token_s = timing.step_base_s / timing.accepted;
         if options.model != Model::Reference && options.slo_tpot.is_some_and(|target| target.as_seconds() < token_s) {
             self.doubt(format!(
-                "Even an idle engine takes {:.1} ms for each token, so no number of engines meets the target. Raise --slo-tpot.",
+                "Even an idle engine takes {:.1} ms for each token, so no number of engines meets the TPOT SLO. Raise --slo-tpot.",
                 token_s * 1e3
             ));
         }
         if options.model == Model::Reference && options.slo_tpot.is_some() {
-            self.doubt("The reference model generates no output, so the target for each token wasn't checked.");
+            self.doubt("The reference model generates no output, so the TPOT SLO wasn't checked.");
         }
         let pauses = trace
             .rows
@@ -217,7 +232,7 @@ impl Assumptions {
             .map(|pair| pair[1].at.since(pair[0].at).as_seconds());
         let idle_s: f64 = pauses.map(|seconds| (seconds - PAUSE_S_MAX).max(0.0)).sum();
         let is_short = summary.duration_s - idle_s < DURATION_S_MIN || summary.requests < REQUESTS_MIN;
-        if is_short && options.users == 0 && in_time(options).is_some() {
+        if is_short && options.users == 0 && slos(options).is_some() {
             self.unknowns.push("how your traffic goes on");
             self.doubt(
                 "The trace is short. Its caches hardly fill, and a fleet that is too small may not fall behind yet. Replay at least five minutes and 200 requests.",
@@ -233,6 +248,12 @@ impl Assumptions {
         }
     }
 
+    /// Takes note of the fleet that the report advises.
+    pub fn advise(&mut self, need: &Need) {
+        let live = self.live_fleet.as_ref().filter(|_| !self.differs_from_past());
+        self.forecast = live.and_then(|live| live.forecast(need, self.unknowns.is_empty()));
+    }
+
     /// Whether a replay of the recorded fleet contradicts what happened.
     pub fn differs_from_past(&self) -> bool {
         self.past.as_ref().is_some_and(|past| !past.has_passed())
@@ -246,10 +267,17 @@ impl Assumptions {
         (!unknowns.is_empty()).then(|| sentences.into_iter().flatten().collect::<Vec<_>>().join(" "))
     }
 
-    /// What follows a verdict.
+    /// What follows a verdict: the doubts, the trial, and the basis.
     pub fn parts(&self) -> Vec<Part> {
         let mut parts = vec![Part::Doubts(self.doubts.clone())];
-        parts.extend(self.past.iter().flat_map(Past::parts));
+        parts.extend(self.forecast.iter().flat_map(Forecast::parts));
+        parts.extend(self.basis());
+        parts
+    }
+
+    /// The check against the past, and what was simulated.
+    pub fn basis(&self) -> Vec<Part> {
+        let mut parts: Vec<Part> = self.past.iter().flat_map(Past::parts).collect();
         parts.extend([Part::Heading("Assumptions".into()), Part::Terms(self.terms.clone())]);
         parts
     }
@@ -260,6 +288,8 @@ impl Assumptions {
         report["past"] = self.past.as_ref().map(Past::json).into();
         report["doubts"] = json!(self.doubts);
         report["is_example"] = json!(!self.unknowns.is_empty());
+        report["is_forecast"] = json!(self.forecast.as_ref().and_then(Forecast::sentence).is_some());
+        report["trial"] = json!(self.forecast.as_ref().and_then(Forecast::trial));
     }
 }
 
@@ -281,141 +311,4 @@ fn open_doubts(args: &ReplayArgs, fleet: &Fleet, recording: &Recording, options:
         DoubtCode::Requests | DoubtCode::Load | DoubtCode::Other => true,
     });
     doubts
-}
-
-/// The source of the engines' costs in words, and whether they were measured.
-fn hardware(fleet: &Fleet, trace: &Trace, options: &Options) -> (String, bool) {
-    if options.model == Model::Reference {
-        return (
-            "the reference formula for Llama-70B, without batching and decoding".into(),
-            false,
-        );
-    }
-    match &fleet.hardware {
-        Hardware::Profile(profile) => (
-            format!("{}, {}", profile.name, profile.source),
-            profile.server_error.is_some(),
-        ),
-        Hardware::Calibrated(file, _) => (format!("with the costs in {file}"), true),
-        Hardware::Recorded(recording) if recording.fleet.timing.is_some() => {
-            let (model, file) = (&recording.fleet.model, &recording.file);
-            (format!("{model}, with the costs that were recorded in {file}"), true)
-        }
-        Hardware::Recorded(_) | Hardware::Unknown => match trace.timing {
-            Some(_) => (format!("with the costs that {} brings along", trace.name), false),
-            None => (format!("{DEFAULT_PROFILE}, calculated from data sheets"), false),
-        },
-    }
-}
-
-/// What has a cache of its own.
-fn cache_owner(options: &Options) -> &'static str {
-    if options.ranks() > 1 { "rank" } else { "engine" }
-}
-
-fn shape(args: &ReplayArgs, fleet: &Fleet, options: &Options) -> String {
-    let (owner, ranks) = (cache_owner(options), options.ranks());
-    let timing = options
-        .timing
-        .filter(|_| options.model == Model::Default)
-        .unwrap_or(Timing::PLAIN);
-    let mut text = format!(
-        "{} behind {}, each {owner} with a GPU cache of {} and {}",
-        counted(options.engines, "engine"),
-        counted(options.routers, "router"),
-        counted(options.capacity_tokens, "token"),
-        counted(
-            if options.model == Model::Reference {
-                1
-            } else {
-                options.max_num_seqs
-            },
-            "slot"
-        ),
-    );
-    let extras = [
-        (
-            options.kinds.0.len() > 1,
-            "that is the mean of a mix of the recorded kinds".into(),
-        ),
-        (ranks > 1, format!("an engine has {ranks} ranks in lockstep")),
-        (!options.lockstep_known, "the routers don't know that".into()),
-        (options.prefill_hold, "the ranks gather their prefills".into()),
-        (timing.stages > 1, format!("{} pipeline stages", timing.stages)),
-        (
-            timing.drafts > 0,
-            format!(
-                "a step verifies {} and gains {} tokens",
-                counted(timing.drafts, "draft"),
-                timing.accepted
-            ),
-        ),
-        (options.prefill > 0, format!("{} only for prefill", options.prefill)),
-        (
-            options.engines_per_host > 1,
-            format!("{} per host", options.engines_per_host),
-        ),
-        (
-            options.cpu_tokens > 0,
-            format!("a CPU tier of {} tokens per {owner}", grouped(options.cpu_tokens)),
-        ),
-        (
-            options.shared_tokens > 0,
-            format!("a shared store of {} tokens", grouped(options.shared_tokens)),
-        ),
-        (options.peer_fetch, "engines fetch blocks from each other".into()),
-        (options.autoscaler.is_some(), "an autoscaler".into()),
-        (
-            options.scenario != Scenario::Steady,
-            format!("the scenario {}", args.scenario),
-        ),
-    ];
-    text.extend(
-        extras
-            .iter()
-            .filter(|extra| extra.0)
-            .map(|extra| format!("; {}", extra.1)),
-    );
-    text.extend(
-        fleet
-            .recording()
-            .map(|recording| format!(" (from {}, unless an option says otherwise)", recording.file)),
-    );
-    text
-}
-
-fn traffic(args: &ReplayArgs, summary: &TraceSummary, options: &Options) -> String {
-    let mut text = format!("{} of {}", counted(summary.requests, "request"), summary.name);
-    text += &match options.users {
-        0 => format!(
-            " in {:.1} min, {:.2} per second",
-            summary.duration_s / 60.0,
-            summary.rate_rps
-        ),
-        users => format!(
-            ", sent by {} in {:.1} min",
-            counted(users, "user"),
-            options.duration.as_seconds() / 60.0
-        ),
-    };
-    text.extend((args.speed != 1.0).then(|| format!(" ({} times the recorded rate)", args.speed)));
-    text.extend(
-        summary
-            .repeated
-            .map(|share| format!("; {} of the prompt tokens repeat", percent(share))),
-    );
-    text + "; the caches start empty"
-}
-
-fn in_time(options: &Options) -> Option<String> {
-    options.slo_ttft.or(options.slo_tpot)?;
-    let within = |time: Option<Micros>| {
-        time.map_or("at any time".into(), |time| {
-            format!("within {} ms", time.0 as f64 / 1e3)
-        })
-    };
-    let (first, later) = (within(options.slo_ttft), within(options.slo_tpot));
-    Some(format!(
-        "the first token comes {first}, and the average later one {later}"
-    ))
 }

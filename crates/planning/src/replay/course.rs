@@ -139,9 +139,7 @@ impl Course {
     fn savings(&self, scaled: &Scaled, costs: &Costs) -> String {
         let (share, goal) = (self.saved_share(scaled), self.peak.target_share);
         if scaled.point.is_some_and(|point| point.is_given_up) {
-            return format!(
-                "An autoscaler can't follow this traffic: fewer than {goal} of the requests would be in time."
-            );
+            return format!("An autoscaler can't follow this traffic: its SLO attainment would be below {goal}.");
         }
         let money = costs.money(share * costs.gpus(&self.peak) as f64);
         let money = money.map(|money| format!(", or {money} a month")).unwrap_or_default();
@@ -152,11 +150,11 @@ impl Course {
         match scaled.point {
             _ if share < 0.005 => format!("Autoscaling would save nothing: it would run {mean:.1} engines on average."),
             Some(point) if point.is_enough => format!(
-                "Autoscaling would run {mean:.1} engines on average, and save {saved}. It would serve {} of all requests in time, and fewer in a sudden peak.",
+                "Autoscaling would run {mean:.1} engines on average, and save {saved}. Its SLO attainment would be {} over all requests, and lower in a sudden peak.",
                 percent(point.share)
             ),
             Some(point) => format!(
-                "Autoscaling would save {saved}, but miss the goal: its engines start too late. It would serve {} of all requests in time.",
+                "Autoscaling would save {saved}, but miss the goal: its engines start too late. Its SLO attainment would be {} over all requests.",
                 point.percent()
             ),
             None => format!(

@@ -77,7 +77,7 @@ pub fn page(title: &str, parts: &[Part], details: impl FnOnce(&mut Page)) -> Str
     page.terms(&[
         (
             "Engine",
-            "One running copy of the model, with its GPUs. Ranks that make each step together are one engine.",
+            "One running copy of the model, with its GPUs. A data-parallel (DP) group is one engine.",
         ),
         ("Policy", "The rule by which a router chooses an engine for a request."),
         (
@@ -86,19 +86,27 @@ pub fn page(title: &str, parts: &[Part], details: impl FnOnce(&mut Page)) -> Str
         ),
         (
             "Without targets",
-            "The routers aren't told the times that count as in time, so they don't route by them.",
+            "The routers aren't told the SLOs, so they don't route by them.",
         ),
         (
             "CPU tier, store",
             "Further caches, in the memory of each host or shared by all engines.",
         ),
         (
-            "Prefill, decode",
-            "Computing a prompt, and generating the response. Separate engines can do each.",
+            "P/D split",
+            "Prefill/decode disaggregation: some engines compute the prompts, and others generate the responses. Aggregated engines do both.",
         ),
         (
-            "P90 TTFT",
-            "The time within which 90 % of the requests have their first token.",
+            "TTFT, TPOT",
+            "Time to first token, and time per output token after the first.",
+        ),
+        (
+            "p50, p90, p99",
+            "The time that 50, 90 or 99 % of the requests don't exceed.",
+        ),
+        (
+            "SLO attainment",
+            "The share of the requests that meet the service level objectives (SLOs) for TTFT and TPOT.",
         ),
     ]);
     page.finish()

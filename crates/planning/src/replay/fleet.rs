@@ -10,6 +10,10 @@ use cairn_replay::{ENGINES_MAX, EngineKind, EngineRole, InvalidOptions, Kinds, O
 use cairn_routing::PolicyConfig;
 use serde_json::{Value, json};
 
+/// What most load balancers do. It is assumed where the present policy is unknown.
+pub const USUAL_POLICY: &str = "round-robin";
+/// The policy name of a pool that passes its requests through to another router.
+pub const PASS_THROUGH: &str = "pass-through";
 /// No engine takes so many seconds for a step or a token.
 const COST_S_MAX: f64 = 60.0;
 
@@ -35,6 +39,8 @@ pub enum Hardware {
 pub struct Recording {
     pub file: String,
     pub fleet: RecordedFleet,
+    /// Whether another router chose the engines. `fleet` then has [`USUAL_POLICY`].
+    pub passes_through: bool,
 }
 
 impl Fleet {
@@ -168,9 +174,9 @@ impl Fleet {
         (!has_own_kinds).then(|| recording.engines_of(ranks).map(with_prefill))
     }
 
-    /// The recorded policy as `--policies` would name it.
+    /// The recorded policy as `--policies` would name it; `None` if that of another router applied.
     pub fn policy_label(&self) -> Option<String> {
-        let policy = &self.recording()?.fleet.policy;
+        let policy = &self.recording().filter(|it| !it.passes_through)?.fleet.policy;
         let (fields, usual) = (json!(policy), json!(PolicyConfig::by_name(policy.name()).ok()));
         let own = fields
             .as_object()?
@@ -248,7 +254,7 @@ impl Recording {
         Ok(workers / ranks)
     }
 
-    fn parse(file: &Path, value: Value) -> anyhow::Result<Self> {
+    fn parse(file: &Path, mut value: Value) -> anyhow::Result<Self> {
         let (version, known) = (
             value["version"]
                 .as_u64()
@@ -267,6 +273,10 @@ impl Recording {
                 is_possible,
                 "timing.{name} is {cost}, and must be 0 to {COST_S_MAX} seconds"
             );
+        }
+        let passes_through = value["policy"]["name"] == PASS_THROUGH;
+        if passes_through {
+            value["policy"] = json!({ "name": USUAL_POLICY });
         }
         let fleet: RecordedFleet = serde_json::from_value(value)?;
         fleet.policy.build()?;
@@ -291,6 +301,7 @@ impl Recording {
         Ok(Self {
             file: file.display().to_string(),
             fleet,
+            passes_through,
         })
     }
 }

@@ -94,7 +94,7 @@ fn is_slower(run: &Run, other: &Run) -> bool {
 fn times(run: &Run, current: &Run) -> String {
     let instead = |of: fn(&Run) -> f64| format!("{} instead of {}", milliseconds(of(run)), milliseconds(of(current)));
     format!(
-        "P90 TTFT is {}, and the mean response takes {}",
+        "TTFT p90 is {}, and the mean response takes {}",
         instead(|run| run.ttft_ms.p90),
         instead(|run| run.e2e_ms.mean)
     )

@@ -1,10 +1,13 @@
 //! The engines that a choice needs, in words, as a table, as a chart and as JSON.
 
+mod saving;
+
 use cairn_cli::output::counted;
 use cairn_page::{Axis, Chart, Scale, Series, grouped, milliseconds, percent};
 use cairn_replay::{Options, Period};
 use serde_json::{Value, json};
 
+pub use self::saving::Saving;
 use super::assumptions::Assumptions;
 use super::choice::{Choice, Kind};
 use super::cost::Costs;
@@ -16,7 +19,7 @@ use super::scope;
 const MARGIN: f64 = 0.15;
 /// Late requests wait long from this multiple of the target on.
 const LONG_WAIT: f64 = 5.0;
-const OUT_OF_REACH: &str = "More engines may never meet these targets, because some requests take longer even on an idle engine. \
+const OUT_OF_REACH: &str = "More engines may never meet these SLOs, because some requests take longer even on an idle engine. \
     Allow more time with --slo-ttft or --slo-tpot, or let the search go further with --engines.";
 
 /// The result of a search.
@@ -44,12 +47,10 @@ impl Need {
         self.points.iter().find(|point| point.engines == engines)
     }
 
-    /// The fewest engines come first, then the most requests in time, and then the simplest choice.
-    pub fn rank(&self) -> impl Ord + use<> {
+    /// Orders needs by their engines, and the simplest choice first among equals.
+    pub fn size(&self) -> impl Ord + use<> {
         let engines = [self.engines_high, self.engines()].map(|engines| engines.unwrap_or(u32::MAX));
-        // Shares aren't negative, so their bits have their order.
-        let share = self.found().map(|point| point.share.to_bits());
-        (engines, std::cmp::Reverse(share), self.choice.kind)
+        (engines, self.choice.kind)
     }
 
     /// The fleet of so many engines, with the split that was found for it.
@@ -59,7 +60,7 @@ impl Need {
         Options { prefill, ..fleet }
     }
 
-    fn gpus(&self, engines: Option<u32>, costs: &Costs) -> Option<u64> {
+    pub fn gpus(&self, engines: Option<u32>, costs: &Costs) -> Option<u64> {
         Some(costs.gpus(&self.fleet(engines?)))
     }
 
@@ -72,7 +73,7 @@ impl Need {
     pub fn name(&self) -> String {
         match self.found().filter(|_| self.choice.kind == Kind::Split) {
             Some(point) => format!(
-                "kv with a split into {} prefill and {} decode",
+                "kv with a P/D split into {} prefill and {} decode",
                 point.prefill,
                 point.engines - point.prefill
             ),
@@ -94,8 +95,8 @@ impl Need {
     pub fn sentence(&self, assumptions: &Assumptions) -> String {
         let (name, share) = (self.name(), self.choice.options.target_share);
         let goal = match &self.period {
-            Some(period) => format!("{share} of the requests in time, also in {}", scope::busiest(period)),
-            None => format!("{share} of the requests in time"),
+            Some(period) => format!("an SLO attainment of {share}, also in {}", scope::busiest(period)),
+            None => format!("an SLO attainment of {share}"),
         };
         let condition = if assumptions.knows_prefixes {
             ""
@@ -103,13 +104,13 @@ impl Need {
             ", if no prompts share a prefix"
         };
         if let Some(amount) = self.amount() {
-            return format!("{name} needs {amount} to serve {goal}{condition}");
+            return format!("{name} needs {amount} for {goal}{condition}");
         }
         let most = self.points.last().map(|point| {
-            let share = (!point.is_given_up).then(|| format!(", which serve {}", point.percent()));
+            let share = (!point.is_given_up).then(|| format!(", which reach {}", point.percent()));
             format!(" even with {} engines{}", point.engines, share.unwrap_or_default())
         });
-        format!("{name} doesn't serve {goal}{}{condition}", most.unwrap_or_default())
+        format!("{name} doesn't reach {goal}{}{condition}", most.unwrap_or_default())
     }
 
     /// Says why a smaller fleet that reaches the share doesn't count, if there is one.
@@ -141,7 +142,7 @@ impl Need {
             .is_some_and(|target| point.ttft_ms.p99 > LONG_WAIT * target.as_seconds() * 1e3)
         {
             let wait = milliseconds(point.ttft_ms.p99);
-            assumptions.doubt(format!("On {engines}, {name} lets 1 % of the requests wait {wait} or more. Shorter waits may take more engines. To see how many, raise --target-share."));
+            assumptions.doubt(format!("On {engines}, {name} has a TTFT p99 of {wait}. Shorter waits may take more engines. To see how many, raise --target-share."));
         }
         if point.engines > 1 && point.engines == options.engines_per_host {
             assumptions.doubt("Fewer engines than one host has may be enough. The search tried no such fleet.");
@@ -162,8 +163,19 @@ impl Need {
     }
 }
 
-/// A chart and a table that compare the needs.
+/// A table and a chart that compare the needs.
 pub fn parts(needs: &[Need], options: &Options, assumptions: &Assumptions, costs: &Costs) -> Vec<Part> {
+    parts_with_savings(needs, None, options, assumptions, costs)
+}
+
+/// The same, with what each need saves against the `present` one.
+pub fn parts_with_savings(
+    needs: &[Need],
+    present: Option<&Need>,
+    options: &Options,
+    assumptions: &Assumptions,
+    costs: &Costs,
+) -> Vec<Part> {
     // Large fleets that a search passed through would squeeze the others.
     let most = needs.iter().filter_map(Need::engines).max();
     let most = most.map_or(u32::MAX, |most| (2 * most).max(options.engines));
@@ -182,7 +194,7 @@ pub fn parts(needs: &[Need], options: &Options, assumptions: &Assumptions, costs
     let goal = options.target_share;
     let chart = Chart {
         x: Axis::new("engines", Scale::Count).mark(options.engines.into(), "given fleet"),
-        y: Axis::new("Requests in time", Scale::Percent).mark(f64::from(goal) * 100.0, &format!("goal: {goal}")),
+        y: Axis::new("SLO attainment", Scale::Percent).mark(f64::from(goal) * 100.0, &format!("goal: {goal}")),
         series: series.collect(),
     };
     let mut heading = "Engines for each choice".to_owned();
@@ -190,19 +202,17 @@ pub fn parts(needs: &[Need], options: &Options, assumptions: &Assumptions, costs
     let mut parts = vec![Part::Heading(heading)];
     let busiest = needs
         .iter()
-        .min_by_key(|need| need.rank())
+        .min_by_key(|need| need.size())
         .and_then(|need| need.period.as_ref());
     parts.extend(busiest.map(|period| {
         Part::Text(format!(
-            "The shares are those of the busiest time. {}",
+            "The SLO attainment is that of the busiest time. {}",
             scope::words(period)
         ))
     }));
-    parts.extend([
-        Part::Chart(chart),
-        Part::Table(table(needs, options.engines, assumptions, costs)),
-    ]);
+    parts.push(Part::Table(table(needs, present, options.engines, assumptions, costs)));
     parts.extend(costs.basis().map(Part::Text));
+    parts.push(Part::Chart(chart));
     parts
 }
 
@@ -210,17 +220,26 @@ pub fn parts(needs: &[Need], options: &Options, assumptions: &Assumptions, costs
 type Column<'a> = (&'a str, &'a dyn Fn(&Need) -> Option<String>);
 
 /// A row for each need. Columns without any value are left out.
-fn table(needs: &[Need], given: u32, assumptions: &Assumptions, costs: &Costs) -> Vec<Vec<String>> {
+fn table(
+    needs: &[Need],
+    present: Option<&Need>,
+    given: u32,
+    assumptions: &Assumptions,
+    costs: &Costs,
+) -> Vec<Vec<String>> {
     let on_given = format!("On the given {given}");
     let gpus = |need: &Need| need.gpus(need.engines(), costs);
-    let columns: [Column; 9] = [
+    let columns: [Column; 10] = [
         ("Choice", &|need| Some(need.name())),
         ("Needs", &|need| need.amount().or(Some("out of reach".into()))),
         (if costs.knows_gpus() { "GPUs" } else { "GPUs, at least" }, &|need| {
             gpus(need).map(grouped)
         }),
         ("A month", &|need| costs.money(gpus(need)? as f64)),
-        ("In time", &|need| need.found().map(Point::percent)),
+        ("Saves", &|need| {
+            Some(Saving::against_need(need, present?, costs)?.short(costs))
+        }),
+        ("SLO attainment", &|need| need.found().map(Point::percent)),
         ("With one fewer", &|need| {
             need.at(need.engines()? - 1).map(Point::percent)
         }),
@@ -228,9 +247,7 @@ fn table(needs: &[Need], given: u32, assumptions: &Assumptions, costs: &Costs) -
         ("Cached", &|need| {
             Some(percent(need.found().filter(|_| assumptions.knows_prefixes)?.hit))
         }),
-        ("99 % start within", &|need| {
-            Some(milliseconds(need.found()?.ttft_ms.p99))
-        }),
+        ("TTFT p99", &|need| Some(milliseconds(need.found()?.ttft_ms.p99))),
     ];
     let mut rows = vec![Vec::new(); needs.len() + 1];
     for (header, cell) in columns {

@@ -1,37 +1,37 @@
 //! `--advise` with targets: the engines that each choice needs, and the best choice.
 
+mod choices;
+mod ranking;
+
 use cairn_cli::output::counted;
-use cairn_fleet::engine_model::Micros;
 use cairn_replay::Options;
-use cairn_routing::PolicyConfig;
 use serde_json::{Value, json};
 
-use super::additions::{Cache, can_split};
+use self::choices::{Addition, CACHE_RUNS, additions, named, policies, smallest};
+use self::ranking::Ranking;
 use super::answer::Needs;
 use super::args::PolicyArg;
-use super::assumptions::Assumptions;
+use super::assumptions::{Assumptions, Forecast};
 use super::choice::{Choice, Kind};
 use super::cost::Costs;
 use super::document::Part;
-use super::need::{self, Need};
+use super::fleet::USUAL_POLICY;
+use super::need::{self, Need, Saving};
 use super::scope::Sample;
 use super::settings::Settings;
 use super::simulator::{Effort, Simulator};
 use super::sizing::{self, Search};
 
-/// Expected simulations for the policies, for a cache with its size, and in all.
+/// Expected simulations for the policies, and in all.
 const POLICY_RUNS: u64 = 3 * sizing::RUNS;
-const CACHE_RUNS: u64 = sizing::RUNS + 3;
 pub const RUNS: u64 = POLICY_RUNS + 2 * CACHE_RUNS + sizing::SPLIT_RUNS;
-/// The largest CPU tier in a plan. Usual GPU hosts have 2 TiB of memory in all.
-const HOST_GIB_MAX: u64 = 1_024;
-/// What most load balancers do.
-const USUAL_POLICY: &str = "round-robin";
 
 /// The engines for each choice.
 pub struct Plan {
     /// In a complete plan, the first is the present policy.
     needs: Vec<Need>,
+    /// `None` if no choice meets the goal.
+    ranking: Option<Ranking>,
     is_complete: bool,
     /// Whether the user or a recording gave the number of engines.
     knows_fleet: bool,
@@ -41,8 +41,7 @@ pub struct Plan {
 
 impl Needs for Plan {
     fn best(&self) -> Option<&Need> {
-        let best = self.needs.iter().min_by_key(|need| need.rank());
-        best.filter(|best| self.is_complete && best.found().is_some())
+        self.needs.get(self.ranking.as_ref().filter(|_| self.is_complete)?.best)
     }
 }
 
@@ -71,8 +70,13 @@ impl Plan {
             Search::new(simulator, choice.clone(), samples).need(options.engines, full_load)
         };
         let mut needs = of_policies.each(&policies, |_| sizing::RUNS, size)?;
+        let rank = |needs: &[Need], competes: fn(Kind) -> bool| match Ranking::of(simulator, samples, needs, competes) {
+            Err(_) if simulator.interrupt.is_requested() => Ok(None),
+            ranking => ranking,
+        };
         let forms_of_kv = needs.iter().filter(|need| need.choice.kind != Kind::Policy);
-        if let Some(kv) = forms_of_kv.min_by_key(|need| need.rank()) {
+        let better = rank(&needs, |kind| kind != Kind::Policy)?.map(|ranking| &needs[ranking.best]);
+        if let Some(kv) = better.or_else(|| forms_of_kv.min_by_key(|need| need.size())) {
             let start = kv.engines().unwrap_or(options.engines);
             let size = |simulator: &Simulator, addition: &Addition| {
                 let searches = addition.choices(&kv.choice, assumptions.kv_bytes_per_token).into_iter();
@@ -87,6 +91,7 @@ impl Plan {
             needs.extend(added);
         }
         Ok(Self {
+            ranking: rank(&needs, |_| true)?,
             needs,
             is_complete: !simulator.interrupt.is_requested(),
             knows_fleet,
@@ -104,6 +109,7 @@ impl Plan {
         if let Some(need) = self.best().or(self.present()) {
             need.add_doubts(assumptions);
         }
+        self.best().into_iter().for_each(|best| assumptions.advise(best));
         if self.best().is_some_and(|best| best.choice.kind >= Kind::CpuTier) {
             assumptions.doubt(
                 "The best choice copies caches between GPUs or hosts, and yours may do that more slowly. Try it before you give up engines.",
@@ -121,7 +127,7 @@ impl Plan {
             return "The search was interrupted, so it names no best choice.".into();
         };
         let Some(best) = self.best() else {
-            return format!("No choice meets the targets: {}.", present.sentence(assumptions));
+            return format!("No choice meets the SLOs: {}.", present.sentence(assumptions));
         };
         let mut sentences = vec![format!("Best choice: {}.", best.sentence(assumptions))];
         sentences.extend(best.cost(costs).map(|cost| format!("That is {cost}.")));
@@ -134,45 +140,41 @@ impl Plan {
                 counted(point.prefill, "engine")
             )
         }));
-        let name = present.name();
-        sentences.push(match (present.amount().zip(present.cost(costs)), present.found()) {
-            _ if present.choice.kind == best.choice.kind => {
-                "That is the present policy; no change saves an engine.".into()
-            }
-            (_, Some(point)) if present.amount() == best.amount() => {
-                format!(
-                    "The present policy, {name}, needs as many, and serves {} in time.",
-                    point.percent()
-                )
-            }
-            (Some((amount, cost)), _) => format!("The present policy, {name}, needs {amount}: {cost}."),
-            (None, _) => format!("The present policy, {name}, misses that on every fleet that was tried."),
-        });
-        if let Some(needed) = best.engines_high.filter(|_| !assumptions.differs_from_past()) {
-            let given = best.choice.options.engines;
-            let fleet = format!(
-                "{} fleet of {}",
-                if self.knows_fleet { "Your" } else { "The assumed" },
-                counted(given, "engine")
-            );
-            if needed < given {
-                sentences.push(format!("{fleet} would have {} too many.", given - needed));
-            } else if best.engines() == Some(needed) && needed > given {
-                sentences.push(format!("{fleet} would have {} too few.", needed - given));
-            }
-        }
+        sentences.extend(against_present(best, present, costs));
+        sentences.extend(
+            self.against_fleet(best, costs)
+                .filter(|_| !assumptions.differs_from_past()),
+        );
         sentences.join(" ")
     }
 
-    pub fn verdict(&self, assumptions: &Assumptions, costs: &Costs) -> String {
-        let sentences = assumptions
-            .caveat()
-            .into_iter()
-            .chain([self.sentences(assumptions, costs)]);
-        sentences.collect::<Vec<_>>().join(" ")
+    /// The engines to add or remove, if that is clear.
+    fn against_fleet(&self, best: &Need, costs: &Costs) -> Option<String> {
+        let (given, owner) = (
+            best.choice.options.engines,
+            if self.knows_fleet { "Your" } else { "The assumed" },
+        );
+        let fleet = format!("{owner} fleet of {}", counted(given, "engine"));
+        if let Some(saving) = Saving::against_fleet(best, costs) {
+            return Some(format!(
+                "{fleet} would have {} too many: {}.",
+                saving.engines,
+                saving.words(costs)
+            ));
+        }
+        let needed = best
+            .engines()
+            .filter(|needed| best.engines_high == Some(*needed) && *needed > given)?;
+        Some(format!("{fleet} would have {} too few.", needed - given))
     }
 
-    /// The answer, its assumptions, the choices, the need `over_time`, and the settings.
+    pub fn verdict(&self, assumptions: &Assumptions, costs: &Costs) -> String {
+        let forecast = assumptions.forecast.as_ref().and_then(Forecast::sentence);
+        let sentences = [assumptions.caveat(), Some(self.sentences(assumptions, costs)), forecast];
+        sentences.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    }
+
+    /// The answer and the choices, the need `over_time`, what to do, and at last the assumptions.
     pub fn parts(
         &self,
         options: &Options,
@@ -180,160 +182,86 @@ impl Plan {
         costs: &Costs,
         over_time: Vec<Part>,
     ) -> Vec<Part> {
+        let forecast = assumptions.forecast.as_ref();
         let mut parts = Part::answer(assumptions.caveat(), [self.sentences(assumptions, costs)]);
-        parts.extend(assumptions.parts());
-        parts.extend(need::parts(&self.needs, options, assumptions, costs));
+        parts.extend(forecast.and_then(Forecast::sentence).map(Part::Verdict));
+        parts.extend(need::parts_with_savings(
+            &self.needs,
+            self.present(),
+            options,
+            assumptions,
+            costs,
+        ));
+        parts.extend(self.tie().map(|tie| Part::Text(tie.into())));
         if self.needs.iter().any(|need| need.choice.gib.is_some()) {
             parts.push(Part::Text(
                 "A tier or store has the smallest size that saves as many engines as the largest.".into(),
             ));
         }
         parts.push(Part::Text(
-            "A fleet whose queue keeps growing counts as too small. No number includes spare engines.".into(),
+            "A fleet whose queue keeps growing counts as too small. No number includes spare engines for failures."
+                .into(),
         ));
+        if !assumptions.doubts.is_empty() {
+            parts.extend([
+                Part::Heading("Guesses and gaps".into()),
+                Part::Doubts(assumptions.doubts.clone()),
+            ]);
+        }
         parts.extend(over_time);
-        let settings = self.best().and_then(Settings::of);
-        parts.extend(
-            settings
-                .into_iter()
-                .flat_map(|settings| settings.parts(assumptions.caveat().is_some())),
-        );
+        let settings = self.settings(assumptions).into_iter();
+        parts.extend(settings.flat_map(|settings| settings.parts(assumptions.caveat().is_some())));
+        parts.extend(forecast.into_iter().flat_map(Forecast::parts));
+        parts.extend(assumptions.basis());
         parts
+    }
+
+    fn tie(&self) -> Option<&str> {
+        self.ranking.as_ref().filter(|_| self.is_complete)?.tie.as_deref()
+    }
+
+    fn settings(&self, assumptions: &Assumptions) -> Option<Settings> {
+        Settings::of(self.best()?, assumptions.model.as_deref())
     }
 
     pub fn json(&self, assumptions: &Assumptions, costs: &Costs) -> Value {
         let json = |need: &Need| need.json(costs);
+        let saved = |(best, present)| {
+            let of_fleet = Saving::against_fleet(best, costs).filter(|_| !assumptions.differs_from_past());
+            json!({"against_present": Saving::against_need(best, present, costs), "against_fleet": of_fleet})
+        };
         json!({
             "verdict": self.verdict(assumptions, costs),
             "choices": self.needs.iter().map(json).collect::<Vec<_>>(),
             "present": self.present().map(json),
             "best": self.best().map(json),
-            "settings": self.best().and_then(Settings::of),
+            "tie": self.tie(),
+            "saved": self.best().zip(self.present()).map(saved),
+            "settings": self.settings(assumptions),
         })
     }
 }
 
-fn named(label: &str) -> anyhow::Result<PolicyArg> {
-    Ok(PolicyArg {
-        label: label.into(),
-        config: PolicyConfig::by_name(label)?,
-    })
-}
-
-/// The present policy, `kv` as the options have it, and `kv` with the targets; each of them once.
-fn policies(present: PolicyArg, options: &Options) -> anyhow::Result<Vec<Choice>> {
-    let mut kv = Choice {
-        kind: Kind::Kv,
-        ..Choice::of(named("kv")?, options)
+/// How the best choice compares with the present policy, as sentences.
+fn against_present(best: &Need, present: &Need, costs: &Costs) -> Vec<String> {
+    let name = present.name();
+    let need = match present.amount().zip(present.found()) {
+        _ if present.choice.kind == best.choice.kind => {
+            "That is the present policy; no change clearly saves an engine.".into()
+        }
+        Some((_, point)) if present.amount() == best.amount() => format!(
+            "The present policy, {name}, needs as many, with an SLO attainment of {}.",
+            point.percent()
+        ),
+        Some((amount, _)) => format!("The present policy, {name}, needs {amount}."),
+        None => format!("The present policy, {name}, misses that on every fleet that was tried."),
     };
-    let mut choices = Vec::from_iter((present.config != kv.policy.config).then(|| Choice::of(present, options)));
-    if options.queue {
-        if options.target.or(options.target_tpot).is_none() {
-            choices.push(Choice {
-                kind: Kind::KvWithoutTargets,
-                name: "kv without targets".into(),
-                ..kv.clone()
-            });
-        }
-        // Routers take whole milliseconds.
-        let whole = |time: Micros| Micros(time.0 / 1_000 * 1_000);
-        kv.options.target = options.target.or(options.slo_ttft).map(whole);
-        kv.options.target_tpot = options.target_tpot.or(options.slo_tpot).map(whole);
-    }
-    choices.push(kv);
-    Ok(choices)
-}
-
-enum Addition {
-    /// With at least one size in GiB.
-    Cache(Cache, Vec<u64>),
-    Split,
-    Unsplit,
-}
-
-impl Addition {
-    fn runs(&self) -> u64 {
-        match self {
-            Self::Cache(..) => CACHE_RUNS,
-            Self::Split => sizing::SPLIT_RUNS,
-            Self::Unsplit => sizing::RUNS,
-        }
-    }
-
-    /// Its sizes in ascending order, or its only form.
-    fn choices(&self, kv: &Choice, kv_bytes_per_token: u64) -> Vec<Choice> {
-        let mut choice = kv.clone();
-        match self {
-            Self::Cache(cache, sizes) => {
-                return sizes
-                    .iter()
-                    .map(|gib| with_cache(kv, *cache, *gib, kv_bytes_per_token))
-                    .collect();
-            }
-            Self::Split => (choice.kind, choice.name) = (Kind::Split, "kv with the best split".into()),
-            Self::Unsplit => {
-                (choice.kind, choice.name) = (Kind::Unsplit, "kv without a split".into());
-                choice.options.prefill = 0;
-            }
-        }
-        vec![choice]
-    }
-}
-
-/// The additions that can be judged, the longest search first. Each of the others gets a sentence in `gaps`.
-fn additions(
-    simulator: &Simulator,
-    options: &Options,
-    assumptions: &Assumptions,
-    gaps: &mut Vec<String>,
-) -> Vec<Addition> {
-    let mut additions = Vec::new();
-    if can_split(options) {
-        additions.push(Addition::Split);
-    } else {
-        gaps.push("Separate prefill and decode engines may need fewer GPUs. This engine model or scenario can't simulate them.".into());
-    }
-    additions.extend((options.prefill > 0).then_some(Addition::Unsplit));
-    for (cache, name) in [(Cache::CpuTier, "CPU tier"), (Cache::SharedStore, "store")] {
-        let mut sizes = cache.sizes(simulator.trace, options, assumptions.kv_bytes_per_token);
-        sizes.retain(|gib| matches!(cache, Cache::SharedStore) || *gib <= HOST_GIB_MAX);
-        if !assumptions.knows_prefixes {
-            gaps.push("A CPU tier or a store may save engines. The plan can't tell, because it doesn't know which prompts begin alike.".into());
-        } else if sizes.is_empty() {
-            gaps.push(format!(
-                "No {name} was tried: each size is below the given one, or too large to simulate."
-            ));
-        } else {
-            additions.push(Addition::Cache(cache, sizes));
-        }
-    }
-    additions
-}
-
-fn with_cache(kv: &Choice, cache: Cache, gib: u64, kv_bytes_per_token: u64) -> Choice {
-    Choice {
-        kind: match cache {
-            Cache::CpuTier => Kind::CpuTier,
-            Cache::SharedStore => Kind::SharedStore,
-        },
-        name: format!("kv with {}", cache.words(gib, &kv.options)),
-        options: cache.added(&kv.options, gib, kv_bytes_per_token),
-        gib: Some(gib),
-        ..kv.clone()
-    }
-}
-
-/// The first of the ascending `sizes` that needs no more engines than the last, and that number.
-fn smallest(mut sizes: Vec<Search<'_>>, start: u32) -> anyhow::Result<(Search<'_>, u32)> {
-    let (mut from, mut to) = (0, sizes.len() - 1);
-    let fewest = if from < to { sizes[to].fewest(start)? } else { None };
-    while let Some(engines) = fewest.filter(|_| from < to) {
-        let middle = usize::midpoint(from, to);
-        if sizes[middle].is_enough(engines)? {
-            to = middle;
-        } else {
-            from = middle + 1;
-        }
-    }
-    Ok((sizes.swap_remove(to), fewest.unwrap_or(start)))
+    let saving = Saving::against_need(best, present, costs).map(|saving| {
+        format!(
+            "So the change saves {}: {}.",
+            counted(saving.engines, "engine"),
+            saving.words(costs)
+        )
+    });
+    [need].into_iter().chain(saving).collect()
 }

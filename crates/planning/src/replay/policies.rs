@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::answer::Needs;
 use super::args::PolicyArg;
-use super::assumptions::Assumptions;
+use super::assumptions::{Assumptions, Forecast};
 use super::choice::Choice;
 use super::cost::Costs;
 use super::document::Part;
@@ -49,6 +49,7 @@ impl Policies {
     pub fn add_doubts(&self, assumptions: &mut Assumptions) {
         assumptions.doubts.extend(self.0.iter().filter_map(Need::smaller_fleet));
         self.0.iter().for_each(|need| need.add_doubts(assumptions));
+        self.best().into_iter().for_each(|best| assumptions.advise(best));
     }
 
     /// A sentence for each policy.
@@ -57,7 +58,15 @@ impl Policies {
             let cost = need.cost(costs).map(|cost| format!(": {cost}"));
             need.sentence(assumptions) + &cost.unwrap_or_default()
         };
-        Part::answer(assumptions.caveat(), self.0.iter().map(sentence))
+        let mut parts = Part::answer(assumptions.caveat(), self.0.iter().map(sentence));
+        parts.extend(
+            assumptions
+                .forecast
+                .as_ref()
+                .and_then(Forecast::sentence)
+                .map(Part::Verdict),
+        );
+        parts
     }
 
     /// Adds the same to a JSON object.

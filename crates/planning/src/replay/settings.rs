@@ -12,6 +12,10 @@ use super::point::Point;
 
 /// Options without a value that a plain replay leaves out.
 const DROPPED_SWITCHES: [&str; 3] = ["--advise", "--json", "--no-recorded-settings"];
+/// Engines in one line of a command.
+const ENGINES_PER_LINE: u32 = 3;
+/// `cairn up` starts no more routers.
+const UP_ROUTERS_MAX: u32 = 16;
 
 /// All that has to be set for a choice.
 #[derive(Serialize)]
@@ -48,10 +52,10 @@ fn step(program: &'static str, place: impl Into<String>, text: impl Into<String>
 
 impl Settings {
     /// `None` if no fleet was enough.
-    pub fn of(need: &Need) -> Option<Self> {
+    pub fn of(need: &Need, model: Option<&str>) -> Option<Self> {
         let (choice, point) = (&need.choice, need.found()?);
         let gib = choice.gib.unwrap_or_default();
-        let mut steps = vec![step("router", "In each router's configuration", router(choice))];
+        let mut steps = vec![step("router", "In each router's configuration", router(choice, model))];
         let is_group = choice.options.ranks() > 1;
         let lockstep = is_group.then(|| format!("\nlockstep = {}", choice.options.lockstep_known));
         let engine = format!(
@@ -59,14 +63,17 @@ impl Settings {
             lockstep.unwrap_or_default()
         );
         if is_group && point.prefill == 0 {
-            steps.push(step("agent", "In the agents' configuration (use your URLs)", &engine));
+            steps.push(step("agent", agents(point.engines), &engine));
         }
         steps.extend(choice.options.prefill_hold.then(|| vllm("--enable-prefill-hold")));
         match choice.kind {
             Kind::Policy | Kind::Kv | Kind::KvWithoutTargets | Kind::Split => {}
             Kind::Unsplit => steps.push(step(
                 "agent",
-                "In the agents' configuration (use your URLs). Also remove the engines' flags for prefill and decode",
+                format!(
+                    "{}. Also remove the engines' flags for prefill and decode",
+                    agents(point.engines)
+                ),
                 format!("{engine}\nrole = \"both\""),
             )),
             Kind::CpuTier if choice.options.engines_per_host == 1 => {
@@ -129,6 +136,13 @@ impl Settings {
     }
 }
 
+fn agents(engines: u32) -> String {
+    format!(
+        "In the agents' configuration, for {} (use your URLs)",
+        counted(engines, "engine")
+    )
+}
+
 /// The steps for prefill and decode engines, if the fleet has any. `engine` is an agent's table without a role.
 fn roles(point: &Point, engine: &str) -> Vec<Step> {
     let consumer = r#""kv_role":"kv_consumer","kv_load_failure_policy":"recompute""#;
@@ -138,13 +152,9 @@ fn roles(point: &Point, engine: &str) -> Vec<Step> {
     ];
     let steps = |(role, members, engines): (&str, &str, u32)| {
         let flag = format!(r#"--kv-transfer-config '{{"kv_connector":"NixlConnector",{members}}}'"#);
-        let place = format!(
-            "In the agents' configuration, for {} (use your URLs)",
-            counted(engines, "engine")
-        );
         [
             step("vllm", format!("In each {role} engine's `vllm serve` command"), flag),
-            step("agent", place, format!("{engine}\nrole = \"{role}\"")),
+            step("agent", agents(engines), format!("{engine}\nrole = \"{role}\"")),
         ]
     };
     roles
@@ -157,17 +167,26 @@ fn roles(point: &Point, engine: &str) -> Vec<Step> {
 /// The options of `cairn up` that take the place of the routers' and agents' configuration.
 fn up(choice: &Choice, point: &Point) -> Step {
     let options = &choice.options;
-    let mut text = "cairn up --router-config router.toml".to_owned();
-    text += match point.prefill {
-        0 => " --engine http://gpu-1:8000 --engine http://gpu-2:8000",
-        _ => " --engine http://gpu-1:8000 --role prefill --engine http://gpu-2:8000 --role decode",
-    };
+    let mut text = format!(
+        "cairn up --router-config router.toml --routers {}",
+        options.routers.min(UP_ROUTERS_MAX)
+    );
     text.extend((options.ranks() > 1).then(|| format!(" --lockstep {}", options.lockstep_known)));
     text.extend((choice.kind == Kind::SharedStore).then_some(" --store redis://store.example:6379"));
     text.extend(
         (choice.kind == Kind::CpuTier && options.engines_per_host > 1).then_some(" --store redis://127.0.0.1:6380"),
     );
-    let mut place = "With `cairn up`, save the router's lines as router.toml. These options replace the agents' lines (name all your engines)".to_owned();
+    for at in 0..point.engines {
+        let (host, port) = (at / options.engines_per_host + 1, 8_000 + at % options.engines_per_host);
+        text += if at % ENGINES_PER_LINE == 0 { " \\\n  " } else { " " };
+        text += &format!("--engine http://gpu-{host}:{port}");
+        text += match point.prefill {
+            0 => "",
+            prefill if at < prefill => " --role prefill",
+            _ => " --role decode",
+        };
+    }
+    let mut place = "With `cairn up`, save the router's lines as router.toml. This command replaces the agents' lines (use your URLs)".to_owned();
     place.extend((options.engines_per_host > 1).then_some(". It takes all engines for those of one host"));
     step("up", place, text)
 }
@@ -176,6 +195,7 @@ fn router(
     Choice {
         policy, options, kind, ..
     }: &Choice,
+    model: Option<&str>,
 ) -> String {
     let mut text = format!("policy = \"{}\"", policy.config.name());
     if policy.label.contains(':')
@@ -184,7 +204,9 @@ fn router(
         let own = fields.iter().filter(|(_, value)| value.is_number());
         let own: Vec<String> = own.map(|(name, value)| format!("{name} = {value}")).collect();
         text = format!(
-            "[[pool]]\nname = \"YOUR-MODEL\"\n{text}\noptions = {{ {} }}",
+            "[[pool]]\nname = {}\n{text}\noptions = {{ {} }}",
+            // A string of JSON is one of TOML too.
+            json!(model.unwrap_or("YOUR-MODEL")),
             own.join(", ")
         );
     }

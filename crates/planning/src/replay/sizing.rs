@@ -117,6 +117,17 @@ impl<'a> Search<'a> {
         Ok(point.is_enough && self.confirm(point)?.is_enough)
     }
 
+    /// The lowest result of so many engines on any sample; `None` if the choice has no such fleet.
+    pub fn lowest(&mut self, engines: u32) -> anyhow::Result<Option<Point>> {
+        let (prefill, mut points) = (self.choice.fleet(engines).prefill, Vec::new());
+        if self.limits().contains(&engines) {
+            for sample in 0..self.samples.len() {
+                points.push(self.simulate(sample, engines, prefill)?);
+            }
+        }
+        Ok(points.into_iter().min_by(|a, b| a.score().total_cmp(&b.score())))
+    }
+
     fn curve(&mut self, mut start: u32) -> anyhow::Result<BTreeMap<u32, Point>> {
         let (limits, precision, mut points) = (self.limits(), self.precision(), BTreeMap::<u32, Point>::new());
         // Fewer engines than its work fills can't serve a stretch.

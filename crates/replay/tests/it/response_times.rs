@@ -37,7 +37,7 @@ fn times_follow_from_the_steps() {
         ["10.0", "10.0", "10.0", "10.0", "110.0", "1010.0", "1010.0", "376.7"]
     );
     let page = crate::replay::html(&report);
-    assert!(page.contains("time per output token, ms") && page.contains("time of the whole response, ms"));
+    assert!(page.contains("(TPOT), ms") && page.contains("End-to-end latency, ms"));
     let first = |name: &str| {
         report
             .compare()

@@ -1,0 +1,143 @@
+//! The choices that a plan compares.
+
+use cairn_fleet::engine_model::Micros;
+use cairn_replay::Options;
+use cairn_routing::PolicyConfig;
+
+use crate::replay::additions::{Cache, can_split};
+use crate::replay::args::PolicyArg;
+use crate::replay::assumptions::Assumptions;
+use crate::replay::choice::{Choice, Kind};
+use crate::replay::simulator::Simulator;
+use crate::replay::sizing::{self, Search};
+
+/// Expected simulations for a cache with its size.
+pub const CACHE_RUNS: u64 = sizing::RUNS + 3;
+/// The largest CPU tier in a plan. Usual GPU hosts have 2 TiB of memory in all.
+const HOST_GIB_MAX: u64 = 1_024;
+
+pub fn named(label: &str) -> anyhow::Result<PolicyArg> {
+    Ok(PolicyArg {
+        label: label.into(),
+        config: PolicyConfig::by_name(label)?,
+    })
+}
+
+/// The present policy, `kv` as the options have it, and `kv` with the targets; each of them once.
+pub fn policies(present: PolicyArg, options: &Options) -> anyhow::Result<Vec<Choice>> {
+    let mut kv = Choice {
+        kind: Kind::Kv,
+        ..Choice::of(named("kv")?, options)
+    };
+    let mut choices = Vec::from_iter((present.config != kv.policy.config).then(|| Choice::of(present, options)));
+    if options.queue {
+        if options.target.or(options.target_tpot).is_none() {
+            choices.push(Choice {
+                kind: Kind::KvWithoutTargets,
+                name: "kv without targets".into(),
+                ..kv.clone()
+            });
+        }
+        // Routers take whole milliseconds.
+        let whole = |time: Micros| Micros(time.0 / 1_000 * 1_000);
+        kv.options.target = options.target.or(options.slo_ttft).map(whole);
+        kv.options.target_tpot = options.target_tpot.or(options.slo_tpot).map(whole);
+    }
+    choices.push(kv);
+    Ok(choices)
+}
+
+/// A change to the engines, on top of `kv`.
+pub enum Addition {
+    /// With at least one size in GiB.
+    Cache(Cache, Vec<u64>),
+    Split,
+    Unsplit,
+}
+
+impl Addition {
+    pub fn runs(&self) -> u64 {
+        match self {
+            Self::Cache(..) => CACHE_RUNS,
+            Self::Split => sizing::SPLIT_RUNS,
+            Self::Unsplit => sizing::RUNS,
+        }
+    }
+
+    /// Its sizes in ascending order, or its only form.
+    pub fn choices(&self, kv: &Choice, kv_bytes_per_token: u64) -> Vec<Choice> {
+        let mut choice = kv.clone();
+        match self {
+            Self::Cache(cache, sizes) => {
+                return sizes
+                    .iter()
+                    .map(|gib| with_cache(kv, *cache, *gib, kv_bytes_per_token))
+                    .collect();
+            }
+            Self::Split => (choice.kind, choice.name) = (Kind::Split, "kv with the best P/D split".into()),
+            Self::Unsplit => {
+                (choice.kind, choice.name) = (Kind::Unsplit, "kv on aggregated engines".into());
+                choice.options.prefill = 0;
+            }
+        }
+        vec![choice]
+    }
+}
+
+/// The additions that can be judged, the longest search first. Each of the others gets a sentence in `gaps`.
+pub fn additions(
+    simulator: &Simulator,
+    options: &Options,
+    assumptions: &Assumptions,
+    gaps: &mut Vec<String>,
+) -> Vec<Addition> {
+    let mut additions = Vec::new();
+    if can_split(options) {
+        additions.push(Addition::Split);
+    } else {
+        gaps.push("P/D disaggregation may need fewer GPUs. This engine model or scenario can't simulate it.".into());
+    }
+    additions.extend((options.prefill > 0).then_some(Addition::Unsplit));
+    for (cache, name) in [(Cache::CpuTier, "CPU tier"), (Cache::SharedStore, "store")] {
+        let mut sizes = cache.sizes(simulator.trace, options, assumptions.kv_bytes_per_token);
+        sizes.retain(|gib| matches!(cache, Cache::SharedStore) || *gib <= HOST_GIB_MAX);
+        if !assumptions.knows_prefixes {
+            gaps.push("A CPU tier or a store may save engines. The plan can't tell, because it doesn't know which prompts begin alike.".into());
+        } else if sizes.is_empty() {
+            gaps.push(format!(
+                "No {name} was tried: each size is below the given one, or too large to simulate."
+            ));
+        } else {
+            additions.push(Addition::Cache(cache, sizes));
+        }
+    }
+    additions
+}
+
+fn with_cache(kv: &Choice, cache: Cache, gib: u64, kv_bytes_per_token: u64) -> Choice {
+    Choice {
+        kind: match cache {
+            Cache::CpuTier => Kind::CpuTier,
+            Cache::SharedStore => Kind::SharedStore,
+        },
+        name: format!("kv with {}", cache.words(gib, &kv.options)),
+        options: cache.added(&kv.options, gib, kv_bytes_per_token),
+        gib: Some(gib),
+        ..kv.clone()
+    }
+}
+
+/// The first of the ascending `sizes` that needs no more engines than the last, and that number.
+pub fn smallest(mut sizes: Vec<Search<'_>>, start: u32) -> anyhow::Result<(Search<'_>, u32)> {
+    let (mut from, mut to) = (0, sizes.len() - 1);
+    let fewest = if from < to { sizes[to].fewest(start)? } else { None };
+    while let Some(engines) = fewest.filter(|_| from < to) {
+        let middle = usize::midpoint(from, to);
+        if sizes[middle].is_enough(engines)? {
+            to = middle;
+        } else {
+            from = middle + 1;
+        }
+    }
+    Ok((sizes.swap_remove(to), fewest.unwrap_or(start)))
+}
