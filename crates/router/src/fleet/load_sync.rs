@@ -3,6 +3,7 @@
 //! Load reports of agents and reservations of other routers arrive through the feed. This router's own reservations are
 //! sent to one index node, which relays them.
 
+pub(crate) mod readings;
 mod slack;
 
 use std::sync::Arc;
@@ -57,6 +58,7 @@ pub(crate) struct LoadSync {
     /// Sent with the next frame.
     notes: Mutex<Option<v1::RouterNotes>>,
     frame_wanted: Notify,
+    pub readings: readings::Readings,
 }
 
 impl LoadSync {
@@ -69,6 +71,7 @@ impl LoadSync {
             reuse_reports: Mutex::default(),
             notes: Mutex::default(),
             frame_wanted: Notify::new(),
+            readings: Default::default(),
         }
     }
 
@@ -202,6 +205,9 @@ impl LoadSink for LoadSync {
                             counters: Counters { tokens, kv_usage },
                             age: report.age,
                         });
+                    }
+                    if load.healthy && report.age <= cairn_routing::REPORT_TTL {
+                        self.readings.note(worker, report, &routing.status().load(worker));
                     }
                     watch_pauses(&routing, &fleet, rank, &load, now.since(report.age));
                     if engine.report_run(load.max_model_len, load.processed_tokens.is_some()) {

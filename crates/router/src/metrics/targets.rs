@@ -52,6 +52,17 @@ impl TargetMetrics {
         metrics
     }
 
+    /// The requests of a pool that had a target, and those that missed one.
+    pub(crate) fn judged_and_missed(&self, pool: &str) -> (u64, u64) {
+        let [in_time, missed @ ..] = Outcome::ALL.map(|outcome| {
+            let (outcome, pool) = (outcome.as_str(), PoolLabel::of(pool));
+            let counter = self.by_pool.get(&Labels { outcome, pool });
+            counter.map_or(0, |counter| counter.get())
+        });
+        let missed: u64 = missed.iter().sum();
+        (in_time + missed, missed)
+    }
+
     pub(crate) fn count(&self, pool: &str, outcome: Outcome) {
         // All series of a pool exist together. Otherwise a share of 0 would be no value at all.
         let mut labels = Labels {

@@ -5,6 +5,7 @@ mod caches;
 mod features;
 mod groups;
 mod list;
+mod other_traffic;
 mod revisions;
 
 use std::collections::BTreeSet;
@@ -39,7 +40,7 @@ const WRONG_TOKENS_MIN: u64 = 256;
 
 /// Sends the findings and the adapters to the index, for as long as the router runs.
 pub(crate) async fn publish(operator: Arc<Operator>) {
-    let mut had_notes = false;
+    let (mut had_notes, mut other_traffic) = (false, other_traffic::OtherTraffic::default());
     loop {
         {
             let mut responses = operator.recent.responses.lock();
@@ -48,6 +49,8 @@ pub(crate) async fn publish(operator: Arc<Operator>) {
                 responses.pop_front();
             }
         }
+        let is_passed_through = |_: &Pool| false;
+        *operator.recent.other_traffic.lock() = other_traffic.check(&operator, is_passed_through);
         let notes = notes(&operator);
         let has_notes = notes != RouterNotes::default();
         if std::mem::replace(&mut had_notes, has_notes) || has_notes {
@@ -122,6 +125,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
     findings
         .all
         .extend(credentials::findings(&operator.name, operator.auth.credentials()));
+    findings.all.extend_from_slice(&operator.recent.other_traffic.lock());
     of_absent_pools(&fleet, &operator.config, &mut findings);
     for pool in &fleet.pools {
         findings.pool.clone_from(&pool.name);

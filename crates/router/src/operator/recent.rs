@@ -19,6 +19,8 @@ pub(crate) struct Recent {
     pub responses: parking_lot::Mutex<std::collections::VecDeque<(u64, u64)>>,
     /// Why adapters couldn't be loaded again, by the engine's URL and the adapter's name, with the time of the attempt.
     pub adapter_failures: parking_lot::Mutex<std::collections::BTreeMap<(String, String), (Instant, String)>>,
+    /// The latest findings about requests that bypass the routers.
+    pub other_traffic: parking_lot::Mutex<Vec<cairn_proto::v1::Finding>>,
     /// The queue at the end of each step.
     pub queue: crate::metrics::queue_history::Samples,
     /// The page of workers, and when it was made.
