@@ -3,6 +3,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod chat;
 mod cluster;
 mod decide;
 mod events;
@@ -31,6 +32,8 @@ pub enum BenchCommand {
     Live(Box<live::LiveBenchArgs>),
     /// Cairn's defaults against simple policies, on loads that are drawn from seeds and replayed in virtual time.
     Loads(loads::LoadsBenchArgs),
+    /// Send steady multi-turn chat traffic to any running router or engine, and report its SLO attainment.
+    Chat(chat::ChatBenchArgs),
     /// The TCP relay that `cairn bench router --compare` measures next to the routers.
     #[command(hide = true)]
     TcpRelay(router::relay::RelayArgs),
@@ -52,6 +55,7 @@ pub fn run(command: BenchCommand) -> anyhow::Result<()> {
         BenchCommand::Decide(args) => decide::run(&args),
         BenchCommand::Live(args) => live::run(&args),
         BenchCommand::Loads(args) => loads::run(&args),
+        BenchCommand::Chat(args) => chat::run(&args),
         BenchCommand::TcpRelay(args) => router::relay::run(&args),
         BenchCommand::Cluster(args) => cluster::run(&args),
         BenchCommand::Tier(args) => tier::run(&args),

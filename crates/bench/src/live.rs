@@ -7,7 +7,7 @@ mod compare;
 mod cpu_use;
 mod engines;
 mod envoy;
-mod load;
+pub mod load;
 mod markdown;
 mod paced;
 mod prompts;
@@ -15,7 +15,7 @@ mod ranks;
 mod setting;
 mod side_by_side;
 mod targets;
-mod text;
+pub mod text;
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;

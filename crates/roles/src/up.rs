@@ -1,6 +1,7 @@
 //! `cairn up`: a whole cluster on this machine, with one process per role instance.
 
 mod agents;
+mod load;
 mod plan;
 mod report;
 mod supervise;
@@ -8,7 +9,7 @@ mod supervise;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use cairn_index::LockstepSetting;
 use clap::Args;
 
@@ -24,9 +25,14 @@ pub enum EngineSource {
 /// Arguments of `cairn up`.
 #[derive(Args, Clone, Debug)]
 pub struct UpArgs {
-    /// Number of simulated engines, as `sim:N`.
+    /// Number of simulated engines, as `sim:N`. With --load, the default is sim:6.
     #[arg(long, value_name = "sim:N", default_value = "sim:4", value_parser = parse_simulated, conflicts_with = "engine")]
+    #[arg(default_value_if("load", "true", "sim:6"))]
     engines: u32,
+    /// Send steady chat traffic to the simulated engines until the cluster stops, and give the routers SLOs for it. Prints the
+    /// `cairn trial` to try.
+    #[arg(long, conflicts_with = "sim_speed")]
+    load: bool,
     /// Base URL of a running engine (vLLM or SGLang), such as http://gpu-3:8000; repeat for more. Replaces --engines.
     #[arg(long, value_name = "URL")]
     engine: Vec<String>,
@@ -125,6 +131,11 @@ fn parse_index_nodes(text: &str) -> Result<u32, String> {
 
 /// Starts the cluster, supervises it until a shutdown request, and stops it.
 pub fn run(args: UpArgs) -> anyhow::Result<()> {
+    ensure!(
+        !args.load || args.engine.is_empty(),
+        "--load is only for simulated engines, because it would slow down the users of yours. Leave it out; to load your engines on \
+         purpose, then run `cairn bench chat --url ROUTER --rate N --duration TIME`"
+    );
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

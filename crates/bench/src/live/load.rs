@@ -1,6 +1,5 @@
 //! Open-loop client: sends each request when it is due, and reads its times and how many prompt tokens were cached.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -9,7 +8,7 @@ use cairn_cli::output;
 use cairn_cli::progress::Progress;
 use cairn_net::http::{Client, Limits};
 use cairn_replay::time_per_output_token;
-use http::{Request, StatusCode, request};
+use http::{HeaderValue, Request, StatusCode, request};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -41,7 +40,7 @@ pub struct Response {
     /// Time per output token; `None` if it reports less than two.
     pub tpot_ms: Option<f64>,
     pub output_tokens: u64,
-    first_token: Duration,
+    pub first_token: Duration,
     end: Duration,
 }
 
@@ -101,28 +100,57 @@ pub async fn run(
     start: Instant,
     progress: &Progress,
 ) -> anyhow::Result<Outcome> {
-    let client = Client::plain();
-    let urls: Vec<Arc<str>> = routers.iter().map(|url| format!("{url}{path}").into()).collect();
-    let mut outcome = Outcome::default();
-    let mut pending: JoinSet<anyhow::Result<Response>> = JoinSet::new();
-    for (index, (at, body)) in requests.enumerate() {
-        let due = start + at;
-        tokio::time::sleep_until(due).await;
-        outcome.behind_ms_max = outcome.behind_ms_max.max(due.elapsed().as_secs_f64() * 1e3);
-        let (client, url) = (client.clone(), urls[index % urls.len()].clone());
-        pending.spawn(async move {
-            let response = send(&client, Request::post(&*url), body, RESPONSE_TIME_MAX, || {}).await;
-            response.context(url)
-        });
-        progress.add(1);
-        while let Some(response) = pending.try_join_next() {
-            outcome.add(response.context("a request's task panicked")?);
-        }
-    }
-    while let Some(response) = pending.join_next().await {
-        outcome.add(response.context("a request's task panicked")?);
-    }
+    let sender = Sender {
+        client: Client::plain(),
+        urls: routers.iter().map(|url| format!("{url}{path}")).collect(),
+        authorization: None,
+        response_time_max: RESPONSE_TIME_MAX,
+    };
+    let (mut outcome, requests) = (Outcome::default(), requests.inspect(|_| progress.add(1)));
+    let behind = sender
+        .send_all(requests, start, |response| outcome.add(response))
+        .await?;
+    outcome.behind_ms_max = behind.as_secs_f64() * 1e3;
     Ok(outcome)
+}
+
+/// Where and how requests are sent.
+pub struct Sender {
+    pub client: Client,
+    /// They get the requests in turn.
+    pub urls: Vec<String>,
+    pub authorization: Option<HeaderValue>,
+    pub response_time_max: Duration,
+}
+
+impl Sender {
+    /// Sends `requests`, ordered by time, and passes each result to `ended`. Returns the longest delay of a request after it was due.
+    pub async fn send_all(
+        &self,
+        requests: impl Iterator<Item = TimedRequest>,
+        start: Instant,
+        mut ended: impl FnMut(anyhow::Result<Response>),
+    ) -> anyhow::Result<Duration> {
+        let (mut pending, mut behind) = (JoinSet::new(), Duration::ZERO);
+        for ((at, body), url) in requests.zip(self.urls.iter().cycle()) {
+            let due = start + at;
+            tokio::time::sleep_until(due).await;
+            behind = behind.max(due.elapsed());
+            let mut request = Request::post(url);
+            if let Some(value) = &self.authorization {
+                request = request.header("authorization", value);
+            }
+            let (client, url, time) = (self.client.clone(), url.clone(), self.response_time_max);
+            pending.spawn(async move { send(&client, request, body, time, || {}).await.context(url) });
+            while let Some(response) = pending.try_join_next() {
+                ended(response.context("a request's task panicked")?);
+            }
+        }
+        while let Some(response) = pending.join_next().await {
+            ended(response.context("a request's task panicked")?);
+        }
+        Ok(behind)
+    }
 }
 
 /// Sends a request, and reads its stream for at most `time`. An error may be a [`Rejection`].

@@ -1,5 +1,7 @@
 //! Prompt texts for traces that only show which blocks prompts share: equal blocks get equal text.
 
+use std::ops::Range;
+
 use anyhow::Context;
 use bytes::Bytes;
 use cairn_replay::trace::Trace;
@@ -52,10 +54,18 @@ impl Words {
         let mut text = String::new();
         for at in 0..scaled(row.input, factor) {
             let recorded = (f64::from(at) / factor) as u32;
-            let number = content(block(trace, &path, index, recorded), at);
-            text.push_str(&self.0[(number % self.0.len() as u64) as usize]);
+            text.push_str(self.word(block(trace, &path, index, recorded), at));
         }
         text
+    }
+
+    /// The words at these positions of the endless text that `id` stands for.
+    pub fn text(&self, id: u64, positions: Range<u32>) -> String {
+        positions.map(|at| self.word(id, at)).collect()
+    }
+
+    fn word(&self, id: u64, at: u32) -> &str {
+        &self.0[(content(id, at) % self.0.len() as u64) as usize]
     }
 }
 

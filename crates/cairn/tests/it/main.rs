@@ -4,6 +4,7 @@
 mod backup;
 mod bench_cluster;
 mod bench_live;
+mod built_in_load;
 mod calibrate;
 mod config_warnings;
 mod credentials;

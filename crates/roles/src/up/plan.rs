@@ -14,6 +14,7 @@ use cairn_cli::{config_file, output};
 use cairn_net::HeldPort;
 use cairn_net::security::read_text_file;
 
+use super::load::{self, Load};
 use super::{EngineSource, UpArgs, agents};
 
 /// First ports of the other roles, as offsets from the first router's port. They are fixed, so that the next `cairn up` on the
@@ -40,6 +41,8 @@ pub struct Plan {
     pub engine_settings: Vec<toml::Table>,
     /// Whether the engines are simulated.
     pub simulated: bool,
+    /// The built-in load, if it is wanted.
+    pub load: Option<Load>,
     /// API key of the engines, if they have one.
     pub engine_key: Option<String>,
     engine_key_file: Option<PathBuf>,
@@ -88,7 +91,9 @@ impl Plan {
                 .collect::<anyhow::Result<_>>()?,
         };
         let settings = args.router_config.as_deref().map(router_settings).transpose();
-        let settings = settings.context("cannot use --router-config")?;
+        let mut settings = settings.context("cannot use --router-config")?;
+        let load = || Load::new(engines.len(), settings.get_or_insert_default(), &data);
+        let load = args.load.then(load).transpose()?;
         let engine_settings = agents::engines(args, &engines, settings.as_ref())?;
         let metrics_count = index.len() + AGENTS_MAX;
         let metrics = ports.take(METRICS_PORTS_FROM, u32::try_from(metrics_count)?)?;
@@ -112,6 +117,7 @@ impl Plan {
             engines,
             engine_settings,
             simulated,
+            load,
             engine_key,
             engine_key_file,
             data,
@@ -122,6 +128,12 @@ impl Plan {
         };
         plan.write(args, settings.as_ref(), &engine_ports, &metrics)?;
         Ok(plan)
+    }
+
+    /// Base URLs of the routers.
+    pub fn router_urls(&self) -> Vec<String> {
+        let url = |port| format!("http://127.0.0.1:{port}");
+        self.routers.iter().map(url).collect()
     }
 
     /// Processes in start order; those of one stage start in parallel.
@@ -155,7 +167,7 @@ impl Plan {
         let telemetry = telemetry(&args.otlp);
         let mut first = Vec::new();
         for (i, port) in engine_ports.iter().enumerate() {
-            let text = engine_config(*port, args.sim_speed, &telemetry);
+            let text = engine_config(*port, args, &telemetry);
             first.push(self.role_spec(&format!("engine-{}", i + 1), "engine", &text)?);
         }
         for (i, port) in self.index.clone().iter().enumerate() {
@@ -344,11 +356,12 @@ fn telemetry(otlp: &str) -> String {
     )
 }
 
-fn engine_config(port: u16, speed: f64, telemetry: &str) -> String {
+fn engine_config(port: u16, args: &UpArgs, telemetry: &str) -> String {
+    let (speed, hardware) = (args.sim_speed, if args.load { load::ENGINE_SETTINGS } else { "" });
     // All engines hash blocks equally, as those of vLLM 0.32 do by default.
     format!(
         "listen = \"127.0.0.1:{port}\"\nmodel = \"cairn-demo\"\nmax_model_len = 32768\nseed = 1\n\n\
-         [timing]\nspeed = {speed:?}\n\n[events]\nendpoint = \"tcp://127.0.0.1:0\"\nreplay_endpoint = \"tcp://127.0.0.1:0\"\n{telemetry}"
+         [timing]\nspeed = {speed:?}\n{hardware}\n[events]\nendpoint = \"tcp://127.0.0.1:0\"\nreplay_endpoint = \"tcp://127.0.0.1:0\"\n{telemetry}"
     )
 }
 

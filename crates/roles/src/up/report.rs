@@ -184,11 +184,7 @@ fn program() -> String {
 
 /// Prints the addresses of the cluster, as text or as one line of JSON.
 pub fn print(plan: &Plan, processes: &[RoleProcess], model: &str, took: Duration, as_json: bool) {
-    let routers: Vec<String> = plan
-        .routers
-        .iter()
-        .map(|port| format!("http://127.0.0.1:{port}"))
-        .collect();
+    let routers = plan.router_urls();
     let index: Vec<String> = plan.index.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     if as_json {
         let pids: Value = processes
@@ -201,10 +197,13 @@ pub fn print(plan: &Plan, processes: &[RoleProcess], model: &str, took: Duration
             .filter(|p| p.spec.role == "agent")
             .map(|p| p.ready.get("ops").cloned().unwrap_or_else(|| json!(p.spec.name)))
             .collect();
-        let line = json!({
+        let mut line = json!({
             "ready": true, "routers": routers, "index": index, "engines": plan.engines, "agents": agents,
             "pids": pids, "data": plan.data.display().to_string(),
         });
+        if let Some(load) = &plan.load {
+            line["load"] = load.to_json(&routers);
+        }
         output::line(line.to_string());
         return;
     }
@@ -227,6 +226,9 @@ pub fn print(plan: &Plan, processes: &[RoleProcess], model: &str, took: Duration
         plan.engines.len(),
         plan.engines.join("  ")
     ));
+    if let Some(load) = &plan.load {
+        output::line(format!("  load     {} chat requests per second", load.rate()));
+    }
     output::line(try_next(plan, model, &routers[0], &index[0]));
 }
 
@@ -238,6 +240,12 @@ fn try_next(plan: &Plan, model: &str, router: &str, index: &str) -> String {
          echo '{body}' | {cairn} explain --router {router} --body -\n  \
          {cairn} explain --router {router} --last\n  {cairn} status --index {index}\n"
     );
+    if let Some(load) = &plan.load {
+        let trial = load.trial(&plan.router_urls());
+        text.push_str(&format!(
+            "Compare Cairn with round-robin on this load:\n  {cairn} {trial}\n"
+        ));
+    }
     if plan.simulated {
         let own = format!("{cairn} up --engine http://HOST:8000 --engine http://HOST:8001");
         text.push_str(&format!("With your own engines:\n  {own}\n"));

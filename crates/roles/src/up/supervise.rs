@@ -10,7 +10,7 @@ use cairn_cli::role_process::{RoleProcess, RoleSpec, log_tail};
 use futures::stream::{FuturesUnordered, StreamExt};
 
 use super::plan::Plan;
-use super::report;
+use super::{load, report};
 use crate::signals::ShutdownSignals;
 
 /// Time that each process has for a graceful shutdown: the 30 s that a role gives its open streams, and 5 s for
@@ -67,8 +67,10 @@ async fn serve(plan: &Plan, json: bool) -> anyhow::Result<()> {
         }
     }
     let model = report::served_model(plan).await;
+    let load = plan.load.as_ref().map(|load| load.start(&plan.router_urls(), &model));
+    let load = load.transpose()?;
     report::print(plan, &processes, &model, begun.elapsed(), json);
-    keep_alive(processes, &mut signals).await
+    keep_alive(processes, load, &mut signals).await
 }
 
 async fn start_all(plan: &Plan) -> anyhow::Result<Vec<RoleProcess>> {
@@ -84,7 +86,12 @@ async fn start_all(plan: &Plan) -> anyhow::Result<Vec<RoleProcess>> {
 }
 
 /// Restarts processes that exit, until a shutdown request or until one exits too often.
-async fn keep_alive(processes: Vec<RoleProcess>, signals: &mut ShutdownSignals) -> anyhow::Result<()> {
+async fn keep_alive(
+    processes: Vec<RoleProcess>,
+    load: Option<load::Running>,
+    signals: &mut ShutdownSignals,
+) -> anyhow::Result<()> {
+    let load = load.map(|load| tokio::spawn(load.watch()));
     let mut restarts: Vec<Vec<Instant>> = vec![Vec::new(); processes.len()];
     let stopping = tokio_util::sync::CancellationToken::new();
     let mut watches: FuturesUnordered<Watch> = FuturesUnordered::new();
@@ -120,6 +127,10 @@ async fn keep_alive(processes: Vec<RoleProcess>, signals: &mut ShutdownSignals) 
             }
         }
     };
+    // Routers wait for their open streams, so the load ends first.
+    if let Some(task) = load {
+        task.abort();
+    }
     stopping.cancel();
     let mut left: Vec<Option<RoleProcess>> = (0..restarts.len()).map(|_| None).collect();
     while let Some((slot, process)) = watches.next().await {
