@@ -124,7 +124,7 @@ def test_another_router_needs_a_policy_that_explains_it(tmp_path):
     """Three prompts take turns on eight engines with small caches. The router sent each to its own engine."""
     hit = {"ttft_ms": 71, "e2e_ms": 271, "cached_tokens": 1_536}
     kind = KIND | {"engines": 8, "capacity_tokens": 4_096}
-    file = recording(tmp_path, lambda at: hit if at >= 3 else {}, [kind], engines=8, policy={"name": "pass-through"})
+    file = recording(tmp_path, lambda at: hit if at >= 3 else {}, [kind], engines=8, passes_through=True)
     edit_rows(file, lambda at, _: {"hash_ids": [*range(3 * (at % 3), 3 * (at % 3) + 3), 100 + at]})
     assumed = report(file, *TARGETS, "--advise")
     assert assumed["is_example"] and assumed["past"]["stand_in_policy"] == "round-robin" and "--present-policy" in str(assumed["doubts"])
@@ -134,7 +134,7 @@ def test_another_router_needs_a_policy_that_explains_it(tmp_path):
 
 
 def test_recording_without_costs_checks_those_of_the_options(tmp_path):
-    file = recording(tmp_path, kinds=[KIND | {"timing": None}], timing=None, policy={"name": "pass-through"})
+    file = recording(tmp_path, kinds=[KIND | {"timing": None}], timing=None, passes_through=True)
     for step_base_s, is_example in [(0.02, False), (0.005, True)]:
         (tmp_path / "costs").write_text(json.dumps(COSTS | {"step_base_s": step_base_s}))
         result = report(file, *TARGETS, "--no-sizing", "--timing", tmp_path / "costs")

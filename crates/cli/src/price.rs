@@ -19,6 +19,14 @@ pub struct Price {
     pub after: String,
 }
 
+impl Price {
+    /// The text before and after an amount.
+    #[must_use]
+    pub fn currency(&self) -> (String, String) {
+        (self.before.clone(), self.after.clone())
+    }
+}
+
 impl FromStr for Price {
     type Err = &'static str;
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
-use cairn_cli::Price;
+use cairn_cli::{Price, share};
 use cairn_fleet::engine_model::Micros;
 use cairn_router::trial::Page;
 use cairn_trial::{Design, Forecast, Schedule};
@@ -75,17 +75,6 @@ pub struct TrialArgs {
     pub(super) json: bool,
 }
 
-/// Reads `90%` or `0.9`. A bare number from 1 on could mean either.
-fn share(text: &str) -> Result<f64, &'static str> {
-    let share = match text.trim().strip_suffix('%') {
-        Some(percent) => percent.trim().parse::<f64>().ok().map(|percent| percent / 100.0),
-        None => text.trim().parse().ok().filter(|share| *share < 1.0),
-    };
-    share
-        .filter(|share| (0.0..=1.0).contains(share))
-        .ok_or("give a percentage with its sign, such as 90% or 92.5%")
-}
-
 fn ms(Micros(us): Micros) -> u64 {
     us / 1_000
 }
@@ -147,9 +136,7 @@ impl TrialArgs {
             margin: self.margin,
             gpus_per_engine: self.gpus_per_engine.map(f64::from),
             gpu_hour_price: price.map(|price| price.amount),
-            currency: price
-                .map(|price| (price.before.clone(), price.after.clone()))
-                .unwrap_or_default(),
+            currency: price.map(Price::currency).unwrap_or_default(),
             forecast: self.forecast.map(|attainment| Forecast {
                 engines: engines.saturating_sub(self.spare),
                 attainment,
@@ -174,18 +161,5 @@ impl TrialArgs {
             .zip(page.slos_ms)
             .filter_map(note)
             .collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn share_is_a_percentage_or_a_fraction() {
-        assert_eq!(["90%", " 90 %", "0.9"].map(share), [Ok(0.9); 3]);
-        for text in ["", "%", "90", "1", "101%", "-1%", "NaN", "nan%", "0,9"] {
-            assert!(share(text).is_err(), "{text}");
-        }
     }
 }

@@ -1,18 +1,12 @@
 //! The GPUs of a fleet, and what they cost in a month.
 
-use std::str::FromStr;
-
+use cairn_cli::Price;
 use cairn_cli::output::counted;
 use cairn_fleet::engine_model::Profile;
 use cairn_page::grouped;
 use cairn_replay::Options;
+use cairn_trial::MONTH_HOURS;
 use clap::Args;
-
-/// A twelfth of a year.
-const MONTH_HOURS: f64 = 730.0;
-const PRICE_MAX: f64 = 1e9;
-/// No sign or code of a currency has more characters.
-const CURRENCY_CHARS_MAX: usize = 8;
 
 /// The options that turn engines into GPUs and money.
 #[derive(Args, Debug)]
@@ -25,47 +19,10 @@ pub struct CostArgs {
     pub gpu_price: Option<Price>,
 }
 
-/// An amount of money, with the text that the user wrote around it.
-#[derive(Clone, PartialEq, Debug)]
-pub struct Price {
-    amount: f64,
-    text: String,
-    before: String,
-    after: String,
-}
-
-impl FromStr for Price {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (text, is_number) = (text.trim(), |c: char| c.is_ascii_digit() || ".,-".contains(c));
-        let (before, rest) = text.split_at(text.find(is_number).unwrap_or(0));
-        let (number, after) = rest.split_at(rest.find(|c| !is_number(c)).unwrap_or(rest.len()));
-        // A unit such as `/h` would be wrong for a month.
-        let is_currency =
-            |text: &str| text.chars().count() <= CURRENCY_CHARS_MAX && !text.contains(|c| is_number(c) || c == '/');
-        let amount = number
-            .parse()
-            .ok()
-            .filter(|amount| *amount > 0.0 && *amount <= PRICE_MAX);
-        match amount.filter(|_| is_currency(before) && is_currency(after)) {
-            Some(amount) => Ok(Self {
-                amount,
-                text: text.into(),
-                before: before.into(),
-                after: after.into(),
-            }),
-            None => Err(
-                "give a number above 0 with a decimal point, and a currency if you like, such as 2.50 or '2.50 EUR'",
-            ),
-        }
-    }
-}
-
 /// Counts GPUs and money.
 pub struct Costs {
     gpus_per_engine: Option<u32>,
-    price: Option<Price>,
+    pub price: Option<Price>,
 }
 
 impl Costs {

@@ -38,9 +38,8 @@ pub enum Hardware {
 #[derive(Clone)]
 pub struct Recording {
     pub file: String,
+    /// If it passes through, its policy is [`USUAL_POLICY`].
     pub fleet: RecordedFleet,
-    /// Whether another router chose the engines. `fleet` then has [`USUAL_POLICY`].
-    pub passes_through: bool,
 }
 
 impl Fleet {
@@ -176,7 +175,7 @@ impl Fleet {
 
     /// The recorded policy as `--policies` would name it; `None` if that of another router applied.
     pub fn policy_label(&self) -> Option<String> {
-        let policy = &self.recording().filter(|it| !it.passes_through)?.fleet.policy;
+        let policy = &self.recording().filter(|it| !it.fleet.passes_through)?.fleet.policy;
         let (fields, usual) = (json!(policy), json!(PolicyConfig::by_name(policy.name()).ok()));
         let own = fields
             .as_object()?
@@ -274,8 +273,7 @@ impl Recording {
                 "timing.{name} is {cost}, and must be 0 to {COST_S_MAX} seconds"
             );
         }
-        let passes_through = value["policy"]["name"] == PASS_THROUGH;
-        if passes_through {
+        if value["passes_through"] == true {
             value["policy"] = json!({ "name": USUAL_POLICY });
         }
         let fleet: RecordedFleet = serde_json::from_value(value)?;
@@ -301,7 +299,6 @@ impl Recording {
         Ok(Self {
             file: file.display().to_string(),
             fleet,
-            passes_through,
         })
     }
 }

@@ -92,7 +92,7 @@ impl Past {
             Some(_) => [given.slo_ttft, given.slo_tpot],
             None => [plain.target, plain.target_tpot],
         };
-        let present = args.present_policy(fleet)?.filter(|_| recording.passes_through);
+        let present = args.present_policy(fleet)?.filter(|_| recording.fleet.passes_through);
         let (label, policy) = present.map_or_else(
             || (USUAL_POLICY.into(), recording.fleet.policy.clone()),
             |present| (present.label, present.config),
@@ -101,7 +101,7 @@ impl Past {
             simulator,
             trace: simulator.trace.part(rows).faster(1.0 / args.speed),
             policy,
-            stand_in_policy: recording.passes_through.then_some(label),
+            stand_in_policy: recording.fleet.passes_through.then_some(label),
             targets_ms: targets.map(|time| time.map(|time| time.as_seconds() * 1e3)),
         };
         // Options can ask about other engines, or supply what the recording has missed. Only the second kind explains the past.

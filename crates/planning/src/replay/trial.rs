@@ -4,11 +4,11 @@ use std::ops::ControlFlow;
 
 use anyhow::{Context, bail};
 use cairn_cli::progress::Progress;
-use cairn_cli::{output, time};
+use cairn_cli::{output, share, time};
 use cairn_fleet::engine_model::Micros;
 use cairn_replay::{Options, Rehearsal, rehearse};
 use cairn_routing::PolicyConfig;
-use cairn_trial::{Design, MONTH_HOURS};
+use cairn_trial::Design;
 use clap::Args;
 
 use super::Replay;
@@ -69,10 +69,8 @@ impl Replay<'_> {
         };
         let gpus_per_engine = costs.gpus(&options) as f64 / f64::from(options.engines);
         design.gpus_per_engine = costs.knows_gpus().then_some(gpus_per_engine);
-        design.gpu_hour_price = costs.monthly(1.0 / MONTH_HOURS);
-        // A currency has no digits, so it is what stands around an amount of 0.
-        if let Some((before, after)) = costs.money(0.0).as_ref().and_then(|zero| zero.split_once('0')) {
-            design.currency = (before.into(), after.into());
+        if let Some(price) = &costs.price {
+            (design.gpu_hour_price, design.currency) = (Some(price.amount), price.currency());
         }
         let (progress, mut before) = (Progress::new("simulating", trace.rows.len() as u64).logged(), 0);
         let report = rehearse(trace, &rehearsal, &options, &mut |done| {
@@ -94,12 +92,4 @@ impl Replay<'_> {
         let Some(file) = &self.args.html else { return Ok(()) };
         std::fs::write(file, report.html()).with_context(|| format!("cannot write {}", file.display()))
     }
-}
-
-fn share(text: &str) -> Result<f64, &'static str> {
-    let (number, whole) = text.strip_suffix('%').map_or((text, 1.0), |number| (number, 100.0));
-    let share = number.trim().parse::<f64>().ok().map(|number| number / whole);
-    share
-        .filter(|share| (0.0..1.0).contains(share))
-        .ok_or("give a share of 0 or more and below 1, such as 0.8 or 80%")
 }

@@ -11,7 +11,7 @@ mod revisions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cairn_index::SyncState;
 use cairn_proto::v1::{Finding, LockstepGroup, RouterNotes};
@@ -50,7 +50,8 @@ pub(crate) async fn publish(operator: Arc<Operator>) {
                 responses.pop_front();
             }
         }
-        let is_passed_through = |_: &Pool| false;
+        let has_trial = |pool: &Pool| operator.preparer.trials.recent(&pool.name, Instant::now()).is_some();
+        let is_passed_through = |pool: &Pool| operator.passes_through(pool) || has_trial(pool);
         *operator.recent.other_traffic.lock() = other_traffic.check(&operator, is_passed_through);
         let notes = notes(&operator);
         let has_notes = notes != RouterNotes::default();

@@ -61,7 +61,7 @@ impl LiveFleet {
             (Some(recording), None) => recording.fleet.engine_count(),
             (Some(_), Some(counts)) => counts.ok()?.0,
         };
-        let passes_through = recording.is_some_and(|recording| recording.passes_through);
+        let passes_through = recording.is_some_and(|recording| recording.fleet.passes_through);
         let present = args.present_policy(fleet).ok()?.filter(|_| !passes_through);
         (options.model != Model::Reference).then(|| Self {
             engines,
