@@ -42,15 +42,18 @@ groups:
             `cairn doctor` says how many engines are missing. The metric's label `outcome` says which target is missed, and
             `targets_out_of_reach` in /cairn/status names one that no fleet would meet.
       - alert: CairnRequestsFailing
-        # With few requests, a single failure is no outage.
+        # A request fails with status 429 or 5xx, or when its response breaks off. With few requests, a single failure is no outage.
         expr: |
-          sum by (instance) (rate(cairn_router_requests_total{status=~"5.*"}[5m]))
-            / sum by (instance) (rate(cairn_router_requests_total[5m])) > 0.05
-            and sum by (instance) (increase(cairn_router_requests_total{status=~"5.*"}[5m])) > 3
+          (
+            sum by (instance) (
+              increase(cairn_router_requests_total{status=~"429|5.*"}[5m])
+                or increase(cairn_router_streams_ended_total{reason=~"upstream_cut|failed|empty"}[5m])
+            ) > 3
+          ) / sum by (instance) (increase(cairn_router_requests_total[5m])) > 0.05
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} fail with a server error."
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} are rejected, fail or break off."
           description: >-
             cairn_router_refused_total names the reason of errors that the router returned itself. `cairn status` shows which engines are
             healthy.

@@ -158,10 +158,23 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: r1}
             exp_annotations:
-              summary: 9.091% of the requests to r1 fail with a server error.
+              summary: 10.91% of the requests to r1 are rejected, fail or break off.
               description: >-
                 cairn_router_refused_total names the reason of errors that the router returned itself. `cairn status` shows which engines
                 are healthy.
+
+  - name: streams break off after status 200, and requests are rejected
+    interval: 1m
+    input_series:
+      - {series: 'cairn_router_requests_total{instance="cut", endpoint="chat", status="2xx"}', values: "0+100x10"}
+      - {series: 'cairn_router_streams_ended_total{instance="cut", reason="upstream_cut"}', values: "0+50x10"}
+      - {series: 'cairn_router_requests_total{instance="full", endpoint="chat", status="429"}', values: "0+100x10"}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CairnRequestsFailing", alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{instance="cut"}', value: 1}
+          - {labels: '{instance="full"}', value: 1}
 
   # Two releases. All index nodes of one are gone, so only its routers notice. The other's index is well.
   - name: index gone

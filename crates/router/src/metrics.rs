@@ -118,7 +118,8 @@ pub(crate) struct Metrics {
     pub rejected: Family<Reason, Counter>,
     pub no_engine: Family<PoolLabel, Counter>,
     pub findings: Family<FindingLabels, Gauge>,
-    /// All responses, and those that failed or were cut. Only findings use them.
+    /// All responses, and the failed ones: status 429 or 5xx, or broken off later. Findings and the history use them. Dashboard and
+    /// alerts add up the same from `requests` and `responses_ended`.
     pub answered: Counter,
     pub failed: Counter,
     pub responses_ended: CachedFamily<Reason>,

@@ -1,10 +1,8 @@
 //! An hour of samples: requests, cache hits and time to first token.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use http::StatusCode;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -20,8 +18,6 @@ pub(crate) const SAMPLES_MAX: usize = 720;
 /// The samples, and what happened since the last one.
 #[derive(Default)]
 pub(crate) struct History {
-    responses: AtomicU32,
-    failures: AtomicU32,
     ttft: Latencies,
     kept: Mutex<Kept>,
 }
@@ -36,6 +32,9 @@ struct Kept {
 /// Counters of prompt tokens and requests.
 #[derive(Clone, Copy, Default, Serialize)]
 struct Counts {
+    /// Responses, and those that count as [`Metrics::failed`].
+    requests: u64,
+    failures: u64,
     /// Prompt tokens of all decisions.
     prompt_tokens: u64,
     /// Those of them that the chosen worker had cached, by the router's view.
@@ -54,24 +53,14 @@ struct Counts {
 struct Sample {
     /// End of the step in ms since the Unix epoch.
     at_ms: u64,
-    requests: u32,
-    failures: u32,
     in_flight: usize,
     #[serde(flatten)]
-    tokens: Counts,
+    counts: Counts,
     ttft_p50_ms: Option<f64>,
     ttft_p95_ms: Option<f64>,
 }
 
 impl History {
-    /// Counts a response to a client. Status 429 and server errors are failures.
-    pub(crate) fn count_response(&self, status: StatusCode) {
-        self.responses.fetch_add(1, Ordering::Relaxed);
-        if status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error() {
-            self.failures.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
     /// Adds a stream's time to first token.
     pub(crate) fn add_ttft(&self, ttft: Duration) {
         self.ttft.add(ttft);
@@ -80,6 +69,8 @@ impl History {
     /// Ends a step.
     pub(crate) fn sample(&self, at_ms: u64, metrics: &Metrics, in_flight: usize) {
         let now = Counts {
+            requests: metrics.answered.get(),
+            failures: metrics.failed.get(),
             prompt_tokens: metrics.prompt_tokens.get(),
             predicted_tokens: metrics.overlap_tokens.get(),
             reported_prompt_tokens: metrics.audited_prompt_tokens.get(),
@@ -102,10 +93,10 @@ impl History {
         }
         kept.samples.push_back(Sample {
             at_ms,
-            requests: self.responses.swap(0, Ordering::Relaxed),
-            failures: self.failures.swap(0, Ordering::Relaxed),
             in_flight,
-            tokens: Counts {
+            counts: Counts {
+                requests: now.requests - before.requests,
+                failures: now.failures - before.failures,
                 prompt_tokens: now.prompt_tokens - before.prompt_tokens,
                 predicted_tokens: now.predicted_tokens - before.predicted_tokens,
                 reported_prompt_tokens: now.reported_prompt_tokens - before.reported_prompt_tokens,
@@ -132,6 +123,8 @@ mod tests {
 
     fn tokens(prompt_tokens: u64) -> Counts {
         Counts {
+            requests: 2,
+            failures: 1,
             prompt_tokens,
             ..Counts::default()
         }
@@ -140,9 +133,7 @@ mod tests {
     #[test]
     fn samples_hold_what_happened_since_the_last_one() {
         let history = History::default();
-        history.count_response(StatusCode::OK);
         history.add_ttft(Duration::from_millis(20));
-        history.count_response(StatusCode::TOO_MANY_REQUESTS);
         history.push(5_000, 3, tokens(100));
         history.push(10_000, 0, tokens(150));
         let all = history.to_json(0);
@@ -154,6 +145,7 @@ mod tests {
                 .is_some_and(|ms| (18.0..22.0).contains(&ms)),
             "{all}"
         );
+        assert_eq!(all["samples"][1]["failures"], 0);
         assert_eq!(all["samples"][1]["prompt_tokens"], 50);
         assert_eq!(all["samples"][1]["ttft_p95_ms"], Value::Null);
         assert_eq!(history.to_json(5_000)["samples"].as_array().map(Vec::len), Some(1));

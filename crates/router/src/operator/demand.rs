@@ -148,23 +148,31 @@ pub(crate) fn update_gauges(operator: &Operator) {
     }
 }
 
-/// For each pool of several engines that is in use, the engine whose removal loses the least cache.
+/// For each pool that is in use, the engine whose removal loses the least cache. It serves, and so does another one in its role.
 pub(crate) fn least_used(operator: &Operator) -> Vec<PoolEngine> {
     let least = |pool: &Pool| {
-        let (routing, mut used) = (operator.routing.lock(), BTreeMap::<&str, u64>::new());
-        for worker in pool.workers.iter().filter(|worker| !worker.draining) {
+        let (locked, mut engines) = (operator.routing.lock(), BTreeMap::new());
+        let routing = locked.status();
+        for worker in &pool.workers {
             // A group is removed as a whole, and has the name of its first API server.
             let url = worker.group().map_or(&worker.engine.url, |group| &group.servers[0]);
-            *used.entry(url).or_default() += routing.status().cache_in_use(worker.id);
+            let (tokens, _, serves) = engines.entry(url).or_insert((0, worker.spec.role, true));
+            let condition = routing.condition(worker.id);
+            *tokens += routing.cache_in_use(worker.id);
+            *serves &= worker.engine.serves() && !worker.engine.is_asleep() && !worker.draining;
+            *serves &= condition.stalled.is_none() && condition.failures.is_none();
         }
-        let has_choice = used.len() > 1 && used.values().any(|tokens| *tokens > 0);
-        let (url, _) = used
-            .into_iter()
-            .min_by_key(|(_, tokens)| *tokens)
-            .filter(|_| has_choice)?;
+        drop(locked);
+        engines.retain(|_, (_, _, serves)| *serves);
+        let in_role = |role| engines.values().filter(|(_, own, _)| *own == role).count();
+        let is_in_use = engines.values().any(|(tokens, ..)| *tokens > 0);
+        let spare = engines
+            .iter()
+            .filter(|(_, (_, role, _))| is_in_use && in_role(*role) > 1);
+        let (url, _) = spare.min_by_key(|(_, (tokens, ..))| *tokens)?;
         Some(PoolEngine {
             pool: pool.name.clone(),
-            engine_url: url.to_owned(),
+            engine_url: (*url).clone(),
         })
     };
     operator

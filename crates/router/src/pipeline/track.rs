@@ -149,7 +149,6 @@ impl Tracker {
     }
 
     fn count_response(&self, endpoint: &'static str, status: StatusCode) {
-        self.history.count_response(status);
         self.metrics.answered.inc();
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
             self.metrics.failed.inc();
