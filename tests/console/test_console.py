@@ -227,6 +227,35 @@ def test_decisions_show_targets_and_outcomes(browser: Browser, start, tmp_path: 
     watched.check()
 
 
+def test_long_model_name_and_all_columns_fit(browser: Browser, start, tmp_path: Path) -> None:
+    model = "meta-llama/Llama-3.3-70B-Instruct"
+    (tmp_path / "engine.toml").write_text(f'listen = "127.0.0.1:0"\nmodel = "{model}"\n{LOG}')
+    own = start(Role("engine", "--config", tmp_path / "engine.toml"))
+    (tmp_path / "router.toml").write_text('listen = "127.0.0.1:0"\nqueue = { target_ttft_ms = 600000, target_tpot_ms = 60000 }')
+    url = start(Role("router", "--config", tmp_path / "router.toml", "--engine", own.ready["http"])).ready["http"]
+    wait_until("the router knows the model", lambda: model.encode() in get(f"{url}/v1/models").body)
+    assert post(f"{url}/v1/completions", {"model": model, "prompt": "a", "max_tokens": 2}).status == 200
+    watched = Watched(browser, url)
+
+    def expect_to_fit(element: Locator) -> None:
+        wait_until(f"{element} shows all of its content", lambda: element.evaluate("(it) => it.scrollWidth <= it.clientWidth"))
+
+    for view in ["Workers", "Savings", "Decisions"]:
+        page = watched.open(f"#{view.lower()}")
+        expect_to_fit(page.locator(f"table[aria-label={view}] td", has_text=model))
+        expect_to_fit(page.locator(".scroll"))
+        expect(page.get_by_role("button", name="CPU cache")).to_have_count(0)
+    row(page, model).click()
+    expect(row(page, "Chosen")).to_be_visible()
+    expect_to_fit(page.locator(".scroll"))
+    expect_to_fit(page.locator(".facts dd", has_text=model))
+    for theme in ["Light", "Dark"]:
+        page.get_by_label("Theme").select_option(theme)
+        colours = page.locator(".keys .swatch").evaluate_all("(all) => all.map((it) => getComputedStyle(it).backgroundColor)")
+        assert len(set(colours)) == len(colours) == 9
+    watched.check()
+
+
 def test_thousand_workers(browser: Browser, up: Role, pytestconfig) -> None:
     pages = {"fleet": json.dumps(fleet(1_000)), "history": json.dumps(history())}
 
@@ -357,7 +386,7 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pytestcon
     dead = urls[0]
     engines[0].process.kill()
     engines[0].process.wait()
-    expect(row(page, dead)).to_contain_text("Failing")
+    expect(row(page, dead)).to_contain_text(re.compile("Failing.*Disconnected"))
     config = Path(up.ready["data"]) / "config" / "agent-1.toml"
     tables = config.read_text().split("\n[[engine]]\n")
     config.write_text("\n[[engine]]\n".join(table for table in tables if dead not in table))

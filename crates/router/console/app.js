@@ -6,7 +6,7 @@ import { Badge, decisionColumns, eventColumns, memberColumns, prefixColumns, sav
 import { Decision, requestsOf } from "./decision.js";
 import { Queue } from "./queue.js";
 import { Table } from "./table.js";
-import { NONE, STATES, SYNC, count, duration, look, percent, roundDuration, short } from "./format.js";
+import { NONE, STATES, SYNC, count, duration, look, percent, roundDuration, short, syncOf } from "./format.js";
 
 const POLL_MS = 2_000;
 const HISTORY_MS = 5_000;
@@ -292,7 +292,7 @@ class App extends Component {
         <span class="hint" role="status">${rows.length < fleet.workers_total ? `${count(rows.length)} of ${count(fleet.workers_total)} shown` : ""}</span>
       </div>
       <div class="split">
-        <${Table} label="Workers" columns=${workerColumns(busiest, fleet.workers.some((row) => row.group))} rows=${rows} id=${(row) => row.id} sort="worker" open=${(row) => this.setState({ worker: row.id })} empty=${fleet.workers.length ? "No worker matches." : "No worker is known yet. Check that an agent is running and reaches the index."} />
+        <${Table} label="Workers" columns=${workerColumns(busiest)} rows=${rows} id=${(row) => row.id} sort="worker" open=${(row) => this.setState({ worker: row.id })} empty=${fleet.workers.length ? "No worker matches." : "No worker is known yet. Check that an agent is running and reaches the index."} />
         ${opened && html`<${Worker} key=${opened.id} row=${opened} close=${() => this.closeWorker()} />`}
       </div>
     </section>`;
@@ -309,7 +309,7 @@ class Worker extends Component {
     const { draining } = row;
     const facts = [
       ["State", meaning(STATES, row.state)],
-      ["Cache data", meaning(SYNC, row.sync_state)],
+      ["Cache data", meaning(SYNC, syncOf(row))],
       ["Pool", row.pool || "unknown"],
       ["Engine", `${row.engine}${row.host && ` on ${row.host}`}`],
       ...(row.group ? [["Group", `${row.group}, whose ranks step and drain together`]] : []),

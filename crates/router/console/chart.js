@@ -64,7 +64,7 @@ export class Chart extends Component {
       legend: { show: false },
       cursor: { y: false, drag: { x: false, y: false }, sync: { key: "cairn" }, points: { size: 6 } },
       hooks: { setCursor: [(plot) => this.setState({ at: plot.cursor.idx })] },
-      scales: { x: { time: true, range: () => this.props.span }, y: { range: (_, __, top) => [0, max ?? Math.max(top * 1.1, 1e-3)] } },
+      scales: { x: { time: true, range: () => this.props.span }, y: { range: (_, __, top) => [0, max ?? Math.max(top * 1.1, 1)] } },
       axes: [
         { ...axis, size: 22, space: 70, incrs: MINUTES, grid: { show: false }, values: (_, ticks) => ticks.map(minute) },
         // Without values, the range means nothing.

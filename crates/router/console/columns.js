@@ -1,7 +1,7 @@
 // The columns of all tables except that of candidates.
 import { html } from "./html.js";
 import { Name } from "./decision.js";
-import { NONE, OUTCOMES, STATES, SYNC, bytes, classOf, count, duration, look, outcomeOf, percent, short, time, whyUnsent } from "./format.js";
+import { NONE, OUTCOMES, STATES, SYNC, bytes, classOf, count, duration, look, outcomeOf, percent, short, syncOf, time, whyUnsent } from "./format.js";
 
 export const Badge = ({ table, name }) => {
   const [kind, text, meaning] = look(table, name);
@@ -22,13 +22,14 @@ const cells = (key, label, hint, width, cell) => ({
   cell: cell && ((row) => cell(row[key], row)),
 });
 
-const groupColumn = { key: "group", label: "Group", hint: "Ranks that make each step together", width: "150px", value: (row) => row.group, cell: (row) => (row.group ? html`<${Name} name=${row.group} />` : NONE) };
+const poolColumn = { key: "pool", label: "Pool", width: "100px", fit: true, value: (row) => row.pool, cell: (row) => html`<span title=${row.pool}>${row.pool || "unknown"}</span>` };
+const groupColumn = { key: "group", label: "Group", hint: "Ranks that make each step together", width: "150px", optional: true, value: (row) => row.group, cell: (row) => (row.group ? html`<${Name} name=${row.group} />` : NONE) };
 
-export const workerColumns = (busiest, hasGroups) => [
-  { key: "worker", label: "Worker", width: "240px", value: (row) => row.worker, cell: (row) => html`<${Name} name=${row.worker} />` },
+export const workerColumns = (busiest) => [
+  { key: "worker", label: "Worker", width: "240px", least: "180px", value: (row) => row.worker, cell: (row) => html`<${Name} name=${row.worker} />` },
   { key: "state", label: "State", width: "112px", value: (row) => row.state, cell: (row) => html`<${Badge} table=${STATES} name=${row.state} />` },
-  { key: "pool", label: "Pool", width: "120px", value: (row) => row.pool, cell: (row) => html`<span title=${row.pool}>${row.pool || "unknown"}</span>` },
-  ...(hasGroups ? [groupColumn] : []),
+  poolColumn,
+  groupColumn,
   { key: "role", label: "Role", width: "72px", value: (row) => row.role },
   cells("in_flight", "In flight", "Requests on the worker, from all routers", "104px", (n) => html`<${Fill} share=${n / busiest} text=${count(n)} />`),
   cells("waiting", "Waiting", "Requests that wait for their first token", "84px", count),
@@ -41,32 +42,31 @@ export const workerColumns = (busiest, hasGroups) => [
       return html`<${Fill} share=${share} text=${share == null ? short(row.gpu_tokens) : percent(share)} title=${title} />`;
     },
   },
-  cells("cpu_tokens", "CPU cache", "Cached tokens in CPU memory", "92px", (n) => (n ? short(n) : NONE)),
-  cells("shared_tokens", "Shared", "Cached tokens in shared storage", "76px", (n) => (n ? short(n) : NONE)),
-  { key: "sync_state", label: "Cache data", hint: "Whether the index knows the caches exactly", width: "116px", value: (row) => row.sync_state, cell: (row) => html`<${Badge} table=${SYNC} name=${row.sync_state} />` },
+  { ...cells("cpu_tokens", "CPU cache", "Cached tokens in CPU memory", "92px", (n) => (n ? short(n) : NONE)), optional: true },
+  { ...cells("shared_tokens", "Shared", "Cached tokens in shared storage", "76px", (n) => (n ? short(n) : NONE)), optional: true },
+  { key: "sync_state", label: "Cache data", hint: "Whether the index knows the caches exactly", width: "116px", value: syncOf, cell: (row) => html`<${Badge} table=${SYNC} name=${syncOf(row)} />` },
 ];
 
 const plainDecisionColumns = [
   { key: "at_ms", label: "Time", width: "84px", value: (row) => row.at_ms, cell: (row) => time(row.at_ms) },
-  { key: "request_id", label: "Request", width: "256px", value: (row) => row.request_id, cell: (row) => html`<span class="mono" title=${row.request_id}>${row.request_id}</span>` },
-  { key: "pool", label: "Pool", width: "126px", value: (row) => row.pool },
-  cells("tokens", "Prompt", "Prompt tokens", "84px", count),
-  { key: "reused", label: "Reused", hint: "Share of the prompt that the worker had cached", width: "120px", number: true, value: (row) => reused(row), cell: (row) => (row.chosen ? html`<${Fill} share=${reused(row)} text=${percent(reused(row))} />` : NONE) },
-  { key: "chosen", label: "Worker", width: "256px", value: (row) => row.chosen, cell: (row) => (row.chosen ? html`<${Name} name=${row.chosen} />` : NONE) },
+  { key: "request_id", label: "Request", width: "290px", least: "90px", value: (row) => row.request_id, cell: (row) => html`<span class="mono" title=${row.request_id}>${row.request_id}</span>` },
+  poolColumn,
+  cells("tokens", "Prompt", "Prompt tokens", "76px", count),
+  { key: "reused", label: "Reused", hint: "Share of the prompt that the worker had cached", width: "120px", least: "90px", number: true, value: (row) => reused(row), cell: (row) => (row.chosen ? html`<${Fill} share=${reused(row)} text=${percent(reused(row))} />` : NONE) },
+  { key: "chosen", label: "Worker", width: "256px", least: "150px", value: (row) => row.chosen, cell: (row) => (row.chosen ? html`<${Name} name=${row.chosen} />` : NONE) },
   { key: "reason", label: "Reason", width: "160px", value: (row) => row.reason?.replaceAll("_", " ") ?? whyUnsent(row) },
-  cells("cost_ms", "Cost", "Estimated time to first token, with the delay for other requests", "92px", duration),
+  cells("cost_ms", "Cost", "Estimated time to first token, with the delay for other requests", "80px", duration),
 ];
 
-const target = (key, label, hint) => ({ key, label, hint, width: "108px", number: true, value: (row) => row.targets?.[key], cell: (row) => duration(row.targets?.[key]) });
+const target = (key, label, hint) => ({ key, label, hint, width: "88px", number: true, value: (row) => row.targets?.[key], cell: (row) => duration(row.targets?.[key]) });
 
 const targetColumns = [
   { key: "class", label: "Class", width: "96px", value: (row) => row.targets?.class, cell: (row) => (row.targets ? classOf(row.targets) : NONE) },
-  target("ttft_ms", "TTFT target", "Target for the first token"),
-  target("tpot_ms", "TPOT target", "Target for each later token"),
+  target("ttft_ms", "TTFT SLO", "Target for the first token"),
+  target("tpot_ms", "TPOT SLO", "Target for each later token"),
   { key: "outcome", label: "Outcome", width: "128px", value: (row) => row.targets && outcomeOf(row.targets), cell: (row) => (row.targets ? html`<${Badge} table=${OUTCOMES} name=${outcomeOf(row.targets)} />` : NONE) },
 ];
-const NARROWER = { request_id: "140px", pool: "106px", chosen: "176px", reason: "130px" };
-const allDecisionColumns = [...plainDecisionColumns.map((column) => ({ ...column, width: NARROWER[column.key] ?? column.width })), ...targetColumns];
+const allDecisionColumns = [...plainDecisionColumns, ...targetColumns];
 
 /** `rows`: decisions, and requests that never got a worker. Targets have columns only if a row has any. */
 export const decisionColumns = (rows) => (rows.some((row) => row.targets) ? allDecisionColumns : plainDecisionColumns);
@@ -76,7 +76,7 @@ export const prefixColumns = [
   cells("tokens", "Length", "Tokens", "100px", count),
   cells("reuses", "Reused", "Requests that found it cached on their worker", "100px", count),
   cells("saved_tokens", "Tokens saved", "Length times reuses", "130px", short),
-  { key: "pool", label: "Pool", width: "180px", value: (row) => row.pool },
+  poolColumn,
   { key: "worker", label: "Last reused on", width: "280px", value: (row) => row.worker, cell: (row) => html`<${Name} name=${row.worker} />` },
 ];
 
@@ -94,7 +94,7 @@ export const memberColumns = [
 const hours = (seconds) => duration(seconds * 1_000);
 
 export const savingsColumns = [
-  { key: "pool", label: "Pool", width: "260px", value: (row) => row.pool },
+  poolColumn,
   { key: "tenant", label: "Tenant", width: "200px", value: (row) => row.tenant, cell: (row) => row.tenant || NONE },
   cells("requests", "Requests", "Completed requests", "110px", count),
   cells("prompt_tokens", "Prompt tokens", "Prompt tokens of these requests", "130px", short),
@@ -119,8 +119,8 @@ export const eventColumns = [
   { key: "at_ms", label: "Time", width: "120px", value: (row) => row.at_ms, cell: (row) => time(row.at_ms) },
   { key: "kind", label: "Event", width: "170px", value: (row) => row.kind, cell: (row) => html`<${Badge} table=${EVENTS} name=${row.kind} />` },
   cells("count", "Workers", "Number of workers", "90px", count),
-  { key: "pool", label: "Pool", width: "200px", value: (row) => row.pool },
-  { key: "workers", label: "Names", width: "640px", cell: (row) => html`<span title=${row.workers.join("\n")}>${row.workers.join(", ")}${row.count > row.workers.length ? ` and ${count(row.count - row.workers.length)} more` : ""}</span>` },
+  poolColumn,
+  { key: "workers", label: "Names", width: "640px", least: "300px", cell: (row) => html`<span title=${row.workers.join("\n")}>${row.workers.join(", ")}${row.count > row.workers.length ? ` and ${count(row.count - row.workers.length)} more` : ""}</span>` },
 ];
 
 const reused = (row) => (row.new_tokens == null ? null : 1 - row.new_tokens / Math.max(row.tokens, 1));

@@ -9,10 +9,10 @@ const PARTS = [
   ["prefill_ms", "Prefill", "c"],
   ["transfer_ms", "Transfer", "d"],
   ["others_ms", "Delay for others", "e"],
-  ["batch_ms", "Slower steps", "e"],
-  ["memory_ms", "KV memory", "e"],
-  ["risk_ms", "Targets at risk", "e"],
-  ["slowdown_ms", "Slow worker", "e"],
+  ["batch_ms", "Slower steps", "f"],
+  ["memory_ms", "KV memory", "g"],
+  ["risk_ms", "SLOs at risk", "h"],
+  ["slowdown_ms", "Slow worker", "i"],
 ];
 const words = (name) => String(name).replaceAll("_", " ");
 
@@ -27,6 +27,7 @@ const ms = (key, label, hint) => ({
   label,
   hint,
   width: "80px",
+  optional: true,
   number: true,
   value: (row) => row[key],
   cell: (row) => (row[key] ? duration(row[key]) : NONE),
@@ -37,6 +38,7 @@ const columns = (decision, longest) => [
     key: "worker",
     label: "Worker",
     width: "230px",
+    least: "180px",
     value: (row) => row.worker,
     cell: (row) => html`<${Name} name=${row.worker} />`,
   },
@@ -68,7 +70,8 @@ const columns = (decision, longest) => [
   {
     key: "why",
     label: "Why nothing is cached",
-    width: "200px",
+    width: "420px",
+    least: "160px",
     cell: (row) => {
       const why = row.why_zero ?? [];
       const text = why.map((reason) => `${words(reason.why)}: ${reason.advice}`).join(" · ");

@@ -59,7 +59,8 @@ export const STATES = {
 export const SYNC = {
   exact: ["good", "Exact", "The index knows every cached block."],
   gap: ["warn", "Gap", "Events were lost. The agent learns the cache again from the tokens that the engine reuses."],
-  replaying: ["warn", "Replaying", "The engine is sending events again."],
+  replaying: ["warn", "Replaying", "The engine is sending events again, or the agent is connecting to its event socket."],
+  disconnected: ["idle", "Disconnected", "The engine is failing, and sends no events."],
   hybrid: ["warn", "Hybrid", "The engine's events don't cover its whole cache."],
   silent: ["warn", "Silent", "The engine has sent no events although it computes prompts."],
   no_events: ["idle", "No events", "The engine publishes no KV events. Its cache is estimated from past requests."],
@@ -67,6 +68,9 @@ export const SYNC = {
   lease_lapsed: ["bad", "Agent silent", "The agent on the engine's host doesn't respond."],
   bounded: ["warn", "Bounded", "The cache is larger than the index accepts."],
 };
+
+/** The index has one state for a replay and for a lost event socket. */
+export const syncOf = ({ state, sync_state }) => (state === "failing" && sync_state === "replaying" ? "disconnected" : sync_state);
 
 /** What has become of a request's latency targets. */
 export const OUTCOMES = {

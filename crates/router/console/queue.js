@@ -15,7 +15,7 @@ const GROUPS = {
 };
 
 const columns = [
-  { key: "pool", label: "Pool", width: "200px", value: (row) => row.pool },
+  { key: "pool", label: "Pool", width: "100px", fit: true, value: (row) => row.pool },
   { key: "class", label: "Class", width: "80px", number: true, value: (row) => row.class },
   { key: "tenant", label: "Tenant", width: "160px", value: (row) => row.tenant || NONE },
   { key: "reason", label: "Reason", width: "160px", value: GROUPS.reason[1] },

@@ -10,14 +10,40 @@ const compare = (a, b) => {
   return typeof a === "string" ? a.localeCompare(b, "en", { numeric: true }) : a - b;
 };
 
+// A cell's padding, and the widest that a text makes its column, in px.
+const PADDING = 22;
+const FITTED_MAX = 420;
+const ruler = document.createElement("canvas").getContext("2d");
+
+function fittedWidth(column, rows) {
+  const { fontSize, fontFamily } = getComputedStyle(document.body);
+  ruler.font = `${fontSize} ${fontFamily}`;
+  const texts = [...new Set(rows.map(column.value))].filter(Boolean);
+  return Math.min(FITTED_MAX, Math.max(0, ...texts.map((text) => ruler.measureText(text).width + PADDING)));
+}
+
+/** The columns to show, and their widths. If these exceed `available`, the other columns shrink before the fitted ones. */
+function layOut(all, rows, available) {
+  const columns = all.filter((column) => !column.optional || rows.some(column.value));
+  const widths = columns.map((column) => Math.max(parseInt(column.width), column.fit ? fittedWidth(column, rows) : 0));
+  const total = (numbers) => numbers.reduce((sum, number) => sum + number, 0);
+  for (const fit of [false, true]) {
+    const spare = columns.map((column, at) => (Boolean(column.fit) === fit ? widths[at] - parseInt(column.least ?? column.width) : 0));
+    const share = Math.min(1, Math.max(0, total(widths) - available) / Math.max(1, total(spare)));
+    spare.forEach((width, at) => (widths[at] -= share * width));
+  }
+  return [columns, widths.map(Math.floor)];
+}
+
 /**
- * `columns`: [{ key, label, width, number, hint, value(row), cell(row) }]; `value` sorts, and `cell` shows it.
+ * `columns`: [{ key, label, width, number, hint, value(row), cell(row) }]; `value` sorts, and `cell` shows it. A column with `fit` grows to
+ * its longest value, one with `least` may shrink to that width, and an `optional` one is left out if no row has a value.
  * `rows`, `id(row)`, `label`, `empty`; `sort`: "key" or "-key"; `open(row)` makes rows selectable.
  */
 export class Table extends Component {
   constructor(props) {
     super(props);
-    this.state = { top: 0, height: 600, sort: props.sort ?? "", active: null };
+    this.state = { top: 0, height: 600, width: Infinity, sort: props.sort ?? "", active: null };
     this.name = `table-${++tables}`;
     this.scroll = (event) => this.setState({ top: event.currentTarget.scrollTop });
     this.keep = (element) => (this.element = element);
@@ -25,7 +51,7 @@ export class Table extends Component {
   }
 
   componentDidMount() {
-    this.observer = new ResizeObserver(([entry]) => this.setState({ height: entry.contentRect.height }));
+    this.observer = new ResizeObserver(([entry]) => this.setState({ height: entry.contentRect.height, width: entry.contentRect.width }));
     this.observer.observe(this.element);
   }
 
@@ -90,8 +116,9 @@ export class Table extends Component {
     </th>`;
   }
 
-  render({ columns, id, label, empty, open, marked }, { top, height, active }) {
+  render({ columns: all, id, label, empty, open, marked }, { top, height, width, active }) {
     const rows = this.sorted();
+    const [columns, widths] = layOut(all, rows, width);
     const from = Math.max(0, Math.min(Math.floor(top / ROW), rows.length) - MARGIN);
     const to = Math.min(rows.length, Math.ceil((top + height) / ROW) + MARGIN);
     const gap = (count) =>
@@ -119,7 +146,7 @@ export class Table extends Component {
         onKeyDown=${this.press}
       >
         <colgroup>
-          ${columns.map((column) => html`<col style=${{ width: column.width }} />`)}
+          ${widths.map((width) => html`<col style=${{ width: `${width}px` }} />`)}
         </colgroup>
         <thead>
           <tr aria-rowindex="1">
