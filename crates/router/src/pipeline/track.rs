@@ -176,7 +176,6 @@ impl Tracker {
     }
 
     pub(crate) fn count_response(&self, endpoint: &'static str, status: StatusCode) {
-        self.history.count_response(status);
         self.metrics.answered.inc();
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
             self.metrics.failed.inc();
