@@ -108,7 +108,7 @@ def test_whole_responses_are_checked_but_confirm_no_ttft(tmp_path, e2e_ms, is_un
     assert result["is_example"] == is_example and "TTFT and TPOT weren't checked" in str(result["doubts"])
 
 
-@pytest.mark.parametrize(("response_ms", "passes"), [(450, True), (650, False)])
+@pytest.mark.parametrize(("response_ms", "passes"), [(450, True), (510, False)])
 def test_queue_may_multiply_a_small_error(tmp_path, response_ms, passes):
     def waited(at):
         e2e_ms = response_ms + at * (response_ms - 430)

@@ -81,14 +81,20 @@ impl Need {
         }
     }
 
-    /// Such as `4 engines` or `4 to 6 engines`.
-    pub fn amount(&self) -> Option<String> {
+    /// Such as `4` or `4 to 6`.
+    fn count(&self) -> Option<String> {
         let engines = self.engines()?;
         Some(match self.engines_high {
-            Some(high) if high == engines => counted(engines, "engine"),
-            Some(high) => format!("{engines} to {high} engines"),
-            None => format!("{engines} or more engines"),
+            Some(high) if high == engines => grouped(engines.into()),
+            Some(high) => format!("{engines} to {high}"),
+            None => format!("{engines} or more"),
         })
+    }
+
+    /// Such as `4 engines` or `4 to 6 engines`.
+    pub fn amount(&self) -> Option<String> {
+        let plural = if self.engines_high == Some(1) { "" } else { "s" };
+        Some(format!("{} engine{plural}", self.count()?))
     }
 
     /// The result as a sentence without a full stop.
@@ -231,7 +237,7 @@ fn table(
     let gpus = |need: &Need| need.gpus(need.engines(), costs);
     let columns: [Column; 10] = [
         ("Choice", &|need| Some(need.name())),
-        ("Needs", &|need| need.amount().or(Some("out of reach".into()))),
+        ("Engines", &|need| need.count().or(Some("out of reach".into()))),
         (if costs.knows_gpus() { "GPUs" } else { "GPUs, at least" }, &|need| {
             gpus(need).map(grouped)
         }),

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use self::figures::Figures;
-use self::times::{Direction, Percentile, SPEED_FACTOR_MAX};
+use self::times::{Direction, LATENCY_FACTOR_MAX, Percentile, SPEED_FACTOR_MAX};
 use super::args::ReplayArgs;
 use super::document::Part;
 use super::fleet::{Fleet, USUAL_POLICY};
@@ -238,7 +238,7 @@ impl Past {
             Part::Table(rows),
             Part::Text(format!(
                 "The table compares {} requests. SLO attainment and cached tokens must be within {:.0} points. \
-                 Each latency must be within what chance and a factor of {SPEED_FACTOR_MAX} in the engines' speed explain.",
+                 Beyond chance, each latency must be within a factor of {LATENCY_FACTOR_MAX}, or follow from one of {SPEED_FACTOR_MAX} in the engines' speed.",
                 grouped(self.live.requests as u64),
                 DIFFERENCE_MAX * 100.0
             )),
@@ -257,7 +257,7 @@ impl Check<'_> {
     /// Compares a fleet with the past. Only a latency that is far off takes a further replay, with faster or slower engines.
     fn of(&self, options: &Options, uses_options: bool) -> anyhow::Result<Past> {
         let (live, replayed) = (Figures::recorded(&self.trace, self.targets_ms), self.replay(options)?);
-        let difference = |it| Some((it, live.times.difference(&replayed.times, it, SPEED_FACTOR_MAX)?));
+        let difference = |it| Some((it, live.times.difference(&replayed.times, it, LATENCY_FACTOR_MAX)?));
         let mut wrong_times: Vec<_> = Percentile::ALL.into_iter().filter_map(difference).collect();
         for (direction, speed) in [
             (Direction::LiveIsFaster, SPEED_FACTOR_MAX),

@@ -156,11 +156,16 @@ impl Plan {
         );
         let fleet = format!("{owner} fleet of {}", counted(given, "engine"));
         if let Some(saving) = Saving::against_fleet(best, costs) {
-            return Some(format!(
-                "{fleet} would have {} too many: {}.",
-                saving.engines,
-                saving.words(costs)
-            ));
+            let is_named = self
+                .present()
+                .and_then(|present| Saving::against_need(best, present, costs))
+                == Some(saving);
+            let worth = if is_named {
+                String::new()
+            } else {
+                format!(": {}", saving.words(costs))
+            };
+            return Some(format!("{fleet} would have {} too many{worth}.", saving.engines));
         }
         let needed = best
             .engines()

@@ -7,7 +7,7 @@ use super::Need;
 use crate::replay::cost::Costs;
 
 /// At least one engine.
-#[derive(Clone, Copy, Serialize)]
+#[derive(Clone, Copy, PartialEq, Serialize)]
 pub struct Saving {
     pub engines: u32,
     gpus: u64,

@@ -1,8 +1,10 @@
 //! The latencies that the check compares. SLO attainment alone confirms nothing on a roomy fleet, where even wrong costs reach 100 %.
 
-/// A replay explains a latency if engines that are faster or slower by this factor would have it. That moves the need for
-/// engines by about as much. A limit on the latency itself would fail near saturation, where queues multiply small errors.
-pub const SPEED_FACTOR_MAX: f64 = 1.25;
+/// A replay explains a latency that is off by at most this factor. Such an error moves the need for engines by about as much.
+pub const LATENCY_FACTOR_MAX: f64 = 1.25;
+/// Near saturation, queues multiply small errors. So it also explains one that engines have which are faster or slower by this factor.
+/// That is the median error of measured costs.
+pub const SPEED_FACTOR_MAX: f64 = 1.1;
 /// Fewer requests say little about a percentile.
 const REQUESTS_MIN: usize = 100;
 /// The long prompts are one in so many, and at least so many. A few of them can be most of the work.
