@@ -84,7 +84,10 @@ impl LiveFleet {
 
     fn trial(&self, need: &Need, engines: u32, is_firm: bool) -> Trial {
         let (choice, spare) = (&need.choice, self.engines - engines);
-        let expected = need.found().filter(|point| is_firm && point.engines == engines);
+        let is_kv = choice.policy.config.name() == "kv";
+        let expected = need
+            .found()
+            .filter(|point| is_firm && is_kv && point.engines == engines);
         let mut command = format!(
             "cairn trial --against {} --spare {spare} --duration {TRIAL_DURATION}",
             self.routing
@@ -94,10 +97,8 @@ impl LiveFleet {
         command.extend(expected.map(|point| format!(" --forecast {}", point.percent().replace(' ', ""))));
         let sentences = [
             (!self.is_recorded).then(|| "Put Cairn's routers in front of the engines (docs/switching.md).".to_owned()),
-            Some(format!(
-                "Keep all {} engines, and set the routers to {}.",
-                self.engines, choice.policy.label
-            )),
+            Some(format!("Keep all {} engines, and the present routing.", self.engines)),
+            (!is_kv).then(|| format!("Cairn's side of a trial uses kv, not {}.", choice.policy.label)),
             (choice.kind >= Kind::Unsplit).then(|| {
                 "A trial doesn't change engines, so apply their settings too. Both sides then have them.".to_owned()
             }),
