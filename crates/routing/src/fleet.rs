@@ -4,6 +4,7 @@ mod expected;
 mod learning;
 pub(crate) mod suitability;
 mod targets;
+mod unused;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -104,6 +105,7 @@ struct Pool {
     model: PoolModel,
     gate: Gate,
     expected: expected::Expected,
+    unused: unused::Unused,
 }
 
 /// The workers of all pools.
@@ -163,14 +165,21 @@ impl Fleet {
         }
     }
 
-    /// Takes a sample of how many workers of a pool have prefills to do.
-    pub(crate) fn observe_utilization(&mut self, now: Micros, pool: &str, ledger: &Ledger) {
+    /// Takes a sample of how many workers of a pool have prefills to do, at a decision that has `excluded` some.
+    pub(crate) fn observe_utilization(&mut self, now: Micros, pool: &str, excluded: &[WorkerId], ledger: &Ledger) {
         let Some(pool) = self.pools.get_mut(pool) else { return };
-        let busy = pool.slots.iter().filter(|slot| ledger.load(now, **slot).waiting() > 0);
-        pool.utilization
-            .observe(now, busy.count() as u64, pool.slots.len() as u64);
+        let is_excluded = |slot: &Slot| {
+            let state = self.slots[slot.at()].as_ref();
+            state.is_some_and(|state| excluded.contains(&state.facts.worker))
+        };
+        let slots = if excluded.is_empty() { &[] } else { &pool.slots[..] };
+        pool.unused.on_decision(slots.iter().copied().filter(is_excluded));
+        let used = pool.slots.iter().filter(|slot| !pool.unused.contains(**slot));
+        let busy = used.clone().filter(|slot| ledger.load(now, **slot).waiting() > 0);
+        let all = pool.slots.len() - pool.unused.count();
+        pool.utilization.observe(now, busy.count() as u64, all as u64);
         if ledger.has_groups() {
-            let groups = pool.slots.iter().filter(|slot| ledger.leads_group(**slot));
+            let groups = used.filter(|slot| ledger.leads_group(**slot));
             let busy = groups.clone().filter(|slot| ledger.load(now, **slot).group.waiting > 0);
             (pool.group_utilization).observe(now, busy.count() as u64, groups.count() as u64);
         }
@@ -191,9 +200,19 @@ impl Fleet {
         self.pools.get(pool).map_or(&[], |pool| &pool.slots)
     }
 
+    /// The number of a pool's workers, without those that all recent requests exclude.
+    pub(crate) fn used_workers(&self, pool: &str) -> usize {
+        let used = |pool: &Pool| pool.slots.len().saturating_sub(pool.unused.count());
+        self.pools.get(pool).map_or(0, used)
+    }
+
     /// The workers of a pool that take requests. Those that can't compute prompts don't count.
     pub(crate) fn supply(&self, pool: &str) -> Supply {
-        let (states, model) = (self.states(self.pool(pool)), self.model(pool));
+        self.supply_of(pool, self.pool(pool))
+    }
+
+    fn supply_of(&self, pool: &str, slots: &[Slot]) -> Supply {
+        let (states, model) = (self.states(slots), self.model(pool));
         let computes = |facts: &WorkerFacts| facts.role != Role::Decode || facts.decode_serves_whole;
         let mut supply = Supply {
             workers: 0,
@@ -236,7 +255,8 @@ impl Fleet {
     /// Brings a pool's gate up to date, with the requests that wait in all routers.
     pub(crate) fn update_gate(&mut self, now: Micros, name: &str, backlog: impl FnOnce() -> Backlog) {
         if self.gate(name).is_some_and(|gate| gate.is_due(now)) {
-            let supply = self.supply(name);
+            let is_used = |slot: &Slot| !self.pools[name].unused.contains(*slot);
+            let supply = self.supply_of(name, &Vec::from_iter(self.pool(name).iter().copied().filter(is_used)));
             if let Some(pool) = self.pools.get_mut(name) {
                 pool.gate.update(now, &supply, backlog().beginning);
             }

@@ -140,7 +140,7 @@ impl<'a> View<'a> {
     pub(super) fn contest<'q>(self, pool: &str, own_queue: u64, is_shared: bool, awaited: &'q Awaited) -> Contest<'q> {
         let other_queues = self.ledger.backlog(self.now, pool, Backlog::default()).all();
         Contest {
-            workers: self.fleet.pool(pool).len() as u64,
+            workers: self.fleet.used_workers(pool) as u64,
             other_routers: self.ledger.other_routers(),
             own_queue,
             awaited,
