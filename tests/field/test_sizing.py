@@ -99,7 +99,7 @@ def test_split_is_advised_if_prefills_disturb_responses() -> None:
     assert plan["best"]["kind"] == "split", [(choice["name"], choice["engines"]) for choice in plan["choices"]]
     assert [choice["kind"] for choice in plan["choices"]] == ["policy", "kv_without_targets", "kv", "split"]
     flags = [step["text"] for step in plan["settings"]["steps"] if step["program"] == "vllm"]
-    assert len(flags) == 2 and all(each in (ROOT / "docs/engines.md").read_text() for each in flags) and "kv_consumer" in flags[1]
+    assert len(flags) == 2 and all(each in (ROOT / "docs/disaggregation.md").read_text() for each in flags) and "kv_consumer" in flags[1]
     check_settings(plan)
 
 
