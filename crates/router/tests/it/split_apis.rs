@@ -199,6 +199,7 @@ async fn mooncake_requests_share_a_new_transfer_id() {
         let expected = json!({
             "do_remote_decode": false, "do_remote_prefill": true, "transfer_id": prefill["transfer_id"],
             "remote_bootstrap_addr": pair.bootstrap.url(), "remote_engine_id": "first_dp0",
+            "remote_prefill_cached_tokens": 0,
         });
         assert_eq!(decode, expected);
         assert!(ids.insert(prefill["transfer_id"].as_str().unwrap().to_owned()));

@@ -55,8 +55,8 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// `kv_transfer_params` of the decode request, or why there are none.
-    pub(super) async fn decode_params(&self, upstream: &Upstream) -> Result<String, String> {
+    /// `kv_transfer_params` of the decode request, or why there are none. The prefill engine has reused `cached` tokens.
+    pub(super) async fn decode_params(&self, upstream: &Upstream, cached: Option<u64>) -> Result<String, String> {
         let failed = |why: &str| format!("its bootstrap server at {} can't be used: {why}", self.address);
         let Some(id) = &self.id else {
             // Later requests benefit, so this one doesn't wait.
@@ -71,6 +71,8 @@ impl<'a> Transfer<'a> {
             "transfer_id": id,
             "remote_bootstrap_addr": format!("http://{}", self.address),
             "remote_engine_id": engine_id.map_err(|why| failed(&why))?,
+            // The decode engine reports this number to the client. Without it, every transferred token counts as cached.
+            "remote_prefill_cached_tokens": cached.unwrap_or(0),
         });
         Ok(params.to_string())
     }

@@ -183,7 +183,10 @@ async fn blocks_of(
     match (computed.params, transfer) {
         (Some(params), _) => Ok(Blocks::Reported(params)),
         (None, Some(_)) if computed.has_ended_turn => Err("the model has ended its turn at once".into()),
-        (None, Some(transfer)) => transfer.decode_params(upstream).await.map(Blocks::Mooncake),
+        (None, Some(transfer)) => transfer
+            .decode_params(upstream, computed.cached)
+            .await
+            .map(Blocks::Mooncake),
         (None, None) => {
             prefill.engine.transfers.miss(endpoint);
             Err("its response has no kv_transfer_params; give it a KV connector, and set `bootstrap` for MooncakeConnector".into())

@@ -1,0 +1,29 @@
+"""Clients of a disaggregated fleet get what one engine would give them."""
+
+import pytest
+from mock_engine import MockEngine, Reply, Request, Route, sglang
+from testbed import Router, Testbed
+
+BODY = {"model": "m", "prompt": "a question", "max_tokens": 5}
+
+
+def vllm_pair(bed: Testbed, prefill: Route, decode: dict[str, Route], **settings: object) -> Router:
+    """A pair with vLLM's protocol. Its decode engine says that it is SGLang's, so the router disaggregates every request."""
+    engines = [MockEngine("m", routes=dict.fromkeys(decode, prefill)), sglang(disaggregation_mode="decode")]
+    engines[1].routes |= decode
+    paired = {"events": "off", "revision": "a", "revision_only": True}
+    return bed.cluster(engines, [{"role": "prefill", **paired, **settings}, paired])
+
+
+@pytest.mark.parametrize(("details", "expected"), [({"cached_tokens": 48}, 48), (None, 0)])
+def test_mooncake_reports_the_cache_hit_of_the_prefill(today: Testbed, details: object, expected: int) -> None:
+    def response(details: object) -> Reply:
+        usage = {"prompt_tokens": 100, "completion_tokens": 1, "prompt_tokens_details": details}
+        return Reply(200, {"choices": [{"text": "x"}], "usage": usage, "kv_transfer_params": None})
+
+    def decode(request: Request) -> Reply:
+        return response({"cached_tokens": request.json()["kv_transfer_params"].get("remote_prefill_cached_tokens", 99)})
+
+    bootstrap = MockEngine(routes={"/query": lambda _: Reply(200, {"0": {"engine_id": "p"}})})
+    router = vllm_pair(today, lambda _: response(details), {"/v1/completions": decode}, bootstrap=bootstrap.url.removeprefix("http://"))
+    assert router.complete(BODY).json()["usage"]["prompt_tokens_details"] == {"cached_tokens": expected}
