@@ -13,7 +13,7 @@ use crate::body::{Endpoint, form, may_be_object};
 use crate::error::ApiError;
 use crate::front::Front;
 use crate::front::cors;
-use crate::front::long_wait;
+use crate::front::long_wait::{self, Begun};
 use crate::front::models;
 use crate::front::origin_form::to_origin_form;
 use crate::front::read_body::discard;
@@ -24,7 +24,7 @@ use crate::operator::{adapters, endpoints};
 use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::send::headers::{REQUEST_ID, add_forwarded_for, forwarded_for, request_id};
 use crate::pipeline::track::Exchange;
-use crate::pipeline::waiting_room::{Entered, Waiting};
+use crate::pipeline::waiting_room::Entered;
 use crate::proxy::upload::Upload;
 
 /// What the requests of one connection share.
@@ -107,14 +107,12 @@ async fn dispatch(
     let request_id = exchange.request_id.clone();
     let mut response = match served {
         Ok(Forwarded::Response(response)) => return response,
-        Ok(Forwarded::Waiting(waiting)) => {
-            let mut response = response::own(StatusCode::OK, "text/event-stream; charset=utf-8", "");
-            let events = long_wait::events(front.proxy.clone(), waiting, exchange, span);
-            *response.body_mut() = ResponseBody::Waiting(events);
-            response
-                .headers_mut()
-                .insert(header::CACHE_CONTROL, http::HeaderValue::from_static("no-cache"));
-            response
+        Ok(Forwarded::Stream(entered)) => {
+            match long_wait::begin(&front.proxy, entered, (received, endpoint), exchange, span).await {
+                Begun::Response(response) => return response,
+                Begun::Failed(error) => response::error_at(uri.path(), &error),
+                Begun::Comments(events) => response::events(events),
+            }
         }
         Err(error) => {
             front.proxy.tracker.reject(&mut exchange, endpoint, &error);
@@ -140,11 +138,11 @@ pub(crate) fn forwarded_to(front: &Front, route: Route) -> Option<Option<Endpoin
     }
 }
 
-/// How far a request has come when its response begins.
+/// How far a request has come.
 enum Forwarded {
     Response(Response<ResponseBody>),
-    /// It is streamed, and has waited for so long that its client needs a sign of life.
-    Waiting(Box<Waiting>),
+    /// It is streamed, so its client may need signs of life before an engine responds.
+    Stream(Box<Entered>),
 }
 
 /// Admits, reads and prepares a request, and gives it to the proxy.
@@ -167,14 +165,11 @@ async fn forward(
     let upload = (!held.is_whole).then(|| Upload::new(held.bytes.clone(), body, front.bodies.limits()));
     let room = &front.waiting_room;
     let (mut request, chosen) = match room.enter(head, held, exchange).await? {
-        Entered::Chosen(request, chosen) => (request, chosen),
-        Entered::Waiting(waiting) if !long_wait::needs_comments(&waiting, &front.config) => {
-            Box::pin(room.wait(waiting, exchange)).await?
+        entered if upload.is_none() && long_wait::needs_comments(&entered, &front.config) => {
+            return Ok(Forwarded::Stream(Box::new(entered)));
         }
-        Entered::Waiting(waiting) => match Box::pin(room.wait_for(long_wait::SILENCE_MAX, waiting, exchange)).await? {
-            Entered::Chosen(request, chosen) => (request, chosen),
-            Entered::Waiting(waiting) => return Ok(Forwarded::Waiting(waiting)),
-        },
+        Entered::Chosen(request, chosen) => (request, chosen),
+        Entered::Waiting(waiting) => Box::pin(room.wait(waiting, exchange)).await?,
     };
     let response = front.proxy.serve(&mut request, chosen, upload, exchange).await?;
     Ok(Forwarded::Response(response.map(ResponseBody::Relay)))

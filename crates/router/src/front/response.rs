@@ -12,6 +12,9 @@ use hyper::body::{Body, Frame, SizeHint};
 use crate::error::ApiError;
 use crate::proxy::relay::{Relay, RelayError};
 
+/// Server-sent events, among which the router writes comments.
+pub(crate) type Events = Pin<Box<dyn futures::Stream<Item = Result<Bytes, RelayError>> + Send>>;
+
 /// The body of a response to a client.
 pub(crate) enum ResponseBody {
     /// Bytes made by the router.
@@ -19,7 +22,7 @@ pub(crate) enum ResponseBody {
     /// An engine's response.
     Relay(Box<Relay>),
     /// Comments while the request waits, and then an engine's response.
-    Waiting(crate::front::long_wait::Events),
+    Waiting(Events),
 }
 
 impl Body for ResponseBody {
@@ -60,6 +63,15 @@ pub(crate) fn own(status: StatusCode, content_type: &'static str, body: impl Int
     response
         .headers_mut()
         .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// A stream that the router begins itself.
+pub(crate) fn events(events: Events) -> Response<ResponseBody> {
+    let mut response = own(StatusCode::OK, "text/event-stream; charset=utf-8", "");
+    *response.body_mut() = ResponseBody::Waiting(events);
+    let headers = response.headers_mut();
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     response
 }
 

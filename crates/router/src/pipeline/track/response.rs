@@ -139,6 +139,11 @@ impl TrackedResponse {
         self.reader.has_events()
     }
 
+    /// Whether a stream has had output of the model.
+    pub(crate) fn has_output(&self) -> bool {
+        self.reader.stage() == Stage::Output
+    }
+
     /// Ready if the rest of the response won't come. Polled while the engine is awaited.
     pub(crate) fn poll_given_up(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(reservation) = &self.reservation else {
