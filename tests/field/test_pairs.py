@@ -27,3 +27,15 @@ def test_mooncake_reports_the_cache_hit_of_the_prefill(today: Testbed, details: 
     bootstrap = MockEngine(routes={"/query": lambda _: Reply(200, {"0": {"engine_id": "p"}})})
     router = vllm_pair(today, lambda _: response(details), {"/v1/completions": decode}, bootstrap=bootstrap.url.removeprefix("http://"))
     assert router.complete(BODY).json()["usage"]["prompt_tokens_details"] == {"cached_tokens": expected}
+
+
+def test_several_choices_go_to_an_aggregated_sglang(today: Testbed) -> None:
+    engines = [sglang(disaggregation_mode=mode) for mode in ("prefill", "decode", "null")]
+    # Its load makes the pair cheaper.
+    page = 'sglang:num_running_reqs{dp_rank="0"} 60\nsglang:num_queue_reqs{dp_rank="0"} 200\n'
+    engines[2].routes["/metrics"] = lambda _: Reply(200, page, {"content-type": "text/plain"})
+    router = today.cluster(engines, [{"events": "off"}] * 3, queue={"enabled": False})
+    body = {**BODY, "prompt": list(range(1, 2_000))}
+    today.eventually("the pair is chosen", 0, lambda: router.explain(body)["decode"] is not None)
+    assert router.complete({**body, "n": 2}).status == 200
+    assert [len(engine.completions()) for engine in engines] == [0, 0, 1]

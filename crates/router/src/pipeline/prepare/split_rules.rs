@@ -34,10 +34,13 @@ pub(crate) fn can_split(
                     Endpoint::Generate | Endpoint::Embeddings | Endpoint::Other => false,
                 }
         }
-        // Each sequence gets a room of its own.
+        // A request that a pair may reject goes to an aggregated engine if there is one. Otherwise the pair's error names the cause.
         Some(EngineType::Sglang) => match endpoint {
-            Endpoint::Chat | Endpoint::Completions | Endpoint::Responses | Endpoint::Generate => true,
-            // Its room is in headers, and no route says whether engines read them. So other engines go first.
+            // The choices of a prompt would share one room, which SGLang 1.0 rejects.
+            Endpoint::Chat | Endpoint::Completions | Endpoint::Responses | Endpoint::Generate => {
+                fields.choices < 2 || with_role(Role::Both).next().is_none()
+            }
+            // Its room is in headers, and no route says whether engines read them.
             Endpoint::Messages => with_role(Role::Both).next().is_none(),
             Endpoint::Tokens | Endpoint::Embeddings | Endpoint::Other => false,
         },
