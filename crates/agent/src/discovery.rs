@@ -186,7 +186,11 @@ pub async fn discover(
             block_size
         },
         role: own.role_instead_of(config.role.resolve(present.role)),
-        missing_metrics: missing_metrics(engine_type, metrics.as_ref()),
+        missing_metrics: match settings.ranks_of_engine.is_some() && !settings.ranks.contains(&0) {
+            // No flag gives a later port of SGLang's Rust front end a metrics page.
+            true => Vec::new(),
+            false => missing_metrics(engine_type, metrics.as_ref()),
+        },
         first_rank_seen: metrics.as_ref().and_then(|metrics| metrics.ranks.keys().min().copied()),
         events,
         events_note: lacks_events.then(|| sources::remedy(engine_type, &settings.events).to_owned()),

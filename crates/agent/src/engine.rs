@@ -6,7 +6,7 @@ mod ranks;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_facts::{EngineMetrics, RankMetrics, Settings, health_path};
+use cairn_facts::{EngineMetrics, RankMetrics, ReadError, Settings, health_path};
 use cairn_net::security::is_link_local;
 use cairn_proto::{limits, v1};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
@@ -161,7 +161,8 @@ impl EngineTask {
         }
         let Some(found) = &self.found else { return };
         let health = health_path(found.facts.engine_type);
-        let (metrics, health) = tokio::join!(EngineMetrics::read(&self.http), self.http.probe(health));
+        let reading = read_metrics(&self.http, &found.facts.settings);
+        let (metrics, health) = tokio::join!(reading, self.http.probe(health));
         let events = self.context.board.event_messages(self.ranks.sources());
         self.is_unreachable = metrics.as_ref().is_err_and(EngineHttpError::is_unreachable);
         let metrics = match metrics {
@@ -315,6 +316,18 @@ impl EngineTask {
             let note = facts.and_then(|facts| facts.events_note.as_ref());
             status.last_error = error.or(note).cloned();
         });
+    }
+}
+
+/// `None` if the engine reports no load. Of the ports of SGLang's Rust front end, only the first has a metrics page.
+async fn read_metrics(http: &EngineHttp, settings: &Settings) -> Result<Option<EngineMetrics>, EngineHttpError> {
+    match EngineMetrics::read(http).await? {
+        None if settings.ranks_of_engine.is_some() => match EngineMetrics::read_loads_of_sglang(http).await {
+            Ok(loads) => Ok(Some(loads)),
+            Err(ReadError::Request(error)) if !error.is_absent() => Err(error),
+            Err(ReadError::Request(_) | ReadError::Invalid { .. }) => Ok(None),
+        },
+        page => Ok(page),
     }
 }
 

@@ -6,7 +6,7 @@ use cairn_index::EngineType;
 use serde_json::Value;
 
 use crate::api::{Api, Effort, ReadError, Route};
-use crate::metrics::EngineMetrics;
+use crate::metrics::{EngineMetrics, MAX_RANKS, RankMetrics};
 
 /// Unlike SGLang's metrics page, it needs no `--enable-metrics`.
 const LOADS: Route = Route::new("/v1/loads?include=core", Effort::Small);
@@ -60,6 +60,8 @@ impl Loads {
     pub fn of_rank(&self, rank: u32, ranks: u32) -> Option<Load> {
         match &self.0 {
             Reading::Metrics(metrics) => metrics.load(rank, ranks),
+            // A port of the Rust front end has one rank, under the engine's number for it.
+            Reading::ByRank(loads) if (ranks, loads.len()) == (1, 1) => loads.values().next().copied(),
             Reading::ByRank(loads) => loads.get(&rank.into()).copied(),
         }
     }
@@ -77,6 +79,28 @@ fn of_sglang(load: &Value) -> Option<(u64, Load)> {
 }
 
 impl EngineMetrics {
+    /// Asks a port of SGLang's Rust front end that has no metrics page for the load of its rank.
+    ///
+    /// # Errors
+    /// When the request fails.
+    pub async fn read_loads_of_sglang<A: Api>(api: &A) -> Result<Self, ReadError<A::Error>> {
+        let reply = LOADS.json(api).await?;
+        let loads = reply["loads"].as_array().into_iter().flatten().filter_map(of_sglang);
+        let of_rank = |(rank, load): (u64, Load)| {
+            let metrics = RankMetrics {
+                running: load.running,
+                waiting: load.waiting,
+                kv_usage: load.kv_usage,
+                ..RankMetrics::default()
+            };
+            Some((u32::try_from(rank).ok().filter(|rank| *rank < MAX_RANKS)?, metrics))
+        };
+        Ok(Self {
+            ranks: loads.filter_map(of_rank).collect(),
+            ..Self::default()
+        })
+    }
+
     /// The load of one of so many `ranks`, as requests number them. It is that of the whole engine if the caller knows only one
     /// rank, or the page doesn't distinguish them. `None` if the page has no ranks.
     #[must_use]

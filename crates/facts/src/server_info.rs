@@ -18,9 +18,14 @@ impl ServerInfo {
         }
     }
 
-    /// A field of the response itself, of its `server_args`, or of the first scheduler. Null if none has it.
+    /// A field of the response itself, of its `server_args`, of the first scheduler, or of the Rust front end. Null if none has it.
     pub(crate) fn get(&self, field: &str) -> &Value {
-        let places = [&self.0, &self.0["server_args"], &self.0["internal_states"][0]];
+        let places = [
+            &self.0,
+            &self.0["server_args"],
+            &self.0["internal_states"][0],
+            self.deployment(),
+        ];
         let found = places.map(|place| &place[field]).into_iter().find(|v| !v.is_null());
         found.unwrap_or(&Value::Null)
     }
@@ -29,6 +34,11 @@ impl ServerInfo {
     pub(crate) fn live(&self, field: &str) -> &Value {
         let own = self.schedulers().first().and_then(|state| state.get(field));
         own.unwrap_or_else(|| self.get(field))
+    }
+
+    /// What only the Rust front end reports; null for the Python one.
+    pub(crate) fn deployment(&self) -> &Value {
+        &self.0["deployment_info"]
     }
 
     /// The state of each rank.

@@ -28,6 +28,8 @@ pub struct Settings {
     pub max_model_len: Option<u32>,
     /// Its data-parallel ranks, as the engine numbers them. Behind an external load balancer, an API server has only some.
     pub ranks: BTreeSet<u32>,
+    /// Number of all the engine's ranks, if this API server has only one of several: SGLang's Rust front end has a port for each.
+    pub ranks_of_engine: Option<u32>,
     /// Which of them step together.
     pub stepping: Stepping,
     /// The most requests that each rank runs at once.

@@ -48,6 +48,11 @@ impl Stepping {
                 group: place.group.to_owned(),
                 ..Lockstep::default()
             },
+            // A later replica with a port of its own.
+            Self::Together(1) if place.first_rank > 0 => Lockstep {
+                is_on: Some(false),
+                ..Lockstep::default()
+            },
             Self::Together(ranks) => together(*ranks),
             Self::All { ranks, .. } if *ranks <= place.ranks => together(place.ranks),
             Self::All { host, port, .. } => Lockstep {

@@ -210,7 +210,7 @@ impl Ranks {
         let is_counted = match facts.engine_type {
             EngineType::Vllm => true,
             // It counts the prompts of all ranks together, which says nothing about a single one.
-            EngineType::Sglang => self.running.len() == 1,
+            EngineType::Sglang => self.running.len() == 1 && facts.settings.ranks_of_engine.is_none(),
         };
         let start = metrics.start_time.map(f64::to_bits);
         let of_rank = |(number, rank): (&u32, &Rank)| {

@@ -1,5 +1,7 @@
 //! The settings of SGLang, which are all in its `/server_info`.
 
+use serde_json::Value;
+
 use super::Settings;
 use crate::cache::CacheFacts;
 use crate::events::Events;
@@ -19,6 +21,12 @@ pub(super) fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
         started_with => started_with,
     };
     let port = info.count("disaggregation_bootstrap_port");
+    // With DWDP, each rank fetches the experts' weights and waits for no other.
+    let together = match info.count("dwdp_size") {
+        Some(2..) => 1,
+        Some(_) | None => attention_ranks,
+    };
+    let own_rank = own_rank(info).filter(|_| ranks > 1);
     Settings {
         version: text("version"),
         model_revision: text("revision"),
@@ -28,13 +36,12 @@ pub(super) fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
             role: info.live("disaggregation_mode").as_str().and_then(role_named),
         },
         max_model_len: info.count("context_length"),
-        ranks: (0..ranks).collect(),
-        // With DWDP, each rank fetches the experts' weights and waits for no other.
-        stepping: Stepping::Together(if info.count("dwdp_size") > Some(1) {
-            1
-        } else {
-            attention_ranks
-        }),
+        ranks: own_rank.map_or_else(|| (0..ranks).collect(), |rank| [rank].into()),
+        ranks_of_engine: own_rank.map(|_| ranks),
+        stepping: match own_rank {
+            Some(_) if together > 1 => stepping_of_listeners(info, together),
+            Some(_) | None => Stepping::Together(together),
+        },
         slots: slots(info, attention_ranks),
         max_batched_tokens: info.count("chunked_prefill_size").unwrap_or(0),
         cache: CacheFacts::of_sglang(info, metrics),
@@ -45,6 +52,29 @@ pub(super) fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
         has_default_usage: info.get("stream_response_default_include_usage") == true,
         truncates: info.get("allow_auto_truncate") == true,
         ..Settings::default()
+    }
+}
+
+/// The only rank that a port of the Rust front end serves. The rest of its response describes all ranks.
+fn own_rank(info: &ServerInfo) -> Option<u32> {
+    let rank = u32::try_from(info.deployment()["dp_rank"].as_u64()?).ok();
+    rank.filter(|rank| *rank < MAX_RANKS)
+}
+
+/// All ports of one engine get the same address: that at which its nodes meet, or on one node its first port.
+fn stepping_of_listeners(info: &ServerInfo, ranks: u32) -> Stepping {
+    fn address(text: &Value) -> Option<(&str, u32)> {
+        let (host, port) = text.as_str()?.rsplit_once(':')?;
+        Some((host, port.parse().ok()?))
+    }
+    let meeting = address(info.get("dist_init_addr")).filter(|_| info.count("nnodes") > Some(1));
+    let first_port = count(&info.get("node_listeners")[0]["http_port"])
+        .or_else(|| Some(address(&info.get("rust_server_endpoints")[0]["endpoint"])?.1))
+        .or_else(|| info.count("port"));
+    Stepping::All {
+        ranks,
+        host: meeting.map(|(host, _)| host.to_owned()),
+        port: meeting.map(|(_, port)| port).or(first_port).unwrap_or(0),
     }
 }
 
@@ -62,6 +92,7 @@ fn ranks(info: &ServerInfo, metrics: &EngineMetrics) -> u32 {
     let sizes = [
         info.count("dp_size"),
         info.count("attn_dp_size"),
+        count(&info.deployment()["dp_size"]),
         count(&info.get("kv_events")["dp_size"]),
         metrics.ranks.keys().next_back().map(|last| last + 1),
     ];
@@ -72,7 +103,9 @@ fn ranks(info: &ServerInfo, metrics: &EngineMetrics) -> u32 {
 fn attention_ranks(info: &ServerInfo) -> u32 {
     let size = |field| info.count(field).filter(|size| *size > 1);
     let older = || size("dp_size").filter(|_| info.get("enable_dp_attention") == true);
-    size("attn_dp_size").or_else(older).unwrap_or(1)
+    let rust = info.deployment();
+    let of_rust = || count(&rust["dp_size"]).filter(|_| rust["enable_dp_attention"] == true);
+    size("attn_dp_size").or_else(older).or_else(of_rust).unwrap_or(1)
 }
 
 /// The flags count the requests of all attention ranks together. `/set_internal_state` changes the cap while the engine runs.

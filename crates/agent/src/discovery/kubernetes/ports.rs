@@ -97,7 +97,7 @@ impl<'a> PodPorts<'a> {
         Ok(active)
     }
 
-    /// The first port. If it is named after a rank, as `vllm-rank0`, also those of the other ranks.
+    /// The first port. If it is named after a rank, as `vllm-rank0` or `dp0`, also those of the other ranks.
     fn guessed(&self) -> Vec<u16> {
         let Some(first) = self.declared.first() else {
             return vec![DEFAULT_PORT];
@@ -150,7 +150,8 @@ impl<'a> PodPorts<'a> {
 /// The name of a rank's port without the rank's number; `None` for other ports.
 fn rank_stem(name: &str) -> Option<&str> {
     let stem = name.trim_end_matches(|c: char| c.is_ascii_digit());
-    (stem.len() < name.len() && stem.contains("rank")).then_some(stem)
+    let names_rank = stem.contains("rank") || stem.split('-').any(|word| word == "dp");
+    (stem.len() < name.len() && names_rank).then_some(stem)
 }
 
 #[cfg(test)]
@@ -177,6 +178,8 @@ mod tests {
         for (guide, ports, expected) in [
             ("llm-d, wide", &*format!("{wide}supervisor:8208"), 8200..=8207),
             ("llm-d, prefill", "rank0:8000 rank1:8001 supervisor:8002", 8000..=8001),
+            ("llm-d, SGLang", "dp0:8000 dp1:8001 dp2:8002 metrics:9000", 8000..=8002),
+            ("no ranks", "udp0:8000 udp1:9000", 8000..=8000),
             ("llm-d, baseline", "modelserver:8000", 8000..=8000),
             (
                 "production-stack",

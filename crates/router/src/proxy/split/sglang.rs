@@ -72,13 +72,16 @@ async fn run_both(
     reservation: &Reservation,
 ) -> Result<Outcome, ApiError> {
     let (host, port) = bootstrap_address(prefill);
-    let (rank, ranks) = (prefill.spec.rank, prefill.spec.ranks);
+    // With the Rust front end, each rank has a port of its own. The decode engine needs its number among all of them.
+    let of_engine = prefill.engine.settings().and_then(|settings| settings.ranks_of_engine);
+    let rank = prefill.number();
+    let ranks = of_engine.unwrap_or(prefill.spec.ranks).max(rank.saturating_add(1));
     let mut transfer = vec![
         ("bootstrap_host", serde_json::Value::from(host).to_string()),
         ("bootstrap_port", port.to_string()),
         ("bootstrap_room", room(rand::random(), rank, ranks).to_string()),
     ];
-    if ranks > 1 {
+    if ranks > 1 || prefill.group().is_some() {
         // Further sequences of a request have the following rooms, whose remainders name other ranks.
         transfer.push(("disagg_prefill_dp_rank", rank.to_string()));
     }
