@@ -1,7 +1,9 @@
 """Clients of a disaggregated fleet get what one engine would give them."""
 
+import json
+
 import pytest
-from mock_engine import MockEngine, Reply, Request, Route, sglang
+from mock_engine import MockEngine, Reply, Request, Route, events, sglang
 from testbed import Router, Testbed
 
 BODY = {"model": "m", "prompt": "a question", "max_tokens": 5}
@@ -39,3 +41,25 @@ def test_several_choices_go_to_an_aggregated_sglang(today: Testbed) -> None:
     today.eventually("the pair is chosen", 0, lambda: router.explain(body)["decode"] is not None)
     assert router.complete({**body, "n": 2}).status == 200
     assert [len(engine.completions()) for engine in engines] == [0, 0, 1]
+
+
+KEPT = {"do_remote_decode": True, "remote_block_ids": [[1, 2]], "remote_host": "127.0.0.9", "remote_port": 5600}
+
+
+def pinning_pair(bed: Testbed) -> Router:
+    """Its decode engine has NIXL's `bidirectional_kv_xfer`."""
+
+    def decode(request: Request) -> Reply:
+        response = {"choices": [{"text": "x", "finish_reason": "length"}], "kv_transfer_params": KEPT, "id": "a"}
+        return events(response) if request.json()["stream"] else Reply(200, response)
+
+    prefilled = Reply(200, {"choices": [{"text": "x"}], "kv_transfer_params": {"do_remote_prefill": True}})
+    return vllm_pair(bed, lambda _: prefilled, {"/v1/completions": decode})
+
+
+def test_clients_get_no_address_of_a_decode_engine(today: Testbed) -> None:
+    router = pinning_pair(today)
+    for stream in (False, True):
+        first = router.complete({**BODY, "stream": stream}).body.removeprefix(b"data: ").splitlines()[0]
+        assert json.loads(first) == {"choices": [{"text": "x", "finish_reason": "length"}], "kv_transfer_params": {}, "id": "a"}
+    assert router.role.text().count("bidirectional_kv_xfer") == 1

@@ -1,4 +1,4 @@
-//! What split requests have shown of how a prefill engine hands its KV blocks over.
+//! What split requests have shown of how an engine hands its KV blocks over.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +13,8 @@ use crate::body::Endpoint;
 const RETRY_AFTER: Duration = Duration::from_secs(300);
 /// A bootstrap server's response is used for this long. The ids change with a restart, which takes longer.
 const IDS_FRESH_FOR: Duration = Duration::from_secs(1);
+/// A decode engine pins blocks for this long: the default of NIXL's `decoder_kv_blocks_ttl`.
+const PINNED_FOR: Duration = Duration::from_secs(480);
 
 /// The ids by which `MooncakeConnector` knows the ranks of an engine, or why they are unknown.
 pub(crate) type RankIds = Result<BTreeMap<u32, String>, String>;
@@ -25,6 +27,8 @@ pub(crate) struct Transfers {
     /// The last response of its bootstrap server, and when it came.
     ids: tokio::sync::Mutex<Option<(Instant, RankIds)>>,
     lacks_ids: AtomicBool,
+    /// When it has last kept the blocks of a response as a decode engine.
+    pinned: Mutex<Option<Instant>>,
 }
 
 impl Transfers {
@@ -37,6 +41,16 @@ impl Transfers {
     pub(crate) fn has_missed(&self, endpoint: Endpoint) -> bool {
         let missed = self.missed.lock();
         missed.get(&endpoint).is_some_and(|at| at.elapsed() < RETRY_AFTER)
+    }
+
+    /// A decode engine has kept the blocks of a response for the next turn's prefill.
+    pub(crate) fn note_pinned_blocks(&self) {
+        *self.pinned.lock() = Some(Instant::now());
+    }
+
+    /// Whether it may still have such blocks.
+    pub(crate) fn pins_blocks(&self) -> bool {
+        self.pinned.lock().is_some_and(|at| at.elapsed() < PINNED_FOR)
     }
 
     /// The id of a rank. Concurrent callers share one `query`.

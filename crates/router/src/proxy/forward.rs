@@ -18,7 +18,7 @@ use crate::pipeline::send::headers::{forwarded, strip_response};
 use crate::pipeline::track::reader::{Expected, ResponseReader};
 use crate::pipeline::track::sse::{Pieces, Stage, TOKEN_FOLLOWS_WITHIN};
 use crate::proxy::upload::Upload;
-use crate::proxy::upstream::{EngineBody, RequestBody, Upstream, UpstreamError, error_chain};
+use crate::proxy::upstream::{EngineBody, FrameFilter, RequestBody, Upstream, UpstreamError, error_chain};
 
 /// Announcements and comments are held back for this time. Later, the client needs them as a sign of life.
 const HELD_FOR: Duration = Duration::from_secs(5);
@@ -182,7 +182,18 @@ impl StartedResponse {
 /// Sends a request and waits for the first bytes of the response body. Dropping the future cancels the request at the engine.
 pub(crate) async fn send(upstream: &Upstream, mut request: EngineRequest, to: Recipient<'_>) -> Sent {
     let body = RequestBody::Whole(Full::new(std::mem::take(&mut request.body)));
-    exchange(upstream, request, to, body).await
+    exchange(upstream, request, to, body, None).await
+}
+
+/// Like [`send`], but the response passes through `filter`.
+pub(crate) async fn send_filtered(
+    upstream: &Upstream,
+    mut request: EngineRequest,
+    to: Recipient<'_>,
+    filter: FrameFilter,
+) -> Sent {
+    let body = RequestBody::Whole(Full::new(std::mem::take(&mut request.body)));
+    exchange(upstream, request, to, body, Some(filter)).await
 }
 
 /// Like [`send`], with `upload` as the body instead of the request's own. The outer error is the client's.
@@ -193,11 +204,17 @@ pub(crate) async fn send_upload(
     upload: &mut Upload<'_>,
 ) -> Result<Sent, ReadError> {
     let (body, feed) = upload.body();
-    let sending = exchange(upstream, request, to, RequestBody::Upload(body));
+    let sending = exchange(upstream, request, to, RequestBody::Upload(body), None);
     upload.pass_on(feed, sending).await
 }
 
-async fn exchange(upstream: &Upstream, from: EngineRequest, to: Recipient<'_>, body: RequestBody) -> Sent {
+async fn exchange(
+    upstream: &Upstream,
+    from: EngineRequest,
+    to: Recipient<'_>,
+    body: RequestBody,
+    filter: Option<FrameFilter>,
+) -> Sent {
     let mut request = Request::new(body);
     *request.method_mut() = from.method;
     *request.uri_mut() = from.path;
@@ -207,7 +224,8 @@ async fn exchange(upstream: &Upstream, from: EngineRequest, to: Recipient<'_>, b
     }
     request.headers_mut().extend(from.set);
     let response = upstream.send(&from.origin, request).await?;
-    let (mut head, rest) = Response::into_parts(response);
+    let (mut head, mut rest) = Response::into_parts(response);
+    rest.filter = filter;
     strip_response(&mut head.headers);
     let mut reader = ResponseReader::new(to.expected, head.status, &head.headers);
     if reader.has_events() {

@@ -6,6 +6,7 @@
 
 mod mooncake;
 mod protocol;
+mod redaction;
 mod release;
 mod sglang;
 mod vllm;

@@ -26,7 +26,7 @@ use hyper_util::service::TowerToHyperService;
 use crate::runtime::io_threads;
 
 use connection::{Connection, ExchangeError};
-pub(crate) use engine_body::{EngineBody, EngineBodyError};
+pub(crate) use engine_body::{EngineBody, EngineBodyError, FrameFilter};
 pub(crate) use error::{UpstreamError, error_chain};
 use idle::IdleConnections;
 pub(crate) use origin::Origin;

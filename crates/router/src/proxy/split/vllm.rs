@@ -8,6 +8,7 @@ use tracing::Instrument;
 
 use super::mooncake::Transfer;
 use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body, recipient};
+use super::redaction::Redaction;
 use super::release::{Blocks, release_if_unused};
 use crate::body::Endpoint;
 use crate::error::ApiError;
@@ -20,7 +21,7 @@ use crate::pipeline::track::fault::Fault;
 use crate::pipeline::track::reader::Expected;
 use crate::pipeline::track::usage::{Usage, usage_in_tail};
 use crate::proxy::forward::{self, Outcome, Sent, has_broken, outcome, status_of};
-use crate::proxy::upstream::{Upstream, UpstreamError};
+use crate::proxy::upstream::{FrameFilter, Upstream, UpstreamError};
 
 /// `kv_transfer_params` of the prefill request: the engine keeps the prompt's blocks for another engine.
 const PREFILL_PARAMS: &str = concat!(
@@ -214,8 +215,27 @@ async fn run_decode(
     let request = attempt.engine_request(worker, &span, edited.body);
     // From the end of the prefill to the first byte: the transfer of the blocks and one decode step.
     let transfer = tracing::info_span!(parent: &span, "transfer", worker = worker.name());
-    let sending = forward::send(upstream, request, to).instrument(transfer);
+    let sending = forward::send_filtered(upstream, request, to, without_params(worker, attempt)).instrument(transfer);
     let sent = sending.instrument(span.clone()).await;
     attempt.record(&span, worker, status_of(&sent));
     Ok(outcome(worker, sent))
+}
+
+/// Removes the `kv_transfer_params` from a decode engine's response, and notes if the engine keeps blocks for them.
+fn without_params(worker: &Worker, attempt: &Attempt<'_>) -> FrameFilter {
+    let (parsed, engine) = (&attempt.request.parsed, worker.engine.clone());
+    let mut redaction = Redaction::new(parsed.streamed && parsed.endpoint == Endpoint::Responses);
+    Box::new(move |frame| {
+        let frame = redaction.apply(frame);
+        if std::mem::take(&mut redaction.has_blocks) {
+            if !engine.transfers.pins_blocks() {
+                tracing::warn!(
+                    engine = engine.url,
+                    "the decode engine keeps the KV blocks of finished requests; start it without bidirectional_kv_xfer"
+                );
+            }
+            engine.transfers.note_pinned_blocks();
+        }
+        frame
+    })
 }

@@ -26,11 +26,16 @@ pub(crate) enum EngineBodyError {
 /// What polling a body gives; `None` at its end.
 type NextFrame = Option<Result<Frame<Bytes>, hyper::Error>>;
 
+/// Changes each frame of a body, but not its length.
+pub(crate) type FrameFilter = Box<dyn FnMut(Bytes) -> Bytes + Send + Sync>;
+
 /// The body. Dropping it before its end closes the connection, which cancels the request.
 pub(crate) struct EngineBody {
     body: Incoming,
     /// `None` once the connection is closed or returned to the pool. Boxed, because response bodies are moved often.
     transport: Option<Box<Transport>>,
+    /// Sees the data before any reader does.
+    pub filter: Option<FrameFilter>,
 }
 
 /// The connection that a body arrives on, and the pool that takes it afterwards.
@@ -81,6 +86,7 @@ impl EngineBody {
         Self {
             body,
             transport: Some(Box::new(transport)),
+            filter: None,
         }
     }
 
@@ -120,7 +126,10 @@ impl Body for EngineBody {
         }
         match polled {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(Some(Ok(frame))) => Poll::Ready(Some(Ok(frame))),
+            Poll::Ready(Some(Ok(frame))) => Poll::Ready(Some(Ok(match &mut this.filter {
+                Some(filter) => frame.map_data(filter),
+                None => frame,
+            }))),
             Poll::Ready(Some(Err(error))) => {
                 this.transport = None;
                 Poll::Ready(Some(Err(error.into())))
