@@ -48,6 +48,8 @@ pub struct EngineContext {
     pub load: LoadPublisher,
     /// Finds the URLs at which routers reach the engines.
     pub advertiser: Arc<Advertiser>,
+    /// The addresses of the engine's further Pods. Each discovery registers them.
+    pub followers: Arc<parking_lot::Mutex<Vec<std::net::IpAddr>>>,
 }
 
 /// Runs the task of one engine until `stop` is cancelled. Returns the names of its sources.
@@ -274,6 +276,12 @@ impl EngineTask {
             Ok(found) => found,
             Err(error) => {
                 self.next_discovery = Instant::now() + self.backoff.delay();
+                let lacks_api =
+                    self.is_unreachable || matches!(&error, DiscoveryError::Http { source, .. } if source.is_absent());
+                if lacks_api && self.config.is_follower && self.found.is_none() {
+                    // Its leader serves the requests, so this is no fault.
+                    return self.context.board.drop_engine(&self.label.engine);
+                }
                 let text = error.to_string();
                 // An engine that is down has been logged.
                 let is_news = (self.found.is_none() || self.up) && self.discovery_error.as_ref() != Some(&text);

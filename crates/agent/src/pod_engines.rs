@@ -2,19 +2,22 @@
 //!
 //! A Pod that isn't ready is removed from the index, so routers send it nothing new. The requests that it already has aren't
 //! affected. The engines of a Pod that is terminating or has the label for it are leaving: they stay registered, and drain.
+//! So are those of a leader in a `LeaderWorkerSet` if one of its followers is.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use crate::checkpoint;
 use crate::config::{EngineConfig, MAX_ENGINES};
-use crate::discovery::kubernetes::{EnginePod, PodState, PodTable, PodWatch};
+use crate::discovery::kubernetes::{EnginePod, GroupWatches, PodState, PodTable, PodWatch};
 use crate::engine::{self, EngineContext};
 use crate::engine_http::EngineHttp;
 use crate::metrics::PodStateLabel;
@@ -37,6 +40,7 @@ pub struct PodEngines {
     /// The engines that are in the configuration, by URL. They have tasks of their own.
     configured: BTreeMap<String, EngineConfig>,
     running: BTreeMap<String, PodEngine>,
+    groups: GroupWatches,
     /// The engines of terminating Pods that have ended: unique id of the Pod, and URL.
     ended: BTreeSet<(String, String)>,
     /// Why an engine of a ready Pod can't be used, by URL.
@@ -55,6 +59,8 @@ struct Wanted {
     is_leaving: bool,
     /// Whether it is being deleted, and its hook asks for a hand-over.
     hands_over: bool,
+    /// The addresses of its Pod's followers.
+    followers: Vec<IpAddr>,
 }
 
 /// An engine in a Pod. Its task starts again if any of this changes.
@@ -70,6 +76,7 @@ struct Found {
 struct PodEngine {
     pod: Found,
     leaving: Arc<AtomicBool>,
+    followers: Arc<Mutex<Vec<IpAddr>>>,
     /// When the hook of its deletion will have started.
     hook_started: Option<Instant>,
     stop: CancellationToken,
@@ -88,6 +95,7 @@ impl PodEngines {
             engine_context,
             configured,
             running: BTreeMap::new(),
+            groups: GroupWatches::default(),
             ended: BTreeSet::new(),
             problems: BTreeMap::new(),
             notes: BTreeSet::new(),
@@ -111,6 +119,7 @@ impl PodEngines {
             let current = table.borrow_and_update().clone();
             // With an incomplete table, engines of the missing Pods would be removed.
             if current.is_complete() {
+                self.groups.follow(&pods, &current).await;
                 self.note_ended(&current);
                 self.follow(self.wanted(&current), &stop).await;
                 self.forget_checkpoints(&current);
@@ -140,25 +149,27 @@ impl PodEngines {
         // A new Pod may already have the address of a terminating one. The later state wins.
         for state in [PodState::Terminating, PodState::Draining, PodState::Ready] {
             for pod in table.pods().filter(|pod| pod.state == state) {
+                let followers = self.groups.followers_of(pod, table);
                 for config in pod.configs() {
                     let url = config.url.clone();
                     if self.configured.contains_key(&url) || self.ended.contains(&(pod.uid.clone(), url.clone())) {
                         continue;
                     }
-                    let hands_over = pod.hands_over && state == PodState::Terminating;
+                    let hands_over = (pod.hands_over && state == PodState::Terminating) || followers.hand_over;
                     let pod = Found {
                         name: pod.name.clone(),
                         uid: pod.uid.clone(),
                         node: pod.node.clone(),
                         config: config.clone(),
                     };
-                    let is_leaving = state != PodState::Ready;
+                    let is_leaving = state != PodState::Ready || followers.are_leaving;
                     wanted.insert(
                         url,
                         Wanted {
                             pod,
                             is_leaving,
                             hands_over,
+                            followers: followers.addresses.clone(),
                         },
                     );
                 }
@@ -174,6 +185,7 @@ impl PodEngines {
             let Some(wanted) = wanted.get_mut(url).filter(|wanted| wanted.pod == engine.pod) else {
                 continue;
             };
+            engine.followers.lock().clone_from(&wanted.followers);
             if wanted.hands_over && now < *engine.hook_started.get_or_insert(now + HOOK_START) {
                 wanted.is_leaving = engine.leaving.load(Ordering::Relaxed);
             }
@@ -260,11 +272,20 @@ impl PodEngines {
 
     fn start_missing(&mut self, wanted: BTreeMap<String, Wanted>) {
         self.problems.retain(|url, _| wanted.contains_key(url));
-        for (url, Wanted { pod, is_leaving, .. }) in wanted {
+        for (
+            url,
+            Wanted {
+                pod,
+                is_leaving,
+                followers,
+                ..
+            },
+        ) in wanted
+        {
             if self.running.contains_key(&url) {
                 continue;
             }
-            match self.start(&pod, is_leaving) {
+            match self.start(&pod, is_leaving, followers) {
                 Ok(engine) => {
                     tracing::info!(pod = %pod.name, engine = %url, "found an engine");
                     self.problems.remove(&url);
@@ -280,7 +301,7 @@ impl PodEngines {
         }
     }
 
-    fn start(&self, pod: &Found, is_leaving: bool) -> Result<PodEngine, String> {
+    fn start(&self, pod: &Found, is_leaving: bool, followers: Vec<IpAddr>) -> Result<PodEngine, String> {
         if self.running.len() + self.configured.len() >= MAX_ENGINES {
             return Err(format!(
                 "this agent already has {MAX_ENGINES} engines; run one agent per node, or one per selector"
@@ -290,6 +311,8 @@ impl PodEngines {
         let http = EngineHttp::new(&config.url, config.api_key_file.as_deref(), config.ca_file.as_deref())
             .map_err(|error| error.to_string())?;
         let mut engine_context = self.engine_context.clone();
+        let followers = Arc::new(Mutex::new(followers));
+        engine_context.followers = followers.clone();
         if !pod.node.is_empty() {
             engine_context.host.clone_from(&pod.node);
         }
@@ -302,6 +325,7 @@ impl PodEngines {
         Ok(PodEngine {
             pod: pod.clone(),
             leaving,
+            followers,
             hook_started: None,
             stop,
             task,

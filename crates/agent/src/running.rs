@@ -176,6 +176,7 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
         boot: u64::try_from(boot).unwrap_or(u64::MAX),
         load: LoadPublisher::start(nodes),
         advertiser: Arc::new(Advertiser::new(&config)),
+        followers: Arc::default(),
     };
     let stop = CancellationToken::new();
     let mut engines = JoinSet::new();

@@ -64,6 +64,9 @@ pub struct EngineConfig {
     /// The group of a `LeaderWorkerSet` that its Pod belongs to; empty if there is none.
     #[serde(skip)]
     pub pod_group: String,
+    /// Whether its Pod is a follower in that group, and so may have no API server.
+    #[serde(skip)]
+    pub is_follower: bool,
     /// Whether prompts may contain images or other media.
     #[serde(default)]
     pub multimodal: bool,
@@ -254,6 +257,7 @@ impl EngineConfig {
             rank_hosts: Vec::new(),
             lockstep: LockstepSetting::Auto,
             pod_group: String::new(),
+            is_follower: false,
             multimodal: false,
             api_key_file: None,
             ca_file: None,

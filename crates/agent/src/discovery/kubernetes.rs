@@ -2,12 +2,13 @@
 //!
 //! One task (`watcher`) per selector and namespace, or per `InferencePool` (`pool`), lists the Pods through the API (`api`) and
 //! then follows their changes (`events`). All tasks write to one table (`table`), in which a Pod has a state (`pod`) and an engine
-//! at each of its ports (`ports`).
+//! at each of its ports (`ports`). The other Pods of a leader's `LeaderWorkerSet` group have watches of their own (`followers`).
 //! `crate::pod_engines` starts and stops the tasks of the engines accordingly. A failure of the API changes nothing in the
 //! table.
 
 mod api;
 mod events;
+mod followers;
 mod pod;
 mod pool;
 mod ports;
@@ -24,7 +25,8 @@ use crate::metrics::Metrics;
 
 pub use api::ApiError;
 pub use events::engines_of_watch;
-pub use pod::{EnginePod, PodState};
+pub use followers::GroupWatches;
+pub use pod::{EnginePod, PodState, SetGroup};
 pub use table::PodTable;
 
 /// Why the Pods can't be followed.
@@ -42,6 +44,8 @@ pub enum KubernetesError {
 pub struct PodWatch {
     table: watch::Receiver<PodTable>,
     api: Arc<api::PodApi>,
+    config: Arc<KubernetesConfig>,
+    metrics: Metrics,
     _tasks: Vec<AbortOnDropHandle<()>>,
 }
 
@@ -74,8 +78,29 @@ impl PodWatch {
     /// When the address of the API server is unknown or its CA certificate can't be used.
     pub fn start(config: &KubernetesConfig, metrics: &Metrics) -> Result<Self, KubernetesError> {
         let api = api::PodApi::new(&config.server_url()?, &config.token_file, &config.ca_file)?;
-        let (api, config) = (Arc::new(api), Arc::new(config.clone()));
-        let queries = watcher::Origin::all(&config);
+        let queries = watcher::Origin::all(config);
+        Ok(Self::of(
+            queries,
+            Arc::new(api),
+            Arc::new(config.clone()),
+            metrics.clone(),
+        ))
+    }
+
+    /// Starts to follow the Pods of a group, on all nodes and whatever their other labels are.
+    fn watch_group(&self, group: &SetGroup) -> Self {
+        let ([set_label, group_label], [set, index]) = (pod::SET_LABELS, &group.labels);
+        let selector = format!("{set_label}={set},{group_label}={index}");
+        let query = watcher::Origin::Selector(api::PodQuery::new(&selector, &group.namespace, ""));
+        Self::of(vec![query], self.api.clone(), self.config.clone(), self.metrics.clone())
+    }
+
+    fn of(
+        queries: Vec<watcher::Origin>,
+        api: Arc<api::PodApi>,
+        config: Arc<KubernetesConfig>,
+        metrics: Metrics,
+    ) -> Self {
         let (sender, table) = watch::channel(PodTable::new(queries.len()));
         let sender = Arc::new(sender);
         let tasks = queries
@@ -86,11 +111,13 @@ impl PodWatch {
                 AbortOnDropHandle::new(tokio::spawn(watcher.run(metrics.clone())))
             })
             .collect();
-        Ok(Self {
+        Self {
             table,
             api,
+            config,
+            metrics,
             _tasks: tasks,
-        })
+        }
     }
 
     /// Access for changes of the Pods.

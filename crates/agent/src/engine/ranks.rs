@@ -202,6 +202,7 @@ impl Ranks {
         spec.worker.set_revision(&facts.revision);
         spec.worker
             .set_lockstep(&facts.lockstep(&self.config, advertised, number));
+        cairn_facts::set_followers(&mut spec.worker, &self.engine_context.followers.lock());
         spec
     }
 

@@ -20,7 +20,7 @@ const SECONDS_MAX: i64 = 86_400;
 enum Subject {
     /// An engine's URL, or a worker's name.
     Named(String),
-    /// The engines at the client's own address.
+    /// The engines at the client's own address, and those that have a Pod there.
     At(IpAddr),
 }
 
@@ -32,7 +32,11 @@ impl Subject {
             }
             Self::At(address) => {
                 let host = worker.engine.origin.hostname().trim_matches(['[', ']']);
-                host.parse().is_ok_and(|host: IpAddr| host.to_canonical() == *address)
+                let mut addresses = host
+                    .parse::<IpAddr>()
+                    .into_iter()
+                    .chain(cairn_facts::followers(&worker.spec));
+                addresses.any(|own| own.to_canonical() == *address)
             }
         }
     }

@@ -16,10 +16,12 @@ const REVISION_LABELS: [&str; 2] = ["cairn/revision", "disaggregatedset.x-k8s.io
 /// Label with the setting `lockstep` for a Pod's engines.
 const LOCKSTEP_LABEL: &str = "cairn/lockstep";
 /// Labels that are equal for the Pods of one group of a `LeaderWorkerSet`.
-const SET_LABELS: [&str; 2] = [
+pub(super) const SET_LABELS: [&str; 2] = [
     "leaderworkerset.sigs.k8s.io/name",
     "leaderworkerset.sigs.k8s.io/group-index",
 ];
+/// Label with a Pod's number in that group. The leader has 0.
+const MEMBER_LABEL: &str = "leaderworkerset.sigs.k8s.io/worker-index";
 /// Label that takes a Pod out of service, with the value `true`.
 const DRAIN_LABEL: &str = "cairn/drain";
 /// Among equal Pods, a `ReplicaSet` removes the one with the lowest number in this annotation.
@@ -134,6 +136,27 @@ pub struct EnginePod {
     pub deletion_cost: i32,
     /// Whether its `preStop` hook asks the routers for a hand-over.
     pub hands_over: bool,
+    /// Its place in a `LeaderWorkerSet`.
+    pub member: Option<SetMember>,
+}
+
+/// One group of a `LeaderWorkerSet`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SetGroup {
+    pub(super) namespace: String,
+    /// The values of [`SET_LABELS`].
+    pub(super) labels: [String; 2],
+}
+
+/// A Pod in such a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SetMember {
+    /// Its group.
+    pub group: SetGroup,
+    /// Whether it is the leader. The followers often have no API server.
+    pub is_leader: bool,
+    /// Its address, once it has one.
+    pub address: Option<IpAddr>,
 }
 
 impl EnginePod {
@@ -173,7 +196,20 @@ impl Pod {
                 let hook = &container.lifecycle["preStop"];
                 hook.to_string().contains("/cairn/drain")
             }),
+            member: self.member(),
         }
+    }
+
+    fn member(&self) -> Option<SetMember> {
+        let [set, group] = SET_LABELS.map(|label| self.label(label).map(str::to_owned));
+        Some(SetMember {
+            group: SetGroup {
+                namespace: self.metadata.namespace.clone(),
+                labels: [set?, group?],
+            },
+            is_leader: self.label(MEMBER_LABEL)? == "0",
+            address: self.address().ok(),
+        })
     }
 
     fn label(&self, name: &str) -> Option<&str> {
@@ -222,6 +258,7 @@ impl Pod {
         if let [Some(set), Some(group)] = SET_LABELS.map(|label| self.label(label)) {
             engine.pod_group = format!("{}/{set}-{group}", self.metadata.namespace);
         }
+        engine.is_follower = self.member().is_some_and(|member| !member.is_leader);
         engine.lockstep = self.lockstep()?.unwrap_or(engine.lockstep);
         engine
             .validate("kubernetes.engine")

@@ -140,6 +140,7 @@ mod tests {
             note: None,
             deletion_cost: 0,
             hands_over: false,
+            member: None,
         }
     }
 

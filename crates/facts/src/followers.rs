@@ -1,0 +1,40 @@
+//! The addresses of an engine's further Pods, which have no API server. Its agent registers them as a parameter of its workers, which
+//! the index and earlier releases ignore. Routers then know whose drain such a Pod waits for.
+
+use std::net::IpAddr;
+
+use cairn_index::{EngineType, Role, WorkerSpec};
+
+const PARAMETER: &str = "followers=";
+/// The index accepts 1,024 bytes in a field. The agent adds short parameters after this one.
+const FIELD_BYTES_MAX: usize = 896;
+
+/// Adds as many of the addresses to a registration as fit.
+pub fn set_followers(spec: &mut WorkerSpec, addresses: &[IpAddr]) {
+    // As for the other parameters: routers of the first release need the bare type of such a worker.
+    let is_bare = (spec.engine_type(), spec.role) == (EngineType::Sglang, Role::Decode);
+    for (at, address) in addresses.iter().enumerate() {
+        let field = match is_bare {
+            true => spec.bootstrap.get_or_insert_default(),
+            false => &mut spec.engine_kind,
+        };
+        let part = match at {
+            0 => format!("; {PARAMETER}{address}"),
+            _ => format!(",{address}"),
+        };
+        if field.len() + part.len() > FIELD_BYTES_MAX {
+            return;
+        }
+        field.push_str(&part);
+    }
+}
+
+/// The addresses in a registration.
+pub fn followers(spec: &WorkerSpec) -> impl Iterator<Item = IpAddr> {
+    let fields = [Some(&spec.engine_kind), spec.bootstrap.as_ref()].into_iter().flatten();
+    let parameters = fields.flat_map(|field| field.split(';').skip(1));
+    let lists = parameters.filter_map(|parameter| parameter.trim().strip_prefix(PARAMETER));
+    lists
+        .flat_map(|list| list.split(','))
+        .filter_map(|address| address.parse().ok())
+}
