@@ -63,3 +63,15 @@ def test_clients_get_no_address_of_a_decode_engine(today: Testbed) -> None:
         first = router.complete({**BODY, "stream": stream}).body.removeprefix(b"data: ").splitlines()[0]
         assert json.loads(first) == {"choices": [{"text": "x", "finish_reason": "length"}], "kv_transfer_params": {}, "id": "a"}
     assert router.role.text().count("bidirectional_kv_xfer") == 1
+
+
+def test_pinned_blocks_are_a_finding(today: Testbed) -> None:
+    router = pinning_pair(today)
+
+    def found() -> list[str]:
+        return [finding["change"] for finding in router.status()["findings"] if finding["check"] == "blocks_pinned"]
+
+    assert not found()
+    assert router.complete({**BODY, "stream": False}).status == 200
+    [change] = found()
+    assert "bidirectional_kv_xfer" in change

@@ -6,6 +6,7 @@ mod features;
 mod groups;
 mod list;
 mod revisions;
+mod transfers;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -188,6 +189,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
             }
             of_edits(worker, &mut findings);
             caches::check(worker, &mut findings);
+            transfers::check(worker, &mut findings);
             if let Some(predictions) = predictions.filter(|_| worker.sync_state == SyncState::Exact) {
                 of_predictions(predictions, &mut findings);
             }
