@@ -17,11 +17,15 @@ from typing import Any
 from load import tokens
 from processes import MODEL, Engine, call_json, wait_until
 
-LENGTH = 5_500
-ATTEMPTS = 5
+LENGTH = 6_000
+PREFIX = 2_048  # tokens of a prompt that only the prefill engine has cached
 SLOTS = 4  # sequences that an engine runs at once
 NUMBERS = itertools.count(1)  # gives each request a prompt of its own
-FREE = 0.02  # share of the cache that counts as free: a prompt takes 17 %
+FREE = 0.02  # share of the cache that counts as free: a prompt takes 18 %
+
+
+def prompt_of(number: int) -> list[int]:
+    return tokens(2_000 + number, LENGTH)
 
 
 class Request:
@@ -31,7 +35,7 @@ class Request:
         self.trace_id = f"{0xB4000 + number:032x}"
         self.connection = http.client.HTTPConnection(urllib.parse.urlsplit(url).netloc, timeout=120)
         body = {
-            "model": MODEL, "prompt": tokens(2_000 + number, LENGTH), "max_tokens": max_tokens, "min_tokens": min_tokens,
+            "model": MODEL, "prompt": prompt_of(number), "max_tokens": max_tokens, "min_tokens": min_tokens,
             "temperature": 0, "ignore_eos": True, "stream": True}
         headers = {"content-type": "application/json", "traceparent": f"00-{self.trace_id}-00000000000000b4-01"}
         self.connection.request("POST", "/v1/completions", json.dumps(body), headers)
@@ -53,17 +57,18 @@ def busy(url: str) -> Iterator[None]:
         request.connection.close()
 
 
-def start(url: str, max_tokens: int = 64, min_tokens: object = 0) -> Request:
-    """Starts a request that the router disaggregates."""
-    for _ in range(ATTEMPTS):
-        with busy(url):
-            request = Request(url, next(NUMBERS), max_tokens, min_tokens)
-            plan = wait_until("the router's decision", lambda sent=request: sent.plan(url))
-        if plan["decode"]:
-            return request
-        request.connection.getresponse().readline()
-        request.connection.close()
-    raise RuntimeError(f"the router disaggregated none of {ATTEMPTS} requests")
+def start(url: str, prefill: Engine, max_tokens: int = 64, min_tokens: object = 0) -> Request:
+    """Starts a request that the router disaggregates. The router must be new: at its default speeds, the cached prefix saves more
+    than the transfer costs, however busy the machine is."""
+    number = next(NUMBERS)
+    body = {"model": MODEL, "prompt": prompt_of(number), "max_tokens": max_tokens}
+    call_json(prefill.url + "/v1/completions", body | {"prompt": body["prompt"][:PREFIX], "max_tokens": 1})
+    wait_until("the router to prefer the pair", lambda: call_json(url + "/cairn/explain", body)["decode"])
+    wait_until("an idle prefill engine", lambda: prefill.metric("vllm:num_requests_running") == 0)
+    request = Request(url, number, max_tokens, min_tokens)
+    plan = wait_until("the router's decision", lambda: request.plan(url))
+    assert plan["decode"], plan
+    return request
 
 
 def reserved(engine: Engine) -> float:
@@ -73,7 +78,7 @@ def reserved(engine: Engine) -> float:
 
 
 def client_gone(url: str, prefill: Engine, decode: Engine) -> None:
-    request = start(url, max_tokens=2_000)
+    request = start(url, prefill, max_tokens=2_000)
     before = decode.metric("vllm:generation_tokens_total")
     wait_until("the prefill to start", lambda: prefill.metric("vllm:num_requests_running") > 0)
     request.connection.close()
@@ -83,27 +88,27 @@ def client_gone(url: str, prefill: Engine, decode: Engine) -> None:
 
 def decode_refuses(url: str, prefill: Engine, decode: Engine) -> None:
     # Only the decode request has `min_tokens`, and more than `max_tokens` is invalid.
-    response = start(url, max_tokens=4, min_tokens=5).connection.getresponse()
+    response = start(url, prefill, max_tokens=4, min_tokens=5).connection.getresponse()
     text = response.read()
     assert response.status == 400, text
 
 
 def decode_cannot_parse(url: str, prefill: Engine, decode: Engine) -> None:
     # vLLM releases no blocks for such a body, so the router has to.
-    response = start(url, min_tokens="many").connection.getresponse()
+    response = start(url, prefill, min_tokens="many").connection.getresponse()
     text = response.read()
     assert response.status == 400, text
 
 
 def decode_killed(url: str, prefill: Engine, decode: Engine) -> None:
-    response = start(url, max_tokens=2_000).connection.getresponse()
+    response = start(url, prefill, max_tokens=2_000).connection.getresponse()
     response.readline()
     decode.kill()
     assert b"error" in response.read(), "the stream ended without an error"
 
 
 def prefill_killed(url: str, prefill: Engine, decode: Engine) -> None:
-    request = start(url)
+    request = start(url, prefill)
     wait_until("the prefill to start", lambda: prefill.metric("vllm:num_requests_running") > 0)
     prefill.kill()
     response = request.connection.getresponse()
@@ -112,7 +117,7 @@ def prefill_killed(url: str, prefill: Engine, decode: Engine) -> None:
 
 
 def prefill_killed_before_transfer(url: str, prefill: Engine, decode: Engine) -> None:
-    request = start(url)
+    request = start(url, prefill)
     before = prefill.metric("vllm:request_success_total")
     # The decode engine fetches no blocks while other sequences have all its slots.
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", decode.port)) as others:

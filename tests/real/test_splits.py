@@ -187,6 +187,9 @@ def test_early_end_frees_all_blocks(cluster, trace_ids, ending):
     has_old_mooncake = "MooncakeConnector" in str(cluster.engines[1].command) and version_of(cluster.engines[1]) < (0, 36)
     if has_old_mooncake and ending is split_endings.prefill_killed_before_transfer:
         pytest.skip("an older MooncakeConnector keeps waiting for a dead prefill engine")
+    # Slow transfers of earlier tests would keep the router from disaggregating.
+    cluster.routers[0].stop()
+    cluster.routers[0].start()
     ending(cluster.wait().router_urls[0], *cluster.engines)
     left = [each for each in cluster.engines if each.alive()]
     wait_until("free caches", lambda: all(split_endings.reserved(each) < split_endings.FREE for each in left))
