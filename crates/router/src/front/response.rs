@@ -13,6 +13,9 @@ use crate::error::ApiError;
 use crate::proxy::pass_through::response::PassedResponse;
 use crate::proxy::relay::{Relay, RelayError};
 
+/// Server-sent events, among which the router writes comments.
+pub(crate) type Events = Pin<Box<dyn futures::Stream<Item = Result<Bytes, RelayError>> + Send>>;
+
 /// The body of a response to a client.
 pub(crate) enum ResponseBody {
     /// Bytes made by the router.
@@ -22,7 +25,7 @@ pub(crate) enum ResponseBody {
     /// The response of the router to which the request was passed through.
     Passed(Box<PassedResponse>),
     /// Comments while the request waits, and then an engine's response.
-    Waiting(crate::front::long_wait::Events),
+    Waiting(Events),
 }
 
 impl Body for ResponseBody {
@@ -66,6 +69,15 @@ pub(crate) fn own(status: StatusCode, content_type: &'static str, body: impl Int
     response
         .headers_mut()
         .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// A stream that the router begins itself.
+pub(crate) fn events(events: Events) -> Response<ResponseBody> {
+    let mut response = own(StatusCode::OK, "text/event-stream; charset=utf-8", "");
+    *response.body_mut() = ResponseBody::Waiting(events);
+    let headers = response.headers_mut();
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     response
 }
 

@@ -8,6 +8,7 @@ mod list;
 mod other_traffic;
 mod pass_through;
 mod revisions;
+mod transfers;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -196,6 +197,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
             }
             of_edits(worker, &mut findings);
             caches::check(worker, &mut findings);
+            transfers::check(worker, &mut findings);
             if let Some(predictions) = predictions.filter(|_| worker.sync_state == SyncState::Exact) {
                 of_predictions(predictions, &mut findings);
             }
