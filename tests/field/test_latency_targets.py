@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from client import post
+from test_groups import Vllm
 from test_model import SLOW_STEPS, request, series, users
 
 RELEASES = os.environ.get("CAIRN_RELEASES")
@@ -92,3 +93,11 @@ def test_routers_of_two_releases_share_their_load_and_new_ones_their_slack(today
         today.eventually("both count all requests", 0, lambda: min(candidate(at)["in_flight"] for at in (old, new)) >= 6)
         today.eventually("an idle router knows the slack", 0, lambda: candidate(other)["others_at_risk"] > 0)
         assert all(at.complete(request(50, 2)).status == 200 for at in (old, new, other))
+
+
+def test_largest_slos_serve_requests_on_a_dp_group(today):
+    slos = dict.fromkeys(["target_ttft_ms", "target_tpot_ms"], 2**63 - 1)
+    for queue in (slos, slos | {"target_ttft_ms": 2_000}):
+        router = today.cluster([Vllm(0, 1)], [{"lockstep": True}], queue=queue)
+        today.eventually("a group", 0, lambda router=router: [each["group"] for each in router.status()["workers"]].count(None) == 0)
+        assert [router.complete(request(200, 8)).status for _ in range(4)] == [200] * 4

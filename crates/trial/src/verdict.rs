@@ -73,7 +73,7 @@ pub(crate) fn decide(report: &Report) -> Result<Verdict, Obstacle> {
         (Ending::Complete, verdict) => verdict.ok_or(Obstacle::FewPairs)?,
     };
     let cairn = &report.all.cairn;
-    // If Cairn loses ground during its slices, their later halves are nearer to the truth.
+    // If Cairn's lead shrinks during the slices, their later halves are nearer to the truth.
     let late = (report.carry_over.as_ref())
         .filter(|carry_over| carry_over.late.value < carry_over.early.value)
         .map(|carry_over| Verdict::of(carry_over.late, report.margin));

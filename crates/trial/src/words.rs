@@ -155,7 +155,7 @@ impl Report {
                 format!("Cairn may be as good, or more than {} behind.{longer}", self.margin_words())
             }
             (Obstacle::CarryOver, _) => {
-                "Cairn loses ground during its slices, so it may live on what it inherits. Repeat the trial with longer slices.".into()
+                "Cairn's lead shrinks in the course of the slices, so the switches may cause it. Repeat the trial with longer slices.".into()
             }
             (Obstacle::MostRequestsMiss, _) => {
                 "Most requests miss the SLOs, so the comparison says little. Check the SLOs, and whether the fleet is overloaded.".into()

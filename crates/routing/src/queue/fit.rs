@@ -190,7 +190,8 @@ impl Case<'_> {
         let Worker { load, speeds, .. } = self.worker;
         let bearable = self.ask.size.bearable_pause.filter(|_| self.ask.allowance != UNLIMITED);
         bearable.is_some_and(|pause| {
-            load.group.backlog_us(speeds) > pause.0 + self.ask.size.prefill_us + load.group.step_us(speeds)
+            let unavoidable_us = self.ask.size.prefill_us + load.group.step_us(speeds);
+            load.group.backlog_us(speeds).saturating_sub(unavoidable_us) > pause.0
         })
     }
 
