@@ -1,0 +1,156 @@
+//! The hosts of a cluster and their roles: the content of `cluster.toml`.
+
+use anyhow::ensure;
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+use super::address::Address;
+
+/// A role that a host can run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Role {
+    Index,
+    Agent,
+    Router,
+}
+
+impl Role {
+    /// The name of its subcommand and of its configuration file.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Index => "index",
+            Self::Agent => "agent",
+            Self::Router => "router",
+        }
+    }
+}
+
+/// One host.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Host {
+    pub address: Address,
+    /// Id of its index node, if it has one.
+    pub node_id: Option<u64>,
+    /// URLs of its engines. A host without engines has no agent.
+    pub engines: Vec<String>,
+    pub router: bool,
+}
+
+impl Host {
+    /// Its roles, in the order in which they start.
+    pub fn roles(&self) -> impl Iterator<Item = Role> {
+        let roles = [
+            self.node_id.map(|_| Role::Index),
+            (!self.engines.is_empty()).then_some(Role::Agent),
+            self.router.then_some(Role::Router),
+        ];
+        roles.into_iter().flatten()
+    }
+
+    pub fn role_names(&self) -> Vec<&'static str> {
+        self.roles().map(Role::name).collect()
+    }
+}
+
+/// What the files of all hosts are made from.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Cluster {
+    pub name: String,
+    /// URLs of the engines of a new GPU host.
+    engines: Vec<String>,
+    /// Further names in the certificates of routers.
+    router_names: Vec<Address>,
+    #[serde(rename = "host")]
+    pub hosts: Vec<Host>,
+}
+
+impl Cluster {
+    /// A cluster without hosts.
+    pub fn new(name: String, engines: Vec<String>, router_names: Vec<Address>) -> Self {
+        Self {
+            name,
+            engines,
+            router_names,
+            hosts: Vec::new(),
+        }
+    }
+
+    /// Adds the first hosts. If `index` or `routers` is empty, the first GPU hosts get that role.
+    pub fn place(&mut self, gpus: &[Address], index: &[Address], routers: &[Address]) -> anyhow::Result<()> {
+        let or_first = |given: &[Address], count: usize| match given {
+            [] => gpus.iter().take(count).cloned().collect(),
+            given => given.to_vec(),
+        };
+        let index = or_first(index, if gpus.len() < 3 { 1 } else { 3 });
+        let routers = or_first(routers, 2);
+        let lists = [
+            (Role::Index, &index[..]),
+            (Role::Agent, gpus),
+            (Role::Router, &routers[..]),
+        ];
+        for (role, list) in lists {
+            for (position, address) in list.iter().enumerate() {
+                let (is_first, role) = (!list[..position].contains(address), role.name());
+                ensure!(is_first, "{address} is listed twice for the role {role}; list it once");
+            }
+        }
+        ensure!(
+            [1, 3, 5].contains(&index.len()),
+            "--index-hosts has {} hosts; name 1, 3 or 5, because the index needs a majority of its nodes",
+            index.len()
+        );
+        for address in lists.iter().flat_map(|(_, list)| *list) {
+            if !self.has(address) {
+                let roles = lists.iter().filter(|(_, list)| list.contains(address));
+                let roles: Vec<Role> = roles.map(|(role, _)| *role).collect();
+                self.add(address.clone(), &roles, Vec::new())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a host. If `engines` is empty, its agent gets the cluster's.
+    pub fn add(&mut self, address: Address, roles: &[Role], mut engines: Vec<String>) -> anyhow::Result<Host> {
+        ensure!(
+            !self.has(&address),
+            "{address} is a host of the cluster already; to change its settings, edit its files under hosts/{address}"
+        );
+        let has_agent = roles.contains(&Role::Agent);
+        ensure!(
+            has_agent || engines.is_empty(),
+            "--engine needs an agent on the host; add `agent` to --roles"
+        );
+        if has_agent && engines.is_empty() {
+            engines.clone_from(&self.engines);
+            ensure!(!engines.is_empty(), "cluster.toml lists no engines; use --engine URL");
+        }
+        let last_id = self.index_nodes().map(|(id, _)| id).max().unwrap_or(0);
+        let host = Host {
+            address,
+            node_id: roles.contains(&Role::Index).then(|| last_id + 1),
+            engines,
+            router: roles.contains(&Role::Router),
+        };
+        self.hosts.push(host.clone());
+        Ok(host)
+    }
+
+    /// Ids and hosts of the index nodes.
+    pub fn index_nodes(&self) -> impl Iterator<Item = (u64, &Address)> {
+        let hosts = self.hosts.iter();
+        hosts.filter_map(|host| Some((host.node_id?, &host.address)))
+    }
+
+    /// The names in a host's certificate, its address first. Commands on the host may use loopback.
+    pub fn certificate_names(&self, host: &Host) -> Vec<String> {
+        let shared = self.router_names.iter().filter(|_| host.router);
+        let names = std::iter::once(&host.address).chain(shared).map(Address::to_string);
+        names.chain(["localhost", "127.0.0.1"].map(str::to_owned)).collect()
+    }
+
+    fn has(&self, address: &Address) -> bool {
+        self.hosts.iter().any(|host| host.address == *address)
+    }
+}

@@ -1,0 +1,138 @@
+//! The text of each role's configuration file, and of the operators' environment.
+
+use std::path::Path;
+
+use anyhow::Context;
+
+use super::address::Address;
+use super::cluster::{Cluster, Host, Role};
+
+const INDEX_PORT: u16 = 7400;
+const INDEX_METRICS_PORT: u16 = 7401;
+const AGENT_METRICS_PORT: u16 = 7402;
+const ROUTER_PORT: u16 = 8080;
+
+/// File with the API key of the engines.
+pub const ENGINE_KEY: &str = "engine-key";
+/// Files with the tokens.
+pub const TOKENS: [&str; 4] = ["cluster-token", "agent-token", "router-token", "operator-token"];
+
+/// The secret files that a role's configuration names. A host gets no others.
+pub fn secrets(role: Role) -> &'static [&'static str] {
+    match role {
+        Role::Index => &TOKENS,
+        Role::Agent => &["agent-token", ENGINE_KEY],
+        Role::Router => &["router-token", "operator-token", ENGINE_KEY],
+    }
+}
+
+/// The configuration of a role on a host, checked by the role's own rules.
+pub fn configuration(cluster: &Cluster, host: &Host, role: Role) -> anyhow::Result<String> {
+    let name = role.name();
+    let (settings, tokens) = match role {
+        Role::Index => (index(cluster, host), &["cluster", "agent", "router", "operator"][..]),
+        Role::Agent => (agent(cluster, host), &["agent"][..]),
+        Role::Router => (router(cluster, host), &["router"][..]),
+    };
+    let token_file = |caller: &&str| format!("{caller}_token_file = \"/etc/cairn/{caller}-token\"\n");
+    let tokens: String = tokens.iter().map(token_file).collect();
+    let text = format!(
+        r#"# `cairn {name} --print-config` lists all settings.
+data_dir = "/var/lib/cairn/{name}"
+{settings}
+[security]
+{tokens}tls_cert_file = "/etc/cairn/tls.pem"
+tls_key_file = "/etc/cairn/tls.key"
+tls_ca_file = "/etc/cairn/ca.pem"
+"#
+    );
+    validate(role, &text).with_context(|| format!("{name}.toml of {} would be invalid", host.address))?;
+    Ok(text)
+}
+
+/// Variables with which commands such as `cairn status` find the cluster. `dir` is absolute.
+pub fn operator_environment(cluster: &Cluster, dir: &Path) -> anyhow::Result<String> {
+    let dir = dir
+        .to_str()
+        .context("--dir: the path isn't UTF-8; choose another one")?;
+    let dir = dir.replace('\'', r"'\''");
+    let nodes = cluster.index_nodes().map(|(_, address)| address.with_port(INDEX_PORT));
+    let routers = cluster.hosts.iter().filter(|host| host.router);
+    let routers = routers.map(|host| format!("https://{}", host.address.with_port(ROUTER_PORT)));
+    Ok(format!(
+        "# Read this with `source`. `cairn config add-host` rewrites it.
+export CAIRN_INDEX='{}'
+export CAIRN_ROUTER='{}'
+export CAIRN_OPERATOR_TOKEN_FILE='{dir}/operator-token'
+export CAIRN_TLS_CA_FILE='{dir}/ca.pem'
+",
+        nodes.collect::<Vec<_>>().join(","),
+        routers.collect::<Vec<_>>().join(",")
+    ))
+}
+
+fn validate(role: Role, text: &str) -> anyhow::Result<()> {
+    match role {
+        Role::Index => toml::from_str::<cairn_index_node::Config>(text)?.validate()?,
+        Role::Agent => toml::from_str::<cairn_agent::Config>(text)?.validate()?,
+        Role::Router => toml::from_str::<cairn_router::Config>(text)?.validate()?,
+    }
+    Ok(())
+}
+
+fn index(cluster: &Cluster, host: &Host) -> String {
+    let member = |(id, address): (u64, &Address)| {
+        let address = address.with_port(INDEX_PORT);
+        format!("\n[[initial_members]]\nid = {id}\naddress = \"{address}\"\n")
+    };
+    format!(
+        "cluster = {}\nnode_id = {}\nlisten = \"{}\"\nmetrics_listen = \"{}\"\n{}",
+        quoted(&cluster.name),
+        host.node_id.unwrap_or_default(),
+        host.address.listen(INDEX_PORT),
+        host.address.listen(INDEX_METRICS_PORT),
+        cluster.index_nodes().map(member).collect::<String>()
+    )
+}
+
+fn agent(cluster: &Cluster, host: &Host) -> String {
+    let advertise = match &host.address {
+        // On many hosts their own name is a loopback address, from which the agent can't tell where routers find its engines.
+        Address::Name(name) => format!("\n[agent]\nadvertise = \"{name}\"\n"),
+        Address::Ip(_) => String::new(),
+    };
+    let engine = |url: &String| format!("\n[[engine]]\nurl = {}\n", quoted(url));
+    format!(
+        r#"index = {}
+engine_api_key_file = "/etc/cairn/{ENGINE_KEY}"
+{advertise}{}
+[metrics]
+listen = "127.0.0.1:{AGENT_METRICS_PORT}"
+"#,
+        index_urls(cluster),
+        host.engines.iter().map(engine).collect::<String>()
+    )
+}
+
+fn router(cluster: &Cluster, host: &Host) -> String {
+    format!(
+        r#"cluster = {}
+listen = "{}"
+index = {}
+engine_api_key_file = "/etc/cairn/{ENGINE_KEY}"
+operator_token_file = "/etc/cairn/operator-token"
+"#,
+        quoted(&cluster.name),
+        host.address.listen(ROUTER_PORT),
+        index_urls(cluster)
+    )
+}
+
+fn index_urls(cluster: &Cluster) -> toml::Value {
+    let url = |(_, address): (u64, &Address)| format!("https://{}", address.with_port(INDEX_PORT));
+    cluster.index_nodes().map(url).collect::<Vec<_>>().into()
+}
+
+fn quoted(text: &str) -> toml::Value {
+    text.into()
+}

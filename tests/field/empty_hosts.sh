@@ -1,0 +1,84 @@
+#!/bin/bash
+# Stands in for the programs of a Debian host, under the name by which it is called. empty_hosts.py describes the hosts.
+set -euo pipefail
+
+# Runs a command line on a host, in the user's home, without the caller's environment.
+on() {
+    nsenter --target "$(cat "/run/hosts/$1/pid")" --net --mount --uts env -i -C "/run/hosts/$1/home" \
+        PATH="$PATH" CAIRN_BIN="$CAIRN_BIN" CAIRN_DEPLOY="$CAIRN_DEPLOY" LOGS="$LOGS" HF_HUB_OFFLINE=1 bash -c "${*:2}"
+}
+
+# Gives new namespaces a link to the bridge, and their own /etc, /usr/bin and /var/lib.
+boot() {
+    local host=$1 pid
+    mkdir -p "/run/hosts/$host/home"
+    pid=$(unshare --net --mount --uts sh -c 'sleep infinity >/dev/null 2>&1 & echo $!')
+    echo "$pid" >"/run/hosts/$host/pid"
+    ip link add "to$pid" type veth peer name eth0 netns "$pid"
+    ip link set "to$pid" master bridge up
+    on "$host" "hostname host-$pid && ip link set lo up && ip address add $host/24 dev eth0 && ip link set eth0 up"
+    for place in /etc /usr/bin; do
+        local layer=/run/hosts/$host$place
+        mkdir -p "$layer/upper" "$layer/work"
+        on "$host" mount -t overlay -o "lowerdir=$place,upperdir=$layer/upper,workdir=$layer/work" overlay "$place"
+    done
+    on "$host" "rm -rf /etc/cairn /usr/bin/cairn && mount -t tmpfs -o mode=755 state /var/lib"
+}
+
+# Does what the Debian package does.
+install_package() {
+    [ "$1" = install ] && [ -f "${!#}" ] || return 1
+    [ ! -e /usr/bin/cairn ] || return 0
+    touch /usr/bin/cairn
+    mount --bind "$CAIRN_BIN" /usr/bin/cairn
+    install -D -m 644 -t /etc/cairn "$CAIRN_DEPLOY"/config/{index,agent,router,tier}.toml
+    systemd-sysusers "$CAIRN_DEPLOY/systemd/cairn.sysusers"
+}
+
+# Starts a unit's command as its user, unless it runs.
+enable_unit() {
+    [ "$1 $2" = "enable --now" ]
+    setting() { sed -n "s/^$1=//p" "$CAIRN_DEPLOY/systemd/$2.service" "$CAIRN_DEPLOY/systemd/cairn-.service.d/common.conf"; }
+    local user state command
+    user=$(setting User "$3")
+    state=/var/lib/$(setting StateDirectory "$3")
+    read -ra command <<<"$(setting ExecStart "$3")"
+    [ ! -d "$state" ] || return 0
+    install -d -o "$user" -m "$(setting StateDirectoryMode "$3")" "$state"
+    env -C / setpriv --reuid "$user" --regid "$user" --init-groups "${command[@]}" </dev/null >"$LOGS/$(hostname)-$3.log" 2>&1 &
+}
+
+# Runs a simulated engine with vLLM's defaults for the flags that are missing.
+serve() {
+    local model=$2 host=127.0.0.1 events="enabled = false"
+    while [ $# -gt 0 ]; do
+        case $1 in
+        --host) host=$2 ;;
+        --kv-events-config) events=$(grep -o '"[a-z_]*endpoint":"[^"]*"' <<<"$2" | sed 's/":"/" = "/') ;;
+        esac
+        shift
+    done
+    printenv VLLM_API_KEY >key
+    exec "$CAIRN_BIN" engine --config - <<END
+listen = "$host:8000"
+model = "$model"
+allow_remote = true
+security.cluster_token_file = "key"
+timing.speed = 0.0
+[events]
+$events
+END
+}
+
+case ${0##*/} in
+boot) boot "$1" ;;
+ssh) on "$@" ;;
+scp)
+    sources=("${@:1:$#-1}") target=${!#}
+    cp "${sources[@]}" "/run/hosts/${target%%:*}/home/${target#*:}"
+    ;;
+sudo) "$@" ;;
+apt) install_package "$@" ;;
+systemctl) enable_unit "$@" ;;
+vllm) serve "$@" ;;
+esac

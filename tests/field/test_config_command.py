@@ -1,0 +1,144 @@
+"""The files that `cairn config` writes. test_deployment.py runs a cluster with them."""
+
+import json
+import shutil
+import subprocess
+
+import pytest
+from testkit import HANG_SECONDS, cairn_binary
+
+
+def attempt(folder, line):
+    command = [cairn_binary(), "config", *line.split(), "--json", "--dir", folder]
+    return subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, umask=0, check=False)
+
+
+def config(folder, line):
+    """Returns the hosts that the command wrote, with their roles."""
+    done = attempt(folder, line)
+    assert done.returncode == 0, done.stderr
+    return ", ".join(f"{host['host']} {'+'.join(host['roles'])}" for host in json.loads(done.stdout)["hosts"])
+
+
+def error(folder, line):
+    done = attempt(folder, line)
+    assert done.returncode != 0, line
+    return done.stderr
+
+
+def files(folder):
+    """All files below a directory. Asserts that they are private."""
+    paths = sorted(folder.rglob("*"))
+    for path in [folder, *paths]:
+        assert path.stat().st_mode & 0o777 == (0o700 if path.is_dir() else 0o600), path
+    return {str(path.relative_to(folder)): path.read_text() for path in paths if path.is_file()}
+
+
+def changed(before, folder):
+    after = files(folder)
+    return [name for name in before if before[name] != after[name]]
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return tmp_path / "cluster"
+
+
+@pytest.mark.parametrize(
+    ("hosts", "expected"),
+    [
+        ("a b", "a index+agent+router, b agent+router"),
+        ("a,b c D.", "a index+agent+router, b index+agent+router, c index+agent, d agent"),
+        ("a --index-hosts b,a,fd00::3 --router-hosts c", "b index, a index+agent, fd00::3 index, c router"),
+    ],
+)
+def test_first_hosts_get_the_roles_that_no_option_places(folder, hosts, expected):
+    assert config(folder / "new", f"generate {hosts}") == expected
+
+
+def test_host_gets_only_the_secrets_of_its_roles(folder):
+    config(folder, "generate gpu --index-hosts index --router-hosts router")
+    secrets = {name: text for name, text in files(folder).items() if "/" not in name and name.endswith(("token", "key"))}
+    for host, expected in [
+        ("gpu", "agent-token engine-key"),
+        ("index", "agent-token cluster-token operator-token router-token"),
+        ("router", "engine-key operator-token router-token"),
+    ]:
+        own = "".join(files(folder / "hosts" / host).values())
+        assert [name for name, secret in secrets.items() if secret in own] == expected.split()
+
+
+def test_only_routers_have_the_load_balancers_name(folder):
+    config(folder, "generate gpu --router-hosts router --router-name llm.example.com")
+    verify = ["openssl", "verify", "-x509_strict", "-CAfile", "ca.pem", "-verify_hostname", "llm.example.com"]
+    valid = [subprocess.run([*verify, f"hosts/{host}/tls.pem"], cwd=folder, check=False).returncode == 0 for host in ("router", "gpu")]
+    assert valid == [True, False]
+
+
+def test_invalid_arguments_are_explained_and_write_nothing(folder):
+    for arguments, expected in [
+        ("a A", "a is listed twice"),
+        ("a --index-hosts a,b", "1, 3 or 5"),
+        ("../a", "neither an IP address nor a DNS name"),
+        ("root@a", "without user"),
+        ("10.0.0.1:22", "neither"),
+        ("10.0.0.256", "neither"),
+        ("127.0.0.1", "can't reach"),
+        ("0.0.0.0", "can't reach"),
+        ("Localhost", "can't reach"),
+        ("a --engine 8000", "engine[0].url"),
+        ("a --cluster=", "`cluster`"),
+        ("a --engine-api-key-file missing", "cannot read missing"),
+    ]:
+        assert expected in error(folder, f"generate {arguments}")
+        assert list(folder.parent.iterdir()) == []
+
+
+def test_existing_files_are_never_overwritten(folder):
+    config(folder, "generate a")
+    (folder / "hosts/a").rename(folder / "hosts/b")
+    before = files(folder)
+    for line, expected in [
+        ("generate c", "use `cairn config add-host`"),
+        ("add-host a", "already"),
+        ("add-host b", "move the directory away"),
+        ("add-host c --roles router --engine http://c:1", "add `agent`"),
+        ("renew", "tls.key of a"),
+    ]:
+        assert expected in error(folder, line)
+        assert files(folder) == before
+    assert "use --dir" in error(folder.parent, "renew")
+
+
+def test_added_host_changes_only_the_lists_of_hosts(folder):
+    config(folder, "generate a b c --engine http://127.0.0.1:9000")
+    before = files(folder)
+    config(folder, "add-host d --roles index,agent,router")
+    assert changed(before, folder) == ["cluster.toml", "operator.env"]
+    after = files(folder)
+    assert "node_id = 4\n" in after["hosts/d/index.toml"]
+    assert 'url = "http://127.0.0.1:9000"' in after["hosts/d/agent.toml"]
+    assert "'https://a:8080,https://b:8080,https://d:8080'" in after["operator.env"]
+
+
+def test_renewal_changes_only_the_certificates(folder):
+    config(folder, "generate a b")
+    before = files(folder)
+    config(folder, "renew")
+    assert changed(before, folder) == ["hosts/a/tls.pem", "hosts/b/tls.pem"]
+
+
+def test_key_of_another_authority_signs_nothing(folder, tmp_path):
+    for each in (folder, tmp_path / "other"):
+        config(each, "generate a")
+    shutil.copy(tmp_path / "other/ca.key", folder)
+    before = files(folder)
+    for line in ("add-host b", "renew"):
+        assert "aren't the pair" in error(folder, line)
+    assert files(folder) == before
+
+
+def test_given_engine_key_is_copied(folder, tmp_path):
+    (tmp_path / "key").write_text("the-key-of-running-engines\n")
+    config(folder, f"generate a --engine-api-key-file {tmp_path / 'key'}")
+    assert files(folder)["hosts/a/engine-key"] == "the-key-of-running-engines\n"
