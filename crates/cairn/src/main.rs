@@ -27,6 +27,8 @@ enum Command {
     Survey(Box<operator::SurveyArgs>),
     /// Run a whole cluster on this machine: index nodes, agents, routers and, by default, simulated engines.
     Up(roles::UpArgs),
+    /// Write the configuration, tokens and certificates of a cluster on several hosts.
+    Config(operator::ConfigArgs),
     /// Run an index node, or save and restore the index.
     Index(operator::IndexArgs),
     /// Run the agent that reports this host's engines to the index.
@@ -91,6 +93,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Survey(args) => operator::survey(&args, VERSION),
         Command::Up(args) => roles::up(args),
+        Command::Config(args) => operator::config(args),
         Command::Index(args) => operator::index(args),
         Command::Agent(args) => roles::run_agent(args),
         Command::Router(args) => roles::run_router(args, allocator::choose_for_router),

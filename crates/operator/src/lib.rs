@@ -1,17 +1,20 @@
 //! The commands with which operators look at a running fleet and change it.
 //!
 //! - `inspect` has the short commands, and the addresses and credentials that all commands use.
+//! - `config` writes the files of a cluster on several hosts.
 //! - `doctor` checks a fleet for faults.
 //! - `index` saves and restores the index.
 //! - `record` writes the requests of routers as a trace.
 //! - `survey` reads the KV events of engines that Cairn doesn't serve yet.
 
+mod config;
 mod doctor;
 mod index;
 mod inspect;
 mod record;
 mod survey;
 
+pub use config::{ConfigArgs, run as config};
 pub use doctor::{DoctorArgs, run as doctor};
 pub use index::{IndexArgs, run as index};
 pub use inspect::drain::{DrainArgs, run as drain};
