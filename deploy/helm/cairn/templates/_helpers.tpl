@@ -121,14 +121,14 @@ limits: {memory: {{ $memory }}Mi}
 requests:
 {{- if eq .role "index" }}
   cpu: {{ add 500 (div $workers 2) }}m
-  memory: {{ add 128 (mul 3 $locationsMi) }}Mi
+  memory: {{ add 512 (mul 3 $locationsMi) }}Mi
 {{- else if eq .role "router" }}
   cpu: 500m
   memory: {{ add 512 $locationsMi }}Mi
 {{- else }}
   {{- $engines := ternary 8 $workers (eq .root.Values.agent.kind "DaemonSet") }}
   cpu: {{ add 50 (mul 5 $engines) }}m
-  memory: {{ add 64 (div (mul $engines $blocks 39) 1048576) }}Mi
+  memory: {{ add 64 $engines (div (mul $engines $blocks 39) 1048576) }}Mi
 {{- end }}
 {{- end -}}
 {{- end -}}
