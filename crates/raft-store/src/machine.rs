@@ -31,6 +31,8 @@ pub struct AppliedEntry<'a> {
     pub command: Option<(&'a Bytes, &'a Command, &'a Reply)>,
     /// Digest of the state after this entry.
     pub digest: u64,
+    /// Size of the blocks in that state, in bytes.
+    pub state_bytes: u64,
 }
 
 /// Receives each change of the replicated state, in order. Called without the state's lock held.
@@ -340,7 +342,7 @@ impl Machine {
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         };
         let at = LogIndex(entry.log_id.index);
-        let (reply, digest) = {
+        let (reply, digest, state_bytes) = {
             let mut replica = self.shared.replica.write();
             replica.last_applied = Some(entry.log_id);
             if let EntryPayload::Membership(membership) = entry.payload {
@@ -353,7 +355,7 @@ impl Machine {
                     None
                 }
             };
-            (reply, replica.state.digest().0)
+            (reply, replica.state.digest().0, replica.state.residency().weight())
         };
         let command = match (&decoded, &reply) {
             (Some((bytes, command)), Some(reply)) => Some((bytes, command, reply)),
@@ -363,6 +365,7 @@ impl Machine {
             index: at.0,
             command,
             digest,
+            state_bytes,
         });
         Ok(Applied(reply))
     }
