@@ -173,8 +173,7 @@ async fn propose(consensus: &Consensus, group: Vec<Submission>) -> Proposed {
         replies.push((answer, reply));
         batches.push(batch);
     }
-    // The log's cache and the feed keep the command and count its length, so it must have no spare capacity.
-    let command = Bytes::copy_from_slice(&codec::encode_command(&Command::Batches(batches)));
+    let command = Bytes::from(codec::encode_command(&Command::Batches(batches)));
     let bytes = command.len();
     span.record("bytes", bytes);
     let begun = Instant::now();

@@ -1,8 +1,7 @@
 //! Keeps the last applied entries in memory, in one bounded buffer for all feed subscribers.
 //!
 //! The node stores only the position of each subscriber, so that a slow one needs no memory of its own. A subscriber
-//! that falls behind the buffer is disconnected, and starts again from a snapshot. A snapshot is cheaper than more bytes
-//! of entries, so the buffer of a small index is small too.
+//! that falls behind the buffer is disconnected, and starts again from a snapshot.
 
 use std::collections::VecDeque;
 
@@ -11,9 +10,7 @@ use cairn_raft_store::{AppliedEntry, Observer};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// Size of the commands that the buffer keeps for any index, in bytes: four seconds of a thousand busy workers.
-const BUFFER_BYTES_MIN: usize = 16 << 20;
-/// The same for a large index: about three seconds at the highest measured rate.
+/// Size of all commands in the buffer, in bytes: about three seconds at the highest measured rate.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
 /// Entries in the buffer: a quarter of an hour at one entry every 10 ms.
 const BUFFER_ENTRIES_MAX: usize = 90_000;
@@ -132,9 +129,7 @@ impl FeedLog {
         Next::Entries(found, upto)
     }
 
-    fn push(&self, entry: FeedEntry, state_bytes: u64) {
-        let bytes_max = usize::try_from(state_bytes).unwrap_or(usize::MAX);
-        let bytes_max = bytes_max.clamp(BUFFER_BYTES_MIN, BUFFER_BYTES_MAX);
+    fn push(&self, entry: FeedEntry) {
         let index = entry.index;
         {
             let mut buffer = self.buffer.lock();
@@ -149,7 +144,7 @@ impl FeedLog {
                 buffer.bytes += entry.command.as_ref().map_or(0, Bytes::len);
                 buffer.entries.push_back(entry);
             }
-            while buffer.bytes > bytes_max || buffer.entries.len() > BUFFER_ENTRIES_MAX {
+            while buffer.bytes > BUFFER_BYTES_MAX || buffer.entries.len() > BUFFER_ENTRIES_MAX {
                 let Some(evicted) = buffer.entries.pop_front() else {
                     break;
                 };
@@ -164,12 +159,11 @@ impl FeedLog {
 impl Observer for FeedLog {
     fn applied(&self, entry: &AppliedEntry<'_>) {
         let command = entry.command.map(|(bytes, _, _)| bytes.clone());
-        let applied = FeedEntry {
+        self.push(FeedEntry {
             index: entry.index,
             command,
             digest: entry.digest,
-        };
-        self.push(applied, entry.state_bytes);
+        });
     }
 
     fn installed(&self, index: u64, digest: u64) {
@@ -189,20 +183,15 @@ mod tests {
     use super::*;
 
     fn log(bytes: &[usize]) -> FeedLog {
-        log_of_index(bytes, u64::MAX)
-    }
-
-    fn log_of_index(bytes: &[usize], state_bytes: u64) -> FeedLog {
         let log = FeedLog::default();
         log.installed(10, 100);
         for (i, bytes) in (11u64..).zip(bytes) {
             let command = (*bytes > 0).then(|| Bytes::from(vec![0; *bytes]));
-            let entry = FeedEntry {
+            log.push(FeedEntry {
                 index: i,
                 command,
                 digest: 90 + i,
-            };
-            log.push(entry, state_bytes);
+            });
         }
         log
     }
@@ -241,14 +230,6 @@ mod tests {
         assert!(matches!(log.after(10, 1), Next::Evicted));
         assert!(matches!(log.after(11, 1), Next::Entries(_, 12)));
         assert!(log.confirms(11, 101) && log.reaches(11) && !log.reaches(10));
-    }
-
-    #[test]
-    fn buffer_is_as_large_as_the_index_within_limits() {
-        for (index_mib, kept_mib) in [(0u64, 16), (40, 40), (1_000, 64)] {
-            let log = log_of_index(&[1 << 20; 70], index_mib << 20);
-            assert_eq!(log.buffer.lock().bytes, kept_mib << 20);
-        }
     }
 
     #[test]

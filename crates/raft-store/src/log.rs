@@ -19,7 +19,7 @@ const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
 /// Size of the cache of decoded entries in bytes. Replication and apply read from it instead of from disk.
-const CACHE_BYTES_MAX: usize = 16 << 20;
+const CACHE_BYTES_MAX: usize = 32 << 20;
 /// Bytes of entries in one append message, well below the message size limit of the transport.
 const READ_BYTES_MAX: usize = 2 << 20;
 /// Memory that a cached entry takes in addition to its command, in bytes.

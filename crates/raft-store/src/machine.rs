@@ -31,8 +31,6 @@ pub struct AppliedEntry<'a> {
     pub command: Option<(&'a Bytes, &'a Command, &'a Reply)>,
     /// Digest of the state after this entry.
     pub digest: u64,
-    /// Size of the blocks in that state, in bytes.
-    pub state_bytes: u64,
 }
 
 /// Receives each change of the replicated state, in order. Called without the state's lock held.
@@ -342,7 +340,7 @@ impl Machine {
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         };
         let at = LogIndex(entry.log_id.index);
-        let (reply, digest, state_bytes) = {
+        let (reply, digest) = {
             let mut replica = self.shared.replica.write();
             replica.last_applied = Some(entry.log_id);
             if let EntryPayload::Membership(membership) = entry.payload {
@@ -355,7 +353,7 @@ impl Machine {
                     None
                 }
             };
-            (reply, replica.state.digest().0, replica.state.residency().weight())
+            (reply, replica.state.digest().0)
         };
         let command = match (&decoded, &reply) {
             (Some((bytes, command)), Some(reply)) => Some((bytes, command, reply)),
@@ -365,7 +363,6 @@ impl Machine {
             index: at.0,
             command,
             digest,
-            state_bytes,
         });
         Ok(Applied(reply))
     }

@@ -28,15 +28,11 @@ use super::{Done, EngineError, LogEngine, Record, VALUE_BYTES_MAX};
 const SEGMENT_BYTES: usize = 8 << 20;
 /// Size of sled's page cache. Small, because [`LogStore`](crate::log::LogStore) caches the entries that are usually
 /// read.
-///
-/// sled exceeds any size: each of the cache's 256 shards evicts only at every 64th access, and never its last leaf. So
-/// some thousand records stay in memory, whatever their length.
-const CACHE_BYTES: u64 = 4 << 20;
+const CACHE_BYTES: u64 = 64 << 20;
 /// Maximum number of writes that wait for a flush. openraft waits for each append, so there are few.
 const FLUSHES_MAX: usize = 1024;
-/// Records that are removed in one atomic batch. sled frees nothing during a batch: neither the leaves that it reads, nor
-/// the buffers in which it rewrites them.
-const REMOVALS_PER_BATCH: usize = 128;
+/// Records that are removed in one atomic batch.
+const REMOVALS_PER_BATCH: usize = 4096;
 /// Every stored value begins with its CRC-32.
 const CRC_BYTES: usize = 4;
 /// How long to wait for the lock of a database that this process has just closed.
