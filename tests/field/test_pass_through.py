@@ -3,12 +3,13 @@
 import itertools
 import json
 import random
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import client
 import pytest
-from mock_engine import CUT, MockEngine, Reply, events
+from mock_engine import CUT, MockEngine, Reply, answer_after, events
 from other_router import OtherRouter, checks, pool_of, steady_clients
 from test_model import SLOW_STEPS, series
 from test_record import Recorder
@@ -56,13 +57,14 @@ def test_requests_and_responses_pass_unchanged(today, path):
         '{"model": "m", "prompt": "ä"}'.encode("utf-16"),
     ]
     engine, other = MockEngine(), OtherRouter()
-    router = today.router([engine], policy=PASS, pass_through_url=other.url + "/")
+    router = today.router([engine], policy=PASS, pass_through_url=other.url + "/v1/")
     for body, reply in itertools.product(bodies, replies):
         other.respond = lambda _, reply=reply: reply
         response = client.post(router.url + path, body, {"authorization": "Bearer k", "x-session-id": "s"})
         assert (response.status, response.body.decode()) == (reply.status, reply.body)
         assert all(response.headers[name] == value for name, value in reply.headers.items())
         got = other.seen[-1]
+        assert got.path == path.partition("?")[0]
         assert (got.body, got.headers["authorization"], got.headers["x-session-id"]) == (body, "Bearer k", "s")
     assert len(other.seen) == total(router, "passed_through_total") == 25 and not engine.completions()
 
@@ -115,15 +117,24 @@ def test_switch_in_both_directions_fails_no_request_and_no_stream(today):
     assert set(statuses) == {200}
 
 
-@pytest.mark.parametrize("fault", ["unreachable", "broken", "loop"])
+@pytest.mark.parametrize("fault", ["unreachable", "broken", "frozen", "loop"])
 def test_cairn_routes_what_the_other_router_cannot_take(today, fault):
     engine, other, port = MockEngine(), OtherRouter(lambda _: CUT), Port()
-    url = other.url if fault == "broken" else f"http://{port}"
+    # It accepts connections, and reads nothing.
+    frozen = socket.create_server(("127.0.0.1", 0))
+    url = {"broken": other.url, "frozen": f"http://127.0.0.1:{frozen.getsockname()[1]}"}.get(fault, f"http://{port}")
     router = today.router([engine], policy=PASS, pass_through_url=url, listen=str(port) if fault == "loop" else "127.0.0.1:0")
     assert router.complete({"model": "m", "prompt": "a"}).status == 200 and len(engine.completions()) == 1
     assert series(router, "cairn_router_passed_through_total")[f'cairn_router_passed_through_total{{reason="{fault}"}}'] == 1
     assert "pass_through_failed" in checks(router)
     port.release()
+    frozen.close()
+
+
+def test_slow_response_is_no_frozen_router(today):
+    other = OtherRouter(answer_after(7))
+    router = today.router([MockEngine()], policy=PASS, pass_through_url=other.url)
+    assert router.complete({"model": "m", "prompt": "a"}).json() == {"choices": [{"text": "x"}]}
 
 
 def test_router_without_an_address_says_that_it_routes_itself(today):

@@ -74,7 +74,7 @@ def trial(stack, folder, engines, policy, rate, spare, seconds):
     return report, clients()
 
 
-@pytest.mark.parametrize(("policy", "engines", "spare"), [("round_robin", 4, 1), ("cache_aware", 3, 1)])
+@pytest.mark.parametrize(("policy", "engines", "spare"), [("round_robin", 4, 1), ("sticky_least_loaded", 3, 1)])
 def test_trial_agrees_with_each_router_alone(stack, tmp_path, timing, policy, engines, spare):
     rate, seconds, trace = 5, 600, tmp_path / "chat.jsonl"
     subprocess.run([cairn_binary(), "bench", "chat", f"--rate={rate}", f"--duration={seconds + 60}s", "--write-trace", trace], check=True)
@@ -92,6 +92,8 @@ def test_trial_agrees_with_each_router_alone(stack, tmp_path, timing, policy, en
     alone = attainment(cairn, "cairn"), attainment(rival, "vllm-router")
     print(f"alone: Cairn {alone[0]:.1%}, vllm-router {alone[1]:.1%}")
     assert clients["failed"] == 0
+    # A wide interval would contain anything.
+    assert abs(report["all"]["cairn"]["attainment"] - alone[0]) < 0.1 and abs(report["all"]["rival"]["attainment"] - alone[1]) < 0.1
     assert report["difference"]["low"] - BENCH_ERROR <= alone[0] - alone[1] <= report["difference"]["high"] + BENCH_ERROR
 
 

@@ -145,7 +145,7 @@ async fn send(args: &ChatBenchArgs, turns: impl Iterator<Item = Turn>, totals: &
     };
     let words = Words::embedded()?;
     output::note(format!("sending {} requests per second for {model}", args.rate));
-    let requests = turns.map(|turn| (turn.at, turn.body(&model, &words)));
+    let requests = turns.map(|turn| ((turn.at, turn.body(&model, &words)), Some(turn.conversation.into())));
     let ended = |response| totals.add(args, response);
     sender.send_all(requests, Instant::now(), ended).await.map(drop)
 }

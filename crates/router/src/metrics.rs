@@ -302,7 +302,7 @@ impl Metrics {
                 passed_through: add(
                     r,
                     "passed_through",
-                    "Requests for another router: passed, or routed by Cairn because of unreachable, broken or loop",
+                    "Requests for another router: passed, or routed by Cairn because of unreachable, broken, frozen or loop",
                 ),
                 splits: add(
                     r,

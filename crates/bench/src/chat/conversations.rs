@@ -29,7 +29,7 @@ pub struct Turn {
     /// When it is due after the start.
     pub at: Duration,
     /// Determines the conversation's text.
-    conversation: u32,
+    pub conversation: u32,
     /// Tokens of its messages. The user's and the assistant's alternate.
     messages: Vec<u32>,
     output: u32,

@@ -107,11 +107,25 @@ pub async fn run(
         response_time_max: RESPONSE_TIME_MAX,
     };
     let (mut outcome, requests) = (Outcome::default(), requests.inspect(|_| progress.add(1)));
+    let requests = requests.map(|request| (request, None));
     let behind = sender
         .send_all(requests, start, |response| outcome.add(response))
         .await?;
     outcome.behind_ms_max = behind.as_secs_f64() * 1e3;
     Ok(outcome)
+}
+
+/// The headers by which vLLM's router, SMG and sglang-router, and Dynamo can recognise a conversation.
+const SESSION_HEADERS: [&str; 3] = ["x-session-id", "x-smg-routing-key", "x-dynamo-session-id"];
+
+/// Names a request's conversation, if it has one.
+pub fn in_session(request: request::Builder, session: Option<u64>) -> request::Builder {
+    let headers = session
+        .into_iter()
+        .flat_map(|number| SESSION_HEADERS.map(|name| (name, number)));
+    headers.fold(request, |request, (name, number)| {
+        request.header(name, format!("conversation-{number}"))
+    })
 }
 
 /// Where and how requests are sent.
@@ -124,19 +138,20 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Sends `requests`, ordered by time, and passes each result to `ended`. Returns the longest delay of a request after it was due.
+    /// Sends `requests`, ordered by time and each with its conversation, and passes each result to `ended`. Returns the longest
+    /// delay of a request after it was due.
     pub async fn send_all(
         &self,
-        requests: impl Iterator<Item = TimedRequest>,
+        requests: impl Iterator<Item = (TimedRequest, Option<u64>)>,
         start: Instant,
         mut ended: impl FnMut(anyhow::Result<Response>),
     ) -> anyhow::Result<Duration> {
         let (mut pending, mut behind) = (JoinSet::new(), Duration::ZERO);
-        for ((at, body), url) in requests.zip(self.urls.iter().cycle()) {
+        for (((at, body), session), url) in requests.zip(self.urls.iter().cycle()) {
             let due = start + at;
             tokio::time::sleep_until(due).await;
             behind = behind.max(due.elapsed());
-            let mut request = Request::post(url);
+            let mut request = in_session(Request::post(url), session);
             if let Some(value) = &self.authorization {
                 request = request.header("authorization", value);
             }

@@ -1,5 +1,6 @@
 //! `cairn policy`: sets the routing policy of a pool for the whole cluster.
 
+use anyhow::anyhow;
 use cairn_cli::{block_on, output};
 use cairn_proto::v1::SetPolicyRequest;
 use cairn_router::PASS_THROUGH;
@@ -41,7 +42,11 @@ pub fn run(args: PolicyArgs) -> anyhow::Result<()> {
     } else if args.policy == PASS_THROUGH {
         args.policy.clone()
     } else {
-        PolicyConfig::by_name(&args.policy)?.name().to_owned()
+        let policy = PolicyConfig::by_name(&args.policy);
+        policy
+            .map_err(|error| anyhow!("{error}. There are also {PASS_THROUGH} and default"))?
+            .name()
+            .to_owned()
     };
     let request = SetPolicyRequest {
         pool: args.pool.clone(),

@@ -160,7 +160,13 @@ impl FleetSummary {
         let is_fitted = !engines.is_empty() && lasting.all(|engine| engine.fit.is_some());
         let own = [
             (
-                fleet.timing.is_none(),
+                fleet.timing.is_none() && fleet.passes_through,
+                DoubtCode::Timings,
+                "The KV events didn't show which engines the other router chose, so there are no timings. Give replay --timing, for \
+                 example from `cairn calibrate`.",
+            ),
+            (
+                fleet.timing.is_none() && !fleet.passes_through,
                 DoubtCode::Timings,
                 "The routers saw too few responses to learn timings. Record for longer, or give replay --timing.",
             ),

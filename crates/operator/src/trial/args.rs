@@ -150,10 +150,12 @@ impl TrialArgs {
         let settings = ["target_ttft_ms", "target_tpot_ms"].into_iter();
         let note = |((key, own), configured): ((&str, Option<u64>), Option<u64>)| match (own?, configured) {
             (own, None) => Some(format!(
-                "Cairn has routed by {key} = {own}. Set that under [queue] before you switch."
+                "The routers lack this SLO, so the trial gave it to them. Before you switch, add {key} = {own} under [queue] in their configuration."
             )),
             (own, Some(configured)) => (own != configured).then(|| {
-                format!("Cairn has routed by its setting {key} = {configured}, but the trial judges by {own} ms.")
+                format!(
+                    "The routers are configured with {key} = {configured}, but the trial judges requests by {own} ms."
+                )
             }),
         };
         settings

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use anyhow::Context;
 use cairn_cli::output;
 use cairn_router::trial::{self as wire, LEASE_MS, Turn};
-use cairn_trial::{Design, Ending, Outcome, Report, Request, Schedule, Side, Slo, Trial, slice_length_ms};
+use cairn_trial::{Design, Ending, Outcome, PAIRS_MIN, Report, Request, Schedule, Side, Slo, Trial, slice_length_ms};
 
 use super::TrialArgs;
 use super::fleet::Fleet;
@@ -44,6 +44,8 @@ pub struct Experiment {
     heard_ms: u64,
     /// Sums over the rounds: the rounds, the trial's sequences in flight, and those of other clients.
     in_flight: [f64; 3],
+    /// Until this time, the engines may still have requests that began outside of the trial.
+    settled_ms: u64,
     /// The reasons and the number of pairs that the user has seen.
     told: (Vec<String>, usize),
 }
@@ -65,6 +67,11 @@ impl Experiment {
         // A seed of 32 bits stays exact in every reader of JSON.
         let seed = args.seed.unwrap_or_else(|| rand::random::<u32>().into());
         let schedule = Schedule::new(seed, slice_ms, args.duration_ms())?;
+        if schedule.pairs() < PAIRS_MIN {
+            output::note(format!(
+                "warning: a verdict needs {PAIRS_MIN} pairs of slices; raise --duration, or lower --slice"
+            ));
+        }
         let mut trial = Trial::new(design, schedule);
         for request in &watched.kept {
             trial.observe_before(&converted(request, 0, Side::Rival, trial.design()));
@@ -82,6 +89,7 @@ impl Experiment {
             rescues_ms: VecDeque::new(),
             heard_ms: now_ms,
             in_flight: [0.0; 3],
+            settled_ms: now_ms + slice_ms,
             told: Default::default(),
         })
     }
@@ -143,6 +151,9 @@ impl Experiment {
         if !self.fleet.is_like(&page.engines) {
             self.exclude(now_ms, now_ms, "the pool had more or fewer engines than at the start");
         }
+        if now_ms < self.settled_ms {
+            return;
+        }
         let sequences = |request: &wire::Request| f64::from(request.sequences.max(1));
         let passed: f64 = parts.open().filter(|request| request.is_passed).map(sequences).sum();
         let now = [1.0, parts.open().map(sequences).sum(), page.unexplained as f64 - passed];
@@ -177,6 +188,7 @@ impl Experiment {
 
     /// Drops the pairs of this time, and tells the user why.
     fn exclude(&mut self, from_ms: u64, to_ms: u64, reason: &str) {
+        self.settled_ms = to_ms + self.trial.schedule().slice_ms().max(FINISH_MS_MIN);
         let from_ms = from_ms.saturating_sub(self.zero_ms);
         let to_ms = to_ms.checked_sub(self.zero_ms);
         let Some(to_ms) = to_ms.filter(|_| from_ms < self.trial.schedule().duration_ms()) else {
@@ -244,7 +256,20 @@ impl Experiment {
                 100.0 * other / (own + other)
             ));
         }
-        trial.report(now_ms.saturating_sub(self.zero_ms), ending, &self.open(parts))
+        let mut report = trial.report(now_ms.saturating_sub(self.zero_ms), ending, &self.open(parts));
+        let left_out = report.pairs.iter().filter(|pair| !pair.counts);
+        let failed = left_out.fold([0; 2], |sum, pair| {
+            [sum[0] + pair.sides.cairn.failed, sum[1] + pair.sides.rival.failed]
+        });
+        if let [cairn, rival] = failed
+            && cairn + rival > 0
+        {
+            let note = format!(
+                "Requests have also failed in the pairs that don't count: {cairn} of Cairn, and {rival} of the rival."
+            );
+            report.notes.push(note);
+        }
+        report
     }
 
     /// Prints the pairs that have ended since the last call.

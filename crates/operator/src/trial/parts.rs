@@ -90,7 +90,7 @@ impl Parts {
     fn add_page(&mut self, mut page: Page, now_ms: u64, round: &mut Round) {
         let part = self.0.entry(page.part).or_insert_with(|| {
             // Until now, it has followed its configuration.
-            let reason = format!("router {} has joined the trial", page.router);
+            let reason = format!("router {} has joined the trial late, or again", page.router);
             round.gaps.push((now_ms.saturating_sub(LEASE_MS), reason));
             Part {
                 router: page.router.clone(),
@@ -108,7 +108,7 @@ impl Parts {
         }
         if page.engines != part.engines {
             // Routers need a moment to notice a failure.
-            let reason = "an engine has started, stopped or restarted".to_owned();
+            let reason = "an engine or its agent has started, stopped or failed a health check".to_owned();
             round.gaps.push((part.heard_ms.saturating_sub(LEASE_MS), reason));
             part.engines.clone_from(&page.engines);
         }

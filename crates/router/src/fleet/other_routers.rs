@@ -2,16 +2,20 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use http::{HeaderMap, HeaderValue, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Uri, header};
 use parking_lot::Mutex;
 
 use crate::config::Config;
-use crate::proxy::upstream::Origin;
+use crate::proxy::upstream::{Origin, RequestBody, Upstream};
 
 /// A failure is shown for this time.
 const FAILURE_SHOWN_FOR: Duration = Duration::from_secs(60);
+/// A router is probed at this interval while a request waits for it, and is frozen if it doesn't respond in time.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The other router of each pool.
 pub(crate) struct OtherRouters {
@@ -24,10 +28,12 @@ pub(crate) struct OtherRouters {
 
 /// One of them.
 pub(crate) struct OtherRouter {
-    /// Without a trailing slash.
+    /// See [`base_url`].
     pub url: String,
     pub origin: Origin,
     failure: Mutex<Option<(Instant, String)>>,
+    is_probed: AtomicBool,
+    is_frozen: AtomicBool,
     /// The sequences that it has from this router, by pool.
     in_flight: Mutex<HashMap<String, u64>>,
 }
@@ -68,15 +74,52 @@ impl OtherRouters {
     }
 }
 
+/// The URL without a slash or `/v1` at its end. People copy it from a client's settings.
+pub(crate) fn base_url(url: &str) -> &str {
+    let url = url.trim_end_matches('/');
+    url.strip_suffix("/v1").unwrap_or(url)
+}
+
 impl OtherRouter {
     fn at(url: &str) -> Option<Arc<Self>> {
-        let url = url.trim_end_matches('/');
+        let url = base_url(url);
         Some(Arc::new(Self {
             url: url.to_owned(),
             origin: Origin::of_url(url)?,
             failure: Mutex::default(),
+            is_probed: AtomicBool::new(false),
+            is_frozen: AtomicBool::new(false),
             in_flight: Mutex::default(),
         }))
+    }
+
+    /// Returns once it is frozen: at once if it is known to be. A slow response alone doesn't show that.
+    pub(crate) async fn frozen(self: &Arc<Self>, upstream: &Upstream) {
+        while !self.is_frozen.load(Ordering::Relaxed) {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            self.probe(upstream);
+        }
+        self.probe(upstream);
+    }
+
+    /// Starts a probe, unless one is under way. Routers answer `OPTIONS` without asking an engine, if only with an error.
+    fn probe(self: &Arc<Self>, upstream: &Upstream) {
+        if self.is_probed.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (router, upstream) = (Arc::clone(self), upstream.clone());
+        tokio::spawn(async move {
+            let mut request = Request::new(RequestBody::Whole(http_body_util::Full::default()));
+            (*request.method_mut(), *request.uri_mut()) = (Method::OPTIONS, Uri::from_static("/health"));
+            match tokio::time::timeout(PROBE_TIMEOUT, upstream.send(&router.origin, request)).await {
+                Ok(Ok(_)) => router.is_frozen.store(false, Ordering::Relaxed),
+                // Requests notice such errors themselves.
+                Ok(Err(_)) => {}
+                Err(_) => router.is_frozen.store(true, Ordering::Relaxed),
+            }
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            router.is_probed.store(false, Ordering::Relaxed);
+        });
     }
 
     /// Notes why it couldn't take a request. Returns whether that is news.

@@ -250,7 +250,7 @@ fn engines(
             "Without KV events from agents, the routers estimated cache hits, so the timings are less exact.",
         ),
         (
-            accuracy.first_token.is_none(),
+            accuracy.first_token.is_none() && !operator.passes_through(pool),
             "timings",
             "Without streamed responses, the routers saw no first tokens, so the timings are less exact.",
         ),

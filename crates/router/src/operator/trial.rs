@@ -12,6 +12,7 @@ use hyper::body::Incoming;
 use crate::PASS_THROUGH;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
+use crate::fleet::other_routers::base_url;
 use crate::fleet::pool::Pool;
 use crate::operator::{Operator, demand};
 use crate::pipeline::trials::lease::{Lease, Rival};
@@ -113,7 +114,7 @@ fn rival(operator: &Operator, pool: &str, against: &str) -> Result<Rival, ApiErr
         return policy.map_err(|error| ApiError::invalid("unknown_policy", error.to_string()));
     }
     let message = match operator.cluster.other_routers.of(Some(pool)) {
-        Some(other) if against == PASS_THROUGH || against.trim_end_matches('/') == other.url => {
+        Some(other) if against == PASS_THROUGH || base_url(against) == other.url => {
             return Ok(Rival::Router);
         }
         Some(other) => format!(

@@ -64,7 +64,13 @@ impl Proxy {
         for via in earlier.chain([&preparer.cluster.other_routers.via]) {
             request.set.append(header::VIA, via.clone());
         }
-        let sending = self.send_to_router(request, head, upload.as_deref_mut());
+        let sending = async {
+            tokio::select! {
+                biased;
+                () = router.frozen(&self.upstream), if preparer.config.frozen_after_ms > 0 => Ok(Err(UpstreamError::Stalled)),
+                sent = self.send_to_router(request, head, upload.as_deref_mut()) => sent,
+            }
+        };
         // The prompt is tokenized meanwhile, so the other router's times don't include that.
         let reading = async {
             preparer
@@ -98,7 +104,11 @@ impl Proxy {
                 Ok(None)
             }
             Err(error) if can_repeat && route(&head.method, head.uri.path()) != Route::Administration => {
-                self.take_back(router, "broken", error.reason(), exchange);
+                let (label, reason) = match &error {
+                    UpstreamError::Stalled => ("frozen", "it responds to nothing"),
+                    UpstreamError::Connect(reason) | UpstreamError::Broken(reason) => ("broken", reason.as_str()),
+                };
+                self.take_back(router, label, reason, exchange);
                 Ok(None)
             }
             Err(error) => {

@@ -16,14 +16,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::traffic::Traffic;
 use crate::live::cluster::api_key;
-use crate::live::load::{self, FAILURES_PRINTED, Rejection};
+use crate::live::load::{self, FAILURES_PRINTED, Rejection, in_session};
 
 /// Pause before another attempt, unless the response asks for a longer one.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The statuses with which routers refuse a request for overload. 529 is Dynamo's.
 const REFUSALS: [u16; 4] = [408, 429, 503, 529];
-/// The headers by which vLLM's router, SMG and sglang-router, and Dynamo can recognise a conversation.
-const SESSION_HEADERS: [&str; 3] = ["x-session-id", "x-smg-routing-key", "x-dynamo-session-id"];
 
 /// What to send, where and when.
 pub struct Plan {
@@ -198,10 +196,7 @@ impl Run {
         if let Some(tenant) = self.plan.traffic.tenant(row) {
             request = request.header("authorization", format!("Bearer {}", api_key(tenant)));
         }
-        for name in SESSION_HEADERS.iter().filter(|_| self.plan.names_sessions) {
-            request = request.header(*name, format!("conversation-{session}"));
-        }
-        request
+        in_session(request, self.plan.names_sessions.then_some(session as u64))
     }
 
     /// Counts a failed attempt; returns the pause before the next one.

@@ -214,32 +214,40 @@ impl Followed {
         });
     }
 
-    /// Another router has chosen its worker. That is the only one whose GPU has the whole prompt now. `before` is what the workers
-    /// had at its arrival.
-    pub(crate) fn find_worker(&mut self, request: &RoutingRequest, before: &[WorkerOverlap], view: &View) {
+    /// Another router has chosen its worker. `before` is what the workers had at its arrival. The worker is the only one whose GPU
+    /// has got the whole prompt since then, or else the only one that has it. Returns whether that is certain.
+    pub(crate) fn find_worker(&mut self, request: &RoutingRequest, before: &[WorkerOverlap], view: &View) -> bool {
         let now = request.overlap(view);
-        let Some(most) = now.iter().map(|found| found.overlap.gpu).max() else {
-            return;
-        };
-        let mut best = now.iter().filter(|found| found.overlap.gpu == most);
-        let (Some(found), None) = (best.next(), best.next()) else {
-            return;
-        };
-        let worker = request.pool.workers.iter().find(|worker| worker.id == found.worker);
-        let had = before.iter().find(|had| had.worker == found.worker);
-        self.course.attempt = worker.zip(had).and_then(|(worker, had)| {
+        let whole = now.iter().filter_map(|found| {
+            let worker = request
+                .pool
+                .workers
+                .binary_search_by_key(&found.worker, |worker| worker.id);
+            let had = before.binary_search_by_key(&found.worker, |had| had.worker);
+            let (worker, had) = (&request.pool.workers[worker.ok()?], before[had.ok()?].overlap);
             let block = worker.spec.engine_block_size.max(request.pool.block_size.tokens());
-            let is_whole = most > 0 && most.saturating_add(block) >= request.prompt_tokens;
-            let reused = had.overlap.gpu.max(had.overlap.cpu).max(had.overlap.shared);
-            (is_whole && request.pool.prefill_type.is_none()).then(|| Attempt {
-                sent_us: 0,
-                prefill: place_of(worker),
-                decode: None,
-                predicted_tokens: (worker.sync_state == SyncState::Exact).then_some(reused),
-                loaded_tokens: reused - had.overlap.gpu,
-                transferred_tokens: 0,
-            })
+            let is_whole = found.overlap.gpu > 0 && found.overlap.gpu.saturating_add(block) >= request.prompt_tokens;
+            is_whole.then_some((worker, had, found.overlap.gpu > had.gpu))
         });
+        let mut whole: Vec<_> = whole.filter(|_| request.pool.prefill_type.is_none()).collect();
+        if whole.iter().any(|(.., has_gained)| *has_gained) {
+            whole.retain(|(.., has_gained)| *has_gained);
+        }
+        let [(worker, had, has_gained)] = whole[..] else {
+            self.course.attempt = None;
+            return false;
+        };
+        let reused = had.gpu.max(had.cpu).max(had.shared);
+        self.course.attempt = Some(Attempt {
+            sent_us: 0,
+            prefill: place_of(worker),
+            decode: None,
+            predicted_tokens: (worker.sync_state == SyncState::Exact).then_some(reused),
+            loaded_tokens: reused - had.gpu,
+            transferred_tokens: 0,
+        });
+        // The events of another worker may still come.
+        has_gained
     }
 
     pub(crate) fn first_token(&mut self, after: Duration) {

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cairn_index::WorkerOverlap;
@@ -25,6 +25,9 @@ use crate::pipeline::track::sse::Stage;
 use crate::pipeline::track::{Exchange, Tracker};
 use crate::proxy::relay::RelayError;
 use crate::proxy::upstream::EngineBody;
+
+/// The view is searched for a request's worker at this interval at first. The interval then doubles.
+const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A request that the other router has responded to.
 pub(super) struct Passed<'a> {
@@ -53,10 +56,18 @@ pub(crate) struct PassedResponse {
     sequences: u32,
     prompt_tokens: u32,
     account: Option<Arc<Account>>,
-    /// For a recording: the request, and what each worker had cached of it at its arrival.
-    recorded: Option<(RoutingRequest, Vec<WorkerOverlap>)>,
+    /// `None` unless a recording waits for its worker.
+    recorded: Option<Recorded>,
     /// `None` after the end.
     counted: Option<(Option<Admitted>, Option<InFlight>)>,
+}
+
+struct Recorded {
+    request: RoutingRequest,
+    /// What each worker had cached of it at its arrival.
+    before: Vec<WorkerOverlap>,
+    /// The age of the request from which the view is searched again.
+    next_look: Duration,
 }
 
 impl PassedResponse {
@@ -102,7 +113,13 @@ impl PassedResponse {
             sequences,
             prompt_tokens,
             account: parsed.and_then(|parsed| parsed.account),
-            recorded: recorded.filter(|_| exchange.journal.followed.is_some()),
+            recorded: recorded
+                .filter(|_| exchange.journal.followed.is_some())
+                .map(|(request, before)| Recorded {
+                    request,
+                    before,
+                    next_look: Duration::ZERO,
+                }),
             journal: std::mem::take(&mut exchange.journal),
             counted: Some((exchange.admitted.take(), in_flight)),
         });
@@ -117,6 +134,7 @@ impl PassedResponse {
         let filtered = self.reader.push(data.clone());
         if self.reader.stage() == Stage::Output {
             self.note_first_token();
+            self.find_worker(false);
         }
         self.length = self.length.map(|left| left.saturating_sub(data.len() as u64));
         // The server doesn't poll a body again after the last byte of its length.
@@ -124,6 +142,20 @@ impl PassedResponse {
             self.end(End::Complete);
         }
         if self.is_filtered { filtered } else { data }
+    }
+
+    /// Looks for the worker until its events have come. At the end, the conversation's next turn may already be on another one.
+    fn find_worker(&mut self, is_last: bool) {
+        let Some((recorded, followed)) = self.recorded.as_mut().zip(self.journal.followed.as_mut()) else {
+            return;
+        };
+        let age = self.received.elapsed();
+        if is_last || age >= recorded.next_look {
+            recorded.next_look = age + LOOK_INTERVAL.max(self.first_token.map_or(Duration::ZERO, |at| at.elapsed()));
+            if followed.find_worker(&recorded.request, &recorded.before, &self.tracker.view) {
+                self.recorded = None;
+            }
+        }
     }
 
     fn note_first_token(&mut self) {
@@ -172,9 +204,7 @@ impl PassedResponse {
                 });
             }
         }
-        if let Some(((request, before), followed)) = self.recorded.take().zip(self.journal.followed.as_mut()) {
-            followed.find_worker(&request, &before, &self.tracker.view);
-        }
+        self.find_worker(true);
         self.journal.end(Ended {
             status: observed
                 .error
