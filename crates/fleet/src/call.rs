@@ -53,6 +53,8 @@ pub struct Request {
     pub policy: Option<&'static str>,
     /// The ranks that must not get it.
     pub excluded: Vec<WorkerId>,
+    /// Whether the rival of a trial routes it.
+    pub is_rival: bool,
     /// The name of its session, if it has one.
     pub affinity: Vec<u8>,
     /// The beginning of its text, for policies that read it.
@@ -81,6 +83,7 @@ impl Default for Request {
             claim: Claim::default(),
             policy: None,
             excluded: Vec::new(),
+            is_rival: false,
             affinity: Vec::new(),
             prefix: Vec::new(),
             body: None,
@@ -252,6 +255,7 @@ impl Call {
             max_output: request.max_tokens.unwrap_or(0),
             streamed: request.streamed,
             policy: request.policy,
+            is_rival: request.is_rival,
             excluded: &request.excluded,
             may_split,
             fingerprint: Fingerprint(request.body.map_or(self.number, |body| !body)),

@@ -72,6 +72,8 @@ pub struct RequestFacts<'a> {
     pub fetches: bool,
     /// Whether a paused engine answers it too, like a request to detokenize.
     pub ignores_pause: bool,
+    /// Whether the rival of a trial routes it. The pool's costs aren't learned meanwhile.
+    pub is_rival: bool,
 }
 
 impl<'a> RequestFacts<'a> {

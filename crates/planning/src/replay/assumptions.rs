@@ -250,8 +250,13 @@ impl Assumptions {
 
     /// Takes note of the fleet that the report advises.
     pub fn advise(&mut self, need: &Need) {
-        let live = self.live_fleet.as_ref().filter(|_| !self.differs_from_past());
-        self.forecast = live.and_then(|live| live.forecast(need, self.unknowns.is_empty()));
+        // Another router's policy is unknown, so its recording often fails the check. Only a trial can then settle the number.
+        let live = self
+            .live_fleet
+            .as_ref()
+            .filter(|live| !self.differs_from_past() || live.passes_through);
+        let is_firm = self.unknowns.is_empty() && !self.differs_from_past();
+        self.forecast = live.and_then(|live| live.forecast(need, is_firm));
     }
 
     /// Whether a replay of the recorded fleet contradicts what happened.

@@ -86,6 +86,8 @@ pub(super) struct Turns {
     /// The requests that have ended shortly before `start`; `None` once the trial has begun.
     watched: Option<Vec<cairn_trial::Request>>,
     spare_ranks: Vec<WorkerId>,
+    /// Whether the rival is another policy than `kv`.
+    rival_differs: bool,
     stop: Option<Stop>,
 }
 
@@ -122,6 +124,7 @@ impl Turns {
         };
         Ok(Self {
             spare_ranks: spare_ranks(options, design.spare)?,
+            rival_differs: rehearsal.rival.name() != "kv",
             trial: Trial::new(design, schedule),
             start,
             duration_ms,
@@ -190,6 +193,7 @@ impl Simulation<'_> {
         if sent >= turns.start {
             turns.begin();
         }
+        request.is_rival = turns.side_at(sent) == Some(Side::Rival) && turns.rival_differs;
         if turns.side_at(sent) == Some(Side::Cairn) {
             request.policy = Some("kv");
             request.excluded.clone_from(&turns.spare_ranks);

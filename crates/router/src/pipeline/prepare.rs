@@ -401,6 +401,7 @@ impl Preparer {
         request.prompts = u32::try_from(count).unwrap_or(u32::MAX).max(1);
         request.choices = fields.choices.max(1);
         request.policy = policy;
+        request.is_rival = parsed.trial.as_ref().is_some_and(Participant::has_rival_policy);
         request.may_split = self.config.disaggregation && can_split(pool, parsed.endpoint, reading.body, fields, count);
         Ok(request)
     }

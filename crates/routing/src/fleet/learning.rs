@@ -18,7 +18,7 @@ use crate::{DEFAULT_SPEEDS, LoadReport, Micros, Speeds};
 const UPDATE_INTERVAL: Micros = Micros::from_ms(100);
 /// The first observations of a pool update all its workers immediately.
 const IMMEDIATE_UPDATES: u32 = 16;
-/// Times with work that the router didn't see are used only until the model has so many observations.
+/// Times with work that the router didn't see, or that a trial's rival routed, are used only until the model has so many observations.
 const BETTER_THAN_NOTHING: u32 = 64;
 /// Error of any time that a router measures.
 const CLOCK_NOISE_US: f64 = 2_000.0;
@@ -47,6 +47,8 @@ pub(crate) struct PoolModel {
     /// When the workers last got their speeds, and whether there were observations since.
     updated: Micros,
     has_news: bool,
+    /// Whether the latest request was that of a trial's rival.
+    is_rival_turn: bool,
 }
 
 impl Default for PoolModel {
@@ -64,6 +66,7 @@ impl Default for PoolModel {
             observations: 0,
             updated: Micros(0),
             has_news: false,
+            is_rival_turn: false,
         }
     }
 }
@@ -153,6 +156,14 @@ impl Fleet {
 
     pub(crate) fn model(&self, pool: &str) -> Option<&PoolModel> {
         self.pools.get(pool).map(|pool| &pool.model)
+    }
+
+    /// Pauses or resumes the learning of a pool's costs. They depend on how requests are routed: on DP groups, the cost of experts
+    /// doubles under a policy without a queue. `kv` would begin each slice of a trial with that, and lose a point of SLO attainment.
+    pub(crate) fn set_rival_turn(&mut self, pool: &str, is_rival_turn: bool) {
+        if let Some(pool) = self.pools.get_mut(pool) {
+            pool.model.is_rival_turn = is_rival_turn;
+        }
     }
 
     /// The model of a worker's pool.
@@ -292,7 +303,7 @@ impl Fleet {
             return;
         };
         let (model, factor) = (&mut pool.model, state.pace.factor);
-        if span.had_unseen_work && model.observations >= BETTER_THAN_NOTHING {
+        if (span.had_unseen_work || model.is_rival_turn) && model.observations >= BETTER_THAN_NOTHING {
             return;
         }
         let of_pool = Sample {

@@ -21,6 +21,8 @@ const TRIAL_DURATION: &str = "2h";
 
 /// The fleet that serves the traffic today.
 pub struct LiveFleet {
+    /// Whether another router serves it.
+    pub passes_through: bool,
     engines: u32,
     is_recorded: bool,
     /// The value of `--against`.
@@ -66,6 +68,7 @@ impl LiveFleet {
         (options.model != Model::Reference).then(|| Self {
             engines,
             is_recorded: recording.is_some(),
+            passes_through,
             routing: present.map_or(PASS_THROUGH, |present| present.config.name()),
             has_replayed_traffic: args.speed == 1.0 && options.users == 0 && options.scenario == Scenario::Steady,
         })

@@ -74,6 +74,8 @@ pub(crate) struct RoutingRequest {
     pub fetches: bool,
     /// Whether a paused engine answers it too, like a request to detokenize.
     pub ignores_pause: bool,
+    /// Whether another policy than Cairn's routes it in a trial.
+    pub is_rival: bool,
     /// Workers that can't be chosen, because their engines don't know the model's name.
     pub unsuitable: Vec<WorkerId>,
     /// Those among them that a trial leaves unused. Their caches aren't read either.
@@ -164,6 +166,7 @@ impl RoutingRequest {
             policy: None,
             may_split: false,
             ignores_pause: false,
+            is_rival: false,
             fingerprint: Fingerprint::default(),
             fetches: false,
             unsuitable: Vec::new(),
@@ -256,6 +259,7 @@ impl RoutingRequest {
             fingerprint: self.fingerprint,
             fetches: self.fetches,
             ignores_pause: self.ignores_pause,
+            is_rival: self.is_rival,
         }
     }
 

@@ -36,6 +36,11 @@ impl Participant {
         }
     }
 
+    /// Whether its side has another policy than Cairn's.
+    pub(crate) fn has_rival_policy(&self) -> bool {
+        self.policy().is_some_and(|policy| policy != CAIRN_POLICY)
+    }
+
     /// Whether its side passes requests through; `None` if it has no side.
     pub(crate) fn passes_through(&self) -> Option<bool> {
         self.side.map(|_| self.policy().is_none())
