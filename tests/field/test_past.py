@@ -128,6 +128,7 @@ def test_another_router_needs_a_policy_that_explains_it(tmp_path):
     edit_rows(file, lambda at, _: {"hash_ids": [*range(3 * (at % 3), 3 * (at % 3) + 3), 100 + at]})
     assumed = report(file, *TARGETS, "--advise")
     assert assumed["is_example"] and assumed["past"]["stand_in_policy"] == "round-robin" and "--present-policy" in str(assumed["doubts"])
+    assert assumed["trial"]["command"].startswith("cairn trial --against pass-through ")
     named = report(file, *TARGETS, "--advise", "--present-policy", "max-hit")
     assert not named["is_example"] and named["plan"]["present"]["policy"] == "max-hit"
     assert named["trial"]["command"].startswith("cairn trial --against pass-through --spare 7 ")

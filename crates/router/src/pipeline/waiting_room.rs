@@ -272,7 +272,7 @@ impl WaitingRoom {
     /// Lets a request wait whose attempt has found the last engine of its pool gone. Returns whether there is one again.
     pub(crate) async fn await_engine(&self, request: &Prepared, exchange: &Exchange) -> bool {
         let (pool, silent) = (&request.routing.pool.name, self.chooser.config.queue.max_silent_wait_ms);
-        // Its client gets no comments meanwhile.
+        // Its client may get no comments meanwhile.
         let claim = Claim {
             max_wait: request.parsed.claim.max_wait.min(Micros::from_ms(silent)),
             ..request.parsed.claim
