@@ -3,38 +3,42 @@
 import contextlib
 import threading
 import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import client
-from mock_engine import MockEngine
+from mock_engine import MockEngine, Reply, Request, Route
+from testbed import Router
 
 
 class OtherRouter(MockEngine):
     """Gives every request to `respond`."""
 
-    def __init__(self, respond=None):
+    def __init__(self, respond: Route | None = None) -> None:
         super().__init__()
         self.respond = respond or self.complete
 
-    def intercept(self, request):
+    def intercept(self, request: Request) -> Reply:
         self.seen.append(request)
         return self.respond(request)
 
 
-def pool_of(router):
+def pool_of(router: Router) -> Any:
     [pool] = router.status()["pools"]
     return pool
 
 
-def checks(router):
+def checks(router: Router) -> set[str]:
     return {finding["check"] for finding in router.status()["findings"]}
 
 
 @contextlib.contextmanager
-def steady_clients(urls, body=None, pause=0.04):
+def steady_clients(urls: Sequence[str], body: Callable[[], object] | None = None, pause: float = 0.04) -> Iterator[list[int]]:
     """One client for each URL. Yields the list of their statuses, with 0 for a request without a response."""
-    done, statuses = threading.Event(), []
+    done = threading.Event()
+    statuses: list[int] = []
 
-    def repeat(url):
+    def repeat(url: str) -> None:
         while not done.is_set():
             try:
                 sent = body() if body else {"model": "m", "prompt": [len(statuses) + 5], "stream": True}

@@ -61,17 +61,23 @@ def steady(**fleet: object) -> str:
     return f"{lengths(210, 1_500, 1_000, 2)} {SLOS}"
 
 
-@pytest.mark.parametrize("mode", ["--advise", "--policies kv"])
-def test_far_smaller_fleet_is_a_forecast_with_its_trial(mode: str) -> None:
-    line = f"{steady(engines=16)} {mode}"
+@pytest.mark.parametrize(("mode", "present"), [("--advise", "kv"), ("--policies kv", "least-requests")])
+def test_far_smaller_fleet_is_a_forecast_with_its_trial(mode: str, present: str) -> None:
+    line = f"{steady(engines=16, policy={'name': present})} {mode}"
     result = report(line)
     need = result["plan"]["best"] if "plan" in result else result["sizing"][0]
     engines, percent = need["engines"], int(1_000 * need["share"]) / 10
-    command = f"cairn trial --against least-requests --spare {16 - engines} --duration 2h {SLOS} --forecast {percent}% --html trial.html"
+    command = f"cairn trial --against {present} --spare {16 - engines} --duration 2h {SLOS} --forecast {percent}% --html trial.html"
     assert result["is_forecast"] and not result["is_example"] and result["trial"]["command"] == command
     # The trial runs on the recorded fleet, whatever other one the report looks at.
     printed = cairn(f"replay {line} --engines {engines}")
     assert command in printed and "This is a forecast" in printed
+
+
+def test_trial_has_no_forecast_if_the_plan_keeps_another_policy() -> None:
+    result = report(f"{steady(engines=16)} --advise")
+    assert result["plan"]["best"]["policy"] == "least-requests" and result["is_forecast"]
+    assert result["trial"]["forecast"] is None and "uses kv, not least-requests" in result["trial"]["preparation"]
 
 
 def test_trial_promises_only_what_was_simulated() -> None:
