@@ -17,18 +17,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::runtime::io_threads;
 pub use picker::{PickerConfig, PickerTls};
-pub use pool::PoolConfig;
+pub(crate) use pool::routing_policy;
+pub use pool::{PASS_THROUGH, PoolConfig};
 pub use queue::{QueueConfig, TargetsConfig};
 pub use training::TrainingConfig;
-
-/// Stands in place of a policy for a pool whose requests go to another router.
-pub const PASS_THROUGH: &str = "pass-through";
-
-/// The policy that routes where `name` is set. A pool that passes through still routes the requests of gateways, and those that the
-/// other router can't take.
-pub(crate) fn routing_policy(name: &str) -> &str {
-    if name == PASS_THROUGH { "kv" } else { name }
-}
 
 /// The configuration of a router.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -11,7 +11,7 @@ pub(crate) mod queue_page;
 pub(crate) mod readiness;
 mod recent;
 pub(crate) mod record;
-mod trial;
+pub(crate) mod trial;
 
 use std::sync::Arc;
 

@@ -39,7 +39,7 @@ fn impossible_rehearsal_names_the_remedy() {
         ),
         (
             "--trial-against random --slo-ttft 1s --trial-floor 80",
-            "such as 0.8 or 80%",
+            "give a percentage with its sign",
         ),
         (
             "--trial-against random --slo-ttft 1s --scenario scale-in",

@@ -5,6 +5,15 @@ use cairn_tokens::ContentFormatOption;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// Stands in place of a policy for a pool whose requests go to another router.
+pub const PASS_THROUGH: &str = "pass-through";
+
+/// The policy that routes where `name` is set. A pool that passes through still routes the requests of gateways, and those that the
+/// other router can't take.
+pub(crate) fn routing_policy(name: &str) -> &str {
+    if name == PASS_THROUGH { "kv" } else { name }
+}
+
 /// Settings of one pool under `[[pool]]`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -71,10 +80,7 @@ impl PoolConfig {
         };
         // Without a policy of its own, the pool has that of the cluster, which may be any.
         let (name, are_used) = match self.policy.as_str() {
-            "" => (
-                super::routing_policy(default),
-                PolicyConfig::NAMES.into_iter().any(uses_all),
-            ),
+            "" => (routing_policy(default), PolicyConfig::NAMES.into_iter().any(uses_all)),
             own => (own, uses_all(own)),
         };
         match self.with_options(name) {

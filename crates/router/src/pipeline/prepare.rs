@@ -7,9 +7,9 @@ mod identity;
 mod prompts;
 pub(crate) mod routing_request;
 pub(crate) mod sender;
+pub(crate) mod spare_engines;
 mod split_rules;
 pub(crate) mod stored_responses;
-mod trial;
 pub(crate) mod wanted;
 
 use std::sync::Arc;
@@ -39,13 +39,14 @@ use crate::pipeline::prepare::prompts::{Prompts, Reader};
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::split_rules::can_split;
 use crate::pipeline::prepare::stored_responses::StoredResponse;
-use crate::pipeline::queue::claim::claim_of;
+use crate::pipeline::queue::claim::{claim_of, class_name};
 use crate::pipeline::queue::target_headers::TargetHeaders;
 use crate::pipeline::track::journal::Journal;
 use crate::pipeline::trials::Trials;
 use crate::pipeline::trials::participant::Participant;
 use crate::tokenize::pools::Tokenizers;
 use crate::tokenize::{Degraded, too_long};
+use crate::trial;
 
 /// SageMaker's header for prefix-aware routing: an id of 1 to 64 printable ASCII characters.
 static AFFINITY_HEADER: HeaderName = HeaderName::from_static("x-amzn-sagemaker-prefix-aware-id");
@@ -181,7 +182,38 @@ pub(crate) struct Preparer {
     pub metrics: Metrics,
 }
 
+impl Parsed {
+    /// The policy for this request alone: the one that it has `selected`, else that of its side in a trial.
+    fn policy(&self, selected: Option<&'static str>, head: &RequestHead) -> Option<&'static str> {
+        let Some(trial) = &self.trial else { return selected };
+        // A gateway sends its requests to engines itself, so they can't be passed through.
+        let stays = head.gateway.is_some() && trial.passes_through() == Some(true);
+        if stays || selected.is_some_and(|selected| Some(selected) != trial.policy()) {
+            trial.cross_over();
+        }
+        selected.or(trial.policy())
+    }
+}
+
 impl Preparer {
+    /// Gives a request the SLOs of its pool, and a side if the pool has a trial. It keeps that side if it is read again.
+    pub(crate) fn join_pool(&self, parsed: &mut Parsed, pool: &str, head: &RequestHead, journal: Option<&mut Journal>) {
+        if let Some(journal) = journal.filter(|_| parsed.endpoint != Endpoint::Other) {
+            journal.trial = journal.trial.take().or_else(|| {
+                let lease = self.trials.running(pool, head.received)?;
+                let request = trial::Request {
+                    class: class_name(head.queue(&self.config), &head.headers, parsed.claim.class).map(str::to_owned),
+                    is_streamed: parsed.streamed,
+                    slos_ms: [parsed.own_targets.target_ttft_ms, parsed.own_targets.target_tpot_ms],
+                    ..trial::Request::default()
+                };
+                Some(Participant::new(lease, head.received, request))
+            });
+            parsed.trial.clone_from(&journal.trial);
+        }
+        parsed.set_targets(&self.config, pool);
+    }
+
     /// Prepares a request, or gives it back. One without a journal is only explained.
     pub(crate) async fn prepare(
         &self,

@@ -6,8 +6,8 @@ use cairn_routing::Micros;
 
 use super::gateway::Gateway;
 use super::routing_request::RoutingRequest;
+use super::spare_engines::leave_spare_engines;
 use super::stored_responses::StoredResponse;
-use super::trial::leave_spare_engines;
 use super::{Parsed, Prepared, target_of};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
