@@ -16,7 +16,7 @@ CHANGES_PER_HOUR = 200 * 1_000 * 3_600
 MOCKS = 8
 BLOCK = 16
 CHAIN_BLOCKS = 256
-# A mock that has so many chains evicts the oldest one for each new one.
+# A mock with this number of chains evicts the oldest one for each new one.
 CHAINS = 200
 # Messages of a mock between two samples. It stays two such turns ahead of the index at most, or ZeroMQ would drop messages.
 TURN = 50

@@ -23,7 +23,7 @@ use super::simulator::Simulator;
 const DIFFERENCE_MAX: f64 = 0.05;
 /// Of a longer recording, the check replays only so many requests. That takes about half a minute.
 const ROWS_MAX: usize = 50_000;
-/// The failure names at most so many differences. The table has all.
+/// The most differences that a failure names. The table has all.
 const DIFFERENCES_NAMED: usize = 3;
 
 const MORE_CACHED: &str = "Your engines found more in their caches than the simulated ones. They may have a tier or store that the routers don't see. \

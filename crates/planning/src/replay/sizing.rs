@@ -117,7 +117,7 @@ impl<'a> Search<'a> {
         Ok(point.is_enough && self.confirm(point)?.is_enough)
     }
 
-    /// The lowest result of so many engines on any sample; `None` if the choice has no such fleet.
+    /// The lowest result of this fleet size on any sample; `None` if the choice has no such fleet.
     pub fn lowest(&mut self, engines: u32) -> anyhow::Result<Option<Point>> {
         let (prefill, mut points) = (self.choice.fleet(engines).prefill, Vec::new());
         if self.limits().contains(&engines) {

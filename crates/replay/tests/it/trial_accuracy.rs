@@ -1,6 +1,6 @@
 //! Checks that a trial finds the true difference, which is that of each side alone on the same requests.
 //!
-//! `CAIRN_TRIAL_SEEDS=40` runs so many trials of two hours for each load. Without it, a few short ones run.
+//! `CAIRN_TRIAL_SEEDS=40` runs 40 trials of two hours for each load. Without it, a few short ones run.
 #![expect(clippy::print_stderr, reason = "the manual has these figures")]
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ const HOUR_MS: u64 = 3_600_000;
 
 struct Size {
     seeds: u64,
-    /// Each side's attainment alone is the mean of so many runs.
+    /// The number of runs whose mean is a side's attainment alone.
     truth_seeds: u64,
     duration_ms: u64,
 }

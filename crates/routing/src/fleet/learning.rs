@@ -18,7 +18,7 @@ use crate::{DEFAULT_SPEEDS, LoadReport, Micros, Speeds};
 const UPDATE_INTERVAL: Micros = Micros::from_ms(100);
 /// The first observations of a pool update all its workers immediately.
 const IMMEDIATE_UPDATES: u32 = 16;
-/// Times with work that the router didn't see, or that a trial's rival routed, are used only until the model has so many observations.
+/// After this number of observations, the model ignores times with work that the router didn't see, or that a trial's rival routed.
 const BETTER_THAN_NOTHING: u32 = 64;
 /// Error of any time that a router measures.
 const CLOCK_NOISE_US: f64 = 2_000.0;

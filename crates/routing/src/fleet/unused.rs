@@ -5,7 +5,7 @@
 
 use crate::ids::Slot;
 
-/// A worker is unused after so many decisions in a row have excluded it. Retries exclude a worker for far fewer.
+/// The number of decisions in a row that must exclude a worker before it counts as unused. Retries exclude a worker for far fewer.
 const DECISIONS: u32 = 32;
 
 /// The workers that the latest decision has excluded, each with the number of decisions in a row that have.

@@ -14,7 +14,7 @@ use crate::replay::document::Part;
 use crate::replay::fleet::{Fleet, PASS_THROUGH};
 use crate::replay::need::Need;
 
-/// A fleet is far smaller if it lacks one in so many engines, or more. Each engine then has at least a quarter more load.
+/// A fleet is far smaller if it lacks at least a fifth of the engines. Each engine then has at least a quarter more load.
 const FAR_SMALLER_PARTS: u32 = 5;
 /// Two hours give a trial on chat traffic an interval of about 1.5 points.
 const TRIAL_DURATION: &str = "2h";

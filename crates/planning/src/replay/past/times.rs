@@ -7,7 +7,7 @@ pub const LATENCY_FACTOR_MAX: f64 = 1.25;
 pub const SPEED_FACTOR_MAX: f64 = 1.1;
 /// Fewer requests say little about a percentile.
 const REQUESTS_MIN: usize = 100;
-/// The long prompts are one in so many, and at least so many. A few of them can be most of the work.
+/// The divisor that gives the number of long prompts, and their least number. A few of them can be most of the work.
 const LONG_PROMPTS: usize = 20;
 /// Standard errors by which chance may move the rank of a percentile. Seven percentiles are compared, so this is more than 2.
 const STANDARD_ERRORS: f64 = 2.5;

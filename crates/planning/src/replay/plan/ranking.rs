@@ -10,7 +10,7 @@ use crate::replay::sizing::Search;
 /// The SLO attainment of one fleet varies by about this much between samples of the same traffic, if this share misses the SLOs.
 const CHANCE: f64 = 0.02;
 const CHANCE_AT_MISSES: f64 = 0.1;
-/// A tie may cost one engine, or one in so many. Where more engines hardly raise the SLO attainment, it could cost any number.
+/// A tie may cost one engine, or the fleet divided by this number. Where more engines hardly raise the SLO attainment, it could cost any number.
 const CHANCE_FLEET_PARTS: u32 = 20;
 
 /// The best of several needs.
