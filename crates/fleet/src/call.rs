@@ -51,8 +51,8 @@ pub struct Request {
     pub claim: Claim,
     /// The name of its policy; `None` for the pool's.
     pub policy: Option<&'static str>,
-    /// The ranks that must not get it.
-    pub excluded: Vec<WorkerId>,
+    /// The ranks that a trial leaves unused.
+    pub spare: Vec<WorkerId>,
     /// Whether the rival of a trial routes it.
     pub is_rival: bool,
     /// The name of its session, if it has one.
@@ -82,7 +82,7 @@ impl Default for Request {
             adapter: String::new(),
             claim: Claim::default(),
             policy: None,
-            excluded: Vec::new(),
+            spare: Vec::new(),
             is_rival: false,
             affinity: Vec::new(),
             prefix: Vec::new(),
@@ -256,7 +256,8 @@ impl Call {
             streamed: request.streamed,
             policy: request.policy,
             is_rival: request.is_rival,
-            excluded: &request.excluded,
+            excluded: &request.spare,
+            spare: &request.spare,
             may_split,
             fingerprint: Fingerprint(request.body.map_or(self.number, |body| !body)),
             ..RequestFacts::default()

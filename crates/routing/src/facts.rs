@@ -74,6 +74,8 @@ pub struct RequestFacts<'a> {
     pub ignores_pause: bool,
     /// Whether the rival of a trial routes it. The pool's costs aren't learned meanwhile.
     pub is_rival: bool,
+    /// The workers among `excluded` that a trial leaves unused.
+    pub spare: &'a [WorkerId],
 }
 
 impl<'a> RequestFacts<'a> {

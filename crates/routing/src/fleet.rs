@@ -4,7 +4,7 @@ mod expected;
 mod learning;
 pub(crate) mod suitability;
 mod targets;
-mod unused;
+mod trial;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -105,7 +105,7 @@ struct Pool {
     model: PoolModel,
     gate: Gate,
     expected: expected::Expected,
-    unused: unused::Unused,
+    trial: trial::TrialSlice,
 }
 
 /// The workers of all pools.
@@ -165,23 +165,18 @@ impl Fleet {
         }
     }
 
-    /// Takes a sample of how many workers of a pool have prefills to do, at a decision that has `excluded` some.
-    pub(crate) fn observe_utilization(&mut self, now: Micros, pool: &str, excluded: &[WorkerId], ledger: &Ledger) {
+    /// Takes a sample of how many workers of a pool have prefills to do.
+    pub(crate) fn observe_utilization(&mut self, now: Micros, pool: &str, ledger: &Ledger) {
+        let workers = self.used_workers(pool);
         let Some(pool) = self.pools.get_mut(pool) else { return };
-        let is_excluded = |slot: &Slot| {
-            let state = self.slots[slot.at()].as_ref();
-            state.is_some_and(|state| excluded.contains(&state.facts.worker))
-        };
-        let slots = if excluded.is_empty() { &[] } else { &pool.slots[..] };
-        pool.unused.on_decision(slots.iter().copied().filter(is_excluded));
-        let used = pool.slots.iter().filter(|slot| !pool.unused.contains(**slot));
-        let busy = used.clone().filter(|slot| ledger.load(now, **slot).waiting() > 0);
-        let all = pool.slots.len() - pool.unused.count();
-        pool.utilization.observe(now, busy.count() as u64, all as u64);
+        let busy = pool.used_slots().filter(|slot| ledger.load(now, *slot).waiting() > 0);
+        let busy = busy.count();
+        pool.utilization.observe(now, busy.min(workers) as u64, workers as u64);
         if ledger.has_groups() {
-            let groups = used.filter(|slot| ledger.leads_group(**slot));
-            let busy = groups.clone().filter(|slot| ledger.load(now, **slot).group.waiting > 0);
-            (pool.group_utilization).observe(now, busy.count() as u64, groups.count() as u64);
+            let groups = pool.used_slots().filter(|slot| ledger.leads_group(*slot));
+            let busy = groups.clone().filter(|slot| ledger.load(now, *slot).group.waiting > 0);
+            let (busy, groups) = (busy.count(), groups.count());
+            (pool.group_utilization).observe(now, busy as u64, groups as u64);
         }
     }
 
@@ -198,12 +193,6 @@ impl Fleet {
     /// Slots of a pool's workers, sorted by worker id.
     pub(crate) fn pool(&self, pool: &str) -> &[Slot] {
         self.pools.get(pool).map_or(&[], |pool| &pool.slots)
-    }
-
-    /// The number of a pool's workers, without those that all recent requests exclude.
-    pub(crate) fn used_workers(&self, pool: &str) -> usize {
-        let used = |pool: &Pool| pool.slots.len().saturating_sub(pool.unused.count());
-        self.pools.get(pool).map_or(0, used)
     }
 
     /// The workers of a pool that take requests. Those that can't compute prompts don't count.
@@ -255,8 +244,7 @@ impl Fleet {
     /// Brings a pool's gate up to date, with the requests that wait in all routers.
     pub(crate) fn update_gate(&mut self, now: Micros, name: &str, backlog: impl FnOnce() -> Backlog) {
         if self.gate(name).is_some_and(|gate| gate.is_due(now)) {
-            let is_used = |slot: &Slot| !self.pools[name].unused.contains(*slot);
-            let supply = self.supply_of(name, &Vec::from_iter(self.pool(name).iter().copied().filter(is_used)));
+            let supply = self.supply_of(name, &Vec::from_iter(self.pools[name].used_slots()));
             if let Some(pool) = self.pools.get_mut(name) {
                 pool.gate.update(now, &supply, backlog().beginning);
             }

@@ -253,7 +253,7 @@ impl Report {
             .reduce(f64::max)?;
         (p90 > self.schedule.warm_up_ms() as f64).then(|| {
             format!(
-                "The end-to-end p90 of {} is longer than a slice's warm-up of {}. So many requests run under both sides, and the \
+                "The end-to-end p90 of {} is longer than a slice's warm-up of {}. Requests then run under both sides, and the \
                  difference may look too small. Longer slices reduce that.",
                 milliseconds(p90),
                 span(self.schedule.warm_up_ms())

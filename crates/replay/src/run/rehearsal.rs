@@ -196,7 +196,7 @@ impl Simulation<'_> {
         request.is_rival = turns.side_at(sent) == Some(Side::Rival) && turns.rival_differs;
         if turns.side_at(sent) == Some(Side::Cairn) {
             request.policy = Some("kv");
-            request.excluded.clone_from(&turns.spare_ranks);
+            request.spare.clone_from(&turns.spare_ranks);
             if !self.options.session_ids {
                 request.affinity.clear();
             }

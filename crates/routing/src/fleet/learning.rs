@@ -47,8 +47,6 @@ pub(crate) struct PoolModel {
     /// When the workers last got their speeds, and whether there were observations since.
     updated: Micros,
     has_news: bool,
-    /// Whether the latest request was that of a trial's rival.
-    is_rival_turn: bool,
 }
 
 impl Default for PoolModel {
@@ -66,7 +64,6 @@ impl Default for PoolModel {
             observations: 0,
             updated: Micros(0),
             has_news: false,
-            is_rival_turn: false,
         }
     }
 }
@@ -156,14 +153,6 @@ impl Fleet {
 
     pub(crate) fn model(&self, pool: &str) -> Option<&PoolModel> {
         self.pools.get(pool).map(|pool| &pool.model)
-    }
-
-    /// Pauses or resumes the learning of a pool's costs. They depend on how requests are routed: on DP groups, the cost of experts
-    /// doubles under a policy without a queue. `kv` would begin each slice of a trial with that, and lose a point of SLO attainment.
-    pub(crate) fn set_rival_turn(&mut self, pool: &str, is_rival_turn: bool) {
-        if let Some(pool) = self.pools.get_mut(pool) {
-            pool.model.is_rival_turn = is_rival_turn;
-        }
     }
 
     /// The model of a worker's pool.
@@ -303,7 +292,7 @@ impl Fleet {
             return;
         };
         let (model, factor) = (&mut pool.model, state.pace.factor);
-        if (span.had_unseen_work || model.is_rival_turn) && model.observations >= BETTER_THAN_NOTHING {
+        if (span.had_unseen_work || pool.trial.is_rival) && model.observations >= BETTER_THAN_NOTHING {
             return;
         }
         let of_pool = Sample {

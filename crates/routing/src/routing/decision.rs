@@ -153,8 +153,7 @@ impl Routing {
         self.ledger.expire(now);
         self.caches.speculative.expire(now);
         self.caches.approximate.expire(now);
-        self.fleet
-            .observe_utilization(now, request.pool, request.excluded, &self.ledger);
+        self.fleet.observe_utilization(now, request.pool, &self.ledger);
         self.fleet.update_speeds(now, request.pool, &self.ledger);
         self.update_gate(now, request.pool);
         for pool in std::iter::once(request.pool).chain(request.other_pools.iter().map(String::as_str)) {

@@ -75,7 +75,7 @@ impl Routing {
     ) -> Action {
         let admission = match event {
             RequestEvent::Arrived(claim) => {
-                self.fleet.set_rival_turn(request.pool, request.is_rival);
+                self.fleet.follow_trial(request);
                 if claim.waited == Micros(0) {
                     self.budget.on_request(now);
                 }

@@ -260,6 +260,7 @@ impl RoutingRequest {
             fetches: self.fetches,
             ignores_pause: self.ignores_pause,
             is_rival: self.is_rival,
+            spare: &self.spare,
         }
     }
 
