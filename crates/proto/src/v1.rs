@@ -741,6 +741,9 @@ pub struct WorkerReservation {
     /// the same by class, the highest first; if it is empty, `harm` is that of class 0
     #[prost(message, repeated, tag = "11")]
     pub slack: ::prost::alloc::vec::Vec<ClassSlack>,
+    /// among `waiting`: the prompts and choices of a request after its first one
+    #[prost(uint32, tag = "12")]
+    pub extra_sequences: u32,
 }
 /// The responses of one class that have a target for each token, on one worker.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

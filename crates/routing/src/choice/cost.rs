@@ -63,7 +63,7 @@ pub struct Inputs {
     pub trust: u32,
     /// Requests on the worker: all reservations, and those that only the engine reports.
     pub in_flight: u32,
-    /// Requests among them that wait for their first token.
+    /// Prefills that wait for their first token. A request with several prompts or choices has one.
     pub waiting: u32,
     /// Outstanding prefill work, in tokens at zero context.
     pub queued_work: u64,

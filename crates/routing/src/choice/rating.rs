@@ -161,7 +161,7 @@ impl Rater<'_> {
                 speculative_tokens: speculative.blocks(slot) * block,
                 trust: state.prediction_error.trust(),
                 in_flight: load.in_flight() + passed,
-                waiting: load.waiting() + passed,
+                waiting: load.prefills() + load.unexplained_waiting + passed,
                 queued_work: queued(load.own.prefill_work, load.others.prefill_work),
                 queued_tokens: queued(load.own.prefill_tokens, load.others.prefill_tokens),
                 done_tokens: load.done_tokens(&state.speeds),

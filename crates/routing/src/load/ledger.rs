@@ -166,6 +166,7 @@ impl Ledger {
         let worker = self.worker_mut(slot);
         worker.untold_work = worker.untold_work.saturating_add(demand.new_work);
         worker.own.waiting += demand.count();
+        worker.own.extra_sequences += demand.count() - 1;
         worker.own.prefill_tokens += u64::from(demand.new_tokens);
         worker.own.prefill_work += demand.new_work;
         let older = worker.newest.replace(id);
@@ -306,6 +307,7 @@ impl Ledger {
         match found.stage {
             Stage::Prefill => {
                 own.waiting -= demand.count();
+                own.extra_sequences -= demand.count() - 1;
                 own.prefill_tokens -= u64::from(demand.new_tokens);
                 own.prefill_work -= demand.new_work;
                 own.coming_tokens -= u64::from(demand.context_tokens);

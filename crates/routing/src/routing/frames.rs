@@ -57,6 +57,7 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
             prefill_work: own.prefill_work.saturating_sub(done).max(u64::from(own.waiting)),
             decode_tokens: own.decode_tokens,
             waiting: own.waiting + own.transferring,
+            extra_sequences: own.extra_sequences,
             prefill_tokens: own.prefill_tokens,
             sent_work,
             context_tokens: own.context_tokens,

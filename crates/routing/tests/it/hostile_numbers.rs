@@ -38,6 +38,7 @@ fn largest_numbers_of_all_reports_allow_decisions() {
             decode_tokens: u64::MAX,
             prefill_work: u64::MAX,
             waiting: u32::MAX / (1 + worker),
+            extra_sequences: u32::MAX,
             sent_work: u64::MAX,
             context_tokens: u64::MAX,
             coming_tokens: u64::MAX,

@@ -20,6 +20,7 @@ mod queue;
 mod record_format;
 mod retries;
 mod revisions;
+mod sequences;
 mod slack;
 mod token_counts;
 mod wrong_estimates;

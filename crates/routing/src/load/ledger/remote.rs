@@ -38,6 +38,8 @@ pub struct RemoteReservation {
     pub decode_tokens: u64,
     /// Requests that don't run yet. Routers up to 0.3.0 send 0 for this and the following fields.
     pub waiting: u32,
+    /// See [`Reserved::extra_sequences`]. Routers up to 0.5.0 send 0.
+    pub extra_sequences: u32,
     /// The prompt tokens of `prefill_work`.
     pub prefill_tokens: u64,
     /// Prefill work that was sent since the router's previous frame.
@@ -259,9 +261,11 @@ impl RemoteRouters {
                 .max(has_prefills.into())
                 .min(entry.requests)
                 .min(REQUESTS_MAX);
+            let waiting = if has_prefills { idle } else { 0 };
             let load = Reserved {
                 requests: entry.requests.min(REQUESTS_MAX),
-                waiting: if has_prefills { idle } else { 0 },
+                waiting,
+                extra_sequences: entry.extra_sequences.min(waiting.saturating_sub(1)),
                 transferring: if has_prefills { 0 } else { idle },
                 prefill_tokens: match entry.waiting {
                     0 => entry.prefill_work.min(TOKENS_MAX),

@@ -31,6 +31,8 @@ pub struct Reserved {
     pub requests: u32,
     /// Requests among them that wait for their first token.
     pub waiting: u32,
+    /// Among `waiting`: the prompts and choices of a request after its first one. They share its prefill.
+    pub extra_sequences: u32,
     /// Requests that wait for KV blocks from a prefill worker. They aren't among `waiting`.
     pub transferring: u32,
     /// Prompt tokens of waiting requests that the worker computes.
@@ -46,6 +48,13 @@ pub struct Reserved {
 }
 
 impl Reserved {
+    /// The prefills that wait. An engine computes all prompts of a request together, and each prompt once for all its choices.
+    pub(crate) fn prefills(&self) -> u32 {
+        self.waiting
+            .saturating_sub(self.extra_sequences)
+            .max(self.waiting.min(1))
+    }
+
     pub(super) fn running(&self) -> u32 {
         self.requests.saturating_sub(self.waiting + self.transferring)
     }
@@ -123,6 +132,11 @@ impl Load {
     #[must_use]
     pub fn waiting(&self) -> u32 {
         self.own.waiting + self.others.waiting + self.unexplained_waiting
+    }
+
+    /// The waiting prefills of all routers.
+    pub(crate) fn prefills(&self) -> u32 {
+        self.own.prefills() + self.others.prefills()
     }
 
     /// Requests that generate their response.

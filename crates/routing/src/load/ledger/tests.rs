@@ -28,6 +28,7 @@ fn frame(name: &str, boot: u64, n: u64, loads: &[(u32, u32, u64)]) -> RouterFram
             decode_tokens: 7 * u64::from(requests),
             worker: WorkerId(worker),
             waiting: 0,
+            extra_sequences: 0,
             prefill_tokens: 0,
             sent_work: 0,
             context_tokens: 0,
