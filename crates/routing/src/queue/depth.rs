@@ -37,6 +37,23 @@ const SAME_STEP: Micros = Micros::from_ms(10);
 /// Slow engines have smaller steps.
 const STEP_MAX: Micros = Micros::from_ms(2_000);
 
+/// At most one of this many workers has its first trial, so that short prompts find other workers.
+const WORKERS_PER_FIRST_TRIAL: usize = 8;
+
+/// Whether a pool with these workers has room for another first trial. Most first trials fail, and they double the TTFT on their
+/// worker. There is no limit once a worker has proved deep, because the others are probably like it.
+pub(crate) fn allows_first_trial<'a>(pool: impl Iterator<Item = &'a Depth>, workers: usize) -> bool {
+    let mut trials = 0;
+    for depth in pool {
+        if depth.is_first_trial() {
+            trials += 1;
+        } else if depth.prompts > 1 {
+            return true;
+        }
+    }
+    trials * WORKERS_PER_FIRST_TRIAL < workers
+}
+
 /// Whether so many `prompts` with so much `work` fill a worker of this `depth`.
 pub(super) fn is_full(depth: u32, prompts: u32, work: u64, speeds: &Speeds) -> bool {
     prompts >= depth && work >= u64::from(depth - 1) * step_work(speeds) + work_in(LOOKAHEAD, speeds)
@@ -60,8 +77,8 @@ pub(crate) struct Sending<'a> {
     pub(crate) work: u64,
     /// Its time in the queue, if further requests still wait there.
     pub(crate) waited: Micros,
-    /// Whether a higher class has lately had targets on the worker. Its prompts would wait behind those of a trial.
-    pub(crate) is_outranked: bool,
+    /// Whether the worker may begin its first trial. Later prompts wait behind those of a trial, also short and urgent ones.
+    pub(crate) may_begin_trial: bool,
 }
 
 /// A prompt of this router that has had its first token.
@@ -177,6 +194,11 @@ impl Depth {
         below.map_or(self.prompts, |(prompts, _)| *prompts)
     }
 
+    /// Whether it is due for a first trial, once requests wait.
+    pub(crate) fn awaits_first_trial(&self) -> bool {
+        self.below.is_empty() && self.pause <= 0.0
+    }
+
     /// The engine has restarted, perhaps in another shape. Its next trial needn't wait.
     pub(crate) fn on_restart(&mut self) {
         (self.pause, self.pause_rounds, self.pace_alone) = (0.0, PAUSE_ROUNDS[0], f64::INFINITY);
@@ -185,10 +207,7 @@ impl Depth {
     /// `reading` is the worker's meter.
     pub(crate) fn on_sent(&mut self, reading: Reading, sending: &Sending<'_>) {
         let Sending { load, speeds, .. } = *sending;
-        let (waiting, backlog) = (
-            load.own.waiting + load.others.waiting,
-            load.own.prefill_work + load.others.prefill_work,
-        );
+        let (waiting, backlog) = (load.prefills(), load.own.prefill_work + load.others.prefill_work);
         self.speeds = *speeds;
         self.end_step(reading.at);
         if self.is_first_trial() && waiting == 0 && sending.waited == Micros(0) {
@@ -270,7 +289,7 @@ impl Depth {
         self.tally.prompts / f64::from(self.prompts) / (1.0 + self.tally.doubted)
     }
 
-    fn is_first_trial(&self) -> bool {
+    pub(crate) fn is_first_trial(&self) -> bool {
         self.phase == Phase::Trial && self.below.len() == 1
     }
 
@@ -316,8 +335,7 @@ impl Depth {
         } else {
             TRIAL_ROUNDS
         };
-        // Most first trials fail, so they aren't worth a delay of that class.
-        let is_wanted = is_wanted && !(sending.is_outranked && self.below.is_empty());
+        let is_wanted = is_wanted && (sending.may_begin_trial || !self.below.is_empty());
         match self.phase {
             _ if self.has_failed || self.prompts == DEPTH_MAX => false,
             Phase::Settled => is_wanted && self.pause <= 0.0 && self.rounds() >= rounds,

@@ -89,6 +89,8 @@ pub(super) struct Ask {
     pub(super) rank: Rank,
     /// Whether it has to wait for room in the working set.
     pub(super) is_held: bool,
+    /// Whether it has just arrived, and others have waited far longer.
+    pub(super) overtakes: bool,
     /// The harm that it may do to the targets of its own class.
     pub(super) allowance: u32,
 }
@@ -101,6 +103,7 @@ impl Ask {
             size: Size::default(),
             rank,
             is_held: false,
+            overtakes: false,
             allowance: UNLIMITED,
         }
     }
@@ -237,7 +240,7 @@ impl Case<'_> {
     fn router_is_behind(&self) -> bool {
         let (contest, load, routers) = (self.contest, &self.worker.load, self.contest.other_routers);
         2 * contest.own_queue * routers > 3 * (contest.other_queues + routers)
-            && u64::from(load.others.waiting) > (u64::from(load.own.waiting) * routers).max(1)
+            && u64::from(load.others.prefills()) > (u64::from(load.own.prefills()) * routers).max(1)
     }
 
     /// The engine would compute a long prompt in one step with one that waits there, and answer neither before its end.
@@ -245,7 +248,7 @@ impl Case<'_> {
         let load = &self.worker.load;
         self.needs_own_step()
             && !self.contest.is_large()
-            && load.own.waiting + load.others.waiting > 1
+            && load.prefills() > 1
             && self.prefills_us() > self.lookahead_us()
     }
 
@@ -278,11 +281,15 @@ impl Case<'_> {
     /// The worker computes several prompts at once, and has too few for all its stages or ranks.
     fn has_idle_part(&self) -> bool {
         let (worker, load) = (self.worker, &self.worker.load);
-        let (prompts, work) = (
-            load.own.waiting + load.others.waiting,
-            load.own.prefill_work + load.others.prefill_work,
-        );
-        (worker.depth > 1 && !depth::is_full(worker.depth, prompts, work, &worker.speeds)) || self.would_idle_in_group()
+        let (prompts, work) = (load.prefills(), load.own.prefill_work + load.others.prefill_work);
+        let is_deep = worker.depth > 1 && !self.avoids_trial();
+        (is_deep && !depth::is_full(worker.depth, prompts, work, &worker.speeds)) || self.would_idle_in_group()
+    }
+
+    /// The worker's depth is only a first trial, and most of those fail. A request that overtakes the queue would lose its lead
+    /// behind the trial's prompts, so it waits for another worker.
+    fn avoids_trial(&self) -> bool {
+        self.worker.has_first_trial && self.ask.overtakes && self.contest.workers > 1
     }
 
     /// Other ranks have prompts too, and it has too few tokens to fill the step under way and the next one.

@@ -183,6 +183,11 @@ impl Look {
         };
         let ahead = Arc::make_mut(&mut self.ahead);
         ahead.reserve(worker, &ask, obstacle);
+        if ask.overtakes {
+            // It avoids the workers with a first trial. A lower class must not pass it there.
+            let avoided = room.free.iter().filter(|worker| worker.has_first_trial);
+            avoided.for_each(|worker| ahead.close_below(worker.id, class));
+        }
         if obstacle == Obstacle::OtherRanks
             && let Some(group) = room.read(view, worker).and_then(|worker| worker.group)
         {

@@ -20,6 +20,8 @@ use crate::{Claim, DISPATCH_INTERVAL, Decision, Exit, Micros, PoolQueue, QueueId
 const PATIENCE: Micros = Micros::from_ms(30_000);
 /// Some prompts need no room in the working set, for one of so many parts of the engines' time.
 const SPARED_PARTS: u64 = 32;
+/// A request avoids workers with a first trial for at most this time. Its adapter or its cache may be on no other worker.
+const OVERTAKING_MAX: Micros = Micros::from_ms(1_000);
 /// Other routers hear of a request within this time.
 const HEAD_START: Micros = Micros::from_ms(100);
 
@@ -54,6 +56,8 @@ pub(crate) struct Queue {
     /// Until when the spared requests have used up their share.
     spared_until: Micros,
     awaited: Awaited,
+    /// The longest wait in the line when the last look began.
+    longest_wait: Micros,
     /// Further workers that a request takes while it waits for one.
     pub(super) equals: BTreeMap<QueueId, Vec<WorkerId>>,
 }
@@ -78,8 +82,12 @@ impl Queue {
         let expired = self.line.advance(view.now).map(|id| Waiting::new(id, None));
         if expired.is_some() || self.line.is_empty() {
             self.awaited.retain(|_, _| expired.is_some());
+            self.longest_wait = Micros(0);
             self.look.take_if(|_| expired.is_none());
             return expired;
+        }
+        if !self.has_lasting_look(view.now) {
+            self.longest_wait = self.line.longest_wait(view.now, false);
         }
         let mut look = (self.look.take().filter(|look| look.lasts(view.now))).unwrap_or_else(|| Look::new(view.now));
         let (was_complete, turn) = (look.is_complete, look.next(self, view));
@@ -394,6 +402,7 @@ impl Queue {
             size: entry.size,
             rank: Self::rank(now, entry, exit),
             is_held: u64::from(entry.size.new_tokens) > room && !self.is_overfull,
+            overtakes: now.since(entry.arrived) < Micros(self.longest_wait.0 / 2).min(OVERTAKING_MAX),
             allowance: if is_overdue { UNLIMITED } else { allowance(now, entry) },
         }
     }

@@ -111,6 +111,7 @@ fn is_harder(ask: &Ask, other: &Ask) -> bool {
     let (own, theirs) = (ask.size, other.size);
     ask.part == other.part
         && ask.allowance <= other.allowance
+        && (ask.overtakes || !other.overtakes)
         && own.start_tokens >= theirs.start_tokens
         && own.memory_tokens >= theirs.memory_tokens
         && own.bearable_pause.unwrap_or(Micros::NEVER) <= theirs.bearable_pause.unwrap_or(Micros::NEVER)

@@ -38,6 +38,8 @@ pub(super) struct Worker {
     pub(super) capacity_tokens: u64,
     /// The number of long prompts that it computes at once.
     pub(super) depth: u32,
+    /// Whether that number is only the first trial of a greater depth.
+    pub(super) has_first_trial: bool,
     pub(super) stakes: Stakes,
     /// Whether the adapter has no slot, and enough requests wait for one in the engine.
     pub(super) refuses_adapter: bool,
@@ -82,6 +84,7 @@ impl<'a> View<'a> {
             speeds: state.speeds,
             slots: state.slots,
             depth: self.ledger.depth(slot),
+            has_first_trial: self.ledger.has_first_trial(slot),
             capacity_tokens: state.facts.capacity_tokens,
             stakes: state.stakes(class, slot, self.ledger),
             refuses_adapter: Adapter::named(adapter).is_some_and(|adapter| state.adapter_slots.refuses(adapter)),

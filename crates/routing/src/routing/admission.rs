@@ -153,7 +153,9 @@ impl Routing {
             speeds: &state.speeds,
             work,
             waited: pass.map_or(Micros(0), |pass| now.since(pass.arrived)),
-            is_outranked: state.highest_class.is_above(now, choice.rated.aim.class),
+            may_begin_trial: pass.is_some()
+                && !state.highest_class.is_above(now, choice.rated.aim.class)
+                && self.ledger.may_begin_trial(slot, self.fleet.pool(&state.facts.pool)),
         };
         self.ledger.note_sending(now, slot, &sending);
     }

@@ -3,6 +3,7 @@
 
 mod background;
 mod determinism;
+mod flood;
 mod herd;
 mod injected_bugs;
 mod instructions;

@@ -3,12 +3,23 @@
 use super::{Ledger, Reservation};
 use crate::Micros;
 use crate::ids::Slot;
-use crate::queue::depth::{Computed, Sending};
+use crate::queue::depth::{Computed, Sending, allows_first_trial};
 
 impl Ledger {
     /// The number of long prompts that a worker may have at once.
     pub(crate) fn depth(&self, slot: Slot) -> u32 {
         self.workers.get(slot.at()).map_or(1, |worker| worker.depth.get())
+    }
+
+    pub(crate) fn has_first_trial(&self, slot: Slot) -> bool {
+        (self.workers.get(slot.at())).is_some_and(|worker| worker.depth.is_first_trial())
+    }
+
+    /// Whether a worker of this `pool` may begin its first trial of a greater depth.
+    pub(crate) fn may_begin_trial(&self, slot: Slot, pool: &[Slot]) -> bool {
+        let depth = |slot: &Slot| self.workers.get(slot.at()).map(|worker| &worker.depth);
+        depth(&slot).is_some_and(|own| own.awaits_first_trial())
+            && allows_first_trial(pool.iter().filter_map(depth), pool.len())
     }
 
     /// Call before a prefill is reserved.

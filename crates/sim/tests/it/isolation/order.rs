@@ -10,7 +10,7 @@ use cairn_routing::Micros;
 use super::findings::{Findings, Rule};
 use super::plan::{Plan, SHORT_PROMPT};
 use super::shares::{Usage, windows};
-use super::waits::{Waits, is_as_good_as_any};
+use super::waits::{Waits, is_as_good_as_any, may_avoid_group};
 use crate::world::{Call, Outcome, World, seconds};
 
 pub const OVERDUE_AFTER: Micros = seconds(30);
@@ -49,12 +49,6 @@ impl Order {
             senders.iter().all(|sender| *sender == (claim.class, claim.tenant))
                 && world.engines.iter().filter(|e| e.suits(&other.request)).count() > 1
         };
-        // With both targets, a request may avoid a group whose prompts would pause its response. It reserves only one.
-        let may_avoid_group = |other: &Call| {
-            let claim = &other.request.claim;
-            let has_time = claim.target.is_some_and(|target| sent.since(other.arrived) < target);
-            world.ranks_of(engine).len() > 1 && claim.token_target.is_some() && has_time
-        };
         let could_go = |other: &Call| {
             // The slack of a higher class may suffice only for the shorter of two short prompts.
             let short = if plan.has_token_target_above(other.request.claim.class) {
@@ -65,7 +59,7 @@ impl Order {
             other.arrived < sent
                 && other.request.tokens <= call.new_tokens.max(short)
                 && !may_prefer_another(other)
-                && !may_avoid_group(other)
+                && !may_avoid_group(world, &world.engines[engine], other)
                 && !waits.is_held(world, other)
                 && is_as_good_as_any(world, &world.engines[engine], other)
         };

@@ -106,6 +106,11 @@ impl Waits {
                 && world.waiting(call.router).all(|other| other.id >= call.id);
             return Some((Rule::Slack, usable().take_while(|_| has_share).next()?));
         }
+        let is_pausing = |engine: &Engine| {
+            let mut calls = ranks_with(world, engine).flat_map(|rank| &rank.calls);
+            may_avoid_group(world, engine, call) && calls.any(|id| world.calls[*id].generated == 0)
+        };
+        let usable = || usable().filter(|engine| !is_pausing(engine));
         usable().next()?;
         let may_reserve = |other: &&Call| other.request.tokens > SHORT_PROMPT && other.request.claim.class >= class;
         let reserved = world
@@ -139,6 +144,15 @@ impl Waits {
 /// All ranks that step together with this one, including itself.
 pub fn ranks_with<'a>(world: &'a World, rank: &Engine) -> impl Iterator<Item = &'a Engine> + use<'a> {
     world.engines[world.ranks_of(rank.facts.worker.0 as usize)].iter()
+}
+
+/// With both SLOs, a call may avoid a group whose prompts would pause its response, until its TTFT SLO is over.
+pub fn may_avoid_group(world: &World, rank: &Engine, call: &Call) -> bool {
+    let claim = &call.request.claim;
+    let has_time = claim
+        .target
+        .is_some_and(|target| world.now.since(call.arrived) < target);
+    ranks_with(world, rank).count() > 1 && claim.token_target.is_some() && has_time
 }
 
 /// Whether an engine suits a call, and no failure speaks against it.
