@@ -37,9 +37,9 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests for {{ $labels.pool }} miss their latency targets."
+          summary: "{{ $value | humanizePercentage }} of the requests for {{ $labels.pool }} miss their SLOs."
           description: >-
-            `cairn doctor` says how many engines are missing. The metric's label `outcome` says which target is missed, and
+            `cairn doctor` says how many engines are missing. The metric's label `outcome` says which SLO is missed, and
             `targets_out_of_reach` in /cairn/status names one that no fleet would meet.
       - alert: CairnRequestsFailing
         # A request fails with status 429 or 5xx, or when its response breaks off. With few requests, a single failure is no outage.

@@ -33,7 +33,7 @@ IMAGES = ROOT / "docs" / "images"
 CANARY = "canary-in-a-prompt-7f3a"
 TOKEN = "canary-operator-token-91c5"
 # Time that a picture's charts cover.
-PICTURE_S = 200
+PICTURE_S = 280
 
 
 class Watched:
@@ -62,9 +62,9 @@ class Watched:
             text = self.page.content() + self.page.url
             assert CANARY not in text and TOKEN not in text
 
-    def picture(self, name: str) -> None:
+    def picture(self, name: str, height: int = 900) -> None:
         path = IMAGES / f"console-{name}.png"
-        self.page.screenshot(path=path)
+        self.page.screenshot(path=path, clip={"x": 0, "y": 0, "width": 1440, "height": height})
         if shutil.which("pngquant"):
             subprocess.run(["pngquant", "--force", "--ext", ".png", "--speed", "1", str(path)], check=True)
 
@@ -144,10 +144,14 @@ def engines(start, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def up(start, engines, tmp_path_factory):
-    """A cluster with six guests."""
-    addresses = [f"--engine={one.ready['http']}" for one in engines]
-    cluster = start(Role("up", "--port", "0", "--routers", "1", "--data", tmp_path_factory.mktemp("cluster") / "up", *addresses))
+def up(start, engines, tmp_path_factory, pytestconfig):
+    """A cluster with six guests. For pictures, its router has SLOs."""
+    folder = tmp_path_factory.mktemp("cluster")
+    options = [f"--engine={one.ready['http']}" for one in engines]
+    if pytestconfig.option.pictures:
+        (folder / "router.toml").write_text("queue = { target_ttft_ms = 500, target_tpot_ms = 25 }")
+        options += ["--router-config", folder / "router.toml"]
+    cluster = start(Role("up", "--port", "0", "--routers", "1", "--data", folder / "up", *options))
     end = threading.Event()
     for number in range(6):
         threading.Thread(target=talk, args=(cluster.ready["routers"][0], end, number)).start()
@@ -186,7 +190,7 @@ def test_share_within_targets_is_the_first_figure(browser: Browser, start, tmp_p
     url = start(Role("router", "--config", tmp_path / "router.toml", "--engine", engines[1].ready["http"])).ready["http"]
     assert post(f"{url}/v1/completions", {"prompt": "a", "max_tokens": 2}).status == 200
     watched = Watched(browser, url)
-    expect(watched.open().locator(".tiles > div").first).to_contain_text(re.compile(r"Within targets\s*100"))
+    expect(watched.open().locator(".tiles > div").first).to_contain_text(re.compile(r"SLO attainment\s*100"))
     watched.check()
 
 
@@ -204,7 +208,7 @@ def test_decisions_show_targets_and_outcomes(browser: Browser, start, tmp_path: 
 
     voice = {"x-cairn-class": "voice", "x-llm-d-slo-ttft-ms": "600000", "x-llm-d-slo-tpot-ms": "60000"}
     assert post(f"{url}/v1/completions", body, voice | {"x-request-id": "met"}).status == 200
-    expect(row(page, "met")).to_contain_text(re.compile(r"voice \(10\)\s*10 min\s*60.0 s\s*In time"))
+    expect(row(page, "met")).to_contain_text(re.compile(r"voice \(10\)\s*10 min\s*60.0 s\s*Met SLOs"))
     endless = json.dumps(body | {"max_tokens": 30_000, "ignore_eos": True, "stream": True}).encode()
     headers = voice | {"content-type": "application/json", "x-request-id": "endless"}
     with urlopen(Request(f"{url}/v1/completions", endless, headers), timeout=HANG_SECONDS):
@@ -363,7 +367,7 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pytestcon
     if pytestconfig.option.pictures:
         page.get_by_label("Charts").select_option("5 min")
         page.wait_for_timeout(1_000 * PICTURE_S)
-        light.picture("light")
+        light.picture("light", height=440)
 
     page = dark.open("#decisions")
     page.locator("tbody tr").first.click()

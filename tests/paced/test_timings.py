@@ -113,7 +113,7 @@ def test_paced_sglang_rejects_groups_and_drafts(tmp_path, change):
 
 
 def test_prefill_hold_needs_a_group():
-    assert "ranks in lockstep" in error_of("--timing", PROFILE, "--prefill-hold")
+    assert "needs a DP group" in error_of("--timing", PROFILE, "--prefill-hold")
 
 
 def test_simulated_groups_report_their_ranks(tmp_path):

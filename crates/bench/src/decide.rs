@@ -75,7 +75,7 @@ pub fn run(args: &DecideBenchArgs) -> anyhow::Result<()> {
 }
 
 fn print_dispatch(row: &dispatch::Dispatch) {
-    let targets = if row.has_targets { ", with targets" } else { "" };
+    let targets = if row.has_targets { ", with SLOs" } else { "" };
     output::line(format!(
         "{QUEUED:>7} queued, {:>5} workers{targets}: a dispatch takes {:.1} us and {:.2} choices, a decision without the queue {:.1} us",
         row.workers, row.dispatch_us, row.choices, row.decision_us

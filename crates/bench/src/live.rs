@@ -69,12 +69,12 @@ pub struct LiveBenchArgs {
     #[command(flatten)]
     engine: EngineArgs,
     /// Routing policies to measure [default: kv,prefix,random; with --compare kv,round-robin; for capacity kv]. For capacity, each
-    /// may have options, as in kv:routers=2 or kv:no-queue:gate=28. With a gate, the client keeps only so many conversations going.
+    /// may have options, as in kv:routers=2 or kv:no-queue:gate=28. With a gate, the client limits its open conversations to that number.
     /// With kv:envoy, requests go through the program envoy and the routers' endpoint pickers; with kv:envoy=metadata, in Istio's style.
-    /// kv:target=MS:tpot=MS tells the routers their targets, as the default does with --slo-tpot. With kv:program=FILE, they are another build.
+    /// kv:target=MS:tpot=MS sets the TTFT and TPOT SLOs of the routers, as the default does with --slo-tpot. With kv:program=FILE, they are another build.
     #[arg(long, value_name = "A,B,...")]
     policies: Option<String>,
-    /// Number of engines. The ranks that --timing has in lockstep are one engine.
+    /// Number of engines. A data-parallel (DP) group in --timing is one engine.
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=ENGINES_MAX))]
     engines: u32,
     /// Number of Cairn's router processes; requests are sent to them in turn [default: 2; with --compare or for capacity 1].

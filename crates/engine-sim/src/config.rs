@@ -61,7 +61,7 @@ pub struct Config {
     /// Number of data-parallel ranks. Each has its own cache and event stream. Unset: the `ranks` of the costs in `[timing]`, or 1.
     #[schemars(example = 8)]
     pub ranks: Option<u32>,
-    /// Whether they make each step together, as with a model with experts. Unset: they do if the costs have `ranks`, or if
+    /// Whether they make each step together, as in a mixture of experts (MoE). Unset: they do if the costs have `ranks`, or if
     /// `events.event_format` is SGLang's.
     #[schemars(example = true)]
     pub lockstep: Option<bool>,
@@ -128,7 +128,7 @@ pub struct SchedulerConfig {
     pub max_num_seqs: u32,
     /// Maximum number of LoRA adapters in the running batch (vLLM's `--max-loras`); 0 for no limit.
     pub max_loras: u32,
-    /// Whether ranks in lockstep hold prefills back until several can share a step (vLLM's `--enable-prefill-hold`).
+    /// Whether the ranks of a DP group hold prefills back until several can share a step (vLLM's `--enable-prefill-hold`).
     pub prefill_hold: bool,
 }
 

@@ -136,7 +136,7 @@ pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
     }
     let quoted = name.to_string().replace('\'', r"'\''");
     output::line(format!(
-        "Next, with your own targets: cairn replay --trace '{quoted}' --advise --slo-ttft 2s --slo-tpot 50ms"
+        "Next, with your own SLOs: cairn replay --trace '{quoted}' --advise --slo-ttft 2s --slo-tpot 50ms"
     ));
     Ok(())
 }

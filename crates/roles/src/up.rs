@@ -36,11 +36,11 @@ pub struct UpArgs {
     /// Base URL of a running engine (vLLM or SGLang), such as http://gpu-3:8000; repeat for more. Replaces --engines.
     #[arg(long, value_name = "URL")]
     engine: Vec<String>,
-    /// Whether the data-parallel ranks of the running engines make each step together: true, false, auto, or the name of a group
+    /// Whether the ranks of each running engine are a data-parallel (DP) group, as in a mixture of experts (MoE): true, false, auto, or the name of a group
     /// that has several API servers. Give it once for all, or once for each --engine in their order [default: auto].
     #[arg(long, value_name = "VALUE", requires = "engine")]
     lockstep: Vec<LockstepSetting>,
-    /// Role of the engines in a split fleet. Give it once for each engine, in their order [default: auto, the role that an engine reports].
+    /// Role of the engines, for prefill/decode (P/D) disaggregation. Give it once for each engine, in their order [default: auto, the role that an engine reports].
     #[arg(long, value_name = "ROLE", value_parser = ["auto", "both", "prefill", "decode"])]
     role: Vec<String>,
     /// URL of a store that the engines use through LMCache, such as redis://store:6379; repeat for more. Routers then know its chunks.
@@ -72,7 +72,7 @@ pub struct UpArgs {
     #[arg(long, value_name = "URL", requires = "engine", conflicts_with = "policy")]
     #[arg(value_parser = |url: &str| cairn_cli::http::base_url("--pass-through", url))]
     pass_through: Option<String>,
-    /// File with further settings of the routers, such as their targets. It overrides the options. Paths in it must be absolute.
+    /// File with further settings of the routers, such as their SLOs. It overrides the options. Paths in it must be absolute.
     #[arg(long, value_name = "FILE")]
     router_config: Option<PathBuf>,
     /// OTLP endpoint for traces, such as http://127.0.0.1:4317 (Jaeger); empty: that of OTEL_EXPORTER_OTLP_ENDPOINT, if set.

@@ -349,7 +349,7 @@ function Summary({ fleet, samples, stepMs, range, colours }) {
   if (sum(samples, "target_requests")) {
     const [all, met] = [sum(minute, "target_requests"), sum(minute, "requests_in_time")];
     tiles.pop();
-    tiles.unshift(["Within targets", percent(met / all), `${count(all - met)} missed, ${count(sum(minute, "failures"))} failed`]);
+    tiles.unshift(["SLO attainment", percent(met / all), `${count(all - met)} missed, ${count(sum(minute, "failures"))} failed`]);
   }
   return html`<section class="summary" aria-label="Summary">
     <dl class="tiles">
@@ -359,7 +359,7 @@ function Summary({ fleet, samples, stepMs, range, colours }) {
       { label: "reported", colour: "a", values: share("reported_cached_tokens", "reported_prompt_tokens") },
       { label: "predicted", colour: "b", dashed: true, values: share("predicted_tokens", "prompt_tokens") },
     ]} />
-    <${Chart} label="Time to first token" theme=${colours} times=${times} span=${span} format=${duration} tick=${roundDuration} none="Only for streams" series=${[
+    <${Chart} label="Time to first token (TTFT)" theme=${colours} times=${times} span=${span} format=${duration} tick=${roundDuration} none="Only for streams" series=${[
       { label: "p50", colour: "a", values: shown.map((sample) => sample.ttft_p50_ms) },
       { label: "p95", colour: "c", values: shown.map((sample) => sample.ttft_p95_ms) },
     ]} />

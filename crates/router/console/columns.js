@@ -62,8 +62,8 @@ const target = (key, label, hint) => ({ key, label, hint, width: "88px", number:
 
 const targetColumns = [
   { key: "class", label: "Class", width: "96px", value: (row) => row.targets?.class, cell: (row) => (row.targets ? classOf(row.targets) : NONE) },
-  target("ttft_ms", "TTFT SLO", "Target for the first token"),
-  target("tpot_ms", "TPOT SLO", "Target for each later token"),
+  target("ttft_ms", "TTFT SLO", "SLO for the time to first token"),
+  target("tpot_ms", "TPOT SLO", "SLO for the time per output token"),
   { key: "outcome", label: "Outcome", width: "128px", value: (row) => row.targets && outcomeOf(row.targets), cell: (row) => (row.targets ? html`<${Badge} table=${OUTCOMES} name=${outcomeOf(row.targets)} />` : NONE) },
 ];
 const allDecisionColumns = [...plainDecisionColumns, ...targetColumns];

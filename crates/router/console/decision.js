@@ -113,7 +113,7 @@ function requestFacts({ request_id, trace_id, at_ms, pool, targets }) {
   ];
   if (!targets) return facts;
   const named = [targets.ttft_ms && `TTFT ${duration(targets.ttft_ms)}`, targets.tpot_ms && `TPOT ${duration(targets.tpot_ms)}`];
-  return [...facts, ["Class", classOf(targets)], ["Targets", named.filter(Boolean).join(", ")], ["Outcome", look(OUTCOMES, outcomeOf(targets))[1]]];
+  return [...facts, ["Class", classOf(targets)], ["SLOs", named.filter(Boolean).join(", ")], ["Outcome", look(OUTCOMES, outcomeOf(targets))[1]]];
 }
 
 /** `decision`: an element of `/cairn/decisions`; `undefined` while it is loaded, `null` if the router has forgotten it. */

@@ -74,12 +74,12 @@ export const syncOf = ({ state, sync_state }) => (state === "failing" && sync_st
 
 /** What has become of a request's latency targets. */
 export const OUTCOMES = {
-  in_time: ["good", "In time", "It has met all its targets."],
-  late_first_token: ["warn", "Late first token", "Its first token came too late, or its client gave up when the token was already late."],
-  slow_response: ["warn", "Slow response", "Its later tokens came too slowly."],
-  unserved: ["bad", "Unserved", "It was refused, has failed, or its client gave up after the target."],
+  in_time: ["good", "Met SLOs", "The request met all its SLOs."],
+  late_first_token: ["warn", "Missed TTFT", "Its first token came too late, or its client gave up when the token was already late."],
+  slow_response: ["warn", "Missed TPOT", "Its mean time per output token was too long."],
+  unserved: ["bad", "Unserved", "The request was rejected or failed, or its client gave up after the SLO."],
   running: ["idle", "Running", "Its response hasn't ended yet."],
-  unjudged: ["idle", "Not judged", "It was invalid, its client left early, or it wasn't streamed and has only one target."],
+  unjudged: ["idle", "Not judged", "The request was invalid, its client left early, or it wasn't streamed and has only one SLO."],
 };
 
 /** These take the field `targets` of a decision. */

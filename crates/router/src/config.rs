@@ -142,7 +142,7 @@ pub struct EngineConfig {
     /// Number of data-parallel ranks.
     #[serde(default = "one")]
     pub ranks: u32,
-    /// Whether these ranks make each step together, as with a model with experts: `true`, `false`, or the name of a group that has
+    /// Whether these ranks are a data-parallel (DP) group, as in a mixture of experts (MoE): `true`, `false`, or the name of a group that has
     /// several API servers. `auto`: what SGLang or the model says.
     #[serde(default)]
     #[schemars(with = "serde_json::Value")]

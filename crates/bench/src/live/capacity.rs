@@ -42,21 +42,21 @@ const USERS_MAX: i64 = 10_000;
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("capacity").args(["users", "slo_ttft"]).multiple(true)))]
 pub struct CapacityArgs {
-    /// Measure capacity: let so many users work through the trace's conversations. Each waits for an answer before the next turn.
+    /// Measure capacity: this number of users works through the trace's conversations. Each waits for a response before the next turn.
     /// Several numbers are measured one after the other.
     #[arg(long, value_name = "N,...", value_delimiter = ',', value_parser = value_parser!(u32).range(1..=USERS_MAX))]
     users: Vec<u32>,
-    /// Measure capacity: report how much is served within this time to the first token, such as 5s [default with --users: 2s].
+    /// Measure capacity: report the goodput for this SLO on the time to first token (TTFT), such as 5s [default with --users: 2s].
     #[arg(long, value_name = "TIME", value_parser = time)]
     slo_ttft: Option<Micros>,
-    /// A good request also keeps this mean time for each later token, such as 50ms. Without --users, find the engines with which
-    /// each router has 95 % of good requests, beginning at --engines.
+    /// SLO on the time per output token (TPOT), such as 50ms. Without --users, find the engines with which
+    /// each router has an SLO attainment of 95 %, beginning at --engines.
     #[arg(long, value_name = "TIME", value_parser = time, requires = "slo_ttft")]
     slo_tpot: Option<Micros>,
     /// With --slo-tpot, measure only the given number of engines.
     #[arg(long, requires = "slo_tpot")]
     no_sizing: bool,
-    /// With --slo-tpot, don't stream. A response then has the time of both targets together.
+    /// With --slo-tpot, don't stream. A response then has the time of both SLOs together.
     #[arg(long, requires = "slo_tpot")]
     no_stream: bool,
     /// Time after which a measurement of capacity ends.
@@ -65,7 +65,7 @@ pub struct CapacityArgs {
     /// Leave out the requests that have their first token within this time from the start, while queues still grow.
     #[arg(long, value_name = "TIME", value_parser = time, requires = "capacity")]
     warmup: Option<Micros>,
-    /// Lengthen or shorten all prompts of a trace by one factor, so that their mean has so many tokens [default: as recorded].
+    /// Lengthen or shorten all prompts of a trace by one factor, to this mean number of tokens [default: as recorded].
     #[arg(long, value_name = "N", requires = "capacity", value_parser = value_parser!(u32).range(1..))]
     prompt_tokens: Option<u32>,
     /// Make each session of the trace a tenant of Cairn, and report the waits of each.
@@ -74,7 +74,7 @@ pub struct CapacityArgs {
     /// Add each measurement to this file as a line of JSON, and skip those that it has. So an interrupted command can be continued.
     #[arg(long, value_name = "FILE", requires = "capacity")]
     results: Option<PathBuf>,
-    /// Draw the requests within the target against the number of users, as SVG.
+    /// Draw the goodput against the number of users, as SVG.
     #[arg(long, value_name = "FILE", requires = "users")]
     chart: Option<PathBuf>,
 }

@@ -19,7 +19,7 @@ pub struct EngineArgs {
     #[arg(long, value_name = "ENGINE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     paced: Option<Kind>,
-    /// Costs of the engines, as for `cairn replay`. They may name ranks in lockstep, drafts and the default cache size. With --paced, a file may have a curve.
+    /// Costs of the engines, as for `cairn replay`. They may name a DP group, drafts and the default cache size. With --paced, a file may have a curve.
     #[arg(long, value_name = "PROFILE|FILE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     timing: Option<String>,
@@ -27,7 +27,7 @@ pub struct EngineArgs {
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=8192))]
     #[serde(skip_serializing_if = "Option::is_none")]
     max_num_seqs: Option<u32>,
-    /// Let ranks in lockstep gather their prefills themselves, like vLLM with --enable-prefill-hold. Paced vLLM needs release 0.36 for it.
+    /// Let the ranks of a DP group batch their prefills, like vLLM with --enable-prefill-hold. Paced vLLM needs release 0.36 for it.
     #[arg(long)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     prefill_hold: bool,
@@ -86,7 +86,7 @@ impl Engines {
         }
         ensure!(
             !args.prefill_hold || timing.ranks > 1,
-            "--prefill-hold needs ranks in lockstep; give --timing with such a profile, or with a file that has `ranks`"
+            "--prefill-hold needs a DP group; give --timing with such a profile, or with a file that has `ranks`"
         );
         args.paced.map_or(Ok(()), |kind| kind.check(&timing))?;
         engines.paced = args.paced.map(Paced::find).transpose()?;

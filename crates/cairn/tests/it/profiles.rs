@@ -80,7 +80,7 @@ fn group_is_an_estimate_and_a_file_can_describe_it() {
     assert_eq!(read["runs"], named["runs"]);
     assert_eq!(read["fleet"]["capacity_tokens"], 1_200_000);
     let error = run_error(&words(replay, &[PROFILE, "--prefill-hold"]));
-    assert_contains!(error, "--prefill-hold needs ranks in lockstep");
+    assert_contains!(error, "--prefill-hold needs a DP group");
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub struct DrainArgs {
     /// Drain only this data-parallel rank.
     #[arg(long)]
     rank: Option<u32>,
-    /// Resume: send new requests to the engine again. A group in lockstep resumes when none of its API servers drains.
+    /// Resume: send new requests to the engine again. A data-parallel (DP) group resumes when none of its API servers drains.
     #[arg(long)]
     undo: bool,
     /// Hand the engine's conversations over to other engines, and return when it may stop.

@@ -111,28 +111,22 @@ fn print(decision: &Value, shows_all: bool) {
     }
     if let targets @ Value::Object(_) = &decision["targets"] {
         let parts = [
-            ("ttft_ms", "", " ms to the first token"),
-            ("tpot_ms", "", " ms for each further one"),
+            ("ttft_ms", "TTFT ", " ms"),
+            ("tpot_ms", "TPOT ", " ms"),
             ("class", "class ", ""),
             ("outcome", "outcome ", ""),
         ];
-        let known = parts.iter().filter(|(key, ..)| !targets[key].is_null());
-        let known: Vec<String> = known
-            .map(|(key, label, unit)| format!("{label}{}{unit}", plain(&targets[key])))
-            .collect();
-        output::line(format!("targets: {}", known.join(", ")));
+        let known = labelled(targets, &parts);
+        output::line(format!("SLOs: {}", known.join(", ")));
     }
     for (label, times) in ["predicted", "real"].map(|key| (key, &decision[key])) {
         let parts = [
-            ("ttft_ms", "ms to the first token"),
-            ("tpot_ms", "ms for each further one"),
-            ("e2e_ms", "ms in all"),
-            ("output_tokens", "tokens"),
+            ("ttft_ms", "TTFT ", " ms"),
+            ("tpot_ms", "TPOT ", " ms"),
+            ("e2e_ms", "end-to-end ", " ms"),
+            ("output_tokens", "", " tokens"),
         ];
-        let known = parts.iter().filter(|(key, _)| !times[key].is_null());
-        let known: Vec<String> = known
-            .map(|(key, unit)| format!("{} {unit}", plain(&times[key])))
-            .collect();
+        let known = labelled(times, &parts);
         if !known.is_empty() {
             output::line(format!("{label}: {}", known.join(", ")));
         }
@@ -247,6 +241,14 @@ fn advice(candidates: &[Value]) -> Vec<String> {
         }
     }
     lines
+}
+
+/// Formats each of the `(key, label, unit)` that `object` has.
+fn labelled(object: &Value, parts: &[(&str, &str, &str)]) -> Vec<String> {
+    let known = parts.iter().filter(|(key, ..)| !object[*key].is_null());
+    known
+        .map(|(key, label, unit)| format!("{label}{}{unit}", plain(&object[*key])))
+        .collect()
 }
 
 /// A JSON value as a table cell.

@@ -31,7 +31,7 @@ const ONE_SEED_ABOVE: usize = 200_000;
 #[command(group(clap::ArgGroup::new("slo").multiple(true)))]
 pub struct ReplayArgs {
     /// Trace to replay. A file, or `-` for standard input: a public trace (Mooncake, Azure, BurstGPT, ShareGPT and others), a request log (OpenAI-style,
-    /// LiteLLM, vLLM, Cairn), or a table with times and lengths, also compressed; docs/replay.md lists all formats. Or a
+    /// LiteLLM, vLLM, Cairn), or a table with times and lengths, also compressed; docs/traces.md lists all formats. Or a
     /// synthetic workload: synthetic:longctx, chat, rag, agent, sagemaker-8k, system-prompts, unique, mixed, overload, flood or day.
     #[arg(long, value_name = "FILE|synthetic:NAME", required_unless_present_any = ["show_model", "list_profiles", "verify"])]
     pub trace: Option<String>,
@@ -42,7 +42,7 @@ pub struct ReplayArgs {
     /// The policy that routes these requests today, such as least-requests. Default: the recorded one.
     #[arg(long, value_name = "POLICY")]
     present_policy: Option<String>,
-    /// Number of engines at the start; ranks in lockstep are one engine. A recorded fleet keeps its mix of kinds and roles. Default: the recorded number, or else 8.
+    /// Number of engines at the start; a data-parallel (DP) group is one engine. A recorded fleet keeps its mix of kinds and roles. Default: the recorded number, or else 8.
     #[arg(long, value_name = "N")]
     pub engines: Option<u32>,
     /// GPU cache size of each engine, or of each of its ranks, in KV tokens. Default: that in --timing, the recorded one, or else 3000000.
@@ -54,10 +54,10 @@ pub struct ReplayArgs {
     /// Tell the routers the number of slots, as SGLang does. Otherwise they learn it, as with vLLM.
     #[arg(long)]
     slots_known: bool,
-    /// Don't tell the routers that the ranks in --timing step together, as with `lockstep = false` in the agent.
+    /// Don't tell the routers that the ranks in --timing are a DP group, as with `lockstep = false` in the agent.
     #[arg(long)]
     hide_lockstep: bool,
-    /// Let ranks in lockstep gather their prefills themselves, like vLLM with --enable-prefill-hold.
+    /// Let the ranks of a DP group batch their prefills, like vLLM with --enable-prefill-hold.
     #[arg(long)]
     prefill_hold: bool,
     /// Send requests that aren't streamed. Routers then see only the end of each response.
@@ -84,8 +84,8 @@ pub struct ReplayArgs {
     /// What happens to the fleet during the trace.
     #[arg(long, value_name = "NAME", default_value = "steady", value_parser = PossibleValuesParser::new(Scenario::NAMES))]
     pub scenario: String,
-    /// Number of prefill engines, for disaggregated serving: they only compute prompts and transfer the blocks to a decode
-    /// engine. Needs --decode, replaces --engines. With 0, all engines serve whole requests. Default: the recorded number, or else 0.
+    /// Number of prefill engines, for prefill/decode (P/D) disaggregation: they only compute prompts and transfer the blocks to a decode
+    /// engine. Needs --decode, replaces --engines. With 0, all engines are aggregated. Default: the recorded number, or else 0.
     #[arg(long, value_name = "N", requires = "decode", conflicts_with_all = ["engines", "advise"])]
     pub prefill: Option<u32>,
     /// Number of decode engines; they also serve complete requests when that is faster.
@@ -155,28 +155,27 @@ pub struct ReplayArgs {
     /// Let `kv` send every request at once, like a router with `queue.enabled = false`.
     #[arg(long)]
     no_queue: bool,
-    /// Don't take the routers' targets, deadline and `queue.enabled` from the recording. --advise never takes them.
+    /// Don't take the routers' SLOs, deadline and `queue.enabled` from the recording. --advise never takes them.
     #[arg(long)]
     no_recorded_settings: bool,
-    /// Let `kv` send those requests first that can still have their first token within this time, such as 3s. --autoscale
-    /// aims at it.
+    /// SLO for the time to first token (TTFT) that `kv` routes by, such as 3s. --autoscale also uses it.
     #[arg(long, value_name = "TIME", value_parser = time)]
     target_ttft: Option<Micros>,
-    /// Let `kv` choose engines so that responses keep this mean time for each later token, such as 40ms. --autoscale aims at it.
+    /// SLO for the time per output token (TPOT) that `kv` routes by, such as 40ms. --autoscale also uses it.
     #[arg(long, value_name = "TIME", value_parser = time)]
     target_tpot: Option<Micros>,
     #[command(flatten)]
     autoscale: AutoscaleArgs,
-    /// Let `kv` refuse requests whose first token would come later than this, such as 5s or 800ms.
+    /// Let `kv` reject requests whose estimated TTFT is longer than this, such as 5s or 800ms.
     #[arg(long, value_name = "TIME", value_parser = time)]
     deadline: Option<Micros>,
-    /// Report how much is served within this time to the first token, such as 5s, and how many engines each policy needs for that.
+    /// TTFT SLO that requests are judged by, such as 5s. Reports the SLO attainment, and the engines that each policy needs.
     #[arg(long, value_name = "TIME", value_parser = time, group = "slo")]
     slo_ttft: Option<Micros>,
-    /// The same for the time of each output token, such as 40ms. With both, a request has to meet both.
+    /// TPOT SLO that requests are judged by, such as 40ms. With both SLOs, a request has to meet both.
     #[arg(long, value_name = "TIME", value_parser = time, group = "slo")]
     slo_tpot: Option<Micros>,
-    /// Share of the requests that has to be in time, such as 0.95 or 95%, for every number of engines: with --slo-ttft, --advise and
+    /// SLO attainment that a fleet has to reach, such as 0.95 or 95%, with --slo-ttft, --advise and
     /// --autoscale. Routers have it as `queue.target_share`. Default: 0.9.
     #[arg(long, alias = "slo-share", value_name = "SHARE")]
     pub target_share: Option<TargetShare>,
@@ -188,10 +187,10 @@ pub struct ReplayArgs {
     pub peak_only: bool,
     #[command(flatten)]
     pub(super) cost: CostArgs,
-    /// Let so many users work through the trace's conversations. Each waits for an answer before the next turn.
+    /// Number of users in a closed loop. Each works through the trace's conversations, and waits for a response before the next turn.
     #[arg(long, default_value_t = 0)]
     users: u32,
-    /// Time for which those users send requests.
+    /// Time for which the --users send requests.
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "3600s")]
     duration: Micros,
     /// First find the best parameters of each policy that has any, by a grid search with the first seed.
@@ -201,7 +200,7 @@ pub struct ReplayArgs {
     #[arg(long, value_name = "A,B", conflicts_with = "policies")]
     pub compare: Option<String>,
     /// With --slo-ttft and --slo-tpot, report how many engines the present policy needs, and how many with kv, a CPU tier, a shared store,
-    /// or prefill and decode engines; then the settings for the best choice. Without targets, report what limits the given fleet.
+    /// or P/D disaggregation; then the settings for the best choice. Without SLOs, report what limits the given fleet.
     #[arg(long, conflicts_with_all = ["compare", "policies", "tune"])]
     pub advise: bool,
     #[command(flatten)]
@@ -303,7 +302,7 @@ impl ReplayArgs {
         let autoscaler = self.autoscale.autoscaler()?;
         if autoscaler.is_some() && self.no_queue && self.target_ttft.or(self.target_tpot).is_some() {
             bail!(
-                "--autoscale follows targets only with the queue; leave out --no-queue, or use --slo-ttft and --slo-tpot"
+                "--autoscale follows SLOs only with the queue; leave out --no-queue, or use --slo-ttft and --slo-tpot"
             );
         }
         let mut defaults = self.given_fleet(fleet)?;
@@ -335,9 +334,7 @@ impl ReplayArgs {
             ("--prefill-hold", self.prefill_hold),
         ] {
             if is_given && options.ranks() == 1 {
-                bail!(
-                    "{option} needs ranks in lockstep; give --timing with such a profile, or with a file that has `ranks`"
-                );
+                bail!("{option} needs a DP group; give --timing with such a profile, or with a file that has `ranks`");
             }
         }
         if options.model == Model::Default {

@@ -10,7 +10,7 @@ use clap::Args;
 #[derive(Args, Debug)]
 pub struct AutoscaleArgs {
     /// Scale the fleet by the routers' number of needed engines, as KEDA would, between these limits, such as 2..32. With
-    /// --prefill, each role scales by itself. Reports engine hours, and the share of requests within the targets.
+    /// --prefill, each role scales by itself. Reports engine hours and SLO attainment.
     #[arg(long, value_name = "MIN..MAX", value_parser = limits, conflicts_with = "advise")]
     autoscale: Option<(u32, u32)>,
     /// Time between two decisions of the autoscaler. Default: 15s.

@@ -85,8 +85,8 @@ pub fn page(title: &str, parts: &[Part], details: impl FnOnce(&mut Page)) -> Str
             "Cairn's policy. It prefers engines that have the beginning of a prompt cached, and spreads the load.",
         ),
         (
-            "Without targets",
-            "The routers aren't told the SLOs, so they don't route by them.",
+            "Without SLOs",
+            "The routers have no SLOs in their settings, so they don't route by them.",
         ),
         (
             "CPU tier, store",

@@ -35,7 +35,7 @@ pub fn show(args: &ReplayArgs, timing: Option<Timing>) -> anyhow::Result<()> {
          time, decoding takes no time, eviction is LRU, and blocks are fetched at 20 GB/s with 320 KB per token.\n\
          default: a scheduler step takes step_base_s, plus prefill_token_s + prefill_pair_s * context for each prefilled\n\
          token, plus decode_sequence_s + decode_context_s * context for each decoding sequence. A step prefills at most 8,192\n\
-         tokens. Of ranks in lockstep, only the busiest one counts, and each token of any rank adds expert_token_s. A decoding\n\
+         tokens. In a DP group, only the busiest rank counts, and each token of any rank adds expert_token_s. A decoding\n\
          sequence counts as 1 + drafts tokens and sequences, and gains `accepted` tokens in a step.\n",
     );
     let mut rows = vec![vec!["seconds".into(), "reference".into(), "default".into()]];

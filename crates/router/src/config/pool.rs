@@ -28,10 +28,10 @@ pub struct PoolConfig {
     pub policy: String,
     /// Replaces the router's `pass_through_url` for this pool.
     pub pass_through_url: String,
-    /// Replaces `queue.target_ttft_ms` for this pool. 0: no target.
+    /// Replaces `queue.target_ttft_ms` for this pool. 0: no SLO.
     #[schemars(example = 10_000)]
     pub target_ttft_ms: Option<u64>,
-    /// Replaces `queue.target_tpot_ms` for this pool. 0: no target.
+    /// Replaces `queue.target_tpot_ms` for this pool. 0: no SLO.
     #[schemars(example = 50)]
     pub target_tpot_ms: Option<u64>,
     /// File with the chat template of its engines (vLLM's `--chat-template`); empty for the model's own.

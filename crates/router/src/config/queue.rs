@@ -18,17 +18,16 @@ pub struct QueueConfig {
     /// Whether a full queue refuses the request that ranks last, with status 429. If not, further requests wait in order too, and
     /// none is held for the working set.
     pub refuse_when_full: bool,
-    /// Time in ms within which a request should have its first token. Those that can still meet it go first, and the late ones keep a
-    /// tenth of the engines' time. It refuses nothing. `cairn_router_engines_needed` then counts the engines with which `target_share` of
-    /// the requests meet it. 0: no target.
+    /// SLO for the time to first token (TTFT), in ms. Requests that can still meet it go first, and late ones keep a tenth of the
+    /// engines' time. No request is rejected for it. `cairn_router_engines_needed` sizes the pool for it. 0: no SLO.
     pub target_ttft_ms: u64,
-    /// Mean time in ms that a response should take for each token after its first. Requests then go where they make the fewest responses
-    /// miss it, and long prompts may wait for that. `cairn_router_engines_needed` counts it too. 0: no target.
+    /// SLO for a response's mean time per output token (TPOT), in ms. Requests go where they make the fewest responses miss it, and
+    /// long prompts may wait for that. `cairn_router_engines_needed` sizes the pool for it. 0: no SLO.
     pub target_tpot_ms: u64,
-    /// Share of the requests that should meet the targets, from 0.01 to 1. It changes only `cairn_router_engines_needed`.
+    /// SLO attainment to size the pool for, from 0.01 to 1. It changes only `cairn_router_engines_needed`.
     #[schemars(with = "f64")]
     pub target_share: TargetShare,
-    /// Targets by the name of a class, such as `{ batch = { target_ttft_ms = 0, target_tpot_ms = 0 } }`. They replace those of the pool.
+    /// SLOs by the name of a priority class, such as `{ batch = { target_ttft_ms = 0, target_tpot_ms = 0 } }`. They replace those of the pool.
     #[schemars(with = "serde_json::Value")]
     pub class_targets: BTreeMap<String, TargetsConfig>,
     /// Time in ms within which a request needs its first token. One that can't have it gets status 429. 0: no deadline.
@@ -48,12 +47,12 @@ pub struct QueueConfig {
     pub classes: BTreeMap<String, i32>,
     /// Whether engines get each request's class as its priority. Start them with priority scheduling first.
     pub engine_priorities: bool,
-    /// Whether to follow llm-d's headers for objective, fairness id and targets, and to let clients that aren't tenants name
+    /// Whether to follow llm-d's headers for objective, fairness id and SLOs, and to let clients that aren't tenants name
     /// classes above 0. Set it if a gateway before the router controls these headers.
     pub trust_headers: bool,
 }
 
-/// Targets in ms that replace more general ones. 0: no target.
+/// SLOs in ms that replace more general ones. 0: no SLO.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TargetsConfig {

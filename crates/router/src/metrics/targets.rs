@@ -47,7 +47,7 @@ pub(crate) struct TargetMetrics {
 impl TargetMetrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
-        let help = "Requests with a latency target: in_time, late_first_token, slow_response, unserved";
+        let help = "Requests with a TTFT or TPOT SLO: in_time, late_first_token, slow_response, unserved";
         registry.register("target_requests", help, metrics.by_pool.clone());
         metrics
     }

@@ -67,7 +67,7 @@ pub fn shape(args: &ReplayArgs, fleet: &Fleet, options: &Options) -> String {
             options.kinds.0.len() > 1,
             "that is the mean of a mix of the recorded kinds".into(),
         ),
-        (ranks > 1, format!("an engine has {ranks} ranks in lockstep")),
+        (ranks > 1, format!("an engine is a DP group of {ranks} ranks")),
         (!options.lockstep_known, "the routers don't know that".into()),
         (options.prefill_hold, "the ranks gather their prefills".into()),
         (timing.stages > 1, format!("{} pipeline stages", timing.stages)),

@@ -34,7 +34,7 @@ pub fn policies(present: PolicyArg, options: &Options) -> anyhow::Result<Vec<Cho
         if options.target.or(options.target_tpot).is_none() {
             choices.push(Choice {
                 kind: Kind::KvWithoutTargets,
-                name: "kv without targets".into(),
+                name: "kv without SLOs".into(),
                 ..kv.clone()
             });
         }
