@@ -138,7 +138,8 @@ def main():
     with tempfile.TemporaryDirectory(prefix="cairn-pictures-") as folder, contextlib.ExitStack() as stack:
         folder = pathlib.Path(folder)
         build(folder)
-        up = [arguments.program, "up", "--port", "0", "--json", "--data", folder / "cairn"]
+        (folder / "router.toml").write_text("queue = { target_ttft_ms = 1000, target_tpot_ms = 50 }")
+        up = [arguments.program, "up", "--port", "0", "--json", "--data", folder / "cairn", "--router-config", folder / "router.toml"]
         ready = json.loads(stack.enter_context(running(*up, stdout=subprocess.PIPE)).stdout.readline())
         (folder / "prometheus.yml").write_text(prometheus_config(ready, folder / "cairn"))
         shutil.copy(ROOT / "deploy/prometheus/alerts.yml", folder)
@@ -151,7 +152,7 @@ def main():
             client.start()
         time.sleep(arguments.seconds / 2)
         post(f"{ready['engines'][0]}/sim/restart", {"down_ms": arguments.seconds * 1000 // 10})
-        time.sleep(arguments.seconds / 2)
+        time.sleep(end - time.monotonic())
         screenshots(folder, f"http://{address}", int(time.time()) - 2 * SCRAPE_SECONDS, arguments.seconds - 4 * SCRAPE_SECONDS)
 
 
