@@ -365,6 +365,9 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pytestcon
     page.keyboard.press("Escape")
     expect(details).to_have_count(0)
     if pytestconfig.option.pictures:
+        # A new page has no selection and no focus ring.
+        page.reload()
+        page.mouse.move(0, 0)
         page.get_by_label("Charts").select_option("5 min")
         page.wait_for_timeout(1_000 * PICTURE_S)
         light.picture("light", height=440)
@@ -376,7 +379,7 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pytestcon
     expect(page.locator("tbody tr.marked")).to_contain_text("Chosen")
     dark.check()
     if pytestconfig.option.pictures:
-        dark.picture("dark")
+        dark.picture("dark", height=440)
     for view in ["prefixes", "index", "events", "savings"]:
         dark.open(f"#{view}")
         if view != "events":
