@@ -69,7 +69,8 @@ const columns = (decision, longest) => [
   { key: "in_flight", label: "In flight", hint: "Requests on the worker", width: "78px", number: true, value: (row) => row.in_flight },
   {
     key: "why",
-    label: "Why nothing is cached",
+    label: "Why no hit",
+    hint: "Why the worker has nothing of the prompt cached",
     width: "420px",
     least: "160px",
     cell: (row) => {

@@ -15,7 +15,7 @@ export function duration(ms) {
   if (ms >= 7_200_000) return `${short(ms / 3_600_000)} h`;
   if (ms >= 100_000) return `${whole.format(ms / 60_000)} min`;
   if (ms >= 1_000) return `${(ms / 1_000).toFixed(ms < 10_000 ? 2 : 1)} s`;
-  return `${ms >= 100 || ms === 0 ? Math.round(ms) : ms.toPrecision(2)} ms`;
+  return `${ms >= 10 || ms < 0.05 ? Math.round(ms) : ms.toFixed(1)} ms`;
 }
 
 /** The same for an axis, where all numbers are round. */
