@@ -70,8 +70,9 @@ def test_page_leads_from_empty_hosts_to_a_clean_doctor(workstation):
     assert json.loads(workstation.run(page.next()))["usage"]["completion_tokens"] > 0
 
     # What the page says without a block of commands.
-    on_host = "ssh 10.0.0.3 sudo cairn doctor --config /etc/cairn/agent.toml | tail -1 || true"
-    wait_for_output(workstation, on_host, "no findings in 0 index nodes, 0 routers, 1 agent, 1 engine\n")
+    on_host = "ssh 10.0.0.3 sudo cairn doctor --config /etc/cairn/agent.toml"
+    wait_for_output(workstation, f"{on_host} | tail -1 || true", "no findings in 0 index nodes, 0 routers, 1 agent, 1 engine\n")
+    assert workstation.run(on_host).startswith("not checked: index and routers: an agent's token can't read them")
     assert workstation.run("ssh 10.0.0.1 stat -c %a:%U:%G '/etc/cairn/*token' '/etc/cairn/*key' | sort -u") == "640:root:cairn\n"
     workstation.run("ssh 10.0.0.1 test ! -e 10.0.0.1")
 

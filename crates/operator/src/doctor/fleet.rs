@@ -97,8 +97,9 @@ impl Fleet {
     pub async fn read(args: &DoctorArgs) -> anyhow::Result<Self> {
         let mut fleet = Self::default();
         let file = RoleFile::read(args)?;
-        args.index.access.security()?;
-        let router_urls = args.index.access.routers(&args.router)?;
+        let is_agents_view = args.index.access.has_only_agent_token()?;
+        let mut router_urls = args.index.access.routers(&args.router)?;
+        router_urls.retain(|_| !is_agents_view || !args.router.is_empty());
         for url in &args.engine {
             base_url("--engine", url)?;
         }
@@ -135,6 +136,12 @@ impl Fleet {
                 fleet.index = Some(index);
             }
             Err(_) if fleet.is_training => {}
+            Err(_) if is_agents_view => fleet.skip(
+                "index and routers",
+                "an agent's token can't read them",
+                "check them with the operators' token",
+                false,
+            ),
             Err(error) => fleet.skip(
                 "the index",
                 &error.to_string(),

@@ -139,6 +139,13 @@ impl AccessArgs {
             .map_or_else(|| Ok(RoleConfig::default()), RoleConfig::read)
     }
 
+    /// Whether the only token is an agent's, with which nobody can read the index or a router.
+    pub fn has_only_agent_token(&self) -> anyhow::Result<bool> {
+        let security = self.security()?;
+        let has_other = security.cluster_token_file.or(security.operator_token_file).is_some();
+        Ok(!has_other && self.role_config()?.security.agent_token_file.is_some())
+    }
+
     /// Base URLs of the routers that `--router` names. Without any, that of the configuration file or of `cairn up`.
     pub fn routers(&self, named: &[String]) -> anyhow::Result<Vec<String>> {
         if named.is_empty() {

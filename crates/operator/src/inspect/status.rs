@@ -196,7 +196,7 @@ fn print(status: &StatusReply) {
         );
     } else if status.feature_level < status.feature_level_max {
         let held_back_by = match &status.held_back_by[..] {
-            [] => "it will be switched on soon".to_owned(),
+            [] => "the index will raise its level soon".to_owned(),
             names => format!("held back by {}", names.join(", ")),
         };
         output::line(format!(
