@@ -284,7 +284,7 @@ impl Report {
         })
     }
 
-    /// Compares the first policy with each other one by the 90th percentile of the time to first token, paired by seed.
+    /// Compares the first policy with each other one by SLO attainment. Without SLOs, it compares the TTFT p90, paired by seed.
     fn compare_with_first(&self) -> String {
         let mut policies = self.by_policy();
         // Interrupted runs saw fewer requests, so they can't be compared.
@@ -295,6 +295,14 @@ impl Report {
         let mut words: Vec<String> = policies[1..]
             .iter()
             .map(|(other, others)| {
+                let attainment = |runs: &[&Run]| {
+                    let sum: Option<f64> = runs.iter().map(|run| Some(run.goodput?.request_share)).sum();
+                    Some(100.0 * sum? / runs.len() as f64)
+                };
+                // `kv` meets SLOs partly by letting long prompts wait, so the TTFT would mislead.
+                if let Some((own, theirs)) = attainment(firsts).zip(attainment(others)) {
+                    return format!("the SLO attainment is {own:.1} % with {first}, and {theirs:.1} % with {other}");
+                }
                 // Refused requests have no time, so whoever refuses more would win.
                 let refused = |runs: &[&Run]| runs.iter().map(|run| run.refused).sum::<u64>() / runs.len() as u64;
                 let (own, theirs) = (refused(firsts), refused(others));
