@@ -172,6 +172,12 @@ impl Look {
                 Arc::make_mut(&mut self.ahead).close_below(worker.id, class);
             }
         }
+        if ask.overtakes {
+            // The request avoids the workers with a first trial. A lower class must not pass it there.
+            for worker in room.free.iter().filter(|worker| worker.has_first_trial) {
+                Arc::make_mut(&mut self.ahead).close_below(worker.id, class);
+            }
+        }
         let ahead = if goes_first { Ahead::NONE } else { &self.ahead };
         let Some((worker, fit)) = scene.awaited(entry, &ask, room, ahead, &mut self.tries) else {
             return false;
@@ -183,11 +189,6 @@ impl Look {
         };
         let ahead = Arc::make_mut(&mut self.ahead);
         ahead.reserve(worker, &ask, obstacle);
-        if ask.overtakes {
-            // It avoids the workers with a first trial. A lower class must not pass it there.
-            let avoided = room.free.iter().filter(|worker| worker.has_first_trial);
-            avoided.for_each(|worker| ahead.close_below(worker.id, class));
-        }
         if obstacle == Obstacle::OtherRanks
             && let Some(group) = room.read(view, worker).and_then(|worker| worker.group)
         {

@@ -32,7 +32,8 @@ use waits::Waits;
 
 const SEEDS: u64 = 100;
 /// Further seeds of a short run, with what is rare in them.
-const RARE: [u64; 9] = [
+const RARE: [u64; 10] = [
+    377,       // A higher class avoids a worker with a trial, and can't reserve another one.
     538,       // A light client's adapter is on few workers, and one of them has a trial.
     749,       // A light client's router has a short queue, and the others have long ones.
     789,       // A prefix is in flight.
