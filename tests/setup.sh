@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the tools of the tests into ~/.cache/cairn (1.3 GB), and as root on Debian also system packages. Later runs reuse them.
+# Installs the tools of the tests into ~/.cache/cairn (2.3 GB), and as root on Debian also system packages. Later runs reuse them.
 # If this machine has no installer for a tool, the tests that need it are skipped.
 # With the argument `rust`, it only installs nextest, and with `mdbook` only mdBook.
 set -euo pipefail
@@ -10,7 +10,8 @@ mkdir -p "$cache/bin"
 cd "$cache"
 PATH=$PATH:$cache/bin
 has() { command -v "$@" >/dev/null; }
-from_conda() { has micromamba && micromamba create -qy -p "$cache/$1" -c conda-forge "$1${2:+=$2}" && ln -sf "$cache/$1/bin/$1" bin/; }
+# Arguments: package, version, and the program if it has another name.
+from_conda() { has micromamba && micromamba create -qy -p "$cache/$1" -c conda-forge "$1${2:+=$2}" && ln -sf "$cache/$1/bin/${3:-$1}" bin/; }
 
 mdbook=0.5.2
 if [ "${1:-}" != rust ] && [ "$(bin/mdbook --version 2>/dev/null)" != "mdbook v$mdbook" ]; then
@@ -43,6 +44,7 @@ fi
 if ! has actionlint && ! from_conda actionlint && has go; then
     GOBIN=$cache/bin go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
 fi
+has llama-server || from_conda llama.cpp '9222=cpu*' llama-server || echo "llama-server isn't installed, so its test will be skipped" >&2
 if has npm; then
     npm install --loglevel error --prefer-offline --no-audit --no-fund --ignore-scripts --prefix "$cache/node" \
         oxlint@1.97.0 typescript@5.9.3 @grafana/schema@13.2.3

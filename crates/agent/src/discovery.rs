@@ -3,7 +3,7 @@
 pub mod kubernetes;
 mod sources;
 
-use cairn_facts::{EngineMetrics, Models, Place, Present, ReadError, Settings, missing_metrics};
+use cairn_facts::{EngineMetrics, GENERIC_NAME, Models, Place, Present, ReadError, Settings, missing_metrics};
 use cairn_index::{EngineType, Lockstep, Revision, Role};
 
 use crate::advertise::{self, AdvertiseError};
@@ -19,8 +19,10 @@ const DEFAULT_BLOCK_SIZE: u32 = 16;
 /// Everything that discovery finds out about one engine.
 #[derive(Clone, PartialEq, Debug)]
 pub struct EngineFacts {
-    /// Whether it is vLLM or SGLang.
+    /// Whose protocols are used with it.
     pub engine_type: EngineType,
+    /// Whether it only has OpenAI's API: neither the engine nor the configuration names a type or KV events.
+    pub is_generic: bool,
     /// Names of the base model; the first is the model's own name, the others are aliases.
     pub models: Vec<String>,
     /// Loaded adapters.
@@ -50,6 +52,12 @@ pub struct EngineFacts {
 }
 
 impl EngineFacts {
+    /// Its type, as operators see it.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        name_of(self.engine_type, self.is_generic)
+    }
+
     /// Number of ranks that the engine serves.
     #[must_use]
     pub fn ranks(&self) -> u32 {
@@ -78,6 +86,10 @@ impl EngineFacts {
         };
         config.lockstep.apply(self.settings.stepping.lockstep(place, rank))
     }
+}
+
+fn name_of(engine_type: EngineType, is_generic: bool) -> &'static str {
+    if is_generic { GENERIC_NAME } else { engine_type.as_str() }
 }
 
 /// Why discovery failed. The caller retries.
@@ -152,11 +164,14 @@ pub async fn discover(
         .map_err(failed)?;
     let own = Present::read(http, engine_type).await.map_err(failed)?;
     let present = settings.complete(&own);
+    let events = sources::find(http, config, &settings)?;
+    let has_events = events.values().any(Option::is_some);
+    let is_generic = config.kind == EngineTypeConfig::Auto && !has_events && models.is_generic(metrics.as_ref());
     let model_root = present.model_path.or(models.root);
     let revision = match config.revision_only && !config.revision.is_empty() {
         true => Revision::default(),
         false => Revision {
-            engine: Revision::chosen([Some(engine_type.as_str()), settings.version.as_deref()]),
+            engine: Revision::chosen([Some(name_of(engine_type, is_generic)), settings.version.as_deref()]),
             model: model_root
                 .as_deref()
                 .unwrap_or_default()
@@ -167,11 +182,13 @@ pub async fn discover(
             name: String::new(),
         },
     };
-    let events = sources::find(http, config, &settings)?;
-    let lacks_events = config.events == EventsConfig::Auto && events.values().all(Option::is_none);
+    let lacks_events = config.events == EventsConfig::Auto && !has_events && !is_generic;
     let block_size = config.engine_block_size.unwrap_or(settings.cache.block_size);
+    // No flag gives a later port of SGLang's Rust front end a metrics page.
+    let is_later_port = settings.ranks_of_engine.is_some() && !settings.ranks.contains(&0);
     Ok(EngineFacts {
         engine_type,
+        is_generic,
         models: models.names,
         adapters: models.adapters.into_iter().map(|adapter| adapter.name).collect(),
         model_root,
@@ -186,8 +203,7 @@ pub async fn discover(
             block_size
         },
         role: own.role_instead_of(config.role.resolve(present.role)),
-        missing_metrics: match settings.ranks_of_engine.is_some() && !settings.ranks.contains(&0) {
-            // No flag gives a later port of SGLang's Rust front end a metrics page.
+        missing_metrics: match is_generic || is_later_port {
             true => Vec::new(),
             false => missing_metrics(engine_type, metrics.as_ref()),
         },

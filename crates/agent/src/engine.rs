@@ -313,7 +313,7 @@ impl EngineTask {
         let found = self.found.as_ref();
         let facts = found.map(|found| &found.facts);
         self.context.board.engine(&self.label.engine, |status| {
-            status.kind = facts.map(|f| f.engine_type.as_str().to_owned()).unwrap_or_default();
+            status.kind = facts.map(|f| f.name().to_owned()).unwrap_or_default();
             status.advertised = found.map(|found| found.advertised.clone());
             status.up = self.up;
             status.is_unreachable = self.is_unreachable;

@@ -14,6 +14,7 @@ use crate::engine::reject_link_local;
 use crate::engine_http::{EngineHttp, EngineHttpError};
 
 pub use block_watch::BlockWatch;
+pub use cairn_facts::GENERIC_NAME;
 
 /// Why an engine can't be inspected.
 #[derive(Debug, thiserror::Error)]
@@ -54,8 +55,10 @@ pub enum Events {
 /// The settings that an engine reports.
 #[derive(Clone, Debug)]
 pub struct Inspection {
-    /// Whether it is vLLM or SGLang.
+    /// Whose protocols are used with it.
     pub engine_type: EngineType,
+    /// Whether it only has OpenAI's API, so that no flag of vLLM or SGLang applies.
+    pub is_generic: bool,
     /// Version, such as `0.32.0`.
     pub version: Option<String>,
     /// Names of the base model.
@@ -118,6 +121,7 @@ impl EngineClient {
             .map(|(rank, source)| (rank - first_rank, source.map_or(without_sockets.clone(), Events::from)));
         Ok(Inspection {
             engine_type: facts.engine_type,
+            is_generic: facts.is_generic,
             version: settings.version,
             models: facts.models,
             block_size: facts.block_size,

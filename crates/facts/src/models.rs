@@ -80,6 +80,12 @@ impl Models {
         let other = signs.into_iter().flatten().find(|sign| *sign != EngineType::Vllm);
         other.unwrap_or(EngineType::Vllm)
     }
+
+    /// Whether neither the owner nor the metrics page names a known type.
+    #[must_use]
+    pub fn is_generic(&self, metrics: Option<&EngineMetrics>) -> bool {
+        self.owner.is_none() && metrics.is_none_or(|metrics| metrics.engine_type.is_none())
+    }
 }
 
 #[cfg(test)]
@@ -91,12 +97,13 @@ mod tests {
     #[test]
     fn engine_type_is_detected_by_owner_or_metric_names() {
         use EngineType::{Sglang, Vllm};
-        for (owner, engine_type, expected) in [
-            ("vllm", Some(Vllm), Vllm),
-            ("vllm", None, Vllm),
-            ("someone", None, Vllm),
-            ("sglang", None, Sglang),
-            ("someone", Some(Sglang), Sglang),
+        for (owner, engine_type, expected, is_generic) in [
+            ("vllm", Some(Vllm), Vllm, false),
+            ("vllm", None, Vllm, false),
+            ("someone", None, Vllm, true),
+            ("someone", Some(Vllm), Vllm, false),
+            ("sglang", None, Sglang, false),
+            ("someone", Some(Sglang), Sglang, false),
         ] {
             let models = Models::of(&[json!({"id": "m", "owned_by": owner})]);
             let metrics = EngineMetrics {
@@ -104,6 +111,11 @@ mod tests {
                 ..EngineMetrics::default()
             };
             assert_eq!(models.engine_type(Some(&metrics)), expected, "{owner}, {engine_type:?}");
+            assert_eq!(
+                models.is_generic(Some(&metrics)),
+                is_generic,
+                "{owner}, {engine_type:?}"
+            );
         }
     }
 }

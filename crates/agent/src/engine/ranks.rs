@@ -199,6 +199,9 @@ impl Ranks {
                 })
                 .collect(),
         };
+        if facts.is_generic {
+            cairn_facts::set_generic(&mut spec.worker);
+        }
         spec.worker.set_revision(&facts.revision);
         spec.worker
             .set_lockstep(&facts.lockstep(&self.config, advertised, number));

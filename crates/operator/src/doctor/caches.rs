@@ -10,7 +10,7 @@ use super::fleet::{Engine, Fleet};
 /// Checks prefix caching, block sizes and block hashes.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
     let mut pools: BTreeMap<&str, Vec<&Engine>> = BTreeMap::new();
-    for engine in &fleet.engines {
+    for engine in fleet.engines.iter().filter(|engine| !engine.inspection.is_generic) {
         pools.entry(&engine.pool).or_default().push(engine);
         if engine.inspection.prefix_caching == Some(false) {
             findings.add(

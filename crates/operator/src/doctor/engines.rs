@@ -1,4 +1,4 @@
-//! Engines that don't respond, whose version Cairn doesn't support, or that lack metrics.
+//! Engines that don't respond, whose version Cairn doesn't support, that lack metrics, or that are neither vLLM nor SGLang.
 
 use cairn_index::EngineType;
 
@@ -22,6 +22,16 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     }
     for engine in &fleet.engines {
         let inspection = &engine.inspection;
+        if inspection.is_generic {
+            findings.add(
+                Severity::Note,
+                "generic_server",
+                &*engine.name,
+                "this OpenAI-compatible server is neither vLLM nor SGLang, so routers estimate its cache and load from their own requests",
+                "nothing, unless it is a proxy for vLLM or SGLang: then name the engines behind it instead",
+            );
+            continue;
+        }
         let (oldest, name) = match inspection.engine_type {
             EngineType::Vllm => (VLLM_MIN, "vLLM"),
             EngineType::Sglang => (SGLANG_MIN, "SGLang"),

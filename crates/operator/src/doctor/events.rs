@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use cairn_agent::EventsConfig;
-use cairn_agent::inspection::{EventSockets, Events};
+use cairn_agent::inspection::{EventSockets, Events, GENERIC_NAME};
 use cairn_index::EngineType;
 use cairn_proto::v1::WorkerStatus;
 use serde_json::Value;
@@ -51,6 +51,10 @@ fn check_engine(
     source: Option<&Value>,
     findings: &mut Findings,
 ) -> bool {
+    // The note `generic_server` explains why it has no events.
+    if engine.inspection.is_generic {
+        return worker.is_none_or(|worker| worker.reason == "no_events");
+    }
     let place = place(&engine.name, rank);
     let at = match events {
         Events::At(at) => at,
@@ -168,6 +172,7 @@ fn check_worker(worker: &WorkerStatus, source: Option<&Value>, findings: &mut Fi
             format!("its agent {} doesn't report any more", worker.agent),
             "start `cairn agent` on the engine's host, and check that it reaches the index".to_owned(),
         ),
+        "no_events" if worker.revision.starts_with(GENERIC_NAME) => return,
         // The engine's type isn't known here. SGLang ignores the keys that only vLLM has.
         "no_events" => (
             Severity::Warning,

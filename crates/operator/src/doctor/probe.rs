@@ -40,7 +40,17 @@ pub enum Cached {
 /// Probes all ranks of an engine, one after the other. The prompt is the same for all engines with this seed.
 pub async fn run(client: &EngineClient, inspection: &Inspection, seed: u64) -> BTreeMap<u32, Probe> {
     let prompt = RandomPrompts::new(seed).next(inspection.block_size.max(16) * BLOCKS);
-    let body = json!({"model": inspection.models.first(), "prompt": prompt, "max_tokens": 1, "temperature": 0});
+    let mut body = json!({"model": inspection.models.first(), "max_tokens": 1, "temperature": 0});
+    // Not every generic server accepts token ids.
+    let (path, field, input) = match inspection.is_generic {
+        true => (
+            "/v1/chat/completions",
+            "messages",
+            json!([{"role": "user", "content": format!("{prompt:?}")}]),
+        ),
+        false => ("/v1/completions", "prompt", json!(prompt)),
+    };
+    body[field] = input;
     let mut probes = BTreeMap::new();
     let has_ranks = inspection.events.len() > 1;
     for (rank, events) in &inspection.events {
@@ -48,7 +58,7 @@ pub async fn run(client: &EngineClient, inspection: &Inspection, seed: u64) -> B
             Events::At(at) => BlockWatch::start(at).await,
             Events::Off | Events::Unknown => None,
         };
-        let cached = send_twice(client, &body, has_ranks.then_some(*rank)).await;
+        let cached = send_twice(client, path, &body, has_ranks.then_some(*rank)).await;
         let first_hash = match watch {
             Some(watch) => watch.first_hash(&prompt, EVENT_TIMEOUT).await,
             None => None,
@@ -58,10 +68,10 @@ pub async fn run(client: &EngineClient, inspection: &Inspection, seed: u64) -> B
     probes
 }
 
-async fn send_twice(client: &EngineClient, body: &Value, rank: Option<u32>) -> Cached {
+async fn send_twice(client: &EngineClient, path: &str, body: &Value, rank: Option<u32>) -> Cached {
     let mut last = Value::Null;
     for _ in 0..2 {
-        match client.post(TIMEOUT, "/v1/completions", body, rank).await {
+        match client.post(TIMEOUT, path, body, rank).await {
             Ok(reply) => last = reply,
             Err(error) => return Cached::Failed(error.to_string()),
         }
@@ -84,6 +94,14 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                     place,
                     format!("the engine doesn't serve a short prompt ({error})"),
                     "see the engine's log",
+                ),
+                Cached::Unreported if engine.inspection.is_generic => {}
+                Cached::Tokens(0) if engine.inspection.is_generic => findings.add(
+                    Severity::Warning,
+                    "cache_unused",
+                    place,
+                    "the server computed a prompt again that it had just served",
+                    "enable prefix caching in the server",
                 ),
                 Cached::Unreported => findings.add(
                     Severity::Warning,

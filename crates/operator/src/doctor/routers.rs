@@ -16,7 +16,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             .as_array()
             .into_iter()
             .flatten()
-            .filter(|_| !fleet.is_training)
+            .filter(|pool| !fleet.is_training && !is_generic(fleet, pool))
         {
             check_pool(&router.url, pool, findings);
         }
@@ -34,6 +34,12 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             );
         }
     }
+}
+
+/// Whether a pool only has generic servers. They publish no blocks, so routers need no token ids to match them.
+fn is_generic(fleet: &Fleet, pool: &Value) -> bool {
+    let engines = || fleet.engines.iter().filter(|engine| pool["pool"] == engine.pool);
+    engines().next().is_some() && engines().all(|engine| engine.inspection.is_generic)
 }
 
 fn check_view(fleet: &Fleet, router: &str, view: &Value, findings: &mut Findings) {

@@ -138,6 +138,8 @@ pub(crate) struct Served {
     pub root: Option<String>,
     /// Longest prompt plus output in tokens.
     pub max_model_len: Option<u32>,
+    /// Whether it calls itself neither vLLM nor SGLang.
+    pub is_generic: bool,
 }
 
 impl Served {

@@ -113,7 +113,10 @@ impl Listed {
                 pool.models.push(model.clone());
             }
         }
-        let first = engine.with_present_role(self.spec(engine));
+        let mut first = engine.with_present_role(self.spec(engine));
+        if served.is_generic {
+            cairn_facts::set_generic(&mut first);
+        }
         pool.workers.extend((0..first.ranks).map(|rank| Worker {
             id: WorkerId(IDS_FROM + self.number * IDS_PER_ENGINE + rank),
             engine: Arc::clone(engine),

@@ -57,6 +57,7 @@ async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
             Err(_) => engine.served().unwrap_or_default().present.clone(),
         },
     };
+    let is_generic = models.is_generic(None);
     let adapters = models.adapters.into_iter().map(|adapter| {
         let path = adapter.path;
         (adapter.name, Loaded { path, since_ms: 0 })
@@ -67,6 +68,7 @@ async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
         root: present.model_path.clone().or(models.root),
         max_model_len: models.max_model_len,
         present,
+        is_generic,
     })
 }
 

@@ -230,6 +230,10 @@ impl EngineTokenizer {
             .await
             .map_err(|_| TokenizeError::Failed)?;
         let response: TokenizeResponse = serde_json::from_slice(&bytes).map_err(|_| self.lacks(engine, path))?;
+        // llama.cpp's route has the same path, but other fields. It returns no ids, whatever the prompt is.
+        if response.tokens.is_empty() && engine.served().is_some_and(|served| served.is_generic) {
+            return Err(self.lacks(engine, path));
+        }
         Ok(response.tokens)
     }
 
