@@ -10,10 +10,14 @@ use cairn_raft_store::{AppliedEntry, Observer};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// Size of all commands in the buffer, in bytes: about three seconds at the highest measured rate.
+/// Size of the buffer of a small index, in bytes: four seconds of a thousand busy workers' changes.
+const BUFFER_BYTES_MIN: usize = 16 << 20;
+/// Size of the buffer of a large index, in bytes: about three seconds at the highest measured rate.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
-/// Entries in the buffer: a quarter of an hour at one entry every 10 ms.
-const BUFFER_ENTRIES_MAX: usize = 90_000;
+/// Size of a block in a snapshot, in bytes.
+const SNAPSHOT_BYTES_PER_BLOCK: usize = 8;
+/// Memory that an entry takes in addition to its command, in bytes.
+const ENTRY_BYTES: usize = 128;
 
 /// An applied entry, as it is sent to subscribers.
 #[derive(Clone, Debug)]
@@ -25,11 +29,18 @@ pub(crate) struct FeedEntry {
     digest: u64,
 }
 
+impl FeedEntry {
+    fn command_bytes(&self) -> usize {
+        self.command.as_ref().map_or(0, Bytes::len)
+    }
+}
+
 struct Buffer {
     /// Log position and digest of the state before the first entry.
     floor: (u64, u64),
     entries: VecDeque<FeedEntry>,
     bytes: usize,
+    bytes_max: usize,
     /// Incremented each time a snapshot replaces the state.
     epoch: u64,
 }
@@ -57,6 +68,7 @@ impl Default for FeedLog {
             floor: (0, 0),
             entries: VecDeque::new(),
             bytes: 0,
+            bytes_max: BUFFER_BYTES_MIN,
             epoch: 0,
         };
         Self {
@@ -67,6 +79,13 @@ impl Default for FeedLog {
 }
 
 impl FeedLog {
+    /// Adapts the buffer to an index with this number of blocks. A longer history than a snapshot would save no transfer.
+    pub(crate) fn resize_for(&self, blocks: u64) {
+        let blocks = usize::try_from(blocks).unwrap_or(usize::MAX);
+        let snapshot_bytes = blocks.saturating_mul(SNAPSHOT_BYTES_PER_BLOCK);
+        self.buffer.lock().bytes_max = snapshot_bytes.clamp(BUFFER_BYTES_MIN, BUFFER_BYTES_MAX);
+    }
+
     /// Changes with each applied entry.
     pub(crate) fn watch(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
@@ -116,7 +135,7 @@ impl FeedLog {
         let mut upto = index;
         let mut found = Vec::new();
         for entry in buffer.entries.range(offset..) {
-            let size = entry.command.as_ref().map_or(0, Bytes::len);
+            let size = entry.command_bytes();
             if bytes > 0 && bytes + size > bytes_max {
                 break;
             }
@@ -141,14 +160,14 @@ impl FeedLog {
                 buffer.epoch += u64::from(last != 0);
                 buffer.floor = (index, entry.digest);
             } else {
-                buffer.bytes += entry.command.as_ref().map_or(0, Bytes::len);
+                buffer.bytes += entry.command_bytes() + ENTRY_BYTES;
                 buffer.entries.push_back(entry);
             }
-            while buffer.bytes > BUFFER_BYTES_MAX || buffer.entries.len() > BUFFER_ENTRIES_MAX {
+            while buffer.bytes > buffer.bytes_max {
                 let Some(evicted) = buffer.entries.pop_front() else {
                     break;
                 };
-                buffer.bytes -= evicted.command.as_ref().map_or(0, Bytes::len);
+                buffer.bytes -= evicted.command_bytes() + ENTRY_BYTES;
                 buffer.floor = (evicted.index, evicted.digest);
             }
         }
@@ -158,7 +177,8 @@ impl FeedLog {
 
 impl Observer for FeedLog {
     fn applied(&self, entry: &AppliedEntry<'_>) {
-        let command = entry.command.map(|(bytes, _, _)| bytes.clone());
+        // A clone would keep the larger allocation that the command was encoded or received in.
+        let command = entry.command.map(|(bytes, _, _)| Bytes::copy_from_slice(bytes));
         self.push(FeedEntry {
             index: entry.index,
             command,
@@ -183,7 +203,12 @@ mod tests {
     use super::*;
 
     fn log(bytes: &[usize]) -> FeedLog {
+        log_of_index(0, bytes)
+    }
+
+    fn log_of_index(blocks: u64, bytes: &[usize]) -> FeedLog {
         let log = FeedLog::default();
+        log.resize_for(blocks);
         log.installed(10, 100);
         for (i, bytes) in (11u64..).zip(bytes) {
             let command = (*bytes > 0).then(|| Bytes::from(vec![0; *bytes]));
@@ -226,10 +251,12 @@ mod tests {
 
     #[test]
     fn oldest_entries_are_evicted_above_the_size_limit() {
-        let log = log(&[BUFFER_BYTES_MAX / 2, BUFFER_BYTES_MAX / 2, 10]);
-        assert!(matches!(log.after(10, 1), Next::Evicted));
-        assert!(matches!(log.after(11, 1), Next::Entries(_, 12)));
-        assert!(log.confirms(11, 101) && log.reaches(11) && !log.reaches(10));
+        for (blocks, mib) in [(0, 16), (4 << 20, 32), (u64::MAX, 64)] {
+            let log = log_of_index(blocks, &[mib << 19, mib << 19, 10]);
+            assert!(matches!(log.after(10, 1), Next::Evicted));
+            assert!(matches!(log.after(11, 1), Next::Entries(_, 12)));
+            assert!(log.confirms(11, 101) && log.reaches(11) && !log.reaches(10));
+        }
     }
 
     #[test]

@@ -27,7 +27,8 @@ const QUEUE_MAX: usize = 16;
 /// Time until a failed relay connects again.
 const RETRY_AFTER: Duration = Duration::from_millis(300);
 
-/// Runs one relay for each other member until the node stops. Also drops expired frames and snapshots.
+/// Runs one relay for each other member until the node stops. Also drops expired frames and snapshots, and resizes the feed's
+/// buffer.
 pub(crate) async fn run(node: Weak<Node>) {
     let mut relays: HashMap<String, JoinHandle<()>> = HashMap::new();
     loop {
@@ -37,6 +38,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         }
         node.loads.expire();
         node.snapshots.expire().await;
+        node.feed.resize_for(node.source_and_block_counts().1);
         let view = node.consensus.view();
         let others: Vec<String> = view
             .members

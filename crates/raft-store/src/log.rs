@@ -18,8 +18,9 @@ use crate::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
-/// Size of the cache of decoded entries in bytes. Replication and apply read from it instead of from disk.
-const CACHE_BYTES_MAX: usize = 32 << 20;
+/// Size of the cache of decoded entries in bytes. Replication and apply read from it instead of from disk. It holds two seconds
+/// of a thousand busy workers' changes.
+const CACHE_BYTES_MAX: usize = 8 << 20;
 /// Bytes of entries in one append message, well below the message size limit of the transport.
 const READ_BYTES_MAX: usize = 2 << 20;
 /// Memory that a cached entry takes in addition to its command, in bytes.

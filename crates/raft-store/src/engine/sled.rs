@@ -1,12 +1,15 @@
 //! The log in a sled 0.34 database, used in a way that lost no data in simulated power cuts.
 //!
-//! One database, one tree, one flusher thread, large segments, no background flush. sled's `flush` only writes the data
+//! One database, one tree of records, one flusher thread, large segments, no background flush. sled's `flush` only writes the data
 //! out (`sync_file_range`), so each flush is followed by an `fdatasync` of `<dir>/db`. Values are stored in small
 //! parts, because sled moves large ones to files that it never syncs. Every value has a checksum.
 //!
 //! With plain `flush()`, sled 0.34 lost acknowledged entries in 60 of 60 simulated power cuts; do not use the sled 1.0
 //! alphas.
 
+mod eviction;
+
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fs::File;
@@ -20,19 +23,22 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sled::{Batch, Db, Tree};
+use sled::{Batch, Db, IVec, Tree};
 
+use self::eviction::{Eviction, free_garbage};
 use super::{Done, EngineError, LogEngine, Record, VALUE_BYTES_MAX};
 
 /// Size of a database segment. Existing databases can't be opened with another value.
 const SEGMENT_BYTES: usize = 8 << 20;
 /// Size of sled's page cache. Small, because [`LogStore`](crate::log::LogStore) caches the entries that are usually
-/// read.
-const CACHE_BYTES: u64 = 64 << 20;
+/// read. sled needs [`Eviction`] to keep to it.
+const CACHE_BYTES: u64 = 2 << 20;
 /// Maximum number of writes that wait for a flush. openraft waits for each append, so there are few.
 const FLUSHES_MAX: usize = 1024;
 /// Records that are removed in one atomic batch.
 const REMOVALS_PER_BATCH: usize = 4096;
+/// Their size in bytes. Their pages are in memory until the batch ends.
+const REMOVAL_BYTES_PER_BATCH: usize = 4 << 20;
 /// Every stored value begins with its CRC-32.
 const CRC_BYTES: usize = 4;
 /// How long to wait for the lock of a database that this process has just closed.
@@ -55,10 +61,14 @@ const PART: u8 = 2;
 /// First byte of a named value's key; the name follows.
 const NAMED: u8 = 0;
 
+/// A key with its value.
+type Pair = sled::Result<(IVec, IVec)>;
+
 /// The log of one Raft group in a sled database.
 pub struct SledEngine {
     dir: PathBuf,
     tree: Tree,
+    eviction: Eviction,
     db: Arc<Db>,
     flushes: Mutex<Option<SyncSender<Done>>>,
     flusher: Mutex<Option<JoinHandle<()>>>,
@@ -95,10 +105,10 @@ impl SledEngine {
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let db = open_when_free(&config)?;
             let tree = db.open_tree(format!("group-{group}"))?;
-            Ok((db, tree))
+            Ok((Eviction::open(&db)?, db, tree))
         }));
-        let (db, tree) = match opened {
-            Ok(Ok(pair)) => pair,
+        let (eviction, db, tree) = match opened {
+            Ok(Ok(opened)) => opened,
             Ok(Err(error)) => return Err(translate(dir, &error)),
             Err(_) => {
                 let what = "sled can't recover the database".to_owned();
@@ -119,6 +129,7 @@ impl SledEngine {
         Ok(Self {
             dir: dir.to_owned(),
             tree,
+            eviction,
             db,
             flushes: Mutex::new(Some(sender)),
             flusher: Mutex::new(Some(flusher)),
@@ -134,7 +145,7 @@ impl SledEngine {
             if expected.is_some_and(|expected| expected != index) {
                 return Err(self.corrupt(format!("record {} is missing", expected.unwrap_or(0))));
             }
-            self.open_record(index, &value)?;
+            self.loaded(self.open_record(index, &value)?.len())?;
             expected = Some(index + 1);
         }
         for pair in self.tree.scan_prefix([NAMED]) {
@@ -169,18 +180,30 @@ impl SledEngine {
         Ok(Bytes::copy_from_slice(value))
     }
 
-    /// Joins the parts of a record and verifies its checksum. Older versions stored each record as one part of any
+    /// The second and later parts of the record with this first part. Older versions stored each record as one part of any
     /// length.
+    fn later_parts(&self, index: u64, first: &[u8]) -> impl Iterator<Item = Pair> + use<> {
+        let parts = || self.tree.range(part_key(index, 0)..=part_key(index, u8::MAX));
+        (first.len() == CRC_BYTES + PART_BYTES)
+            .then(parts)
+            .into_iter()
+            .flatten()
+    }
+
+    /// Joins the parts of a record and verifies its checksum.
     fn open_record(&self, index: u64, first: &[u8]) -> Result<Bytes, EngineError> {
-        let what = || format!("record {index}");
-        if first.len() != CRC_BYTES + PART_BYTES {
-            return self.open_value(first, what);
+        let mut whole = Cow::Borrowed(first);
+        for part in self.later_parts(index, first) {
+            let (_, part) = part.map_err(|error| translate(&self.dir, &error))?;
+            whole.to_mut().extend_from_slice(&part);
         }
-        let mut whole = first.to_vec();
-        for part in self.tree.range(part_key(index, 0)..=part_key(index, u8::MAX)).values() {
-            whole.extend_from_slice(&part.map_err(|error| translate(&self.dir, &error))?);
-        }
-        self.open_value(&whole, what)
+        self.open_value(&whole, || format!("record {index}"))
+    }
+
+    /// Must follow every write or read of records, so that their pages leave the memory again.
+    fn loaded(&self, bytes: usize) -> Result<(), EngineError> {
+        let evicted = self.eviction.after_loading(bytes);
+        evicted.map_err(|error| translate(&self.dir, &error))
     }
 
     /// Queues a write for the next flush. Writes become durable in the order of these calls.
@@ -205,29 +228,33 @@ impl SledEngine {
     fn remove_upto(&self, upto: u64) -> Result<(), EngineError> {
         loop {
             let found = self.tree.range(record_key(0).as_slice()..=record_key(upto).as_slice());
-            let keys: Result<Vec<_>, _> = found.keys().take(REMOVALS_PER_BATCH).collect();
-            let keys = keys.map_err(|error| translate(&self.dir, &error))?;
-            if keys.is_empty() {
+            if !self.remove_batch(found)? {
                 return Ok(());
             }
-            self.remove_keys(keys)?;
         }
     }
 
-    /// Removes consecutive records with all their parts, in one atomic batch.
-    fn remove_keys(&self, keys: Vec<sled::IVec>) -> Result<(), EngineError> {
-        let mut batch = Batch::default();
-        if let (Some(first), Some(last)) = (keys.iter().min(), keys.iter().max()) {
-            let (first, last) = (self.index_of(first)?, self.index_of(last)?);
-            let end = part_key(last, u8::MAX);
-            for part in self.tree.range(part_key(first, 0)..=end).keys() {
-                batch.remove(part.map_err(|error| translate(&self.dir, &error))?);
+    /// Removes the first of some consecutive records with all their parts, in one atomic batch. Returns whether there were any.
+    fn remove_batch(&self, records: impl Iterator<Item = Pair>) -> Result<bool, EngineError> {
+        let (mut batch, mut bytes) = (Batch::default(), 0);
+        for pair in records.take(REMOVALS_PER_BATCH) {
+            let (key, first) = pair.map_err(|error| translate(&self.dir, &error))?;
+            for part in self.later_parts(self.index_of(&key)?, &first) {
+                let (key, value) = part.map_err(|error| translate(&self.dir, &error))?;
+                batch.remove(key);
+                bytes += value.len();
+            }
+            bytes += key.len() + first.len();
+            batch.remove(key);
+            if bytes >= REMOVAL_BYTES_PER_BATCH {
+                break;
             }
         }
-        for key in keys {
-            batch.remove(key);
+        if bytes > 0 {
+            self.apply(batch)?;
+            self.loaded(bytes)?;
         }
-        self.apply(batch)
+        Ok(bytes > 0)
     }
 
     /// Flushes and waits, for writes without a `done` callback.
@@ -301,6 +328,7 @@ impl LogEngine for SledEngine {
                 break;
             }
         }
+        self.loaded(bytes)?;
         Ok(records)
     }
 
@@ -314,7 +342,8 @@ impl LogEngine for SledEngine {
             }
             insert_record(&mut batch, record);
         }
-        match self.apply(batch) {
+        let bytes = records.iter().map(|record| record.value.len()).sum();
+        match self.apply(batch).and_then(|()| self.loaded(bytes)) {
             Ok(()) => self.flush_later(done),
             Err(error) => done(Err(error)),
         }
@@ -326,12 +355,9 @@ impl LogEngine for SledEngine {
             let found = self
                 .tree
                 .range(record_key(from).as_slice()..=record_key(u64::MAX).as_slice());
-            let keys: Result<Vec<_>, _> = found.keys().rev().take(REMOVALS_PER_BATCH).collect();
-            let keys = keys.map_err(|error| translate(&self.dir, &error))?;
-            if keys.is_empty() {
+            if !self.remove_batch(found.rev())? {
                 return Ok(());
             }
-            self.remove_keys(keys)?;
             self.flush_now()?;
         }
     }
@@ -398,6 +424,7 @@ fn flush_loop(dir: &Path, db: &Db, file: &File, waiting: &Receiver<Done>) {
         for done in group {
             done(result.clone());
         }
+        free_garbage();
     }
 }
 
