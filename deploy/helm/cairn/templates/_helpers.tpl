@@ -121,7 +121,8 @@ limits: {memory: {{ $memory }}Mi}
 requests:
 {{- if eq .role "index" }}
   cpu: {{ add 500 (div $workers 2) }}m
-  memory: {{ add 512 (mul 3 $locationsMi) }}Mi
+  {{- /* The feed's history grows with the index, by 48 MiB at most. */}}
+  memory: {{ add 160 (mul 3 $locationsMi) (min 48 $locationsMi) }}Mi
 {{- else if eq .role "router" }}
   cpu: 500m
   memory: {{ add 512 $locationsMi }}Mi

@@ -19,7 +19,7 @@ const ACCESSES: usize = 65;
 const KEYS_PER_LEAF: usize = 9;
 /// More than one for each shard, because page numbers in an existing database aren't consecutive.
 const LEAVES: usize = 2 * SHARDS;
-/// One more shard evicts after this number of bytes, so all of them do within 4 MiB. That takes about 2 µs of CPU per KiB.
+/// One more shard evicts after this number of bytes, so all of them do within 4 MiB.
 const STEP_BYTES: usize = (4 << 20) / SHARDS;
 
 /// Evicts pages as fast as the log loads them.
