@@ -2,6 +2,7 @@
 
 mod expected;
 mod learning;
+mod pool_model;
 pub(crate) mod suitability;
 mod targets;
 mod unused;
@@ -27,18 +28,21 @@ use crate::model::transfer::Transfers;
 use crate::queue::controller::Supply;
 use crate::queue::gate::{Gate, capacity_of};
 use crate::{DEFAULT_SPEEDS, Load, Micros, Speeds, WorkerFacts};
-pub(crate) use learning::{OVERDUE_FACTOR, PoolModel};
+pub(crate) use learning::OVERDUE_FACTOR;
+pub(crate) use pool_model::PoolModel;
 
 /// State of one worker.
 #[derive(Debug)]
 pub(crate) struct WorkerState {
     pub(crate) facts: WorkerFacts,
-    /// The speeds of its pool, with its own factor and transfers.
+    /// The speeds of its role, with its own factor and transfers.
     pub(crate) speeds: Speeds,
     pub(crate) transfers: Transfers,
     pub(crate) counters: EngineCounters,
     /// Sequence slots, as named, learned or shown by its peers; 0 if they are unknown.
     pub(crate) slots: u32,
+    /// The share of a prefill's time that pauses its responses. The rest is for further steps, in which they continue.
+    pause_share: f64,
     pub(crate) circuit_breaker: CircuitBreaker,
     pub(crate) suspicion: Suspicion,
     pub(crate) prediction_error: PredictionError,
@@ -82,6 +86,7 @@ impl WorkerState {
 
     /// Its steps at this load. `work_rate` is its recent prefill work for each microsecond.
     pub(crate) fn batch(&self, speeds: &Speeds, load: &Load, work_rate: f64) -> Batch {
+        let work_rate = work_rate * self.pause_share;
         Batch::of(speeds, load, work_rate, self.slots, self.facts.capacity_tokens)
     }
 
@@ -294,6 +299,9 @@ impl Fleet {
         if let Some(state) = self.by_id_mut(worker) {
             let old_pool = (state.facts.pool != facts.pool).then(|| state.facts.pool.clone());
             let pool = facts.pool.clone();
+            if state.facts.role != facts.role {
+                (state.pace, state.counters) = Default::default();
+            }
             state.facts = facts;
             state.on_facts();
             if let (Some(old), Some(slot)) = (old_pool, self.slot(worker)) {
@@ -302,13 +310,16 @@ impl Fleet {
             }
             return self.on_facts(now, worker, ledger);
         }
-        let pool = facts.pool.clone();
+        let (pool, role) = (facts.pool.clone(), facts.role);
         let state = WorkerState {
             facts,
-            speeds: self.model(&pool).map_or(DEFAULT_SPEEDS, |model| model.speeds),
+            speeds: self
+                .model(&pool)
+                .map_or(DEFAULT_SPEEDS, |model| model.idle_speeds(role)),
             transfers: Transfers::default(),
             counters: EngineCounters::default(),
             slots: 0,
+            pause_share: 1.0,
             circuit_breaker: CircuitBreaker::default(),
             suspicion: Suspicion::default(),
             prediction_error: PredictionError::default(),

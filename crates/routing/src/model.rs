@@ -1,6 +1,6 @@
 //! The learned model of an engine. `docs/model.md` describes it.
 //!
-//! [`step`] learns the costs of a scheduler step from all workers of a pool, and [`pace`] the factor by which one worker differs.
+//! [`step`] learns the costs of a scheduler step from all workers of a role in a pool, and [`pace`] the factor by which one worker differs.
 //! [`speeds`] is the result, and [`batch`] applies it to a worker's load.
 //! [`counters`] reads the engine's own numbers, for its slots and its speed.
 

@@ -1,24 +1,16 @@
 //! Turns what the ledger has measured into observations of the model, and gives each worker its speeds.
 
-use cairn_index::WorkerId;
+use cairn_index::{Role, WorkerId};
 
-use super::{Fleet, Pool, WorkerState};
+use super::{Fleet, Pool, PoolModel, WorkerState};
 use crate::ids::Slot;
 use crate::load::ledger::{Ledger, Prefills, Progressed};
 use crate::load::meter::Span;
-use crate::model::accuracy::ErrorLog;
-use crate::model::lengths::Lengths;
-use crate::model::pace::SLOW_FROM;
-use crate::model::slack::Survival;
 use crate::model::speeds::STEP_TOKENS;
-use crate::model::step::{Amounts, Sample, StepModel};
-use crate::{DEFAULT_SPEEDS, LoadReport, Micros, Speeds};
+use crate::model::step::{Amounts, Sample};
+use crate::{LoadReport, Micros, Speeds};
 
-/// Minimum time between two updates of all workers of a pool.
-const UPDATE_INTERVAL: Micros = Micros::from_ms(100);
-/// The first observations of a pool update all its workers immediately.
-const IMMEDIATE_UPDATES: u32 = 16;
-/// After this number of observations, the model ignores times with work that the router didn't see, or that a trial's rival routed.
+/// After this number of observations, a role's model ignores times with work that the router didn't see, or that a trial's rival routed.
 const BETTER_THAN_NOTHING: u32 = 64;
 /// Error of any time that a router measures.
 const CLOCK_NOISE_US: f64 = 2_000.0;
@@ -26,50 +18,6 @@ const CLOCK_NOISE_US: f64 = 2_000.0;
 const UNSEEN_PAUSE_US: f64 = 300_000.0;
 /// A request that has taken this multiple of its estimate says that its worker is slow, even before it ends.
 pub(crate) const OVERDUE_FACTOR: f64 = 3.0;
-
-/// What the workers of a pool have in common.
-#[derive(Debug)]
-pub(crate) struct PoolModel {
-    steps: StepModel,
-    /// The speeds of a worker without a factor of its own.
-    pub(crate) speeds: Speeds,
-    /// The smallest factor of a worker.
-    pub(crate) least_factor: f64,
-    pub(crate) lengths: Lengths,
-    pub(crate) survival: Survival,
-    /// The sequence slots that a worker has shown last; 0 if none has.
-    slots: u32,
-    /// Workers with a recent observation that aren't slow.
-    pub(crate) measured: usize,
-    pub(crate) first_token_errors: ErrorLog,
-    pub(crate) output_token_errors: ErrorLog,
-    pub(crate) observations: u32,
-    /// When the workers last got their speeds, and whether there were observations since.
-    updated: Micros,
-    has_news: bool,
-    /// Whether the latest request was that of a trial's rival.
-    is_rival_turn: bool,
-}
-
-impl Default for PoolModel {
-    fn default() -> Self {
-        Self {
-            steps: StepModel::default(),
-            speeds: DEFAULT_SPEEDS,
-            least_factor: 1.0,
-            lengths: Lengths::default(),
-            survival: Survival::default(),
-            slots: 0,
-            measured: 0,
-            first_token_errors: ErrorLog::default(),
-            output_token_errors: ErrorLog::default(),
-            observations: 0,
-            updated: Micros(0),
-            has_news: false,
-            is_rival_turn: false,
-        }
-    }
-}
 
 /// The work of a span's prefills, in tokens at zero context.
 fn work_of(span: &Span, speeds: &Speeds) -> f64 {
@@ -96,6 +44,7 @@ fn sample_of(span: &Span, trips: f64, steps: f64, doubtful_work: f64, speeds: &S
             context: steps * span.context,
             expert_tokens: span.expert_tokens,
             expert_sequences: steps * span.expert_sequences,
+            awaited_tokens: 0.0,
         },
         took_us,
         doubt_us: CLOCK_NOISE_US + unseen_us + doubtful_work * f64::from(speeds.prefill_ns_per_token) / 4e3,
@@ -141,6 +90,7 @@ fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Opt
         ..span
     };
     let mut sample = sample_of(&span, trips, steps, work * share - own_work, speeds);
+    sample.amounts.awaited_tokens = first_tokens;
     // The span lacks the prompt that is being computed.
     let (head_age, head_work) = head;
     sample.doubt_us += head_age.0.min(speeds.prefill_us(head_work)).min(span.took.0) as f64;
@@ -192,6 +142,7 @@ impl Fleet {
             0.0
         };
         let mut sample = sample_of(span, 1.0, steps, doubtful_work, speeds);
+        sample.amounts.awaited_tokens = span.prefill_tokens;
         sample.took_us -= (fetch_us as f64).min(sample.took_us / 2.0);
         sample.doubt_us += fetch_us as f64 + further * f64::from(speeds.step_us) / 2.0;
         self.observe(now, slot, sample, span, ledger);
@@ -226,7 +177,7 @@ impl Fleet {
         let Some((state, pool)) = self.with_pool(slot).filter(|_| !progressed.span.had_unseen_work) else {
             return false;
         };
-        let model = &mut pool.model;
+        let model = pool.model.role(state.facts.role);
         let is_overdue = |sample: &Sample| {
             sample.took_us
                 > OVERDUE_FACTOR * state.pace.factor * (model.steps.time_us(&sample.amounts) + sample.doubt_us)
@@ -235,7 +186,7 @@ impl Fleet {
         let Some(sample) = overdue.filter(|_| model.observations > 0) else {
             return false;
         };
-        model.has_news = true;
+        pool.model.has_news = true;
         self.observe_pace(now, slot, sample, ledger);
         true
     }
@@ -256,7 +207,7 @@ impl Fleet {
             .counters
             .on_report(now.since(report.age), report, reading, capacity);
         if state.counters.slots != before {
-            pool.model.slots = state.counters.slots;
+            pool.model.role_mut(state.facts.role).slots = state.counters.slots;
         }
         // A window is too short to tell whether a prefill was within it. So only pure decoding counts.
         let is_pure = |span: &Span| {
@@ -273,15 +224,17 @@ impl Fleet {
         self.sample_use(now, slot, ledger);
     }
 
-    /// Takes a worker's slots from its facts, else from its counters, else from its peers unless it has run more.
+    /// Takes a worker's slots from its facts, else from its counters, else from the workers of its role unless it has run more.
     pub(crate) fn update_slots(&mut self, worker: WorkerId, ledger: &mut Ledger) {
         let Some(slot) = self.slot(worker) else { return };
         let Some((state, pool)) = self.with_pool(slot) else {
             return;
         };
         // Requests without steps after their prefill wait for prefills, however few of them run at once.
-        let learns = u32::from(pool.model.lengths.running().is_none_or(|tokens| tokens >= 2.0));
-        let shared = pool.model.slots * u32::from(state.counters.peak <= pool.model.slots);
+        let has_later_steps = pool.model.lengths.running().is_none_or(|tokens| tokens >= 2.0);
+        let learns = u32::from(has_later_steps && state.facts.role != Role::Prefill);
+        let of_role = pool.model.role(state.facts.role).slots;
+        let shared = of_role * u32::from(state.counters.peak <= of_role);
         let named = state.facts.max_num_seqs * u32::from(state.facts.max_num_seqs != state.counters.exceeded_slots);
         let known = [named, learns * state.counters.slots, learns * shared];
         state.slots = known.into_iter().find(|slots| *slots > 0).unwrap_or(0);
@@ -303,16 +256,16 @@ impl Fleet {
             return;
         };
         let (model, factor) = (&mut pool.model, state.pace.factor);
-        if (span.had_unseen_work || model.is_rival_turn) && model.observations >= BETTER_THAN_NOTHING {
+        let is_doubtful = span.had_unseen_work || model.is_rival_turn;
+        if is_doubtful && model.role(state.facts.role).observations >= BETTER_THAN_NOTHING {
             return;
         }
-        let of_pool = Sample {
+        let of_role = Sample {
             took_us: sample.took_us / factor,
             doubt_us: sample.doubt_us / factor,
             ..sample
         };
-        model.steps.observe(now, &of_pool);
-        (model.observations, model.has_news) = (model.observations.saturating_add(1), true);
+        model.observe(now, state.facts.role, &of_role);
         let due = model.is_due(now).then(|| state.facts.pool.clone());
         if !span.had_unseen_work {
             self.observe_pace(now, slot, sample, ledger);
@@ -330,7 +283,8 @@ impl Fleet {
         if state.facts.lockstep && ledger.other_routers() > 0 {
             sample.doubt_us += UNSEEN_PAUSE_US;
         }
-        if state.facts.lockstep && state.pace.repeats_surprise(now, &sample, &pool.model.steps) {
+        let steps = &pool.model.role(state.facts.role).steps;
+        if state.facts.lockstep && state.pace.repeats_surprise(now, &sample, steps) {
             return;
         }
         for rank in ledger.ranks(&slot) {
@@ -342,55 +296,8 @@ impl Fleet {
 
     /// Gives all workers of a pool their speeds, if there is something new and the last time isn't too recent.
     pub(crate) fn update_speeds(&mut self, now: Micros, name: &str, ledger: &Ledger) {
-        let Some(Pool { model, slots, .. }) = self.pools.get_mut(name).filter(|pool| pool.model.is_due(now)) else {
-            return;
-        };
-        (model.updated, model.has_news) = (now, false);
-        let mut factors = compare(now, &model.steps, slots, &mut self.slots);
-        let median = factors.get(factors.len().saturating_sub(1) / 2).copied();
-        if let Some(median) = median.filter(|median| *median != 1.0) {
-            // If most workers differ from the model, the model is wrong.
-            model.steps.rescale(median);
-            factors = compare(now, &model.steps, slots, &mut self.slots);
-        }
-        let usual = factors.get(factors.len().saturating_sub(1) / 4).copied().unwrap_or(1.0);
-        let has_groups = ledger.has_groups() && slots.iter().any(|slot| ledger.leads_group(*slot));
-        (model.speeds, model.measured) = (model.steps.speeds(1.0, has_groups, model.speeds), 0);
-        model.least_factor = factors.first().map_or(1.0, |least| least.min(1.0));
-        for slot in slots {
-            let Some(state) = self.slots[slot.at()].as_mut() else {
-                continue;
-            };
-            let pace = &mut state.pace;
-            pace.slowdown = Some(pace.factor / usual)
-                .filter(|times| *times >= SLOW_FROM)
-                .unwrap_or(1.0);
-            model.measured += usize::from(pace.slowdown == 1.0 && pace.is_fresh(now));
-            state.speeds = model.steps.speeds(pace.factor, state.facts.lockstep, state.speeds);
-            if let Some(output) = model.lengths.usual() {
-                let batch = state.batch(&state.speeds, &ledger.load(now, *slot), ledger.work_rate(now, *slot));
-                state.speeds.service_us = ((output - 1.0) * batch.token_us(&state.speeds, 0)) as u64;
-            }
+        if let Some(Pool { model, slots, .. }) = self.pools.get_mut(name).filter(|pool| pool.model.is_due(now)) {
+            model.update(now, slots, &mut self.slots, ledger);
         }
     }
-}
-
-impl PoolModel {
-    fn is_due(&self, now: Micros) -> bool {
-        self.has_news && (now.since(self.updated) >= UPDATE_INTERVAL || self.observations <= IMMEDIATE_UPDATES)
-    }
-}
-
-/// Compares workers with the model. Returns the sorted factors of those that were observed lately.
-fn compare(now: Micros, model: &StepModel, slots: &[Slot], workers: &mut [Option<WorkerState>]) -> Vec<f64> {
-    let mut factors = Vec::with_capacity(slots.len());
-    for slot in slots {
-        let Some(state) = workers[slot.at()].as_mut() else {
-            continue;
-        };
-        state.pace.compare(model);
-        factors.extend(state.pace.is_fresh(now).then_some(state.pace.factor));
-    }
-    factors.sort_unstable_by(f64::total_cmp);
-    factors
 }

@@ -1,4 +1,4 @@
-//! The factor by which one worker differs from the model of its pool.
+//! The factor by which one worker differs from the model of its role.
 //!
 //! Slow clients and unseen load make some observations late, but only a slower engine makes all of them late. So a worker has a
 //! factor only while its latest observations agree, and a single one that fits the model ends it. Equal engines then have
@@ -50,7 +50,7 @@ pub(crate) struct Pace {
     pub(crate) response_time: Micros,
     /// The worker takes so many times as long as the model says.
     pub(crate) factor: f64,
-    /// By which factor it is slower than usual in its pool; 1 unless it is slow.
+    /// By which factor it is slower than usual for its role; 1 unless it is slow.
     pub(crate) slowdown: f64,
     /// When it was last observed before it counted as slow.
     suspected: Micros,
@@ -184,7 +184,7 @@ mod tests {
     }
 
     fn factor_after(ratios: &[f64]) -> f64 {
-        let (model, mut pace) = (StepModel::default(), Pace::default());
+        let (model, mut pace) = (StepModel::new(false), Pace::default());
         let amounts = Amounts {
             steps: 100.0,
             ..Amounts::default()

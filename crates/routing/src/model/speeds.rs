@@ -42,7 +42,7 @@ fn is_zero(value: &u32) -> bool {
 pub struct Speeds {
     /// Fixed time of each prefill: the way to the engine and back, and one step.
     pub prefill_start_us: u32,
-    /// Prefill time per token at zero context.
+    /// Prefill time per token at zero context. On a decode worker with small steps, it includes the further steps.
     pub prefill_ns_per_token: u32,
     /// Context length at which attention costs a prefill token as much as everything else.
     #[serde(default = "attention_tokens")]
@@ -124,6 +124,17 @@ impl Speeds {
     /// Time of a KV transfer of `tokens`.
     pub(crate) fn transfer_us(&self, tokens: u32) -> u64 {
         u64::from(self.transfer_start_us) + time_us(u64::from(tokens), self.transfer_ns_per_token)
+    }
+
+    /// The speeds if each prompt token also waits `stepping_us` for further steps. Attention takes as long as before.
+    pub(crate) fn with_stepping(self, stepping_us: f64) -> Self {
+        let prefill_ns_per_token = self.prefill_ns_per_token.saturating_add((stepping_us * 1e3) as u32);
+        let slower = f64::from(prefill_ns_per_token) / f64::from(self.prefill_ns_per_token);
+        Self {
+            prefill_ns_per_token,
+            attention_tokens: (f64::from(self.attention_tokens) * slower) as u32,
+            ..self
+        }
     }
 
     /// The speeds of a worker that takes `factor` times as long.

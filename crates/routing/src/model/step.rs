@@ -3,6 +3,9 @@
 //! Any time that an engine takes is a sum of eight amounts, each times its cost. Every observation is one such equation. An extended
 //! Kalman filter solves them for the logarithms of the costs. So costs stay positive, errors are relative, and a surprise changes
 //! the costs that are still unknown: the first long context says nothing about the cost of a short one.
+//!
+//! Decode engines often have steps of only 32 to 1,536 tokens, and vLLM doesn't report that size. So their filter has a ninth unknown: the
+//! further steps that each prompt token needs. Those steps delay a first token, but responses continue in them.
 
 use std::array::from_fn;
 
@@ -10,6 +13,8 @@ use super::speeds::{DEFAULT_SPEEDS, Speeds};
 use crate::Micros;
 
 const PARTS: usize = 8;
+/// The costs, and then the further steps.
+const UNKNOWNS: usize = PARTS + 1;
 
 /// How far the logarithm of each cost may be from its default, as a standard deviation, in the order of [`Amounts`].
 const SPREADS: [f64; PARTS] = [1.5, 0.5, 0.6, 0.8, 0.9, 0.8, 0.7, 0.7];
@@ -17,6 +22,13 @@ const SPREADS: [f64; PARTS] = [1.5, 0.5, 0.6, 0.8, 0.9, 0.8, 0.7, 0.7];
 const EXPERT_SHARE: f64 = 0.08;
 /// The same for the speed of the hardware, which changes all costs together.
 const COMMON_SPREAD: f64 = 1.0;
+/// The filter solves for the logarithm of the further steps plus this offset, because they begin at 0. It has this standard deviation.
+const FURTHER_OFFSET: f64 = 1.0 / 256.0;
+const FURTHER_SPREAD: f64 = 1.5;
+/// No step has fewer than 16 tokens.
+const FURTHER_MAX: f64 = 1.0 / 16.0;
+/// Each response takes one token of a step. A prompt is assumed to get at least this share, since responses end.
+const PROMPT_SHARE_MIN: f64 = 1.0 / 8.0;
 /// Relative error of any observation.
 const NOISE: f64 = 0.12;
 /// Surprises count fully up to so many standard deviations. Larger ones come from stalled clients or lost packets.
@@ -42,20 +54,29 @@ pub(crate) struct Amounts {
     /// In a group, the amounts above are those of the busiest rank. These are the prefill tokens and the sequences of all ranks.
     pub(crate) expert_tokens: f64,
     pub(crate) expert_sequences: f64,
+    /// The prompt tokens for whose end it has waited. `steps` has those that they need on an engine with full-size steps.
+    pub(crate) awaited_tokens: f64,
 }
 
 impl Amounts {
-    fn parts(&self) -> [f64; PARTS] {
+    /// The amounts if each awaited token needs `further` steps with the same batch.
+    fn parts(&self, further: f64) -> [f64; PARTS] {
+        let times = 1.0 + self.awaited_tokens * further / self.steps.max(1.0);
         [
             self.trips,
-            self.steps,
+            self.steps * times,
             self.prefill_tokens,
             self.prefill_pairs,
-            self.sequences,
-            self.context,
+            self.sequences * times,
+            self.context * times,
             self.expert_tokens,
-            self.expert_sequences,
+            self.expert_sequences * times,
         ]
+    }
+
+    /// The decoding sequences of a step.
+    fn batch(&self) -> f64 {
+        self.sequences / self.steps.max(1.0)
     }
 }
 
@@ -68,25 +89,34 @@ pub(crate) struct Sample {
     pub(crate) doubt_us: f64,
 }
 
-/// The costs of the engines of one pool.
+/// The costs of the engines of one role in a pool.
 #[derive(Clone, Debug)]
 pub(crate) struct StepModel {
     /// Microseconds for one of each amount.
     costs: [f64; PARTS],
-    /// Covariance of their logarithms.
-    covariance: [[f64; PARTS]; PARTS],
+    /// Steps for each prompt token on an idle engine, beyond those of an engine with full-size steps.
+    further: f64,
+    /// 0 if the steps are known to have the full size.
+    further_spread: f64,
+    /// Covariance of the logarithms of all unknowns.
+    covariance: [[f64; UNKNOWNS]; UNKNOWNS],
     observations: u32,
     at: Micros,
 }
 
-fn unknown(row: usize, column: usize) -> f64 {
+/// The covariance before any observation.
+fn unknown(row: usize, column: usize, further_spread: f64) -> f64 {
+    if row.max(column) == PARTS {
+        return f64::from(row == column) * further_spread * further_spread;
+    }
     let own = if row == column { SPREADS[row] } else { 0.0 };
     COMMON_SPREAD * COMMON_SPREAD + own * own
 }
 
-impl Default for StepModel {
-    fn default() -> Self {
-        let speeds = DEFAULT_SPEEDS;
+impl StepModel {
+    /// The model before any observation.
+    pub(crate) fn new(learns_step_size: bool) -> Self {
+        let (speeds, further_spread) = (DEFAULT_SPEEDS, f64::from(learns_step_size) * FURTHER_SPREAD);
         let token_us = f64::from(speeds.prefill_ns_per_token) / 1e3;
         Self {
             costs: [
@@ -99,43 +129,80 @@ impl Default for StepModel {
                 EXPERT_SHARE * token_us,
                 EXPERT_SHARE * f64::from(speeds.sequence_ns) / 1e3,
             ],
-            covariance: from_fn(|row| from_fn(|column| unknown(row, column))),
+            further: 0.0,
+            further_spread,
+            covariance: from_fn(|row| from_fn(|column| unknown(row, column, further_spread))),
             observations: 0,
             at: Micros(0),
         }
     }
-}
 
-impl StepModel {
+    /// The further steps for each prompt token while this number of `sequences` decode.
+    pub(crate) fn further_steps(&self, sequences: f64) -> f64 {
+        self.further / self.prompt_share(sequences)
+    }
+
+    /// The share of a step's tokens that `sequences` leave to prompts.
+    fn prompt_share(&self, sequences: f64) -> f64 {
+        (1.0 - sequences * self.further).max(PROMPT_SHARE_MIN)
+    }
+
     /// The time for these amounts.
     pub(crate) fn time_us(&self, amounts: &Amounts) -> f64 {
-        let parts = amounts.parts().into_iter().zip(self.costs);
+        self.sum_us(amounts.parts(self.further_steps(amounts.batch())))
+    }
+
+    fn sum_us(&self, parts: [f64; PARTS]) -> f64 {
+        let parts = parts.into_iter().zip(self.costs);
         parts.map(|(amount, cost)| amount * cost).sum::<f64>().max(1.0)
+    }
+
+    /// The derivatives of the logarithm of the `expected` time by those of the unknowns.
+    fn shares(&self, amounts: &Amounts, expected: f64) -> [f64; UNKNOWNS] {
+        let parts = amounts.parts(self.further_steps(amounts.batch()));
+        let per_further_us = self.sum_us(amounts.parts(1.0)) - self.sum_us(amounts.parts(0.0));
+        let slope = self.prompt_share(amounts.batch()).powi(-2).min(1.0 / PROMPT_SHARE_MIN);
+        from_fn(|at| match at {
+            PARTS => (self.further + FURTHER_OFFSET) * slope * per_further_us / expected,
+            _ => parts[at] * self.costs[at] / expected,
+        })
     }
 
     pub(crate) fn observe(&mut self, now: Micros, sample: &Sample) {
         self.forget(now);
-        let (expected, parts) = (self.time_us(&sample.amounts), sample.amounts.parts());
-        let shares: [f64; PARTS] = from_fn(|at| parts[at] * self.costs[at] / expected);
-        let weigh = |values: &[f64; PARTS]| {
+        let expected = self.time_us(&sample.amounts);
+        let shares = self.shares(&sample.amounts, expected);
+        let weigh = |values: &[f64; UNKNOWNS]| {
             values
                 .iter()
                 .zip(shares)
                 .map(|(value, share)| value * share)
                 .sum::<f64>()
         };
-        let lever: [f64; PARTS] = from_fn(|row| weigh(&self.covariance[row]));
+        let lever: [f64; UNKNOWNS] = from_fn(|row| weigh(&self.covariance[row]));
         let doubt = sample.doubt_us / expected;
         let variance = weigh(&lever) + NOISE * NOISE + doubt * doubt;
         let surprise = libm::log(sample.took_us.max(1.0) / expected);
         let variance = variance.max(variance.sqrt() * surprise.abs() / SURPRISE_MAX);
-        for (row, (cost, covariances)) in self.costs.iter_mut().zip(&mut self.covariance).enumerate() {
-            let gain = lever[row] / variance;
-            *cost *= libm::exp((gain * surprise).clamp(-2.0, 2.0));
+        let gains = lever.map(|lever| lever / variance);
+        for (covariances, gain) in self.covariance.iter_mut().zip(gains) {
             for (covariance, other) in covariances.iter_mut().zip(lever) {
                 *covariance -= gain * other;
             }
         }
+        self.apply(gains.map(|gain| gain * surprise));
+    }
+
+    /// Adds `changes` to the logarithms. If the further steps would become negative, the costs that correlate with them explain the rest.
+    fn apply(&mut self, mut changes: [f64; UNKNOWNS]) {
+        let (shifted, of_further) = (self.further + FURTHER_OFFSET, self.covariance[PARTS]);
+        let excess = libm::log(FURTHER_OFFSET / shifted) - changes[PARTS];
+        if excess > 0.0 {
+            changes = from_fn(|at| changes[at] + excess * of_further[at] / of_further[PARTS]);
+        }
+        let factors = changes.map(|change| libm::exp(change.clamp(-2.0, 2.0)));
+        self.costs = from_fn(|at| self.costs[at] * factors[at]);
+        self.further = (shifted * factors[PARTS] - FURTHER_OFFSET).clamp(0.0, FURTHER_MAX);
         self.keep_plausible();
     }
 
@@ -146,7 +213,7 @@ impl StepModel {
         (self.observations, self.at) = (self.observations.saturating_add(1), self.at.max(now));
         for (row, covariances) in self.covariance.iter_mut().enumerate() {
             for (column, covariance) in covariances.iter_mut().enumerate() {
-                *covariance += share * (unknown(row, column) - *covariance);
+                *covariance += share * (unknown(row, column, self.further_spread) - *covariance);
             }
         }
     }
@@ -214,120 +281,4 @@ impl StepModel {
 }
 
 #[cfg(test)]
-mod tests {
-    use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
-
-    use super::*;
-
-    /// Llama-8B on one H100, and DeepSeek-R1 on eight H200.
-    const ENGINES: [[f64; PARTS]; 2] = [
-        [3e3, 6_110.0, 15.7, 7.91e-4, 12.1, 0.0479, 0.0, 0.0],
-        [9e3, 9_190.0, 18.6, 3.54e-3, 336.0, 0.00976, 0.0, 0.0],
-    ];
-
-    fn prefill(tokens: f64, cached: f64) -> Amounts {
-        Amounts {
-            trips: 1.0,
-            steps: 1.0,
-            prefill_tokens: tokens,
-            prefill_pairs: tokens * (cached + tokens / 2.0),
-            ..Amounts::default()
-        }
-    }
-
-    fn decode(sequences: f64, context: f64) -> Amounts {
-        Amounts {
-            steps: 100.0,
-            sequences: 100.0 * sequences,
-            context: 100.0 * sequences * context,
-            ..Amounts::default()
-        }
-    }
-
-    fn true_us(costs: [f64; PARTS], amounts: &Amounts) -> f64 {
-        let engine = StepModel {
-            costs,
-            ..StepModel::default()
-        };
-        engine.time_us(amounts)
-    }
-
-    fn learned(costs: [f64; PARTS], count: u64, mut late: impl FnMut(u64, &mut SmallRng) -> f64) -> StepModel {
-        let (mut model, mut random) = (StepModel::default(), SmallRng::seed_from_u64(count));
-        for number in 0..count {
-            let mut tokens = || 2f64.powf(random.random_range(6.0..16.0));
-            let (first, second) = (tokens(), tokens());
-            let amounts = match number % 2 {
-                0 => prefill(first, second),
-                _ => decode(random.random_range(1.0..64.0), first),
-            };
-            let sample = Sample {
-                amounts,
-                took_us: true_us(costs, &amounts) * late(number, &mut random),
-                doubt_us: 0.0,
-            };
-            model.observe(Micros::from_ms(100 * number), &sample);
-        }
-        model
-    }
-
-    fn worst_error(model: &StepModel, costs: [f64; PARTS]) -> f64 {
-        let loads = [
-            prefill(100.0, 0.0),
-            prefill(4e3, 0.0),
-            prefill(12e4, 0.0),
-            prefill(500.0, 1e5),
-            decode(1.0, 500.0),
-            decode(3.0, 11e4),
-            decode(200.0, 1e3),
-        ];
-        let errors = loads.map(|load| (model.time_us(&load) / true_us(costs, &load) - 1.0).abs());
-        errors.into_iter().fold(0.0, f64::max)
-    }
-
-    #[test]
-    fn costs_of_unlike_engines_are_learned_from_noisy_times() {
-        for costs in ENGINES {
-            let model = learned(costs, 400, |_, random| random.random_range(0.85..1.15));
-            assert!(worst_error(&model, costs) < 0.2, "{:?}", model.costs);
-        }
-    }
-
-    #[test]
-    fn stalls_change_little_even_if_the_first_response_has_one() {
-        let model = learned(
-            ENGINES[0],
-            1_000,
-            |number, _| if number % 25 == 0 { 400.0 } else { 1.0 },
-        );
-        assert!(worst_error(&model, ENGINES[0]) < 0.2, "{:?}", model.costs);
-    }
-
-    #[test]
-    fn first_long_contexts_leave_the_time_of_short_ones_alone() {
-        let (mut model, short, long) = (StepModel::default(), decode(1.0, 500.0), decode(3.0, 11e4));
-        for amounts in [[short; 50].as_slice(), &[long; 3]].concat() {
-            let sample = Sample {
-                amounts,
-                took_us: true_us(ENGINES[0], &amounts),
-                doubt_us: 0.0,
-            };
-            model.observe(Micros(0), &sample);
-        }
-        for (amounts, error) in [(short, 0.03), (long, 0.15)] {
-            assert!((model.time_us(&amounts) / true_us(ENGINES[0], &amounts) - 1.0).abs() < error);
-        }
-    }
-
-    #[test]
-    fn any_times_leave_usable_speeds() {
-        for seed in 0..50 {
-            let model = learned(ENGINES[0], 100 + seed, |_, random| {
-                10f64.powf(random.random_range(-9.0..9.0))
-            });
-            assert!(model.costs.iter().all(|cost| cost.is_finite() && *cost > 0.0));
-            assert!((0..PARTS).all(|at| model.covariance[at][at] > 0.0));
-        }
-    }
-}
+mod tests;

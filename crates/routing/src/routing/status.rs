@@ -75,6 +75,12 @@ impl<'a> Status<'a> {
         Some(self.routing.ledger.depth(self.routing.fleet.slot(worker)?))
     }
 
+    /// The speeds of a whole request in a pool: its prompt on the role that computes prompts, and its output on the role that decodes.
+    #[must_use]
+    pub fn pool_speeds(self, pool: &str) -> Option<Speeds> {
+        self.routing.fleet.model(pool).map(|model| model.speeds)
+    }
+
     /// Number of measured times from which the speeds of a pool were learned.
     #[must_use]
     pub fn observations(self, pool: &str) -> u32 {

@@ -29,6 +29,8 @@ pub(crate) struct Workload {
     pub(crate) prompt_tokens: f64,
     pub(crate) own_tokens: f64,
     pub(crate) output_tokens: f64,
+    /// Mean of the squares of those own tokens.
+    pub(crate) own_tokens_squared: f64,
     /// Share of the requests that follow a response in their conversation, and the mean pause between the two.
     pub(crate) later_share: f64,
     pub(crate) pause_s: f64,
@@ -85,6 +87,7 @@ pub(crate) struct Arrivals {
     prefills: [Mean; BINS],
     prompt_tokens: Mean,
     own_tokens: Mean,
+    own_tokens_squared: Mean,
     output_tokens: Mean,
     pause_s: Mean,
     pub(crate) seen: Seen,
@@ -110,6 +113,7 @@ impl Arrivals {
             prefills: [Mean::default(); BINS],
             prompt_tokens: Mean::default(),
             own_tokens: Mean::default(),
+            own_tokens_squared: Mean::default(),
             output_tokens: Mean::default(),
             pause_s: Mean::default(),
             seen: Seen::default(),
@@ -127,6 +131,7 @@ impl Arrivals {
         let lengths = [
             &mut self.prompt_tokens,
             &mut self.own_tokens,
+            &mut self.own_tokens_squared,
             &mut self.output_tokens,
             &mut self.pause_s,
         ];
@@ -147,6 +152,7 @@ impl Arrivals {
         if let Some(prompt) = arrival.prompt {
             self.prompt_tokens.add(shape, prompt.tokens.into());
             self.own_tokens.add(shape, prompt.own_tokens.into());
+            self.own_tokens_squared.add(shape, f64::from(prompt.own_tokens).powi(2));
             if let Some(pause) = prompt.pause {
                 self.pause_s.add(shape, seconds(pause));
             }
@@ -184,6 +190,7 @@ impl Arrivals {
             prefills: bins().map(|bin| (bin.weight / requests, bin.get())).collect(),
             prompt_tokens: all.prompt_tokens.get(),
             own_tokens: all.own_tokens.get(),
+            own_tokens_squared: all.own_tokens_squared.get(),
             output_tokens: all.output_tokens.get(),
             later_share: all.pause_s.weight / all.prompt_tokens.weight.max(f64::MIN_POSITIVE),
             pause_s: all.pause_s.get(),

@@ -9,7 +9,6 @@ use super::sizer::{Sizer, Slots};
 use crate::fleet::WorkerState;
 use crate::ids::Slot;
 use crate::load::ledger::Backlog;
-use crate::model::batch::Batch;
 use crate::model::speeds::time_us;
 use crate::{Load, Micros, Sizing};
 
@@ -90,12 +89,16 @@ struct Use {
     prefills: f64,
     steps: f64,
     backlog_us: f64,
+    /// Prefill work for each microsecond.
+    work_rate: f64,
 }
 
 impl Use {
-    fn add(&mut self, state: &WorkerState, slots: u32, load: &Load, batch: &Batch) {
+    fn add(&mut self, state: &WorkerState, slots: u32, load: &Load, work_rate: f64) {
         let (requests, speeds) = (f64::from(load.in_flight()), &state.speeds);
+        let batch = state.batch(speeds, load, work_rate);
         self.requests += requests;
+        self.work_rate += work_rate;
         if slots > 0 {
             self.slots += requests / f64::from(slots);
         }
@@ -185,10 +188,10 @@ impl Sizer<'_> {
         for slot in self.fleet.pool(pool) {
             let Some(state) = self.fleet.get(*slot) else { continue };
             let load = self.ledger.load(self.now, *slot);
-            let batch = state.batch(&state.speeds, &load, self.ledger.work_rate(self.now, *slot));
+            let work_rate = self.ledger.work_rate(self.now, *slot);
             match state.facts.role == Role::Prefill {
-                true => prefill.add(state, slots.of_worker(state), &load, &batch),
-                false => decode.add(state, slots.of_worker(state), &load, &batch),
+                true => prefill.add(state, slots.of_worker(state), &load, work_rate),
+                false => decode.add(state, slots.of_worker(state), &load, work_rate),
             }
         }
         let running = prefill.requests + decode.requests;
@@ -210,7 +213,8 @@ impl Sizer<'_> {
             (prefill.prefills + decode.prefills) * gate.useful_share() * with_held + ready_us / CATCH_UP_US;
         let by_role = slots.splits.then(|| {
             // Decode workers compute prompts only because the prefill workers are busy, or because they are short.
-            let for_prompts = prefill.prefills + decode.prefills + (prefill.backlog_us + ready_us) / CATCH_UP_US;
+            let moved = decode.work_rate * f64::from(supply.speeds.prefill_ns_per_token) * 1e-3;
+            let for_prompts = prefill.prefills + moved + (prefill.backlog_us + ready_us) / CATCH_UP_US;
             let for_responses = decode.for_responses() * (1.0 + ready / decode.requests.max(1.0));
             [for_prompts, for_responses.max(decode.steps)].map(|workers| workers / TARGET_USE)
         });

@@ -187,7 +187,7 @@ impl Sizer<'_> {
         Some(sizing)
     }
 
-    /// The speeds of a pool, with the mean limits of its prefill workers or of its other ones.
+    /// The speeds and the mean limits of a pool's prefill workers, or of its other ones.
     fn mean_worker(&self, pool: &str, is_prefill: bool, ranks_by_role: [u32; 2]) -> Option<Worker> {
         let states = self.fleet.states(self.fleet.pool(pool));
         let slots = Slots::of(states.clone());
@@ -198,10 +198,14 @@ impl Sizer<'_> {
             if workers > 0.0 { sum / workers } else { f64::INFINITY }
         };
         let is_group = of_role.clone().any(|state| state.facts.lockstep);
-        let ranks = ranks_by_role[usize::from(!is_prefill)];
+        let (ranks, model) = (ranks_by_role[usize::from(!is_prefill)], self.fleet.model(pool)?);
         Some(Worker {
             ranks: if is_group { ranks.max(1).into() } else { 1.0 },
-            speeds: self.fleet.model(pool)?.speeds,
+            speeds: if is_prefill {
+                model.prefill_speeds()
+            } else {
+                model.decode_speeds()
+            },
             slots: mean(&|state| slots.of_worker(state).into()),
             capacity_tokens: mean(&|state| state.facts.capacity_tokens),
             spends_slack: matches!(self.policies.by_pool.get(pool), None | Some(PolicyConfig::Kv(_))),
@@ -211,30 +215,28 @@ impl Sizer<'_> {
 
 /// The sequence slots by which a pool is sized.
 ///
-/// Routers assume the slots that one worker has shown for all. In a split, that misleads: prompts wait on a prefill worker and transfers on
-/// a decode worker, although both have free slots. More workers would each run fewer requests, and so never disprove the number.
+/// Routers assume the slots that one worker has shown for all of its role. In a split, that misleads: transfers wait on a decode worker
+/// although it has free slots. More workers would each run fewer requests, and so never disprove the number.
 pub(super) struct Slots {
     /// Whether the pool has roles. One of them may have been scaled to zero.
     pub(super) splits: bool,
-    /// The most requests that a prefill worker has run at once, and the same for the others.
-    peaks: [u32; 2],
+    /// The most requests that a worker has decoded at once.
+    peak: u32,
 }
 
 impl Slots {
     pub(super) fn of<'a>(pool: impl Iterator<Item = &'a WorkerState>) -> Self {
-        let (mut splits, mut peaks) = (false, [0; 2]);
+        let (mut splits, mut peak) = (false, 0);
         for state in pool {
             splits |= matches!(state.facts.role, Role::Prefill | Role::Decode);
-            let peak = &mut peaks[usize::from(state.facts.role != Role::Prefill)];
-            *peak = state.counters.peak.max(*peak);
+            peak = peak.max(state.counters.peak * u32::from(state.facts.role != Role::Prefill));
         }
-        Self { splits, peaks }
+        Self { splits, peak }
     }
 
-    /// 0 if they are unknown. A split counts named slots, and those that the worker has shown unless another of its role has run more.
+    /// 0 if they are unknown. A split counts named slots, and those that the worker has shown unless another has decoded more.
     pub(super) fn of_worker(&self, state: &WorkerState) -> u32 {
-        let peak = self.peaks[usize::from(state.facts.role != Role::Prefill)];
-        let is_shown = state.slots == state.counters.slots && state.slots >= peak;
+        let is_shown = state.slots == state.counters.slots && state.slots >= self.peak;
         let counts = !self.splits || state.slots == state.facts.max_num_seqs || is_shown;
         if counts { state.slots } else { 0 }
     }

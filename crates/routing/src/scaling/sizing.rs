@@ -64,6 +64,18 @@ pub(crate) struct Worker {
     pub(crate) spends_slack: bool,
 }
 
+impl Worker {
+    /// A decode worker needs the memory for a whole prompt at once, and the requests behind that one wait. So the worker keeps room for the
+    /// prompt that a random token belongs to.
+    fn with_room_for_prompt(&self, load: &Workload) -> Self {
+        let prompt_tokens = load.own_tokens_squared / load.own_tokens.max(1.0);
+        Self {
+            capacity_tokens: self.capacity_tokens - prompt_tokens.min(self.capacity_tokens / 2.0),
+            ..*self
+        }
+    }
+}
+
 /// `prefill` is the worker that computes prompts, if the pool splits requests.
 pub(crate) fn size(load: &Workload, worker: &Worker, prefill: Option<&Worker>, targets: Targets) -> Sizing {
     let stages = match prefill {
@@ -71,7 +83,7 @@ pub(crate) fn size(load: &Workload, worker: &Worker, prefill: Option<&Worker>, t
         // Decode workers compute only the prompts for which their responses have slack.
         Some(prefill) => {
             let prefill = Stage::new(load, prefill, targets, f64::INFINITY).only_prefill();
-            let decode = Stage::new(load, worker, targets, 0.0).after(&prefill);
+            let decode = Stage::new(load, &worker.with_room_for_prompt(load), targets, 0.0).after(&prefill);
             vec![prefill, decode]
         }
     };
@@ -185,11 +197,13 @@ impl Stage {
         }
     }
 
+    /// A conversation leaves its prefill worker rather than miss the target, so all prompts share one queue.
     fn only_prefill(self) -> Self {
         Self {
             start_s: self.start_s + self.transfer_s,
             steps: 0.0,
             output_token_max_s: f64::INFINITY,
+            bound_share: 0.0,
             ..self
         }
     }

@@ -20,6 +20,7 @@ fn load(per_s: f64) -> Workload {
         prefills: vec![(1.0, 2_000.0)],
         prompt_tokens: 2_000.0,
         own_tokens: 2_000.0,
+        own_tokens_squared: 4e6,
         output_tokens: 200.0,
         later_share: 0.0,
         pause_s: 0.0,
@@ -183,6 +184,38 @@ fn each_role_follows_its_own_part_of_the_load() {
     assert_near(longer_prompts[1], decode);
     assert_near(longer_responses[0], prefill);
     assert_near(longer_responses[1], 2.0 * decode);
+}
+
+#[test]
+fn conversations_need_no_further_prefill_workers() {
+    let [single, turns] = [0.0, 0.9].map(|later_share| {
+        let load = Workload {
+            prefills: vec![(0.9, 2_000.0), (0.1, 60_000.0)],
+            pause_s: 1e9,
+            later_share,
+            ..load(40.0)
+        };
+        size(&load, &WORKER, Some(&WORKER), targets(10_000, 40))
+            .by_role
+            .unwrap()[0]
+    });
+    assert_near(turns, single);
+}
+
+#[test]
+fn rare_long_prompts_need_more_memory_on_decode_workers() {
+    let worker = Worker {
+        capacity_tokens: 102_000.0,
+        ..WORKER
+    };
+    let [even, uneven] = [2_000.0, 22_000.0].map(|size_biased| {
+        let load = Workload {
+            own_tokens_squared: 2_000.0 * size_biased,
+            ..load(100.0)
+        };
+        size(&load, &worker, Some(&worker), targets(10_000, 0)).by_role.unwrap()[1]
+    });
+    assert!((1.1..1.3).contains(&(uneven / even)), "{even} {uneven}");
 }
 
 #[test]

@@ -8,6 +8,7 @@ mod injected_bugs;
 mod instructions;
 mod isolation;
 mod queue;
+mod roles;
 mod seeds;
 mod shapes;
 mod sick_fleets;

@@ -1,0 +1,227 @@
+//! What a router has learned about the workers of a pool, and the speeds that follow for each of them.
+//!
+//! Prefill and decode engines run with different kernels, step sizes and slots. So each role has its own costs, and a worker is compared
+//! only with those of its role.
+
+use cairn_index::Role;
+
+use super::WorkerState;
+use crate::ids::Slot;
+use crate::load::ledger::Ledger;
+use crate::model::accuracy::ErrorLog;
+use crate::model::lengths::Lengths;
+use crate::model::pace::SLOW_FROM;
+use crate::model::slack::Survival;
+use crate::model::step::{Sample, StepModel};
+use crate::{DEFAULT_SPEEDS, Micros, Speeds};
+
+/// Minimum time between two updates of all workers of a pool.
+const UPDATE_INTERVAL: Micros = Micros::from_ms(100);
+/// The first observations of a pool update all its workers immediately.
+const IMMEDIATE_UPDATES: u32 = 16;
+
+/// The roles that have a model.
+const ROLES: [Role; 3] = [Role::Prefill, Role::Both, Role::Decode];
+
+/// The position of a role's model in [`ROLES`].
+fn position(role: Role) -> usize {
+    match role {
+        Role::Prefill => 0,
+        Role::Both | Role::Store => 1,
+        Role::Decode => 2,
+    }
+}
+
+/// What the workers of one role have in common.
+#[derive(Debug)]
+pub(super) struct RoleModel {
+    pub(super) steps: StepModel,
+    /// The speeds of a worker with full-size steps, and without a factor of its own.
+    speeds: Speeds,
+    /// The smallest factor of a worker.
+    least_factor: f64,
+    /// The sequence slots that a worker has shown last; 0 if none has.
+    pub(super) slots: u32,
+    pub(super) observations: u32,
+    has_workers: bool,
+}
+
+/// What the workers of a pool have in common.
+#[derive(Debug)]
+pub(crate) struct PoolModel {
+    roles: [RoleModel; ROLES.len()],
+    /// The speeds of a whole request: its prompt on the role that computes prompts, and its output on the role that decodes.
+    pub(crate) speeds: Speeds,
+    /// The step of the fastest worker that decodes, relative to that in `speeds`.
+    pub(crate) least_factor: f64,
+    pub(crate) lengths: Lengths,
+    pub(crate) survival: Survival,
+    /// Workers with a recent observation that aren't slow.
+    pub(crate) measured: usize,
+    pub(crate) first_token_errors: ErrorLog,
+    pub(crate) output_token_errors: ErrorLog,
+    pub(crate) observations: u32,
+    /// When the workers last got their speeds, and whether there were observations since.
+    updated: Micros,
+    pub(super) has_news: bool,
+    /// Whether the latest request was that of a trial's rival.
+    pub(super) is_rival_turn: bool,
+}
+
+impl Default for PoolModel {
+    fn default() -> Self {
+        Self {
+            roles: ROLES.map(|role| RoleModel {
+                steps: StepModel::new(role == Role::Decode),
+                speeds: DEFAULT_SPEEDS,
+                least_factor: 1.0,
+                slots: 0,
+                observations: 0,
+                has_workers: false,
+            }),
+            speeds: DEFAULT_SPEEDS,
+            least_factor: 1.0,
+            lengths: Lengths::default(),
+            survival: Survival::default(),
+            measured: 0,
+            first_token_errors: ErrorLog::default(),
+            output_token_errors: ErrorLog::default(),
+            observations: 0,
+            updated: Micros(0),
+            has_news: false,
+            is_rival_turn: false,
+        }
+    }
+}
+
+impl PoolModel {
+    pub(super) fn role(&self, role: Role) -> &RoleModel {
+        &self.roles[position(role)]
+    }
+
+    pub(super) fn role_mut(&mut self, role: Role) -> &mut RoleModel {
+        &mut self.roles[position(role)]
+    }
+
+    /// The speeds of a new worker.
+    pub(super) fn idle_speeds(&self, role: Role) -> Speeds {
+        let RoleModel { steps, speeds, .. } = self.role(role);
+        speeds.with_stepping(steps.further_steps(0.0) * f64::from(speeds.step_us))
+    }
+
+    /// The speeds of the role that computes the pool's prompts.
+    pub(crate) fn prefill_speeds(&self) -> Speeds {
+        self.first_known([Role::Prefill, Role::Both, Role::Decode]).speeds
+    }
+
+    /// The speeds of the role that generates the pool's responses.
+    pub(crate) fn decode_speeds(&self) -> Speeds {
+        self.first_known([Role::Decode, Role::Both, Role::Prefill]).speeds
+    }
+
+    /// The first of these roles that has been observed. Roles that still have workers come first.
+    fn first_known(&self, roles: [Role; ROLES.len()]) -> &RoleModel {
+        let models = roles.map(|role| self.role(role));
+        let known = models.into_iter().filter(|model| model.observations > 0);
+        known.min_by_key(|model| !model.has_workers).unwrap_or(models[0])
+    }
+
+    pub(super) fn observe(&mut self, now: Micros, role: Role, sample: &Sample) {
+        let model = self.role_mut(role);
+        model.steps.observe(now, sample);
+        model.observations = model.observations.saturating_add(1);
+        (self.observations, self.has_news) = (self.observations.saturating_add(1), true);
+    }
+
+    pub(super) fn is_due(&self, now: Micros) -> bool {
+        self.has_news && (now.since(self.updated) >= UPDATE_INTERVAL || self.observations <= IMMEDIATE_UPDATES)
+    }
+
+    /// Gives the workers in `slots` their speeds.
+    pub(super) fn update(&mut self, now: Micros, slots: &[Slot], workers: &mut [Option<WorkerState>], ledger: &Ledger) {
+        (self.updated, self.has_news, self.measured) = (now, false, 0);
+        let mut by_role: [Vec<Slot>; ROLES.len()] = Default::default();
+        for slot in slots {
+            if let Some(state) = &workers[slot.at()] {
+                by_role[position(state.facts.role)].push(*slot);
+            }
+        }
+        for (model, slots) in self.roles.iter_mut().zip(&by_role) {
+            model.has_workers = !slots.is_empty();
+            if model.has_workers {
+                self.measured += model.update(now, slots, workers, ledger, self.lengths.usual());
+            }
+        }
+        let (prefill, decode) = (self.prefill_speeds(), self.decode_speeds());
+        self.speeds = Speeds {
+            prefill_start_us: prefill.prefill_start_us,
+            prefill_ns_per_token: prefill.prefill_ns_per_token,
+            attention_tokens: prefill.attention_tokens,
+            expert_ns_per_token: prefill.expert_ns_per_token,
+            ..decode
+        };
+        let decoding = [Role::Both, Role::Decode].map(|role| self.role(role));
+        let relative = |model: &RoleModel| f64::from(model.speeds.step_us) / f64::from(decode.step_us);
+        let factors = decoding.into_iter().filter(|model| model.has_workers);
+        self.least_factor = factors.fold(1.0, |least, model| least.min(model.least_factor * relative(model)));
+    }
+}
+
+impl RoleModel {
+    /// Gives the role's workers their speeds. `output` is the usual length of a response. Returns how many count as measured.
+    fn update(
+        &mut self,
+        now: Micros,
+        slots: &[Slot],
+        workers: &mut [Option<WorkerState>],
+        ledger: &Ledger,
+        output: Option<f64>,
+    ) -> usize {
+        let mut factors = self.compare(now, slots, workers);
+        let median = factors.get(factors.len().saturating_sub(1) / 2).copied();
+        if let Some(median) = median.filter(|median| *median != 1.0) {
+            // If most workers differ from the model, the model is wrong.
+            self.steps.rescale(median);
+            factors = self.compare(now, slots, workers);
+        }
+        let usual = factors.get(factors.len().saturating_sub(1) / 4).copied().unwrap_or(1.0);
+        let has_groups = ledger.has_groups() && slots.iter().any(|slot| ledger.leads_group(*slot));
+        self.speeds = self.steps.speeds(1.0, has_groups, self.speeds);
+        self.least_factor = factors.first().map_or(1.0, |least| least.min(1.0));
+        let mut measured = 0;
+        for slot in slots {
+            let Some(state) = workers[slot.at()].as_mut() else {
+                continue;
+            };
+            let pace = &mut state.pace;
+            pace.slowdown = Some(pace.factor / usual)
+                .filter(|times| *times >= SLOW_FROM)
+                .unwrap_or(1.0);
+            measured += usize::from(pace.slowdown == 1.0 && pace.is_fresh(now));
+            let speeds = self.steps.speeds(pace.factor, state.facts.lockstep, state.speeds);
+            let load = ledger.load(now, *slot);
+            let step_us = state.batch(&speeds, &load, 0.0).step_us;
+            state.speeds = speeds.with_stepping(self.steps.further_steps(load.running().into()) * step_us);
+            state.pause_share = f64::from(speeds.prefill_ns_per_token) / f64::from(state.speeds.prefill_ns_per_token);
+            if let Some(output) = output {
+                let batch = state.batch(&state.speeds, &load, ledger.work_rate(now, *slot));
+                state.speeds.service_us = ((output - 1.0) * batch.token_us(&state.speeds, 0)) as u64;
+            }
+        }
+        measured
+    }
+
+    /// Compares workers with the model. Returns the sorted factors of those that were observed lately.
+    fn compare(&self, now: Micros, slots: &[Slot], workers: &mut [Option<WorkerState>]) -> Vec<f64> {
+        let mut factors = Vec::with_capacity(slots.len());
+        for slot in slots {
+            let Some(state) = workers[slot.at()].as_mut() else {
+                continue;
+            };
+            state.pace.compare(&self.steps);
+            factors.extend(state.pace.is_fresh(now).then_some(state.pace.factor));
+        }
+        factors.sort_unstable_by(f64::total_cmp);
+        factors
+    }
+}

@@ -1,0 +1,274 @@
+//! Random P/D fleets whose roles differ as in the official recipes: decode engines have small steps, and prefill engines have few slots
+//! and slow steps. The twin of each fleet has decode engines that compute no prompts, so their steps can't matter there.
+
+use cairn_fleet::engine_model::{ModelConfig, Timing};
+use cairn_index::{Role, WorkerId};
+use cairn_routing::{Claim, Micros, QueueLimits, Targets};
+use cairn_testkit::env_or;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+
+use crate::world::{Request, Settings, World, keys, seconds};
+
+const SEEDS: u64 = 12;
+const BLOCK: u32 = 64;
+/// Results count from the first time on, and requests arrive until the second.
+const WARM_UP: Micros = seconds(40);
+const DURATION: Micros = seconds(90);
+const FIRST_TOKEN: Micros = seconds(3);
+
+#[derive(Clone, Copy, Debug)]
+struct Plan {
+    seed: u64,
+    routers: usize,
+    prefill_engines: usize,
+    decode_engines: usize,
+    ranks: u32,
+    prefill_slots: u32,
+    prefill_step_s: f64,
+    decode_step_tokens: u32,
+    token_target: Option<Micros>,
+    streams: bool,
+}
+
+impl Plan {
+    fn draw(seed: u64) -> Self {
+        let random = &mut SmallRng::seed_from_u64(seed);
+        Self {
+            seed,
+            routers: *[1, 1, 2].choose(random).unwrap(),
+            prefill_engines: random.random_range(1..=3),
+            decode_engines: random.random_range(2..=4),
+            ranks: *[1, 1, 4].choose(random).unwrap(),
+            prefill_slots: *[8, 16, 256].choose(random).unwrap(),
+            prefill_step_s: *[0.03, 0.1, 0.2].choose(random).unwrap(),
+            decode_step_tokens: [32, 64, 128, 256, 1_536, 8_192][(seed % 6) as usize],
+            token_target: random.random_bool(0.6).then_some(Micros::from_ms(50)),
+            streams: random.random_bool(0.8),
+        }
+    }
+
+    fn engine(&self, role: Role) -> ModelConfig {
+        let (max_batched_tokens, max_num_seqs, step_base_s) = match role {
+            Role::Prefill => (8_192, self.prefill_slots, self.prefill_step_s),
+            _ => (self.decode_step_tokens, self.decode_step_tokens.min(256), 0.03),
+        };
+        ModelConfig {
+            block_size: BLOCK,
+            max_batched_tokens,
+            max_num_seqs,
+            timing: Timing {
+                ranks: self.ranks,
+                step_base_s,
+                prefill_token_s: 5e-5,
+                expert_token_s: if self.ranks > 1 { 3e-6 } else { 0.0 },
+                ..Timing::llama_70b_8gpu()
+            },
+            ..ModelConfig::default()
+        }
+    }
+
+    fn world(&self, decode_serves_whole: bool) -> World {
+        let targets = Targets {
+            first_token: Some(FIRST_TOKEN),
+            output_token: self.token_target,
+            ..Targets::default()
+        };
+        let mut world = World::new(&Settings {
+            seed: self.seed,
+            routers: self.routers,
+            queue: Some(QueueLimits {
+                targets,
+                ..QueueLimits::default()
+            }),
+            ..Settings::default()
+        });
+        for (role, engines) in [
+            (Role::Prefill, self.prefill_engines),
+            (Role::Decode, self.decode_engines),
+        ] {
+            for _ in 0..engines {
+                world.add_engine(self.engine(role), |facts| {
+                    (facts.role, facts.decode_serves_whole) = (role, decode_serves_whole);
+                    facts.capacity_tokens = 8_192 * u64::from(BLOCK);
+                });
+            }
+        }
+        world
+    }
+
+    /// Conversations of six turns, which begin with 4,000 tokens and add 200 to 3,000. `look` sees the world after each tick.
+    fn serve(&self, world: &mut World, mut look: impl FnMut(&mut World)) {
+        let random = &mut SmallRng::seed_from_u64(!self.seed);
+        let users = 12 * self.prefill_engines as u64 * u64::from(self.ranks).div_ceil(2);
+        let mut users = Vec::from_iter((0..users).map(|_| (Micros::from_ms(random.random_range(0..20_000)), 0, 0)));
+        while world.now < DURATION {
+            for (user, (next, turn, tokens)) in users.iter_mut().enumerate() {
+                if *next > world.now {
+                    continue;
+                }
+                *tokens = match *turn % 6 {
+                    0 => 4_000,
+                    _ => *tokens + random.random_range(200..3_000),
+                };
+                world.send(
+                    user % self.routers,
+                    self.request(100 * user as u64 + *turn / 6, *tokens),
+                );
+                (*next, *turn) = (next.plus(Micros::from_ms(random.random_range(3_000..5_000))), *turn + 1);
+            }
+            world.tick();
+            look(world);
+        }
+        assert!(world.settles_within(seconds(600)), "{self:?}");
+    }
+
+    fn request(&self, text: u64, tokens: u32) -> Request {
+        Request {
+            keys: keys(text, tokens / BLOCK),
+            tokens,
+            output: 60,
+            max_tokens: Some(60),
+            streamed: self.streams,
+            claim: Claim {
+                target: Some(FIRST_TOKEN),
+                token_target: self.token_target,
+                ..Claim::default()
+            },
+            ..Request::default()
+        }
+    }
+}
+
+/// The workers that a router calls slow.
+fn slow_workers(world: &World) -> Vec<usize> {
+    let is_slow = |at: &usize| {
+        let mut conditions =
+            (world.routers.iter()).map(|router| router.status(world.now).condition(WorkerId(*at as u32)));
+        conditions.any(|condition| condition.stays_slow)
+    };
+    (0..world.engines.len()).filter(is_slow).collect()
+}
+
+#[derive(Debug)]
+struct Results {
+    ttft_p90_s: f64,
+    /// The mean signal for an autoscaler.
+    prefill_engines: f64,
+    has_slow_worker: bool,
+}
+
+fn run(plan: &Plan, decode_serves_whole: bool) -> Results {
+    let (mut world, mut signals, mut has_slow_worker) = (plan.world(decode_serves_whole), Vec::new(), false);
+    plan.serve(&mut world, |world| {
+        if world.is_due(seconds(1)) && world.now >= WARM_UP {
+            signals.push(world.routers[0].demand(world.now).engines_by_role().unwrap()[0]);
+            has_slow_worker |= !slow_workers(world).is_empty();
+        }
+    });
+    assert!(world.calls.iter().all(|call| call.is_served()), "{plan:?}");
+    let counted = world.calls.iter().filter(|call| call.arrived >= WARM_UP);
+    let mut times = Vec::from_iter(counted.map(|call| call.first_token.unwrap().since(call.arrived)));
+    times.sort_unstable();
+    Results {
+        ttft_p90_s: times[times.len() * 9 / 10].as_seconds(),
+        prefill_engines: signals.iter().sum::<f64>() / signals.len() as f64,
+        has_slow_worker,
+    }
+}
+
+#[test]
+fn unlike_roles_cost_no_time_and_no_engines() {
+    let (first, mut failed) = (env_or("CAIRN_ROLES_FIRST", 0), Vec::new());
+    for seed in first..first + env_or("CAIRN_ROLES_SEEDS", SEEDS) {
+        let plan = Plan::draw(seed);
+        let [own, twin] = [true, false].map(|decode_serves_whole| run(&plan, decode_serves_whole));
+        println!("{plan:?}\n  {own:.2?}\n  {twin:.2?}");
+        let is_fine = own.ttft_p90_s <= 1.5 * twin.ttft_p90_s + 0.1
+            && own.prefill_engines <= 1.3 * twin.prefill_engines
+            && !(own.has_slow_worker || twin.has_slow_worker);
+        failed.extend((!is_fine).then_some(seed));
+    }
+    assert!(
+        failed.is_empty(),
+        "repeat one of {failed:?} with CAIRN_ROLES_FIRST=<seed> CAIRN_ROLES_SEEDS=1"
+    );
+}
+
+const RECIPE: Plan = Plan {
+    seed: 1,
+    routers: 1,
+    prefill_engines: 3,
+    decode_engines: 3,
+    ranks: 1,
+    prefill_slots: 8,
+    prefill_step_s: 0.1,
+    decode_step_tokens: 64,
+    token_target: None,
+    streams: true,
+};
+
+#[test]
+fn slow_engine_of_either_role_is_named_alone() {
+    for engine in [1, 4] {
+        let (mut world, mut named) = (RECIPE.world(true), Vec::new());
+        world.engines[engine].model.set_slowdown(4.0);
+        RECIPE.serve(&mut world, |world| {
+            if world.now >= WARM_UP {
+                named.extend(slow_workers(world));
+            }
+        });
+        named.dedup();
+        assert_eq!(named, [engine]);
+    }
+}
+
+#[test]
+fn only_decode_engines_show_and_share_their_slots() {
+    let plan = Plan {
+        prefill_engines: 1,
+        decode_engines: 1,
+        decode_step_tokens: 24,
+        ..RECIPE
+    };
+    let mut world = plan.world(false);
+    let slots = |world: &World, at: usize| world.routers[0].status(world.now).slots(WorkerId(at as u32));
+    for text in 0..300 {
+        world.send(0, plan.request(text, 500));
+    }
+    while slots(&world, 1) != Some(24) {
+        assert!(world.now < DURATION, "the decode engine has shown no slots");
+        assert_eq!(slots(&world, 0), None);
+        world.tick();
+    }
+    let new = [Role::Prefill, Role::Decode].map(|role| world.add_engine(plan.engine(role), |facts| facts.role = role));
+    assert_eq!(new.map(|at| slots(&world, at)), [None, Some(24)]);
+}
+
+/// The median errors of the predicted TTFT and TPOT, on one engine with small steps that has this role and computes all prompts.
+fn prediction_errors(role: Role) -> [f64; 2] {
+    let mut world = World::new(&Settings::default());
+    world.add_engine(RECIPE.engine(Role::Decode), |facts| facts.role = role);
+    // Each prefill takes 63 steps, so the engine computes prompts for three quarters of the time.
+    for text in 0..40 {
+        let request = Request {
+            output: 300,
+            max_tokens: Some(300),
+            ..RECIPE.request(text, 4_000)
+        };
+        world.send(0, request);
+        world.run(seconds(3));
+    }
+    let accuracy = world.routers[0].status(world.now).accuracy(cairn_fleet::POOL);
+    [accuracy.first_token, accuracy.output_token].map(|errors| errors.unwrap().median)
+}
+
+/// Routers assume full-size steps on an engine without a role.
+#[test]
+fn learned_step_size_corrects_the_predicted_times() {
+    let [learned, assumed] = [Role::Decode, Role::Both].map(prediction_errors);
+    println!("{learned:.2?} instead of {assumed:.2?}");
+    assert!(learned.iter().all(|error| *error < 0.15), "{learned:?}");
+    assert!(assumed.iter().any(|error| *error > 0.3), "{assumed:?}");
+}
