@@ -199,7 +199,18 @@ impl Options {
 
     /// The configuration of each rank of an engine; see [`Options::model_config`].
     pub(crate) fn config_of(&self, member: &Member, longest: u32) -> ModelConfig {
-        let Some(kind) = &member.kind else {
+        let mut config = self.config_of_kind(member.kind.as_ref(), longest);
+        if let (Role::Prefill, Some(slots)) = (member.role, self.prefill_max_num_seqs) {
+            config.max_num_seqs = slots;
+        }
+        if let (Role::Decode, Some(tokens)) = (member.role, self.decode_step_tokens) {
+            (config.max_batched_tokens, config.max_num_seqs) = (tokens, config.max_num_seqs.min(tokens));
+        }
+        config
+    }
+
+    fn config_of_kind(&self, kind: Option<&EngineKind>, longest: u32) -> ModelConfig {
+        let Some(kind) = kind else {
             return self.model_config(longest);
         };
         let (kinds, mut own) = (&self.kinds, self.clone());

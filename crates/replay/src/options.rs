@@ -162,6 +162,10 @@ pub struct Options {
     /// Number of prefill engines, which are the first ones of the fleet. If it is above 0, all other engines only
     /// decode.
     pub prefill: u32,
+    /// Most requests that a rank of a prefill engine runs at the same time; `None` if it is like the others.
+    pub prefill_max_num_seqs: Option<u32>,
+    /// Most tokens in a step of a decode engine; `None` if it is like the others. Each running request takes one, so it also limits those.
+    pub decode_step_tokens: Option<u32>,
     /// Which requests are split if there are prefill engines.
     pub split: SplitRule,
     /// Whether decode engines can also serve whole requests. Those of vLLM can, and those of SGLang can't.
@@ -222,6 +226,8 @@ impl Default for Options {
             peer_fetch: false,
             shared_tokens: 0,
             prefill: 0,
+            prefill_max_num_seqs: None,
+            decode_step_tokens: None,
             split: SplitRule::Auto,
             decoders_serve_whole: true,
             session_ids: false,
@@ -269,6 +275,12 @@ impl Options {
         check("routers", self.routers.into(), 1, ROUTERS_MAX.into(), "1 to 64")?;
         check("block_size", self.block_size.into(), 0, 4_096, "1 to 4096 tokens, or 0")?;
         check("max_num_seqs", self.max_num_seqs.into(), 1, 1 << 20, "1 to 1048576")?;
+        for (field, value) in [
+            ("prefill_max_num_seqs", self.prefill_max_num_seqs),
+            ("decode_step_tokens", self.decode_step_tokens),
+        ] {
+            check(field, value.unwrap_or(1).into(), 1, 1 << 20, "1 to 1048576")?;
+        }
         if self.prefill > 0 {
             let most = u64::from(self.engines) - 1;
             check(

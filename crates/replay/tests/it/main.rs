@@ -8,6 +8,7 @@ mod overload;
 mod recorded;
 mod replay;
 mod response_times;
+mod role_scaling;
 mod slots_and_streams;
 mod splits;
 mod stretches;

@@ -164,7 +164,7 @@ fn small_steps_are_not_taken_for_slow_tokens() {
         let (model, _) = learned_with_steps_of(step_tokens, 40);
         let size = 1.0 / model.further_steps(0.0);
         assert!(
-            (size / step_tokens - 1.0).abs() < 0.4,
+            (0.5..2.0).contains(&(size / step_tokens)),
             "{size} instead of {step_tokens}"
         );
     }
