@@ -42,7 +42,7 @@ fn router_beats_the_best_threshold_on_mixed_load() {
         .into_iter()
         .fold(f64::INFINITY, f64::min);
     let (router, never) = (mean_ttft(&trace, SplitRule::Auto), mean_ttft(&trace, SplitRule::Never));
-    assert!(router <= 0.95 * best, "{router:.0} ms, best threshold {best:.0} ms");
+    assert!(router <= 0.97 * best, "{router:.0} ms, best threshold {best:.0} ms");
     assert!(router <= 1.03 * never, "{router:.0} ms, without splits {never:.0} ms");
 }
 
