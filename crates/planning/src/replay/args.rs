@@ -91,6 +91,12 @@ pub struct ReplayArgs {
     /// Number of decode engines; they also serve complete requests when that is faster.
     #[arg(long, value_name = "M", requires = "prefill", value_parser = clap::value_parser!(u32).range(1..))]
     decode: Option<u32>,
+    /// Sequence slots of each prefill engine, or of each of its ranks. Default: as for other engines.
+    #[arg(long, value_name = "N")]
+    prefill_max_num_seqs: Option<u32>,
+    /// The most tokens in a step of a decode engine, like its --max-num-batched-tokens. It also limits the engine's slots. Default: the recorded number, or else 8192.
+    #[arg(long, value_name = "TOKENS")]
+    decode_step_tokens: Option<u32>,
     /// Which requests use a prefill and a decode engine: `auto` (those for which the router expects a gain), `never` (decode
     /// engines serve all), or a number: those with more uncached tokens. Default: as recorded, or else auto.
     #[arg(long, value_name = "auto|never|TOKENS", requires = "prefill", value_parser = split_rule)]
@@ -300,6 +306,10 @@ impl ReplayArgs {
         if self.max_num_seqs.is_some() && matches!(self.model, ModelName::Reference) {
             bail!("--max-num-seqs needs --model default; the reference model runs one request at a time");
         }
+        if self.prefill_max_num_seqs.or(self.decode_step_tokens).is_some() && matches!(self.model, ModelName::Reference)
+        {
+            bail!("--prefill-max-num-seqs and --decode-step-tokens need --model default");
+        }
         let autoscaler = self.autoscale.autoscaler()?;
         if autoscaler.is_some() && self.no_queue && self.target_ttft.or(self.target_tpot).is_some() {
             bail!(
@@ -339,6 +349,12 @@ impl ReplayArgs {
                     "{option} needs ranks in lockstep; give --timing with such a profile, or with a file that has `ranks`"
                 );
             }
+        }
+        let describes_roles = self.prefill_max_num_seqs.or(self.decode_step_tokens).is_some();
+        if describes_roles && options.prefill == 0 && !self.advise {
+            bail!(
+                "--prefill-max-num-seqs and --decode-step-tokens need engines with roles; give --prefill and --decode"
+            );
         }
         if options.model == Model::Default {
             options
@@ -384,6 +400,8 @@ impl ReplayArgs {
             split: self.split.unwrap_or(defaults.split),
             capacity_tokens: self.capacity_tokens.unwrap_or(defaults.capacity_tokens),
             max_num_seqs: self.max_num_seqs.unwrap_or(defaults.max_num_seqs),
+            prefill_max_num_seqs: self.prefill_max_num_seqs,
+            decode_step_tokens: self.decode_step_tokens,
             slots_known: self.slots_known || defaults.slots_known,
             lockstep_known: !self.hide_lockstep,
             prefill_hold: self.prefill_hold,
