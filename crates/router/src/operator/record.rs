@@ -190,9 +190,13 @@ fn engines(
     let locked = operator.routing.lock();
     let routing = locked.status();
     let workers: Vec<&WorkerFacts> = routing.workers().filter(|facts| serves(facts, pools)).collect();
-    let ids = || workers.iter().map(|facts| facts.worker);
-    let mut speeds: Vec<_> = ids().filter_map(|id| routing.speeds(id)).collect();
-    speeds.sort_unstable_by_key(|speeds| speeds.prefill_ns_per_token);
+    // Only engines of one role should be alike.
+    let by_role = [Role::Both, Role::Prefill, Role::Decode].map(|role| {
+        let of_role = workers.iter().filter(|facts| facts.role == role);
+        let mut speeds: Vec<_> = of_role.filter_map(|facts| routing.speeds(facts.worker)).collect();
+        speeds.sort_unstable_by_key(|speeds| speeds.prefill_ns_per_token);
+        speeds
+    });
     let sizes: Vec<u64> = workers
         .iter()
         .map(|facts| facts.capacity_tokens)
@@ -200,19 +204,20 @@ fn engines(
         .filter(|tokens| *tokens > 0)
         .collect();
     let (own_requests, all_requests) = in_flight.unwrap_or_default();
-    let median = *speeds.get(speeds.len() / 2)?;
-    let deviation = |cost: fn(&Speeds) -> u32| {
-        let differences = speeds
-            .iter()
-            .map(|speeds| f64::from(cost(speeds).abs_diff(cost(&median))));
-        differences.sum::<f64>() / speeds.len() as f64 / f64::from(cost(&median))
-    };
-    let are_unlike =
-        deviation(|speeds| speeds.prefill_ns_per_token).max(deviation(|speeds| speeds.step_us)) > DEVIATION_MAX;
+    // The prefill speed of a decode engine with small steps depends on its load.
+    let computing = || by_role[..2].iter();
+    let are_unlike = computing().any(|speeds| deviation(speeds, |speeds| speeds.prefill_ns_per_token) > DEVIATION_MAX)
+        || (by_role.iter()).any(|speeds| deviation(speeds, |speeds| speeds.step_us) > DEVIATION_MAX);
     let targets = operator.config.targets_of(&pool.name);
     let accuracy = routing.accuracy(&pool.name);
     let is_unfit = accuracy.unfit() != Accuracy::default();
     let is_split = workers.iter().any(|facts| facts.role != Role::Both);
+    let usual_speeds = match is_split {
+        true => routing.pool_speeds(&pool.name)?,
+        false => *by_role[0].get(by_role[0].len() / 2)?,
+    };
+    let has_outlier =
+        |speeds: &Vec<Speeds>| are_unequal(speeds.iter().map(|speeds| speeds.prefill_ns_per_token.into()));
     let doubts = [
         (
             in_flight.is_none(),
@@ -225,7 +230,7 @@ fn engines(
             "The engines' caches differ in size. The mean size was saved.",
         ),
         (
-            are_unlike || are_unequal(speeds.iter().map(|speeds| speeds.prefill_ns_per_token.into())),
+            are_unlike || computing().any(has_outlier),
             "unequal_speeds",
             "The engines differ in speed. The timings are those of the median engine. `cairn doctor` names very slow ones.",
         ),
@@ -268,11 +273,11 @@ fn engines(
         passes_through: operator.passes_through(pool),
         workers: workers.len() as u32,
         has_targets: targets.first_token.or(targets.output_token).is_some(),
-        speeds: median,
+        speeds: usual_speeds,
         is_timing_unfit: are_unlike || is_unfit,
         observations: routing.observations(&pool.name),
         capacity_tokens: sizes.iter().sum::<u64>().checked_div(sizes.len() as u64),
-        // Prompts wait in a prefill engine however few of them run, and the others may have its number from it.
+        // Prompts wait in a prefill engine, and transfers in a decode engine, however few requests run there.
         slots: workers
             .iter()
             .filter(|facts| !is_split || (facts.role != Role::Prefill && facts.max_num_seqs > 0))
@@ -289,6 +294,16 @@ fn engines(
         doubts: doubts().map(|(_, _, sentence)| (*sentence).to_owned()).collect(),
         doubt_codes: doubts().map(|(_, code, _)| (*code).to_owned()).collect(),
         roster: None,
+    })
+}
+
+/// The mean difference of a cost from that of the middle one of these sorted `speeds`, as a share of that.
+fn deviation(speeds: &[Speeds], cost: fn(&Speeds) -> u32) -> f64 {
+    speeds.get(speeds.len() / 2).map_or(0.0, |median| {
+        let differences = speeds
+            .iter()
+            .map(|speeds| f64::from(cost(speeds).abs_diff(cost(median))));
+        differences.sum::<f64>() / speeds.len() as f64 / f64::from(cost(median))
     })
 }
 
