@@ -85,13 +85,15 @@ def test_without_an_equal_pair_sglang_refuses(today: Testbed, difference: dict[s
 
 
 def test_kv_cache_dtype_of_vllm_is_part_of_its_revision(today: Testbed) -> None:
-    def engine(dtype: str) -> MockEngine:
-        page = f'vllm:cache_config_info{{block_size="16",cache_dtype="{dtype}",engine="0",kv_cache_layout="None"}} 1.0\n'
+    def engine(dtype: str, layout: str) -> MockEngine:
+        page = f'vllm:cache_config_info{{block_size="16",cache_dtype="{dtype}",engine="0",kv_cache_layout="{layout}"}} 1.0\n'
         return MockEngine("m", routes={"/metrics": lambda _: Reply(200, page)})
 
     index = today.index()
-    today.agent(index, [{"url": engine(dtype).url, "events": "off"} for dtype in ("auto", "fp8")])
-    wait_until("both workers", lambda: len(today.workers(index)) == 2)
+    # The Rust front end reports the last labels for the same flags as the second ones.
+    labels = [("auto", "None"), ("fp8", "None"), ("fp8_ds_mla", "LBNHC")]
+    today.agent(index, [{"url": engine(*each).url, "events": "off"} for each in labels])
+    wait_until("all workers", lambda: len(today.workers(index)) == len(labels))
     assert {worker["revision"] for worker in today.workers(index)} == {"vllm", "vllm, kv fp8"}
 
 

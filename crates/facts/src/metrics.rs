@@ -103,7 +103,7 @@ pub struct RankMetrics {
     pub block_size: Option<u32>,
     /// Number of KV blocks of that size, if the engine reports it.
     pub blocks: Option<u64>,
-    /// Data type and layout of the KV cache, if the engine reports others than its defaults.
+    /// Data type of the KV cache, if it isn't the engine's default.
     pub kv_layout: Option<String>,
     /// The cache holds Mamba states.
     pub(crate) holds_states: bool,

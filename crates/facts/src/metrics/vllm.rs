@@ -142,7 +142,11 @@ fn read_cache_config(rank: &mut RankMetrics, sample: &Sample) {
     let number = |label: &str| sample.label(label).and_then(|value| value.parse::<u64>().ok());
     let block_size = number("effective_attention_block_size").or_else(|| number("block_size"));
     rank.block_size = block_size.and_then(|size| u32::try_from(size).ok());
-    let layout = Revision::chosen([sample.label("cache_dtype"), sample.label("kv_cache_layout")]);
+    // The Python front end reports the flags, and the Rust one what the engine has derived from them. Both can pair, so the revision
+    // has neither `kv_cache_layout` nor the format that DeepSeek's attention chooses for `fp8`.
+    let layout = Revision::chosen([sample
+        .label("cache_dtype")
+        .map(|dtype| dtype.trim_end_matches("_ds_mla"))]);
     rank.kv_layout = Some(layout).filter(|layout| !layout.is_empty());
     rank.blocks = number("num_gpu_blocks");
     rank.prefix_caching = sample
