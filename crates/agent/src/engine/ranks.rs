@@ -217,7 +217,8 @@ impl Ranks {
         let of_rank = |(number, rank): (&u32, &Rank)| {
             let metrics = metrics.ranks.get(number).cloned().unwrap_or_default();
             let mut served = Served::default();
-            if is_counted {
+            // Without prefix caching, as on many decode engines, computed prompts cause no events.
+            if is_counted && facts.settings.cache.prefix_caching != Some(false) {
                 served = Served {
                     computed_tokens: metrics.prefix_queries.saturating_sub(metrics.prefix_hits),
                     prompts: metrics.prompts,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use cairn_index::EngineType;
+use cairn_proto::v1::{Role, WorkerStatus};
 
 use super::finding::{Findings, Severity};
 use super::fleet::{Engine, Fleet};
@@ -12,7 +13,9 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     let mut pools: BTreeMap<&str, Vec<&Engine>> = BTreeMap::new();
     for engine in &fleet.engines {
         pools.entry(&engine.pool).or_default().push(engine);
-        if engine.inspection.prefix_caching == Some(false) {
+        // A decode engine gets its prompts from a prefill engine. Its cache would only shorten the transfers.
+        let decodes = |worker: &WorkerStatus| worker.engine_url == engine.name && worker.role() == Role::Decode;
+        if engine.inspection.prefix_caching == Some(false) && !fleet.workers().any(decodes) {
             findings.add(
                 Severity::Warning,
                 "prefix_caching_off",
