@@ -37,6 +37,15 @@ def test_pairs_meet_at_the_rank_of_the_prefill_port(today: Testbed) -> None:
     assert not any("x-data-parallel-rank" in request.headers for engine in prefills + decodes for request in engine.completions())
 
 
+def test_completion_with_two_choices_is_rejected_at_once(today: Testbed) -> None:
+    engines = listeners("prefill") + listeners("decode")
+    router = today.cluster(engines, [{"events": "off"}] * len(engines))
+    response = router.complete({"model": "m", "prompt": tokens(1, 640), "max_tokens": 5, "n": 2})
+    assert (response.status, response.json()["error"]["param"]) == (400, "n")
+    assert not any(engine.completions() for engine in engines)
+    assert router.reaches(engines) and router.status()["reservations"] == 0
+
+
 @pytest.mark.parametrize("attention", [True, False])
 def test_ports_are_a_group_only_with_attention_ranks(today: Testbed, attention: bool) -> None:
     first, second = listeners("null", attention), listeners("null", attention)

@@ -32,6 +32,8 @@ pub struct Settings {
     pub ranks_of_engine: Option<u32>,
     /// Which of them step together.
     pub stepping: Stepping,
+    /// Whether this is SGLang's Rust front end.
+    pub is_sglang_rust: bool,
     /// The most requests that each rank runs at once.
     pub slots: u32,
     /// The most prompt tokens in one step of a rank.

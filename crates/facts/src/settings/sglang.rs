@@ -42,6 +42,7 @@ pub(super) fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
             Some(_) if together > 1 => stepping_of_listeners(info, together),
             Some(_) | None => Stepping::Together(together),
         },
+        is_sglang_rust: !info.deployment().is_null(),
         slots: slots(info, attention_ranks),
         max_batched_tokens: info.count("chunked_prefill_size").unwrap_or(0),
         cache: CacheFacts::of_sglang(info, metrics),

@@ -29,11 +29,24 @@ impl SplitProtocol for Sglang {
         attempt: &Attempt<'_>,
         reservation: &Reservation,
     ) -> Result<(Outcome, &'static str), ApiError> {
+        check_choices([prefill, decode], attempt)?;
         let outcome = run_both(upstream, prefill, decode, attempt, reservation).await?;
         let has_failed = outcome.sent.is_err() || has_broken(&outcome.sent);
         let reason = if has_failed { "bootstrap_failed" } else { "done" };
         Ok((outcome, reason))
     }
+}
+
+/// Rejects a request that would hang: the Rust front end gives all choices of a completion one room, and transfers only one of them.
+fn check_choices(pair: [&Worker; 2], attempt: &Attempt<'_>) -> Result<(), ApiError> {
+    let is_rust = |worker: &&Worker| worker.engine.settings().is_some_and(|settings| settings.is_sglang_rust);
+    let request = attempt.request;
+    if request.parsed.endpoint == Endpoint::Completions && request.routing.choices > 1 && pair.iter().any(is_rust) {
+        let message = "SGLang's disaggregated engines can't serve a completion with n > 1; send separate requests, or add an \
+                       aggregated engine to the pool";
+        return Err(ApiError::invalid("unsupported_value", message).at("n"));
+    }
+    Ok(())
 }
 
 /// Host and port of a prefill engine's bootstrap server. By default it runs on the engine's host.
