@@ -84,6 +84,44 @@ def test_unknown_group_and_wrong_cache_size_are_findings(today: Testbed) -> None
     assert today.workers(index)[0]["inexact"] == "unknown_group:new_attention"
 
 
+def test_hits_with_a_drafter_are_predicted_after_two_misses(today: Testbed) -> None:
+    router, events, index = vllm(today, f'block_size="{BLOCK}",num_gpu_blocks="1000"')
+    document, window = tokens(0, 8 * BLOCK), {"kv_cache_spec_sliding_window": 2 * BLOCK}
+    events.publish(of_group(stored(range(1, 9), None, document, BLOCK), 0, "full_attention"))
+    # Only the first of these questions has computed the document.
+    for number in (1, 2, 3):
+        question, first = tokens(number, 4 * BLOCK), 10 * number
+        blocks = of_group(stored(range(first, first + 4), 8, question, BLOCK), 0, "full_attention")
+        events.publish(blocks, of_group(stored([first + 2, first + 3], 8, question, BLOCK), 1, "sliding_window") | window)
+    today.eventually("the cause is named", 10, lambda: today.workers(index)[0]["inexact"] == "optional_window")
+    today.eventually("the document is a hit", 10, lambda: known(router, document + tokens(4, 4 * BLOCK)) == 8 * BLOCK)
+
+
+@pytest.mark.parametrize("reported", [0, 6 * BLOCK])
+def test_worker_is_not_exact_while_its_hits_contradict(today: Testbed, reported: int) -> None:
+    events, index, engine, document = EventSocket(), today.index(), MockEngine(), tokens(0, 4 * BLOCK)
+    today.agent(index, [{"url": engine.url, "events": {"endpoint": events.endpoint}}])
+    wait_until("the agent follows the engine", events.has_subscriber)
+    router, seeds = today.router_of(index, [engine]), iter(range(1, 1_000))
+    events.publish(stored(range(1, 65), None, document, 16))
+    today.eventually("the document is known", 10, lambda: known(router, document + [7]) == len(document))
+
+    def claim_after(requests: int, cached: int) -> str:
+        usage = {"prompt_tokens": 8 * BLOCK, "completion_tokens": 1, "prompt_tokens_details": {"cached_tokens": cached}}
+        engine.routes["/v1/completions"] = lambda _: Reply(200, {"choices": [{"text": "x"}], "usage": usage})
+        for _ in range(requests):
+            assert predicted_and_cached(router, document + tokens(next(seeds), 4 * BLOCK)) == (len(document), cached)
+        return str(router.status()["workers"][0]["claim"])
+
+    assert claim_after(3, reported) == "exact"
+    assert claim_after(4, reported) == "mispredicted"
+    today.eventually("`cairn status` says so", 10, lambda: "degraded: mispredicted" in today.run("status", "--index", index))
+    assert not today.workers(index)[0]["exact"]
+    assert "than the router predicted" in today.run("doctor", "--index", index, "--router", router.url)
+    assert claim_after(18, len(document)) == "exact"
+    today.eventually("`cairn status` says so", 10, lambda: today.workers(index)[0]["exact"])
+
+
 def test_size_in_tokens_wins_over_the_smallest_block(today: Testbed) -> None:
     router, _, _ = vllm(today, 'block_size="4",num_gpu_blocks="8000",kv_cache_size_tokens="512000"')
     assert client.get(f"{router.url}/cairn/fleet").json()["workers"][0]["gpu_capacity_tokens"] == 512_000

@@ -97,6 +97,8 @@ pub enum Inexact {
     Connector,
     /// Its hits can end inside of the pool's blocks.
     BlockSize,
+    /// Whether a hit needs the blocks of a window group depends on the request, as with a DFlash or DSpark drafter.
+    OptionalWindow,
 }
 
 /// Longest name of a kind of group that is shown.
@@ -104,13 +106,14 @@ const KIND_BYTES_MAX: usize = 48;
 const UNKNOWN_GROUP: &str = "unknown_group:";
 
 impl Inexact {
-    const NAMED: [(&str, Self); 6] = [
+    const NAMED: [(&str, Self); 7] = [
         ("undescribed_group", Self::UndescribedGroup),
         ("no_full_attention", Self::NoFullAttention),
         ("dropped_block", Self::DroppedBlock),
         ("hidden_states", Self::HiddenStates),
         ("connector", Self::Connector),
         ("block_size", Self::BlockSize),
+        ("optional_window", Self::OptionalWindow),
     ];
 
     /// For a kind of group as an engine names it. Keeps only characters that are safe in a parameter and on a terminal.

@@ -106,6 +106,8 @@ pub struct HitRule {
     classes: SmallVec<[Class; 4]>,
     /// The engine drops the last block of a hit, and needs one more in each window.
     pub(crate) drops_last: bool,
+    /// The groups whose blocks a hit doesn't need, one bit each. It still ends where their blocks end.
+    pub(crate) optional: u64,
 }
 
 impl HitRule {
@@ -155,10 +157,9 @@ impl HitRule {
         &self.groups
     }
 
-    /// Whether a hit can end at the tail of a prompt. Only states are kept there.
+    /// Whether a hit can end at the tail of a prompt. Only models with states keep tails.
     pub(crate) fn allows_tails(&self) -> bool {
-        let has = |is_it: fn(Need) -> bool| self.classes.iter().any(|class| is_it(class.need));
-        has(|need| need == Need::State) && !has(|need| matches!(need, Need::Window(_)))
+        self.classes.iter().any(|class| class.need == Need::State)
     }
 
     /// Whether dropping the last block of a hit means the same in all groups.
@@ -185,7 +186,8 @@ impl HitRule {
         let mut earliest = above.0.max(if is_aligned { 0 } else { next });
         for class in &self.classes {
             let size = class.block.saturating_mul(chunk).max(1);
-            let lacks = |back: &u32| holders(class.block, *back) & class.groups != class.groups;
+            let groups = class.groups & !self.optional;
+            let lacks = |back: &u32| holders(class.block, *back) & groups != groups;
             let needed = match class.need {
                 Need::Window(tokens) => tokens.saturating_sub(1).div_ceil(size).max(1) + u32::from(self.drops_last),
                 Need::Prefix | Need::State => u32::MAX,

@@ -12,6 +12,7 @@
 //! - [`connector`]: blocks that a KV connector stores outside of the GPU, and whose removals it doesn't report.
 //! - [`groups`]: which of the engine's cache groups counts.
 //! - [`ends`]: where a hit can end, in models with window or state layers. [`group_blocks`] has the blocks of these layers.
+//! - [`optional_windows`]: the window groups that a hit doesn't need.
 //! - [`tails`]: ends inside of a block, which only the keys of a prompt can place.
 //! - [`guessed`]: ends of an engine whose events lack its states.
 //! - [`cache_size`]: how much the GPU cache really keeps.
@@ -34,6 +35,7 @@ mod key_index;
 mod known_keys;
 mod namespace;
 mod op_queue;
+mod optional_windows;
 mod orphans;
 mod quarantine;
 mod remove;

@@ -62,6 +62,7 @@ export const SYNC = {
   replaying: ["warn", "Replaying", "The engine is sending events again, or the agent is connecting to its event socket."],
   disconnected: ["idle", "Disconnected", "The engine is failing, and sends no events."],
   hybrid: ["warn", "Hybrid", "The engine's events don't cover its whole cache."],
+  mispredicted: ["warn", "Mispredicted", "The cached tokens that the engine reports keep contradicting the index."],
   silent: ["warn", "Silent", "The engine has sent no events although it computes prompts."],
   no_events: ["idle", "No events", "The engine publishes no KV events. Its cache is estimated from past requests."],
   mismatch: ["bad", "Mismatch", "The engine's blocks don't fit to the prompts: block size or hashing differ."],

@@ -1,5 +1,6 @@
 //! What a router knows about the engines' caches in addition to the index.
 
+pub(crate) mod contradictions;
 pub(crate) mod conversations;
 pub(crate) mod hand_over;
 pub(crate) mod hot_prefixes;

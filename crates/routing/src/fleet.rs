@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use cairn_index::{ByWorker, Role, WorkerId};
 use smallvec::SmallVec;
 
+use crate::cache::contradictions::Contradictions;
 use crate::cache::prediction_error::PredictionError;
 use crate::health::circuit_breaker::CircuitBreaker;
 use crate::health::progress::Progress;
@@ -42,6 +43,7 @@ pub(crate) struct WorkerState {
     pub(crate) circuit_breaker: CircuitBreaker,
     pub(crate) suspicion: Suspicion,
     pub(crate) prediction_error: PredictionError,
+    pub(crate) contradictions: Contradictions,
     pub(crate) recent_work: RecentWork,
     /// Number of prefills, each counted as [`crate::load::utilization::RECENT_PREFILL`].
     pub(crate) recent_prefills: RecentWork,
@@ -312,6 +314,7 @@ impl Fleet {
             circuit_breaker: CircuitBreaker::default(),
             suspicion: Suspicion::default(),
             prediction_error: PredictionError::default(),
+            contradictions: Contradictions::default(),
             recent_work: RecentWork::default(),
             recent_prefills: RecentWork::default(),
             last_chosen: None,

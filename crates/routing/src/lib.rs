@@ -45,6 +45,7 @@ mod scaling;
 mod time;
 
 pub use cache::ViewState;
+pub use cache::contradictions::Contradictions;
 pub use cache::conversations::{MAX_FRAME_TURNS, Phase, Turn};
 pub use cache::hand_over::{DrainPhase, DrainProgress, HandOver, MAX_FRAME_HAND_OVERS};
 pub use cache::hot_prefixes::ReusedPrefix;

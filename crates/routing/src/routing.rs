@@ -138,6 +138,7 @@ impl Routing {
             self.ledger.note_restart(slot);
             if let Some(state) = self.fleet.get_mut(slot) {
                 state.prediction_error = PredictionError::default();
+                state.contradictions = crate::Contradictions::default();
                 state.cached_since = self.caches.conversations.latest().plus(Micros(1));
             }
         }

@@ -8,6 +8,7 @@ use smallvec::SmallVec;
 use super::blocks::{Blocks, ROOT, Slot};
 use super::group_blocks::GroupBlocks;
 use super::guessed::Guesses;
+use super::optional_windows::OptionalWindows;
 use super::{Mirror, TIERS};
 use crate::hit_rule::{EarliestEnd, HitRule, Place, blocks_between};
 use crate::seeded_hash::SeededMap;
@@ -23,6 +24,7 @@ pub(crate) struct PrefixEnds {
     pub(crate) groups: GroupBlocks,
     /// `Some` if the engine's events lack its states.
     pub(crate) guesses: Option<Guesses>,
+    pub(super) optional: OptionalWindows,
     /// By slot and tier.
     earliest: Vec<[EarliestEnd; TIERS]>,
     /// Blocks below a block. May contain others, whose slots were used again.
@@ -54,8 +56,18 @@ impl PrefixEnds {
         *self = Self {
             rule: std::mem::take(&mut self.rule),
             guesses: self.guesses.map(Guesses::without_blocks),
+            optional: self.optional,
             ..Self::default()
         };
+    }
+
+    /// Whether the GPU holds a block below this one that isn't a tail.
+    pub(super) fn has_full_child(&self, blocks: &Blocks, slot: Slot) -> bool {
+        let end = blocks.get(slot).end().saturating_add(self.sizes.block);
+        let children = self.children.get(&slot).into_iter().flatten();
+        children
+            .filter(|child| is_below(blocks, **child, slot))
+            .any(|child| blocks.get(*child).is_held(0) && blocks.get(*child).end() >= end)
     }
 
     /// The copies or the marks of a block changed.
@@ -250,7 +262,10 @@ impl Mirror {
         } else {
             let is_aligned = block >= size || self.ends.rule.alignment(block).is_multiple_of(size);
             let has_odd_tails = self.ends.rule.allows_tails() && !self.groups.tail_unit.is_multiple_of(size);
-            (!is_aligned || has_odd_tails).then_some(Inexact::BlockSize)
+            let optional = (self.ends.rule.optional != 0).then_some(Inexact::OptionalWindow);
+            (!is_aligned || has_odd_tails)
+                .then_some(Inexact::BlockSize)
+                .or(optional)
         }
     }
 
@@ -269,6 +284,8 @@ impl Mirror {
             self.ends.is_outdated |= std::mem::replace(&mut self.ends.sizes, sizes) != sizes;
             let drops_last = self.learned.recomputes;
             self.ends.is_outdated |= std::mem::replace(&mut self.ends.rule.drops_last, drops_last) != drops_last;
+            let optional = self.optional_windows();
+            self.ends.is_outdated |= std::mem::replace(&mut self.ends.rule.optional, optional) != optional;
         }
         if !self.ends.is_settled() {
             for slot in self.ends.settle(&mut self.blocks) {

@@ -139,7 +139,7 @@ impl Mirror {
     }
 
     /// Whether the GPU has exactly one copy of a block. If the engine had computed it again, there would be two.
-    fn is_single_copy(&self, slot: Slot) -> bool {
+    pub(super) fn is_single_copy(&self, slot: Slot) -> bool {
         !self.blocks.get(slot).has(ROOT) && self.blocks.copies(slot, 0) == 1
     }
 

@@ -120,6 +120,7 @@ impl Mirror {
     /// Stores an event's blocks as a chain below `parent`.
     fn store_chain(&mut self, parent: Slot, stored: &Stored, tier: usize) {
         if tier == 0 {
+            self.learn_windows(parent, stored);
             self.confirm_chain(parent);
         }
         let is_held = |slot| self.blocks.get(slot).is_held_anywhere();

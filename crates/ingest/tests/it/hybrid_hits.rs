@@ -199,6 +199,51 @@ fn hits_end_at_tails_with_a_match_unit() {
     check(&[(State, 256, 0), (State, 256, 0), (Full, 256, 0)], 32);
 }
 
+/// The events of a prompt that was cached up to `start`. The window group keeps the last 128 tokens, as a drafter does.
+fn with_window(prompt: &[Token], start: usize) -> Vec<EngineEvent> {
+    let hashes: Vec<u64> = rig::keys(prompt).iter().map(|key| key.0).collect();
+    let of_group = |first: usize, group, kind| Stored {
+        parent: (start / 16).checked_sub(1).map(|at| EngineHash(hashes[at])),
+        sliding_window: (kind == Window).then_some(128),
+        ..grouped(&hashes[first / 16..], &prompt[start..], 16, group, kind)
+    };
+    let groups = [of_group(start, 0, Full), of_group(prompt.len() - 128, 1, Window)];
+    groups.map(EngineEvent::Stored).into()
+}
+
+#[test]
+fn window_is_optional_only_while_hits_go_without_it() {
+    let mut worker = Worker::new(16, 0, Hidden::Nothing);
+    let question = |number: u32, shared| [tokens(0, shared), tokens(1_000 * number, 320)].concat();
+    worker.publish(with_window(&question(1, 640), 0));
+    for number in [2, 3] {
+        assert_eq!(
+            (worker.predicted(&question(number, 640)).0, worker.inexact()),
+            (0, None)
+        );
+        worker.publish(with_window(&question(number, 640), 640));
+    }
+    assert_eq!(worker.predicted(&question(4, 480)).0, 480);
+    assert_eq!(worker.inexact(), Some(Inexact::OptionalWindow));
+    // The engine computes the cached prefix again, as it does for a window of the model itself.
+    for number in [4, 5] {
+        worker.publish(with_window(&question(number, 480), 0));
+    }
+    assert_eq!((worker.predicted(&question(6, 480)).0, worker.inexact()), (0, None));
+    assert_eq!(worker.rig.audit(0), AuditOutcome::Equal);
+}
+
+#[test]
+fn chunk_that_begins_at_a_fork_keeps_the_window_needed() {
+    let mut worker = Worker::new(16, 0, Hidden::Nothing);
+    for number in 1..6 {
+        let prompt = [tokens(0, 640), tokens(1_000 * number, 320)].concat();
+        worker.publish(with_window(&prompt[..640], 0)[..1].to_vec());
+        worker.publish(with_window(&prompt, 640));
+        assert_eq!(worker.inexact(), None);
+    }
+}
+
 fn grouped(list: &[u64], tokens: &[Token], size: u32, group: u32, spec_kind: SpecKind) -> Stored {
     Stored {
         group: Some(group),

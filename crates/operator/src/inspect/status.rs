@@ -1,6 +1,6 @@
 //! `cairn status`: the index nodes, the workers with the state and size of their caches, and the stores.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_cli::{block_on, output};
 use cairn_proto::v1::{
@@ -23,16 +23,33 @@ pub struct StatusArgs {
 
 /// Runs the command.
 pub fn run(args: StatusArgs) -> anyhow::Result<()> {
-    let status = block_on(
+    let mut status = block_on(
         args.access
             .call(|mut admin| async move { admin.status(StatusRequest {}).await }),
     )?;
+    mark_mispredicted(&mut status);
     if args.json {
         output::line(serde_json::to_string(&to_json(&status))?);
     } else {
         print(&status);
     }
     Ok(())
+}
+
+/// The index knows only that it has all events of a worker. Routers see whether the engine's cache hits agree with them.
+fn mark_mispredicted(status: &mut StatusReply) {
+    let found = status.findings.iter().filter(|found| found.check == "prediction");
+    let mispredicted: BTreeSet<&str> = found.map(|found| found.worker.as_str()).collect();
+    for worker in &mut status.workers {
+        if worker.exact && mispredicted.contains(name_of(worker).as_str()) {
+            (worker.exact, worker.reason) = (false, "mispredicted".to_owned());
+        }
+    }
+}
+
+/// A worker's name in findings.
+fn name_of(worker: &WorkerStatus) -> String {
+    format!("{}#{}", worker.engine_url.trim_end_matches('/'), worker.rank)
 }
 
 /// Index nodes as JSON.
@@ -226,7 +243,7 @@ fn print(status: &StatusReply) {
             (false, Some(reason)) if w.inexact.is_empty() => format!("degraded: {reason}"),
             (false, Some(reason)) => format!("degraded: {reason} ({})", w.inexact),
         };
-        let name = format!("{}#{}", w.engine_url.trim_end_matches('/'), w.rank);
+        let name = name_of(w);
         let faults = status.findings.iter().filter(|found| found.worker == name);
         let state = faults.fold(state, |state, found| format!("{state}, {}", found.check));
         vec![

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use cairn_blocks::{BlockSize, ChunkRule};
 use cairn_index::{EngineType, Lockstep, Role, SyncState, WorkerId, WorkerSpec};
+use cairn_routing::Condition;
 
 use crate::body::Endpoint;
 use crate::fleet::engines::Engine;
@@ -96,6 +97,14 @@ impl Worker {
     /// Equal for the ranks of one engine on all routers. A group in lockstep is one engine, also with several API servers.
     pub(crate) fn engine_id(&self) -> u64 {
         self.group.as_ref().map_or(self.engine.tag, |group| group.id)
+    }
+
+    /// `exact`, or why its cache hits aren't known exactly. Only routers know if the engine's reports contradict the index.
+    pub(crate) fn sync_state_name(&self, condition: Condition) -> &'static str {
+        match self.sync_state {
+            SyncState::Exact if condition.hits.is_mispredicted() => "mispredicted",
+            SyncState::Exact | SyncState::Degraded(_) => self.sync_state.as_str(),
+        }
     }
 
     /// Whether it runs, is awake and isn't being drained.

@@ -297,7 +297,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
                 "max_num_seqs": routing.slots(worker.id),
                 "max_model_len": worker.engine.max_model_len(),
                 "draining": worker.draining,
-                "claim": worker.sync_state.as_str(),
+                "claim": worker.sync_state_name(condition),
                 "incarnation": worker.incarnation,
                 "breaker": breaker,
                 "in_flight": load.in_flight(),

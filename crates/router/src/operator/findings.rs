@@ -14,10 +14,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cairn_index::SyncState;
 use cairn_proto::v1::{Finding, LockstepGroup, RouterNotes};
-use cairn_routing::TRUST_FULL;
-use cairn_routing::{Condition, PredictionError};
+use cairn_routing::Condition;
 use serde_json::{Value, json};
 
 use crate::config::Config;
@@ -36,9 +34,6 @@ const INTERVALS_JUDGED: usize = 30;
 const FINDINGS_MAX: usize = 200;
 /// Maximum number of refused requests that are named.
 const QUARANTINED_MAX: usize = 10;
-/// Predictions are judged after so many requests, and if so many tokens were wrong.
-const COMPARED_MIN: u64 = 5;
-const WRONG_TOKENS_MIN: u64 = 256;
 
 /// Sends the findings and the adapters to the index, for as long as the router runs.
 pub(crate) async fn publish(operator: Arc<Operator>) {
@@ -166,12 +161,12 @@ fn find(operator: &Operator) -> Vec<Finding> {
         let locked = operator.routing.lock();
         let routing = locked.status();
         of_model(routing.accuracy(&pool.name), &mut findings);
-        let of = |worker: &Worker| (routing.condition(worker.id), routing.prediction_error(worker.id));
+        let of = |worker: &Worker| routing.condition(worker.id);
         let states: Vec<_> = pool.workers.iter().map(of).collect();
         drop(locked);
         let is_paused = is_training
-            && states.iter().any(|(own, _)| own.stalled.is_some())
-            && !states.iter().any(|(own, _)| own.serves && own.stalled.is_none());
+            && states.iter().any(|own| own.stalled.is_some())
+            && !states.iter().any(|own| own.serves && own.stalled.is_none());
         if is_paused {
             findings.add(
                 NOTE,
@@ -180,7 +175,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
                 "nothing during an update of the weights; else read the engines' logs",
             );
         }
-        for (worker, (mut condition, predictions)) in pool.workers.iter().zip(states) {
+        for (worker, mut condition) in pool.workers.iter().zip(states) {
             condition.stalled.take_if(|_| is_paused);
             condition.slowdown.take_if(|_| is_training && !condition.stays_slow);
             findings.worker = worker.name();
@@ -197,10 +192,8 @@ fn find(operator: &Operator) -> Vec<Finding> {
             }
             of_edits(worker, &mut findings);
             caches::check(worker, &mut findings);
+            caches::check_hits(worker, condition.hits, &mut findings);
             transfers::check(worker, &mut findings);
-            if let Some(predictions) = predictions.filter(|_| worker.sync_state == SyncState::Exact) {
-                of_predictions(predictions, &mut findings);
-            }
             let failures = operator.recent.adapter_failures.lock();
             if let Some(((_, name), (_, why))) = failures.iter().find(|((url, _), _)| *url == worker.engine.url) {
                 let problem = format!("it lacks the adapter {name}, and loading it fails: {why}");
@@ -447,31 +440,5 @@ fn of_worker(worker: &Worker, condition: Condition, findings: &mut Findings) {
             "requests wait for a free adapter slot",
             change,
         );
-    }
-}
-
-fn of_predictions(predictions: PredictionError, findings: &mut Findings) {
-    if predictions.compared < COMPARED_MIN {
-        return;
-    }
-    let percent = |share: u32| share * 100 / TRUST_FULL;
-    if predictions.trust() < TRUST_FULL / 2 && predictions.over_tokens >= WRONG_TOKENS_MIN {
-        let problem = format!(
-            "it reports only {} % of the cached tokens that the router predicts",
-            percent(predictions.trust())
-        );
-        findings.add(
-            WARNING,
-            "prediction",
-            problem,
-            "check that its prefix caching is on, and that no KV events are lost",
-        );
-    } else if predictions.foresight() < TRUST_FULL / 2 && predictions.under_tokens >= WRONG_TOKENS_MIN {
-        let problem = format!(
-            "the router predicts only {} % of the cached tokens that it reports",
-            percent(predictions.foresight())
-        );
-        let change = "check that the router has the engine's tokenizer, and that all its caches publish KV events";
-        findings.add(WARNING, "prediction", problem, change);
     }
 }

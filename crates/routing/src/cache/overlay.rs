@@ -267,6 +267,12 @@ impl Overlay {
         self.entries[id].ready = true;
     }
 
+    /// Whether a slot has computed the block with this key for an entry that expires by `time`.
+    pub(crate) fn is_ready_until(&self, slot: Slot, key: BlockKey, time: Micros) -> bool {
+        let mut entries = self.by_key.get(&key).into_iter().flatten().map(|id| &self.entries[*id]);
+        entries.any(|prefix| prefix.slot == slot && prefix.ready && prefix.expires <= time)
+    }
+
     /// Number of blocks in reservations on a slot that another reservation computes anyway, because several routers
     /// sent the same prefix there.
     pub(crate) fn duplicate_blocks(&self, slot: Slot) -> u32 {

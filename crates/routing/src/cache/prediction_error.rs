@@ -23,9 +23,6 @@ pub struct PredictionError {
     /// Decaying sums of predicted and confirmed tokens, in 1/16 token.
     predicted: u64,
     confirmed: u64,
-    /// Decaying sums of cached tokens, and of those among them that weren't predicted, in 1/16 token.
-    reused: u64,
-    unforeseen: u64,
     /// Number of requests compared.
     pub compared: u64,
     /// Total of predicted tokens.
@@ -55,10 +52,6 @@ impl PredictionError {
         let (predicted, cached) = (predicted.min(MAX_TOKENS), cached.min(MAX_TOKENS));
         let decayed =
             |sum: u64, tokens: u32| sum * (16 - NEWEST_WEIGHT_16THS) / 16 + u64::from(tokens) * NEWEST_WEIGHT_16THS;
-        if cached > 0 {
-            self.reused = decayed(self.reused, cached);
-            self.unforeseen = decayed(self.unforeseen, cached.saturating_sub(predicted));
-        }
         if predicted == 0 {
             return;
         }
@@ -66,13 +59,6 @@ impl PredictionError {
         let cached = cached.min(predicted);
         self.predicted = decayed(self.predicted, predicted);
         self.confirmed = decayed(self.confirmed, cached);
-    }
-
-    /// The share of recently cached tokens that were predicted, in 1/1024.
-    #[must_use]
-    pub fn foresight(&self) -> u32 {
-        let unforeseen = (self.unforeseen * u64::from(TRUST_FULL)).checked_div(self.reused);
-        TRUST_FULL.saturating_sub(unforeseen.unwrap_or(0) as u32)
     }
 
     /// The share of predicted tokens to count on, in 1/1024.

@@ -45,6 +45,8 @@ pub struct Condition {
     pub slowdown: Option<f64>,
     /// Whether it has stayed slow, so that a single pause can't be the cause.
     pub stays_slow: bool,
+    /// How its last cache hits differed from the predictions.
+    pub hits: crate::Contradictions,
     /// How many of its last 16 requests failed, if that is too many.
     pub failures: Option<u32>,
     /// Whether it has rejected a request as overloaded in the last seconds.

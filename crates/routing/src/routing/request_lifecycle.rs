@@ -19,6 +19,9 @@ use crate::{Ending, Failure, KeySource, Micros, Phase, Plan, Reason, RequestFact
 /// within a few hundred milliseconds.
 pub const CONFIRMATION_TTL: Micros = Micros::from_ms(2_000);
 
+/// A healthy index shows the blocks of a prompt this long after its first token.
+const EVENT_DELAY_MAX: Micros = Micros::from_ms(400);
+
 /// Minimum lifetime of a speculative prefix during its prefill.
 const SPECULATIVE_TTL_MIN: Micros = Micros::from_ms(2_000);
 
@@ -105,6 +108,7 @@ impl Routing {
         }
         let state = self.fleet.get(slot)?;
         let worker_is_approximate = state.facts.is_approximate();
+        let worker_is_exact = state.facts.sync_state.reason().is_none();
         let awaited = Awaited {
             worker: choice.prefill_worker(),
             since: now,
@@ -165,6 +169,7 @@ impl Routing {
             transfer_tokens: transfer_tokens(choice, request),
             prefill_done: None,
             comparable: is_exact && choice.speculative_tokens <= predicted,
+            tests_index: is_exact && worker_is_exact && !is_unseen && !self.awaits_events(now, slot, choice, request),
             may_miss: is_guess || {
                 let used = inputs.capacity_tokens * u64::from(inputs.kv_usage) / 1024;
                 inputs.capacity_tokens > 0 && used + inputs.queued_tokens > inputs.capacity_tokens / 2
@@ -398,6 +403,15 @@ impl Routing {
         }
     }
 
+    /// Whether the worker may have more of a prompt than predicted, because events about it are still on their way.
+    fn awaits_events(&self, now: Micros, slot: Slot, choice: &Decision, request: &RequestFacts<'_>) -> bool {
+        let blocks = (choice.speculative_tokens / request.block_tokens.max(1)) as usize;
+        let expires = now.plus(CONFIRMATION_TTL.since(EVENT_DELAY_MAX));
+        let is_overdue = |key: &_| self.caches.speculative.is_ready_until(slot, *key, expires);
+        choice.speculative_tokens > choice.predicted.tokens()
+            && !request.keys.get(blocks.wrapping_sub(1)).is_some_and(is_overdue)
+    }
+
     fn await_confirmation(&mut self, now: Micros, ticket: &Ticket) {
         if let Some(speculative) = ticket.speculative {
             self.caches
@@ -469,14 +483,19 @@ impl Routing {
 
     fn compare_prediction(&mut self, slot: Option<Slot>, worker: WorkerId, ticket: &Ticket, cached: Option<u32>) {
         // If the worker was removed, its slot may belong to another one.
-        let is_comparable = ticket.comparable && (slot.is_none() || slot == self.fleet.slot(worker));
+        let is_same_worker = slot.is_none() || slot == self.fleet.slot(worker);
+        let is_comparable = ticket.comparable && is_same_worker;
         let Some((cached, state)) = cached.zip(self.fleet.by_id_mut(worker)) else {
             return;
         };
         if let Some(remembered) = ticket.remembered {
             state.conversation_error.observe(remembered, cached);
         }
-        if is_comparable && ticket.may_miss && cached < ticket.predicted {
+        let is_excused = ticket.may_miss && cached < ticket.predicted;
+        if ticket.tests_index && is_same_worker && !is_excused {
+            state.contradictions.observe(ticket.predicted, cached);
+        }
+        if is_comparable && is_excused {
             state.prediction_error.count(ticket.predicted, cached);
         } else if is_comparable {
             state.prediction_error.observe(ticket.predicted, cached);

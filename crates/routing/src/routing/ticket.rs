@@ -30,6 +30,8 @@ pub struct Ticket {
     pub(super) prefill_done: Option<Micros>,
     /// Whether the engine's `cached_tokens` can be compared with `predicted`.
     pub(super) comparable: bool,
+    /// Whether a difference between them contradicts the index: the worker is exact, and no events of the prefix are on their way.
+    pub(super) tests_index: bool,
     /// Whether a miss would say nothing about later predictions, for example because requests take most of the worker's KV memory.
     pub(super) may_miss: bool,
     /// When its first token was seen.

@@ -125,6 +125,7 @@ impl Routing {
             has_failed_sibling: state.progress.may_hang(now),
             slowdown: Some(state.pace.slowdown).filter(|slowdown| *slowdown > 1.0),
             stays_slow: state.pace.slowdown > 1.0 && state.pace.is_confirmed,
+            hits: state.contradictions,
             failures: breaker.failures(now),
             rejects: breaker.state(now) == BreakerState::Paused || breaker.has_rejected(now),
             waiting_adapters: state.adapter_slots.waiting(),

@@ -113,7 +113,7 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
             },
             state: state(worker, breaker, condition),
             draining: worker.draining,
-            sync_state: worker.sync_state.as_str(),
+            sync_state: worker.sync_state_name(condition),
             in_flight: load.in_flight(),
             waiting: load.waiting(),
             kv_usage: load.report_age.map(|_| load.kv_usage as f32 / KV_USAGE_FULL),

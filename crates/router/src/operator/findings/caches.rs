@@ -1,8 +1,9 @@
 //! Finds workers whose cache hits aren't known exactly, or whose cache has another size than the engine names.
 
-use cairn_index::Inexact;
+use cairn_index::{Inexact, SyncState};
+use cairn_routing::Contradictions;
 
-use super::list::{Findings, NOTE};
+use super::list::{Findings, NOTE, WARNING};
 use crate::fleet::pool::Worker;
 
 pub(super) fn check(worker: &Worker, findings: &mut Findings) {
@@ -32,9 +33,29 @@ pub(super) fn check(worker: &Worker, findings: &mut Findings) {
             | Inexact::NoFullAttention
             | Inexact::DroppedBlock
             | Inexact::HiddenStates
-            | Inexact::Connector,
+            | Inexact::Connector
+            | Inexact::OptionalWindow,
         )
         | None => return,
     };
     findings.add(NOTE, "cache_groups", problem, change);
+}
+
+/// Finds a worker that the index calls exact, although its reports contradict that.
+pub(super) fn check_hits(worker: &Worker, hits: Contradictions, findings: &mut Findings) {
+    if worker.sync_state != SyncState::Exact || !hits.is_mispredicted() {
+        return;
+    }
+    let problem = format!(
+        "of its last {} cache hits, {} were shorter than the router predicted, and {} were longer",
+        Contradictions::HITS,
+        hits.shorter(),
+        hits.longer()
+    );
+    let check = match hits.shorter() >= hits.longer() {
+        true => "check that its prefix caching is on, and that no KV events are lost",
+        false => "check that the router has the engine's tokenizer, and that all its caches publish KV events",
+    };
+    let change = format!("{check}; otherwise the engine has a rule for cache hits that Cairn doesn't know");
+    findings.add(WARNING, "prediction", problem, &change);
 }

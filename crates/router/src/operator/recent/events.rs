@@ -78,7 +78,7 @@ impl Events {
                 draining: worker.draining,
                 failing,
                 stalled: condition.stalled.is_some() && !failing && !worker.engine.is_asleep(),
-                exact: worker.sync_state == SyncState::Exact,
+                exact: worker.sync_state == SyncState::Exact && !condition.hits.is_mispredicted(),
             };
             (worker.id, seen)
         });
