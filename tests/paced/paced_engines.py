@@ -13,7 +13,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -53,6 +53,10 @@ class Deployment:
     lookahead_tokens: int = 0
     # None: as many as the cache has.
     max_model_len: int | None = None
+    # As in `Settings`.
+    environment: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    local_ranks: int = 0
+    has_experts: bool = False
 
 
 def deployment(source: str | Path, *, curve: bool = False, **settings: Any) -> Deployment:
@@ -94,6 +98,13 @@ def installation(kind: str) -> Path:
     if not (directory / "ready").exists():
         pytest.skip(f"no {kind} in {directory}: run tests/paced/setup.sh, or set {variable}")
     return directory
+
+
+def need_vllm_release(*least: int) -> None:
+    """Skips the test if the installed vLLM is older."""
+    [package] = installation("vllm").glob("venv/lib/*/site-packages/vllm*.dist-info")
+    if tuple(map(int, package.name.split("-")[1].split(".")[:2])) < least:
+        pytest.skip(f"needs vLLM {'.'.join(map(str, least))} or later: run tests/real/newest.sh --soak")
 
 
 class Launcher:
@@ -148,6 +159,9 @@ class Engine:
             arguments=deployment.arguments,
             layers=deployment.layers,
             lookahead_tokens=deployment.lookahead_tokens,
+            environment=deployment.environment,
+            local_ranks=deployment.local_ranks,
+            has_experts=deployment.has_experts,
         )
         self.pid, self.url = server.fork(settings)
 

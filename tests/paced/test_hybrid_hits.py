@@ -11,7 +11,7 @@ from pathlib import Path
 import client
 import pytest
 from conversations import Conversations
-from paced_engines import MODEL, Deployment
+from paced_engines import MODEL, Deployment, need_vllm_release
 from paced_fleet import Fleet, tokens
 from pacing import COSTS, Layer
 from testkit import cairn_binary, wait_until
@@ -19,7 +19,7 @@ from testkit import cairn_binary, wait_until
 REQUESTS = 120
 # The share of all prompt tokens by which predicted and reported cached tokens may differ.
 ERROR_MAX = 0.02
-SGLANG_ERROR_MAX = 0.05
+ESTIMATE_ERROR_MAX = 0.05
 # Fewer evicted hits would show that a cache is too large for the test.
 EVICTED_MIN = 3
 # The largest block or chunk of the models.
@@ -60,6 +60,11 @@ MODELS = {
     "deepseek_v4_cpu": model(DEEPSEEK_V4, 520, offloading(DEEPSEEK_V4, 2_000), batch=512),
     "kimi_k3_cpu": model(KIMI_K3, 50, UNIT, offloading(KIMI_K3, 250)),
     "kimi_k3_cpu_described": model(KIMI_K3, 50, UNIT, offloading(KIMI_K3, 250, self_describing_kv_events=True)),
+}
+DRAFTER_MODELS = {
+    "dense": model([Layer("drafter_window", 64, 512), Layer("full_attention", 64)], 700),
+    "gpt_oss": model([Layer("drafter_window", 128, 512), *GPT_OSS], 450),
+    "kimi_k3": model([Layer("drafter_window", 128, 1024), *KIMI_K3], 260),
 }
 SGLANG_MODELS = {
     "windows": model([Layer("sliding_window", 64, 128), Layer("full_attention", 64)], 400),
@@ -147,10 +152,19 @@ def test_predicted_hits_equal_reported_ones(name, tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("name", DRAFTER_MODELS)
+def test_estimated_hits_with_a_drafter_are_near_reported_ones(name, tmp_path):
+    need_vllm_release(0, 36)
+    outcome = compare("vllm", DRAFTER_MODELS[name], tmp_path)
+    assert outcome.too_many + outcome.too_few <= ESTIMATE_ERROR_MAX and outcome.claim == "hybrid"
+    assert outcome.cached > 0.25 and outcome.evicted >= EVICTED_MIN
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize("name", SGLANG_MODELS)
 def test_estimated_hits_of_sglang_are_near_reported_ones(name, tmp_path):
     outcome = compare("sglang", SGLANG_MODELS[name], tmp_path)
-    assert outcome.too_many + outcome.too_few <= SGLANG_ERROR_MAX and outcome.claim == "hybrid"
+    assert outcome.too_many + outcome.too_few <= ESTIMATE_ERROR_MAX and outcome.claim == "hybrid"
     assert outcome.cached > 0.25 and outcome.evicted >= EVICTED_MIN
 
 

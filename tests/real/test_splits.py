@@ -161,6 +161,19 @@ def test_requests_of_coding_agents_are_split(cluster, trace_ids, n, path, stream
     assert transferred(cluster.engines[1]) - before >= LENGTHS[0] - 64
 
 
+@pytest.mark.soak
+def test_usage_has_the_cache_hit_of_the_prefill_engine(cluster, trace_ids):
+    url, prefill = cluster.router_urls[0], cluster.engines[0]
+    for attempt in range(ATTEMPTS):
+        body, request_id = request_of("/v1/completions", 800 + attempt, LENGTHS[0]), f"usage-{attempt}"
+        call_json(prefill.url + "/v1/completions", body | {"prompt": body["prompt"][: split_endings.PREFIX], "max_tokens": 1})
+        usage = json.loads(disaggregate(url, "/v1/completions", cluster.engines, body, {"x-request-id": request_id})[2])["usage"]
+        if call_json(f"{url}/cairn/decisions?request_id={request_id}")["decisions"][0]["decode"]:
+            assert (usage["prompt_tokens"], usage["prompt_tokens_details"]["cached_tokens"]) == (LENGTHS[0], split_endings.PREFIX)
+            return
+    pytest.fail(f"the router disaggregated none of {ATTEMPTS} requests")
+
+
 def test_decode_engine_computes_a_prompt_itself(cluster):
     decode = cluster.engines[1]
     # Two choices are never split.

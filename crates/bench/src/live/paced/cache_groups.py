@@ -1,4 +1,4 @@
-"""Gives a paced vLLM the layers of a hybrid model, and a CPU tier that copies nothing. vLLM itself groups and manages the blocks."""
+"""Gives a paced vLLM the layers of a hybrid model, and a CPU tier and NIXL that copy nothing. vLLM itself manages the blocks."""
 
 import math
 from collections.abc import Sequence
@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 from pacing import Layer
+from vllm.distributed.kv_transfer.kv_connector.v1.nixl.metadata import NixlConnectorMetadata
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingConnectorMetadata, OffloadingWorkerMetadata
 from vllm.v1 import kv_cache_interface as kv
 from vllm.v1.core import single_type_kv_cache_manager as managers
@@ -39,6 +40,7 @@ def layer_configs(layers: Sequence[Layer]) -> dict[str, Any]:
         "mla_attention": (managers.FullAttentionManager, kv.MLAAttentionSpec),
         "sliding_window": (managers.SlidingWindowManager, kv.AttentionSpec),
         "sliding_window_mla": (managers.SlidingWindowManager, kv.MLAAttentionSpec),
+        "drafter_window": (managers.DFlashSlidingWindowManager, kv.AttentionSpec),
         "chunked_local_attention": (managers.ChunkedLocalAttentionManager, kv.AttentionSpec),
         "mamba": (managers.MambaManager, kv.MambaSpec),
     }
@@ -67,8 +69,12 @@ def reach(layer: Layer) -> dict[str, int]:
 
 
 def finished_transfers(plan: Any) -> Any:
-    """Ends all stores and loads that a step has for `OffloadingConnector`. None without that connector."""
+    """Ends all stores and loads that a step has for `OffloadingConnector` or `NixlConnector`. None without these."""
     jobs = plan.kv_connector_metadata
+    if isinstance(jobs, NixlConnectorMetadata):
+        # The other entries only tell the prefill engine that nothing will be fetched.
+        awaited = {request for request, job in jobs.reqs_to_recv.items() if job.awaiting_kvs}
+        return KVConnectorOutput(finished_sending=set(jobs.reqs_to_send), finished_recving=awaited)
     if not isinstance(jobs, OffloadingConnectorMetadata):
         return None
     return KVConnectorOutput(

@@ -72,6 +72,7 @@ def run_engine(engine: ModuleType, model: Path, settings: Settings, ports: Ports
         for file, number in ((nothing, 0), (log, 1), (log, 2)):
             os.dup2(file.fileno(), number)
     gc.enable()
+    os.environ.update(settings.environment)
     engine.serve(model, settings, ports)
 
 
@@ -96,11 +97,11 @@ def main() -> None:
     for line in sys.stdin:
         settings = Settings(**json.loads(line))
         ranks = TimingFile(settings.timing_file).current().ranks
-        ports = Ports(*(reserve_ports(count, holders) for count in (1, ranks, ranks)))
+        ports = Ports(*(reserve_ports(max(ranks, settings.local_ranks), holders) for _ in Ports._fields))
         if not (pid := os.fork()):
             os.setpgid(0, 0)
             os.close(replies)
-            return run_engine(engine, with_experts if ranks > 1 else model, settings, ports)
+            return run_engine(engine, with_experts if ranks > 1 or settings.has_experts else model, settings, ports)
         # In both processes, so that the group exists before either goes on.
         os.setpgid(pid, pid)
         pids.append(pid)

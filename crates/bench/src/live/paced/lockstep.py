@@ -15,7 +15,7 @@ class Lockstep:
 
     def __init__(self, timing: TimingFile, ranks: int) -> None:
         context = multiprocessing.get_context("fork")
-        self._timing, self._barrier = timing, context.Barrier(ranks)
+        self.ranks, self._timing, self._barrier = ranks, timing, context.Barrier(ranks)
         # Steps take turns with two tables, because a rank may announce its next step while another one still reads.
         self._tables = [context.RawArray("d", FIELDS * ranks) for _ in range(2)]
         self._busy_until = 0.0

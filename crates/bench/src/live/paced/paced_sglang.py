@@ -81,7 +81,8 @@ class PacedGpu:
 
     def _forward(self, batch: Any, *_: Any, **__: Any) -> Any:
         lengths = batch.seq_lens.tolist()
-        if batch.forward_mode.is_decode():
+        # A rank without work takes part in the steps of the others.
+        if batch.forward_mode.is_decode_or_idle() or batch.extend_seq_lens_cpu is None:
             step = [Work(length - 1, 1, is_decode=True) for length in lengths]
         else:
             step = [Work(length - new, new, is_decode=False) for length, new in zip(lengths, batch.extend_seq_lens_cpu, strict=True)]
@@ -98,14 +99,20 @@ def fork_subprocesses() -> None:
     vars(multiprocessing)["set_start_method"] = lambda *_, **__: None
 
 
-def meet_in_memory() -> None:
-    """The store at which torch's ranks meet listens on all interfaces. A single rank needs no socket."""
+def meet_in_file(path: str) -> None:
+    """The store at which torch's ranks meet listens on all interfaces. A file needs no socket."""
     initialize = torch.distributed.init_process_group
 
-    def initialize_in_memory(*arguments: Any, init_method: str | None = None, **options: Any) -> None:
-        initialize(*arguments, **options | {"store": torch.distributed.HashStore()})
+    def initialize_in_file(*arguments: Any, init_method: str | None = None, **options: Any) -> None:
+        initialize(*arguments, **options | {"store": torch.distributed.FileStore(path)})
 
-    torch.distributed.init_process_group = initialize_in_memory
+    torch.distributed.init_process_group = initialize_in_file
+
+
+def transfer_from_cpu_memory() -> None:
+    """SGLang tells NIXL that its KV cache is on a GPU."""
+    bindings: Any = importlib.import_module("nixl_cu13._bindings")
+    bindings.VRAM_SEG = bindings.DRAM_SEG
 
 
 def serve(model: Path, settings: Settings, ports: Ports) -> None:
@@ -115,7 +122,11 @@ def serve(model: Path, settings: Settings, ports: Ports) -> None:
     PacedGpu(timing, list(words(model).values())).install()
     torch.seed()
     fork_subprocesses()
-    meet_in_memory()
+    meet_in_file(f"{model}/ranks-{os.getpid()}")
+    if settings.local_ranks > 1:
+        os.environ.update(SGLANG_CPU_OMP_THREADS_BIND="|".join(["0"] * settings.local_ranks), SGLANG_NCCL_SO_PATH="absent.so")
+    if "--disaggregation-transfer-backend=nixl" in settings.arguments:
+        transfer_from_cpu_memory()
     if settings.layers:
         model = with_layers(model, [Layer(*values) for values in settings.layers])
     events = {"publisher": "zmq", "endpoint": f"tcp://*:{ports.events}", "replay_endpoint": f"tcp://*:{ports.replay}"}

@@ -5,8 +5,8 @@ import json
 import math
 import random
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -42,12 +42,18 @@ class Settings:
     layers: Sequence[Sequence[Any]] = ()
     # vLLM 0.35 and later: tokens after a block that its hash covers, as with MTP.
     lookahead_tokens: int = 0
+    # Variables that the engine reads after its start, such as the choice of its front end.
+    environment: Mapping[str, str] = field(default_factory=dict)
+    # The ranks on this node, if `arguments` set them. They can have an HTTP port each.
+    local_ranks: int = 0
+    # vLLM serves the model with experts also with one rank.
+    has_experts: bool = False
 
 
 class Layer(NamedTuple):
     """A layer with a cache group of its own."""
 
-    # As in vLLM's events, such as `sliding_window` or `mamba`.
+    # As in vLLM's events, such as `sliding_window` or `mamba`. vLLM 0.36 also has `drafter_window`, of DFlash and DSpark.
     kind: str
     block_size: int
     # Tokens in its window or its chunk.
@@ -55,8 +61,8 @@ class Layer(NamedTuple):
 
 
 class Ports(NamedTuple):
-    http: int
     # Those of the first rank. Each further rank has the next ones.
+    http: int
     events: int
     replay: int
 
