@@ -8,6 +8,7 @@ import functools
 import itertools
 import json
 import random
+import socket
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,12 +20,13 @@ from urllib.parse import urlsplit
 import client
 import pod_api
 import pytest
+from launcher import reserve_ports
 from paced_engines import MODEL, START_SECONDS, Deployment, Engine, need_vllm_release
 from paced_fleet import WORDS, text_of
 from pacing import COSTS
 from recipes import MULTI_PORT, RECIPES, Recipe, Role, nixl
 from testbed import Router, Testbed
-from testkit import Port, cairn_binary, wait_until
+from testkit import cairn_binary, wait_until
 
 pytestmark = pytest.mark.soak
 
@@ -69,16 +71,17 @@ class Turn:
     cached_tokens: int
 
 
-def node_flags(recipe: Recipe, role: Role, free_port: Callable[[], int]) -> list[list[str]]:
+def node_flags(recipe: Recipe, role: Role, free_ports: Callable[[int], int]) -> list[list[str]]:
     """For each Pod, the flags with its ranks and further ports."""
     if recipe.kind == "sglang":
-        # The Rust front end has the bootstrap server at its first port.
-        return [[] if "SGLANG_RUST_SERVER" in role.environment else [f"--disaggregation-bootstrap-port={free_port()}"]]
+        # The Rust front end has the bootstrap server at its first port. Several ranks use the 13 ports after their meeting point.
+        is_rust = "SGLANG_RUST_SERVER" in role.environment
+        return [[f"--dist-init-addr=127.0.0.1:{free_ports(16)}" if is_rust else f"--disaggregation-bootstrap-port={free_ports(1)}"]]
     if role.ranks == 1:
         return [[]]
-    common = [f"--data-parallel-size-local={role.ranks}", "--data-parallel-address=127.0.0.1", f"--data-parallel-rpc-port={free_port()}"]
+    common = [f"--data-parallel-size-local={role.ranks}", "--data-parallel-address=127.0.0.1", f"--data-parallel-rpc-port={free_ports(1)}"]
     if MULTI_PORT in role.arguments:
-        common.append(f"--data-parallel-supervisor-port={free_port()}")
+        common.append(f"--data-parallel-supervisor-port={free_ports(1)}")
     return [[*common, f"--data-parallel-start-rank={pod * role.ranks}"] for pod in range(role.pods)]
 
 
@@ -122,13 +125,14 @@ def deployed(recipe: Recipe, folder: Path) -> Iterator[Cluster]:
         need_vllm_release(0, 36)
     with ExitStack() as stack:
 
-        def free_port() -> int:
-            stack.callback((port := Port()).release)
-            return port.number
+        def free_ports(count: int) -> int:
+            holders: list[socket.socket] = []
+            stack.callback(lambda: [holder.close() for holder in holders])
+            return reserve_ports(count, holders)
 
         api, engines = stack.enter_context(pod_api.serving()), []
         for name, role in (("prefill", recipe.prefill), ("decode", recipe.decode)):
-            for number, flags in enumerate(node_flags(recipe, role, free_port)):
+            for number, flags in enumerate(node_flags(recipe, role, free_ports)):
                 engines.append(Engine(recipe.kind, deployment_of(recipe, role, flags), f"{name}-{number}", folder))
                 stack.callback(engines[-1].stop)
                 api.pods.append(pod_of(name, number, role, engines[-1]))
