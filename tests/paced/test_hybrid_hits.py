@@ -62,7 +62,7 @@ MODELS = {
     "kimi_k3_cpu_described": model(KIMI_K3, 50, UNIT, offloading(KIMI_K3, 250, self_describing_kv_events=True)),
 }
 DRAFTER_MODELS = {
-    "dense": model([Layer("drafter_window", 64, 512), Layer("full_attention", 64)], 700),
+    "dense": model([Layer("drafter_window", 64, 512), Layer("full_attention", 64)], 400),
     "gpt_oss": model([Layer("drafter_window", 128, 512), *GPT_OSS], 450),
     "kimi_k3": model([Layer("drafter_window", 128, 1024), *KIMI_K3], 260),
 }

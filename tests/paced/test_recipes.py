@@ -199,7 +199,7 @@ def check_other_apis_of_sglang(router: Router, is_rust: bool) -> None:
         ("/v1/completions", text | {"n": 2}, 400),
         # The Rust front end rejects a pair's request there, also with the header overrides.
         ("/v1/messages", {"model": MODEL, "messages": [{"role": "user", "content": "one two"}], "max_tokens": 2}, 400 if is_rust else 200),
-        ("/v1/responses", {"model": MODEL, "input": "one two", "max_output_tokens": 2}, 200),
+        ("/v1/responses", {"model": MODEL, "input": "one two", "max_output_tokens": 4}, 200),
         ("/generate", {"input_ids": [11, 12, 13], "sampling_params": {"max_new_tokens": 2}}, 200),
     ):
         response = client.post(router.url + path, body)
