@@ -63,7 +63,6 @@ MODELS = {
 }
 DRAFTER_MODELS = {
     "dense": model([Layer("drafter_window", 64, 512), Layer("full_attention", 64)], 400),
-    "gpt_oss": model([Layer("drafter_window", 128, 512), *GPT_OSS], 450),
     "kimi_k3": model([Layer("drafter_window", 128, 1024), *KIMI_K3], 260),
 }
 SGLANG_MODELS = {
@@ -158,6 +157,14 @@ def test_estimated_hits_with_a_drafter_are_near_reported_ones(name, tmp_path):
     outcome = compare("vllm", DRAFTER_MODELS[name], tmp_path)
     assert outcome.too_many + outcome.too_few <= ESTIMATE_ERROR_MAX and outcome.claim == "hybrid"
     assert outcome.cached > 0.25 and outcome.evicted >= EVICTED_MIN
+
+
+@pytest.mark.soak
+def test_worker_whose_hits_follow_no_known_rule_is_not_exact(tmp_path):
+    need_vllm_release(0, 36)
+    # Where the drafter's window shortens a hit, the model's own window is missing, so nothing is left of it.
+    outcome = compare("vllm", model([Layer("drafter_window", 128, 512), *GPT_OSS], 450), tmp_path)
+    assert outcome.too_many + outcome.too_few > ERROR_MAX and outcome.claim in ("hybrid", "mispredicted")
 
 
 @pytest.mark.soak

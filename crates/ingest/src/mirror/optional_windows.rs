@@ -2,7 +2,7 @@
 //!
 //! vLLM's events call a drafter's group `sliding_window`. But a hit needs only the window before the *request's* end, not the one before
 //! its own (`DFlashSlidingWindowManager`). The index knows no requests, so the rule leaves such a group out. A hit can then be
-//! shorter than predicted, by at most the window.
+//! shorter than predicted: by at most the window, or by more if the model has windows or states of its own.
 
 use super::blocks::{ROOT, Slot};
 use super::{Mirror, TIERS};
