@@ -188,6 +188,9 @@ pub struct TransferConfig {
     /// Seconds that a prefill engine keeps blocks for a decode engine to pull.
     #[serde(alias = "hold_s")]
     pub transfer_timeout_s: f64,
+    /// Whether the engine computes the prompt after a failed transfer, like vLLM with `kv_load_failure_policy=recompute`. If not, it
+    /// answers with status 500.
+    pub recompute: bool,
 }
 
 /// A LoRA adapter.

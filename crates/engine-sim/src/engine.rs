@@ -1,14 +1,16 @@
 //! The state that all endpoints share: the ranks of the current incarnation, adapters and injected faults.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicUsize, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use cairn_fleet::Link;
 use cairn_fleet::engine_model::InvalidModel;
 use cairn_net::security::Credentials;
 use cairn_tokens::ModelTokens;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{ADAPTERS_MAX, AdapterConfig, Config};
@@ -62,6 +64,8 @@ pub(crate) struct Faults {
     pub(crate) cut_after: AtomicUsize,
     /// Whether connections are closed without a response, as if the process were down.
     pub(crate) down: AtomicBool,
+    /// The paths that aren't sound, by the port of their prefill engine's side channel; `None` stands for all others.
+    pub(crate) paths: Mutex<BTreeMap<Option<u16>, Link>>,
     hang: AtomicU8,
 }
 
@@ -72,6 +76,12 @@ impl Faults {
             1 => Hang::Core,
             _ => Hang::All,
         }
+    }
+
+    /// The path from the prefill engine whose side channel has this port.
+    pub(crate) fn path(&self, port: u16) -> Link {
+        let paths = self.paths.lock();
+        paths.get(&Some(port)).or(paths.get(&None)).copied().unwrap_or_default()
     }
 
     pub(crate) fn set_hang(&self, hang: Hang) {
@@ -255,6 +265,7 @@ async fn start_ranks(
             events,
             bind_events: config.events.bind,
             losses: losses.clone(),
+            recomputes: config.transfer.recompute,
         });
     }
     let (mut ranks, together) = (Vec::new(), if config.is_lockstep() { setups.len() } else { 1 });

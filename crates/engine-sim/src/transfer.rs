@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_fleet::Link;
 use cairn_fleet::engine_model::RequestId;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -24,12 +25,14 @@ const LINE_BYTES_MAX: u64 = 4_096;
 const CONNECTIONS_MAX: usize = 256;
 
 /// The blocks that a decode request pulls.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RemoteKv {
     pub(crate) host: String,
     pub(crate) port: u16,
     pub(crate) engine_id: String,
     pub(crate) request_id: String,
+    /// The state of the path when the request arrived.
+    pub(crate) link: Link,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -51,6 +54,8 @@ pub(crate) enum PullError {
     Unreachable { address: String, source: std::io::Error },
     #[error("the prefill engine at {address} did not respond within {} ms", PULL_TIMEOUT.as_millis())]
     Timeout { address: String },
+    #[error("the path from the prefill engine at {address} was broken through /sim/path")]
+    Broken { address: String },
     #[error("the prefill engine at {address} rejected the pull: {reason}")]
     Rejected { address: String, reason: String },
 }
@@ -58,6 +63,9 @@ pub(crate) enum PullError {
 /// Pulls blocks, then waits for `span`, the simulated transfer time.
 pub(crate) async fn pull(remote: &RemoteKv, span: Duration) -> Result<(), PullError> {
     let address = format!("{}:{}", remote.host, remote.port);
+    let Some(factor) = remote.link.factor() else {
+        return Err(PullError::Broken { address });
+    };
     let response = tokio::time::timeout(PULL_TIMEOUT, request_pull(remote))
         .await
         .map_err(|_| PullError::Timeout {
@@ -71,7 +79,7 @@ pub(crate) async fn pull(remote: &RemoteKv, span: Duration) -> Result<(), PullEr
         let reason = response.error.unwrap_or_else(|| "unknown reason".into());
         return Err(PullError::Rejected { address, reason });
     }
-    tokio::time::sleep(span).await;
+    tokio::time::sleep(span.mul_f64(factor)).await;
     Ok(())
 }
 
@@ -165,6 +173,7 @@ mod tests {
             port: silent.local_addr().unwrap().port(),
             engine_id: "e".into(),
             request_id: "r".into(),
+            link: Link::Sound,
         };
         let pulled = tokio::time::timeout(Duration::from_secs(1), pull(&remote, Duration::ZERO)).await;
         assert!(matches!(pulled, Ok(Err(PullError::Timeout { .. }))), "{pulled:?}");

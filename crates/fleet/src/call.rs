@@ -150,6 +150,8 @@ pub struct Call {
     pub ended: Option<Micros>,
     /// Number of attempts that an engine has answered with an error.
     pub errors: u32,
+    /// Number of attempts whose KV transfer has failed.
+    pub failed_transfers: u32,
     /// How the latest of its failed attempts has ended.
     pub failure: Option<Failure>,
     /// Engine time of all attempts: their prefills, and their shares of later steps. Only engines that report every token count it.

@@ -262,6 +262,19 @@ impl EngineModel {
         Some(self.final_output(sequence, now, 0, FinishReason::TransferFailed, Vec::new()))
     }
 
+    /// Reports a failed transfer, after which the request computes its prompt. Call [`EngineModel::step`] afterwards.
+    pub fn recompute(&mut self, now: Micros, id: RequestId) {
+        let Some(sequence) = (self.sequences.get_mut(&id.0)).filter(|found| found.phase == Phase::LoadingRemote) else {
+            return;
+        };
+        (sequence.remote_tokens, sequence.loading) = (0, 0);
+        self.pool.release(sequence.start_over());
+        self.idle_until(now);
+        self.loading.retain(|other| *other != id);
+        self.waiting.push_front(id);
+        self.counters.transfers_failed += 1;
+    }
+
     /// Clears the prefix cache; the event is published with the next step. Returns `false` and does nothing if any
     /// block is in use.
     ///

@@ -326,6 +326,7 @@ impl Router {
         };
         let retried = ended.blamed.zip(ended.ending.failure()).filter(|_| repeatable);
         if let Some(ticket) = open.ticket.take() {
+            open.attempts.record_plan(ticket.plan());
             self.routing.handle_end(now, ticket, ended);
         }
         if let Some((worker, failure)) = retried {

@@ -16,7 +16,7 @@ use cairn_routing::{Micros, RouterName, RoutingConfig, WaitReason};
 
 use crate::engine_model::hash::SPLIT_MIX_STEP;
 use crate::engine_model::{EngineModel, StepOutcome};
-use crate::{Call, Engine, Group, Occasion, Outcome, Request, Router, Settings, State};
+use crate::{Call, Engine, Group, Network, Occasion, Outcome, Request, Router, Settings, State};
 pub(crate) use caches::Fetch;
 use caches::Tiers;
 
@@ -47,6 +47,8 @@ pub struct World {
     pub wasted: usize,
     /// What the routers have chosen.
     pub choices: Choices,
+    /// What connects the engines. The caller may change it at any time.
+    pub network: Network,
     settings: Settings,
     /// (time, sequence number, event). The sequence number gives simultaneous events a fixed order.
     heap: BinaryHeap<Reverse<(Micros, u64, Event)>>,
@@ -91,7 +93,7 @@ enum Event {
     /// Changes of caches reach the routers' view.
     ViewUpdate,
     /// The KV transfer for this attempt has finished.
-    TransferDone(u64),
+    TransferDone { job: u64, succeeded: bool },
     /// Agents report to the routers.
     Reports,
     /// Routers exchange their frames.
@@ -130,6 +132,7 @@ impl World {
             spun: None,
             wasted: 0,
             choices: Choices::default(),
+            network: Network::default(),
             settings: settings.clone(),
             heap: BinaryHeap::new(),
             numbers: Numbers::default(),
@@ -252,7 +255,7 @@ impl World {
                 self.schedule_wakeup(group);
             }
             Event::ViewUpdate => self.update_view(),
-            Event::TransferDone(job) => self.end_transfer(job),
+            Event::TransferDone { job, succeeded } => self.end_transfer(job, succeeded),
             Event::Reports => self.report(),
             Event::Frames => self.exchange_frames(),
             Event::Watch => self.watch(),

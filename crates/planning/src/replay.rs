@@ -14,6 +14,7 @@ mod fleet;
 mod limits;
 mod model;
 mod need;
+mod network;
 mod past;
 mod plan;
 mod point;

@@ -25,7 +25,7 @@ mod tune;
 
 pub use autoscaler::Autoscaler;
 pub use cache_size::smallest_useful;
-pub use cairn_fleet::SplitRule;
+pub use cairn_fleet::{Link, Network, SplitRule};
 pub use engine_kinds::{EngineKind, EngineRole, Kinds, Member};
 pub use generated::{Comparison, GeneratedLoad, Served};
 pub use latency::{Latency, time_per_output_token};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cairn_fleet::SplitRule;
+use cairn_fleet::{Network, SplitRule};
 use cairn_index::Role;
 use cairn_routing::TargetShare;
 use serde::de::IntoDeserializer;
@@ -166,6 +166,10 @@ pub struct Options {
     pub split: SplitRule,
     /// Whether decode engines can also serve whole requests. Those of vLLM can, and those of SGLang can't.
     pub decoders_serve_whole: bool,
+    /// The paths between prefill and decode engines.
+    pub network: Network,
+    /// Whether routers know the engines' networks, and pair engines only inside each.
+    pub networks_known: bool,
     /// Whether requests carry their session's name, for policies that use it.
     pub session_ids: bool,
     /// Whether the policy `kv` lets requests wait in the routers.
@@ -224,6 +228,8 @@ impl Default for Options {
             prefill: 0,
             split: SplitRule::Auto,
             decoders_serve_whole: true,
+            network: Network::default(),
+            networks_known: false,
             session_ids: false,
             queue: true,
             target: None,

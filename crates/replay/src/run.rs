@@ -13,11 +13,12 @@ pub use users::Conversations;
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::num::NonZeroU32;
 use std::ops::ControlFlow;
 
 use cairn_fleet::engine_model::{InvalidModel, Micros};
 use cairn_fleet::{Caches, Outcome, Settings, World};
-use cairn_routing::{Failure, PolicyConfig, PolicyError, QueueLimits, Targets};
+use cairn_routing::{Failure, PolicyConfig, PolicyError, QueueLimits, Targets, WorkerFacts};
 
 use crate::engine_kinds::Member;
 use crate::options::{InvalidOptions, Model, Options, Scenario};
@@ -204,6 +205,7 @@ impl<'a> Simulation<'a> {
     }
 
     fn start(&mut self) {
+        self.world.network = self.options.network.clone();
         for member in self.options.fleet() {
             self.add_engine(&member);
         }
@@ -346,7 +348,7 @@ impl<'a> Simulation<'a> {
         let (options, config) = (self.options, self.options.config_of(member, self.longest));
         // The reference model runs one request at a time. Routers don't know that limit.
         let names_slots = options.slots_known && options.model != Model::Reference;
-        self.world.add_engine(config, |facts| {
+        let first = self.world.add_engine(config, |facts| {
             facts.role = member.role;
             facts.decode_serves_whole = options.decoders_serve_whole;
             facts.adapters.clone_from(&self.requests.adapters);
@@ -354,7 +356,13 @@ impl<'a> Simulation<'a> {
             facts.max_num_seqs = if names_slots { config.max_num_seqs } else { 0 };
             facts.capacity_tokens = u64::from(config.gpu_blocks - 1) * u64::from(config.block_size);
             facts.has_tier = options.cpu_tokens > 0 || options.shared_tokens > 0;
-        })
+        });
+        if options.networks_known {
+            // Routers never pair engines of different revisions.
+            let revision = NonZeroU32::new(1 + options.network.network_of(self.world.engine_of(first)) as u32);
+            (self.world).change_ranks(first, |facts| facts.variant = WorkerFacts::variant_of(0, revision));
+        }
+        first
     }
 
     fn change_fleet(&mut self) {

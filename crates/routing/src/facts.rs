@@ -85,6 +85,11 @@ impl<'a> RequestFacts<'a> {
         (self.prompts.max(1).saturating_mul(self.choices.max(1))).min(Self::SEQUENCES_MAX)
     }
 
+    /// The names of all pools that serve it.
+    pub(crate) fn pools(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        std::iter::once(self.pool).chain(self.other_pools.iter().map(String::as_str))
+    }
+
     /// The same request with other `excluded` workers.
     pub(crate) fn without(&self, excluded: &'a [WorkerId]) -> Self {
         Self {
@@ -177,8 +182,8 @@ pub struct WorkerFacts {
     pub pool: String,
     /// Whether it serves prefill, decode or both.
     pub role: Role,
-    /// Whether a worker with [`Role::Decode`] can also serve whole requests. vLLM can, SGLang in disaggregated mode
-    /// can't.
+    /// Whether a prefill or decode worker can also serve whole requests. vLLM can, SGLang in disaggregated mode can't. A prefill
+    /// worker does so only while no decode worker is left.
     pub decode_serves_whole: bool,
     /// Whether the engine accepts connections and answers on them.
     pub healthy: bool,
@@ -235,9 +240,17 @@ impl WorkerFacts {
         }
     }
 
-    /// Whether it computes prompts, and whether it generates responses.
-    pub(crate) fn parts(&self, may_split: bool) -> (bool, bool) {
+    /// The role in which it serves. `lacks_decoders`: no worker is left that generates responses.
+    pub(crate) fn acting_role(&self, lacks_decoders: bool) -> Role {
         match self.role {
+            Role::Prefill if lacks_decoders && self.decode_serves_whole => Role::Both,
+            role => role,
+        }
+    }
+
+    /// Whether it computes prompts, and whether it generates responses.
+    pub(crate) fn parts(&self, may_split: bool, lacks_decoders: bool) -> (bool, bool) {
+        match self.acting_role(lacks_decoders) {
             Role::Both => (true, true),
             Role::Prefill => (may_split, false),
             Role::Decode => (self.decode_serves_whole, may_split || self.decode_serves_whole),

@@ -2,6 +2,7 @@
 
 mod expected;
 mod learning;
+pub(crate) mod paths;
 pub(crate) mod suitability;
 mod targets;
 mod unused;
@@ -23,7 +24,7 @@ use crate::load::utilization::{RecentWork, Utilization};
 use crate::model::batch::Batch;
 use crate::model::counters::EngineCounters;
 use crate::model::pace::Pace;
-use crate::model::transfer::Transfers;
+use crate::model::paths::Paths;
 use crate::queue::controller::Supply;
 use crate::queue::gate::{Gate, capacity_of};
 use crate::{DEFAULT_SPEEDS, Load, Micros, Speeds, WorkerFacts};
@@ -33,9 +34,8 @@ pub(crate) use learning::{OVERDUE_FACTOR, PoolModel};
 #[derive(Debug)]
 pub(crate) struct WorkerState {
     pub(crate) facts: WorkerFacts,
-    /// The speeds of its pool, with its own factor and transfers.
+    /// The speeds of its pool, with its own factor.
     pub(crate) speeds: Speeds,
-    pub(crate) transfers: Transfers,
     pub(crate) counters: EngineCounters,
     /// Sequence slots, as named, learned or shown by its peers; 0 if they are unknown.
     pub(crate) slots: u32,
@@ -104,6 +104,7 @@ struct Pool {
     group_utilization: Utilization,
     model: PoolModel,
     gate: Gate,
+    paths: Paths,
     expected: expected::Expected,
     unused: unused::Unused,
 }
@@ -306,7 +307,6 @@ impl Fleet {
         let state = WorkerState {
             facts,
             speeds: self.model(&pool).map_or(DEFAULT_SPEEDS, |model| model.speeds),
-            transfers: Transfers::default(),
             counters: EngineCounters::default(),
             slots: 0,
             circuit_breaker: CircuitBreaker::default(),

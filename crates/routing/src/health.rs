@@ -13,5 +13,4 @@ pub(crate) mod progress;
 pub(crate) mod quarantine;
 pub(crate) mod retry_budget;
 pub(crate) mod suspicion;
-pub(crate) mod transfer_health;
 pub(crate) mod watch;

@@ -52,7 +52,9 @@ pub use cache::no_hit::{NoHitFacts, NoHitReason, no_hit_reasons};
 pub use cache::overlay::STRIDE;
 pub use cache::prediction_error::PredictionError;
 pub use choice::cost::{GroupInputs, Inputs, NEVER_CHOSEN, TRUST_FULL, Terms};
-pub use choice::decision_record::{AvoidedPair, CandidateTerms, Choice, DecisionRecord, RECORD_VERSION, VerifyError};
+pub use choice::decision_record::{
+    AvoidedPair, CandidateTerms, Choice, DecisionRecord, RECORD_VERSION, SlowPair, VerifyError,
+};
 pub use choice::policy::{self, Candidate, Policy, PolicyConfig, PolicyError, Reason};
 pub use choice::risk::Risk;
 pub use choice::selection::{ChoiceError, Plan};
@@ -65,7 +67,6 @@ pub use health::progress::{Counters, Inquiry, Probed};
 pub use health::quarantine::{Death, Fingerprint, MAX_FRAME_DEATHS};
 pub use health::retry_budget::{RETRY_FLOOR, RETRY_PERCENT};
 pub use health::suspicion::{Examination, Liveness};
-pub use health::transfer_health::TransferHealth;
 pub use health::watch::{Condition, Reach, Verdict, WATCH_INTERVAL};
 pub use ids::RouterName;
 pub use load::ledger::{
@@ -73,6 +74,7 @@ pub use load::ledger::{
     MAX_WORKERS_PER_FRAME, PoolQueue, REPORT_TTL, RemoteReservation, Reserved, RouterFrame, SpeculativePrefix,
 };
 pub use model::accuracy::{Accuracy, Errors, Times};
+pub use model::paths::{BadPath, PathFault};
 pub use model::pause::Beside;
 pub use model::slack::{Harm, ONE_MISS, Slack};
 pub use model::speeds::{DEFAULT_SPEEDS, Speeds};

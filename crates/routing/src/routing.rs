@@ -126,7 +126,7 @@ impl Routing {
         if let Some(slot) = self.fleet.remove(now, worker) {
             self.ledger.set_group(now, slot, None);
             self.caches.forget(slot);
-            self.health.transfers.remove(worker);
+            self.fleet.forget_paths(worker);
         }
     }
 
@@ -136,6 +136,7 @@ impl Routing {
         if let Some(slot) = self.fleet.slot(worker) {
             self.caches.forget(slot);
             self.ledger.note_restart(slot);
+            self.fleet.forget_paths(worker);
             if let Some(state) = self.fleet.get_mut(slot) {
                 state.prediction_error = PredictionError::default();
                 state.cached_since = self.caches.conversations.latest().plus(Micros(1));

@@ -77,6 +77,13 @@ pub(super) async fn handle(engine: &Arc<Engine>, call: &Call) -> Result<Reply, F
             let factor = factor.ok_or_else(|| ApiError::field("factor", "expected a number from 0 to 1000000"))?;
             engine.broadcast(|| Command::Slow(factor)).await;
         }
+        "/sim/path" => {
+            let port = fields.number("from_port", 1, u16::MAX.into())?.map(|port| port as u16);
+            let text = fields.get("fault").map(Value::to_string).unwrap_or_default();
+            let link = text.trim_matches('"').parse();
+            let link = link.map_err(|remedy: String| ApiError::field("fault", remedy))?;
+            faults.paths.lock().insert(port, link);
+        }
         "/sim/kill_events" => engine.broadcast(|| Command::Events(EventsCommand::Kill)).await,
         "/sim/reopen_events" => engine.broadcast(|| Command::Events(EventsCommand::Reopen)).await,
         "/sim/lose_replay" => engine.broadcast(|| Command::Events(EventsCommand::ClearReplay)).await,
@@ -104,6 +111,7 @@ async fn clear(engine: &Engine) {
     engine.faults.queue_full.store(0, Ordering::Relaxed);
     engine.faults.health_delay_ms.store(0, Ordering::Relaxed);
     engine.faults.cut_streams.store(0, Ordering::Relaxed);
+    engine.faults.paths.lock().clear();
     engine.faults.set_hang(Hang::None);
     let paused = health::scheduler_pauses(engine);
     engine.broadcast(|| Command::Pause(paused)).await;

@@ -25,7 +25,7 @@ pub(crate) enum Kind {
 }
 
 /// The KV transfer that a request takes part in.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) enum Transfer {
     /// No transfer: one engine serves the whole request.
     #[default]
@@ -196,6 +196,7 @@ fn transfer(engine: &Engine, fields: &Fields<'_>) -> Result<Transfer, ApiError> 
         port,
         engine_id: text("remote_engine_id")?,
         request_id: text("remote_request_id")?,
+        link: engine.faults.path(port),
     };
     Ok(Transfer::Decode {
         remote,

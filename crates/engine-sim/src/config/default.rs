@@ -106,6 +106,7 @@ impl Default for TransferConfig {
             enabled: true,
             listen: ([127, 0, 0, 1], 0).into(),
             transfer_timeout_s: constants::HELD_BLOCKS_EXPIRY_S,
+            recompute: false,
         }
     }
 }

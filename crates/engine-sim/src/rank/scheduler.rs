@@ -19,6 +19,8 @@ pub(crate) struct RankSetup {
     /// Whether a reopened live socket binds its endpoint (`true`) or connects to it.
     pub(crate) bind_events: bool,
     pub(crate) losses: Arc<Losses>,
+    /// Whether a request computes its prompt after a failed transfer.
+    pub(crate) recomputes: bool,
 }
 
 /// A rank inside its task.
@@ -29,6 +31,7 @@ pub(super) struct Scheduler {
     events: Events,
     bind_events: bool,
     losses: Arc<Losses>,
+    recomputes: bool,
     clients: Clients,
     histograms: Histograms,
     commands: mpsc::WeakSender<(usize, Command)>,
@@ -53,6 +56,7 @@ impl Scheduler {
             pace,
             bind_events: setup.bind_events,
             losses: setup.losses,
+            recomputes: setup.recomputes,
             clients: Clients::default(),
             histograms: Histograms::default(),
             commands: commands.downgrade(),
@@ -171,6 +175,7 @@ impl Scheduler {
                 self.clients.waiting.remove(&id);
                 self.model.cancel(now, id);
             }
+            Command::TransferDone { id, succeeded: false } if self.recomputes => self.model.recompute(now, id),
             Command::TransferDone { id, succeeded } => {
                 if let Some(output) = self.model.transfer_done(now, id, succeeded) {
                     self.deliver(output);

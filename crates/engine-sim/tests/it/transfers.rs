@@ -103,3 +103,21 @@ async fn incomplete_transfer_params_are_rejected() {
     assert!(error["error"]["message"].as_str().unwrap().contains("remote_port"));
     engine.stop().await;
 }
+
+#[tokio::test]
+async fn broken_path_fails_or_recomputes_only_its_transfers() {
+    for (recompute, expected) in [(false, 500), (true, 200)] {
+        let mut config = instant();
+        config.transfer.recompute = recompute;
+        let (cut_off, other) = (start(instant()).await.unwrap(), start(instant()).await.unwrap());
+        let (d, params) = (start(config).await.unwrap(), prefill(&cut_off).await);
+        assert_eq!(post(&d, "/sim/path", &json!({"fault": 0.5})).await.0, 400);
+        let fault = json!({"fault": "broken", "from_port": params["remote_port"]});
+        assert_eq!(post(&d, "/sim/path", &fault).await.0, 200);
+        assert_eq!(post(&d, "/v1/completions", &leg(params)).await.0, expected);
+        assert_eq!(post(&d, "/v1/completions", &leg(prefill(&other).await)).await.0, 200);
+        for engine in [cut_off, other, d] {
+            engine.stop().await;
+        }
+    }
+}

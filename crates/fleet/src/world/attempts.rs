@@ -3,7 +3,7 @@
 //! In a split attempt, a prefill engine computes the prompt and holds its blocks. A decode engine then pulls them and generates the
 //! output.
 
-use cairn_routing::{Cause, Ended, Ending, Observed, ResponseEvent};
+use cairn_routing::{Cause, Ended, Ending, Micros, Observed, ResponseEvent};
 
 use super::{Event, Fetch, World};
 use crate::engine::QUEUE_FULL;
@@ -92,7 +92,13 @@ impl World {
                 let call = &mut self.calls[Call::id_of(transfer.id)];
                 let fetch = call.fetch.take_if(|_| call.job == transfer.id.0);
                 let span = fetch.map_or(transfer.span, |fetch| fetch.duration(transfer.tokens, timing));
-                self.schedule(transfer.at.plus(span), Event::TransferDone(transfer.id.0));
+                let (job, from) = (transfer.id.0, call.prefill_engine);
+                let factor = match call.is_split() && !call.is_prefilling() {
+                    true => self.network.factor(self.engine_of(from), self.engine_of(engine)),
+                    false => Some(1.0),
+                };
+                let (span, succeeded) = (Micros((span.0 as f64 * factor.unwrap_or(1.0)) as u64), factor.is_some());
+                self.schedule(transfer.at.plus(span), Event::TransferDone { job, succeeded });
             }
             for output in outcome.outputs {
                 self.on_output(engine, output);
@@ -100,12 +106,17 @@ impl World {
         }
     }
 
-    pub(super) fn end_transfer(&mut self, job: u64) {
+    pub(super) fn end_transfer(&mut self, job: u64, succeeded: bool) {
         let call = &self.calls[Call::id_of(RequestId(job))];
         if let (State::Running(engine), true) = (&call.state, call.job == job) {
-            let engine = *engine;
-            self.release_held_blocks(call.id);
-            self.operate(engine, |model, now| model.transfer_done(now, RequestId(job), true));
+            let (engine, id, job) = (*engine, call.id, RequestId(job));
+            self.release_held_blocks(id);
+            self.calls[id].failed_transfers += u32::from(!succeeded);
+            if !succeeded && self.network.recomputes {
+                self.operate(engine, |model, now| model.recompute(now, job));
+            } else if (self.operate(engine, |model, now| model.transfer_done(now, job, succeeded))).is_some() {
+                self.fail(id, Observed::with_status(500));
+            }
         }
     }
 

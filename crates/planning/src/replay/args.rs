@@ -95,6 +95,8 @@ pub struct ReplayArgs {
     /// engines serve all), or a number: those with more uncached tokens. Default: as recorded, or else auto.
     #[arg(long, value_name = "auto|never|TOKENS", requires = "prefill", value_parser = split_rule)]
     split: Option<SplitRule>,
+    #[command(flatten)]
+    network: super::network::NetworkArgs,
     /// Let engines fetch blocks from each other.
     #[arg(long)]
     peer_fetch: bool,
@@ -310,7 +312,7 @@ impl ReplayArgs {
         if !self.advise && !self.no_recorded_settings {
             defaults = fleet.with_settings(defaults);
         }
-        let options = Options {
+        let mut options = Options {
             streamed: !self.no_stream,
             target_share: self.target_share.unwrap_or(defaults.target_share),
             routers: self.routers.unwrap_or(defaults.routers),
@@ -330,6 +332,7 @@ impl ReplayArgs {
             duration: self.duration,
             ..defaults
         };
+        self.network.apply(&mut options)?;
         for (option, is_given) in [
             ("--hide-lockstep", self.hide_lockstep),
             ("--prefill-hold", self.prefill_hold),

@@ -2,8 +2,9 @@
 //! with no splits.
 #![allow(clippy::print_stderr)]
 
-use cairn_replay::trace::{ReadOptions, Trace, read, synthetic};
-use cairn_replay::{Options, SplitRule};
+use cairn_fleet::engine_model::{Micros, Profile};
+use cairn_replay::trace::{ReadOptions, Row, Trace, read, synthetic};
+use cairn_replay::{Link, Network, Options, Response, SplitRule};
 use cairn_routing::PolicyConfig;
 use cairn_testkit::fixture;
 
@@ -70,6 +71,49 @@ fn splits_cost_at_most_three_percent_on_public_traces_needs_data() {
         assert!(
             router <= 1.03 * never,
             "{file}: {router:.0} ms, without splits {never:.0} ms"
+        );
+    }
+}
+
+/// SLO attainment after two minutes, with 4 prefill and 4 decode engines on two networks with a tenfold slower link between them.
+fn attainment_on_two_networks(trace: &Trace, networks_known: bool, seed: u64) -> f64 {
+    let (ttft, tpot) = (Micros::from_ms(500), Micros::from_ms(25));
+    let options = Options {
+        prefill: 4,
+        timing: Some("qwen3-32b-bf16-2xh100".parse::<Profile>().unwrap().timing),
+        capacity_tokens: 300_000,
+        block_size: 128,
+        network: Network {
+            networks: 2,
+            between: Link::Slow(10.0),
+            ..Network::default()
+        },
+        networks_known,
+        target: Some(ttft),
+        target_tpot: Some(tpot),
+        keeps_requests: true,
+        ..Options::default()
+    };
+    let run = cairn_replay::run(trace, &PolicyConfig::default(), seed, &options, &mut |_| {}).unwrap();
+    let late = (trace.rows.iter().zip(&run.requests)).filter(|(row, _)| row.at >= Micros::from_ms(120_000));
+    let meets_slos = |(row, response): &(&Row, &Option<Response>)| {
+        response.is_some_and(|got| {
+            got.ttft_ms <= ttft.ms() && got.e2e_ms - got.ttft_ms <= tpot.ms() * f64::from(row.output - 1)
+        })
+    };
+    late.clone().filter(meets_slos).count() as f64 / late.count() as f64
+}
+
+#[test]
+fn slow_link_costs_at_most_two_points_after_two_minutes() {
+    for (seed, speed) in [(1, 2.0), (2, 4.0), (3, 5.0)] {
+        let mut trace = synthetic("unique", seed).unwrap().faster(speed);
+        trace.rows.retain(|row| row.at < Micros::from_ms(360_000));
+        let [learned, known] = [false, true].map(|known| attainment_on_two_networks(&trace, known, seed));
+        eprintln!("speed {speed}: {learned:.3}, inside networks {known:.3}");
+        assert!(
+            known > 0.8 && learned >= known - 0.02,
+            "{learned:.3}, inside networks {known:.3}"
         );
     }
 }

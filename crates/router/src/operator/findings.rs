@@ -168,7 +168,10 @@ fn find(operator: &Operator) -> Vec<Finding> {
         of_model(routing.accuracy(&pool.name), &mut findings);
         let of = |worker: &Worker| (routing.condition(worker.id), routing.prediction_error(worker.id));
         let states: Vec<_> = pool.workers.iter().map(of).collect();
+        let (bad_paths, lacks_decoders) = (routing.bad_paths(&pool.name), routing.lacks_decoders(&pool.name));
         drop(locked);
+        transfers::check_decoders(pool, lacks_decoders, &mut findings);
+        transfers::check_paths(&fleet, &bad_paths, &mut findings);
         let is_paused = is_training
             && states.iter().any(|(own, _)| own.stalled.is_some())
             && !states.iter().any(|(own, _)| own.serves && own.stalled.is_none());

@@ -269,6 +269,7 @@ impl Chooser {
     /// Ends an attempt that failed at `worker`. Excludes that worker, or all ranks of its engine if they would fail too.
     pub(crate) fn failed(&self, chosen: &Chosen, worker: WorkerId, failure: Failure, attempts: &mut Attempts) {
         chosen.reservation.finish(Ending::Failed(failure), Some(worker));
+        attempts.record_plan(chosen.choice.plan);
         self.exclude(&chosen.fleet, worker, failure, attempts);
     }
 

@@ -3,6 +3,7 @@
 use cairn_index::WorkerId;
 use serde::{Deserialize, Serialize};
 
+use crate::choice::cost::sum;
 use crate::choice::policy::{Candidate, PolicyConfig, PolicyError, Reason};
 use crate::choice::selection::{ChoiceError, PairRule, Plan, choose};
 use crate::{IneligibleReason, KeySource, Micros, Reuse, Terms, Times};
@@ -53,6 +54,17 @@ pub struct AvoidedPair {
     pub decode: WorkerId,
 }
 
+/// A pair of workers whose KV transfer is expected to take longer than the decode worker's speeds say.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SlowPair {
+    /// The prefill worker.
+    pub prefill: WorkerId,
+    /// The decode worker.
+    pub decode: WorkerId,
+    /// The additional time.
+    pub extra_us: u64,
+}
+
 /// A decision with all its inputs. It contains no text, token ids, keys or salts.
 ///
 /// JSON names that differ from the field names are those of released records.
@@ -83,6 +95,9 @@ pub struct DecisionRecord {
     pub may_split: bool,
     /// Pairs of workers that a split couldn't use.
     pub avoided: Vec<AvoidedPair>,
+    /// The slow pairs among those that the decision has compared; empty before version 11.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub slow: Vec<SlowPair>,
     /// All workers of the pool, sorted by id.
     pub candidates: Vec<Candidate>,
     /// The chosen worker; the prefill worker if the request is split.
@@ -95,8 +110,10 @@ pub struct DecisionRecord {
     pub reason: Reason,
 }
 
-/// Version of the records that this release writes.
-pub const RECORD_VERSION: u32 = 10;
+/// Version of the records with slow pairs.
+pub const RECORD_VERSION: u32 = 11;
+/// Version of all other records that this release writes, so that earlier releases can read them.
+pub(crate) const RECORD_VERSION_PLAIN: u32 = 10;
 /// Oldest version that this release reads.
 const RECORD_VERSION_MIN: u32 = 4;
 
@@ -134,14 +151,23 @@ pub enum VerifyError {
 }
 
 impl DecisionRecord {
+    fn extra_us(&self, prefill: WorkerId, decode: WorkerId) -> u64 {
+        let mut slow = self.slow.iter();
+        (slow.find(|pair| (pair.prefill, pair.decode) == (prefill, decode))).map_or(0, |pair| pair.extra_us)
+    }
+
     /// The times that were predicted on the chosen workers; `None` if the record lacks those.
     #[must_use]
     pub fn predicted(&self) -> Option<Times> {
         let find = |worker| self.candidates.iter().find(|c| c.worker == worker);
         let (first, last) = (find(self.chosen)?, find(self.decode.unwrap_or(self.chosen))?);
-        let transfer_us = self
-            .decode
-            .map_or(0, |_| last.inputs.transfer_us().saturating_add(last.inputs.decode_us()));
+        let transfer_us = self.decode.map_or(0, |decode| {
+            sum([
+                last.inputs.transfer_us(),
+                last.inputs.decode_us(),
+                self.extra_us(self.chosen, decode),
+            ])
+        });
         let (first_token, token_us) = (
             first.terms.ttft().plus(Micros(transfer_us)),
             u64::from(last.terms.token_us),
@@ -179,7 +205,9 @@ impl DecisionRecord {
             self.draw,
             self.identity,
             self.may_split.then_some(pair_rule),
-            |p, d| self.avoided.contains(&AvoidedPair { prefill: p, decode: d }),
+            |prefill, &Candidate { worker: decode, .. }| {
+                (!self.avoided.contains(&AvoidedPair { prefill, decode })).then(|| self.extra_us(prefill, decode))
+            },
         )
         .map_err(VerifyError::NoWorker)?;
         let (chosen, decode) = selection.plan.workers();

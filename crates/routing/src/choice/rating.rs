@@ -34,6 +34,8 @@ pub(crate) struct Rated {
     /// Expected length of its response.
     pub(crate) output_tokens: u32,
     pub(crate) aim: Aim,
+    /// Whether its decision ignores what was learned about transfer paths.
+    pub(crate) is_probe: bool,
     /// The pause that its response can bear in a group; `None` if no pause matters.
     pub(crate) bearable_pause: Option<Micros>,
 }
@@ -105,6 +107,12 @@ impl Rater<'_> {
                 ordinal.saturating_sub(last).min(u64::from(NEVER_CHOSEN - 1)) as u32
             })
         };
+        let lacks_decoders = fleet.lacks_decoders(slots);
+        let mut paths = request
+            .pools()
+            .filter(|_| request.may_split)
+            .filter_map(|pool| fleet.paths(pool));
+        let probed = paths.find(|paths| paths.is_probe(now, request));
         let mut candidates = Vec::with_capacity(slots.len());
         for &slot in slots {
             let Some(state) = fleet.get(slot) else { continue };
@@ -129,10 +137,14 @@ impl Rater<'_> {
                 true => (state.speeds.times(1.0 / state.pace.factor), 1.0),
                 false => (state.speeds, state.pace.slowdown),
             };
+            let role = state.facts.acting_role(lacks_decoders);
+            if let Some(paths) = probed.filter(|_| role == Role::Decode) {
+                speeds = paths.probe_speeds(now, speeds);
+            }
             let batch = state.batch(&speeds, &load, self.ledger.work_rate(now, slot));
             let capacity_tokens = state.facts.capacity_tokens;
             let usage = usage(capacity_tokens, &load);
-            let costs = match state.facts.role {
+            let costs = match role {
                 Role::Both | Role::Decode => response.costs(&speeds, &batch, capacity_tokens, usage, slowdown),
                 Role::Prefill | Role::Store => Costs::default(),
             };
@@ -203,11 +215,7 @@ impl Rater<'_> {
                     running: load.group.running,
                     since_chosen: since(state.group_chosen),
                     // All ranks of a prefill group are busy, so only a rank's own time counts there.
-                    load_penalty_percent: if state.facts.role == Role::Prefill {
-                        0
-                    } else {
-                        group_percent
-                    },
+                    load_penalty_percent: if role == Role::Prefill { 0 } else { group_percent },
                 }),
                 speeds,
             };
@@ -222,14 +230,14 @@ impl Rater<'_> {
                     first_token: terms.ttft(),
                     batch: &batch,
                     lengths: model.map(|model| &model.survival),
-                    response: Some(&response).filter(|_| state.facts.role != Role::Prefill),
+                    response: Some(&response).filter(|_| role != Role::Prefill),
                 };
                 let stakes = state.stakes(self.aim.class, slot, self.ledger);
                 inputs.risk = self.aim.risk_of(&effect, &stakes);
                 terms.risk_us = inputs.risk.cost_us(terms.ttft());
             }
             let reason = needs.ineligible_reason(now, state, &load);
-            candidates.push(candidate(&state.facts, reason, inputs, terms));
+            candidates.push(candidate(&state.facts, lacks_decoders, reason, inputs, terms));
         }
         if let Some((keeper, previous)) = needs.keeper.zip(conversation) {
             move_if_cached(keeper, &previous, &mut candidates);
@@ -248,6 +256,7 @@ impl Rater<'_> {
             keeper: needs.keeper,
             output_tokens,
             aim: self.aim,
+            is_probe: probed.is_some(),
             ..Rated::default()
         };
         // While a new prefix is being computed, requests wait for that, not for another copy.
@@ -277,8 +286,14 @@ fn freed_tokens(facts: &WorkerFacts, load: &Load) -> u64 {
     used.checked_div(u64::from(running)).unwrap_or(0)
 }
 
-fn candidate(facts: &WorkerFacts, reason: Option<IneligibleReason>, inputs: Inputs, terms: Terms) -> Candidate {
-    let (serves_whole, _) = facts.parts(false);
+fn candidate(
+    facts: &WorkerFacts,
+    lacks_decoders: bool,
+    reason: Option<IneligibleReason>,
+    inputs: Inputs,
+    terms: Terms,
+) -> Candidate {
+    let (serves_whole, _) = facts.parts(false, lacks_decoders);
     let eligible = reason.is_none();
     Candidate {
         worker: facts.worker,
@@ -287,7 +302,7 @@ fn candidate(facts: &WorkerFacts, reason: Option<IneligibleReason>, inputs: Inpu
             None if serves_whole => None,
             Some(_) | None => Some(IneligibleReason::Role),
         },
-        prefill_leg: eligible && facts.role == Role::Prefill,
+        prefill_leg: eligible && facts.acting_role(lacks_decoders) == Role::Prefill,
         decode_leg: eligible && facts.role == Role::Decode,
         terms,
         inputs,

@@ -105,7 +105,17 @@ pub(crate) enum PairRule {
     BothQueues,
 }
 
-/// The arguments are the fields of a record, so `DecisionRecord::verify` repeats the decision from nothing else.
+/// Leaves half of the [`PAIR_WIDTH`] to prefill workers that aren't `cut_off`. Those are idle, so they would take all of it.
+pub(crate) fn limit_cut_off(candidates: &mut [Candidate], cut_off: impl Fn(WorkerId) -> bool) {
+    if candidates.iter().filter(|c| c.prefill_leg).count() > PAIR_WIDTH {
+        let mut found = Vec::from_iter(candidates.iter_mut().filter(|c| c.prefill_leg && cut_off(c.worker)));
+        found.sort_by_key(|c| (c.terms.cost(), !c.inputs.since_chosen));
+        (found.into_iter().skip(PAIR_WIDTH / 2)).for_each(|c| c.prefill_leg = false);
+    }
+}
+
+/// The arguments are the fields of a record, so `DecisionRecord::verify` repeats the decision from nothing else. `path` is the time
+/// that a pair's transfer takes beyond the usual one, or `None` if the pair is avoided.
 pub(crate) fn choose(
     policy: &dyn Policy,
     candidates: &[Candidate],
@@ -113,7 +123,7 @@ pub(crate) fn choose(
     draw: u64,
     identity: u64,
     split: Option<PairRule>,
-    avoided: impl Fn(WorkerId, WorkerId) -> bool,
+    path: impl Fn(WorkerId, &Candidate) -> Option<u64>,
 ) -> Result<Selection, ChoiceError> {
     if candidates.is_empty() {
         return Err(ChoiceError::EmptyPool);
@@ -150,7 +160,7 @@ pub(crate) fn choose(
             PairRule::Cheapest => 0,
             PairRule::BothQueues => policy.tolerance(cost),
         };
-        let split = best_pair(candidates, rule, &avoided, &tolerance, &mut pick_among);
+        let split = best_pair(candidates, rule, &path, &tolerance, &mut pick_among);
         match (split, &aggregated) {
             (Some(split), None) => return Ok(split),
             (Some(split), Some((_, c))) => {
@@ -189,7 +199,7 @@ fn decode_delay_us(c: &Candidate, rule: PairRule) -> u64 {
 fn best_pair(
     candidates: &[Candidate],
     rule: PairRule,
-    avoided: &impl Fn(WorkerId, WorkerId) -> bool,
+    path: &impl Fn(WorkerId, &Candidate) -> Option<u64>,
     tolerance: &impl Fn(Score) -> Score,
     pick_among: &mut impl FnMut(&[Candidate]) -> (Pick, Reason),
 ) -> Option<Selection> {
@@ -204,8 +214,6 @@ fn best_pair(
         let (picked, _) = pick_among(&prefill);
         let p = prefill[picked.chosen];
         let runner_up = picked.runner_up.map(|at| prefill[at].worker);
-        let usable = decode.iter().copied();
-        let usable = usable.filter(|d| d.worker != p.worker && !avoided(p.worker, d.worker));
         let prefilled_us = p.terms.ttft().0;
         let added_us = |d: &Candidate| {
             let busy_us = match rule {
@@ -214,17 +222,28 @@ fn best_pair(
             };
             sum([d.inputs.transfer_us(), d.inputs.decode_us(), busy_us])
         };
-        let risk_us = |d: &Candidate| {
-            let first_token = Micros(sum([prefilled_us, added_us(d)]));
+        let risk_us = |d: &Candidate, added_us: u64| {
+            let first_token = Micros(sum([prefilled_us, added_us]));
             p.inputs.risk.with_decode(d.inputs.risk).cost_us(first_token)
         };
-        if let Some(d) = usable.min_by_key(|d| sum([added_us(d), risk_us(d), d.terms.batch_us, d.terms.memory_us])) {
+        let cost_us =
+            |d: &Candidate, added_us| sum([added_us, risk_us(d, added_us), d.terms.batch_us, d.terms.memory_us]);
+        let mut cheapest: Option<(u64, u64, &Candidate)> = None;
+        for &d in decode.iter().filter(|d| d.worker != p.worker) {
+            let wins = |added_us: &u64| cheapest.is_none_or(|(least_us, ..)| cost_us(d, *added_us) < least_us);
+            // A path only adds time, so most paths needn't be looked up.
+            let with_path = |usual_us: u64| Some(usual_us.saturating_add(path(p.worker, d)?));
+            if let Some(added_us) = Some(added_us(d)).filter(wins).and_then(with_path).filter(wins) {
+                cheapest = Some((cost_us(d, added_us), added_us, d));
+            }
+        }
+        if let Some((_, added_us, d)) = cheapest {
             let terms = Terms {
-                transfer_us: added_us(d),
+                transfer_us: added_us,
                 batch_us: d.terms.batch_us,
                 memory_us: d.terms.memory_us,
                 token_us: d.terms.token_us,
-                risk_us: risk_us(d),
+                risk_us: risk_us(d, added_us),
                 ..p.terms
             };
             let cost = terms.cost().0;
@@ -261,8 +280,8 @@ fn choose_last_resort(
     }
     if let Some(rule) = split {
         // Only avoided pairs are left: an unreliable transfer is better than an error.
-        let none = |_, _| false;
-        if let Some(mut selection) = best_pair(candidates, rule, &none, &|_| 0, pick_among) {
+        let any = |_: WorkerId, _: &Candidate| Some(0);
+        if let Some(mut selection) = best_pair(candidates, rule, &any, &|_| 0, pick_among) {
             selection.reason = Reason::LastResort;
             return Ok(selection);
         }

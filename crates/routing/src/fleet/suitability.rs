@@ -1,6 +1,6 @@
 //! Which workers can serve a request.
 
-use cairn_index::WorkerId;
+use cairn_index::{Role, WorkerId};
 
 use super::{Fleet, WorkerState};
 use crate::ids::Slot;
@@ -17,6 +17,14 @@ pub(crate) struct Requirements<'a> {
     /// The draining worker that may serve it, because its conversation is there.
     pub(crate) keeper: Option<WorkerId>,
     pub(crate) ignores_pause: bool,
+}
+
+impl Fleet {
+    /// Whether all workers that generate responses are dead or draining. One that is asleep will be back.
+    pub(crate) fn lacks_decoders(&self, slots: &[Slot]) -> bool {
+        let mut decoders = (self.states(slots)).filter(|state| matches!(state.facts.role, Role::Both | Role::Decode));
+        decoders.all(|state| !state.facts.healthy || state.facts.draining || state.suspicion.is_dead)
+    }
 }
 
 impl<'a> Requirements<'a> {

@@ -2,7 +2,7 @@
 
 use cairn_index::WorkerId;
 
-use crate::{Failure, Micros, RequestFacts, RetryBudget};
+use crate::{Failure, Micros, Plan, RequestFacts, RetryBudget};
 
 /// Maximum number of attempts of one request that cause work at an engine.
 const MAX_ATTEMPTS: u32 = 2;
@@ -54,6 +54,12 @@ pub struct Attempts {
     pub excluded: Vec<WorkerId>,
     /// The failure about whose retry nothing is decided yet.
     pub(crate) failed: Option<(WorkerId, Failure)>,
+    /// The workers of that attempt, until routing has looked for a failed transfer.
+    pub(crate) plan: Option<Plan>,
+    /// The pair whose transfer has failed. The further attempts aren't split.
+    pub(crate) failed_pair: Option<(WorkerId, WorkerId)>,
+    /// Whether that has just happened.
+    pub(crate) follows_transfer: bool,
     with_work: u32,
     without_work: u32,
     moves: u32,
@@ -65,6 +71,11 @@ impl Attempts {
     pub fn record(&mut self, worker: WorkerId, failure: Failure) {
         self.excluded.push(worker);
         self.failed = Some((worker, failure));
+    }
+
+    /// Notes the workers of the attempt that has failed, so that a failed KV transfer isn't repeated.
+    pub fn record_plan(&mut self, plan: Plan) {
+        self.plan = Some(plan);
     }
 
     /// The workers that must not get the next attempt.
@@ -89,7 +100,10 @@ impl Attempts {
         self.waits_since = None;
         // One client can cause any number of these. The requests of a dead engine must still find a budget.
         let may_be_own_fault = matches!(failure, Failure::Errored | Failure::Empty);
+        let follows_transfer = std::mem::take(&mut self.follows_transfer);
         let is_free = match failure {
+            // A request fails like this only once, and a broken path would use up the budget.
+            Failure::Errored if follows_transfer => true,
             Failure::Unreachable | Failure::NotFound | Failure::TooLong | Failure::Paused => true,
             Failure::Overloaded { .. } | Failure::Stalled if self.may_move(spare) => {
                 self.moves += 1;

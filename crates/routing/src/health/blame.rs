@@ -7,7 +7,7 @@ use cairn_index::WorkerId;
 use super::outcome::{EndedBy, Outcome};
 use super::quarantine::{Incident, Kind, Quarantine};
 use crate::fleet::{Fleet, WorkerState};
-use crate::{Ending, Failure, Micros, Plan, Ticket, TransferHealth};
+use crate::{Ending, Failure, Micros, Plan, Ticket};
 
 /// A worker that is stalled for this long counts as dead for the requests that it stalled with. A compilation takes less.
 const DEAD_AFTER_STALL: Micros = Micros::from_ms(60_000);
@@ -30,10 +30,9 @@ impl Default for TimeLimits {
     }
 }
 
-/// What is held against requests, workers and pairs of workers.
+/// What is held against requests and workers.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
-    pub(crate) transfers: TransferHealth,
     pub(crate) quarantine: Quarantine,
     /// The workers that are still to be examined.
     pub(crate) suspects: BTreeSet<WorkerId>,
@@ -89,18 +88,13 @@ impl Health {
         if let Ending::Done { .. } = ending {
             return self.on_served(now, fleet, ticket, worker);
         }
-        if let (Some(prefill), Ending::Failed(Failure::Errored), false) = (other, ending, ticket.fetches) {
-            self.transfers.suspect(now, prefill, worker);
-        }
+        let is_alone = other.is_none() && !ticket.has_failed_transfer;
         for worker in [worker].into_iter().chain(other) {
-            self.on_unserved(fleet, ticket, outcome, worker, other.is_none());
+            self.on_unserved(fleet, ticket, outcome, worker, is_alone);
         }
     }
 
     fn on_served(&mut self, now: Micros, fleet: &mut Fleet, ticket: &Ticket, worker: WorkerId) {
-        if let Plan::Split { prefill, decode } = ticket.plan() {
-            self.transfers.acquit(prefill, decode);
-        }
         for id in [ticket.prefill_worker(), worker] {
             if let Some(state) = fleet.by_id_mut(id) {
                 state.suspicion.on_served(now);
@@ -121,7 +115,7 @@ impl Health {
         }
     }
 
-    /// `is_alone`: the ending can't come from the other worker of a split.
+    /// `is_alone`: the ending can't come from the other worker of a split, or from the path between them.
     fn on_unserved(&mut self, fleet: &mut Fleet, ticket: &Ticket, outcome: &Outcome, worker: WorkerId, is_alone: bool) {
         let (now, ending) = (outcome.at, outcome.ending);
         let may_eject = ending == Ending::Failed(Failure::Unreachable) && fleet.may_eject(now, worker);

@@ -1,4 +1,4 @@
-//! Learns the time of a KV transfer: a line over its tokens, fitted by least squares.
+//! Learns the usual time of a KV transfer in a pool: a line over its tokens, fitted by asymmetric least squares.
 //!
 //! The time of a fetch from another tier can't be separated from the prefill after it, so fetch speeds keep their defaults.
 
@@ -9,8 +9,12 @@ use crate::Micros;
 const HALF_LIFE: Micros = Micros::from_ms(120_000);
 /// Times above this multiple of the expected one are limited to it: they come from lost packets.
 const OUTLIER_FACTOR: f64 = 8.0;
-/// The default speeds count as two observations at each of these lengths.
+/// Weight of a time above the line. So the line follows the quick paths, even if most are slow.
+const SLOWER_WEIGHT: f64 = 0.125;
+/// The default speeds count as two such times at each of these lengths.
 const PRIOR_TOKENS: [u32; 2] = [64, 4_096];
+/// After this time without a transfer, the line itself may be the reason why no request is disaggregated.
+const SILENCE: Micros = Micros::from_ms(10_000);
 /// Maximum total weight of observations; beyond it, older ones lose weight.
 const MAX_WEIGHT: f64 = 512.0;
 
@@ -21,12 +25,25 @@ fn decay(span: Micros) -> f64 {
     (1.0 - rest / 2.0) / (1u64 << halves) as f64
 }
 
-/// The transfers to one worker.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Transfers {
+/// The time of a transfer on a sound path.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct UsualTransfer {
     /// Decayed sums over the observations: count, tokens, tokens squared, time, tokens times time.
     sums: [f64; 5],
     at: Micros,
+    start_us: u32,
+    ns_per_token: u32,
+}
+
+impl Default for UsualTransfer {
+    fn default() -> Self {
+        Self {
+            sums: [0.0; 5],
+            at: Micros(0),
+            start_us: DEFAULT_SPEEDS.transfer_start_us,
+            ns_per_token: DEFAULT_SPEEDS.transfer_ns_per_token,
+        }
+    }
 }
 
 fn add(sums: &mut [f64; 5], weight: f64, tokens: u32, time_us: f64) {
@@ -39,27 +56,57 @@ fn add(sums: &mut [f64; 5], weight: f64, tokens: u32, time_us: f64) {
     }
 }
 
-impl Transfers {
-    /// Learns from a transfer of `tokens` that took `time`, and writes the result to `speeds`.
-    pub(crate) fn observe(&mut self, now: Micros, tokens: u32, time: Micros, speeds: &mut Speeds) {
-        if tokens == 0 {
-            return;
+impl UsualTransfer {
+    pub(crate) fn time_us(&self, tokens: u32) -> u64 {
+        self.apply(DEFAULT_SPEEDS).transfer_us(tokens)
+    }
+
+    /// `speeds` with this time of transfers.
+    pub(crate) fn apply(&self, speeds: Speeds) -> Speeds {
+        Speeds {
+            transfer_start_us: self.start_us,
+            transfer_ns_per_token: self.ns_per_token,
+            ..speeds
         }
-        let time_us = (time.0 as f64).min(speeds.transfer_us(tokens) as f64 * OUTLIER_FACTOR);
-        let kept = decay(now.since(self.at)).min(MAX_WEIGHT / (self.sums[0] + 1.0));
+    }
+
+    /// Whether it is slower than the default, and no recent transfer has confirmed that.
+    pub(crate) fn is_doubtful(&self, now: Micros) -> bool {
+        let tokens = PRIOR_TOKENS[1];
+        now.since(self.at) >= SILENCE && self.time_us(tokens) > DEFAULT_SPEEDS.transfer_us(tokens)
+    }
+
+    /// Learns from a transfer of `tokens`. Returns whether it has disproved a doubtful line, which then starts anew.
+    pub(crate) fn observe(&mut self, now: Micros, tokens: u32, took_us: u64) -> bool {
+        if tokens == 0 {
+            return false;
+        }
+        let (took_us, usual_us) = (took_us as f64, self.time_us(tokens) as f64);
+        let is_disproved = self.is_doubtful(now) && took_us < usual_us / 2.0;
+        let kept = match is_disproved {
+            true => 0.0,
+            false => decay(now.since(self.at)).min(MAX_WEIGHT / (self.sums[0] + 1.0)),
+        };
         (self.sums, self.at) = (self.sums.map(|sum| sum * kept), self.at.max(now));
-        add(&mut self.sums, 1.0, tokens, time_us);
+        let weight = if took_us > usual_us { SLOWER_WEIGHT } else { 1.0 };
+        add(&mut self.sums, weight, tokens, took_us.min(usual_us * OUTLIER_FACTOR));
         let mut sums = self.sums;
         for tokens in PRIOR_TOKENS {
-            add(&mut sums, 2.0, tokens, DEFAULT_SPEEDS.transfer_us(tokens) as f64);
+            add(
+                &mut sums,
+                2.0 * SLOWER_WEIGHT,
+                tokens,
+                DEFAULT_SPEEDS.transfer_us(tokens) as f64,
+            );
         }
         let [n, w, ww, t, wt] = sums;
         let slope = ((n * wt - w * t) / (n * ww - w * w)).max(0.0);
         let start = (t - slope * w) / n;
         // The start can't be negative; fit a line through the origin instead.
         let (start, slope) = if start < 0.0 { (0.0, wt / ww) } else { (start, slope) };
-        speeds.transfer_start_us = start.clamp(100.0, 1e7) as u32;
-        speeds.transfer_ns_per_token = (slope * 1_000.0).clamp(1.0, 1e8) as u32;
+        self.start_us = start.clamp(100.0, 1e7) as u32;
+        self.ns_per_token = (slope * 1_000.0).clamp(1.0, 1e8) as u32;
+        is_disproved
     }
 }
 
@@ -68,11 +115,11 @@ mod tests {
     use super::*;
 
     fn speeds_after(observations: impl Iterator<Item = (u32, u64)>) -> Speeds {
-        let (mut transfers, mut speeds) = (Transfers::default(), DEFAULT_SPEEDS);
+        let mut usual = UsualTransfer::default();
         for (number, (tokens, us)) in (0..).zip(observations) {
-            transfers.observe(Micros::from_ms(number * 50), tokens, Micros(us), &mut speeds);
+            usual.observe(Micros::from_ms(number * 50), tokens, us);
         }
-        speeds
+        usual.apply(DEFAULT_SPEEDS)
     }
 
     #[test]

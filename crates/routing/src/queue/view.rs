@@ -100,11 +100,12 @@ impl<'a> View<'a> {
             keeper: needs.keeper,
             ignores_pause: false,
         };
+        let lacks_decoders = self.fleet.lacks_decoders(&slots);
         let judge = |slot: &_| {
             let state = self.fleet.get(*slot)?;
             let mut worker = self.worker(state.facts.worker, class, &needs.adapter)?;
             let reason = requirements.ineligible_reason(self.now, state, &worker.load);
-            worker.parts = state.facts.parts(needs.may_split && reason.is_none());
+            worker.parts = state.facts.parts(needs.may_split && reason.is_none(), lacks_decoders);
             worker.unsuitable = reason.or((worker.parts == (false, false)).then_some(IneligibleReason::Role));
             Some(worker)
         };

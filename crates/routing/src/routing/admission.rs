@@ -100,7 +100,7 @@ impl Routing {
             let (queue, view) = (self.queues.of(request.pool), View::new(now, &self.fleet, &self.ledger));
             let substitutes = queue.substitutes(view, &entry, (request, &choice), waiting);
             if !substitutes.is_empty() {
-                choice = (self.choose_among(now, request, choice, &substitutes)).map_err(Refusal::NoWorker)?;
+                choice = (self.choose_among(request, choice, &substitutes)).map_err(Refusal::NoWorker)?;
             }
             if entry.previous.is_some() && choice.begins {
                 // It has lost its place in the working set meanwhile.

@@ -1,15 +1,17 @@
 //! A decision with everything that was found for it. Nothing of it stays in [`Routing`].
 
+use std::cell::RefCell;
+
 use cairn_index::WorkerId;
 
 use super::Routing;
 use crate::cache::hand_over::reused;
-use crate::choice::decision_record::{AvoidedPair, RECORD_VERSION};
+use crate::choice::decision_record::{AvoidedPair, RECORD_VERSION, RECORD_VERSION_PLAIN, SlowPair};
 use crate::choice::rating::{Rated, Rater};
 use crate::choice::revisions::{may_be_equal, within_revisions};
 use crate::choice::risk::Aim;
 use crate::choice::seeded_random;
-use crate::choice::selection::{PairRule, Selection, choose};
+use crate::choice::selection::{PairRule, Selection, choose, limit_cut_off};
 use crate::queue::{ahead::Ahead, gate::Gate, pool::Pass};
 use crate::{
     Candidate, Choice, ChoiceError, DecisionRecord, IneligibleReason, Micros, Plan, PolicyConfig, RequestFacts, Reuse,
@@ -157,7 +159,10 @@ impl Routing {
             .observe_utilization(now, request.pool, request.excluded, &self.ledger);
         self.fleet.update_speeds(now, request.pool, &self.ledger);
         self.update_gate(now, request.pool);
-        for pool in std::iter::once(request.pool).chain(request.other_pools.iter().map(String::as_str)) {
+        for pool in request.pools() {
+            if request.may_split {
+                self.fleet.update_paths(now, pool);
+            }
             self.fleet.sum_up_responses(now, pool, &mut self.ledger);
         }
         let rater = Rater {
@@ -170,13 +175,12 @@ impl Routing {
             aim: self.queues.limits.map(|_| aim).unwrap_or_default(),
         };
         let rated = rater.rate(now, request, &|worker| reuse.reuse(worker));
-        self.conclude(now, request, rated)
+        self.conclude(request, rated)
     }
 
     /// Chooses again among some sorted `workers` of a decision, without rating them again. One of them must be eligible.
     pub(super) fn choose_among(
         &self,
-        now: Micros,
         request: &RequestFacts<'_>,
         decision: Decision,
         workers: &[WorkerId],
@@ -185,15 +189,25 @@ impl Routing {
         for other in (rated.candidates.iter_mut()).filter(|c| workers.binary_search(&c.worker).is_err()) {
             other.ineligible_reason = Some(IneligibleReason::Excluded);
         }
-        self.conclude(now, request, rated)
+        self.conclude(request, rated)
     }
 
     /// Selects among the rated workers.
-    fn conclude(&self, now: Micros, request: &RequestFacts<'_>, mut rated: Rated) -> Result<Decision, ChoiceError> {
+    fn conclude(&self, request: &RequestFacts<'_>, mut rated: Rated) -> Result<Decision, ChoiceError> {
         let (ordinal, draw) = (self.ordinal, seeded_random::hash_pair(self.config.seed, self.ordinal));
         let revision = |worker| self.worker(worker).map_or(0, WorkerFacts::revision);
+        let is_probe = rated.is_probe;
+        if request.may_split && !is_probe {
+            let cut_off = |worker| {
+                self.fleet
+                    .paths_of(worker)
+                    .is_some_and(|paths| paths.is_cut_off(worker))
+            };
+            limit_cut_off(&mut rated.candidates, cut_off);
+        }
         let selection = within_revisions(revision, &mut rated.candidates, request.may_split, |candidates| {
-            self.select(now, request, self.policies.of(request), candidates, ordinal)
+            let path = |prefill, decode: &Candidate| self.path_us(prefill, decode, is_probe);
+            self.select(request, self.policies.of(request), candidates, ordinal, path)
         })?;
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = selection.plan;
         let inputs_of = |id| {
@@ -255,11 +269,11 @@ impl Routing {
 
     fn select(
         &self,
-        now: Micros,
         request: &RequestFacts<'_>,
         policy: &PolicyConfig,
         candidates: &[Candidate],
         ordinal: u64,
+        path: impl Fn(WorkerId, &Candidate) -> Option<u64>,
     ) -> Result<Selection, ChoiceError> {
         choose(
             policy.policy(),
@@ -268,7 +282,7 @@ impl Routing {
             seeded_random::hash_pair(self.config.seed, ordinal),
             policy.policy().identity(request, self.config.identity_seed),
             request.may_split.then_some(PairRule::BothQueues),
-            |prefill, decode| self.avoids_pair(now, prefill, decode),
+            path,
         )
     }
 
@@ -282,12 +296,37 @@ impl Routing {
     ) -> DecisionRecord {
         let policy = self.policies.of(request);
         let (chosen, decode) = decision.plan.workers();
-        let legs = |is_leg: fn(&&Candidate) -> bool| candidates.iter().filter(is_leg).map(|c| c.worker);
-        let pairs_of = |prefill| legs(|c| c.decode_leg).map(move |decode| AvoidedPair { prefill, decode });
-        let pairs = legs(|c| c.prefill_leg).filter(|_| request.may_split).flat_map(pairs_of);
-        let avoided = pairs.filter(|p| self.avoids_pair(now, p.prefill, p.decode)).collect();
+        let path = |prefill, decode: &Candidate| self.path_us(prefill, decode, decision.rated.is_probe);
+        let legs = |is_leg: fn(&&Candidate) -> bool| candidates.iter().filter(is_leg);
+        let avoided_of = |&Candidate { worker: prefill, .. }| {
+            let avoided = legs(|c| c.decode_leg).filter(move |decode| path(prefill, decode).is_none());
+            avoided.map(move |&Candidate { worker: decode, .. }| AvoidedPair { prefill, decode })
+        };
+        let avoided = Vec::from_iter(
+            legs(|c| c.prefill_leg)
+                .filter(|_| request.may_split)
+                .flat_map(avoided_of),
+        );
+        // Half of all pairs may be slow, so the selection is repeated to find those that matter.
+        let slow = RefCell::new(Vec::new());
+        if request.may_split {
+            _ = self.select(request, policy, candidates, decision.ordinal, |prefill, candidate| {
+                let (decode, extra_us) = (candidate.worker, path(prefill, candidate)?);
+                (slow.borrow_mut()).extend((extra_us > 0).then_some(SlowPair {
+                    prefill,
+                    decode,
+                    extra_us,
+                }));
+                Some(extra_us)
+            });
+        }
+        let slow = slow.into_inner();
         DecisionRecord {
-            version: RECORD_VERSION,
+            version: if slow.is_empty() {
+                RECORD_VERSION_PLAIN
+            } else {
+                RECORD_VERSION
+            },
             at_us: now,
             pool: request.pool.to_owned(),
             policy: policy.clone(),
@@ -299,6 +338,7 @@ impl Routing {
             priority: request.priority,
             may_split: request.may_split,
             avoided,
+            slow,
             candidates: candidates.to_vec(),
             chosen,
             decode,
@@ -310,24 +350,29 @@ impl Routing {
     /// What `policy`, whose options must be valid, would have chosen from the candidates of a decision.
     pub(super) fn shadow(
         &self,
-        now: Micros,
         decision: &Decision,
         request: &RequestFacts<'_>,
         policy: &PolicyConfig,
     ) -> Option<Plan> {
-        let selection = self.select(now, request, policy, decision.candidates(), decision.ordinal);
+        let path = |prefill, decode: &Candidate| self.path_us(prefill, decode, decision.rated.is_probe);
+        let selection = self.select(request, policy, decision.candidates(), decision.ordinal, path);
         selection.ok().map(|selection| selection.plan)
     }
 
-    /// Whether blocks shouldn't be transferred from `prefill` to `decode`: that fails often, or their sizes, tokens or
-    /// revisions differ.
-    fn avoids_pair(&self, now: Micros, prefill: WorkerId, decode: WorkerId) -> bool {
+    /// The time that a transfer takes beyond the usual one. `None` if there should be none: the path is avoided, or the block sizes,
+    /// tokens or revisions of the workers differ.
+    fn path_us(&self, prefill: WorkerId, decode: &Candidate, is_probe: bool) -> Option<u64> {
         let facts = |worker| self.fleet.by_id(worker).map(|state| &state.facts);
         let differ = |(from, to): (&WorkerFacts, &WorkerFacts)| {
             from.tokenizer() != to.tokenizer()
                 || !may_be_equal(from.revision(), to.revision())
                 || !may_be_equal(from.engine_block_tokens, to.engine_block_tokens)
         };
-        facts(prefill).zip(facts(decode)).is_some_and(differ) || self.health.transfers.avoided(now, prefill, decode)
+        if facts(prefill).zip(facts(decode.worker)).is_some_and(differ) {
+            return None;
+        }
+        let tokens = decode.inputs.prompt_tokens.saturating_sub(decode.inputs.gpu_tokens);
+        let paths = self.fleet.paths_of(decode.worker).filter(|_| !is_probe);
+        paths.map_or(Some(0), |paths| paths.extra_us((prefill, decode.worker), tokens))
     }
 }

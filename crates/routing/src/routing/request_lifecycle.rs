@@ -6,6 +6,7 @@ use super::progress::Progress;
 use super::ticket::{Awaited, Ticket};
 use super::{Decision, Routing};
 use crate::choice::{cost::sum, risk::Aim};
+use crate::fleet::paths::TransferStart;
 use crate::health::attempts::Spare;
 use crate::health::outcome::{EndedBy, Outcome};
 use crate::load::adapter_slots::Adapter;
@@ -67,6 +68,11 @@ impl Routing {
         if split.is_some() && decode.is_none() {
             self.ledger.release(now, prefill);
             return None;
+        }
+        if let (Plan::Split { prefill, decode }, true) = (choice.plan, choice.rated.is_probe)
+            && let Some(paths) = self.fleet.paths_mut((prefill, decode))
+        {
+            paths.on_probe(now, (prefill, decode), transfer_tokens(choice, request));
         }
         let aim = choice.rated.aim;
         let borrowed = || self.fleet.borrowed_goal(request.pool, aim.class, request.max_output);
@@ -164,6 +170,8 @@ impl Routing {
             predicted,
             transfer_tokens: transfer_tokens(choice, request),
             prefill_done: None,
+            transfer: None,
+            has_failed_transfer: false,
             comparable: is_exact && choice.speculative_tokens <= predicted,
             may_miss: is_guess || {
                 let used = inputs.capacity_tokens * u64::from(inputs.kv_usage) / 1024;
@@ -232,10 +240,11 @@ impl Routing {
                 first_token_us,
             };
         }
-        let has_room = self
-            .fleet
-            .slot(decode)
-            .is_some_and(|slot| self.ledger.has_room(now, slot));
+        ticket.transfer = self.fleet.slot(decode).map(|slot| TransferStart {
+            reading: self.ledger.reading(now, slot),
+            had_room: self.ledger.has_room(now, slot),
+        });
+        let has_room = ticket.transfer.is_some_and(|start| start.had_room);
         if let Some(id) = ticket.decode.filter(|_| !ticket.is_streamed && has_room) {
             self.ledger.transfer_done(now, id);
         }
@@ -249,17 +258,12 @@ impl Routing {
         self.catch_up(now);
         ticket.first_token = Some(now);
         match (ticket.decode, ticket.plan) {
-            (Some(decode), Plan::Split { prefill, decode: to }) => {
+            (Some(decode), Plan::Split { decode: to, .. }) => {
                 // A sidecar hides the end of the prefill, and with it the start of the transfer.
-                let transferred = ticket.prefill_done.map(|done| now.since(done));
+                let start = ticket.transfer.filter(|_| !ticket.fetches && !self.was_paused(ticket));
                 self.prefill_done(now, ticket);
                 self.ledger.transfer_done(now, decode);
-                if let Some((time, state)) = transferred.zip(self.fleet.by_id_mut(to)) {
-                    state
-                        .transfers
-                        .observe(now, ticket.transfer_tokens, time, &mut state.speeds);
-                }
-                self.health.transfers.observe(now, prefill, to, true);
+                self.transfer_worked(now, ticket, start);
                 self.on_worker_success(now, to);
                 self.on_adapter_output(to, ticket);
             }
@@ -406,10 +410,25 @@ impl Routing {
         }
     }
 
+    /// Call when the KV transfer of a split request has worked. `start` is `None` if its time says nothing about the path.
+    fn transfer_worked(&mut self, now: Micros, ticket: &Ticket, start: Option<TransferStart>) {
+        let (Plan::Split { prefill, decode }, false) = (ticket.plan, ticket.has_failed_transfer) else {
+            return;
+        };
+        if let Some(start) = start {
+            let tokens = (ticket.transfer_tokens, ticket.prompt_tokens);
+            (self.fleet).observe_transfer(now, (prefill, decode), start, tokens, &self.ledger);
+        } else if let Some(paths) = self.fleet.paths_mut((prefill, decode)) {
+            paths.on_success(now, (prefill, decode), 0);
+        }
+    }
+
     /// Call before [`Routing::finish`] if the KV transfer between the two workers of a split request failed.
-    pub(super) fn transfer_failed(&mut self, now: Micros, ticket: &Ticket) {
-        if let (Plan::Split { prefill, decode }, false) = (ticket.plan, ticket.fetches) {
-            self.health.transfers.observe(now, prefill, decode, false);
+    pub(super) fn transfer_failed(&mut self, now: Micros, ticket: &mut Ticket) {
+        if let (Plan::Split { prefill, decode }, false) = (ticket.plan, ticket.fetches)
+            && !std::mem::replace(&mut ticket.has_failed_transfer, true)
+        {
+            (self.fleet).observe_failed_transfer(now, (prefill, decode), ticket.prompt_tokens);
         }
     }
 
@@ -458,6 +477,14 @@ impl Routing {
         if !is_computed && ticket.prefill_done.is_none() {
             ticket.speculative.inspect(|id| self.caches.speculative.withdraw(*id));
             ticket.approximate.inspect(|id| self.caches.approximate.withdraw(*id));
+        }
+        if ticket.first_token.is_none() && matches!(ending, Ending::Done { .. }) {
+            self.transfer_worked(now, &ticket, None);
+        } else if ticket.first_token.is_none()
+            && ending == Ending::Failed(Failure::Errored)
+            && blamed != Some(prefill_worker)
+        {
+            self.transfer_failed(now, &mut ticket);
         }
         self.health.judge(&mut self.fleet, &ticket, &outcome, blamed);
         if let Ending::Done { cached_tokens } = ending {

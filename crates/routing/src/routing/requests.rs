@@ -1,7 +1,9 @@
 //! The events of a request that has no worker, and the one action that follows each.
 
 use super::{Admission, Decision, Routing, Ticket};
-use crate::{Attempts, Claim, Micros, QueueId, Refusal, RequestFacts, Retry, ReuseByWorker, WaitReason, Waiting};
+use crate::{
+    Attempts, Claim, Failure, Micros, Plan, QueueId, Refusal, RequestFacts, Retry, ReuseByWorker, WaitReason, Waiting,
+};
 
 /// Time between two looks while a retry waits for the check of an engine.
 const CHECK_POLL: Micros = Micros::from_ms(10);
@@ -106,6 +108,11 @@ impl Routing {
         attempts: &mut Attempts,
         uses_budget: bool,
     ) -> Action {
+        self.review_transfer(now, request, attempts);
+        let request = &RequestFacts {
+            may_split: request.may_split && attempts.failed_pair.is_none(),
+            ..request.clone()
+        };
         let mut granted = None;
         if let Some(failed) = attempts.failed {
             if let Some(rest) = self.quarantined(now, request.fingerprint) {
@@ -124,6 +131,36 @@ impl Routing {
         claim.is_retry = true;
         let admission = self.offer(now, request, reuse, claim);
         self.act(now, request, reuse, admission, granted)
+    }
+
+    /// Sends a request whose transfer has failed to one worker, if any can serve it. An error there shows that the path wasn't the cause.
+    fn review_transfer(&mut self, now: Micros, request: &RequestFacts<'_>, attempts: &mut Attempts) {
+        let (Some(plan), Some((blamed, Failure::Errored))) = (attempts.plan.take(), attempts.failed) else {
+            return;
+        };
+        match (plan, attempts.failed_pair) {
+            (Plan::Split { prefill, decode }, None) if blamed == decode => {
+                let whole = RequestFacts {
+                    may_split: false,
+                    ..request.clone()
+                };
+                let mut excluded = attempts.excluded_of(request);
+                if self.spare(now, &whole.without(&excluded)).is_none() {
+                    excluded.retain(|worker| *worker != decode);
+                    if self.spare(now, &whole.without(&excluded)).is_none() {
+                        return;
+                    }
+                    attempts.excluded.retain(|worker| *worker != decode);
+                }
+                (attempts.failed_pair, attempts.follows_transfer) = (Some((prefill, decode)), true);
+            }
+            (Plan::Whole { .. }, Some(pair)) => self
+                .fleet
+                .paths_mut(pair)
+                .into_iter()
+                .for_each(|paths| paths.pardon(pair)),
+            (Plan::Whole { .. } | Plan::Split { .. }, _) => {}
+        }
     }
 
     /// Reserves the workers of a request that goes.

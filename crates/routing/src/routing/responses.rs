@@ -5,11 +5,11 @@ use cairn_index::WorkerId;
 use super::{Routing, Shown, Ticket};
 use crate::{Attempts, Ending, Load, Micros, Reach, RequestFacts, Times, Verdict, WATCH_INTERVAL};
 
-/// What a router sees of an open request. An event that comes twice counts once, except for a failed transfer.
+/// What a router sees of an open request. An event that comes twice counts once.
 pub enum ResponseEvent<'a> {
     /// The prefill worker of a split request has responded.
     PrefillDone,
-    /// The KV transfer between the two workers of a split request has failed.
+    /// The KV transfer of a split request has failed. An error of its decode worker before the first token needs no such event.
     TransferFailed,
     /// The first token of a stream has come.
     FirstToken,

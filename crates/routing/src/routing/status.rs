@@ -4,8 +4,8 @@ use cairn_index::WorkerId;
 
 use super::{Decision, Routing, Ticket};
 use crate::{
-    Accuracy, BreakerState, Candidate, Condition, DecisionRecord, Fingerprint, Load, Micros, Plan, PolicyConfig,
-    PredictionError, QueueId, RequestFacts, ReusedPrefix, Speeds, WaitReason, WorkerFacts,
+    Accuracy, BadPath, BreakerState, Candidate, Condition, DecisionRecord, Fingerprint, Load, Micros, Plan,
+    PolicyConfig, PredictionError, QueueId, RequestFacts, ReusedPrefix, Speeds, WaitReason, WorkerFacts,
 };
 
 /// The state of routing at one time.
@@ -110,6 +110,19 @@ impl<'a> Status<'a> {
         self.routing.condition(self.now, worker)
     }
 
+    /// The transfer paths of a pool that fail or are slow.
+    #[must_use]
+    pub fn bad_paths(self, pool: &str) -> Vec<BadPath> {
+        let paths = self.routing.fleet.paths(pool);
+        paths.map_or_else(Vec::new, |paths| paths.bad_paths(self.now))
+    }
+
+    /// Whether a pool has no worker left that generates responses, so that its prefill workers serve whole requests if they can.
+    #[must_use]
+    pub fn lacks_decoders(self, pool: &str) -> bool {
+        self.routing.fleet.lacks_decoders(self.routing.fleet.pool(pool))
+    }
+
     /// The prefixes that saved the most prompt tokens on this router's requests, at most `limit`.
     #[must_use]
     pub fn most_reused_prefixes(self, limit: usize) -> Vec<ReusedPrefix> {
@@ -193,6 +206,6 @@ impl Status<'_> {
     /// What `policy`, whose options must be valid, would have chosen from the candidates of a decision.
     #[must_use]
     pub fn shadow(self, decision: &Decision, request: &RequestFacts<'_>, policy: &PolicyConfig) -> Option<Plan> {
-        self.routing.shadow(self.now, decision, request, policy)
+        self.routing.shadow(decision, request, policy)
     }
 }

@@ -4,7 +4,7 @@ use cairn_index::WorkerId;
 
 use super::progress::{Length, Progress, Shown};
 use crate::cache::overlay::OverlayId;
-use crate::fleet::OVERDUE_FACTOR;
+use crate::fleet::{OVERDUE_FACTOR, paths::TransferStart};
 use crate::health::outcome::{EndedBy, Outcome};
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::ReservationId;
@@ -28,6 +28,9 @@ pub struct Ticket {
     /// Tokens that a split request's decode worker gets from the prefill worker.
     pub(super) transfer_tokens: u32,
     pub(super) prefill_done: Option<Micros>,
+    /// What its decode worker had done at that time.
+    pub(super) transfer: Option<TransferStart>,
+    pub(crate) has_failed_transfer: bool,
     /// Whether the engine's `cached_tokens` can be compared with `predicted`.
     pub(super) comparable: bool,
     /// Whether a miss would say nothing about later predictions, for example because requests take most of the worker's KV memory.

@@ -474,35 +474,74 @@ fn pair_with_failing_transfers_is_avoided_for_a_while() {
     let later = routing.choose(at.plus(ms(31_000)), &facts, &NONE).unwrap();
     assert!(
         matches!(later.plan, Plan::Split { .. }),
-        "the pairs are used again after 30 s: {later:?}"
+        "a probe is due after 30 s: {later:?}"
     );
 }
 
-#[test]
-fn slow_transfers_are_avoided_once_they_were_measured() {
+/// Two prefill and two decode workers. The decode workers stream so many responses that a long prompt is split.
+fn busy_split_fleet() -> cairn_routing::Routing {
     let mut routing = core(1, &split_fleet());
     for _ in 0..40 {
         let (_, mut ticket) = routing.send(ms(0), &request(200), &NONE);
         routing.handle_response(ms(1), &mut ticket, ResponseEvent::FirstTokenDue);
         fixtures::keep(ticket);
     }
+    routing
+}
+
+/// Offers a long prompt every 10 s. Returns for each whether it was split.
+fn splits_with(routing: &mut cairn_routing::Routing, rounds: std::ops::Range<u64>, transfer: Micros) -> Vec<bool> {
     let facts = splittable(16_000);
-    let mut splits = 0;
-    for i in 0..10 {
-        let now = ms(2 + i * 10_000);
+    let split = |round: u64| {
+        let now = ms(2 + round * 10_000);
         let choice = routing.choose(now, &facts, &NONE).unwrap();
+        assert_eq!(routing.status(now).record(&choice, &facts).verify(), Ok(()));
         if let Plan::Whole { .. } = choice.plan {
-            break;
+            return false;
         }
-        splits += 1;
         let mut ticket = routing.send(now, &facts, &NONE).1;
         let prefilled = now.plus(ms(1_300));
         routing.handle_response(prefilled, &mut ticket, ResponseEvent::PrefillDone);
-        routing.handle_response(prefilled.plus(ms(5_000)), &mut ticket, ResponseEvent::FirstToken);
-        let end = prefilled.plus(ms(6_000));
-        routing.end(end, ticket, Ending::Done { cached_tokens: None });
+        routing.handle_response(prefilled.plus(transfer), &mut ticket, ResponseEvent::FirstToken);
+        routing.end(prefilled.plus(ms(6_000)), ticket, Ending::Done { cached_tokens: None });
+        true
+    };
+    rounds.map(split).collect()
+}
+
+#[test]
+fn slow_transfers_stop_splits_until_they_are_quick_again() {
+    let mut routing = busy_split_fleet();
+    let slow = splits_with(&mut routing, 0..30, ms(5_000));
+    let probes = slow[9..].iter().filter(|is_split| **is_split).count();
+    assert!(slow[0] && probes == 7, "only a probe every 30 s is split: {slow:?}");
+    let quick = splits_with(&mut routing, 30..45, ms(100));
+    assert!(quick[3..].iter().all(|is_split| *is_split), "{quick:?}");
+}
+
+#[test]
+fn prefill_workers_serve_whole_requests_without_decoders() {
+    for serves_whole in [true, false] {
+        let mut fleet = split_fleet();
+        fleet
+            .iter_mut()
+            .for_each(|facts| facts.decode_serves_whole = serves_whole);
+        (fleet[2].healthy, fleet[3].draining) = (false, true);
+        let (mut routing, facts) = (core(1, &fleet), splittable(4_000));
+        assert!(routing.status(ms(0)).lacks_decoders(fixtures::POOL));
+        let choice = routing.choose(ms(0), &facts, &NONE);
+        assert_eq!(choice.is_ok(), serves_whole);
+        if let Ok(choice) = choice {
+            assert!(
+                matches!(choice.plan, Plan::Whole { worker } if worker.0 < 2),
+                "{choice:?}"
+            );
+            assert_eq!(routing.status(ms(0)).record(&choice, &facts).verify(), Ok(()));
+        }
+        // A paused decode worker will be back.
+        (fleet[3].draining, fleet[3].asleep) = (false, true);
+        assert!(core(1, &fleet).choose(ms(0), &facts, &NONE).is_err());
     }
-    assert!((1..=6).contains(&splits), "{splits} requests were split");
 }
 
 #[test]

@@ -104,6 +104,27 @@ fn fail_transfers(routing: &mut Routing, request: &RequestFacts<'_>) {
     }
 }
 
+/// A decision after quick transfers from one prefill worker, and slow ones from the other.
+fn record_with_slow_pairs() -> Value {
+    let mut routing = prefill_and_decode_workers();
+    let facts = RequestFacts {
+        may_split: true,
+        ..request(16_000)
+    };
+    for round in 0..6 {
+        let (at, (unused, transfer_ms)) = (100 + 2_300 * round, if round < 3 { (0, 100) } else { (1, 900) });
+        let one_pair = RequestFacts {
+            excluded: &[WorkerId(unused), WorkerId(3)],
+            ..facts.clone()
+        };
+        let (_, mut ticket) = routing.send(ms(at), &one_pair, &|_: WorkerId| Reuse::default());
+        routing.handle_response(ms(at + 1_300), &mut ticket, ResponseEvent::PrefillDone);
+        routing.handle_response(ms(at + 1_300 + transfer_ms), &mut ticket, ResponseEvent::FirstToken);
+        routing.end(ms(at + 1_300 + transfer_ms), ticket, Ending::Cancelled);
+    }
+    entry(&mut routing, ms(13_900), &facts)
+}
+
 fn records() -> Vec<Value> {
     let mut all = Vec::new();
     let prompt = keys(1, 120);
@@ -159,9 +180,14 @@ fn records_keep_their_json_form() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let written: String = records().iter().map(|record| format!("{record}\n")).collect();
     golden(folder.join("decision_records_v10.jsonl"), &written);
+    let slow = record_with_slow_pairs();
+    assert_eq!(slow["record"]["version"], 11, "{slow}");
+    golden(folder.join("decision_records_v11.jsonl"), format!("{slow}\n"));
+    let written = format!("{written}{slow}\n");
     // Written by earlier releases.
-    let read = |version| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
-    let older = read(4) + &read(5) + &read(6) + &read(7) + &read(8) + &read(9);
+    let read =
+        |version: &str| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
+    let older = ["4", "5", "6", "7", "8", "9", "10_avoided"].map(read).concat();
     for line in written.lines().chain(older.lines()) {
         let entry: Value = serde_json::from_str(line).unwrap();
         let record: DecisionRecord = serde_json::from_value(entry["record"].clone()).unwrap();
@@ -202,7 +228,7 @@ fn change(value: &mut Value, random: &mut SmallRng) {
 #[test]
 fn changed_records_are_verified_without_a_panic() {
     let (mut read, mut differ) = (0, 0);
-    for (number, entry) in records().into_iter().enumerate() {
+    for (number, entry) in records().into_iter().chain([record_with_slow_pairs()]).enumerate() {
         for seed in 0..500 {
             let mut random = SmallRng::seed_from_u64(seed << 8 | number as u64);
             let mut record = entry["record"].clone();

@@ -7,6 +7,7 @@ mod herd;
 mod injected_bugs;
 mod instructions;
 mod isolation;
+mod paths;
 mod queue;
 mod seeds;
 mod shapes;

@@ -1,7 +1,87 @@
-//! Finds decode engines that keep KV blocks which nobody fetches.
+//! Findings about disaggregation: transfer paths that fail or are slow, missing decode engines, and KV blocks that nobody fetches.
 
-use super::list::{Findings, WARNING};
-use crate::fleet::pool::Worker;
+use cairn_index::{Role, WorkerId};
+use cairn_routing::{BadPath, PathFault};
+
+use super::list::{ERROR, Findings, WARNING};
+use crate::fleet::Fleet;
+use crate::fleet::pool::{Pool, Worker};
+use crate::proxy::split::decode_serves_whole;
+
+/// Maximum number of pairs that a finding names.
+const PAIRS_MAX: usize = 4;
+
+/// A worker has a finding of its own if all its paths are bad. The other pairs share one for each fault.
+pub(super) fn check_paths(fleet: &Fleet, paths: &[BadPath], findings: &mut Findings) {
+    const NETWORK: &str = "check the network cards, the firewall, and the addresses of the KV connectors";
+    const RECOMPUTE: &str = "look for failed KV loads in the decode engines' logs; check the network cards, the firewall, and that transfers use RDMA";
+    const LINK: &str = "nothing if the engines are on different networks; else check that transfers use RDMA";
+    let name = |id: WorkerId| {
+        let worker = fleet.worker(id).map(|(_, worker)| worker);
+        worker.filter(|worker| !worker.engine.is_down()).map(Worker::name)
+    };
+    for fault in [PathFault::Fails, PathFault::AsSlowAsPrefill, PathFault::Slow] {
+        let (severity, check, what, change) = match fault {
+            PathFault::Fails => (ERROR, "path_broken", "fail", NETWORK),
+            PathFault::AsSlowAsPrefill => (
+                WARNING,
+                "path_slow",
+                "fail silently, or are as slow as a prefill",
+                RECOMPUTE,
+            ),
+            PathFault::Slow => (WARNING, "path_slow", "take more than twice the usual time", LINK),
+        };
+        let mut pairs = Vec::new();
+        for path in paths.iter().filter(|path| path.fault == fault) {
+            let (worker, direction) = match (path.prefill.map(name), path.decode.map(name)) {
+                (Some(Some(prefill)), Some(Some(decode))) => {
+                    pairs.push((prefill, decode));
+                    continue;
+                }
+                (Some(Some(prefill)), None) => (prefill, "from"),
+                (None, Some(Some(decode))) => (decode, "to"),
+                // An engine that is down has its own finding.
+                _ => continue,
+            };
+            findings.worker = worker;
+            findings.add(
+                severity,
+                check,
+                format!("KV transfers {direction} this engine {what}"),
+                change,
+            );
+        }
+        findings.worker.clear();
+        if !pairs.is_empty() {
+            let named = pairs.iter().take(PAIRS_MAX).map(|(from, to)| format!("{from} to {to}"));
+            let (count, named) = (pairs.len(), Vec::from_iter(named).join(", "));
+            let which = if count > PAIRS_MAX {
+                format!("on {count} paths, such as")
+            } else {
+                "from".into()
+            };
+            findings.add(severity, check, format!("KV transfers {what} {which} {named}"), change);
+        }
+    }
+}
+
+pub(super) fn check_decoders(pool: &Pool, lacks_decoders: bool, findings: &mut Findings) {
+    let is_up = |worker: &&Worker| worker.spec.role == Role::Prefill && !worker.draining && !worker.engine.is_down();
+    let Some(prefill) = pool.workers.iter().find(is_up).filter(|_| lacks_decoders) else {
+        return;
+    };
+    let (severity, fate) = match decode_serves_whole(prefill.spec.engine_type()) {
+        true => (WARNING, "its prefill engines serve whole requests, slowly"),
+        false => (ERROR, "its requests get status 503"),
+    };
+    let problem = format!("it has no decode engine, so {fate}");
+    findings.add(
+        severity,
+        "no_decode_engine",
+        problem,
+        "start a decode engine, or end a drain",
+    );
+}
 
 pub(super) fn check(worker: &Worker, findings: &mut Findings) {
     if worker.spec.rank == 0 && worker.engine.transfers.pins_blocks() {

@@ -1,6 +1,7 @@
 //! SGLang's protocol: both engines get the same request at the same time. They find each other through the prefill
 //! engine's bootstrap server, by a number that the router gives to both (`bootstrap_room`).
 
+use cairn_routing::{Ending, Failure};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tracing::Instrument;
 
@@ -11,7 +12,7 @@ use crate::fleet::pool::Worker;
 use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::reader::Expected;
-use crate::proxy::forward::{self, Outcome, has_broken, outcome, status_of};
+use crate::proxy::forward::{self, Outcome, ending_of, has_broken, outcome, status_of};
 use crate::proxy::upstream::Upstream;
 
 /// SGLang's default port of the bootstrap server.
@@ -119,14 +120,17 @@ async fn run_both(
                         reservation.prefill_done(None);
                         tokio::spawn(tokio::time::timeout(PREFILL_TIMEOUT, read_body(response)));
                     }
-                    sent => return Ok(outcome(prefill, sent)),
+                    sent => {
+                        // The prefill engine sends the blocks, so it may be the first to report a failed transfer.
+                        if ending_of(&sent) == Some(Ending::Failed(Failure::Errored)) {
+                            reservation.transfer_failed();
+                        }
+                        return Ok(outcome(prefill, sent));
+                    }
                 }
             }
             sent = &mut decoding => {
                 attempt.record(&decode_span, decode, status_of(&sent));
-                if sent.is_err() {
-                    reservation.transfer_failed();
-                }
                 return Ok(outcome(decode, sent));
             }
         }

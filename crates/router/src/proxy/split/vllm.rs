@@ -94,7 +94,7 @@ impl SplitProtocol for Vllm {
                 return Ok((outcome(prefill, *sent), reason));
             }
         };
-        let cached = computed.cached;
+        let (cached, has_ended_turn) = (computed.cached, computed.has_ended_turn);
         let blocks = blocks_of(upstream, (prefill, attempt.request.parsed.endpoint), transfer, computed).await;
         let transfers = blocks.is_ok();
         reservation.prefill_done(cached.filter(|_| transfers));
@@ -106,7 +106,9 @@ impl SplitProtocol for Vllm {
                 "the prefill engine transfers no KV blocks, so the decode engine computes the prompt again"
             );
             // Not the engine's fault, but other pairs or whole requests cost less.
-            reservation.transfer_failed();
+            if !has_ended_turn {
+                reservation.transfer_failed();
+            }
         }
         let params = blocks.as_ref().ok().map(Blocks::params);
         let outcome = run_decode(upstream, decode, attempt, params, reservation).await?;
@@ -114,7 +116,6 @@ impl SplitProtocol for Vllm {
             release_if_unused(upstream, decode, attempt, blocks, &outcome);
         }
         if outcome.sent.is_err() || has_broken(&outcome.sent) {
-            reservation.transfer_failed();
             return Ok((outcome, "decode_failed"));
         }
         Ok((outcome, if transfers { "done" } else { "no_transfer" }))

@@ -1,0 +1,326 @@
+//! Learns which paths from a prefill worker to a decode worker fail or are slow.
+//!
+//! A path costs the pool's [`UsualTransfer`] until its transfers show otherwise. A large fleet has more paths than a router ever
+//! uses, so [`ends`] infers the others from the known paths of both workers. Only a transfer can show that an avoided path works
+//! again, so an occasional request is a probe: its decision ignores what was learned.
+
+mod ends;
+
+use std::collections::BTreeMap;
+
+use cairn_index::WorkerId;
+
+use super::transfer::UsualTransfer;
+use crate::{DEFAULT_SPEEDS, Micros, RequestFacts, Speeds};
+use ends::Ends;
+
+/// A prefill worker and a decode worker.
+pub(crate) type Pair = (WorkerId, WorkerId);
+
+/// Maximum number of known paths in a pool, about 1 MB. The least recently used ones are forgotten.
+const MAX_PATHS: usize = 16_384;
+/// A path without a transfer is forgotten after this time.
+const MEMORY: Micros = Micros::from_ms(600_000);
+/// A transfer is slow if it takes twice the usual time, and this much more.
+const NOISE_US: u64 = 50_000;
+/// A slow transfer that takes this long needs no confirmation. Connectors finish their handshakes sooner.
+const CERTAIN_US: u64 = 3_000_000;
+/// Shorter transfers consist mostly of fixed costs, and say little about the path.
+const LONG_TOKENS: u32 = 1_024;
+/// A failed transfer costs this many prefills: the lost one, and one that stalls the responses of a decode worker.
+const FAILURE_PREFILLS: u64 = 4;
+/// The time between two probes doubles within this range while they find nothing.
+const PROBE_WAIT: [Micros; 2] = [Micros::from_ms(5_000), Micros::from_ms(30_000)];
+/// A probe is also due after this number of transfers, so that a large fleet gets more probes.
+const TRANSFERS_PER_PROBE: u32 = 100;
+/// Findings leave out younger faults, and all faults of a pool with fewer bad transfers than this.
+const REPORTED_FROM: (Micros, u32) = (Micros::from_ms(5_000), 3);
+
+/// What is wrong with a path, from the least to the most harmful.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum PathFault {
+    /// Its transfers take at least twice the usual time.
+    Slow,
+    /// They take as long as the prefill, as they do if the decode worker computes the prompt after a failure.
+    AsSlowAsPrefill,
+    /// They fail.
+    Fails,
+}
+
+/// The paths between two workers, or all paths of one worker if the other is `None`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct BadPath {
+    /// The prefill worker.
+    pub prefill: Option<WorkerId>,
+    /// The decode worker.
+    pub decode: Option<WorkerId>,
+    /// What is wrong.
+    pub fault: PathFault,
+}
+
+/// A transfer that has ended with a first token.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Transfer {
+    pub(crate) tokens: u32,
+    /// Time from the end of the prefill to the first token.
+    pub(crate) took_us: u64,
+    /// The part of that time for which the decode worker may have been busy with other requests.
+    pub(crate) waited_us: u64,
+    /// The time in which the decode worker would compute the tokens; `None` if it can't.
+    pub(crate) prefill_us: Option<u64>,
+}
+
+/// The latest bad transfer of a path.
+#[derive(Clone, Copy, Debug)]
+struct Trouble {
+    fault: PathFault,
+    tokens: u32,
+    took_us: u64,
+    /// When the bad transfers began, and their number since then.
+    since: Micros,
+    count: u32,
+    evidence: Evidence,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Evidence {
+    /// The path's first transfer was slow. That one includes the connector's handshake.
+    FirstContact,
+    /// One transfer was bad on a path that had worked.
+    Suspected,
+    Confirmed,
+}
+
+impl Trouble {
+    fn time_us(&self, tokens: u32) -> u64 {
+        self.took_us.saturating_mul(tokens.into()) / u64::from(self.tokens.max(LONG_TOKENS))
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Path {
+    /// The end of its latest transfer.
+    at: Micros,
+    trouble: Option<Trouble>,
+    /// One bit for each of its latest transfers, set if that failed.
+    failures: u16,
+}
+
+impl Path {
+    fn confirmed(&self) -> Option<Trouble> {
+        self.trouble.filter(|trouble| trouble.evidence == Evidence::Confirmed)
+    }
+}
+
+/// The paths to the decode workers of a pool.
+#[derive(Debug, Default)]
+pub(crate) struct Paths {
+    pub(crate) usual: UsualTransfer,
+    known: BTreeMap<Pair, Path>,
+    ends: Ends,
+    /// When `ends` was computed, and whether there were transfers since.
+    updated: Micros,
+    has_news: bool,
+    /// When the latest probe was sent, the transfers since, and the probes since a path last recovered.
+    probed: Micros,
+    transfers: u32,
+    probes: u32,
+}
+
+impl Paths {
+    /// The time that a transfer of `tokens` takes beyond the usual one; `None` if the path is avoided.
+    pub(crate) fn extra_us(&self, pair: Pair, tokens: u32) -> Option<u64> {
+        if self.ends.is_empty() {
+            return Some(0);
+        }
+        let (path, usual_us) = (self.known.get(&pair), self.usual.time_us(tokens));
+        let Some(trouble) = path.and_then(Path::confirmed).or_else(|| self.ends.trouble(pair)) else {
+            let inferred_us = path.map_or_else(|| self.ends.inferred_us(pair, tokens), |_| 0);
+            return Some(inferred_us.saturating_sub(usual_us));
+        };
+        let time_us = trouble.time_us(tokens);
+        let is_avoided = match trouble.fault {
+            PathFault::Slow => false,
+            // If all paths are like that, the network is slow, and its cost decides.
+            PathFault::AsSlowAsPrefill => self.ends.has_sound_path() && time_us > 2 * usual_us,
+            PathFault::Fails => true,
+        };
+        (!is_avoided).then(|| time_us.saturating_sub(usual_us))
+    }
+
+    /// Whether no path of a worker is known to work, and some are known to be bad.
+    pub(crate) fn is_cut_off(&self, worker: WorkerId) -> bool {
+        self.ends.is_cut_off(worker)
+    }
+
+    /// Learns from a transfer whose time was seen.
+    pub(crate) fn on_transfer(&mut self, now: Micros, pair: Pair, transfer: Transfer) {
+        let Transfer { tokens, took_us, .. } = transfer;
+        let (own_us, usual_us) = (took_us.saturating_sub(transfer.waited_us), self.usual.time_us(tokens));
+        let is_slow = |time_us: u64, usual_us: u64| tokens > 0 && time_us > 2 * usual_us + NOISE_US;
+        let is_like_prefill = transfer
+            .prefill_us
+            .is_some_and(|prefill_us| own_us >= prefill_us / 4 * 3);
+        let fault = if is_like_prefill && is_slow(own_us, usual_us.min(DEFAULT_SPEEDS.transfer_us(tokens))) {
+            Some(PathFault::AsSlowAsPrefill)
+        } else {
+            is_slow(own_us, usual_us).then_some(PathFault::Slow)
+        };
+        if (transfer.waited_us == 0 || took_us < usual_us) && self.usual.observe(now, tokens, took_us) {
+            self.probes = 0;
+        }
+        match fault {
+            Some(fault) => self.on_trouble(now, pair, fault, tokens, own_us),
+            None => self.on_success(now, pair, if is_slow(took_us, usual_us) { 0 } else { tokens }),
+        }
+    }
+
+    /// Learns from a transfer that has worked, and is known to have been quick for `tokens`; 0 if its time says nothing.
+    pub(crate) fn on_success(&mut self, now: Micros, pair: Pair, tokens: u32) {
+        let was_feared = self.extra_us(pair, tokens.max(LONG_TOKENS)) != Some(0);
+        let path = self.path(now, pair);
+        let is_disproved = |bad: &mut Trouble| bad.fault == PathFault::Fails || tokens >= bad.tokens.min(8_192) / 2;
+        path.trouble.take_if(is_disproved);
+        path.failures <<= 1;
+        if was_feared && path.trouble.is_none() {
+            // One repair usually mends many paths.
+            self.probes = 0;
+        }
+    }
+
+    /// Learns from a transfer that has failed. Its prompt's prefill takes `prefill_us`.
+    pub(crate) fn on_failure(&mut self, now: Micros, pair: Pair, tokens: u32, prefill_us: u64) {
+        self.on_trouble(
+            now,
+            pair,
+            PathFault::Fails,
+            tokens,
+            prefill_us.saturating_mul(FAILURE_PREFILLS),
+        );
+    }
+
+    /// Takes back the latest failure of a path, because its request also fails without a transfer.
+    pub(crate) fn pardon(&mut self, pair: Pair) {
+        if let Some(path) = self.known.get_mut(&pair) {
+            path.failures &= path.failures.wrapping_sub(1);
+            (path.trouble).take_if(|trouble| trouble.fault == PathFault::Fails && path.failures.count_ones() < 2);
+            self.has_news = true;
+        }
+    }
+
+    fn on_trouble(&mut self, now: Micros, pair: Pair, fault: PathFault, tokens: u32, took_us: u64) {
+        let before = self.known.get(&pair).copied();
+        let earlier = before.and_then(|path| path.trouble);
+        let has_failed = fault == PathFault::Fails;
+        let evidence = match (before, earlier) {
+            (None, _) if has_failed => Evidence::Confirmed,
+            (Some(path), _) if has_failed && path.failures != 0 => Evidence::Confirmed,
+            _ if !has_failed && took_us >= CERTAIN_US => Evidence::Confirmed,
+            // One handshake or stall delays all transfers that are under way.
+            (_, Some(earlier)) if !has_failed && now.since(earlier.since).0 < took_us => earlier.evidence,
+            (_, Some(_)) => Evidence::Confirmed,
+            (Some(_), None) => Evidence::Suspected,
+            (None, None) => Evidence::FirstContact,
+        };
+        let path = self.path(now, pair);
+        path.failures = path.failures << 1 | u16::from(has_failed);
+        path.trouble = Some(Trouble {
+            fault,
+            tokens,
+            took_us,
+            since: earlier.map_or(now, |earlier| earlier.since),
+            count: earlier.map_or(1, |earlier| earlier.count.saturating_add(1)),
+            evidence,
+        });
+    }
+
+    /// The path of a transfer that has just ended.
+    fn path(&mut self, now: Micros, pair: Pair) -> &mut Path {
+        if self.known.len() >= MAX_PATHS {
+            let mut by_age: Vec<_> = self.known.iter().map(|(pair, path)| (path.at, *pair)).collect();
+            let (oldest, ..) = by_age.select_nth_unstable(MAX_PATHS / 8);
+            oldest.iter().for_each(|(_, pair)| _ = self.known.remove(pair));
+        }
+        (self.has_news, self.transfers) = (true, self.transfers.saturating_add(1));
+        let path = self.known.entry(pair).or_default();
+        path.at = now;
+        path
+    }
+
+    /// Forgets the paths of a worker that has restarted or left.
+    pub(crate) fn forget(&mut self, worker: WorkerId) {
+        self.known
+            .retain(|(prefill, decode), _| ![*prefill, *decode].contains(&worker));
+        self.has_news = true;
+    }
+
+    /// Sums up the paths by worker, unless that was done too recently for their number. Returns whether it did.
+    pub(crate) fn update(&mut self, now: Micros) -> bool {
+        let pause_us = if self.has_news {
+            20 * self.known.len() as u64
+        } else {
+            1_000_000
+        };
+        if now.since(self.updated).0 < pause_us {
+            return false;
+        }
+        self.known.retain(|_, path| now.since(path.at) < MEMORY);
+        (self.ends, self.updated, self.has_news) = (Ends::of(&self.known), now, false);
+        true
+    }
+
+    /// Whether a request is a probe. A long stream shows the most, so other requests have to wait twice as long.
+    pub(crate) fn is_probe(&self, now: Micros, request: &RequestFacts<'_>) -> bool {
+        let wait_us = match self.probes {
+            0 => 0,
+            probes => (PROBE_WAIT[0].0 << (probes - 1).min(8)).min(PROBE_WAIT[1].0),
+        };
+        let patience = if request.streamed && request.prompt_tokens >= LONG_TOKENS {
+            1
+        } else {
+            2
+        };
+        now.since(self.probed).0 >= u64::from(patience) * wait_us || self.transfers >= patience * TRANSFERS_PER_PROBE
+    }
+
+    /// Counts a probe, unless an ordinary decision would have expected the same of its path.
+    pub(crate) fn on_probe(&mut self, now: Micros, pair: Pair, tokens: u32) {
+        if self.usual.is_doubtful(now) || self.extra_us(pair, tokens) != Some(0) {
+            (self.probed, self.transfers, self.probes) = (now, 0, self.probes.saturating_add(1));
+        }
+    }
+
+    /// The speeds that a probe assumes for a decode worker.
+    pub(crate) fn probe_speeds(&self, now: Micros, speeds: Speeds) -> Speeds {
+        match self.usual.is_doubtful(now) {
+            true => UsualTransfer::default().apply(speeds),
+            false => speeds,
+        }
+    }
+
+    /// The faults that an operator should know, sorted. A worker stands for all its paths if it is their cause.
+    pub(crate) fn bad_paths(&self, now: Micros) -> Vec<BadPath> {
+        let of_pairs = self
+            .known
+            .iter()
+            .filter(|(pair, _)| self.ends.trouble(**pair).is_none());
+        let of_pairs = of_pairs.filter_map(|(pair, path)| Some(((Some(pair.0), Some(pair.1)), path.confirmed()?)));
+        let matters = |trouble: &Trouble| {
+            let is_usual =
+                trouble.fault == PathFault::Slow && trouble.took_us <= 2 * self.usual.time_us(trouble.tokens);
+            !is_usual && now.since(trouble.since) >= REPORTED_FROM.0
+        };
+        let (mut found, mut count) = (Vec::new(), 0u32);
+        for ((prefill, decode), trouble) in self.ends.bad().chain(of_pairs).filter(|(_, trouble)| matters(trouble)) {
+            let fault = trouble.fault;
+            found.push(BadPath { prefill, decode, fault });
+            count = count.saturating_add(trouble.count);
+        }
+        found.retain(|_| count >= REPORTED_FROM.1);
+        found.sort_unstable();
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests;

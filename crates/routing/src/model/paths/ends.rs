@@ -1,0 +1,109 @@
+//! Sums up the known paths by worker. That finds a bad network card, and estimates the paths that weren't used yet.
+
+use std::collections::BTreeMap;
+
+use cairn_index::{ByWorker, WorkerId};
+
+use super::{Evidence, Pair, Path, Trouble};
+use crate::Micros;
+
+/// A worker is the cause if this many of its paths have turned bad since its last good transfer, and their other ends still work.
+const BAD_PATHS_MIN: u32 = 3;
+/// Times of paths are compared at this length.
+const TOKENS: u32 = 4_096;
+
+/// The known paths of one worker.
+#[derive(Clone, Copy, Debug, Default)]
+struct End {
+    is_prefill: bool,
+    paths: u64,
+    /// The sum of the times of the bad ones.
+    bad_us: u64,
+    /// The end of its latest transfer on a sound path.
+    worked: Option<Micros>,
+    /// The paths that count towards [`BAD_PATHS_MIN`], and the least harmful trouble among them.
+    blamed: u32,
+    least: Option<Trouble>,
+}
+
+impl End {
+    fn trouble(&self) -> Option<Trouble> {
+        let count = self.blamed;
+        (self.least.filter(|_| count >= BAD_PATHS_MIN)).map(|least| Trouble { count, ..least })
+    }
+}
+
+/// Empty while all known paths are sound.
+#[derive(Debug, Default)]
+pub(super) struct Ends {
+    ends: ByWorker<End>,
+    has_sound_path: bool,
+}
+
+impl Ends {
+    pub(super) fn of(known: &BTreeMap<Pair, Path>) -> Self {
+        if known.values().all(|path| path.trouble.is_none()) {
+            return Self::default();
+        }
+        let mut ends = ByWorker::<End>::default();
+        for (&(prefill, decode), path) in known {
+            for worker in [prefill, decode] {
+                let end = ends.entry(worker).or_default();
+                (end.is_prefill, end.paths) = (worker == prefill, end.paths + 1);
+                match path.trouble {
+                    None => end.worked = end.worked.max(Some(path.at)),
+                    Some(trouble) if trouble.evidence == Evidence::Suspected => {}
+                    Some(trouble) => end.bad_us = end.bad_us.saturating_add(trouble.time_us(TOKENS)),
+                }
+            }
+        }
+        for (&(prefill, decode), path) in known {
+            let Some(trouble) = path.trouble.filter(|bad| bad.evidence != Evidence::FirstContact) else {
+                continue;
+            };
+            let works = |worker| ends[&worker].worked >= Some(trouble.since);
+            let cause = match (works(prefill), works(decode)) {
+                (false, true) => prefill,
+                (true, false) => decode,
+                (true, true) | (false, false) => continue,
+            };
+            let end = ends.entry(cause).or_default();
+            let harm = |trouble: &Trouble| (trouble.fault, trouble.time_us(TOKENS));
+            (end.blamed, end.least) = (end.blamed + 1, end.least.into_iter().chain([trouble]).min_by_key(harm));
+        }
+        let has_sound_path = ends.values().any(|end| end.worked.is_some());
+        Self { ends, has_sound_path }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.ends.is_empty()
+    }
+
+    pub(super) fn has_sound_path(&self) -> bool {
+        self.has_sound_path
+    }
+
+    pub(super) fn is_cut_off(&self, worker: WorkerId) -> bool {
+        let is_cut_off = |end: &End| end.trouble().is_some() || (end.worked.is_none() && end.bad_us > 0);
+        self.ends.get(&worker).is_some_and(is_cut_off)
+    }
+
+    /// The trouble that one of the two workers has on all its paths.
+    pub(super) fn trouble(&self, (prefill, decode): Pair) -> Option<Trouble> {
+        [prefill, decode].iter().find_map(|end| self.ends.get(end)?.trouble())
+    }
+
+    /// The workers that have such trouble, each as a prefill or a decode worker, in any order.
+    pub(super) fn bad(&self) -> impl Iterator<Item = ((Option<WorkerId>, Option<WorkerId>), Trouble)> {
+        self.ends.iter().filter_map(|(&worker, end)| {
+            let pair = (end.is_prefill.then_some(worker), (!end.is_prefill).then_some(worker));
+            Some((pair, end.trouble()?))
+        })
+    }
+
+    /// The time of an unknown path: the mean of the known paths of its better end. Sound paths count as 0, and so does the unknown one.
+    pub(super) fn inferred_us(&self, (prefill, decode): Pair, tokens: u32) -> u64 {
+        let mean_us = |worker| self.ends.get(&worker).map_or(0, |end| end.bad_us / (end.paths + 1));
+        mean_us(prefill).min(mean_us(decode)).saturating_mul(tokens.into()) / u64::from(TOKENS)
+    }
+}

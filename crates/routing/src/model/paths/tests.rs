@@ -1,0 +1,158 @@
+//! What transfers teach about paths.
+
+use super::*;
+
+const TOKENS: u32 = 10_000;
+const QUICK_MS: u64 = 70;
+
+#[derive(Default)]
+struct Learner {
+    paths: Paths,
+    now: Micros,
+}
+
+fn pair(prefill: u32, decode: u32) -> Pair {
+    (WorkerId(prefill), WorkerId(1_000 + decode))
+}
+
+impl Learner {
+    fn pass(&mut self, ms: u64) {
+        self.now = self.now.plus(Micros::from_ms(ms));
+        self.paths.update(self.now);
+    }
+
+    fn observe(&mut self, pair: Pair, tokens: u32, took_ms: u64, waited_ms: u64) {
+        self.pass(took_ms);
+        let transfer = Transfer {
+            tokens,
+            took_us: took_ms * 1_000,
+            waited_us: waited_ms * 1_000,
+            prefill_us: Some(200 * u64::from(tokens)),
+        };
+        self.paths.on_transfer(self.now, pair, transfer);
+        self.pass(10);
+    }
+
+    fn transfer(&mut self, pair: Pair, ms: u64) {
+        self.observe(pair, TOKENS, ms, 0);
+    }
+
+    fn fail(&mut self, pair: Pair) {
+        self.paths.on_failure(self.now, pair, TOKENS, 2_000_000);
+        self.pass(10);
+    }
+
+    fn extra_ms(&self, pair: Pair) -> Option<u64> {
+        self.paths.extra_us(pair, TOKENS).map(|us| us / 1_000)
+    }
+
+    /// All paths of four prefill and four decode workers have worked.
+    fn warm() -> Self {
+        let mut learner = Self::default();
+        (0..16).for_each(|n| learner.transfer(pair(n / 4, n % 4), QUICK_MS));
+        learner
+    }
+}
+
+#[test]
+fn handshake_costs_its_path_nothing() {
+    let mut learner = Learner::default();
+    for decode in 0..4 {
+        learner.transfer(pair(0, decode), 900);
+        learner.transfer(pair(1, decode), QUICK_MS);
+        assert_eq!(learner.extra_ms(pair(0, decode)), Some(0));
+    }
+}
+
+#[test]
+fn second_slow_transfer_raises_the_cost_of_its_path() {
+    let mut learner = Learner::warm();
+    learner.transfer(pair(0, 0), 700);
+    assert_eq!(learner.extra_ms(pair(0, 0)), Some(0));
+    learner.transfer(pair(0, 0), 700);
+    assert!((600..650).contains(&learner.extra_ms(pair(0, 0)).unwrap()));
+    assert_eq!(
+        [pair(0, 1), pair(1, 0)].map(|other| learner.extra_ms(other)),
+        [Some(0); 2]
+    );
+    // A short transfer is quick on any path.
+    learner.observe(pair(0, 0), 100, 10, 0);
+    assert!(learner.extra_ms(pair(0, 0)) > Some(600));
+    learner.transfer(pair(0, 0), QUICK_MS);
+    assert_eq!(learner.extra_ms(pair(0, 0)), Some(0));
+}
+
+#[test]
+fn wait_for_the_decode_worker_is_no_fault_of_the_path() {
+    let mut learner = Learner::warm();
+    (0..5).for_each(|_| learner.observe(pair(0, 0), TOKENS, 2_000, 1_950));
+    assert_eq!(learner.extra_ms(pair(0, 0)), Some(0));
+    assert!(learner.paths.usual.time_us(TOKENS) < 80_000);
+}
+
+#[test]
+fn one_failure_in_ten_avoids_a_path_and_one_in_twenty_does_not() {
+    for (one_in, expected) in [(10, None), (20, Some(0))] {
+        let mut learner = Learner::warm();
+        learner.fail(pair(0, 0));
+        (1..one_in).for_each(|_| learner.transfer(pair(0, 0), QUICK_MS));
+        learner.fail(pair(0, 0));
+        assert_eq!(learner.extra_ms(pair(0, 0)), expected);
+    }
+}
+
+#[test]
+fn bad_card_is_blamed_for_paths_that_were_not_tried() {
+    let mut learner = Learner::warm();
+    for decode in 0..3 {
+        (0..3).for_each(|prefill| learner.fail(pair(prefill, decode)));
+        learner.transfer(pair(3, decode), QUICK_MS);
+    }
+    let extras = [pair(0, 3), pair(0, 99), pair(3, 0), pair(3, 99)].map(|pair| learner.extra_ms(pair));
+    assert_eq!(extras, [None, None, Some(0), Some(0)]);
+    assert!(
+        learner.paths.bad_paths(learner.now).is_empty(),
+        "the faults are too young"
+    );
+    learner.pass(5_000);
+    let of_prefill = |prefill| BadPath {
+        prefill: Some(WorkerId(prefill)),
+        decode: None,
+        fault: PathFault::Fails,
+    };
+    assert_eq!(learner.paths.bad_paths(learner.now), [0, 1, 2].map(of_prefill));
+}
+
+#[test]
+fn path_as_slow_as_a_prefill_is_avoided_if_another_is_sound() {
+    for (mut learner, is_avoided) in [(Learner::warm(), true), (Learner::default(), false)] {
+        (0..3).for_each(|_| learner.transfer(pair(0, 0), 2_100));
+        assert_eq!(learner.extra_ms(pair(0, 0)).is_none(), is_avoided);
+        learner.pass(5_000);
+        assert_eq!(
+            learner.paths.bad_paths(learner.now)[0].fault,
+            PathFault::AsSlowAsPrefill
+        );
+    }
+}
+
+#[test]
+fn equally_slow_paths_become_the_usual_ones() {
+    let mut learner = Learner::default();
+    (0..100).for_each(|n| learner.transfer(pair(n % 4, n / 4 % 4), 700));
+    assert!((0..16).all(|n| learner.extra_ms(pair(n / 4, n % 4)) == Some(0)));
+    assert!(learner.paths.usual.time_us(TOKENS) > 600_000 && learner.paths.bad_paths(learner.now).is_empty());
+}
+
+#[test]
+fn number_of_paths_is_limited() {
+    let mut paths = Paths::default();
+    for n in 0..100_000 {
+        paths.on_success(Micros(n.into()), pair(n % 300, n / 300), TOKENS);
+        assert!(paths.known.len() <= MAX_PATHS);
+    }
+    assert!(paths.known.contains_key(&pair(99_999 % 300, 99_999 / 300)));
+    assert!(size_of::<(Pair, Path)>() <= 64);
+    paths.update(Micros(100_000).plus(MEMORY));
+    assert!(paths.known.is_empty());
+}
