@@ -156,7 +156,9 @@ impl Paths {
     /// Learns from a transfer whose time was seen.
     pub(crate) fn on_transfer(&mut self, now: Micros, pair: Pair, transfer: Transfer) {
         let Transfer { tokens, took_us, .. } = transfer;
-        let (own_us, usual_us) = (took_us.saturating_sub(transfer.waited_us), self.usual.time_us(tokens));
+        // A busy decode worker is no excuse for a path that is already avoided.
+        let excused_us = self.extra_us(pair, tokens).map_or(0, |_| transfer.waited_us);
+        let (own_us, usual_us) = (took_us.saturating_sub(excused_us), self.usual.time_us(tokens));
         let is_slow = |time_us: u64, usual_us: u64| tokens > 0 && time_us > 2 * usual_us + NOISE_US;
         let is_like_prefill = transfer
             .prefill_us
@@ -171,7 +173,9 @@ impl Paths {
         }
         match fault {
             Some(fault) => self.on_trouble(now, pair, fault, tokens, own_us),
-            None => self.on_success(now, pair, if is_slow(took_us, usual_us) { 0 } else { tokens }),
+            // The wait may hide a slow path.
+            None if is_slow(took_us, usual_us) => {}
+            None => self.on_success(now, pair, tokens),
         }
     }
 

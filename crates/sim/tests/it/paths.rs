@@ -1,4 +1,5 @@
 //! Seeded disaggregated fleets whose transfer paths break or slow down, and are repaired. `CAIRN_SEEDS` sets the number of seeds.
+#![allow(clippy::print_stdout)]
 
 use std::ops::Range;
 

@@ -124,6 +124,15 @@ fn bad_card_is_blamed_for_paths_that_were_not_tried() {
 }
 
 #[test]
+fn transfer_to_a_busy_worker_acquits_no_bad_card() {
+    let mut learner = Learner::warm();
+    (0..3).for_each(|decode| learner.transfer(pair(0, decode), 2_100));
+    (0..3).for_each(|decode| learner.transfer(pair(1, decode), QUICK_MS));
+    learner.observe(pair(0, 3), TOKENS, 2_100, 2_000);
+    assert_eq!(learner.extra_ms(pair(0, 3)), None);
+}
+
+#[test]
 fn path_as_slow_as_a_prefill_is_avoided_if_another_is_sound() {
     for (mut learner, is_avoided) in [(Learner::warm(), true), (Learner::default(), false)] {
         (0..3).for_each(|_| learner.transfer(pair(0, 0), 2_100));
