@@ -8,6 +8,7 @@ mod herd;
 mod injected_bugs;
 mod instructions;
 mod isolation;
+mod paths;
 mod queue;
 mod roles;
 mod seeds;
