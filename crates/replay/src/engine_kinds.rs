@@ -71,7 +71,7 @@ impl std::fmt::Display for EngineKind {
         };
         let facts = [
             Some(role.to_owned()),
-            (self.ranks > 1).then(|| format!("{} ranks in lockstep", self.ranks)),
+            (self.ranks > 1).then(|| format!("a DP group of {} ranks", self.ranks)),
             self.timing.map(speed),
             self.capacity_tokens
                 .map(|tokens| format!("a GPU cache of {} tokens", grouped(tokens))),

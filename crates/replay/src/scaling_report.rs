@@ -81,13 +81,13 @@ impl Scaling {
             ];
             let remark = match mean(&|one| one.unreachable_share * 100.0) {
                 ..1.0 => String::new(),
-                percent => format!("  a target is out of reach for {percent:.0} % of the time"),
+                percent => format!("  an SLO is out of reach for {percent:.0} % of the time"),
             };
             text += &line(policy, cells, &remark);
         }
         let head = [
             "engine hours",
-            "in time %",
+            "SLOs met %",
             "mean engines",
             "most engines",
             "scale-outs",

@@ -288,7 +288,7 @@ fn print_groups(groups: &[LockstepGroup], workers: &[WorkerStatus]) {
         return;
     }
     let mut rows = vec![
-        ["LOCKSTEP GROUP", "POOL", "RANKS", "STATE", "API SERVERS"]
+        ["DP GROUP", "POOL", "RANKS", "STATE", "API SERVERS"]
             .map(String::from)
             .to_vec(),
     ];
