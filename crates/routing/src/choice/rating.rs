@@ -113,7 +113,7 @@ impl Rater<'_> {
             .filter(|_| request.may_split)
             .filter_map(|pool| fleet.paths(pool));
         let probed = paths.find(|paths| paths.is_probe(now, request));
-        let mut candidates = Vec::with_capacity(slots.len());
+        let (mut candidates, mut doubted) = (Vec::with_capacity(slots.len()), Vec::new());
         for &slot in slots {
             let Some(state) = fleet.get(slot) else { continue };
             let load = (self.ledger.load(now, slot)).without(state.adapter_slots.stalled_requests());
@@ -237,8 +237,12 @@ impl Rater<'_> {
                 terms.risk_us = inputs.risk.cost_us(terms.ttft());
             }
             let reason = needs.ineligible_reason(now, state, &load);
+            if request.may_split && reason.is_some_and(is_last_resort) {
+                doubted.push((candidates.len(), role));
+            }
             candidates.push(candidate(&state.facts, lacks_decoders, reason, inputs, terms));
         }
+        complete_pairs(&mut candidates, &doubted);
         if let Some((keeper, previous)) = needs.keeper.zip(conversation) {
             move_if_cached(keeper, &previous, &mut candidates);
         }
@@ -284,6 +288,20 @@ fn freed_tokens(facts: &WorkerFacts, load: &Load) -> u64 {
     let running = load.in_flight().saturating_sub(load.waiting());
     let used = facts.capacity_tokens * u64::from(load.kv_usage) / 1024;
     used.checked_div(u64::from(running)).unwrap_or(0)
+}
+
+/// Lets a role without an eligible worker use its last resorts, if no worker could serve the whole request (INV-10). `doubted` has
+/// their positions and roles.
+fn complete_pairs(candidates: &mut [Candidate], doubted: &[(usize, Role)]) {
+    if doubted.is_empty() || (candidates.iter()).any(|c| c.ineligible_reason.is_none_or(is_last_resort)) {
+        return;
+    }
+    let lacks_prefill = !candidates.iter().any(|c| c.prefill_leg);
+    let lacks_decode = !candidates.iter().any(|c| c.decode_leg);
+    for &(at, role) in doubted {
+        candidates[at].prefill_leg = lacks_prefill && role == Role::Prefill;
+        candidates[at].decode_leg = lacks_decode && role == Role::Decode;
+    }
 }
 
 fn candidate(

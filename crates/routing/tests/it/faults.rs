@@ -520,6 +520,20 @@ fn slow_transfers_stop_splits_until_they_are_quick_again() {
 }
 
 #[test]
+fn pair_uses_doubted_workers_if_their_role_has_no_other() {
+    for (doubted, prefill, decode) in [([0, 1], 0..2, 2..4), ([2, 3], 0..2, 2..4), ([0, 2], 1..2, 3..4)] {
+        let mut fleet = split_fleet();
+        for (at, facts) in fleet.iter_mut().enumerate() {
+            (facts.decode_serves_whole, facts.fails_checks) = (false, doubted.contains(&at));
+        }
+        let (mut routing, facts) = (core(1, &fleet), splittable(4_000));
+        let choice = routing.choose(ms(0), &facts, &NONE).unwrap();
+        assert!(prefill.contains(&choice.prefill_worker().0) && decode.contains(&choice.answering_worker().0));
+        assert_eq!(routing.status(ms(0)).record(&choice, &facts).verify(), Ok(()));
+    }
+}
+
+#[test]
 fn prefill_workers_serve_whole_requests_without_decoders() {
     for serves_whole in [true, false] {
         let mut fleet = split_fleet();
