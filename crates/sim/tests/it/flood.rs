@@ -20,7 +20,7 @@ fn short_ttft_p90_s(long_tokens: u32) -> f64 {
         ..ModelConfig::default()
     };
     for _ in 0..ENGINES {
-        world.add_engine(config.clone(), |_| {});
+        world.add_engine(config, |_| {});
     }
     let send = |world: &mut World, tenant, tokens| {
         let request = Request {
