@@ -114,8 +114,12 @@ async fn sglang_gets_the_room_of_a_message_in_headers() {
     })
     .await;
     let router = cluster.router().await;
-    ok(router.addr, post(MESSAGES, body(MESSAGES, json!({})))).await;
-    eventually("both requests", async || counts(&cluster) == [1, 1]).await;
+    // A real decode engine can't respond before the prefill engine has the request.
+    cluster.engines[1].set(Mode::Hang);
+    tokio::select! {
+        _ = send(router.addr, post(MESSAGES, body(MESSAGES, json!({})))) => panic!("a response without a decode"),
+        _ = eventually("both requests", async || counts(&cluster) == [1, 1]) => {}
+    }
     let [prefill, decode] = [0, 1].map(|i| {
         let headers = &requests(&cluster.engines[i])[0].headers;
         ["host", "port", "room"].map(|part| headers[format!("x-override-bootstrap-{part}")].clone())
