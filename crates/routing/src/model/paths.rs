@@ -179,10 +179,15 @@ impl Paths {
         }
     }
 
-    /// Learns from a transfer that has worked, and is known to have been quick for `tokens`; 0 if its time says nothing.
-    pub(crate) fn on_success(&mut self, now: Micros, pair: Pair, tokens: u32) {
-        let was_feared = self.extra_us(pair, tokens.max(LONG_TOKENS)) != Some(0);
-        let path = self.path(now, pair);
+    /// Learns from a transfer that has worked `at` some time, and is known to have been quick for `tokens`; 0 if its time says nothing.
+    ///
+    /// A response without a stream shows that only at its end, and the path may have broken meanwhile.
+    pub(crate) fn on_success(&mut self, at: Micros, pair: Pair, tokens: u32) {
+        if self.known.get(&pair).is_some_and(|path| path.at > at) {
+            return;
+        }
+        let was_feared = at >= self.probed && self.extra_us(pair, tokens.max(LONG_TOKENS)) != Some(0);
+        let path = self.path(at, pair);
         let is_disproved = |bad: &mut Trouble| bad.fault == PathFault::Fails || tokens >= bad.tokens.min(8_192) / 2;
         path.trouble.take_if(is_disproved);
         path.failures <<= 1;

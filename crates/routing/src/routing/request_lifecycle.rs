@@ -433,7 +433,7 @@ impl Routing {
             let tokens = (ticket.transfer_tokens, ticket.prompt_tokens);
             (self.fleet).observe_transfer(now, (prefill, decode), start, tokens, &self.ledger);
         } else if let Some(paths) = self.fleet.paths_mut((prefill, decode)) {
-            paths.on_success(now, (prefill, decode), 0);
+            paths.on_success(ticket.prefill_done.unwrap_or(ticket.sent), (prefill, decode), 0);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Seeded disaggregated fleets whose transfer paths break or slow down, and are repaired. `CAIRN_SEEDS` sets the number of seeds.
+//! Seeded disaggregated fleets whose transfer paths break or slow down, and are repaired. `CAIRN_PATHS_SEEDS` sets the number of seeds.
 #![allow(clippy::print_stdout)]
 
 use std::ops::Range;
@@ -166,6 +166,8 @@ fn check(plan: &Plan) -> Vec<&'static str> {
         during.len(),
         after.len()
     );
+    // Where most requests do without a split, its share varies widely even in a sound fleet.
+    let kept_min = if split_before < 0.5 { 0.25 } else { 0.6 };
     let rules = [
         (before.is_empty(), "a sound fleet has no finding"),
         (bad <= 0.15, "bad paths are avoided"),
@@ -173,7 +175,7 @@ fn check(plan: &Plan) -> Vec<&'static str> {
             failed <= if plan.decoders_serve_whole { 0.0 } else { 0.05 },
             "requests are served",
         ),
-        (split_during >= 0.6 * split_before, "sound paths stay in use"),
+        (split_during >= kept_min * split_before, "sound paths stay in use"),
         (!during.is_empty() && wrong == 0, "the bad paths are named"),
         // A path that no request wants isn't probed either.
         (after.is_empty() || split_after < 0.5, "findings end after the repair"),
@@ -188,7 +190,7 @@ fn check(plan: &Plan) -> Vec<&'static str> {
 
 #[test]
 fn bad_paths_are_avoided_named_and_used_after_repair() {
-    let plans = (0..std::env::var("CAIRN_SEEDS").map_or(24, |seeds| seeds.parse().unwrap())).map(draw);
+    let plans = (0..cairn_testkit::env_or("CAIRN_PATHS_SEEDS", 24)).map(draw);
     let broken = plans
         .map(|plan| (check(&plan), plan))
         .filter(|(rules, _)| !rules.is_empty());
@@ -227,6 +229,53 @@ fn large_fleet_avoids_bad_paths_that_it_has_not_tried() {
         let failed = run.share(45..55, |call| !call.is_served());
         println!("large: bad {bad:.3} failed {failed:.3}");
         assert!(bad <= bad_max && failed <= 0.01, "{bad} {failed} {plan:?}");
+    }
+}
+
+/// Long responses without a stream end long after their transfer, which was before the fault.
+#[test]
+fn three_broken_prefill_engines_of_four_are_avoided_soon() {
+    for recomputes in [false, true] {
+        let plan = Plan {
+            seed: 0,
+            prefills: 4,
+            decodes: 4,
+            routers: 1,
+            streamed: true,
+            decoders_serve_whole: true,
+            network: Network {
+                cards: (0..3).map(|engine| (engine, Link::Broken)).collect(),
+                recomputes,
+                ..Network::default()
+            },
+        };
+        let mut run = Run::new(&plan);
+        for second in 1..BREAKS as u32 {
+            run.until(second.into());
+            for number in 2 * second..2 * second + 2 {
+                let request = Request {
+                    keys: keys(u64::MAX - u64::from(number), 3_000 / 128),
+                    tokens: 3_000,
+                    output: 60 * number,
+                    ..Request::default()
+                };
+                run.world.send(0, request);
+            }
+        }
+        run.until(BREAKS + 2);
+        run.world.network = plan.network.clone();
+        let found = run.until(BREAKS + 50);
+        assert!(run.world.settles_within(seconds(120)));
+        let late = BREAKS + 17..BREAKS + 47;
+        let (bad, served) = (
+            run.share(late.clone(), |call| run.has_used_bad_path(call)),
+            run.share(late, Call::is_served),
+        );
+        assert!(bad <= 0.1 && served == 1.0, "{bad} {served} {plan:?}");
+        assert!(
+            !found.is_empty() && found.iter().all(|path| run.is_right(path)),
+            "{found:?}"
+        );
     }
 }
 

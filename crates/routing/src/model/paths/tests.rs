@@ -165,3 +165,18 @@ fn number_of_paths_is_limited() {
     paths.update(Micros(100_000).plus(MEMORY));
     assert!(paths.known.is_empty());
 }
+
+#[test]
+fn response_that_began_before_a_failure_acquits_no_path() {
+    let mut learner = Learner::default();
+    learner.transfer(pair(0, 0), QUICK_MS);
+    let began = learner.now;
+    learner.pass(1_000);
+    (0..2).for_each(|_| learner.fail(pair(0, 0)));
+    learner.paths.on_success(began, pair(0, 0), 0);
+    learner.pass(1_000);
+    assert_eq!(learner.extra_ms(pair(0, 0)), None);
+    learner.paths.on_success(learner.now, pair(0, 0), 0);
+    learner.pass(1_000);
+    assert_eq!(learner.extra_ms(pair(0, 0)), Some(0));
+}
