@@ -478,7 +478,7 @@ fn pair_with_failing_transfers_is_avoided_for_a_while() {
     );
 }
 
-/// Two prefill and two decode workers. The decode workers stream so many responses that a long prompt is split.
+/// Two prefill and two decode workers. The decode workers stream 40 responses, so a long prompt is split.
 fn busy_split_fleet() -> cairn_routing::Routing {
     let mut routing = core(1, &split_fleet());
     for _ in 0..40 {
