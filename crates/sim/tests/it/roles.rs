@@ -1,5 +1,7 @@
 //! Random P/D fleets whose roles differ as in the official recipes: decode engines have small steps, and prefill engines have few slots
 //! and slow steps. The twin of each fleet has decode engines that compute no prompts, so their steps can't matter there.
+//!
+//! Known fault: 6 of the first 120 seeds fail, for example 18 and 23. Their signal for prefill engines is 1.4 to 4 times that of the twin.
 
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_index::{Role, WorkerId};
