@@ -156,8 +156,12 @@ def test_transferred_prompts_give_the_same_text(cluster, trace_ids):
     pytest.param(5, "/v1/messages", False, marks=pytest.mark.soak),
     pytest.param(6, "/v1/responses", False, marks=pytest.mark.soak)])
 def test_requests_of_coding_agents_are_split(cluster, trace_ids, n, path, stream):
+    # A stream shows its transfer's time. On a busy CPU, the router then avoids the path until its next probe.
+    if n > 3:
+        cluster.routers[0].stop()
+        cluster.routers[0].start()
     before = transferred(cluster.engines[1])
-    check(n, LENGTHS[0], cluster.engines, cluster.router_urls[0], path, stream)
+    check(n, LENGTHS[0], cluster.engines, cluster.wait().router_urls[0], path, stream)
     assert transferred(cluster.engines[1]) - before >= LENGTHS[0] - 64
 
 
