@@ -3,6 +3,8 @@
 //! Prefill and decode engines run with different kernels, step sizes and slots. So each role has its own costs, and a worker is compared
 //! only with those of its role.
 
+use std::cmp::Reverse;
+
 use cairn_index::Role;
 
 use super::WorkerState;
@@ -20,6 +22,9 @@ const UPDATE_INTERVAL: Micros = Micros::from_ms(100);
 /// The first observations of a pool update all its workers immediately.
 const IMMEDIATE_UPDATES: u32 = 16;
 
+/// A role's cost of prompts is reliable after this number of observations with a prompt. Fewer can't separate the fixed cost of a
+/// step from the cost of a token.
+const PROMPTS_TO_TRUST: u32 = 32;
 /// The roles that have a model.
 const ROLES: [Role; 3] = [Role::Prefill, Role::Both, Role::Decode];
 
@@ -43,6 +48,8 @@ pub(super) struct RoleModel {
     /// The sequence slots that a worker has shown last; 0 if none has.
     pub(super) slots: u32,
     pub(super) observations: u32,
+    /// The observations that include a prefill.
+    prompts: u32,
     has_workers: bool,
 }
 
@@ -75,7 +82,8 @@ impl Default for PoolModel {
                 least_factor: 1.0,
                 slots: 0,
                 observations: 0,
-                has_workers: false,
+ prompts: 0,
+ has_workers: false,
             }),
             speeds: DEFAULT_SPEEDS,
             least_factor: 1.0,
@@ -106,27 +114,31 @@ impl PoolModel {
         speeds.with_stepping(steps.further_steps(0.0) * f64::from(speeds.step_us))
     }
 
-    /// The speeds of the role that computes the pool's prompts.
+    /// The speeds of the role that computes the pool's prompts. Prefill workers may be almost unused while decode workers have
+    /// capacity. The decode workers' costs are then the better estimate.
     pub(crate) fn prefill_speeds(&self) -> Speeds {
-        self.first_known([Role::Prefill, Role::Both, Role::Decode]).speeds
+        let roles = [Role::Prefill, Role::Both, Role::Decode];
+        self.best_known(roles, |model| model.prompts.min(PROMPTS_TO_TRUST)).speeds
     }
 
     /// The speeds of the role that generates the pool's responses.
     pub(crate) fn decode_speeds(&self) -> Speeds {
-        self.first_known([Role::Decode, Role::Both, Role::Prefill]).speeds
+        self.best_known([Role::Decode, Role::Both, Role::Prefill], |_| 0).speeds
     }
 
-    /// The first of these roles that has been observed. Roles that still have workers come first.
-    fn first_known(&self, roles: [Role; ROLES.len()]) -> &RoleModel {
+    /// The observed role with the most `evidence`, or the first one in a tie. Roles that still have workers come first.
+    fn best_known(&self, roles: [Role; ROLES.len()], evidence: impl Fn(&RoleModel) -> u32) -> &RoleModel {
         let models = roles.map(|role| self.role(role));
-        let known = models.into_iter().filter(|model| model.observations > 0);
-        known.min_by_key(|model| !model.has_workers).unwrap_or(models[0])
+        let observed = models.into_iter().filter(|model| model.observations > 0);
+        let best = observed.min_by_key(|model| (!model.has_workers, Reverse(evidence(model))));
+        best.unwrap_or(models[0])
     }
 
     pub(super) fn observe(&mut self, now: Micros, role: Role, sample: &Sample) {
         let model = self.role_mut(role);
         model.steps.observe(now, sample);
         model.observations = model.observations.saturating_add(1);
+ model.prompts = model.prompts.saturating_add((sample.amounts.awaited_tokens > 0.0).into());
         (self.observations, self.has_news) = (self.observations.saturating_add(1), true);
     }
 
