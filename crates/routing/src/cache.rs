@@ -7,7 +7,6 @@ pub(crate) mod hot_prefixes;
 pub(crate) mod no_hit;
 pub(crate) mod overlay;
 pub(crate) mod prediction_error;
-pub(crate) mod replication;
 
 use crate::Slot;
 use conversations::Conversations;

@@ -5,6 +5,7 @@ use cairn_index::{DegradedReason, Role, SyncState, WorkerId, WorkerOverlap};
 use serde::{Deserialize, Serialize};
 
 use crate::Fingerprint;
+use crate::units::Sequences;
 
 /// What a request's block keys were made from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -79,12 +80,9 @@ pub struct RequestFacts<'a> {
 }
 
 impl<'a> RequestFacts<'a> {
-    /// A client can name any number of choices, and no engine runs more sequences at once.
-    pub(crate) const SEQUENCES_MAX: u32 = 1_024;
-
     /// The sequences that the engine generates.
-    pub(crate) fn sequences(&self) -> u32 {
-        (self.prompts.max(1).saturating_mul(self.choices.max(1))).min(Self::SEQUENCES_MAX)
+    pub(crate) fn sequences(&self) -> Sequences {
+        Sequences::new(self.prompts.max(1).saturating_mul(self.choices.max(1)))
     }
 
     /// The names of all pools that serve it.
@@ -175,7 +173,7 @@ impl<F: Fn(WorkerId) -> Reuse> ReuseByWorker for F {
 pub struct WorkerFacts {
     /// The worker's id.
     pub worker: WorkerId,
-    /// Equal for the ranks of one engine, which die together, and on all routers. A group in lockstep is one engine, also if it
+    /// Equal for the ranks of one engine, which die together, and on all routers. A DP group is one engine, also if it
     /// has several API servers.
     pub engine: u64,
     /// Whether the ranks of its engine make each step together.

@@ -1,8 +1,10 @@
 //! The workers that a router knows, with their facts and what it has learned about them.
 
 mod expected;
+mod failed_ranks;
 mod learning;
 pub(crate) mod paths;
+mod pauses;
 mod pool_model;
 pub(crate) mod suitability;
 mod targets;
@@ -21,14 +23,14 @@ use crate::health::progress::Progress;
 use crate::health::suspicion::Suspicion;
 use crate::ids::Slot;
 use crate::load::adapter_slots::AdapterSlots;
+use crate::load::batch::Batch;
+use crate::load::counters::EngineCounters;
 use crate::load::ledger::{Backlog, FRAME_TTL, Ledger};
 use crate::load::utilization::{RecentWork, Utilization};
-use crate::model::batch::Batch;
-use crate::model::counters::EngineCounters;
 use crate::model::pace::Pace;
 use crate::model::paths::Paths;
-use crate::queue::controller::Supply;
-use crate::queue::gate::{Gate, capacity_of};
+use crate::working_set::controller::Supply;
+use crate::working_set::gate::{Gate, capacity_of};
 use crate::{DEFAULT_SPEEDS, Load, Micros, Speeds, WorkerFacts};
 pub(crate) use learning::OVERDUE_FACTOR;
 pub(crate) use pool_model::PoolModel;
@@ -53,7 +55,7 @@ pub(crate) struct WorkerState {
     pub(crate) recent_prefills: RecentWork,
     /// Ordinal of the last decision that chose the worker.
     pub(crate) last_chosen: Option<u64>,
-    /// The same for any rank of its group.
+    /// Ordinal of the last decision that chose any rank of its group.
     pub(crate) group_chosen: Option<u64>,
     pub(crate) progress: Progress,
     pub(crate) pace: Pace,
@@ -64,7 +66,7 @@ pub(crate) struct WorkerState {
     pub(crate) cached_since: Micros,
     /// Like `prediction_error`, for tokens that were only expected because the conversation was here before.
     pub(crate) conversation_error: PredictionError,
-    /// The classes and targets of the expected responses for which it keeps room.
+    /// The classes and SLOs of the expected responses for which it keeps room.
     expected: SmallVec<[(i32, Micros); 1]>,
     pub(crate) highest_class: expected::HighestClass,
 }
@@ -107,7 +109,7 @@ struct Pool {
     /// Slots of the pool's workers, sorted by worker id.
     slots: Vec<Slot>,
     utilization: Utilization,
-    /// The same for its groups.
+    /// The utilization of its DP groups.
     group_utilization: Utilization,
     model: PoolModel,
     gate: Gate,

@@ -1,4 +1,4 @@
-//! Ids of routers and worker slots.
+//! Ids of routers, worker slots and requests.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,3 +17,7 @@ impl Slot {
         self.0 as usize
     }
 }
+
+/// Equal for a request and its repetitions. 0: the request is unknown, and is never rejected.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct Fingerprint(pub u64);

@@ -16,33 +16,41 @@
 //! | a turn to send to the other routers | [`Routing::frame`] | its own frame |
 //! | a question | [`Routing::status`], [`Routing::explain`], [`Routing::demand`], [`Routing::drain_progress`] | the answer |
 //!
+//! Each folder imports only from those above it in this table, and from the single files such as `facts`.
+//!
 //! | Folder | Job |
 //! |---|---|
 //! | `model` | how long an engine takes, learned from responses and counters |
-//! | `load` | what each worker has to do now |
 //! | `cache` | what is known about caches in addition to the index |
+//! | `health` | the outcomes of attempts, and what is held against workers and requests |
+//! | `load` | what each worker has to do now |
+//! | `working_set` | how many conversations a pool's caches can keep |
+//! | `fleet` | the state of workers and pools |
 //! | `choice` | costs, policies and decision records |
 //! | `queue` | requests that wait in the router |
-//! | `scaling` | the number of workers that meets latency targets |
-//! | `health` | failures, and whose fault they are |
-//! | `aborts` | whether a trainer has aborted all requests |
-//! | `fleet`, `routing` | the state of workers and pools, and the calls that connect these parts |
+//! | `scaling` | the number of workers that meets the SLOs |
+//! | `routing` | the calls that connect these parts |
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
-mod aborts;
 mod cache;
 mod choice;
+mod claim;
 mod facts;
 mod fleet;
 mod health;
 mod ids;
 mod load;
 mod model;
+mod plan;
 mod queue;
 mod routing;
 mod scaling;
+mod seeded_random;
+mod slo;
 mod time;
+mod units;
+mod working_set;
 
 pub use cache::ViewState;
 pub use cache::contradictions::Contradictions;
@@ -50,45 +58,50 @@ pub use cache::conversations::{MAX_FRAME_TURNS, Phase, Turn};
 pub use cache::hand_over::{DrainPhase, DrainProgress, HandOver, MAX_FRAME_HAND_OVERS};
 pub use cache::hot_prefixes::ReusedPrefix;
 pub use cache::no_hit::{NoHitFacts, NoHitReason, no_hit_reasons};
-pub use cache::overlay::STRIDE;
-pub use cache::prediction_error::PredictionError;
-pub use choice::cost::{GroupInputs, Inputs, NEVER_CHOSEN, TRUST_FULL, Terms};
+pub use cache::overlay::{STRIDE, SpeculativePrefix};
+pub use cache::prediction_error::{PredictionError, TRUST_FULL};
+pub use choice::cost::{GroupInputs, Inputs, NEVER_CHOSEN, Terms};
+pub use choice::decision::Decision;
 pub use choice::decision_record::{
     AvoidedPair, CandidateTerms, Choice, DecisionRecord, RECORD_VERSION, SlowPair, VerifyError,
 };
 pub use choice::policy::{self, Candidate, Policy, PolicyConfig, PolicyError, Reason};
 pub use choice::risk::Risk;
-pub use choice::selection::{ChoiceError, Plan};
+pub use choice::selection::ChoiceError;
+pub use claim::Claim;
 pub use facts::{IneligibleReason, KeySource, RequestFacts, Reuse, ReuseByWorker, WorkerFacts};
 pub use health::attempts::{Attempts, Retry};
-pub use health::blame::TimeLimits;
+pub use model::lengths::Length;
+pub use plan::Plan;
+
 pub use health::circuit_breaker::{BreakerState, CircuitBreaker};
 pub use health::outcome::{Cause, End, Ending, Failure, Observed};
 pub use health::progress::{Counters, Inquiry, Probed};
-pub use health::quarantine::{Death, Fingerprint, MAX_FRAME_DEATHS};
+pub use health::quarantine::{Death, MAX_FRAME_DEATHS};
 pub use health::retry_budget::{RETRY_FLOOR, RETRY_PERCENT};
 pub use health::suspicion::{Examination, Liveness};
-pub use health::watch::{Condition, Reach, Verdict, WATCH_INTERVAL};
-pub use ids::RouterName;
+
+pub use ids::{Fingerprint, RouterName};
 pub use load::ledger::{
     FRAME_TTL, FrameOutcome, GroupLoad, Load, LoadReport, MAX_FRAME_QUEUES, MAX_REMOTE_ROUTERS, MAX_RESERVATIONS,
-    MAX_WORKERS_PER_FRAME, PoolQueue, REPORT_TTL, RemoteReservation, Reserved, RouterFrame, SpeculativePrefix,
+    MAX_WORKERS_PER_FRAME, PoolQueue, REPORT_TTL, RemoteReservation, Reserved, RouterFrame,
 };
+pub use load::stall::ParallelPrefill;
 pub use model::accuracy::{Accuracy, Errors, Times};
 pub use model::paths::{BadPath, PathFault};
-pub use model::pause::Beside;
 pub use model::slack::{Harm, ONE_MISS, Slack};
 pub use model::speeds::{DEFAULT_SPEEDS, Speeds};
-pub use queue::claim::{Claim, Exit, QueueId, Refusal, WaitReason};
 pub use queue::limits::{Occupancy, QueueLimits};
-pub use queue::{DISPATCH_INTERVAL, fit::Fit, fit::Obstacle, look::Waiting};
+pub use queue::outcome::{Exit, QueueId, Refusal, WaitReason};
+pub use queue::{DISPATCH_INTERVAL, fit::Fit, fit::Obstacle, scan::Waiting};
 pub use routing::{
-    Action, CONFIRMATION_TTL, Decision, Ended, Length, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, RequestEvent, ResponseEvent,
-    Routing, RoutingConfig, Sent, Setting, Shown, Status, Task, Ticket, WorkerEvent,
+    Action, CONFIRMATION_TTL, Condition, Ended, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Reach, RequestEvent, ResponseEvent,
+    Routing, RoutingConfig, Sent, Setting, Shown, Status, Task, Ticket, TimeLimits, Verdict, WATCH_INTERVAL,
+    WorkerEvent,
 };
 pub use scaling::demand::{Demand, IN_USE_FOR};
-pub use scaling::share::{InvalidShare, TargetShare};
-pub use scaling::sizing::{Sizing, Targets};
+pub use scaling::sizing::Sizing;
+pub use slo::{InvalidShare, TargetShare, Targets};
 pub use time::Micros;
 
 use health::retry_budget::RetryBudget;

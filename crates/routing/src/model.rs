@@ -1,19 +1,17 @@
 //! The learned model of an engine. `docs/model.md` describes it.
 //!
 //! [`step`] learns the costs of a scheduler step from all workers of a role in a pool, and [`pace`] the factor by which one worker differs.
-//! [`speeds`] is the result, and [`batch`] applies it to a worker's load.
-//! [`counters`] reads the engine's own numbers, for its slots and its speed.
+//! [`speeds`] is the result. [`lengths`] and [`slack`] describe responses, and their chance to miss a TPOT SLO.
 //! [`transfer`] learns the usual time of a KV transfer, and [`paths`] the pairs of workers that differ from it.
 
 pub(crate) mod accuracy;
-pub(crate) mod batch;
-pub(crate) mod counters;
+
 pub(crate) mod lengths;
 pub(crate) mod pace;
 pub(crate) mod paths;
-pub(crate) mod pause;
+
 pub(crate) mod slack;
 pub(crate) mod speeds;
-pub(crate) mod stakes;
+
 pub(crate) mod step;
 pub(crate) mod transfer;

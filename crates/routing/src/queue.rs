@@ -1,37 +1,28 @@
 //! The requests that wait in a router, in one queue for each pool (ADR 15 and 25).
 //!
+//! `docs/formulas.md` has the admission rule.
+//!
 //! | File | Job |
 //! |---|---|
-//! | `claim`, `entry`, `limits` | what a request may wait for, what it needs, and how many may wait |
+//! | `entry`, `limits`, `outcome` | what a waiting request needs, how many may wait, and why they leave |
 //! | `line`, `overdue` | their order, and its exception |
-//! | `view`, `fit`, `allowance`, `ahead` | what a queue sees of the fleet, and whether a request fits a worker |
-//! | `depth` | how many prompts a worker computes at once |
-//! | `look`, `room`, `hint` | who has the turn, and when a request is worth a new decision |
+//! | `view`, `fit`, `allowance` | what a queue sees of the fleet, and whether a worker admits a request |
+//! | `scan`, `free_workers`, `reservations`, `hint` | which request is dispatched next |
 //! | `pool` | how a request leaves |
-//! | `working_set`, `traffic`, `pauses`, `retention` | estimators: conversations in use, their turns and pauses, what caches keep |
-//! | `controller` | how many conversations serve the most, as a function of those estimates |
-//! | `gate` | connects them, and lets new conversations begin |
 
-pub(crate) mod ahead;
 mod allowance;
-pub(crate) mod claim;
-pub(crate) mod controller;
-pub(crate) mod depth;
 pub(crate) mod entry;
 pub(crate) mod fit;
-pub(crate) mod gate;
+mod free_workers;
 mod hint;
 pub(crate) mod limits;
 pub(crate) mod line;
-pub(crate) mod look;
+pub(crate) mod outcome;
 mod overdue;
-mod pauses;
 pub(crate) mod pool;
-mod retention;
-mod room;
-mod traffic;
+pub(crate) mod reservations;
+pub(crate) mod scan;
 pub(crate) mod view;
-mod working_set;
 
 use std::collections::BTreeMap;
 
@@ -42,7 +33,7 @@ use line::Line;
 use pool::Queue;
 use view::View;
 
-/// Longest time between two looks at the queue: room also comes with time, as engines get on with their prefills.
+/// Longest time between two scans of the queue. Engines gain capacity without any event, as their prefills progress.
 pub const DISPATCH_INTERVAL: Micros = Micros::from_ms(20);
 
 /// The queues of all pools, and the limits that they share.
@@ -50,7 +41,7 @@ pub const DISPATCH_INTERVAL: Micros = Micros::from_ms(20);
 pub(crate) struct Queues {
     /// `None` while nothing is to wait.
     pub(crate) limits: Option<QueueLimits>,
-    /// The pools that have other targets than those of `limits`.
+    /// The pools that have other SLOs than those of `limits`.
     pub(crate) targets: BTreeMap<String, crate::Targets>,
     by_pool: BTreeMap<String, Queue>,
     entered: u64,
@@ -77,14 +68,14 @@ impl Queues {
     }
 
     /// The pools whose queues are about to read all their workers.
-    pub(crate) fn beginning_looks(&self, now: Micros) -> impl Iterator<Item = &str> {
-        let queues = self.by_pool.values().filter(move |queue| queue.begins_look(now));
+    pub(crate) fn beginning_scans(&self, now: Micros) -> impl Iterator<Item = &str> {
+        let queues = self.by_pool.values().filter(move |queue| queue.begins_scan(now));
         queues.map(|queue| &*queue.pool)
     }
 
     /// Whether a queue still works with the workers as it has read them earlier.
-    pub(crate) fn has_lasting_look(&self, now: Micros) -> bool {
-        self.by_pool.values().any(|queue| queue.has_lasting_look(now))
+    pub(crate) fn has_valid_scan(&self, now: Micros) -> bool {
+        self.by_pool.values().any(|queue| queue.has_valid_scan(now))
     }
 
     /// Call when a worker has got a request. It may serve several pools.
@@ -125,7 +116,7 @@ impl Queues {
         displaced != Some(entry.id)
     }
 
-    /// The request to refuse, if the limits are exceeded: the last one of the largest tenant of the lowest class.
+    /// The request to reject, if the limits are exceeded: the last one of the largest tenant of the lowest class.
     fn displaced_by(&self, new: &Entry) -> Option<QueueId> {
         let (limits, owner) = (self.limits.filter(|limits| limits.refuses)?, new.claim.owner);
         let (by_all, by_owner) = limits.are_exceeded(self.lines().map(|(_, line)| &line.occupancy), owner);
@@ -135,7 +126,7 @@ impl Queues {
         lasts.map(|(order, last)| (order, last.id)).max().map(|(_, id)| id)
     }
 
-    /// The request to examine next. A pool that `is_held` gives no request its turn.
+    /// The request to examine next. A pool that `is_held` dispatches nothing.
     pub(crate) fn next(&mut self, view: View<'_>, is_held: impl Fn(&str) -> bool) -> Option<Waiting> {
         let Some(limits) = self.limits else {
             let (_, line) = self.lines().next()?;

@@ -4,37 +4,41 @@ use std::collections::BTreeMap;
 
 use cairn_index::WorkerId;
 
-use crate::aborts::Aborts;
 use crate::cache::{Caches, hand_over::HandOvers};
 use crate::fleet::Fleet;
-use crate::health::blame::Health;
+
 use crate::load::ledger::Ledger;
 use crate::policy::Policies;
 use crate::queue::Queues;
 use crate::scaling::{arrivals::Arrivals, sizer::Sizer};
 use crate::{
-    Demand, FrameOutcome, Load, LoadReport, Micros, PolicyConfig, PolicyError, PredictionError, QueueLimits,
+    Decision, Demand, FrameOutcome, Load, LoadReport, Micros, PolicyConfig, PolicyError, PredictionError, QueueLimits,
     RetryBudget, RouterFrame, RouterName, Speeds, WorkerFacts,
 };
 
+mod aborts;
 mod admission;
+mod blame;
 mod decision;
 mod frames;
-mod progress;
 mod request_lifecycle;
 mod requests;
+mod reserve;
 mod responses;
 mod status;
 mod tasks;
 mod ticket;
+mod token_count;
 mod turns;
+mod verdict;
 mod watch;
 mod workers;
 
+use aborts::Aborts;
 use admission::Admission;
-pub use decision::Decision;
+use blame::Health;
+pub use blame::TimeLimits;
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
-pub use progress::{Length, Shown};
 pub use request_lifecycle::CONFIRMATION_TTL;
 pub use requests::{Action, RequestEvent, Sent};
 pub use responses::{Ended, ResponseEvent};
@@ -42,6 +46,8 @@ pub use status::Status;
 pub use tasks::Task;
 use tasks::Timers;
 pub use ticket::Ticket;
+pub use token_count::Shown;
+pub use verdict::{Condition, Reach, Verdict, WATCH_INTERVAL};
 pub use workers::{Setting, WorkerEvent};
 
 /// Configuration of [`Routing`].

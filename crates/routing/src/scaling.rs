@@ -1,4 +1,4 @@
-//! The number of workers that meets latency targets. `docs/autoscaling.md` describes it.
+//! The number of workers that meets SLOs. `docs/autoscaling.md` describes it.
 //!
 //! [`arrivals`] measures what clients ask of a pool. [`sizing`] is a pure function of that and the model of one worker. Neither knows how
 //! many workers there are. [`seen`] does, and sets a floor by what the router sees of them.
@@ -6,7 +6,7 @@
 pub(crate) mod arrivals;
 pub(crate) mod demand;
 pub(crate) mod seen;
-pub(crate) mod share;
+
 pub(crate) mod sizer;
 pub(crate) mod sizing;
 #[cfg(test)]

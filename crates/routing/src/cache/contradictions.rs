@@ -2,12 +2,12 @@
 //!
 //! This needs no knowledge of the cause. It changes what operators see, and no choice of a worker.
 
-/// A report contradicts a prediction if they differ by this many tokens, and by more than 1/16 of the larger one. A smaller
+/// A report contradicts a prediction if they differ by at least 128 tokens, and by more than 1/16 of the larger one. A smaller
 /// difference is usually the last block of a response, whose event is still on its way.
 const ERROR_TOKENS_MIN: u32 = 128;
 const TOLERATED_FRACTION: u32 = 16;
 
-/// A worker is mispredicted from this many contradictions in its last hits, and until at most one is left. Every worker has a
+/// A worker is mispredicted from five contradictions in its last hits, and until at most one is left. Every worker has a
 /// few, because the requests of other routers can overtake their events.
 const MISPREDICTED_FROM: u32 = 5;
 const MISPREDICTED_UNTIL: u32 = 1;

@@ -135,7 +135,7 @@ fn mark_depth(depth: usize) -> usize {
     depth >> dropped << dropped
 }
 
-/// The blocks up to the mark of a prompt that has so many.
+/// The blocks up to the mark of a prompt with a length of `blocks`.
 fn marked_blocks(blocks: usize) -> usize {
     mark_depth(blocks.saturating_sub(UNSTABLE_BLOCKS).max(1))
 }
@@ -145,7 +145,7 @@ pub(crate) fn mark_of(keys: &[BlockKey]) -> Option<BlockKey> {
     keys.get(marked_blocks(keys.len()) - 1).copied()
 }
 
-/// The tokens up to the mark of a prompt that has so many.
+/// The tokens up to the mark of a prompt with a length of `tokens`.
 pub(crate) fn marked_tokens(tokens: u32, block_tokens: u32) -> u32 {
     let block = block_tokens.max(1);
     marked_blocks((tokens / block) as usize) as u32 * block

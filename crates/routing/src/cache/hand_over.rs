@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use cairn_index::WorkerId;
 
 use super::conversations::{Conversations, Prompt};
-use crate::{Candidate, Decision, IneligibleReason, Load, Micros, WorkerFacts};
+use crate::{Micros, WorkerFacts};
 
 /// Maximum number of workers in a frame's list of hand-overs.
 pub const MAX_FRAME_HAND_OVERS: usize = 4_096;
@@ -19,8 +19,7 @@ const ASKED_WITHIN: Micros = Micros::from_ms(5_000);
 const KNOWN_WITHIN: Micros = Micros::from_ms(2_000);
 /// A conversation counts as ended after a pause of this part of the time that is left. So few remain as the deadline nears.
 const PARTS_OF_PAUSE: u64 = 4;
-/// A copy may wait for this part of its own prefill time. Otherwise the short turns of moved conversations could keep all others out.
-const PARTS_OF_COPY: u64 = 4;
+
 /// Shortest time between two counts of all conversations.
 const CENSUS_INTERVAL: Micros = Micros::from_ms(500);
 
@@ -151,11 +150,17 @@ impl HandOvers {
         }
     }
 
-    /// `facts` are `None` if the worker has left.
-    pub(crate) fn progress(&self, now: Micros, id: WorkerId, facts: Option<&WorkerFacts>, load: Load) -> DrainProgress {
+    /// `facts` are `None` if the worker has left. `requests` are those in flight on it.
+    pub(crate) fn progress(
+        &self,
+        now: Micros,
+        id: WorkerId,
+        facts: Option<&WorkerFacts>,
+        requests: u32,
+    ) -> DrainProgress {
         let (is_draining, is_running) = facts.map_or((true, false), |f| (f.draining, f.healthy && !f.asleep));
         let is_known = now.since(self.leases[&id].since) >= KNOWN_WITHIN;
-        let (conversations, requests) = (self.held(id).conversations, load.in_flight());
+        let conversations = self.held(id).conversations;
         let phase = match (is_draining, is_running, conversations, requests) {
             (false, ..) => DrainPhase::Serving,
             (true, false, ..) => DrainPhase::Done,
@@ -174,22 +179,13 @@ impl HandOvers {
         self.census.get(&worker).copied().unwrap_or_default()
     }
 
-    /// The worker for a copy of a turn. It has little prefill waiting, and a cache with room for it besides all running conversations:
-    /// elsewhere a copy would delay requests or evict what is needed.
-    pub(crate) fn take_successor(&mut self, decision: &Decision) -> Option<WorkerId> {
-        let free_tokens = |c: &Candidate| {
-            let (held, needed) = (self.held(c.worker).tokens, u64::from(c.inputs.prompt_tokens));
-            // A cache of unknown size has room while no conversation runs there.
-            let room = (c.inputs.capacity_tokens / 8 * 7).max(needed);
-            room.checked_sub(held + needed)
-        };
-        let others = (decision.candidates().iter()).filter(|c| c.worker != decision.prefill_worker());
-        let starts_soon =
-            |c: &Candidate| c.inputs.waiting == 0 || c.terms.queue_us <= c.terms.prefill_us / PARTS_OF_COPY;
-        let idle = others.filter(|c| c.ineligible_reason.is_none() && starts_soon(c));
-        let (_, successor) = idle.filter_map(|c| Some((free_tokens(c)?, c.worker))).max()?;
-        self.census.entry(successor).or_default().tokens += u64::from(decision.candidate(successor)?.terms.new_tokens);
-        Some(successor)
+    /// The tokens of a worker's running conversations, and of the copies that it has got since the last census.
+    pub(crate) fn held_tokens(&self, worker: WorkerId) -> u64 {
+        self.held(worker).tokens
+    }
+
+    pub(crate) fn add_copy(&mut self, worker: WorkerId, tokens: u32) {
+        self.census.entry(worker).or_default().tokens += u64::from(tokens);
     }
 
     /// Counts the running conversations of each worker, unless that was done a moment ago.
@@ -215,22 +211,4 @@ impl HandOvers {
 fn is_running(now: Micros, prompt: &Prompt, time_left: Micros) -> bool {
     let paused_since = prompt.ended.filter(|_| prompt.returned.is_none());
     !prompt.is_continued && paused_since.map_or(0, |ended| now.since(ended).0) < time_left.0 / PARTS_OF_PAUSE
-}
-
-/// Leading tokens of a prompt that a candidate wouldn't compute.
-pub(crate) fn reused(candidate: &Candidate) -> u32 {
-    let inputs = &candidate.inputs;
-    inputs.cached_tokens().max(inputs.speculative_tokens)
-}
-
-/// Makes `keeper` ineligible again if the conversation can move: another worker has at least half of its own tokens.
-pub(crate) fn move_if_cached(keeper: WorkerId, previous: &Prompt, candidates: &mut [Candidate]) {
-    let computes = |c: &&Candidate| c.worker != keeper && (c.ineligible_reason.is_none() || c.prefill_leg);
-    let elsewhere = candidates.iter().filter(computes).map(reused).max().unwrap_or(0);
-    if let Some(kept) = candidates.iter_mut().find(|c| c.worker == keeper)
-        && reused(kept).min(previous.tokens).saturating_sub(elsewhere) <= previous.own_tokens / 2
-    {
-        kept.ineligible_reason = Some(IneligibleReason::Draining);
-        (kept.prefill_leg, kept.decode_leg) = (false, false);
-    }
 }

@@ -1,7 +1,8 @@
 //! Hot prefixes: how long requests have waited because too few workers have a prefix cached.
 //!
 //! Requests can wait for the busy workers that have a prefix, or an idle worker can compute it once more. Future
-//! requests are unknown, so this is the ski-rental problem. Its best strategy makes the copy when the total waiting
+//! requests are unknown, so this is the [ski-rental problem](https://en.wikipedia.org/wiki/Ski_rental_problem).
+//! Its best strategy makes the copy when the total waiting
 //! time reaches the cost of a copy. It never costs more than twice the optimum.
 //!
 //! A prefix is identified by its block key at the depth where a request's prompt diverges from everything that workers
@@ -11,7 +12,7 @@ use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 
 use crate::cache::overlay::STRIDE;
-use crate::choice::seeded_random;
+use crate::seeded_random;
 
 /// Price of a copy, in percent of the time to compute the prefix. It is above 100 because the copy evicts other blocks
 /// from a full cache. At 120 the credit is smaller than the load penalty on an idle fleet (see [`crate::choice::cost`]), so no

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
 
 use cairn_blocks::BlockKey;
+use cairn_index::WorkerId;
 use slotmap::SlotMap;
 use smallvec::SmallVec;
 
@@ -27,9 +28,26 @@ pub const MAX_KEYS_PER_ENTRY: usize = 2_048;
 /// Longest lifetime that another router can request.
 pub const MAX_TTL: Micros = Micros::from_ms(120_000);
 
-/// Maximum number of entries per key. A prefix that this many requests in flight are computing doesn't need more of
+/// Maximum number of entries per key. A prefix that 32 requests in flight are computing doesn't need more of
 /// them.
 const MAX_PER_KEY: usize = 32;
+
+/// A prefix of a request in flight.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SpeculativePrefix {
+    /// The worker that computes it.
+    pub worker: WorkerId,
+    /// Every `stride`-th block key of the prompt. The first one is at depth `stride * (first + 1)`.
+    pub keys: Vec<BlockKey>,
+    /// Distance between two keys, in blocks.
+    pub stride: u32,
+    /// Number of keys left out before `keys[0]` because the worker has their blocks cached.
+    pub first: u32,
+    /// Remaining lifetime.
+    pub ttl: Micros,
+    /// Whether the request had its first token: the blocks exist, and no reservation of the sender waits for them.
+    pub ready: bool,
+}
 
 /// Passes keys through unchanged, since they are hashes already.
 #[derive(Default)]
@@ -69,7 +87,7 @@ slotmap::new_key_type! {
 }
 
 #[derive(Debug)]
-pub(crate) struct Prefix {
+pub(crate) struct OverlayEntry {
     pub(crate) slot: Slot,
     /// The router that announced the prefix; `None` for this router.
     router: Option<RouterName>,
@@ -81,7 +99,7 @@ pub(crate) struct Prefix {
     pub(crate) ready: bool,
 }
 
-impl Prefix {
+impl OverlayEntry {
     /// Depth of the last key, in blocks.
     fn end(&self) -> u32 {
         (self.first + self.keys.len() as u32) * STRIDE
@@ -92,7 +110,7 @@ impl Prefix {
 #[derive(Debug, Default)]
 pub struct Overlay {
     limits: OverlayLimits,
-    entries: SlotMap<OverlayId, Prefix>,
+    entries: SlotMap<OverlayId, OverlayEntry>,
     by_key: ByKey<SmallVec<[OverlayId; 2]>>,
     by_expiry: BTreeSet<(Micros, OverlayId)>,
     by_router: BTreeMap<RouterName, BTreeSet<OverlayId>>,
@@ -103,11 +121,15 @@ pub struct Overlay {
 
 /// The duplicate blocks that the entry `id` adds to the others in the `list` of one key, if it `is_ready` or not. All that wait for a
 /// key are duplicates, except for the one that computes it.
-fn duplicates(entries: &SlotMap<OverlayId, Prefix>, list: &[OverlayId], id: OverlayId, is_ready: bool) -> u32 {
+fn duplicates(entries: &SlotMap<OverlayId, OverlayEntry>, list: &[OverlayId], id: OverlayId, is_ready: bool) -> u32 {
     let others = list.iter().filter(|other| **other != id).map(|other| &entries[*other]);
     let there = others.filter(|other| other.slot == entries[id].slot);
     let exists = there.map(|other| other.ready).max();
-    STRIDE * u32::from(exists.is_some_and(|exists| !exists || !is_ready))
+    if exists.is_some_and(|exists| !exists || !is_ready) {
+        STRIDE
+    } else {
+        0
+    }
 }
 
 /// For each slot, how many leading blocks of one request are speculative. The buffer is reused between requests.
@@ -187,7 +209,7 @@ impl Overlay {
     pub(crate) fn insert(&mut self, slot: Slot, keys: &[BlockKey], have: u32, expires: Micros) -> Option<OverlayId> {
         let first = have / STRIDE;
         let later = keys.iter().copied().skip(((first + 1) * STRIDE - 1) as usize);
-        self.add(Prefix {
+        self.add(OverlayEntry {
             slot,
             router: None,
             first,
@@ -197,7 +219,7 @@ impl Overlay {
         })
     }
 
-    fn add(&mut self, prefix: Prefix) -> Option<OverlayId> {
+    fn add(&mut self, prefix: OverlayEntry) -> Option<OverlayId> {
         if prefix.keys.is_empty() || prefix.keys.len() > self.limits.keys {
             return None;
         }
@@ -300,13 +322,13 @@ impl Overlay {
         &mut self,
         now: Micros,
         router: &RouterName,
-        prefixes: impl Iterator<Item = (Slot, &'a crate::SpeculativePrefix)>,
+        prefixes: impl Iterator<Item = (Slot, &'a SpeculativePrefix)>,
     ) {
         let mut old = Vec::from_iter(self.by_router.get(router).into_iter().flatten().copied());
         for (slot, announced) in prefixes {
             let expires = now.plus(Micros(announced.ttl.0.min(MAX_TTL.0)));
             let wanted = (slot, announced.first, announced.keys.last(), announced.keys.len());
-            let is_same = |p: &Prefix| (p.slot, p.first, p.keys.last(), p.keys.len()) == wanted;
+            let is_same = |p: &OverlayEntry| (p.slot, p.first, p.keys.last(), p.keys.len()) == wanted;
             if let Some(at) = old.iter().position(|id| self.entries.get(*id).is_some_and(is_same)) {
                 match announced.ready {
                     true => self.set_ready(old.swap_remove(at), expires),
@@ -315,7 +337,7 @@ impl Overlay {
             } else if announced.stride == STRIDE {
                 let keys = announced.keys.iter().copied().take(MAX_KEYS_PER_ENTRY).collect();
                 let first = announced.first.min(MAX_KEYS_PER_ENTRY as u32);
-                self.add(Prefix {
+                self.add(OverlayEntry {
                     slot,
                     router: Some(router.clone()),
                     first,
@@ -329,7 +351,7 @@ impl Overlay {
     }
 
     /// This router's entries, the newest first.
-    pub(crate) fn own_prefixes(&self) -> impl Iterator<Item = &Prefix> {
+    pub(crate) fn own_prefixes(&self) -> impl Iterator<Item = &OverlayEntry> {
         let all = self.by_expiry.iter().rev().map(|(_, id)| &self.entries[*id]);
         all.filter(|prefix| prefix.router.is_none())
     }

@@ -3,7 +3,8 @@
 //! If an engine keeps reporting less than predicted, predictions for it are scaled down within about ten requests. They
 //! recover as fast.
 
-use crate::choice::cost::TRUST_FULL;
+/// Full trust in the predictions for a worker.
+pub const TRUST_FULL: u32 = 1024;
 
 /// Weight of the newest request in 1/16. After 20 requests, 93 % of an old error is gone (0.875^20 = 0.07).
 const NEWEST_WEIGHT_16THS: u64 = 2;

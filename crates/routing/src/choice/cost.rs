@@ -1,15 +1,15 @@
 //! The cost of a request on one worker, until its response ends: for itself, and for the other requests there.
 //!
-//! It uses integer arithmetic on recorded inputs only, so that a recorded decision can be repeated exactly on any
+//! `docs/formulas.md` lists the terms. The code uses integer arithmetic on recorded inputs only, so that a recorded decision can be repeated exactly on any
 //! machine. Prefill work is measured in tokens at zero context; [`Speeds::work`] adds what attention to earlier tokens costs.
 //! Results saturate, because an engine may report any number.
 
 use serde::{Deserialize, Serialize};
 
+use crate::load::stall::DecodeStall;
 use crate::load::utilization::{FULL_UTILIZATION, RECENT_PREFILL};
-use crate::model::pause::Pause;
 use crate::model::speeds::{STEP_TOKENS, time_us};
-use crate::{Beside, Micros, Risk, Speeds};
+use crate::{Micros, ParallelPrefill, Risk, Speeds, TRUST_FULL};
 
 /// Time that each running sequence adds to a step in records before version 7, which have no [`Inputs::step_us`].
 const RECORDED_SEQUENCE_US: u64 = 200;
@@ -25,7 +25,7 @@ pub const LOAD_PENALTY_BASE_PERCENT: u64 = 10;
 /// percentiles on public traces of conversations and agents and on synthetic mixes hardly differ.
 pub const LOAD_PENALTY_BUSY_PERCENT: u64 = 350;
 
-/// The same while responses have a target for each token. A prefill then also uses up slack that later ones need.
+/// Replaces [`LOAD_PENALTY_BUSY_PERCENT`] while responses have a TPOT SLO. A prefill then also uses up slack that later ones need.
 const LOAD_PENALTY_SLACK_PERCENT: u64 = 3_500;
 
 /// Minimum load penalty while a request in flight computes the same prefix. Otherwise, all idle workers would compute
@@ -33,7 +33,7 @@ const LOAD_PENALTY_SLACK_PERCENT: u64 = 3_500;
 /// the prefill.
 pub const LOAD_PENALTY_IN_FLIGHT_PERCENT: u64 = 100;
 
-/// So much of a pause has a group's load penalty. Otherwise, the longest prompts would all crowd into one group, and be late there.
+/// Only the first second of a decode stall has a group's load penalty. Otherwise, the longest prompts would all crowd into one group, and be late there.
 const GROUP_PAUSE_MAX_US: u64 = 1_000_000;
 
 /// Added to the queue time of a worker whose load report is stale while those of other workers are fresh.
@@ -98,13 +98,13 @@ pub struct Inputs {
     /// Penalty for delaying later requests, in percent of the prefill time.
     #[serde(rename = "price_percent")]
     pub load_penalty_percent: u32,
-    /// Discount for copying a hot prefix to this worker (see `prefix_replication.rs`).
+    /// Discount for copying a hot prefix to this worker (see `replication.rs`).
     #[serde(rename = "paid_us")]
     pub replication_credit_us: u64,
     /// Cost of the slot that the request's adapter needs (see `adapter_slots.rs`).
     #[serde(default)]
     pub adapter_slot_us: u64,
-    /// Time by which the response takes longer because the worker is slow (see `batch.rs`).
+    /// Time by which the response takes longer because the worker is slow (see `response_cost.rs`).
     #[serde(default)]
     pub slowdown_us: u64,
     /// Time of a scheduler step with the running requests.
@@ -113,19 +113,19 @@ pub struct Inputs {
     /// Time for each output token of this request.
     #[serde(default)]
     pub token_us: u32,
-    /// Cost of slower steps, for this response and the others in its batch (see `batch.rs`).
+    /// Cost of slower steps, for this response and the others in its batch (see `response_cost.rs`).
     #[serde(default)]
     pub batch_us: u64,
     /// Penalty for the pause of those responses, in percent of the prefill time. It is a part of the load penalty.
     #[serde(default)]
     pub pause_percent: u32,
-    /// Cost of each token that the request adds to the KV cache, until its response ends (see `batch.rs`).
+    /// Cost of each token that the request adds to the KV cache, until its response ends (see `response_cost.rs`).
     #[serde(default)]
     pub memory_ns_per_token: u32,
     /// Whether tokens from another worker have the load penalty of computed ones: their copy evicts as much. False before version 8.
     #[serde(default)]
     pub copies_cost: bool,
-    /// The targets that it would put at risk.
+    /// The SLOs that it would put at risk.
     #[serde(default, skip_serializing_if = "Risk::is_none")]
     pub risk: Risk,
     /// What the other ranks of its group have to do; `None` if it steps alone, and before version 10.
@@ -135,11 +135,11 @@ pub struct Inputs {
     pub speeds: Speeds,
 }
 
-/// Inputs for a rank of a group in lockstep (ADR 32).
+/// Inputs for a rank of a DP group (ADR 32).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupInputs {
     /// The prefill that this rank could do in parallel with the others.
-    pub beside: Beside,
+    pub beside: ParallelPrefill,
     /// Prefill work that the busiest rank has left.
     pub backlog_work: u32,
     /// Its work in one step.
@@ -155,14 +155,14 @@ pub struct GroupInputs {
 }
 
 /// Load penalty of a pool with this `utilization` (a fraction of [`FULL_UTILIZATION`]). `prefix_in_flight` is
-/// whether requests in flight are computing the prompt's prefix for the first time. `has_goals`: responses have a target for each token.
-pub(crate) fn load_penalty_percent(utilization: u64, prefix_in_flight: bool, has_goals: bool) -> u32 {
+/// whether requests in flight are computing the prompt's prefix for the first time. `has_tpot_slos`: responses have a TPOT SLO.
+pub(crate) fn load_penalty_percent(utilization: u64, prefix_in_flight: bool, has_tpot_slos: bool) -> u32 {
     let min = if prefix_in_flight {
         LOAD_PENALTY_IN_FLIGHT_PERCENT
     } else {
         0
     };
-    let busy = if has_goals {
+    let busy = if has_tpot_slos {
         LOAD_PENALTY_SLACK_PERCENT
     } else {
         LOAD_PENALTY_BUSY_PERCENT
@@ -191,9 +191,6 @@ pub(crate) fn arrivals_penalty_percent(recent_prefills: u64, prefill_us: u64) ->
 /// Value of [`Inputs::since_chosen`] for a worker that this router hasn't chosen yet.
 pub const NEVER_CHOSEN: u32 = u32::MAX;
 
-/// Value of [`Inputs::trust`] for full trust.
-pub const TRUST_FULL: u32 = 1024;
-
 /// Output of the cost model for one worker and one request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Terms {
@@ -207,7 +204,7 @@ pub struct Terms {
     pub fetch_us: u64,
     /// Time to compute the new tokens.
     pub prefill_us: u64,
-    /// Time to transfer the KV to the decode worker; 0 if the request isn't split.
+    /// Time to transfer the KV to the decode worker; 0 if the request isn't disaggregated.
     pub transfer_us: u64,
     /// Delay that this prefill adds for later requests.
     #[serde(rename = "others_us")]
@@ -224,7 +221,7 @@ pub struct Terms {
     /// Cost of the KV memory that the request takes until its response ends.
     #[serde(default)]
     pub memory_us: u64,
-    /// Cost of the targets that it is expected to break.
+    /// Cost of the SLOs that it is expected to break.
     #[serde(default)]
     pub risk_us: u64,
     /// Estimated time for each output token. It isn't a part of the cost.
@@ -233,13 +230,13 @@ pub struct Terms {
 }
 
 impl Terms {
-    /// Estimated time to first token.
+    /// Estimated TTFT.
     #[must_use]
     pub fn ttft(&self) -> Micros {
         Micros(sum([self.queue_us, self.fetch_us, self.prefill_us, self.transfer_us]))
     }
 
-    /// The cost that the `kv` policy minimises: the time to first token and all other costs, less the replication credit.
+    /// The cost that the `kv` policy minimises: the TTFT and all other costs, less the replication credit.
     #[must_use]
     pub fn cost(&self) -> Micros {
         let later_us = sum([self.load_penalty_us, self.slowdown_us, self.batch_us, self.memory_us]);
@@ -314,7 +311,7 @@ impl Inputs {
             .queue_us(self.prompt_tokens - gpu)
             .saturating_add(self.siblings_us(new_work, self.prompt_tokens - reused));
         let fetch_us = if fetches { fetch + start } else { 0 };
-        let load_penalty_us = penalty(new_work, reused).saturating_add(u64::from(fetches) * copy_us);
+        let load_penalty_us = penalty(new_work, reused).saturating_add(if fetches { copy_us } else { 0 });
         Terms {
             new_tokens: self.prompt_tokens - reused,
             new_work,
@@ -335,10 +332,10 @@ impl Inputs {
         }
     }
 
-    /// The time for which so much prefill `work` for so many `tokens` pauses other responses.
-    fn pause_us(&self, work: u64, tokens: u32) -> u64 {
+    /// The time for which a prefill of `tokens` with this `work` stalls other responses.
+    fn stall_us(&self, work: u64, tokens: u32) -> u64 {
         let beside = self.group.map(|group| group.beside).unwrap_or_default();
-        Pause::new(&self.speeds, beside).us(work, tokens.into())
+        DecodeStall::new(&self.speeds, beside).us(work, tokens.into())
     }
 
     /// The load penalty of that prefill: for later requests on the worker, for those of its group, and for the paused responses.
@@ -348,18 +345,18 @@ impl Inputs {
         let Some(group) = &self.group else {
             return own_us.saturating_mul(u64::from(self.load_penalty_percent) + u64::from(self.pause_percent)) / 100;
         };
-        let pause_us = self.pause_us(work, tokens);
+        let stall_us = self.stall_us(work, tokens);
         let parts = [
             (own_us, self.load_penalty_percent),
-            (pause_us.min(GROUP_PAUSE_MAX_US), group.load_penalty_percent),
-            (pause_us, self.pause_percent),
+            (stall_us.min(GROUP_PAUSE_MAX_US), group.load_penalty_percent),
+            (stall_us, self.pause_percent),
         ];
         sum(parts.map(|(time_us, percent)| time_us.saturating_mul(percent.into()))) / 100
     }
 
     /// The part of the load penalty that is for the pause of other responses.
     pub(crate) fn pause_penalty_us(&self, terms: &Terms) -> u64 {
-        (self.pause_us(terms.new_work, terms.new_tokens)).saturating_mul(self.pause_percent.into()) / 100
+        (self.stall_us(terms.new_work, terms.new_tokens)).saturating_mul(self.pause_percent.into()) / 100
     }
 
     /// Time by which the prefills of other ranks delay the first token. It waits for half of the step under way, and each of its own
@@ -417,7 +414,10 @@ impl Inputs {
         let running = self.running();
         match u64::from(self.step_us) {
             0 => u64::from(running) * RECORDED_SEQUENCE_US,
-            step_us => u64::from(running > 0) * step_us / 2 + step_us.saturating_sub(self.speeds.step_us.into()),
+            step_us => {
+                let under_way_us = if running > 0 { step_us / 2 } else { 0 };
+                under_way_us + step_us.saturating_sub(self.speeds.step_us.into())
+            }
         }
     }
 
@@ -427,7 +427,7 @@ impl Inputs {
         self.group.map_or(own, |group| group.running.max(own))
     }
 
-    /// Time of the further steps that so many prompt tokens need.
+    /// Time of the further steps that a prompt of `tokens` needs.
     fn steps_us(&self, tokens: u64) -> u64 {
         tokens.saturating_mul(self.step_us.into()) / STEP_TOKENS
     }

@@ -5,15 +5,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::choice::cost::sum;
 use crate::choice::policy::{Candidate, PolicyConfig, PolicyError, Reason};
-use crate::choice::selection::{ChoiceError, PairRule, Plan, choose};
-use crate::{IneligibleReason, KeySource, Micros, Reuse, Terms, Times};
+use crate::choice::selection::{ChoiceError, PairRule, choose};
+use crate::{IneligibleReason, KeySource, Micros, Plan, Reuse, Terms, Times};
 
 /// The outcome of a decision, without its candidates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Choice {
     /// The workers that serve the request.
     pub plan: Plan,
-    /// The second best worker for the whole request, or for its prefill if the request is split.
+    /// The second best worker for the whole request, or for its prefill if the request is disaggregated.
     pub runner_up: Option<WorkerId>,
     /// Why the worker was chosen.
     pub reason: Reason,
@@ -21,9 +21,9 @@ pub struct Choice {
     pub predicted: Reuse,
     /// Leading tokens that a request in flight on the same worker is computing.
     pub speculative_tokens: u32,
-    /// Cost on the worker that computes the prompt, including the transfer if the request is split.
+    /// Cost on the worker that computes the prompt, including the transfer if the request is disaggregated.
     pub terms: Terms,
-    /// The targets that it puts at risk.
+    /// The SLOs that it puts at risk.
     pub risk: crate::Risk,
     /// Number of this decision, counted per router.
     pub ordinal: u64,
@@ -100,9 +100,9 @@ pub struct DecisionRecord {
     pub slow: Vec<SlowPair>,
     /// All workers of the pool, sorted by id.
     pub candidates: Vec<Candidate>,
-    /// The chosen worker; the prefill worker if the request is split.
+    /// The chosen worker; the prefill worker if the request is disaggregated.
     pub chosen: WorkerId,
-    /// The decode worker if the request is split.
+    /// The decode worker if the request is disaggregated.
     pub decode: Option<WorkerId>,
     /// The second best worker.
     pub runner_up: Option<WorkerId>,
@@ -268,11 +268,11 @@ pub struct CandidateTerms {
     pub batch_ms: f64,
     /// Cost of the KV memory that the request takes until its response ends.
     pub memory_ms: f64,
-    /// Cost of the targets that it is expected to break.
+    /// Cost of the SLOs that it is expected to break.
     pub risk_ms: f64,
-    /// The expected number of other responses that would miss their targets.
+    /// The expected number of other responses that would miss their SLOs.
     pub others_at_risk: f64,
-    /// The chance that the request would miss a target of its own.
+    /// The chance that the request would miss an SLO of its own.
     pub own_risk: f64,
     /// The sum of these times, less the replication credit.
     pub cost_ms: f64,

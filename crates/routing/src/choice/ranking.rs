@@ -1,7 +1,7 @@
 //! Finds the best and the second best candidate by a policy's scores, and breaks ties.
 
 use crate::choice::policy::{Policy, PolicyInput, Score};
-use crate::choice::seeded_random;
+use crate::seeded_random;
 
 /// Positions of the best and the second best candidate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,7 +26,7 @@ fn log_step(work: u64, bits: u32) -> u32 {
 /// Steps per doubling (as a power of two) for new tokens: differences below about a fifth are ignored.
 const NEW_TOKENS_BITS: u32 = 2;
 
-/// The same for the recent work of a worker: differences below about a tenth are ignored, since the next requests are
+/// Steps per doubling for the recent work of a worker: differences below about a tenth are ignored, since the next requests are
 /// no more predictable than that.
 const RECENT_WORK_BITS: u32 = 3;
 

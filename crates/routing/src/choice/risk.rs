@@ -1,30 +1,28 @@
-//! The latency targets that a choice is expected to break, and their cost (ADR 26).
+//! The SLOs that a choice is expected to break, and their cost (ADR 26).
 
 use serde::{Deserialize, Serialize};
 
-use super::batch::Response;
-use crate::model::batch::Batch;
-use crate::model::pause::Pause;
-use crate::model::slack::{Goal, ONE_MISS, Standing, Survival};
-use crate::model::stakes::{Stakes, of_delay};
+use super::response_cost::Response;
+use crate::load::batch::Batch;
+use crate::load::slack_budget::{SlackBudget, of_delay};
+use crate::load::stall::DecodeStall;
+use crate::model::slack::{LengthDistribution, ONE_MISS, ResponseProgress, TpotSlo};
 use crate::{Claim, Load, Micros, RequestFacts, Speeds};
 
-/// A missed target costs as much as this wait for a first token.
+/// A missed SLO costs as much as this wait for a first token.
 const MISS_US: u64 = 60_000_000;
-/// A choice that would be refused costs more than any that is served.
+/// A choice that would be rejected costs more than any that is served.
 const REFUSAL_US: u64 = 1_000_000_000_000;
-/// A pause of a higher class costs at least this. The request would have to wait there, however small the harm.
-const HIGHER_PAUSE_MIN: u32 = ONE_MISS / 20;
 
-/// The targets of a request at the moment of a decision.
+/// The SLOs of a request at the moment of a decision.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Aim {
-    /// Time that is left for its first token; 0 if it has no such target, or has missed it.
+pub(crate) struct RequestSlos {
+    /// Time that is left for its first token; 0 if it has no such SLO, or has missed it.
     pub(crate) left: Micros,
     /// Time that is left until its deadline, if it has one.
     pub(crate) deadline: Option<Micros>,
     pub(crate) class: i32,
-    pub(crate) goal: Option<Goal>,
+    pub(crate) tpot_slo: Option<TpotSlo>,
 }
 
 /// What a request would do on one worker.
@@ -38,20 +36,20 @@ pub(crate) struct Effect<'a> {
     pub(crate) first_token: Micros,
     /// The steps without it.
     pub(crate) batch: &'a Batch,
-    pub(crate) lengths: Option<&'a Survival>,
+    pub(crate) lengths: Option<&'a LengthDistribution>,
     /// `None` if the worker only computes its prompt.
     pub(crate) response: Option<&'a Response>,
 }
 
-impl Aim {
+impl RequestSlos {
     pub(crate) fn of(request: &RequestFacts<'_>, claim: &Claim, waited: Micros) -> Self {
         let (limit, class) = (request.max_output, claim.class);
         Self {
             left: claim.target.unwrap_or_default().since(waited),
-            // Nothing refuses a retry for its deadline.
+            // Nothing rejects a retry for its deadline.
             deadline: claim.deadline.filter(|_| !claim.is_retry).map(|all| all.since(waited)),
             class,
-            goal: claim.token_target.filter(|_| limit != 1).map(|token| Goal {
+            tpot_slo: claim.token_target.filter(|_| limit != 1).map(|token| TpotSlo {
                 token,
                 limit,
                 class,
@@ -60,7 +58,7 @@ impl Aim {
         }
     }
 
-    /// The risk of a worker on which no response has a target.
+    /// The risk of a worker on which no response has an SLO.
     pub(crate) fn risk(&self) -> Risk {
         Risk {
             left_us: u32::try_from(self.left.0).unwrap_or(0),
@@ -69,32 +67,31 @@ impl Aim {
         }
     }
 
-    /// The risk of a worker with these `stakes`.
-    pub(crate) fn risk_of(&self, effect: &Effect<'_>, stakes: &Stakes) -> Risk {
+    /// The risk of a worker with these `slack_budget`.
+    pub(crate) fn risk_of(&self, effect: &Effect<'_>, slack_budget: &SlackBudget) -> Risk {
         let (speeds, mut risk) = (effect.speeds, self.risk());
         // Late responses count as for one rank. Otherwise, long prompts would leave them, and make those of another group late too.
-        let (harm, late) = (stakes.harm(), stakes.late.div_ceil(effect.load.group.ranks.max(1)));
-        let (pause, step_us) = (Pause::at(speeds, effect.load), effect.batch.later_step_us);
-        let before_us = pause.us(effect.ahead_work, effect.ahead_work);
-        let after_us = (pause.us(
+        let (harm, late) = (
+            slack_budget.harm(),
+            slack_budget.late.div_ceil(effect.load.group.ranks.max(1)),
+        );
+        let (stall, step_us) = (DecodeStall::at(speeds, effect.load), effect.batch.later_step_us);
+        let before_us = stall.us(effect.ahead_work, effect.ahead_work);
+        let after_us = (stall.us(
             effect.ahead_work + effect.work,
             effect.ahead_work + u64::from(effect.new_tokens),
         ))
         .max(before_us);
-        risk.paused = harm.of_pause(after_us).saturating_sub(harm.of_pause(before_us));
-        if risk.paused < HIGHER_PAUSE_MIN && stakes.pauses_higher_class(after_us - before_us) {
-            risk.paused = HIGHER_PAUSE_MIN;
-        }
+        risk.paused = harm.of_stall(after_us).saturating_sub(harm.of_stall(before_us));
+
         risk.late_paused = of_delay(late, (after_us - before_us) as f64);
         let Some(response) = effect.response else { return risk };
         let added_us = effect.batch.added_us(speeds, response.context);
         risk.slowed = harm.of_slower_steps(added_us / step_us.max(1.0));
-        if stakes.crowds_higher_class(effect.load, speeds, response.context) {
-            risk.slowed = risk.slowed.max(ONE_MISS);
-        }
+
         risk.late_slowed = of_delay(late, response.steps * added_us);
         risk.own = self.risk_in_group(effect, step_us + added_us).unwrap_or(0);
-        if let Some(target_us) = self.goal.map(|goal| goal.token.0 as f64)
+        if let Some(target_us) = self.tpot_slo.map(|tpot_slo| tpot_slo.token.0 as f64)
             && step_us + added_us > target_us
         {
             let lateness = (step_us + added_us) / target_us.max(speeds.step_us.into()).max(1.0);
@@ -110,17 +107,17 @@ impl Aim {
         let group = Some(&effect.load.group).filter(|group| group.exists())?;
         // A rest of less than half a step is more likely computed in the step of its first token.
         let shared_us = effect.first_token.0.saturating_add(group.step_us(effect.speeds) / 2);
-        let standing = Standing {
-            goal: self.goal?,
+        let progress = ResponseProgress {
+            tpot_slo: self.tpot_slo?,
             tokens: 1.0,
             spent_us: group.backlog_us(effect.speeds).saturating_sub(shared_us) as f64,
         };
         let token_us = step_us / (1.0 - effect.batch.prefill_share).max(0.05);
-        Some((standing.risk(effect.lengths?, 0.0, token_us) * f64::from(ONE_MISS)) as u32)
+        Some((progress.risk(effect.lengths?, 0.0, token_us) * f64::from(ONE_MISS)) as u32)
     }
 }
 
-/// The expected number of missed targets if a worker gets a request, in units of 1/[`ONE_MISS`].
+/// The expected number of missed SLOs if a worker gets a request, in units of 1/[`ONE_MISS`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Risk {
     /// Other responses, because its prefill pauses them.
@@ -129,12 +126,12 @@ pub struct Risk {
     pub slowed: u32,
     /// Its own response.
     pub own: u32,
-    /// Time that is left for its first token; 0 if it has no such target, or has missed it.
+    /// Time that is left for its first token; 0 if it has no such SLO, or has missed it.
     pub left_us: u32,
     /// What it counts as that its prefill pauses responses that are late anyway. This and the following fields are 0 before version 9.
     #[serde(default)]
     pub late_paused: u32,
-    /// The same for slower steps of late responses, including its own.
+    /// What slower steps count as for responses that are late anyway, including its own.
     #[serde(default)]
     pub late_slowed: u32,
     /// Time that is left until its deadline; 0 if it has none.
@@ -147,7 +144,7 @@ impl Risk {
         *self == Self::default()
     }
 
-    /// The risk of a split request with this prefill worker.
+    /// The risk of a disaggregated request with this prefill worker.
     pub(crate) fn with_decode(self, decode: Self) -> Self {
         Self {
             paused: self.paused,
@@ -178,6 +175,6 @@ impl Risk {
         let others = [self.paused, self.slowed, self.late_paused, self.late_slowed];
         let misses: u64 = own.into_iter().chain(others).map(u64::from).sum();
         let is_refused = (1..first_token.0).contains(&self.deadline_us);
-        misses * (MISS_US / u64::from(ONE_MISS)) + u64::from(is_refused) * REFUSAL_US
+        misses * (MISS_US / u64::from(ONE_MISS)) + if is_refused { REFUSAL_US } else { 0 }
     }
 }

@@ -5,34 +5,7 @@ use cairn_index::WorkerId;
 use crate::choice::cost::sum;
 use crate::choice::policy::{Candidate, Policy, PolicyInput, Reason, Score};
 use crate::choice::ranking::{Pick, pick};
-use crate::{IneligibleReason, Micros, Terms};
-
-/// The workers that serve a request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Plan {
-    /// One worker serves the whole request.
-    Whole {
-        /// The worker.
-        worker: WorkerId,
-    },
-    /// Disaggregated serving: one worker computes the prompt, another generates the response.
-    Split {
-        /// The worker that computes the prompt.
-        prefill: WorkerId,
-        /// The worker that generates the response.
-        decode: WorkerId,
-    },
-}
-
-impl Plan {
-    /// The worker that computes the prompt, and the one that generates the response if that is another.
-    pub(crate) fn workers(self) -> (WorkerId, Option<WorkerId>) {
-        match self {
-            Self::Whole { worker } => (worker, None),
-            Self::Split { prefill, decode } => (prefill, Some(decode)),
-        }
-    }
-}
+use crate::{IneligibleReason, Micros, Plan, Terms};
 
 /// Why no worker was selected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -90,10 +63,10 @@ pub(crate) fn is_last_resort(reason: IneligibleReason) -> bool {
 /// win.
 const PAIR_WIDTH: usize = 8;
 
-/// Number of delayed responses that count as much as one wait for a first token, because their clients have text to read
+/// In the choice for or against disaggregation, 128 s of decode stalls cost as much as 1 s of TTFT. Clients have text to read
 /// meanwhile. Workers run dozens of responses, so a lower number would make long prompts queue at the prefill workers for many
-/// seconds. It matters only without a target for each token: the risk of a miss outweighs it.
-const DELAYS_PER_WAIT: u64 = 128;
+/// seconds. It matters only without a TPOT SLO: the risk of a miss outweighs it.
+const STALLS_PER_TTFT: u64 = 128;
 
 /// How a pair of a prefill and a decode worker is chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -190,7 +163,7 @@ fn decode_delay_us(c: &Candidate, rule: PairRule) -> u64 {
             let expected_us = if decode_only { c.terms.load_penalty_us / 4 } else { 0 };
             (delay_us / 4).max(expected_us)
         }
-        PairRule::BothQueues => delay_us / DELAYS_PER_WAIT,
+        PairRule::BothQueues => delay_us / STALLS_PER_TTFT,
     }
 }
 

@@ -1,4 +1,4 @@
-//! Keeps room for the responses that a pool expects: those of each class and target that have lately run there (ADR 26).
+//! Keeps room for the responses that a pool expects: those of each class and SLO that have lately run there (ADR 26).
 //!
 //! Without that, lower classes would fill every step between two responses of a higher class. The room is proportional to the use.
 //! It lasts for a multiple of the time that such responses have run, on as many workers as they have run on.
@@ -6,7 +6,7 @@
 use crate::ids::Slot;
 use crate::{Micros, Slack};
 
-/// Each second in which responses run keeps their room for so many seconds, up to the limit.
+/// Each second in which responses run keeps their room for ten seconds, up to the limit.
 const KEPT_PER_USE: u64 = 10;
 const KEPT_MAX: Micros = Micros::from_ms(60_000);
 /// Time between two samples.
@@ -15,12 +15,12 @@ const SAMPLE_INTERVAL: Micros = Micros::from_ms(100);
 const SAMPLE_MAX: Micros = Micros::from_ms(250);
 /// The number of workers is a mean over about this time of use.
 const AVERAGING_US: f64 = 5e6;
-/// Maximum number of pairs of a class and a target. The highest classes come first.
+/// Maximum number of pairs of a class and an SLO. The highest classes come first.
 const KINDS_MAX: usize = 32;
 
-/// Responses of one class and target.
+/// Responses of one class and SLO.
 #[derive(Debug)]
-struct Kind {
+struct ResponseKind {
     class: i32,
     token: Micros,
     until: Micros,
@@ -50,7 +50,7 @@ impl HighestClass {
 /// The expected responses of one pool.
 #[derive(Debug, Default)]
 pub(super) struct Expected {
-    kinds: Vec<Kind>,
+    kinds: Vec<ResponseKind>,
     sampled: Micros,
 }
 
@@ -77,7 +77,7 @@ impl Expected {
             let (class, token, _) = alike[0];
             let known = self.kinds.iter().position(|k| (k.class, k.token) == (class, token));
             let at = known.unwrap_or_else(|| {
-                self.kinds.push(Kind {
+                self.kinds.push(ResponseKind {
                     class,
                     token,
                     until: now,
@@ -92,19 +92,19 @@ impl Expected {
         self.kinds.truncate(KINDS_MAX);
     }
 
-    /// The highest class below this one that has lately had a target, and that target.
+    /// The highest class below this one that has lately had an SLO, and that SLO.
     pub(super) fn highest_below(&self, class: i32) -> Option<(i32, Micros)> {
         let kind = self.kinds.iter().find(|kind| kind.class < class)?;
         Some((kind.class, kind.token))
     }
 
-    /// Each worker that keeps room, with the class and the target.
+    /// Each worker that keeps room, with the class and the SLO.
     pub(super) fn rooms(&self) -> impl Iterator<Item = (Slot, (i32, Micros))> {
         (self.kinds.iter()).flat_map(|kind| kind.workers.iter().map(|slot| (*slot, (kind.class, kind.token))))
     }
 }
 
-impl Kind {
+impl ResponseKind {
     /// They have run on these sorted `workers` for a `span`.
     fn on_use(&mut self, now: Micros, span: Micros, mut workers: Vec<Slot>) {
         self.until = self.until.plus(Micros(KEPT_PER_USE * span.0)).min(now.plus(KEPT_MAX));

@@ -4,7 +4,7 @@ use cairn_index::{Role, WorkerId};
 
 use super::{Fleet, Pool, PoolModel, WorkerState};
 use crate::ids::Slot;
-use crate::load::ledger::{Ledger, Prefills, Progressed};
+use crate::load::ledger::{Ledger, PrefillPeriod, Progressed};
 use crate::load::meter::Span;
 use crate::model::speeds::STEP_TOKENS;
 use crate::model::step::{Amounts, Sample};
@@ -119,7 +119,7 @@ impl Fleet {
         &mut self,
         now: Micros,
         slot: Slot,
-        prefills: &Prefills,
+        prefills: &PrefillPeriod,
         fetch_us: u64,
         ledger: &Ledger,
     ) {
@@ -224,12 +224,15 @@ impl Fleet {
         };
         // Requests without steps after their prefill wait for prefills, however few of them run at once.
         let has_later_steps = pool.model.lengths.running().is_none_or(|tokens| tokens >= 2.0);
-        let learns = u32::from(has_later_steps && state.facts.role != Role::Prefill);
-        let of_role = pool.model.role(state.facts.role).slots;
-        let shared = of_role * u32::from(state.counters.peak <= of_role);
-        let named = state.facts.max_num_seqs * u32::from(state.facts.max_num_seqs != state.counters.exceeded_slots);
-        let known = [named, learns * state.counters.slots, learns * shared];
-        state.slots = known.into_iter().find(|slots| *slots > 0).unwrap_or(0);
+        let learns = has_later_steps && state.facts.role != Role::Prefill;
+        let (named, of_role) = (state.facts.max_num_seqs, pool.model.role(state.facts.role).slots);
+        let sources = [
+            (named, named != state.counters.exceeded_slots),
+            (state.counters.slots, learns),
+            (of_role, learns && state.counters.peak <= of_role),
+        ];
+        let known = sources.into_iter().find(|&(slots, is_valid)| is_valid && slots > 0);
+        state.slots = known.map_or(0, |(slots, _)| slots);
         ledger.set_slots(slot, state.slots);
     }
 

@@ -13,7 +13,7 @@ use crate::load::ledger::Ledger;
 use crate::model::accuracy::ErrorLog;
 use crate::model::lengths::Lengths;
 use crate::model::pace::SLOW_FROM;
-use crate::model::slack::Survival;
+use crate::model::slack::LengthDistribution;
 use crate::model::step::{Sample, StepModel};
 use crate::{DEFAULT_SPEEDS, Micros, Speeds};
 
@@ -62,7 +62,7 @@ pub(crate) struct PoolModel {
     /// The step of the fastest worker that decodes, relative to that in `speeds`.
     pub(crate) least_factor: f64,
     pub(crate) lengths: Lengths,
-    pub(crate) survival: Survival,
+    pub(crate) survival: LengthDistribution,
     /// Workers with a recent observation that aren't slow.
     pub(crate) measured: usize,
     pub(crate) first_token_errors: ErrorLog,
@@ -82,13 +82,13 @@ impl Default for PoolModel {
                 least_factor: 1.0,
                 slots: 0,
                 observations: 0,
- prompts: 0,
- has_workers: false,
+                prompts: 0,
+                has_workers: false,
             }),
             speeds: DEFAULT_SPEEDS,
             least_factor: 1.0,
             lengths: Lengths::default(),
-            survival: Survival::default(),
+            survival: LengthDistribution::default(),
             measured: 0,
             first_token_errors: ErrorLog::default(),
             output_token_errors: ErrorLog::default(),
@@ -118,7 +118,8 @@ impl PoolModel {
     /// capacity. The decode workers' costs are then the better estimate.
     pub(crate) fn prefill_speeds(&self) -> Speeds {
         let roles = [Role::Prefill, Role::Both, Role::Decode];
-        self.best_known(roles, |model| model.prompts.min(PROMPTS_TO_TRUST)).speeds
+        self.best_known(roles, |model| model.prompts.min(PROMPTS_TO_TRUST))
+            .speeds
     }
 
     /// The speeds of the role that generates the pool's responses.
@@ -138,7 +139,9 @@ impl PoolModel {
         let model = self.role_mut(role);
         model.steps.observe(now, sample);
         model.observations = model.observations.saturating_add(1);
- model.prompts = model.prompts.saturating_add((sample.amounts.awaited_tokens > 0.0).into());
+        model.prompts = model
+            .prompts
+            .saturating_add((sample.amounts.awaited_tokens > 0.0).into());
         (self.observations, self.has_news) = (self.observations.saturating_add(1), true);
     }
 

@@ -4,28 +4,28 @@ use super::{Fleet, Pool, PoolModel, WorkerState};
 use crate::Micros;
 use crate::ids::Slot;
 use crate::load::ledger::Ledger;
-use crate::model::slack::{Goal, Outlook};
-use crate::model::stakes::Stakes;
+use crate::load::slack_budget::SlackBudget;
+use crate::model::slack::{StepForecast, TpotSlo};
 
 /// Stands in for the length of responses until one has ended.
 const USUAL_TOKENS: f64 = 256.0;
 
 impl WorkerState {
     /// What is at stake for a request of this class.
-    pub(crate) fn stakes(&self, class: i32, slot: Slot, ledger: &Ledger) -> Stakes {
-        Stakes::of(class, ledger.slack(slot), &self.expected, &self.speeds)
+    pub(crate) fn slack_budget(&self, class: i32, slot: Slot, ledger: &Ledger) -> SlackBudget {
+        SlackBudget::of(class, ledger.slack(slot), &self.expected, &self.speeds)
     }
 
     /// Brings the slack of its responses up to date.
     fn sum_up(&self, now: Micros, slot: Slot, model: &PoolModel, ledger: &mut Ledger) {
         if let Some(load) = ledger.load_to_sum_up(now, slot) {
-            let outlook = Outlook {
+            let forecast = StepForecast {
                 lengths: &model.survival,
                 usual_tokens: model.lengths.running().unwrap_or(USUAL_TOKENS),
                 step_us: self.batch(&self.speeds, &load, 0.0).later_step_us,
                 empty_step_us: self.speeds.step_us.into(),
             };
-            ledger.sum_up(now, slot, &load, &self.speeds, &outlook);
+            ledger.sum_up(now, slot, &load, &self.speeds, &forecast);
         }
     }
 }
@@ -38,7 +38,7 @@ impl Fleet {
         }
     }
 
-    /// The same for one worker and its group.
+    /// Brings one worker and its group up to date.
     pub(crate) fn sum_up_worker(&self, now: Micros, slot: Slot, ledger: &mut Ledger) {
         for rank in ledger.ranks(&slot).to_vec() {
             if let Some(state) = self.get(rank)
@@ -50,7 +50,7 @@ impl Fleet {
         ledger.sum_up_group(slot);
     }
 
-    /// The same for all pools.
+    /// Brings all pools up to date.
     pub(crate) fn sum_up_all_responses(&mut self, now: Micros, ledger: &mut Ledger) {
         for pool in self.pools.values_mut() {
             pool.sum_up(now, &mut self.slots, ledger);
@@ -59,23 +59,23 @@ impl Fleet {
 
     /// Follows the use of a worker's pool also while no decision is made.
     pub(super) fn sample_use(&mut self, now: Micros, slot: Slot, ledger: &mut Ledger) {
-        let state = self.slots[slot.at()].as_ref().filter(|_| ledger.has_goals());
+        let state = self.slots[slot.at()].as_ref().filter(|_| ledger.has_tpot_slos());
         let pool = state.and_then(|state| self.pools.get_mut(&state.facts.pool));
         if let Some(pool) = pool.filter(|pool| pool.expected.is_due(now)) {
             pool.sum_up(now, &mut self.slots, ledger);
         }
     }
 
-    /// Whether responses of this class or a higher one have a target for each token on one of these workers.
+    /// Whether responses of this class or a higher one have a TPOT SLO on one of these workers.
     pub(crate) fn has_targets(&self, slots: &[Slot], class: i32, ledger: &Ledger) -> bool {
         let is_running = |slot: &Slot| ledger.slack(*slot).any(|slack| slack.class >= class);
-        ledger.has_goals() && slots.iter().any(is_running)
+        ledger.has_tpot_slos() && slots.iter().any(is_running)
     }
 
-    /// The goal of a response without a target, if a lower class in its pool has one. `limit` is the client's.
-    pub(crate) fn borrowed_goal(&self, pool: &str, class: i32, limit: u32) -> Option<Goal> {
+    /// The TPOT SLO of a response without an SLO, if a lower class in its pool has one. `limit` is the client's.
+    pub(crate) fn borrowed_slo(&self, pool: &str, class: i32, limit: u32) -> Option<TpotSlo> {
         let (class, token) = self.pools.get(pool)?.expected.highest_below(class)?;
-        (limit != 1).then_some(Goal {
+        (limit != 1).then_some(TpotSlo {
             token,
             limit,
             class,
@@ -98,7 +98,7 @@ impl Pool {
             .filter(|slot| ledger.leads_group(*slot))
             .collect();
         leads.iter().for_each(|slot| ledger.settle(now, *slot));
-        let has_slack = ledger.has_goals() || !self.expected.is_empty();
+        let has_slack = ledger.has_tpot_slos() || !self.expected.is_empty();
         for &slot in self.slots.iter().take_while(|_| has_slack) {
             if let Some(state) = &workers[slot.at()] {
                 state.sum_up(now, slot, &self.model, ledger);

@@ -11,7 +11,7 @@ use crate::Micros;
 const SILENCE_MAX: Micros = Micros::from_ms(3_000);
 /// The estimate of a step may be wrong by this factor.
 const STEPS_ALLOWED: u64 = 2;
-/// Without a witness, a worker may also be silent for so many typical responses.
+/// Without a witness, a worker may also be silent for this multiple of a typical response's time.
 const RESPONSES_ALLOWED: u64 = 6;
 /// Time that a probe has for its answer.
 const PROBE_TIME: Micros = Micros::from_ms(1_500);
@@ -52,7 +52,7 @@ pub enum Probed {
     Served,
     /// The engine didn't answer in time.
     Silent,
-    /// The engine refused the probe or the connection.
+    /// The engine rejected the probe or the connection.
     Refused,
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct Progress {
     earlier_silence: Micros,
     /// The longest prefill that may be running. Not every engine computes prompts in chunks, so it may be one silent step.
     step_us: u64,
-    /// The same for requests that were sent during the silence. They count once the worker has got to them.
+    /// The estimated time of the prefills that were sent during the silence. They count once the worker has got to them.
     next_step_us: u64,
     /// The last counters, and when they were read.
     counters: Option<(Counters, Micros)>,
@@ -79,7 +79,7 @@ pub(crate) struct Progress {
     tried: Micros,
     /// The earliest time of its last progress. Counters only show that it was after their previous reading.
     proved: Option<Micros>,
-    /// When it last refused a probe. Nothing more can be known of such a worker while it is idle.
+    /// When it last rejected a probe. Nothing more can be known of such a worker while it is idle.
     refused: Option<Micros>,
     /// When it last went on after a stall or a pause.
     resumed: Option<Micros>,

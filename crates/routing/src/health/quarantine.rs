@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 
 use cairn_index::WorkerId;
 
-use crate::Micros;
+use crate::{Fingerprint, Micros};
 
 /// Weight of a death that the request was present at.
 const PRESENT: u32 = 3;
 /// Weight of a death after an attempt that failed at once. Behind a proxy, the engine may have been dead before.
 const DOUBTFUL: u32 = 2;
-/// A request is refused from this weight on: two deaths, or three doubtful ones.
+/// A request is rejected from this weight on: two deaths, or three doubtful ones.
 const REFUSED_FROM: u32 = 6;
 /// An attempt that failed sooner has failed at once.
 const AT_ONCE: Micros = Micros::from_ms(100);
@@ -30,10 +30,6 @@ const SHARED_FOR: Micros = Micros::from_ms(1_000);
 const ENTRIES_MAX: usize = 16_384;
 /// Maximum number of deaths in a frame: all requests of a large engine.
 pub const MAX_FRAME_DEATHS: usize = 1_024;
-
-/// Equal for a request and its repetitions. 0: the request is unknown, and is never refused.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Fingerprint(pub u64);
 
 /// An engine has died with a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,7 +70,7 @@ pub(crate) enum Kind {
 #[derive(Debug, Default)]
 pub(crate) struct Quarantine {
     incidents: BTreeMap<(Fingerprint, WorkerId), Incident>,
-    /// For each request its deaths, at most as many as it takes to refuse it, with their times.
+    /// For each request its deaths, at most as many as it takes to reject it, with their times.
     deaths: BTreeMap<Fingerprint, Vec<(Death, Micros)>>,
     /// The deaths that this router has found lately.
     shared: Vec<(Death, Micros)>,
@@ -183,13 +179,13 @@ impl Quarantine {
         found
     }
 
-    /// When a refused request was last charged; `None` if it isn't refused.
+    /// When a rejected request was last charged; `None` if it isn't rejected.
     pub(crate) fn refused_since(&self, request: Fingerprint) -> Option<Micros> {
         let deaths = self.deaths.get(&request).filter(|all| weight(all) >= REFUSED_FROM)?;
         deaths.last().map(|(_, at)| *at)
     }
 
-    /// Whether the request would be refused if the engines of its incidents on these workers were dead.
+    /// Whether the request would be rejected if the engines of its incidents on these workers were dead.
     pub(crate) fn is_at_risk(&self, now: Micros, request: Fingerprint, may_be_dead: impl Fn(WorkerId) -> bool) -> bool {
         let mut possible = self.deaths.get(&request).cloned().unwrap_or_default();
         for (worker, found) in self.of(request) {

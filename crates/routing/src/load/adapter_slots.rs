@@ -1,6 +1,6 @@
 //! The slots in which an engine runs LoRA adapters. A request waits while all slots have running requests of other adapters.
 
-use crate::choice::seeded_random;
+use crate::seeded_random;
 
 /// Maximum number of adapters that are followed on one worker.
 const ADAPTERS_MAX: usize = 256;
@@ -13,7 +13,7 @@ const NEW_SLOT_DIVISOR: u64 = 8;
 /// leaves, and one that doesn't stays.
 const CONTESTED_DIVISOR: u64 = 4;
 
-/// So many requests of one adapter wait in an engine for its slot. The router can't see a response begin that isn't streamed, so
+/// Maximum number of requests of one adapter that wait in an engine for its slot. The router can't see a response begin that isn't streamed, so
 /// they may in fact run.
 const STALLED_MAX: u32 = 8;
 
@@ -30,7 +30,7 @@ impl Adapter {
 
 /// The requests in flight of one adapter.
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct AdapterRequests {
     adapter: Adapter,
     requests: u32,
     /// Whether the first of them found a slot, or one has had output since.
@@ -43,7 +43,7 @@ pub(crate) struct AdapterSlots {
     /// Number of slots; 0 if it is unknown.
     slots: usize,
     /// Adapters that this router has sent, the latest last.
-    sent: Vec<Sent>,
+    sent: Vec<AdapterRequests>,
     /// Adapters that have requests according to the engine, of any router. vLLM lists those that wait too.
     reported: Vec<Adapter>,
 }
@@ -63,7 +63,7 @@ impl AdapterSlots {
         if self.sent.len() == ADAPTERS_MAX {
             self.sent.remove(0);
         }
-        self.sent.push(Sent {
+        self.sent.push(AdapterRequests {
             adapter,
             requests,
             has_slot,
@@ -93,7 +93,7 @@ impl AdapterSlots {
 
     /// Whether other adapters run in all slots, as far as the router knows.
     pub(crate) fn lacks_slot(&self, adapter: Adapter) -> bool {
-        let is_running = |sent: &Sent| sent.adapter == adapter && sent.requests > 0 && sent.has_slot;
+        let is_running = |sent: &AdapterRequests| sent.adapter == adapter && sent.requests > 0 && sent.has_slot;
         let is_reported = self.reported.len() <= self.slots && self.reported.contains(&adapter);
         let others = || self.active().filter(|other| *other != adapter).take(self.slots).count();
         self.slots > 0 && !is_reported && !self.sent.iter().any(is_running) && others() >= self.slots
@@ -108,7 +108,7 @@ impl AdapterSlots {
 
     /// Whether a request has to wait in the router, because the engine has enough requests to fill its next free slots.
     pub(crate) fn refuses(&self, adapter: Adapter) -> bool {
-        let is_full = |sent: &Sent| sent.adapter == adapter && sent.requests >= STALLED_MAX;
+        let is_full = |sent: &AdapterRequests| sent.adapter == adapter && sent.requests >= STALLED_MAX;
         let all_are_full = || self.stalled_requests() as usize > STALLED_MAX as usize * self.slots;
         self.lacks_slot(adapter) && (self.sent.iter().any(is_full) || all_are_full())
     }
@@ -134,7 +134,7 @@ impl AdapterSlots {
         let active = self.active().count();
         if self.active().any(|other| other == adapter) {
             let divisor = if self.lacks_slot(adapter) { 1 } else { CONTESTED_DIVISOR };
-            return u64::from(active > self.slots) * service_us / divisor;
+            return if active > self.slots { service_us / divisor } else { 0 };
         }
         if active >= self.slots {
             return service_us.saturating_mul((active + 1 - self.slots) as u64);
@@ -146,6 +146,7 @@ impl AdapterSlots {
         }
         // A slot that was never used is better than that of an adapter that may return.
         let replaces = self.sent.len().max(active) >= self.slots;
-        (1 + u64::from(replaces)) * service_us / NEW_SLOT_DIVISOR
+        let slot_costs = if replaces { 2 } else { 1 };
+        slot_costs * service_us / NEW_SLOT_DIVISOR
     }
 }

@@ -4,7 +4,7 @@
 //! (INV-13). Other routers send absolute numbers, which replace their former ones. An engine's report adds only those
 //! requests that no reservation explains.
 
-mod depth;
+mod concurrency;
 mod groups;
 mod hidden;
 mod remote;
@@ -21,15 +21,17 @@ pub use groups::GroupLoad;
 pub(crate) use remote::Backlog;
 pub use remote::{
     FRAME_TTL, FrameOutcome, MAX_FRAME_QUEUES, MAX_REMOTE_ROUTERS, MAX_WORKERS_PER_FRAME, PoolQueue, RemoteReservation,
-    RouterFrame, SpeculativePrefix,
+    RouterFrame,
 };
 pub use report::{LoadReport, REPORT_TTL};
-pub use sums::{Demand, Load, Reserved};
-pub(crate) use timing::{Prefills, Progressed};
+pub(crate) use sums::RequestLoad;
+pub use sums::{Load, Reserved};
+pub(crate) use timing::{PrefillPeriod, Progressed};
 
 use super::meter::{Meter, Reading};
 use crate::Micros;
 use crate::ids::Slot;
+use crate::units::Sequences;
 use groups::{GroupId, Groups};
 use hidden::{Hidden, HiddenPrefills};
 use remote::RemoteRouters;
@@ -59,7 +61,7 @@ enum Stage {
 #[derive(Clone, Copy, Debug)]
 struct Reservation {
     slot: Slot,
-    demand: Demand,
+    demand: RequestLoad,
     stage: Stage,
     since: Micros,
     /// The worker's meter at the last moment of the request that is known, and whether its prefill came after that.
@@ -95,11 +97,11 @@ struct WorkerLoad {
     /// Prefill work that no frame has told the other routers of.
     untold_work: u64,
     /// The reservations with several sequences, and their demand while all of those run.
-    several: Vec<(ReservationId, Demand)>,
+    several: Vec<(ReservationId, RequestLoad)>,
     hidden: hidden::OfWorker,
     responses: responses::Responses,
     group: Option<GroupId>,
-    depth: crate::queue::depth::Depth,
+    depth: crate::load::concurrency::PrefillConcurrency,
 }
 
 impl WorkerLoad {
@@ -120,7 +122,7 @@ pub struct Ledger {
     pub(crate) released_twice: u64,
     hidden: HiddenPrefills,
     typical_work: Option<u64>,
-    /// Number of reservations with a goal.
+    /// Number of reservations with a TPOT SLO.
     followed: usize,
 }
 
@@ -159,7 +161,7 @@ impl Ledger {
     }
 
     /// Adds a reservation that begins with a prefill. Returns `None` if there are [`MAX_RESERVATIONS`] already.
-    pub(crate) fn reserve(&mut self, now: Micros, slot: Slot, demand: Demand) -> Option<ReservationId> {
+    pub(crate) fn reserve(&mut self, now: Micros, slot: Slot, demand: RequestLoad) -> Option<ReservationId> {
         let id = self.add(now, slot, demand, Stage::Prefill)?;
         self.typical_work = Some((self.typical_work() * 15 + demand.new_work) / 16);
         self.extend_period(now, slot, &demand);
@@ -187,13 +189,13 @@ impl Ledger {
         now: Micros,
         slot: Slot,
         context_tokens: u32,
-        sequences: u32,
+        sequences: Sequences,
     ) -> Option<ReservationId> {
-        let demand = Demand {
+        let demand = RequestLoad {
             memory_tokens: context_tokens,
             context_tokens,
             sequences,
-            ..Demand::default()
+            ..RequestLoad::default()
         };
         let id = self.add(now, slot, demand, Stage::Transfer)?;
         let own = &mut self.worker_mut(slot).own;
@@ -203,7 +205,7 @@ impl Ledger {
         Some(id)
     }
 
-    fn add(&mut self, now: Micros, slot: Slot, demand: Demand, stage: Stage) -> Option<ReservationId> {
+    fn add(&mut self, now: Micros, slot: Slot, demand: RequestLoad, stage: Stage) -> Option<ReservationId> {
         if self.entries.len() >= MAX_RESERVATIONS {
             return None;
         }
@@ -249,7 +251,7 @@ impl Ledger {
 
     /// Ends the prefill: the request's tokens count as context instead of queued work. Returns the prefills that end with it,
     /// if their time is known.
-    pub(crate) fn first_token(&mut self, now: Micros, id: ReservationId) -> Option<Prefills> {
+    pub(crate) fn first_token(&mut self, now: Micros, id: ReservationId) -> Option<PrefillPeriod> {
         let found = self.find(id).filter(|r| r.stage == Stage::Prefill)?;
         self.start_decode(now, id);
         self.restart_timing(now, id);

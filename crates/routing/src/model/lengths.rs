@@ -3,6 +3,15 @@
 /// Bytes of text for each token, until a stream has shown them.
 const BYTES_PER_TOKEN: f64 = 4.0;
 
+/// The length of a response in tokens.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Length {
+    /// Of its longest choice.
+    pub longest: u32,
+    /// Of all choices together.
+    pub total: u32,
+}
+
 /// A mean of about the last 32 values.
 #[derive(Clone, Copy, Debug, Default)]
 struct Mean {

@@ -15,24 +15,24 @@ pub(crate) const SLOW_FROM: f64 = 2.0;
 const FACTOR_MAX: f64 = 64.0;
 /// Age at which a factor is no longer a measure for other workers.
 const FRESH: Micros = Micros::from_ms(60_000);
-/// Time without a request after which a slower worker gets one as a trial.
-const TRIAL_INTERVAL: Micros = Micros::from_ms(15_000);
+/// Time without a request after which a slower worker gets one as a probe.
+const PROBE_INTERVAL: Micros = Micros::from_ms(15_000);
 
-/// So many observations in a row show a difference, if each is off by this factor and by this time.
-struct Evidence {
+/// A worker differs from the model if `count` observations in a row are each off by `factor` and by `noise_us`.
+struct Streak {
     count: usize,
     factor: f64,
     noise_us: f64,
 }
 
 /// A large difference shows quickly, and one like that between two generations of GPUs takes longer.
-const EVIDENCE: [Evidence; 2] = [
-    Evidence {
+const STREAKS: [Streak; 2] = [
+    Streak {
         count: 3,
         factor: SLOW_FROM,
         noise_us: 100_000.0,
     },
-    Evidence {
+    Streak {
         count: 10,
         factor: 1.2,
         noise_us: 20_000.0,
@@ -48,7 +48,7 @@ pub(crate) struct Pace {
     pub(crate) sent: Option<Micros>,
     /// How long the latest response took, or has taken so far.
     pub(crate) response_time: Micros,
-    /// The worker takes so many times as long as the model says.
+    /// The worker's real time divided by the model's.
     pub(crate) factor: f64,
     /// By which factor it is slower than usual for its role; 1 unless it is slow.
     pub(crate) slowdown: f64,
@@ -118,7 +118,7 @@ impl Pace {
 
     /// Sets the factor. All observations are compared anew, because the model may have learned what explains them.
     pub(crate) fn compare(&mut self, model: &StepModel) {
-        let mut rules = EVIDENCE
+        let mut rules = STREAKS
             .iter()
             .flat_map(|evidence| [(evidence, true), (evidence, false)]);
         let found = rules.find_map(|(evidence, is_late)| self.streak(model, evidence, is_late));
@@ -126,7 +126,7 @@ impl Pace {
     }
 
     /// The median ratio of real to expected time, if enough of the latest observations are all late or all early.
-    fn streak(&self, model: &StepModel, evidence: &Evidence, is_late: bool) -> Option<f64> {
+    fn streak(&self, model: &StepModel, evidence: &Streak, is_late: bool) -> Option<f64> {
         let (mut ratios, mut found) = ([0.0; KEPT], 0);
         for sample in (self.count.saturating_sub(KEPT)..self.count)
             .rev()
@@ -154,10 +154,10 @@ impl Pace {
         })
     }
 
-    /// Whether the worker has had no request for so long that its pace may be another one.
-    pub(crate) fn is_trial_due(&self, now: Micros) -> bool {
+    /// Whether the worker's last request is too old to say anything about its pace.
+    pub(crate) fn is_probe_due(&self, now: Micros) -> bool {
         self.sent
-            .is_none_or(|sent| now.since(sent.max(self.observed)) >= TRIAL_INTERVAL)
+            .is_none_or(|sent| now.since(sent.max(self.observed)) >= PROBE_INTERVAL)
     }
 }
 

@@ -27,7 +27,7 @@ const NOISE_US: u64 = 50_000;
 const CERTAIN_US: u64 = 3_000_000;
 /// Shorter transfers consist mostly of fixed costs, and say little about the path.
 const LONG_TOKENS: u32 = 1_024;
-/// A failed transfer costs this many prefills: the lost one, and one that stalls the responses of a decode worker.
+/// The cost of a failed transfer in prefills: the lost one, and one that stalls the responses of a decode worker.
 const FAILURE_PREFILLS: u64 = 4;
 /// The time between two probes doubles within this range while they find nothing.
 const PROBE_WAIT: [Micros; 2] = [Micros::from_ms(5_000), Micros::from_ms(30_000)];
@@ -265,12 +265,12 @@ impl Paths {
 
     /// Sums up the paths by worker, unless that was done too recently for their number. Returns whether it did.
     pub(crate) fn update(&mut self, now: Micros) -> bool {
-        let pause_us = if self.has_news {
+        let stall_us = if self.has_news {
             20 * self.known.len() as u64
         } else {
             1_000_000
         };
-        if now.since(self.updated).0 < pause_us {
+        if now.since(self.updated).0 < stall_us {
             return false;
         }
         self.known.retain(|_, path| now.since(path.at) < MEMORY);

@@ -1,8 +1,8 @@
-//! The chance that a response misses its target for each token, and what a further request adds to that (ADR 26).
+//! The chance that a response misses its TPOT SLO, and what a further request adds to that (ADR 26).
 
 use crate::Micros;
 
-/// One missed target, in the unit of [`Harm`] and [`crate::Risk`].
+/// One missed SLO, in the unit of [`Harm`] and [`crate::Risk`].
 pub const ONE_MISS: u32 = 10_000;
 /// Number of pauses for which the harm is known. Each is twice as long as the one before.
 const PAUSES: usize = 10;
@@ -13,18 +13,18 @@ const SLOWER_SHARE: f64 = 1.0 / 16.0;
 const OWN_GAIN: f64 = 0.7;
 /// This share of the responses counts as short.
 const SHORT_SHARE: f32 = 0.25;
-/// A late response counts as at most so many times too slow.
+/// The largest factor by which a late response counts as too slow.
 const LATENESS_MAX: f64 = 4.0;
 /// Lengths are counted in four bins for each doubling, up to 65,536 tokens.
 const BINS: usize = 64;
-/// About so many of the latest responses count.
+/// The approximate number of recent responses in the distribution.
 const REMEMBERED: f32 = 1_000.0;
 
 /// The distribution of the lengths of a pool's responses.
 #[derive(Clone, Debug)]
-pub(crate) struct Survival([f32; BINS + 1]);
+pub(crate) struct LengthDistribution([f32; BINS + 1]);
 
-impl Default for Survival {
+impl Default for LengthDistribution {
     /// Like four responses, of 16 to 4,096 tokens.
     fn default() -> Self {
         Self(std::array::from_fn(|bin| ((48.0 - bin as f32) / 8.0).clamp(0.0, 4.0)))
@@ -36,7 +36,7 @@ fn bin_of(tokens: f64) -> f32 {
     ((tokens as f32).clamp(1.0, 65_535.0).to_bits() - 1f32.to_bits()) as f32 / (1 << 21) as f32
 }
 
-impl Survival {
+impl LengthDistribution {
     pub(crate) fn add(&mut self, tokens: u32) {
         let own = bin_of(tokens.into()) as usize;
         for (bin, longer) in self.0.iter_mut().enumerate() {
@@ -60,21 +60,21 @@ impl Survival {
 
 /// What a response should keep to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Goal {
+pub(crate) struct TpotSlo {
     /// Mean time for each token after the first.
     pub(crate) token: Micros,
     /// The client's limit in tokens; 0 if there is none.
     pub(crate) limit: u32,
     pub(crate) class: i32,
-    /// Whether the response has no target, and these are those of a lower class. It is then spared like a response of that
+    /// Whether the response has no SLO, and these are those of a lower class. It is then spared like a response of that
     /// class. Otherwise, the requests that mustn't pause the lower class would all pause the higher one.
     pub(crate) is_borrowed: bool,
 }
 
-impl Goal {
+impl TpotSlo {
     /// The longest pause right after its first token that a response with steps of `step_us` makes up for, even if it is short; `None` if
     /// it is late anyway.
-    pub(crate) fn bearable_pause(&self, lengths: &Survival, step_us: f64) -> Option<Micros> {
+    pub(crate) fn bearable_stall(&self, lengths: &LengthDistribution, step_us: f64) -> Option<Micros> {
         let limit = if self.limit > 0 { self.limit } else { u32::MAX };
         let (gain_us, tokens) = (
             self.token.0 as f64 - step_us,
@@ -91,8 +91,8 @@ impl Goal {
 
 /// What the responses of a worker can expect.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Outlook<'a> {
-    pub(crate) lengths: &'a Survival,
+pub(crate) struct StepForecast<'a> {
+    pub(crate) lengths: &'a LengthDistribution,
     pub(crate) usual_tokens: f64,
     /// The time of their further steps, and that of an empty one.
     pub(crate) step_us: f64,
@@ -101,76 +101,80 @@ pub(crate) struct Outlook<'a> {
 
 /// How far a response has come.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Standing {
-    pub(crate) goal: Goal,
+pub(crate) struct ResponseProgress {
+    pub(crate) tpot_slo: TpotSlo,
     /// At least 1.
     pub(crate) tokens: f64,
     /// Time since its first token, and the pauses that are certain to come.
     pub(crate) spent_us: f64,
 }
 
-impl Standing {
-    /// The chance that it ends behind its target, after a pause and with further steps of `step_us`.
-    pub(crate) fn risk(&self, lengths: &Survival, pause_us: f64, step_us: f64) -> f64 {
-        let target_us = self.goal.token.0 as f64;
-        let debt_us = self.spent_us + pause_us - target_us * (self.tokens - 1.0);
+impl ResponseProgress {
+    /// The chance that it ends behind its SLO, after a pause and with further steps of `step_us`.
+    pub(crate) fn risk(&self, lengths: &LengthDistribution, stall_us: f64, step_us: f64) -> f64 {
+        let target_us = self.tpot_slo.token.0 as f64;
+        let debt_us = self.spent_us + stall_us - target_us * (self.tokens - 1.0);
         let gain_us = (target_us - step_us) * OWN_GAIN;
         if debt_us * gain_us <= 0.0 {
             return f64::from(debt_us > 0.0 || gain_us < 0.0);
         }
-        // At this length, it has caught up with its target or has fallen behind it.
+        // At this length, it has caught up with its SLO or has fallen behind it.
         let even = self.tokens + debt_us / gain_us;
-        let outlasts = match self.goal.limit {
+        let outlasts = match self.tpot_slo.limit {
             limit if limit > 0 && even > limit.into() => 0.0,
             _ => lengths.longer_than(even) / lengths.longer_than(self.tokens),
         };
         if gain_us > 0.0 { 1.0 - outlasts } else { outlasts }
     }
 
-    /// The misses that each further second counts as if it is late: one for the time that its target allows, and more the later it
+    /// The misses that each further second counts as if it is late: one for the time that its SLO allows, and more the later it
     /// is. Without them, a worker whose responses are all late would get every further request.
-    fn misses_per_s(&self, outlook: &Outlook<'_>) -> f64 {
-        let limit = if self.goal.limit > 0 { self.goal.limit } else { u32::MAX };
-        let tokens = outlook.usual_tokens.min(limit.into()).max(self.tokens);
-        let allowed_us = tokens * outlook.empty_step_us.max(self.goal.token.0 as f64).max(1.0);
-        let lateness = (self.spent_us + (tokens - self.tokens) * outlook.step_us) / allowed_us;
+    fn misses_per_s(&self, forecast: &StepForecast<'_>) -> f64 {
+        let limit = if self.tpot_slo.limit > 0 {
+            self.tpot_slo.limit
+        } else {
+            u32::MAX
+        };
+        let tokens = forecast.usual_tokens.min(limit.into()).max(self.tokens);
+        let allowed_us = tokens * forecast.empty_step_us.max(self.tpot_slo.token.0 as f64).max(1.0);
+        let lateness = (self.spent_us + (tokens - self.tokens) * forecast.step_us) / allowed_us;
         lateness.clamp(1.0, LATENESS_MAX).powi(2) * 1e6 / allowed_us
     }
 }
 
-/// How many responses of a worker would miss their targets because of slower steps, and then because of each of ten pauses. Its
+/// How many responses of a worker would miss their SLOs because of slower steps, and then because of each of ten pauses. Its
 /// size doesn't depend on their number, and the harms that several routers know add up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Harm(pub [u32; 1 + PAUSES]);
 
-/// The responses of one class that have a target for each token, on one worker.
+/// The responses of one class that have a TPOT SLO, on one worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Slack {
     /// Their class.
     pub class: i32,
-    /// What a further request would do to their targets.
+    /// What a further request would do to their SLOs.
     pub harm: Harm,
     /// The misses that a delay of one second counts as for those that are late anyway, in units of 1/[`ONE_MISS`].
     pub late: u32,
-    /// The tightest of their targets; `None` if an earlier release doesn't name it.
+    /// The tightest of their SLOs; `None` if an earlier release doesn't name it.
     pub token: Option<Micros>,
-    /// Whether they belong to higher classes, and have no target of their own.
+    /// Whether they belong to higher classes, and have no SLO of their own.
     pub is_borrowed: bool,
 }
 
 impl Slack {
     /// Adds `count` responses like this one.
-    pub(crate) fn add(&mut self, count: f64, standing: &Standing, outlook: &Outlook<'_>) {
-        let (lengths, step_us) = (outlook.lengths, outlook.step_us);
-        let before = standing.risk(lengths, 0.0, step_us);
+    pub(crate) fn add(&mut self, count: f64, progress: &ResponseProgress, forecast: &StepForecast<'_>) {
+        let (lengths, step_us) = (forecast.lengths, forecast.step_us);
+        let before = progress.risk(lengths, 0.0, step_us);
         if before > 0.0 {
-            let late = count * before * standing.misses_per_s(outlook) * f64::from(ONE_MISS);
+            let late = count * before * progress.misses_per_s(forecast) * f64::from(ONE_MISS);
             self.late = self.late.saturating_add(late as u32);
         }
         for (at, sum) in self.harm.0.iter_mut().enumerate() {
             let after = match at {
-                0 => standing.risk(lengths, 0.0, step_us * (1.0 + SLOWER_SHARE)),
-                _ => standing.risk(lengths, (SHORTEST_PAUSE_US << (at - 1)) as f64, step_us),
+                0 => progress.risk(lengths, 0.0, step_us * (1.0 + SLOWER_SHARE)),
+                _ => progress.risk(lengths, (SHORTEST_PAUSE_US << (at - 1)) as f64, step_us),
             };
             *sum = sum.saturating_add((count * (after - before) * f64::from(ONE_MISS)) as u32);
         }
@@ -184,11 +188,11 @@ impl Harm {
         Self(std::array::from_fn(|at| with(self.0[at], other.0[at])))
     }
 
-    pub(crate) fn of_pause(&self, pause_us: u64) -> u32 {
-        if pause_us == 0 {
+    pub(crate) fn of_stall(&self, stall_us: u64) -> u32 {
+        if stall_us == 0 {
             return 0;
         }
-        let at = (pause_us / SHORTEST_PAUSE_US)
+        let at = (stall_us / SHORTEST_PAUSE_US)
             .checked_ilog2()
             .map_or(0, |log| log as usize + 1);
         if at >= PAUSES {
@@ -201,7 +205,7 @@ impl Harm {
         } else {
             (SHORTEST_PAUSE_US << doublings, self.0[at])
         };
-        let rise = u64::from(self.0[at + 1].saturating_sub(from)) * (pause_us - from_us);
+        let rise = u64::from(self.0[at + 1].saturating_sub(from)) * (stall_us - from_us);
         from + ((rise >> doublings) / SHORTEST_PAUSE_US) as u32
     }
 

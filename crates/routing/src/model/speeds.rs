@@ -59,7 +59,7 @@ pub struct Speeds {
     /// Time that a prompt token of any rank adds to the step of its group; 0 outside groups. The times above are a rank's own.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub expert_ns_per_token: u32,
-    /// The same for a decoding sequence.
+    /// Time that a decoding sequence of any rank adds to the step of its group; 0 outside groups.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub expert_ns_per_sequence: u32,
     /// Time per token fetched from CPU memory.
@@ -96,12 +96,12 @@ impl Speeds {
         u64::from(self.prefill_start_us).saturating_add(time_us(work, self.prefill_ns_per_token))
     }
 
-    /// Time that so many decoding sequences with so many context tokens add to a step.
+    /// Time that decoding `sequences` with a total of `context` tokens add to a step.
     pub(crate) fn batch_us(&self, sequences: f64, context: f64) -> f64 {
         sequences * f64::from(self.sequence_ns) * 1e-3 + context * f64::from(self.context_ps) * 1e-6
     }
 
-    /// Time that so many decoding sequences of all ranks add to the step of a group.
+    /// Time that the decoding `sequences` of all ranks add to the step of a group.
     pub(crate) fn experts_us(&self, sequences: f64) -> f64 {
         sequences * f64::from(self.expert_ns_per_sequence) * 1e-3
     }

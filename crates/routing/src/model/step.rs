@@ -1,7 +1,7 @@
 //! Learns what the parts of a scheduler step cost.
 //!
 //! Any time that an engine takes is a sum of eight amounts, each times its cost. Every observation is one such equation. An extended
-//! Kalman filter solves them for the logarithms of the costs. So costs stay positive, errors are relative, and a surprise changes
+//! [Kalman filter](https://en.wikipedia.org/wiki/Extended_Kalman_filter) solves them for the logarithms of the costs. So costs stay positive, errors are relative, and a surprise changes
 //! the costs that are still unknown: the first long context says nothing about the cost of a short one.
 //!
 //! Decode engines often have steps of only 32 to 1,536 tokens, and vLLM doesn't report that size. So their filter has a ninth unknown: the
@@ -20,7 +20,7 @@ const UNKNOWNS: usize = PARTS + 1;
 const SPREADS: [f64; PARTS] = [1.5, 0.5, 0.6, 0.8, 0.9, 0.8, 0.7, 0.7];
 /// Time that the experts of a group take for a token, before anything was learned, as a share of the rank's own time.
 const EXPERT_SHARE: f64 = 0.08;
-/// The same for the speed of the hardware, which changes all costs together.
+/// The standard deviation of the logarithm of the hardware's speed, which changes all costs together.
 const COMMON_SPREAD: f64 = 1.0;
 /// The filter solves for the logarithm of the further steps plus this offset, because they begin at 0. It has this standard deviation.
 const FURTHER_OFFSET: f64 = 1.0 / 256.0;
@@ -31,11 +31,11 @@ const FURTHER_MAX: f64 = 1.0 / 16.0;
 const PROMPT_SHARE_MIN: f64 = 1.0 / 8.0;
 /// Relative error of any observation.
 const NOISE: f64 = 0.12;
-/// Surprises count fully up to so many standard deviations. Larger ones come from stalled clients or lost packets.
+/// A prediction error counts fully up to this limit, in standard deviations. Larger ones come from stalled clients or lost packets.
 const SURPRISE_MAX: f64 = 1.5;
 /// Time after which everything is as unknown as at the start. Observations of a busy pool count for about a minute.
 const DRIFT_US: f64 = 2e10;
-/// After a change of the pool's speed, the model learns as quickly as after so many observations.
+/// A change of the pool's speed sets the count of observations back to this number, so that the model learns quickly again.
 const RELEARN_FROM: u32 = 32;
 
 /// What an engine has done in some time.
@@ -107,7 +107,11 @@ pub(crate) struct StepModel {
 /// The covariance before any observation.
 fn unknown(row: usize, column: usize, further_spread: f64) -> f64 {
     if row.max(column) == PARTS {
-        return f64::from(row == column) * further_spread * further_spread;
+        return if row == column {
+            further_spread * further_spread
+        } else {
+            0.0
+        };
     }
     let own = if row == column { SPREADS[row] } else { 0.0 };
     COMMON_SPREAD * COMMON_SPREAD + own * own
@@ -116,7 +120,7 @@ fn unknown(row: usize, column: usize, further_spread: f64) -> f64 {
 impl StepModel {
     /// The model before any observation.
     pub(crate) fn new(learns_step_size: bool) -> Self {
-        let (speeds, further_spread) = (DEFAULT_SPEEDS, f64::from(learns_step_size) * FURTHER_SPREAD);
+        let (speeds, further_spread) = (DEFAULT_SPEEDS, if learns_step_size { FURTHER_SPREAD } else { 0.0 });
         let token_us = f64::from(speeds.prefill_ns_per_token) / 1e3;
         Self {
             costs: [
@@ -273,8 +277,8 @@ impl StepModel {
             step_us: whole(step),
             sequence_ns: whole(sequence * 1e3),
             context_ps: whole(context * 1e6),
-            expert_ns_per_token: u32::from(is_in_group) * whole(expert_token * 1e3),
-            expert_ns_per_sequence: u32::from(is_in_group) * whole(expert_sequence * 1e3),
+            expert_ns_per_token: if is_in_group { whole(expert_token * 1e3) } else { 0 },
+            expert_ns_per_sequence: if is_in_group { whole(expert_sequence * 1e3) } else { 0 },
             ..base
         }
     }

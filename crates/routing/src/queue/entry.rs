@@ -4,16 +4,16 @@ use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 
 use super::allowance::spare_time;
-use super::fit::LOOKAHEAD;
-use super::hint::Hint;
+use super::hint::QueueingHint;
 use super::line::{FlowKey, LaneId};
+use crate::load::concurrency::LOOKAHEAD;
 use crate::{Claim, DEFAULT_SPEEDS, Decision, Micros, QueueId, Speeds};
 
 /// A little prefill time ranks like arriving this multiple of it later. That approaches [`OVERTAKEN_MAX`] for the longest prompts, so
 /// no request is overtaken for longer by those of its tenant and class.
 const WORK_WEIGHT: f64 = 10.0;
 const OVERTAKEN_MAX: Micros = Micros::from_ms(90_000);
-/// So much of the fixed time of a prefill counts towards a long prompt. A router learns a larger one if its requests wait for the
+/// At most this much of a prefill's fixed time counts towards a long prompt. A router learns a larger one if its requests wait for the
 /// steps of others, and would then take every prompt for a long one.
 const START_MAX_US: u64 = 100_000;
 /// Limits estimates to far more than any request takes, so that no sum can overflow.
@@ -45,7 +45,7 @@ pub(super) struct Needs {
 
 /// What a request takes of its best worker.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Size {
+pub(crate) struct Footprint {
     /// Its prefill as tokens, work and time.
     pub(crate) new_tokens: u32,
     pub(crate) work: u64,
@@ -64,12 +64,12 @@ pub(crate) struct Size {
     /// Whether its prompt is long or large.
     pub(crate) is_bulky: bool,
     /// Whether its prompt would pause the responses of a whole group.
-    pub(crate) pauses_group: bool,
+    pub(crate) stalls_group: bool,
     /// The pause after its first token that its response can bear there; `None` if no pause matters.
-    pub(crate) bearable_pause: Option<Micros>,
+    pub(crate) bearable_stall: Option<Micros>,
 }
 
-impl Size {
+impl Footprint {
     /// `takes_prefix`: no running request holds its cached prefix, so that needs memory too.
     pub(super) fn of(choice: &Decision, takes_prefix: bool) -> Self {
         let (terms, output) = (&choice.terms, choice.rated.output_tokens);
@@ -89,11 +89,11 @@ impl Size {
             memory_tokens: inputs.map_or(0, |i| i.prompt_tokens.saturating_add(output)),
             engine_us: prefill_us + decode_us.min(TIME_MAX_US),
             other_us: prefill_us.saturating_sub(speeds.prefill_us(terms.new_work)),
-            bearable_pause: choice
+            bearable_stall: choice
                 .rated
-                .bearable_pause
+                .bearable_stall
                 .filter(|_| choice.prefill_worker() == choice.answering_worker()),
-            pauses_group: computing.is_some_and(|c| c.inputs.group.is_some()),
+            stalls_group: computing.is_some_and(|c| c.inputs.group.is_some()),
             is_large: inputs.is_some_and(|i| (1..8 * u64::from(start_tokens)).contains(&i.capacity_tokens)),
             ..Self::default()
         };
@@ -120,33 +120,36 @@ pub(crate) struct Entry {
     pub(crate) arrived: Micros,
     /// It goes before the requests of its flow with a later rank.
     pub(super) rank: Micros,
-    /// From this time it can't meet its target.
+    /// From this time it can't meet its SLO.
     pub(super) late_from: Micros,
-    pub(crate) size: Size,
-    /// Its longest wait for the slack of its own class. It never grows, so a request that has had its turn for it doesn't wait again.
+    pub(crate) size: Footprint,
+    /// Its longest wait for the slack of its own class. This never grows, so a new estimate can't start the wait again.
     pub(super) spare_time: Micros,
     pub(crate) hold: Hold,
-    pub(super) hint: Hint,
+    pub(super) hint: QueueingHint,
     /// The mark and the worker of the turn that it continues.
     pub(crate) previous: Option<(BlockKey, WorkerId)>,
     /// It isn't examined again before this time.
     pub(super) next_turn: Micros,
-    /// The worker at which it has given other routers a head start.
-    pub(super) yielded: Option<WorkerId>,
+
     pub(super) flow: FlowKey,
     pub(super) lane: LaneId,
 }
 
 impl Entry {
     pub(super) fn new(now: Micros, id: QueueId, flow: FlowKey, choice: &Decision, claim: Claim) -> Self {
-        let (size, arrived) = (Size::of(choice, false), now.since(claim.waited));
+        let (size, arrived) = (Footprint::of(choice, false), now.since(claim.waited));
         let begins = choice.begins && !claim.is_unrecognised;
         let previous = choice.rated.conversation;
         let previous = previous.filter(|previous| !begins && !previous.is_continued && previous.ended.is_some());
         // In crowded caches, a later turn would lose its prefix while others overtake it.
         let is_overtaken = previous.is_none() || !choice.is_crowded;
         let (weighted, most) = (WORK_WEIGHT * size.prefill_us as f64, OVERTAKEN_MAX.0 as f64);
-        let delay = Micros(u64::from(is_overtaken) * (most * weighted / (most + weighted)) as u64);
+        let delay = Micros(if is_overtaken {
+            (most * weighted / (most + weighted)) as u64
+        } else {
+            0
+        });
         let needed = Micros(size.prefill_us).plus(LOOKAHEAD);
         Self {
             id,
@@ -157,10 +160,10 @@ impl Entry {
             size,
             spare_time: spare_time(&claim, size),
             hold: if begins { Hold::Possible } else { Hold::None },
-            hint: Hint::any(choice.prefill_worker()),
+            hint: QueueingHint::any(choice.prefill_worker()),
             previous: previous.map(|previous| (previous.mark, previous.worker)),
             next_turn: now,
-            yielded: None,
+
             flow,
             lane: LaneId::default(),
         }

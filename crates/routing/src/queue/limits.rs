@@ -11,7 +11,7 @@ pub struct QueueLimits {
     pub requests: usize,
     /// Maximum memory of their bodies.
     pub bytes: u64,
-    /// Whether a request that doesn't fit is refused. Otherwise it waits too, and nothing is held for the working set.
+    /// Whether a request that doesn't fit is rejected. Otherwise it waits too, and nothing is held for the working set.
     pub refuses: bool,
     /// The times for which [`crate::Demand`] counts the workers.
     pub targets: Targets,

@@ -1,7 +1,8 @@
-//! The requests that wait for one pool, in the order in which they get their turn.
+//! The requests that wait for one pool, in the order of dispatch.
 //!
-//! Higher classes go first, and within a class those that can still meet their target. Among those, the tenant goes first that has
-//! used the least engine time for its weight. Within a tenant, the earliest rank goes first.
+//! Higher classes go first, and within a class those that can still meet their SLO. Among those, the tenant goes first that has
+//! used the least engine time for its weight. Within a tenant, the earliest rank goes first. The order among
+//! tenants is [weighted fair queueing](https://en.wikipedia.org/wiki/Weighted_fair_queueing), with engine time in place of bytes.
 //!
 //! Requests that need the same of a worker form a lane. A lane that can't move is passed over as a whole, so it delays no other.
 
@@ -79,13 +80,13 @@ pub(crate) struct Line {
     entries: BTreeMap<QueueId, Entry>,
     lanes: BTreeMap<LaneId, (Needs, BTreeSet<QueueId>)>,
     lane_ids: BTreeMap<Needs, LaneId>,
-    /// No id is used twice, because a look remembers lanes.
+    /// No id is used twice, because a scan remembers lanes.
     last_lane: LaneId,
     flows: BTreeMap<FlowKey, Flow>,
-    /// Flows with waiting requests, in the order of their turns.
+    /// Flows with waiting requests, in the order of dispatch.
     turns: BTreeSet<Place>,
     by_due: BTreeSet<(Micros, QueueId)>,
-    /// The used time of the flow that last had its turn. A flow can't save up time while it sends nothing.
+    /// The virtual time of each level: the used time of the flow that was served last. A flow can't save up time while it sends nothing.
     clocks: BTreeMap<Level, u64>,
     pub(crate) backlog: Backlog,
     pub(crate) occupancy: Occupancy,
@@ -215,7 +216,7 @@ impl Line {
         }
     }
 
-    /// Applies the time limits that have ended. Returns a request that may have to be refused for one.
+    /// Applies the time limits that have ended. Returns a request that may have to be rejected for one.
     pub(super) fn advance(&mut self, now: Micros) -> Option<QueueId> {
         loop {
             let (_, id) = *self.by_due.first().filter(|(due, _)| *due <= now)?;
@@ -231,12 +232,12 @@ impl Line {
         }
     }
 
-    /// Shows `look` the requests in the order of their turns, until it has found one. Leaves out the closed lanes, and the requests
+    /// Calls `visit` for the requests in the order of dispatch, until it accepts one. Leaves out the closed lanes, and the requests
     /// that the `cursor` has passed.
     pub(super) fn find(
         &self,
         cursor: &mut Cursor,
-        mut look: impl FnMut(&Entry, &mut Closed) -> bool,
+        mut visit: impl FnMut(&Entry, &mut Closed) -> bool,
     ) -> Option<&Entry> {
         let (Cursor { closed, next }, mut heads) = (cursor, Vec::new());
         for (key, flow) in self.waiting_flows() {
@@ -256,7 +257,7 @@ impl Line {
                 .min_by_key(|(_, head, _)| *head)
             {
                 let &(rank, id) = std::mem::replace(head, rest.next())?;
-                if let Some(entry) = self.get(id).filter(|entry| look(entry, closed)) {
+                if let Some(entry) = self.get(id).filter(|entry| visit(entry, closed)) {
                     return Some(entry);
                 }
                 next.insert((key, *lane), (rank, QueueId(id.0 + 1)));
@@ -275,7 +276,7 @@ impl Line {
         })
     }
 
-    /// A flow has its turn, and is charged for `engine_us`.
+    /// Charges a flow for a dispatch that is expected to take `engine_us`.
     pub(super) fn on_turn(&mut self, key: FlowKey, weight: u32, engine_us: u64) {
         let flow = self.flows.entry(key).or_default();
         let settled_us = flow.used_us.saturating_sub(flow.running_us);
@@ -317,7 +318,7 @@ impl Line {
         keys.filter_map(|key| Some((key, self.flows.get(&key)?)))
     }
 
-    /// Prefill time of the requests in `lane` that get their turn before a new `entry`.
+    /// Prefill time of the requests in `lane` that are dispatched before a new `entry`.
     pub(super) fn ahead_us(&self, entry: &Entry, lane: LaneId) -> u64 {
         let own_us = self.flows[&entry.flow].by_lane.get(&lane).map_or(0, |own| {
             // Few have a later rank than a new request.

@@ -1,10 +1,10 @@
 //! The share of the engines' time with which overdue requests go first.
 
 use super::entry::TIME_MAX_US;
-use super::fit::Contest;
+use super::fit::Contention;
 use crate::Micros;
 
-/// They get one of so many parts.
+/// Overdue requests get a tenth of the engines' time.
 const PARTS: u64 = 10;
 
 #[derive(Debug, Default)]
@@ -19,8 +19,8 @@ pub(super) struct OverdueShare {
 impl OverdueShare {
     /// Whether the next overdue request may go first. The clock pays too, because the requests that keep this router's waiting may
     /// all come through other routers.
-    pub(super) fn is_available(&self, now: Micros, contest: &Contest<'_>) -> bool {
-        let passed_us = now.since(self.taken).0.saturating_mul(contest.workers) / (1 + contest.other_routers);
+    pub(super) fn is_available(&self, now: Micros, contention: &Contention<'_>) -> bool {
+        let passed_us = now.since(self.taken).0.saturating_mul(contention.workers) / (1 + contention.other_routers);
         self.paid_us.max(passed_us) >= self.price_us
     }
 
@@ -29,7 +29,7 @@ impl OverdueShare {
         (self.taken, self.price_us, self.paid_us) = (now, PARTS * engine_us, 0);
     }
 
-    /// A request that had its turn has ended. Its estimate can't pay, because a client that leaves early uses a small part of that.
+    /// A request that was dispatched in order has ended. Its estimate can't pay, because a client that leaves early uses a small part of that.
     pub(super) fn on_ended(&mut self, used_us: u64) {
         self.paid_us = self.paid_us.saturating_add(used_us);
     }

@@ -5,36 +5,34 @@ use std::sync::Arc;
 
 use cairn_index::WorkerId;
 
-use super::ahead::Ahead;
 use super::allowance::{UNLIMITED, allowance, spare_time};
-use super::entry::{Entry, Hold, Needs, Size};
-use super::fit::{Ask, Awaited, Contest, Fit, Obstacle, Part, Rank, fit};
-use super::hint::Hint;
+use super::entry::{Entry, Footprint, Hold, Needs};
+use super::fit::{AdmissionRequest, Contention, Fit, MemoryWaits, Obstacle, Part, Rank, fit};
+use super::hint::QueueingHint;
 use super::line::{FlowKey, Line};
-use super::look::{Look, Waiting};
 use super::overdue::OverdueShare;
-use super::view::{View, Worker};
+use super::reservations::QueueReservations;
+use super::scan::{Scan, Waiting};
+use super::view::{View, WorkerView};
 use crate::{Claim, DISPATCH_INTERVAL, Decision, Exit, Micros, PoolQueue, QueueId, Refusal, RequestFacts};
 
-/// A request is overdue when it has waited for this long, or is late for its target.
+/// A request is overdue when it has waited for this long, or is late for its SLO.
 const PATIENCE: Micros = Micros::from_ms(30_000);
-/// Some prompts need no room in the working set, for one of so many parts of the engines' time.
+/// Prompts that are spared the hold for the working set get at most 1/32 of the engines' time.
 const SPARED_PARTS: u64 = 32;
-/// A request avoids workers with a first trial for at most this time. Its adapter or its cache may be on no other worker.
+/// A request avoids workers with a first probe for at most this time. Its adapter or its cache may be on no other worker.
 const OVERTAKING_MAX: Micros = Micros::from_ms(1_000);
-/// Other routers hear of a request within this time.
-const HEAD_START: Micros = Micros::from_ms(100);
 
 /// A request with the workers that are best for it now.
 type Proposal<'a> = (&'a RequestFacts<'a>, &'a Decision);
 
 /// A request has left for an engine, and its tenant was charged for its size.
 #[derive(Clone, Debug)]
-pub(crate) struct Pass {
+pub(crate) struct Dispatch {
     pub(crate) pool: Arc<str>,
     pub(crate) exit: Exit,
     pub(crate) arrived: Micros,
-    pub(crate) size: Size,
+    pub(crate) size: Footprint,
     /// See [`crate::Turn::is_admitted`].
     pub(crate) is_admitted: bool,
     flow: FlowKey,
@@ -44,19 +42,17 @@ pub(crate) struct Pass {
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     pub(super) pool: Arc<str>,
-    /// Whether the router has more requests than its limits allow, and refuses none. Nothing is held for the working set then.
+    /// Whether the router has more requests than its limits allow, and rejects none. Nothing is held for the working set then.
     is_overfull: bool,
     line: Line,
     overdue: OverdueShare,
-    /// The look that is under way, or has found that all have to wait.
-    look: Option<Look>,
-    /// The tenant of the last request that left, and until when the pool counts as shared by several.
-    last_tenant: Option<u64>,
-    shared_until: Micros,
+    /// The scan that is under way, or has found that all have to wait.
+    scan: Option<Scan>,
+
     /// Until when the spared requests have used up their share.
     spared_until: Micros,
-    awaited: Awaited,
-    /// The longest wait in the line when the last look began.
+    awaited: MemoryWaits,
+    /// The longest wait in the line when the last scan began.
     longest_wait: Micros,
     /// Further workers that a request takes while it waits for one.
     pub(super) equals: BTreeMap<QueueId, Vec<WorkerId>>,
@@ -83,59 +79,59 @@ impl Queue {
         if expired.is_some() || self.line.is_empty() {
             self.awaited.retain(|_, _| expired.is_some());
             self.longest_wait = Micros(0);
-            self.look.take_if(|_| expired.is_none());
+            self.scan.take_if(|_| expired.is_none());
             return expired;
         }
-        if !self.has_lasting_look(view.now) {
+        if !self.has_valid_scan(view.now) {
             self.longest_wait = self.line.longest_wait(view.now, false);
         }
-        let mut look = (self.look.take().filter(|look| look.lasts(view.now))).unwrap_or_else(|| Look::new(view.now));
-        let (was_complete, turn) = (look.is_complete, look.next(self, view));
-        if look.is_complete && !was_complete {
+        let mut scan = (self.scan.take().filter(|scan| scan.is_valid(view.now))).unwrap_or_else(|| Scan::new(view.now));
+        let (was_complete, turn) = (scan.is_complete, scan.next(self, view));
+        if scan.is_complete && !was_complete {
             let since = |worker| self.awaited.get(&worker).map_or(view.now, |(_, since)| *since);
-            let for_memory = look.ahead.for_memory();
+            let for_memory = scan.ahead.for_memory();
             self.awaited = for_memory.map(|(id, class)| (id, (class, since(id)))).collect();
         }
-        self.look = Some(look);
+        self.scan = Some(scan);
         turn
     }
 
     /// Whether [`Queue::next`] will read all workers.
-    pub(super) fn begins_look(&self, now: Micros) -> bool {
-        !self.line.is_empty() && !self.has_lasting_look(now)
+    pub(super) fn begins_scan(&self, now: Micros) -> bool {
+        !self.line.is_empty() && !self.has_valid_scan(now)
     }
 
-    pub(super) fn has_lasting_look(&self, now: Micros) -> bool {
-        self.look.as_ref().is_some_and(|look| look.lasts(now))
+    pub(super) fn has_valid_scan(&self, now: Micros) -> bool {
+        self.scan.as_ref().is_some_and(|scan| scan.is_valid(now))
     }
 
     /// Call when a worker has got a request.
     pub(super) fn on_sent(&mut self, view: View<'_>, worker: WorkerId) {
-        if let Some(mut look) = self.look.take().filter(|look| look.lasts(view.now)) {
-            look.on_sent(view, &self.contest(view), worker);
-            self.look = Some(look);
+        if let Some(mut scan) = self.scan.take().filter(|scan| scan.is_valid(view.now)) {
+            scan.on_sent(view, &self.contention(view), worker);
+            self.scan = Some(scan);
         }
     }
 
     /// The turn of a request that isn't in the line, and fits its `worker` apart from the others; `None` if one of those is first.
     fn turn_of(&mut self, view: View<'_>, entry: Entry, needs: Needs, worker: WorkerId) -> Option<Waiting> {
-        let look = self.look.as_ref().filter(|look| look.lasts(view.now));
-        if let Some(look) = look.filter(|_| !view.is_limited(&self.pool))
-            && look.has_offered(worker, entry.claim.class)
-            && look.ahead.work_for(worker, entry.claim.class).0 == 0
+        let scan = self.scan.as_ref().filter(|scan| scan.is_valid(view.now));
+        if let Some(scan) = scan.filter(|_| !view.is_limited(&self.pool))
+            && scan.has_offered(worker, entry.claim.class)
+            && scan.ahead.work_for(worker, entry.claim.class).0 == 0
         {
-            let (ahead, id) = (look.ahead.clone(), entry.id);
+            let (ahead, id) = (scan.ahead.clone(), entry.id);
             return Some(Waiting {
                 ahead,
                 ..Waiting::new(id, Some(Exit::Turn))
             });
         }
         self.line.insert(entry, needs);
-        let turn = Look::new(view.now).next(self, view);
+        let turn = Scan::new(view.now).next(self, view);
         self.line.remove(entry.id);
-        // It would otherwise wait for a request that only the next look finds.
-        self.look
-            .take_if(|look| look.is_complete && turn.as_ref().is_some_and(|turn| turn.id != entry.id));
+        // It would otherwise wait for a request that only the next scan finds.
+        self.scan
+            .take_if(|scan| scan.is_complete && turn.as_ref().is_some_and(|turn| turn.id != entry.id));
         turn.filter(|turn| turn.id == entry.id)
     }
 
@@ -153,21 +149,21 @@ impl Queue {
         }
     }
 
-    /// Lets a request go to the workers of `choice`, or refuses it, or puts it into the line. `waiting` is `None` for a new one.
+    /// Lets a request go to the workers of `choice`, or rejects it, or puts it into the line. `waiting` is `None` for a new one.
     pub(crate) fn admit(
         &mut self,
         view: View<'_>,
         mut entry: Entry,
         (request, choice): Proposal<'_>,
         waiting: Option<&Waiting>,
-    ) -> Result<Option<Pass>, Refusal> {
+    ) -> Result<Option<Dispatch>, Refusal> {
         let now = view.now;
         if entry.claim.is_retry {
-            return Ok(Some(self.pass(now, &entry, Exit::Turn, true)));
+            return Ok(Some(self.dispatch(now, &entry, Exit::Turn, true)));
         }
         self.is_overfull &= waiting.is_some() || !self.line.is_empty();
         // A later turn without memory for its prefix blocks the engine's queue. That matters if a rival could have gone first.
-        entry.size = Size::of(choice, entry.previous.is_some() && self.line.has_rivals());
+        entry.size = Footprint::of(choice, entry.previous.is_some() && self.line.has_rivals());
         entry.spare_time = entry.spare_time.min(spare_time(&entry.claim, entry.size));
         let needs = |entry: &Entry| view.needs(request, choice.keeper(), entry.hold);
         let mut room = u64::MAX;
@@ -194,21 +190,16 @@ impl Queue {
         let is_admitted = u64::from(entry.size.new_tokens) <= room;
         let is_shed = || entry.claim.is_sheddable && now >= entry.late_from && !choice.has_idle_worker();
         if exit.is_some() && obstacle.is_none() && entry.size.is_bulky {
-            let id = choice.prefill_worker();
-            let racing = view.racing(&self.pool, id, entry.size.start_tokens, &self.awaited);
-            if racing > 0 && entry.yielded.replace(id) != Some(id) {
-                (obstacle, entry.next_turn) = (Some((id, Obstacle::Memory)), now.plus(Micros(racing * HEAD_START.0)));
-            }
-            self.awaited.remove(&id);
+            self.awaited.remove(&choice.prefill_worker());
         }
         match (exit, obstacle) {
-            (Some(Exit::Shutdown), _) => return Ok(Some(self.pass(now, &entry, Exit::Shutdown, is_admitted))),
+            (Some(Exit::Shutdown), _) => return Ok(Some(self.dispatch(now, &entry, Exit::Shutdown, is_admitted))),
             _ if waiting.is_some_and(|own| own.is_displaced) => return Err(Refusal::Full(self.time_to_empty(view))),
             _ if misses_deadline(choice.terms.ttft()) => return Err(Refusal::Deadline(self.time_to_empty(view))),
             (Some(Exit::Turn), None) if !is_admitted => {
-                return Ok(Some(self.pass(now, &entry, Exit::HoldEnded, false)));
+                return Ok(Some(self.dispatch(now, &entry, Exit::HoldEnded, false)));
             }
-            (Some(exit), None) => return Ok(Some(self.pass(now, &entry, exit, is_admitted))),
+            (Some(exit), None) => return Ok(Some(self.dispatch(now, &entry, exit, is_admitted))),
             _ if now >= entry.expires() => return Err(Refusal::Deadline(self.time_to_empty(view))),
             _ if waiting.is_some() && is_shed() => return Err(Refusal::Shed(self.time_to_empty(view))),
             _ => {}
@@ -217,11 +208,11 @@ impl Queue {
             self.line.age(now, &mut entry);
             let full = obstacle.filter(|(_, obstacle)| waiting.exit.is_some() && *obstacle != Obstacle::WorkingSet);
             entry.hint = match full {
-                Some((id, _)) if id == choice.prefill_worker() => entry.hint.only(now, id, Part::Prompt),
-                Some((id, _)) => entry.hint.only(now, id, Part::Response),
-                None => Hint::any(choice.prefill_worker()),
+                Some((id, _)) if id == choice.prefill_worker() => QueueingHint::only(now, id, Part::Prompt),
+                Some((id, _)) => QueueingHint::only(now, id, Part::Response),
+                None => QueueingHint::any(choice.prefill_worker()),
             };
-            entry.next_turn = entry.next_turn.max(now.plus(DISPATCH_INTERVAL));
+            entry.next_turn = now.plus(DISPATCH_INTERVAL);
         }
         entry.lane = self.line.insert(entry, needs(&entry));
         let first_token = || self.expected_wait(view, &entry).plus(choice.soonest_first_token());
@@ -242,18 +233,20 @@ impl Queue {
     /// Whether a request takes any worker that has as much of its prompt as the best one. Otherwise, a rival would get that worker,
     /// or a large pool would need a further decision.
     fn takes_equals(&self, view: View<'_>, request: &RequestFacts<'_>) -> bool {
-        !request.may_split && (self.line.has_rivals() || self.contest(view).is_large())
+        !request.may_split && (self.line.has_rivals() || self.contention(view).is_large())
     }
 
-    /// Whether a request is spared its hold: its tenant is light, or it has a target and the pool is barely at its limit, or it is
+    /// Whether a request is spared its hold: its tenant is light, or it has an SLO and the pool is barely at its limit, or it is
     /// small and one of its `workers` is idle.
-    fn spares(&mut self, view: View<'_>, entry: &Entry, workers: &[Worker]) -> bool {
-        let contest = self.contest(view);
-        let is_rare = entry.claim.target.is_some() && contest.own_queue + contest.other_queues < contest.workers;
-        let share_us = SPARED_PARTS * (1 + contest.other_routers) * entry.size.prefill_us / contest.workers.max(1);
-        let is_idle = |worker: &Worker| worker.unsuitable.is_none() && worker.load.in_flight() == 0;
+    fn spares(&mut self, view: View<'_>, entry: &Entry, workers: &[WorkerView]) -> bool {
+        let contention = self.contention(view);
+        let is_rare =
+            entry.claim.target.is_some() && contention.own_queue + contention.other_queues < contention.workers;
+        let share_us =
+            SPARED_PARTS * (1 + contention.other_routers) * entry.size.prefill_us / contention.workers.max(1);
+        let is_idle = |worker: &WorkerView| worker.unsuitable.is_none() && worker.load.in_flight() == 0;
         let fills_gap = !entry.size.is_bulky && workers.iter().any(is_idle);
-        let is_spared = (is_rare || fills_gap || self.line.is_light(entry, contest.other_queues))
+        let is_spared = (is_rare || fills_gap || self.line.is_light(entry, contention.other_queues))
             && self.spared_until < view.now.plus(PATIENCE);
         if is_spared {
             self.spared_until = self.spared_until.max(view.now).plus(Micros(share_us));
@@ -270,13 +263,13 @@ impl Queue {
         turn: Option<&Waiting>,
         room: u64,
     ) -> Option<(WorkerId, Obstacle)> {
-        let (exit, ahead) = turn.map_or((None, Ahead::NONE), |turn| (turn.exit, &*turn.ahead));
-        let mut prompt = self.ask(view.now, entry, exit.unwrap_or(Exit::Turn), room);
+        let (exit, ahead) = turn.map_or((None, QueueReservations::NONE), |turn| (turn.exit, &*turn.ahead));
+        let mut prompt = self.admission(view.now, entry, exit.unwrap_or(Exit::Turn), room);
         prompt.is_held &= entry.hold == Hold::Possible;
         let (computing, answering) = (choice.prefill_worker(), choice.answering_worker());
-        let contest = self.contest_with_one_more(view);
+        let contention = self.contention_with_one_more(view);
         let worker = |id| view.worker(id, entry.claim.class, request.adapter);
-        let at = |id, part| match fit(&Ask { part, ..prompt }, &worker(id)?, &contest, ahead) {
+        let at = |id, part| match fit(&AdmissionRequest { part, ..prompt }, &worker(id)?, &contention, ahead) {
             Fit::Later(obstacle) => Some((id, obstacle)),
             Fit::Now | Fit::Never(_) => None,
         };
@@ -295,24 +288,24 @@ impl Queue {
         let Some(exit) = waiting.exit.filter(|_| self.takes_equals(view, request)) else {
             return Vec::new();
         };
-        let (ask, contest) = (
-            self.ask(view.now, entry, exit, u64::MAX),
-            self.contest_with_one_more(view),
+        let (admission, contention) = (
+            self.admission(view.now, entry, exit, u64::MAX),
+            self.contention_with_one_more(view),
         );
         let fits = |id: &WorkerId| {
             let worker = view.worker(*id, entry.claim.class, request.adapter);
             // Its best worker may be another one than before, with less of its prompt.
-            let work = choice.candidate(*id).map_or(ask.size.work, |c| c.terms.new_work);
-            let ask = Ask {
-                size: Size { work, ..ask.size },
-                ..ask
+            let work = choice.candidate(*id).map_or(admission.size.work, |c| c.terms.new_work);
+            let admission = AdmissionRequest {
+                size: Footprint { work, ..admission.size },
+                ..admission
             };
-            worker.is_some_and(|worker| fit(&ask, &worker, &contest, &waiting.ahead) == Fit::Now)
+            worker.is_some_and(|worker| fit(&admission, &worker, &contention, &waiting.ahead) == Fit::Now)
         };
         if fits(&choice.prefill_worker()) {
             return Vec::new();
         }
-        let was_free = |id: &WorkerId| self.look.as_ref().is_none_or(|look| look.has_free(ask.rank, *id));
+        let was_free = |id: &WorkerId| self.scan.as_ref().is_none_or(|scan| scan.has_free(admission.rank, *id));
         choice.equals().filter(was_free).filter(fits).collect()
     }
 
@@ -325,12 +318,20 @@ impl Queue {
     ) -> BTreeMap<WorkerId, Fit> {
         let needs = view.needs(request, choice.keeper(), entry.hold);
         let workers = view.workers(&self.pool, entry.claim.class, &needs);
-        let ask = self.ask(view.now, entry, Exit::Turn, self.room_to_begin(view, entry, &workers));
-        let (mut look, contest) = (Look::new(view.now), self.contest(view));
-        look.next(self, view);
-        let fit_of = |worker: &Worker| {
-            let part = if worker.parts.0 { ask.part } else { Part::Response };
-            (worker.id, fit(&Ask { part, ..ask }, worker, &contest, &look.ahead))
+        let admission = self.admission(view.now, entry, Exit::Turn, self.room_to_begin(view, entry, &workers));
+        let (mut scan, contention) = (Scan::new(view.now), self.contention(view));
+        scan.next(self, view);
+        let fit_of = |worker: &WorkerView| {
+            let part = if worker.parts.0 { admission.part } else { Part::Response };
+            (
+                worker.id,
+                fit(
+                    &AdmissionRequest { part, ..admission },
+                    worker,
+                    &contention,
+                    &scan.ahead,
+                ),
+            )
         };
         workers.iter().map(fit_of).collect()
     }
@@ -356,16 +357,14 @@ impl Queue {
     }
 
     /// Charges the tenant of a request that goes to an engine.
-    fn pass(&mut self, now: Micros, entry: &Entry, exit: Exit, is_admitted: bool) -> Pass {
+    fn dispatch(&mut self, now: Micros, entry: &Entry, exit: Exit, is_admitted: bool) -> Dispatch {
         let (claim, flow, size) = (entry.claim, entry.flow, entry.size);
         self.line.on_turn(flow, claim.weight, size.engine_us);
         if exit == Exit::Overdue {
             self.overdue.on_taken(now, size.engine_us);
         }
-        if *self.last_tenant.get_or_insert(claim.tenant) != claim.tenant {
-            (self.last_tenant, self.shared_until) = (Some(claim.tenant), now.plus(PATIENCE));
-        }
-        Pass {
+
+        Dispatch {
             pool: self.pool.clone(),
             exit,
             arrived: entry.arrived,
@@ -377,10 +376,11 @@ impl Queue {
     }
 
     /// Replaces the estimate for a request that has ended by the engine time that it has used.
-    pub(crate) fn settle(&mut self, now: Micros, pass: &Pass, engine_us: u64) {
-        self.line.charge(pass.flow, pass.weight, pass.size.engine_us, engine_us);
-        if pass.exit == Exit::Overdue {
-            self.overdue.on_overdue_ended(now, pass.size.engine_us, engine_us);
+    pub(crate) fn settle(&mut self, now: Micros, dispatch: &Dispatch, engine_us: u64) {
+        self.line
+            .charge(dispatch.flow, dispatch.weight, dispatch.size.engine_us, engine_us);
+        if dispatch.exit == Exit::Overdue {
+            self.overdue.on_overdue_ended(now, dispatch.size.engine_us, engine_us);
         } else {
             self.overdue.on_ended(engine_us);
         }
@@ -394,11 +394,11 @@ impl Queue {
     }
 
     /// `room` is that of the working set.
-    pub(super) fn ask(&self, now: Micros, entry: &Entry, exit: Exit, room: u64) -> Ask {
+    pub(super) fn admission(&self, now: Micros, entry: &Entry, exit: Exit, room: u64) -> AdmissionRequest {
         let is_overdue = exit == Exit::Overdue;
-        let is_outranked = is_overdue && self.line.highest_class() > Some(entry.claim.class);
-        Ask {
-            part: if is_outranked { Part::Outranked } else { Part::Prompt },
+
+        AdmissionRequest {
+            part: Part::Prompt,
             size: entry.size,
             rank: Self::rank(now, entry, exit),
             is_held: u64::from(entry.size.new_tokens) > room && !self.is_overfull,
@@ -407,7 +407,7 @@ impl Queue {
         }
     }
 
-    pub(super) fn room_to_begin(&self, view: View<'_>, entry: &Entry, workers: &[Worker]) -> u64 {
+    pub(super) fn room_to_begin(&self, view: View<'_>, entry: &Entry, workers: &[WorkerView]) -> u64 {
         if entry.hold == Hold::None {
             return u64::MAX;
         }
@@ -415,25 +415,20 @@ impl Queue {
         view.room_to_begin(&self.pool, workers, longest.max(view.now.since(entry.arrived)))
     }
 
-    pub(super) fn contest(&self, view: View<'_>) -> Contest<'_> {
-        view.contest(
-            &self.pool,
-            self.line.backlog.all(),
-            view.now < self.shared_until,
-            &self.awaited,
-        )
+    pub(super) fn contention(&self, view: View<'_>) -> Contention<'_> {
+        view.contention(&self.pool, self.line.backlog.all(), &self.awaited)
     }
 
-    /// For a request that is out of the line while it is examined. It has to fit the same workers as in a look.
-    fn contest_with_one_more(&self, view: View<'_>) -> Contest<'_> {
-        let mut contest = self.contest(view);
-        contest.own_queue += 1;
-        contest
+    /// For a request that is out of the line while it is examined. It has to fit the same workers as in a scan.
+    fn contention_with_one_more(&self, view: View<'_>) -> Contention<'_> {
+        let mut contention = self.contention(view);
+        contention.own_queue += 1;
+        contention
     }
 
-    /// The requests that may go before their turn now. A missed target is no reason to pass a higher class.
-    pub(super) fn overdue(&self, now: Micros, contest: &Contest<'_>) -> impl Iterator<Item = QueueId> {
-        let (has_share, highest) = (self.overdue.is_available(now, contest), self.line.highest_class());
+    /// The requests that may be dispatched out of order now. A missed SLO is no reason to pass a higher class.
+    pub(super) fn overdue(&self, now: Micros, contention: &Contention<'_>) -> impl Iterator<Item = QueueId> {
+        let (has_share, highest) = (self.overdue.is_available(now, contention), self.line.highest_class());
         let is_overdue = move |first: &&Entry| {
             now.since(first.arrived) >= PATIENCE || (first.flow.is_late() && Some(first.claim.class) == highest)
         };
@@ -442,6 +437,7 @@ impl Queue {
     }
 
     pub(crate) fn time_to_empty(&self, view: View<'_>) -> Micros {
-        Micros(self.line.prefill_us() / self.contest(view).workers.max(1)).max(self.line.longest_wait(view.now, false))
+        Micros(self.line.prefill_us() / self.contention(view).workers.max(1))
+            .max(self.line.longest_wait(view.now, false))
     }
 }

@@ -1,17 +1,17 @@
-//! All that a queue sees of the fleet. It is read at each look, so the queue follows every change at once.
+//! All that a queue sees of the fleet. It is read at each scan, so the queue follows every change at once.
 
 use cairn_index::WorkerId;
 
-use super::entry::{Hold, Needs, Size};
-use super::fit::{Awaited, Contest};
-use super::gate::Gate;
+use super::entry::{Footprint, Hold, Needs};
+use super::fit::{Contention, MemoryWaits};
 use crate::choice::selection::is_last_resort;
 use crate::fleet::Fleet;
 use crate::fleet::suitability::Requirements;
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{Backlog, Ledger};
-use crate::model::pause::Pause;
-use crate::model::stakes::Stakes;
+use crate::load::slack_budget::SlackBudget;
+use crate::load::stall::DecodeStall;
+use crate::working_set::gate::Gate;
 use crate::{IneligibleReason, Load, Micros, RequestFacts, Speeds};
 
 #[derive(Clone, Copy)]
@@ -23,13 +23,13 @@ pub(crate) struct View<'a> {
 
 /// A worker at one moment, for requests of one class and adapter.
 #[derive(Debug)]
-pub(super) struct Worker {
+pub(super) struct WorkerView {
     pub(super) id: WorkerId,
     /// Why a decision wouldn't choose it.
     pub(super) unsuitable: Option<IneligibleReason>,
     /// Whether it would compute prompts, and whether it would generate responses.
     pub(super) parts: (bool, bool),
-    /// Its engine, if that is a group in lockstep.
+    /// Its engine, if that is a DP group.
     pub(super) group: Option<u64>,
     pub(super) load: Load,
     pub(super) speeds: Speeds,
@@ -38,22 +38,22 @@ pub(super) struct Worker {
     pub(super) capacity_tokens: u64,
     /// The number of long prompts that it computes at once.
     pub(super) depth: u32,
-    /// Whether that number is only the first trial of a greater depth.
-    pub(super) has_first_trial: bool,
-    pub(super) stakes: Stakes,
+    /// Whether that number is only the first probe of a greater depth.
+    pub(super) has_first_probe: bool,
+    pub(super) slack_budget: SlackBudget,
     /// Whether the adapter has no slot, and enough requests wait for one in the engine.
     pub(super) refuses_adapter: bool,
     /// The class with which another router waits for its memory, and since when.
     pub(super) awaited: Option<(i32, Micros)>,
 }
 
-impl Worker {
-    pub(super) fn pause(&self) -> Pause {
-        Pause::at(&self.speeds, &self.load)
+impl WorkerView {
+    pub(super) fn stall(&self) -> DecodeStall {
+        DecodeStall::at(&self.speeds, &self.load)
     }
 
     /// Whether a request would delay one that waits for memory. That is freed by whole requests, so half of one is left over on average.
-    pub(super) fn is_much_memory(&self, size: Size) -> bool {
+    pub(super) fn is_much_memory(&self, size: Footprint) -> bool {
         let left_over = self.used_tokens() / u64::from(2 * self.load.in_flight().max(1));
         size.is_bulky || u64::from(size.memory_tokens) > left_over
     }
@@ -73,9 +73,9 @@ impl<'a> View<'a> {
     }
 
     /// A worker that a decision has chosen.
-    pub(super) fn worker(self, id: WorkerId, class: i32, adapter: &str) -> Option<Worker> {
+    pub(super) fn worker(self, id: WorkerId, class: i32, adapter: &str) -> Option<WorkerView> {
         let slot = self.fleet.slot(id)?;
-        self.fleet.get(slot).map(|state| Worker {
+        self.fleet.get(slot).map(|state| WorkerView {
             id,
             unsuitable: None,
             parts: (true, true),
@@ -84,16 +84,16 @@ impl<'a> View<'a> {
             speeds: state.speeds,
             slots: state.slots,
             depth: self.ledger.depth(slot),
-            has_first_trial: self.ledger.has_first_trial(slot),
+            has_first_probe: self.ledger.has_first_probe(slot),
             capacity_tokens: state.facts.capacity_tokens,
-            stakes: state.stakes(class, slot, self.ledger),
+            slack_budget: state.slack_budget(class, slot, self.ledger),
             refuses_adapter: Adapter::named(adapter).is_some_and(|adapter| state.adapter_slots.refuses(adapter)),
             awaited: self.ledger.awaited(self.now, &state.facts.pool, id),
         })
     }
 
     /// All workers, sorted by id. As in a decision, the last resorts are suitable if no others can serve a request.
-    pub(super) fn workers(self, pool: &str, class: i32, needs: &Needs) -> Vec<Worker> {
+    pub(super) fn workers(self, pool: &str, class: i32, needs: &Needs) -> Vec<WorkerView> {
         let slots = self.fleet.slots_of(pool, &needs.other_pools);
         let requirements = Requirements {
             adapter: &needs.adapter,
@@ -140,26 +140,15 @@ impl<'a> View<'a> {
         }
     }
 
-    /// `is_shared`: several tenants use the pool.
-    pub(super) fn contest<'q>(self, pool: &str, own_queue: u64, is_shared: bool, awaited: &'q Awaited) -> Contest<'q> {
+    pub(super) fn contention<'q>(self, pool: &str, own_queue: u64, awaited: &'q MemoryWaits) -> Contention<'q> {
         let other_queues = self.ledger.backlog(self.now, pool, Backlog::default()).all();
-        Contest {
+        Contention {
             workers: self.fleet.used_workers(pool) as u64,
             other_routers: self.ledger.other_routers(),
             own_queue,
             awaited,
             other_queues,
-            leaves_room: other_queues > 0 && is_shared && !self.is_limited(pool),
         }
-    }
-
-    /// The number of routers that may send so many `tokens` to a worker at this moment, if it can't hold them all. Those count that
-    /// have waited longer for any worker.
-    pub(super) fn racing(self, pool: &str, id: WorkerId, tokens: u32, own: &Awaited) -> u64 {
-        let since = own.values().map(|(_, since)| *since).min().unwrap_or(self.now);
-        let routers = self.ledger.routers_awaiting(self.now, pool, self.now.since(since));
-        let is_tight = |worker: Worker| worker.lacks_memory((1 + routers) * u64::from(tokens));
-        routers * u64::from(!own.contains_key(&id) && self.worker(id, i32::MAX, "").is_some_and(is_tight))
     }
 
     /// Whether a pool's new conversations may have to wait.
@@ -168,7 +157,7 @@ impl<'a> View<'a> {
     }
 
     /// Tokens of the largest conversation that may begin. Routers go first whose new conversations have `waited` longer.
-    pub(super) fn room_to_begin(self, pool: &str, workers: &[Worker], waited: Micros) -> u64 {
+    pub(super) fn room_to_begin(self, pool: &str, workers: &[WorkerView], waited: Micros) -> u64 {
         let suitable = workers.iter().filter(|worker| worker.unsuitable.is_none());
         let facts = suitable.filter_map(|worker| Some(&self.fleet.by_id(worker.id)?.facts));
         let room = |gate: &Gate| gate.room(self.now, self.ledger.routers_ahead(self.now, pool, waited), facts);

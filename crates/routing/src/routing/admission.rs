@@ -1,14 +1,15 @@
-//! Connects the choice of a worker with the queue. A request's worker is chosen again whenever it has its turn.
+//! Connects the choice of a worker with the queue. A waiting request gets a new decision when it is about to be dispatched.
 
 use std::collections::BTreeMap;
 
 use cairn_index::WorkerId;
 
 use super::{Decision, Routing};
-use crate::choice::risk::Aim;
-use crate::queue::ahead::Ahead;
-use crate::queue::depth::Sending;
+use crate::choice::risk::RequestSlos;
+use crate::load::concurrency::Sending;
 use crate::queue::entry::{Entry, Hold};
+use crate::queue::pool::Dispatch;
+use crate::queue::reservations::QueueReservations;
 use crate::queue::view::View;
 use crate::{
     ChoiceError, Claim, Fit, Micros, Phase, PolicyConfig, QueueId, Refusal, RequestFacts, ReuseByWorker, Slot, Turn,
@@ -19,11 +20,11 @@ use crate::{
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub(super) enum Admission {
-    /// It goes to these workers. They aren't reserved yet.
-    Send(Decision),
+    /// It goes to these workers, which aren't reserved yet. The [`Dispatch`] is `None` if its pool has no queue.
+    Send(Decision, Option<Dispatch>),
     /// It waits.
     Wait(QueueId, WaitReason),
-    /// It is refused.
+    /// It is rejected.
     Refuse(Refusal),
 }
 
@@ -44,19 +45,26 @@ impl Routing {
         reuse: &(impl ReuseByWorker + ?Sized),
         claim: Claim,
     ) -> Admission {
-        let mut choice = match self.propose(now, request, reuse, Ahead::NONE, Aim::of(request, &claim, claim.waited)) {
+        let choice = match self.propose(
+            now,
+            request,
+            reuse,
+            QueueReservations::NONE,
+            RequestSlos::of(request, &claim, claim.waited),
+        ) {
             Ok(choice) => choice,
             Err(refusal) => return Admission::Refuse(refusal),
         };
+        let mut dispatch = None;
         if self.is_queued(request) {
             let (pool, view) = (request.pool, View::new(now, &self.fleet, &self.ledger));
             let entry = self.queues.entry(now, pool, &choice, claim);
-            choice.pass = match self.queues.of(pool).admit(view, entry, (request, &choice), None) {
+            dispatch = match self.queues.of(pool).admit(view, entry, (request, &choice), None) {
                 Ok(None) if self.queues.keeps(&entry) => {
                     self.report_wait(now, &entry, Phase::Returned);
                     return self.waits(pool, entry.id);
                 }
-                Ok(pass @ Some(_)) => pass,
+                Ok(dispatch @ Some(_)) => dispatch,
                 refused => {
                     self.queues.of(pool).remove(entry.id);
                     let full = Refusal::Full(self.queues.of(pool).time_to_empty(view));
@@ -65,7 +73,7 @@ impl Routing {
                 }
             };
         }
-        Admission::Send(self.commit(choice, request))
+        Admission::Send(self.commit(choice, request), dispatch)
     }
 
     /// The waiting request to examine next; `None` if all have to wait further.
@@ -76,7 +84,7 @@ impl Routing {
             self.fleet
                 .update_gate(now, pool, || self.queues.backlog(now, pool, &self.ledger));
         }
-        for pool in self.queues.beginning_looks(now) {
+        for pool in self.queues.beginning_scans(now) {
             self.fleet.sum_up_responses(now, pool, &mut self.ledger);
         }
         let view = View::new(now, &self.fleet, &self.ledger);
@@ -94,8 +102,8 @@ impl Routing {
         let Some(mut entry) = self.queues.of(request.pool).remove(waiting.id) else {
             return Admission::Refuse(Refusal::NoWorker(ChoiceError::EmptyPool));
         };
-        let aim = Aim::of(request, &entry.claim, now.since(entry.arrived));
-        let proposed = self.propose(now, request, reuse, &waiting.ahead, aim);
+        let slos = RequestSlos::of(request, &entry.claim, now.since(entry.arrived));
+        let proposed = self.propose(now, request, reuse, &waiting.ahead, slos);
         let admission = proposed.and_then(|mut choice| {
             let (queue, view) = (self.queues.of(request.pool), View::new(now, &self.fleet, &self.ledger));
             let substitutes = queue.substitutes(view, &entry, (request, &choice), waiting);
@@ -108,9 +116,8 @@ impl Routing {
                 (entry.previous, entry.hold) = (None, Hold::Possible);
             }
             let (queue, view) = (self.queues.of(request.pool), View::new(now, &self.fleet, &self.ledger));
-            choice.pass = queue.admit(view, entry, (request, &choice), Some(waiting))?;
-            Ok(match choice.pass {
-                Some(_) => Admission::Send(self.commit(choice, request)),
+            Ok(match queue.admit(view, entry, (request, &choice), Some(waiting))? {
+                dispatch @ Some(_) => Admission::Send(self.commit(choice, request), dispatch),
                 None => self.waits(request.pool, entry.id),
             })
         });
@@ -134,7 +141,13 @@ impl Routing {
         reuse: &(impl ReuseByWorker + ?Sized),
         claim: Claim,
     ) -> Result<(Decision, BTreeMap<WorkerId, Fit>), ChoiceError> {
-        let choice = self.consider(now, request, reuse, Ahead::NONE, Aim::of(request, &claim, claim.waited))?;
+        let choice = self.consider(
+            now,
+            request,
+            reuse,
+            QueueReservations::NONE,
+            RequestSlos::of(request, &claim, claim.waited),
+        )?;
         let fits = self.is_queued(request).then(|| {
             let entry = self.queues.entry(now, request.pool, &choice, claim);
             let view = View::new(now, &self.fleet, &self.ledger);
@@ -143,19 +156,26 @@ impl Routing {
         Ok((choice, fits.unwrap_or_default()))
     }
 
-    /// Tells the depth of a worker that it gets a prompt of so much `work`.
-    pub(super) fn note_sending(&mut self, now: Micros, slot: Slot, choice: &Decision, work: u64) {
+    /// Reports a prompt with this prefill `work` to the worker's estimate of its prefill concurrency.
+    pub(super) fn note_sending(
+        &mut self,
+        now: Micros,
+        slot: Slot,
+        choice: &Decision,
+        dispatch: Option<&Dispatch>,
+        work: u64,
+    ) {
         let Some(state) = self.fleet.get(slot) else { return };
         let has_queue = |pool: &str| self.queues.line(pool).is_some_and(|line| !line.is_empty());
-        let pass = choice.pass.as_ref().filter(|pass| has_queue(&pass.pool));
+        let dispatch = dispatch.filter(|dispatch| has_queue(&dispatch.pool));
         let sending = Sending {
             load: &self.ledger.load(now, slot),
             speeds: &state.speeds,
             work,
-            waited: pass.map_or(Micros(0), |pass| now.since(pass.arrived)),
-            may_begin_trial: pass.is_some()
-                && !state.highest_class.is_above(now, choice.rated.aim.class)
-                && self.ledger.may_begin_trial(slot, self.fleet.pool(&state.facts.pool)),
+            waited: dispatch.map_or(Micros(0), |dispatch| now.since(dispatch.arrived)),
+            may_begin_probe: dispatch.is_some()
+                && !state.highest_class.is_above(now, choice.rated.slos.class)
+                && self.ledger.may_begin_probe(slot, self.fleet.pool(&state.facts.pool)),
         };
         self.ledger.note_sending(now, slot, &sending);
     }
@@ -170,13 +190,13 @@ impl Routing {
         now: Micros,
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
-        ahead: &Ahead,
-        aim: Aim,
+        ahead: &QueueReservations,
+        slos: RequestSlos,
     ) -> Result<Decision, Refusal> {
         match self.quarantined(now, request.fingerprint) {
             Some(rest) => Err(Refusal::Quarantined(rest)),
             None => self
-                .consider(now, request, reuse, ahead, aim)
+                .consider(now, request, reuse, ahead, slos)
                 .map_err(Refusal::NoWorker),
         }
     }

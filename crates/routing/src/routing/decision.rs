@@ -1,134 +1,23 @@
-//! A decision with everything that was found for it. Nothing of it stays in [`Routing`].
+//! Makes a [`Decision`] and its record. Nothing of a decision stays in [`Routing`].
 
 use std::cell::RefCell;
 
 use cairn_index::WorkerId;
 
 use super::Routing;
-use crate::cache::hand_over::reused;
+
 use crate::choice::decision_record::{AvoidedPair, RECORD_VERSION, RECORD_VERSION_PLAIN, SlowPair};
-use crate::choice::rating::{Rated, Rater};
+use crate::choice::rating::{Rated, RatingInput, rate};
 use crate::choice::revisions::{may_be_equal, within_revisions};
-use crate::choice::risk::Aim;
-use crate::choice::seeded_random;
+use crate::choice::risk::RequestSlos;
 use crate::choice::selection::{PairRule, Selection, choose, limit_cut_off};
-use crate::queue::{ahead::Ahead, gate::Gate, pool::Pass};
+use crate::queue::reservations::QueueReservations;
+use crate::seeded_random;
+use crate::working_set::gate::Gate;
 use crate::{
-    Candidate, Choice, ChoiceError, DecisionRecord, IneligibleReason, Micros, Plan, PolicyConfig, RequestFacts, Reuse,
-    ReuseByWorker, Terms, WorkerFacts,
+    Candidate, Choice, ChoiceError, Decision, DecisionRecord, IneligibleReason, Micros, Plan, PolicyConfig,
+    RequestFacts, Reuse, ReuseByWorker, WorkerFacts,
 };
-
-/// A [`Choice`] with its candidates.
-#[derive(Clone, Debug, derive_more::Deref)]
-pub struct Decision {
-    /// The outcome.
-    #[deref]
-    pub choice: Choice,
-    pub(crate) rated: Rated,
-    /// Whether the request needs room in the working set, and whether its pool has more conversations than it serves best.
-    pub(crate) begins: bool,
-    pub(crate) is_crowded: bool,
-    /// `None` if it didn't pass a queue.
-    pub(crate) pass: Option<Pass>,
-    /// Whether it is for a copy of a turn, which is no turn itself.
-    pub(crate) is_copy: bool,
-}
-
-impl Decision {
-    /// All workers that were rated, sorted by id.
-    #[must_use]
-    pub fn candidates(&self) -> &[Candidate] {
-        &self.rated.candidates
-    }
-
-    /// The rating of one worker.
-    #[must_use]
-    pub fn candidate(&self, worker: WorkerId) -> Option<&Candidate> {
-        let at = self.candidates().binary_search_by_key(&worker, |c| c.worker);
-        self.candidates().get(at.ok()?)
-    }
-
-    /// The chosen workers, the runner-up, the one with the longest prefix and the cheapest others, sorted by id.
-    #[must_use]
-    pub fn best_candidates(&self, count: usize) -> Vec<Candidate> {
-        let longest = self.candidates().iter().max_by_key(|c| c.inputs.cached_tokens());
-        let longest = longest.filter(|c| c.inputs.cached_tokens() > 0).map(|c| c.worker);
-        let named = [
-            Some(self.prefill_worker()),
-            Some(self.answering_worker()),
-            self.runner_up,
-            longest,
-        ];
-        let rank = |c: &Candidate| {
-            (
-                !named.contains(&Some(c.worker)),
-                c.ineligible_reason.is_some(),
-                c.terms.cost(),
-            )
-        };
-        let mut ranked: Vec<_> = self.candidates().iter().map(rank).zip(0usize..).collect();
-        if count < ranked.len() {
-            ranked.select_nth_unstable(count);
-            ranked.truncate(count);
-        }
-        ranked.sort_unstable_by_key(|(_, at)| *at);
-        ranked.into_iter().map(|(_, at)| self.candidates()[at]).collect()
-    }
-
-    /// Why the queue has let it go; `None` without a queue.
-    #[must_use]
-    pub fn exit(&self) -> Option<crate::Exit> {
-        self.pass.as_ref().map(|pass| pass.exit)
-    }
-
-    /// The draining worker on which it leaves a turn.
-    pub(crate) fn keeper(&self) -> Option<WorkerId> {
-        self.rated.keeper.filter(|keeper| *keeper == self.prefill_worker())
-    }
-
-    /// A conversation that has begun goes on, unless the caches are overrun. If it took one in turn, all would lose their cache.
-    fn has_to_pass(&self, gate: &Gate, request: &RequestFacts<'_>) -> bool {
-        match self.rated.conversation {
-            // A first turn that another request has continued is a shared prefix.
-            Some(previous) if previous.earlier_turns > 0 || !previous.is_continued => {
-                gate.is_overrun() && previous.tokens.saturating_sub(self.most_reused(request)) > previous.own_tokens / 4
-            }
-            Some(_) | None => !request.keys.is_empty() && gate.concerns(self.terms.new_tokens),
-        }
-    }
-
-    /// The workers that have as much cached as the chosen one, but for a few tokens.
-    pub(crate) fn equals(&self) -> impl Iterator<Item = WorkerId> {
-        let least = self.candidate(self.prefill_worker()).map_or(0, reused);
-        let chosen = self.candidate(self.prefill_worker()).and_then(|c| c.ineligible_reason);
-        let is_equal = move |c: &&Candidate| {
-            reused(c) >= least.saturating_sub(256) && (c.ineligible_reason.is_none() || c.ineligible_reason == chosen)
-        };
-        self.candidates().iter().filter(is_equal).map(|c| c.worker)
-    }
-
-    /// The least time to the first token, on the chosen workers or on any other.
-    pub(crate) fn soonest_first_token(&self) -> Micros {
-        let eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
-        eligible.map(|c| c.terms.ttft()).fold(self.terms.ttft(), Micros::min)
-    }
-
-    /// Whether a worker without any request could serve it.
-    pub(crate) fn has_idle_worker(&self) -> bool {
-        let mut eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
-        eligible.any(|candidate| candidate.inputs.in_flight == 0)
-    }
-
-    /// The most tokens of the prompt that a worker has cached. A conversation hasn't lost its cache if it moves, or if the
-    /// predictions for its worker are in doubt.
-    pub(super) fn most_reused(&self, request: &RequestFacts<'_>) -> u32 {
-        let eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
-        let reused = |terms: &Terms| request.prompt_tokens.saturating_sub(terms.new_tokens);
-        eligible
-            .map(|candidate| reused(&candidate.terms).max(candidate.inputs.cached_tokens()))
-            .fold(reused(&self.terms), u32::max)
-    }
-}
 
 impl Routing {
     /// Chooses a worker.
@@ -138,18 +27,18 @@ impl Routing {
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
     ) -> Result<Decision, ChoiceError> {
-        let decision = self.consider(now, request, reuse, Ahead::NONE, Aim::default())?;
+        let decision = self.consider(now, request, reuse, QueueReservations::NONE, RequestSlos::default())?;
         Ok(self.commit(decision, request))
     }
 
-    /// Chooses a worker, and leaves it to [`Routing::commit`] to count that. The requests `ahead` have their turn first.
+    /// Chooses a worker, and leaves it to [`Routing::commit`] to count that. The requests `ahead` are dispatched first.
     pub(super) fn consider(
         &mut self,
         now: Micros,
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
-        ahead: &Ahead,
-        aim: Aim,
+        ahead: &QueueReservations,
+        slos: RequestSlos,
     ) -> Result<Decision, ChoiceError> {
         self.catch_up(now);
         self.ledger.expire(now);
@@ -164,16 +53,18 @@ impl Routing {
             }
             self.fleet.sum_up_responses(now, pool, &mut self.ledger);
         }
-        let rater = Rater {
+        let input = RatingInput {
+            now,
+            request,
+            slos: self.queues.limits.map(|_| slos).unwrap_or_default(),
             fleet: &self.fleet,
             ledger: &self.ledger,
-            caches: &mut self.caches,
             hand_overs: &self.hand_overs,
             ordinal: self.ordinal,
-            ahead,
-            aim: self.queues.limits.map(|_| aim).unwrap_or_default(),
+            reuse: &|worker| reuse.reuse(worker),
+            queued_ahead: &|worker, class| ahead.work_for(worker, class),
         };
-        let rated = rater.rate(now, request, &|worker| reuse.reuse(worker));
+        let rated = rate(input, &mut self.caches);
         self.conclude(request, rated)
     }
 
@@ -220,12 +111,12 @@ impl Routing {
             reason: selection.reason,
             predicted: inputs.map_or_else(Reuse::default, |i| {
                 // An engine reads its own tiers in any case, but another engine's cache only if the request names it.
-                let reads_peer = u32::from(i.peer_tokens == 0 || selection.terms.fetch_us > 0);
+                let reads_peer = i.peer_tokens == 0 || selection.terms.fetch_us > 0;
                 Reuse {
                     gpu: i.gpu_tokens,
                     cpu: i.cpu_tokens,
-                    shared: reads_peer * i.shared_tokens,
-                    peer: reads_peer * i.peer_tokens,
+                    shared: if reads_peer { i.shared_tokens } else { 0 },
+                    peer: if reads_peer { i.peer_tokens } else { 0 },
                 }
             }),
             speculative_tokens: inputs.map_or(0, |i| i.speculative_tokens),
@@ -242,7 +133,7 @@ impl Routing {
             rated,
             begins: false,
             is_crowded: gate.and_then(Gate::plan).is_some_and(|plan| plan.is_crowded),
-            pass: None,
+
             is_copy: false,
         };
         decision.begins = gate.is_some_and(|gate| decision.has_to_pass(gate, request));

@@ -5,7 +5,7 @@ use crate::{
     Attempts, Claim, Failure, Micros, Plan, QueueId, Refusal, RequestFacts, Retry, ReuseByWorker, WaitReason, Waiting,
 };
 
-/// Time between two looks while a retry waits for the check of an engine.
+/// Time between two polls while a retry waits for the check of an engine.
 const CHECK_POLL: Micros = Micros::from_ms(10);
 
 /// Why a request needs a worker now.
@@ -15,7 +15,7 @@ pub enum RequestEvent<'a> {
     Arrived(Claim),
     /// It is new and needs no GPU, so it doesn't wait.
     Light,
-    /// It has its turn in the queue: the answer to [`crate::Task::Turn`].
+    /// It is the next in the queue: the answer to [`crate::Task::Turn`].
     Turn(&'a Waiting),
     /// An attempt has ended without serving it. It doesn't wait in the queue again.
     Retry {
@@ -43,9 +43,9 @@ pub enum Action {
     Send(Sent),
     /// Keep it until a [`crate::Task`] names it, or until [`Routing::withdraw`].
     Wait(QueueId, WaitReason),
-    /// Refuse it.
+    /// Reject it.
     Refuse(Refusal),
-    /// Refuse it, because this router has [`crate::MAX_RESERVATIONS`] requests in flight.
+    /// Reject it, because this router has [`crate::MAX_RESERVATIONS`] requests in flight.
     AtLimit,
     /// Repeat the event at this time. Only a retry gets this, while the engines that it failed on are checked.
     Later(Micros),
@@ -58,6 +58,8 @@ pub enum Action {
 pub struct Sent {
     /// The workers and the reasons.
     pub decision: Decision,
+    /// Why the queue has dispatched it; `None` without a queue.
+    pub exit: Option<crate::Exit>,
     /// Its load on them.
     pub ticket: Ticket,
     /// That of a copy with one output token, if the request stays on a draining worker.
@@ -86,7 +88,7 @@ impl Routing {
             RequestEvent::Light => {
                 self.budget.on_request(now);
                 let decision = self.decide(now, request, reuse).map_err(Refusal::NoWorker);
-                decision.map_or_else(Admission::Refuse, Admission::Send)
+                decision.map_or_else(Admission::Refuse, |decision| Admission::Send(decision, None))
             }
             RequestEvent::Turn(waiting) => self.examine(now, waiting, request, reuse),
             RequestEvent::Retry { claim, attempts } => {
@@ -172,21 +174,23 @@ impl Routing {
         admission: Admission,
         retry: Option<Retry>,
     ) -> Action {
-        let decision = match admission {
-            Admission::Send(decision) => decision,
+        let (decision, dispatch) = match admission {
+            Admission::Send(decision, dispatch) => (decision, dispatch),
             Admission::Wait(id, reason) => {
-                self.timers.look_at_once();
+                self.timers.scan_at_once();
                 return Action::Wait(id, reason);
             }
             Admission::Refuse(refusal) => return Action::Refuse(refusal),
         };
-        let Some(ticket) = self.reserve(now, &decision, request) else {
+        let exit = dispatch.as_ref().map(|dispatch| dispatch.exit);
+        let Some(ticket) = self.reserve(now, &decision, request, dispatch) else {
             return Action::AtLimit;
         };
         self.aborts.on_sent(&ticket);
         Action::Send(Sent {
             copy: self.reserve_copy(now, &decision, request, reuse),
             decision,
+            exit,
             ticket,
             retry,
         })

@@ -7,19 +7,19 @@ use crate::{Attempts, Ending, Load, Micros, Reach, RequestFacts, Times, Verdict,
 
 /// What a router sees of an open request. An event that comes twice counts once.
 pub enum ResponseEvent<'a> {
-    /// The prefill worker of a split request has responded.
+    /// The prefill worker of a disaggregated request has responded.
     PrefillDone,
-    /// The KV transfer of a split request has failed. An error of its decode worker before the first token needs no such event.
+    /// The KV transfer of a disaggregated request has failed. An error of its decode worker before the first token needs no such event.
     TransferFailed,
     /// The first token of a stream has come.
     FirstToken,
-    /// A stream has opened its output so long ago, and still has no text: a parser of the engine holds its first token back.
+    /// A stream has no text although its output began this long ago: a parser of the engine holds its first token back.
     FirstTokenHeld(Micros),
     /// The first token must exist, although it wasn't seen. A request that one worker serves without a stream needs no such event.
     FirstTokenDue,
     /// The engine has aborted it.
     Aborted,
-    /// The caller's look at it, every [`crate::WATCH_INTERVAL`].
+    /// The caller's periodic check, every [`crate::WATCH_INTERVAL`].
     Watch {
         /// What the engine has sent so far.
         shown: Shown,
@@ -70,10 +70,10 @@ impl Routing {
             ResponseEvent::TransferFailed => self.transfer_failed(now, ticket),
             ResponseEvent::Aborted => {
                 self.aborts.on_aborted(now, ticket, &self.fleet);
-                self.timers.look_at_once();
+                self.timers.scan_at_once();
             }
             ResponseEvent::Watch { shown, reach, movable } => {
-                return self.look_at(now, ticket, shown, reach, movable);
+                return self.watch_response(now, ticket, shown, reach, movable);
             }
         }
         self.timers.on_room();
@@ -84,8 +84,12 @@ impl Routing {
     pub fn handle_end(&mut self, now: Micros, mut ticket: Ticket, ended: Ended) -> Times {
         (ticket.usage, ticket.progress.shown) = (ended.output_tokens, ended.shown);
         let (times, is_served) = (ticket.times(now), matches!(ended.ending, Ending::Done { .. }));
-        if let Some(pass) = ticket.pass.as_ref().filter(|_| is_served && !self.was_paused(&ticket)) {
-            let (worker, waited) = (ticket.awaited.worker, ticket.sent.since(pass.arrived));
+        if let Some(dispatch) = ticket
+            .dispatch
+            .as_ref()
+            .filter(|_| is_served && !self.was_paused(&ticket))
+        {
+            let (worker, waited) = (ticket.awaited.worker, ticket.sent.since(dispatch.arrived));
             self.sizer(now).count_times(worker, waited, &times);
         }
         self.aborts.on_ended(&ticket, is_served, &self.fleet);
@@ -94,12 +98,12 @@ impl Routing {
         times
     }
 
-    /// Tells the ledger how far a stream with a goal has come.
+    /// Tells the ledger how far a stream with a TPOT SLO has come.
     fn count_tokens(&mut self, now: Micros, ticket: &mut Ticket, shown: Shown) {
         let id = ticket.decode.unwrap_or(ticket.prefill);
         if ticket.is_streamed
             && (shown.events > 0 || ticket.first_token.is_some())
-            && self.ledger.has_goals()
+            && self.ledger.has_tpot_slos()
             && let Some(slot) = self.ledger.slot_of(id)
             && let Some(state) = self.fleet.get(slot)
             && let Some(stepped) = self.ledger.tokens(now, id, &state.speeds)
@@ -112,7 +116,7 @@ impl Routing {
         }
     }
 
-    fn look_at(
+    fn watch_response(
         &mut self,
         now: Micros,
         ticket: &mut Ticket,

@@ -163,7 +163,7 @@ impl Status<'_> {
         self.routing.wait_reason(pool, id)
     }
 
-    /// For how much longer a request is refused because engines died with it; `None` if it isn't.
+    /// For how much longer a request is rejected because engines died with it; `None` if it isn't.
     #[must_use]
     pub fn quarantined(self, request: Fingerprint) -> Option<Micros> {
         self.routing.quarantined(self.now, request)

@@ -5,7 +5,7 @@ use cairn_index::WorkerId;
 use super::Routing;
 use crate::{DISPATCH_INTERVAL, Examination, Inquiry, Micros, QueueId, WATCH_INTERVAL, Waiting};
 
-/// Time between two looks while examinations are pending.
+/// Time between two polls while examinations are pending.
 const EXAMINE_INTERVAL: Micros = Micros::from_ms(10);
 
 /// Something that routing wants its caller to do.
@@ -36,24 +36,24 @@ pub(super) struct Timers {
     /// It only counts while workers are suspected.
     examine: Micros,
     /// For the queues and the waves of aborts; [`Micros::NEVER`] while there are none.
-    look: Micros,
+    scan: Micros,
 }
 
 impl Timers {
     pub(super) const START: Self = Self {
         inquire: WATCH_INTERVAL,
         examine: Micros(0),
-        look: Micros::NEVER,
+        scan: Micros::NEVER,
     };
 
-    pub(super) fn look_at_once(&mut self) {
-        self.look = Micros(0);
+    pub(super) fn scan_at_once(&mut self) {
+        self.scan = Micros(0);
     }
 
     /// A worker may have room again.
     pub(super) fn on_room(&mut self) {
-        if self.look != Micros::NEVER {
-            self.look_at_once();
+        if self.scan != Micros::NEVER {
+            self.scan_at_once();
         }
     }
 }
@@ -72,7 +72,7 @@ impl Routing {
                 return Some(Task::Examine(due));
             }
         }
-        (now >= self.timers.look).then(|| self.look(now))?
+        (now >= self.timers.scan).then(|| self.scan(now))?
     }
 
     /// The time from which [`Routing::poll`] may have a task. Each event can make it earlier, also earlier than the present.
@@ -84,10 +84,10 @@ impl Routing {
         } else {
             Micros::NEVER
         };
-        timers.inquire.min(examine).min(timers.look)
+        timers.inquire.min(examine).min(timers.scan)
     }
 
-    fn look(&mut self, now: Micros) -> Option<Task> {
+    fn scan(&mut self, now: Micros) -> Option<Task> {
         if let Some((pool, arrived_by)) = self.aborts.review(now, &self.fleet) {
             return Some(self.abort_waiting(now, pool, arrived_by));
         }
@@ -95,7 +95,7 @@ impl Routing {
         if has_waiting && let Some(waiting) = self.next_waiting(now) {
             return Some(Task::Turn(waiting));
         }
-        self.timers.look = match has_waiting || self.aborts.has_waves() {
+        self.timers.scan = match has_waiting || self.aborts.has_waves() {
             true => now.plus(DISPATCH_INTERVAL),
             false => Micros::NEVER,
         };

@@ -2,15 +2,15 @@
 
 use cairn_index::WorkerId;
 
-use super::progress::{Length, Progress, Shown};
+use super::token_count::{Shown, TokenCount};
 use crate::cache::overlay::OverlayId;
 use crate::fleet::{OVERDUE_FACTOR, paths::TransferStart};
 use crate::health::outcome::{EndedBy, Outcome};
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::ReservationId;
 use crate::model::speeds::time_us;
-use crate::queue::pool::Pass;
-use crate::{Ending, Fingerprint, Micros, Plan, Speeds, Times, Turn};
+use crate::queue::pool::Dispatch;
+use crate::{Ending, Fingerprint, Length, Micros, Plan, Speeds, Times, Turn};
 
 /// A response that isn't streamed takes at most this time on an engine that has closed its port.
 const UNSEEN_RESPONSE_MAX: Micros = Micros::from_ms(900_000);
@@ -25,7 +25,7 @@ pub struct Ticket {
     pub(super) speculative: Option<OverlayId>,
     pub(super) approximate: Option<OverlayId>,
     pub(super) predicted: u32,
-    /// Tokens that a split request's decode worker gets from the prefill worker.
+    /// Tokens that a disaggregated request's decode worker gets from the prefill worker.
     pub(super) transfer_tokens: u32,
     pub(super) prefill_done: Option<Micros>,
     /// What its decode worker had done at that time.
@@ -47,14 +47,14 @@ pub struct Ticket {
     pub(super) adapter: Option<Adapter>,
     /// The engine's count of the tokens of all choices, at the end.
     pub(super) usage: Option<u32>,
-    pub(super) progress: Progress,
+    pub(super) progress: TokenCount,
     /// Number of its prompts, and their tokens together.
     pub(super) prompts: u32,
     pub(super) prompt_tokens: u32,
     pub(super) turn: Option<Turn>,
     /// Tokens of an earlier turn on the same worker, if the index couldn't know them.
     pub(super) remembered: Option<u32>,
-    pub(super) pass: Option<Pass>,
+    pub(super) dispatch: Option<Dispatch>,
     pub(crate) fingerprint: Fingerprint,
     /// See [`crate::RequestFacts::fetches`].
     pub(crate) fetches: bool,
@@ -69,7 +69,7 @@ pub struct Ticket {
     pub(super) token_us: u32,
 }
 
-/// The worker that a request waits for: the prefill worker of a split request, and then its decode worker.
+/// The worker that a request waits for: the prefill worker of a disaggregated request, and then its decode worker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Awaited {
     pub(crate) worker: WorkerId,
@@ -122,7 +122,7 @@ impl Ticket {
         std::iter::once(prefill).chain(decode)
     }
 
-    pub(crate) fn key(&self) -> crate::aborts::Key {
+    pub(crate) fn key(&self) -> super::aborts::Key {
         (self.sent, self.prefill)
     }
 
@@ -130,7 +130,7 @@ impl Ticket {
         self.plan.workers().0
     }
 
-    /// How it has ended, on a worker with these `speeds` and so many `running` requests.
+    /// The outcome of the request, on a worker with these `speeds` and this number of `running` requests.
     pub(super) fn outcome(&self, at: Micros, ending: Ending, speeds: &Speeds, running: u32) -> Outcome {
         let (by, cached) = match ending {
             Ending::Done { cached_tokens } => (EndedBy::Engine, cached_tokens),
@@ -141,11 +141,11 @@ impl Ticket {
         let unseen = (!self.is_streamed).then(|| self.sent.plus(self.ttft));
         let generating = at.since(self.first_token.or(unseen).unwrap_or(at));
         let by_time = u32::try_from(generating.0 / u64::from(self.token_us.max(1))).unwrap_or(u32::MAX);
-        let (shown, sequences, prompt) = (self.progress.shown, self.progress.sequences, self.prompt_tokens);
+        let (shown, sequences, prompt) = (self.progress.shown, self.progress.sequences.get(), self.prompt_tokens);
         let mut length = self.length(shown, self.usage);
         // A parser may have held tokens back. The time is less exact than what a stream has shown.
         let most = if self.max_output > 0 { self.max_output } else { u32::MAX };
-        let longest = (by_time >> u8::from(shown.events > 0)).min(most);
+        let longest = most.min(if shown.events > 0 { by_time / 2 } else { by_time });
         if self.usage.is_none() && ending != Ending::Refused && longest > length.longest {
             let total = longest.saturating_mul(sequences);
             length = Length { longest, total };
@@ -154,7 +154,10 @@ impl Ticket {
             let new = prompt.saturating_sub(cached);
             speeds.prefill_us(speeds.work(new, cached)) + time_us(new.into(), speeds.expert_ns_per_token)
         };
-        let prefill_us = cached.map_or(self.pass.as_ref().map_or(0, |pass| pass.size.prefill_us), computed);
+        let prefill_us = cached.map_or(
+            self.dispatch.as_ref().map_or(0, |dispatch| dispatch.size.prefill_us),
+            computed,
+        );
         // The way to the engine and a shared step take nothing from others.
         let prefill_us = prefill_us.saturating_sub(speeds.prefill_start_us.into());
         let each_us = speeds.response_us(prompt / self.prompts, length.total / sequences, running);

@@ -2,15 +2,22 @@
 
 use cairn_index::WorkerId;
 
-use super::{Decision, Routing, Ticket};
+use super::{Routing, Ticket};
 use crate::cache::conversations::{Phase, Prompt, Turn, mark_of, marked_tokens};
-use crate::choice::risk::Aim;
-use crate::queue::ahead::Ahead;
-use crate::{DrainProgress, HandOver, KeySource, Micros, Plan, RequestFacts, ReuseByWorker, ViewState};
+use crate::choice::risk::RequestSlos;
+use crate::queue::pool::Dispatch;
+use crate::queue::reservations::QueueReservations;
+use crate::{Decision, DrainProgress, HandOver, KeySource, Micros, Plan, RequestFacts, ReuseByWorker, ViewState};
 
 impl Routing {
     /// Records that a request is sent. Returns its turn, if its prompt is long enough to be recognised.
-    pub(super) fn start_turn(&mut self, now: Micros, choice: &Decision, request: &RequestFacts<'_>) -> Option<Turn> {
+    pub(super) fn start_turn(
+        &mut self,
+        now: Micros,
+        choice: &Decision,
+        request: &RequestFacts<'_>,
+        dispatch: Option<&Dispatch>,
+    ) -> Option<Turn> {
         let (tokens, terms) = (request.prompt_tokens, &choice.terms);
         let previous = choice.rated.conversation.filter(|previous| !previous.is_continued);
         // Beyond its mark, the previous prompt may have been another one.
@@ -42,8 +49,8 @@ impl Routing {
             prefill_us: terms.prefill_us,
             lost_us: terms.prefill_us.saturating_mul(lost.into()) / u64::from(terms.new_tokens.max(1)),
             lost_tokens: self.knows_cache(choice, request).then_some(lost),
-            waited: choice.pass.as_ref().map_or(Micros(0), |pass| now.since(pass.arrived)),
-            is_admitted: choice.pass.as_ref().is_none_or(|pass| pass.is_admitted),
+            waited: dispatch.map_or(Micros(0), |dispatch| now.since(dispatch.arrived)),
+            is_admitted: dispatch.is_none_or(|dispatch| dispatch.is_admitted),
             uses_tier: terms.fetch_us > 0,
             phase: Phase::Started,
         };
@@ -99,7 +106,8 @@ impl Routing {
         );
         self.hand_overs.on_asked(now, asked, facts.is_none_or(|f| f.draining));
         self.hand_overs.take_census(now, &self.caches.conversations);
-        self.hand_overs.progress(now, worker, facts, self.load(now, worker))
+        self.hand_overs
+            .progress(now, worker, facts, self.load(now, worker).in_flight())
     }
 
     /// Reserves a worker for a copy of a request with one output token, if the request stays on a draining worker. The conversation
@@ -126,9 +134,11 @@ impl Routing {
             may_split: false,
             ..request.clone()
         };
-        let mut decision = self.consider(now, &copy, reuse, Ahead::NONE, Aim::default()).ok()?;
+        let mut decision = self
+            .consider(now, &copy, reuse, QueueReservations::NONE, RequestSlos::default())
+            .ok()?;
         decision.is_copy = true;
-        self.reserve(now, &decision, &copy)
+        self.reserve(now, &decision, &copy, None)
     }
 
     pub(super) fn update_gate(&mut self, now: Micros, pool: &str) {

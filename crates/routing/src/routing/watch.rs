@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl Routing {
-    /// For how much longer a request is refused because engines died with it; `None` if it isn't.
+    /// For how much longer a request is rejected because engines died with it; `None` if it isn't.
     pub(super) fn quarantined(&self, now: Micros, request: Fingerprint) -> Option<Micros> {
         let until = self.health.quarantine.refused_since(request)?;
         let until = until.plus(self.health.limits.quarantine);

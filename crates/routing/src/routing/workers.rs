@@ -13,7 +13,7 @@ use crate::{
 pub enum Setting<'a> {
     /// Turns the queue on or off. Without it, the waiting requests all go, in their order.
     Queue(Option<QueueLimits>),
-    /// Sizes a pool for other targets than those of the queue.
+    /// Sizes a pool for other SLOs than those of the queue.
     PoolTargets(&'a str, Targets),
     /// The policy of a pool; `None` for the default policy.
     PoolPolicy(&'a str, Option<PolicyConfig>),

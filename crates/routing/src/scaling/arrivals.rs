@@ -7,7 +7,7 @@ use crate::Micros;
 const RATE_MEMORY_S: f64 = 60.0;
 /// Averaging time of lengths. Rare long prompts are much of the work, so they need more samples.
 const SHAPE_MEMORY_S: f64 = 300.0;
-/// A rate is taken over at least this many seconds.
+/// The shortest time over which a rate is taken, in seconds.
 const SPAN_MIN_S: f64 = 10.0;
 /// Recent responses from which their length, and the model of an engine, count as known.
 const RESPONSES_MIN: f64 = 8.0;
@@ -44,12 +44,12 @@ pub(crate) struct Arrival {
     /// Prefill work of the tokens that no worker has cached.
     pub(crate) work: u64,
     /// `None` if the request wasn't sent.
-    pub(crate) prompt: Option<Prompt>,
+    pub(crate) prompt: Option<SentPrompt>,
 }
 
 /// What is known of a request that was sent.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Prompt {
+pub(crate) struct SentPrompt {
     pub(crate) tokens: u32,
     pub(crate) own_tokens: u32,
     /// Time since the previous response of its conversation ended.
@@ -58,12 +58,12 @@ pub(crate) struct Prompt {
 
 /// A weighted mean.
 #[derive(Clone, Copy, Debug, Default)]
-struct Mean {
+struct WeightedMean {
     weight: f64,
     sum: f64,
 }
 
-impl Mean {
+impl WeightedMean {
     fn add(&mut self, weight: f64, value: f64) {
         self.weight += weight;
         self.sum += weight * value;
@@ -82,14 +82,14 @@ pub(crate) struct Arrivals {
     /// Seconds that were measured, and the requests in them.
     span_s: f64,
     requests: f64,
-    in_progress: Mean,
+    in_progress: WeightedMean,
     sampled: Micros,
-    prefills: [Mean; BINS],
-    prompt_tokens: Mean,
-    own_tokens: Mean,
-    own_tokens_squared: Mean,
-    output_tokens: Mean,
-    pause_s: Mean,
+    prefills: [WeightedMean; BINS],
+    prompt_tokens: WeightedMean,
+    own_tokens: WeightedMean,
+    own_tokens_squared: WeightedMean,
+    output_tokens: WeightedMean,
+    pause_s: WeightedMean,
     pub(crate) seen: Seen,
 }
 
@@ -108,14 +108,14 @@ impl Arrivals {
             at: now,
             span_s: 0.0,
             requests: 0.0,
-            in_progress: Mean::default(),
+            in_progress: WeightedMean::default(),
             sampled: now,
-            prefills: [Mean::default(); BINS],
-            prompt_tokens: Mean::default(),
-            own_tokens: Mean::default(),
-            own_tokens_squared: Mean::default(),
-            output_tokens: Mean::default(),
-            pause_s: Mean::default(),
+            prefills: [WeightedMean::default(); BINS],
+            prompt_tokens: WeightedMean::default(),
+            own_tokens: WeightedMean::default(),
+            own_tokens_squared: WeightedMean::default(),
+            output_tokens: WeightedMean::default(),
+            pause_s: WeightedMean::default(),
             seen: Seen::default(),
         }
     }
@@ -159,7 +159,7 @@ impl Arrivals {
         }
     }
 
-    /// A response has ended after so many tokens.
+    /// Counts a response that has ended with a length of `tokens`.
     pub(crate) fn add_response(&mut self, now: Micros, tokens: u32) {
         self.decay(now);
         self.output_tokens.add(1.0, tokens.into());

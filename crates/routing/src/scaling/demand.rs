@@ -17,7 +17,7 @@ const TARGET_USE: f64 = 0.8;
 /// Waiting prefills should be done within this time.
 const CATCH_UP_US: f64 = 30e6;
 
-/// A pool is in use for so long after a request.
+/// The time after a request for which its pool counts as in use.
 pub const IN_USE_FOR: Micros = Micros::from_ms(60_000);
 
 /// The demand on one pool.
@@ -35,16 +35,16 @@ pub struct Demand {
     pub is_in_use: bool,
     /// Workers that take requests.
     pub workers: u32,
-    /// The engines of those workers. A group in lockstep is one engine, also if it has several API servers.
+    /// The engines of those workers. A DP group is one engine, also if it has several API servers.
     pub engines: u32,
     /// The usual number of workers of an engine that only prefills, and of any other one; 0 if the pool has none.
     pub ranks_by_role: [u32; 2],
-    /// Workers that the prefills and the running responses need. With targets, those that meet them, and no fewer than are
+    /// Workers that the prefills and the running responses need. With SLOs, those that meet them, and no fewer than are
     /// visibly needed.
     pub workers_for_compute: f64,
-    /// The same for the workers that only prefill and for those that decode; `None` if the pool doesn't split requests.
+    /// Those workers by role, prefill and then decode; `None` if the pool doesn't disaggregate requests.
     pub workers_by_role: Option<[f64; 2]>,
-    /// What the targets need; `None` without any, while the pool isn't in use, and until some responses have ended.
+    /// What the SLOs need; `None` without any, while the pool isn't in use, and until some responses have ended.
     pub for_targets: Option<Sizing>,
     /// Workers whose caches the conversations need.
     pub workers_for_working_set: f64,
@@ -135,7 +135,7 @@ impl Sizer<'_> {
         demand
     }
 
-    /// The prefill workers and the other workers that are visibly needed. `demand` has the workers that are needed without targets.
+    /// The prefill workers and the other workers that are visibly needed. `demand` has the workers that are needed without SLOs.
     fn floor(&self, pool: &str, demand: &Demand, uses: &[Use; 2]) -> [f64; 2] {
         let (Some(targets), Some(arrivals)) = (self.targets(pool), self.arrivals.get(pool)) else {
             return [0.0; 2];
@@ -174,7 +174,7 @@ impl Sizer<'_> {
         (usable as u32, [true, false].map(usual))
     }
 
-    /// The demand without targets, and the use of the prefill workers and of the others.
+    /// The demand without SLOs, and the use of the prefill workers and of the others.
     fn demand_by_use(&self, pool: &str) -> (Demand, [Use; 2]) {
         let (supply, Some(gate)) = (self.fleet.supply(pool), self.fleet.gate(pool)) else {
             return Default::default();

@@ -12,11 +12,11 @@ use crate::{Micros, Targets, Times};
 const MEMORY_S: f64 = 60.0;
 /// New workers count after this time. They have then cleared the backlog, and its late requests are mostly forgotten.
 const SETTLING: Micros = Micros(((CATCH_UP_S + 2.0 * MEMORY_S) * 1e6) as u64);
-/// So many late requests are no accident.
+/// Fewer late requests may be an accident.
 const LATE_MIN: f64 = 5.0;
-/// The same for requests in time.
+/// Fewer requests in time may be an accident.
 const IN_TIME_MIN: f64 = 20.0;
-/// A request that waits for longer in the router shows a shortage, also if it has no target or a later one.
+/// A request that waits for longer in the router shows a shortage, also if it has no SLO or a later one.
 const WAIT_MAX: Micros = Micros::from_ms(10_000);
 
 /// The wait in the queue from which a request counts as late.
@@ -24,7 +24,7 @@ pub(super) fn longest_wait(targets: Targets) -> Micros {
     targets.first_token.unwrap_or(WAIT_MAX).min(WAIT_MAX)
 }
 
-/// Whether a request has met the targets.
+/// Whether a request has met the SLOs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Punctuality {
     InTime,
@@ -33,7 +33,7 @@ pub(super) enum Punctuality {
 }
 
 impl Punctuality {
-    /// `None` if the times don't tell. Without a stream, only the sum of both targets can be checked.
+    /// `None` if the times don't tell. Without a stream, only the sum of both SLOs can be checked.
     pub(super) fn of(waited: Micros, times: &Times, targets: Targets) -> Option<Self> {
         let exceeds = |time: Option<Micros>, target: Option<Micros>| time.zip(target).is_some_and(|(t, most)| t > most);
         if exceeds(
@@ -64,12 +64,12 @@ pub(super) struct Present {
     pub(super) places: f64,
     /// Requests that have been in this router's queue for more than the [`longest_wait`].
     pub(super) overdue: f64,
-    /// Whether enough workers would meet the targets.
+    /// Whether enough workers would meet the SLOs.
     pub(super) is_in_reach: bool,
 }
 
 impl Present {
-    /// The role that late requests lack. The target that they miss points to a `suspect`, but can mislead: first tokens also wait for a
+    /// The role that late requests lack. The SLO that they miss points to a `suspect`, but can mislead: first tokens also wait for a
     /// place on a decode worker, and decode workers are slow if they have to compute prompts.
     fn short_role(&self, suspect: usize, workers: [f64; 2]) -> usize {
         let is_tight = |role: usize| self.estimated[role] >= USE_MAX * workers[role];
@@ -104,7 +104,7 @@ impl Seen {
         self.workers.push_back((now, workers));
     }
 
-    /// Whether enough requests have lately met the targets. Those are in reach then.
+    /// Whether enough requests have lately met the SLOs. Those are in reach then.
     pub(super) fn meets(&self, now: Micros, targets: Targets) -> bool {
         let [in_time, late_first, slow] = self.requests(now);
         let allowed = targets.share.late() * (in_time + late_first + slow);
@@ -118,7 +118,7 @@ impl Seen {
         let is_full = present.places >= USE_MAX * settled[1];
         let mut floor = [0.0, present.places.min(settled[1])];
         let [in_time, late_first, slow] = self.requests(now);
-        // Only the waits for a place say anything while every fleet would miss a target.
+        // Only the waits for a place say anything while every fleet would miss an SLO.
         let [late_first, slow] = match (present.is_in_reach, is_full) {
             (true, _) => [late_first + present.overdue, slow],
             (false, true) => [present.overdue, 0.0],
@@ -161,7 +161,7 @@ mod tests {
         Micros::from_ms(1_000 * number)
     }
 
-    /// A minute in which one of so many requests has a `punctuality`.
+    /// A minute in which a fixed share of the requests has a `punctuality`.
     fn minute(workers: [u32; 2], one_of: u64, punctuality: Punctuality) -> Seen {
         let mut seen = Seen::default();
         seen.note_workers(second(60), workers);

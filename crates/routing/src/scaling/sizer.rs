@@ -1,7 +1,7 @@
-//! Counts the requests that arrive at all routers, and sizes each pool for the latency targets.
+//! Counts the requests that arrive at all routers, and sizes each pool for the SLOs.
 //!
 //! Routers tell each other the turns that they send. Requests without a turn are known only here: those with a prompt of less than a
-//! block, and those that are refused or leave the queue. The other routers are assumed to have as many of them.
+//! block, and those that are rejected or leave the queue. The other routers are assumed to have as many of them.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ use crate::fleet::{Fleet, WorkerState};
 use crate::load::ledger::Ledger;
 use crate::policy::{Policies, PolicyConfig};
 use crate::queue::{Queues, entry::Entry};
-use crate::scaling::arrivals::{Arrival, Arrivals, Prompt};
+use crate::scaling::arrivals::{Arrival, Arrivals, SentPrompt};
 use crate::scaling::seen::{Punctuality, longest_wait};
-use crate::scaling::sizing::{Worker, size};
+use crate::scaling::sizing::{WorkerModel, size};
 use crate::{Micros, Sizing, Targets, Times, Turn};
 
-/// What arrives for each pool if there are latency targets, and the state of the pools at one moment.
+/// What arrives for each pool if there are SLOs, and the state of the pools at one moment.
 pub(crate) struct Sizer<'a> {
     pub(crate) now: Micros,
     pub(crate) arrivals: &'a mut BTreeMap<String, Arrivals>,
@@ -28,13 +28,13 @@ pub(crate) struct Sizer<'a> {
 }
 
 impl Sizer<'_> {
-    /// `None` without any target.
+    /// `None` without any SLO.
     pub(super) fn targets(&self, pool: &str) -> Option<Targets> {
         Some(*self.queues.targets.get(pool).unwrap_or(&self.queues.limits?.targets))
             .filter(|targets| targets.first_token.or(targets.output_token).is_some())
     }
 
-    /// The arrivals of a pool; `None` without any target.
+    /// The arrivals of a pool; `None` without any SLO.
     fn arrivals(&mut self, pool: &str) -> Option<&mut Arrivals> {
         self.targets(pool)?;
         if !self.arrivals.contains_key(pool) {
@@ -88,7 +88,7 @@ impl Sizer<'_> {
             at,
             count: 1.0,
             work: speeds.work(new, turn.tokens - new).min(estimated),
-            prompt: Some(Prompt {
+            prompt: Some(SentPrompt {
                 tokens: turn.tokens,
                 own_tokens: turn.own_tokens,
                 pause: ended.map(|ended| at.since(ended)),
@@ -96,16 +96,16 @@ impl Sizer<'_> {
         })
     }
 
-    /// Counts a request that this router sends.
-    pub(crate) fn count_sent(&mut self, choice: &crate::Decision, tokens: u32, turn: Option<&Turn>) {
+    /// Counts a request that this router sends, and that has `arrived` at the given time.
+    pub(crate) fn count_sent(&mut self, choice: &crate::Decision, arrived: Micros, tokens: u32, turn: Option<&Turn>) {
         if let Some(turn) = turn {
             self.count_turn(turn, choice.rated.conversation.filter(|_| turn.previous.is_some()));
         } else if !choice.is_copy {
             let arrival = Arrival {
-                at: choice.pass.as_ref().map_or(self.now, |pass| pass.arrived),
+                at: arrived,
                 count: self.routers(),
                 work: choice.terms.new_work,
-                prompt: Some(Prompt {
+                prompt: Some(SentPrompt {
                     tokens,
                     own_tokens: tokens,
                     pause: None,
@@ -128,7 +128,7 @@ impl Sizer<'_> {
         }
     }
 
-    /// Counts a request that is refused, or leaves the queue. More workers would have served it.
+    /// Counts a request that is rejected, or leaves the queue. More workers would have served it.
     pub(crate) fn count_unserved(&mut self, pool: &str, entry: &Entry) {
         let (arrival, waited) = (unsent(entry, self.routers()), self.now.since(entry.arrived));
         let is_late = self.targets(pool).is_some_and(|targets| waited > longest_wait(targets));
@@ -160,7 +160,7 @@ impl Sizer<'_> {
         }
     }
 
-    /// `None` without any target, and until the router has seen some responses.
+    /// `None` without any SLO, and until the router has seen some responses.
     pub(crate) fn size_for_targets(&mut self, pool: &str, splits: bool, ranks_by_role: [u32; 2]) -> Option<Sizing> {
         self.arrivals(pool)?;
         let (line, all) = (
@@ -188,7 +188,7 @@ impl Sizer<'_> {
     }
 
     /// The speeds and the mean limits of a pool's prefill workers, or of its other ones.
-    fn mean_worker(&self, pool: &str, is_prefill: bool, ranks_by_role: [u32; 2]) -> Option<Worker> {
+    fn mean_worker(&self, pool: &str, is_prefill: bool, ranks_by_role: [u32; 2]) -> Option<WorkerModel> {
         let states = self.fleet.states(self.fleet.pool(pool));
         let slots = Slots::of(states.clone());
         let of_role = states.filter(|state| (state.facts.role == Role::Prefill) == is_prefill);
@@ -199,7 +199,7 @@ impl Sizer<'_> {
         };
         let is_group = of_role.clone().any(|state| state.facts.lockstep);
         let (ranks, model) = (ranks_by_role[usize::from(!is_prefill)], self.fleet.model(pool)?);
-        Some(Worker {
+        Some(WorkerModel {
             ranks: if is_group { ranks.max(1).into() } else { 1.0 },
             speeds: if is_prefill {
                 model.prefill_speeds()
@@ -229,7 +229,9 @@ impl Slots {
         let (mut splits, mut peak) = (false, 0);
         for state in pool {
             splits |= matches!(state.facts.role, Role::Prefill | Role::Decode);
-            peak = peak.max(state.counters.peak * u32::from(state.facts.role != Role::Prefill));
+            if state.facts.role != Role::Prefill {
+                peak = peak.max(state.counters.peak);
+            }
         }
         Self { splits, peak }
     }

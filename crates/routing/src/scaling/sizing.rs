@@ -1,17 +1,17 @@
-//! The fewest workers with which enough requests meet the targets, by queueing theory and the model of one worker.
+//! The fewest workers with which enough requests meet the SLOs, by queueing theory and the model of one worker.
 //!
-//! A group in lockstep is sized like one large worker. Each prefill pauses all its responses, and prefills on several ranks share that pause.
+//! A DP group is sized like one large worker. Each prefill pauses all its responses, and prefills on several ranks share that pause.
 
 use super::arrivals::Workload;
-use super::share::TargetShare;
+
 use crate::model::speeds::STEP_TOKENS;
-use crate::{Micros, Speeds};
+use crate::{Micros, Speeds, Targets};
 
 /// The most that a worker may use of its time, slots and memory. An autoscaler tolerates a tenth more.
 pub(super) const USE_MAX: f64 = 0.85;
 /// Targets ask for at most this multiple of the workers that carry the load.
 pub(super) const GROWTH_MAX: f64 = 5.0;
-/// Whatever the target, a first token may take this multiple of its time on an idle worker.
+/// Whatever the SLO, a first token may take this multiple of its time on an idle worker.
 const SLOWDOWN_MIN: f64 = 1.25;
 /// Workers get uneven shares of the load. This is the standard deviation of what it adds to each output token, as a share of that.
 /// With 0, fleets for a time per token were up to a tenth too small in replays.
@@ -25,36 +25,25 @@ const TOGETHER_BY_CHANCE: f64 = 0.5;
 const TOGETHER_BY_SLACK: f64 = 1.0;
 /// Prompts pile up, and so share their pauses, once those take this share of a group's time.
 const PAUSED_MAX: f64 = 0.75;
-/// Requests that have piled up should be served within this many seconds. Engines for a shorter time would start too late for them.
+/// The time in which a backlog should be served, in seconds. Engines for a shorter time would start too late for it.
 pub(super) const CATCH_UP_S: f64 = 120.0;
 
-/// The times that requests should meet.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Targets {
-    /// Time to the first token.
-    pub first_token: Option<Micros>,
-    /// Mean time for each later token of a response.
-    pub output_token: Option<Micros>,
-    /// The share of the requests that should meet both.
-    pub share: TargetShare,
-}
-
-/// What the targets need.
+/// What the SLOs need.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Sizing {
     /// Workers that serve whole requests. In a pool that splits them, the sum of both roles.
     pub workers: f64,
     /// Workers that only prefill, and those that decode; `None` if the pool doesn't split requests.
     pub by_role: Option<[f64; 2]>,
-    /// Set if the target for the first token can't be met: the time that the target share meets on idle workers.
+    /// Set if the TTFT SLO can't be met: the time that the target share meets on idle workers.
     pub least_first_token: Option<Micros>,
-    /// Set if the target for each output token can't be met: that time on an idle worker.
+    /// Set if the TPOT SLO can't be met: that time on an idle worker.
     pub least_output_token: Option<Micros>,
 }
 
 /// One worker. Unknown limits are infinite.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Worker {
+pub(crate) struct WorkerModel {
     pub(crate) speeds: Speeds,
     pub(crate) slots: f64,
     pub(crate) capacity_tokens: f64,
@@ -64,7 +53,7 @@ pub(crate) struct Worker {
     pub(crate) spends_slack: bool,
 }
 
-impl Worker {
+impl WorkerModel {
     /// A decode worker needs the memory for a whole prompt at once, and the requests behind that one wait. So the worker keeps room for the
     /// prompt that a random token belongs to.
     fn with_room_for_prompt(&self, load: &Workload) -> Self {
@@ -77,19 +66,19 @@ impl Worker {
 }
 
 /// `prefill` is the worker that computes prompts, if the pool splits requests.
-pub(crate) fn size(load: &Workload, worker: &Worker, prefill: Option<&Worker>, targets: Targets) -> Sizing {
+pub(crate) fn size(load: &Workload, worker: &WorkerModel, prefill: Option<&WorkerModel>, targets: Targets) -> Sizing {
     let stages = match prefill {
-        None => vec![Stage::new(load, worker, targets, f64::INFINITY)],
+        None => vec![ServiceStage::new(load, worker, targets, f64::INFINITY)],
         // Decode workers compute only the prompts for which their responses have slack.
         Some(prefill) => {
-            let prefill = Stage::new(load, prefill, targets, f64::INFINITY).only_prefill();
-            let decode = Stage::new(load, &worker.with_room_for_prompt(load), targets, 0.0).after(&prefill);
+            let prefill = ServiceStage::new(load, prefill, targets, f64::INFINITY).only_prefill();
+            let decode = ServiceStage::new(load, &worker.with_room_for_prompt(load), targets, 0.0).after(&prefill);
             vec![prefill, decode]
         }
     };
     let response_s = stages.iter().map(|stage| stage.fit(load.per_s).response_s).sum();
     let per_s = rate_with_enough_workers(load, response_s);
-    let fits: Vec<Fit> = stages.iter().map(|stage| stage.fit(per_s)).collect();
+    let fits: Vec<StageSize> = stages.iter().map(|stage| stage.fit(per_s)).collect();
     Sizing {
         workers: fits.iter().map(|fit| fit.workers).sum(),
         by_role: prefill.map(|_| [fits[0].workers, fits[1].workers]),
@@ -107,7 +96,7 @@ fn rate_with_enough_workers(load: &Workload, response_s: f64) -> f64 {
 }
 
 /// The workers for a stage, and the mean time of a request there.
-struct Fit {
+struct StageSize {
     workers: f64,
     response_s: f64,
     least_first_token: Option<Micros>,
@@ -115,7 +104,7 @@ struct Fit {
 }
 
 /// What one kind of workers does for a request. Times are in seconds.
-struct Stage {
+struct ServiceStage {
     /// Shares of the requests with the time of their prefill, the shortest first.
     prefills: Vec<(f64, f64)>,
     /// Fixed time until a first token, and the steps that a second of prefill takes.
@@ -138,15 +127,15 @@ struct Stage {
     /// The ranks of a group, and the share of a lone prefill's time that its experts take. Prefills don't share that part.
     ranks: f64,
     expert_share: f64,
-    /// Infinite without a target.
+    /// Infinite without an SLO.
     first_token_max_s: f64,
     output_token_max_s: f64,
-    /// Share of the requests that may miss a target.
+    /// Share of the requests that may miss an SLO.
     late_share: f64,
 }
 
 /// The steady state of one worker or group.
-struct State {
+struct SteadyState {
     /// Requests that it gets in a second.
     per_s: f64,
     /// Shares of its time: for prefills, and for all but the fixed time of steps.
@@ -161,9 +150,9 @@ struct State {
     response_s: f64,
 }
 
-impl Stage {
+impl ServiceStage {
     /// Prefills of more than `work_max` are done elsewhere.
-    fn new(load: &Workload, worker: &Worker, targets: Targets, work_max: f64) -> Self {
+    fn new(load: &Workload, worker: &WorkerModel, targets: Targets, work_max: f64) -> Self {
         let (speeds, steps) = (&worker.speeds, (load.output_tokens - 1.0).max(0.0));
         let expert_s = f64::from(speeds.expert_ns_per_token) / 1e9;
         let token_s = f64::from(speeds.prefill_ns_per_token.max(1)) / 1e9 + expert_s;
@@ -197,7 +186,7 @@ impl Stage {
         }
     }
 
-    /// A conversation leaves its prefill worker rather than miss the target, so all prompts share one queue.
+    /// A conversation leaves its prefill worker rather than miss the SLO, so all prompts share one queue.
     fn only_prefill(self) -> Self {
         Self {
             start_s: self.start_s + self.transfer_s,
@@ -222,7 +211,7 @@ impl Stage {
         }
     }
 
-    fn fit(&self, per_s: f64) -> Fit {
+    fn fit(&self, per_s: f64) -> StageSize {
         let most_per_s = highest(1e6, |rate| {
             let state = self.state(rate);
             state.time_use <= USE_MAX && state.place_use <= USE_MAX
@@ -251,7 +240,7 @@ impl Stage {
             below >= (1.0 - self.late_share).min(1.0 - 1e-9)
         });
         let time = |seconds: f64| Micros((seconds * 1e6) as u64);
-        Fit {
+        StageSize {
             workers: self.ranks * per_s / rate,
             response_s: self.state(rate).response_s,
             least_first_token: at_share
@@ -267,7 +256,7 @@ impl Stage {
         prefills.map(|(share, s)| share * s.powi(power)).sum()
     }
 
-    fn state(&self, per_s: f64) -> State {
+    fn state(&self, per_s: f64) -> SteadyState {
         let prefill_s = self.moment(1, f64::INFINITY);
         let together = self.together(per_s * prefill_s);
         let stretch = 1.0 + self.expert_share * (together - 1.0);
@@ -276,7 +265,7 @@ impl Stage {
         // The fixed time of the steps fills what the requests leave, and slower steps make the batch larger.
         let token_s = (self.step_s + self.sequence_s) / (1.0 - time_use).max(1e-9);
         let response_s = self.start_s + prefill_s * stretch + self.steps * token_s;
-        State {
+        SteadyState {
             per_s,
             prefill_use,
             time_use,
@@ -302,15 +291,15 @@ impl Stage {
             .min(self.ranks)
     }
 
-    /// Time to the first token without a wait. The start contains one step without a batch.
-    fn first_token_s(&self, state: &State, prefill_s: f64) -> f64 {
+    /// TTFT without a wait. The start contains one step without a batch.
+    fn first_token_s(&self, state: &SteadyState, prefill_s: f64) -> f64 {
         self.start_s
             + (state.step_s - self.step_s)
             + prefill_s * (state.stretch + self.steps_per_prefill_s * state.step_s)
     }
 
     /// Share of the requests whose steps are too slow, or that wait too long for other prefills or for a place.
-    fn late_first_tokens(&self, state: &State, workers: f64) -> f64 {
+    fn late_first_tokens(&self, state: &SteadyState, workers: f64) -> f64 {
         let rest_s = self.moment(2, f64::INFINITY) / (2.0 * self.moment(1, f64::INFINITY)).max(1e-9);
         let rank_use = state.prefill_use * state.together / self.ranks;
         let late = |workers: f64, wait_s: f64| {
@@ -332,7 +321,7 @@ impl Stage {
     }
 
     /// Share of the responses that the prefills of other requests hold up for too long: a single long one, or the sum of the others.
-    fn slow_responses(&self, state: &State, workers: f64) -> f64 {
+    fn slow_responses(&self, state: &SteadyState, workers: f64) -> f64 {
         if self.output_token_max_s.is_infinite() {
             return 0.0;
         }
@@ -354,7 +343,7 @@ impl Stage {
     }
 }
 
-/// Probability of a longer wait for one of so many `servers`, by Sakasegawa's approximation of Erlang's C formula. `rest_s` is the mean
+/// Probability of a longer wait for any of the `servers`, by Sakasegawa's approximation of Erlang's C formula. `rest_s` is the mean
 /// time that a busy server still needs.
 fn waits_longer(wait_s: f64, servers: f64, busy: f64, rest_s: f64) -> f64 {
     if busy <= 0.0 {

@@ -1,10 +1,10 @@
-//! The response of the signal to steps of the load, the targets and the fleet.
+//! The response of the signal to steps of the load, the SLOs and the fleet.
 
-use super::arrivals::{Arrival, Arrivals, Prompt, Workload};
-use super::sizing::{Worker, size};
+use super::arrivals::{Arrival, Arrivals, SentPrompt, Workload};
+use super::sizing::{WorkerModel, size};
 use crate::{DEFAULT_SPEEDS, Micros, Sizing, Speeds, Targets};
 
-const WORKER: Worker = Worker {
+const WORKER: WorkerModel = WorkerModel {
     speeds: DEFAULT_SPEEDS,
     slots: f64::INFINITY,
     capacity_tokens: f64::INFINITY,
@@ -27,7 +27,7 @@ fn load(per_s: f64) -> Workload {
     }
 }
 
-/// 0 stands for no target.
+/// 0 stands for no SLO.
 fn targets(first_ms: u64, output_ms: u64) -> Targets {
     let target = |ms: u64| (ms > 0).then(|| Micros::from_ms(ms));
     Targets {
@@ -54,7 +54,7 @@ fn arrival(at: Micros) -> Arrival {
         at,
         count: 1.0,
         work: 2_000,
-        prompt: Some(Prompt {
+        prompt: Some(SentPrompt {
             tokens: 2_000,
             own_tokens: 2_000,
             pause: None,
@@ -157,7 +157,7 @@ fn prompts_that_no_fleet_serves_in_time_are_reported_and_add_few_workers() {
 #[test]
 fn slots_and_memory_limit_the_batch() {
     let with = |slots, capacity_tokens| {
-        let worker = Worker {
+        let worker = WorkerModel {
             slots,
             capacity_tokens,
             ..WORKER
@@ -204,7 +204,7 @@ fn conversations_need_no_further_prefill_workers() {
 
 #[test]
 fn rare_long_prompts_need_more_memory_on_decode_workers() {
-    let worker = Worker {
+    let worker = WorkerModel {
         capacity_tokens: 102_000.0,
         ..WORKER
     };
@@ -257,7 +257,7 @@ fn group_needs_more_ranks_than_independent_ones_and_fewer_than_engines() {
         };
         size(
             &load(100.0),
-            &Worker {
+            &WorkerModel {
                 speeds,
                 ranks,
                 ..WORKER
@@ -270,7 +270,7 @@ fn group_needs_more_ranks_than_independent_ones_and_fewer_than_engines() {
     // Each prefill pauses the responses of eight ranks, but some prefills share their pause.
     let [alone, group] = [1.0, 8.0].map(|ranks| needed(ranks, 0, 40));
     assert!((3.0 * alone..7.0 * alone).contains(&group), "{alone} {group}");
-    // Without a target for each token, all ranks can prefill at once.
+    // Without a TPOT SLO, all ranks can prefill at once.
     assert!(needed(8.0, 0, 0) < 2.0 * CARRYING, "{}", needed(8.0, 0, 0));
     assert!(needed(8.0, 10_000, 0) > needed(8.0, 0, 0));
 }

@@ -57,7 +57,7 @@ impl RoutingCore {
         self.want_frame();
         Ok(Decided::Goes(Decision {
             choice: choice.choice,
-            exit: choice.exit(),
+            exit: sent.exit,
             reservation: Reservation::new(self, sent.ticket, true),
             copy: sent.copy.map(|ticket| Box::new(Reservation::new(self, ticket, false))),
             retry: sent.retry,

@@ -17,7 +17,7 @@ fn ms(ms: u64) -> Micros {
 fn chain(family: u64, own: u64, shared: usize, len: usize) -> Vec<BlockKey> {
     (0..len)
         .map(|at| {
-            BlockKey(crate::choice::seeded_random::hash_pair(
+            BlockKey(crate::seeded_random::hash_pair(
                 if at < shared { family } else { own << 32 | family },
                 at as u64,
             ))

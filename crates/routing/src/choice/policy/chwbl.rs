@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::prefix::PREFIX_LENGTH_MAX;
 use super::{Policy, PolicyError, PolicyInput, Reason, Score, check_range, prefix};
 use crate::RequestFacts;
-use crate::choice::seeded_random;
+use crate::seeded_random;
 
 /// Bit that is set in the scores of workers at their load limit, so that all others win.
 const AT_LIMIT: u64 = 1 << 63;

@@ -7,7 +7,7 @@ use super::{Policy, PolicyInput, Reason, Score};
 /// Costs within 1/16 (about 6 %) of the best are equal: the estimates aren't more accurate than that.
 const TOLERANCE_FRACTION: u64 = 16;
 
-/// Costs within this many microseconds of the best are equal: it is less than one scheduler step.
+/// Costs within 100 microseconds of the best are equal: that is less than one scheduler step.
 const TOLERANCE_MIN_US: u64 = 100;
 
 /// The `kv` policy.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Policy, PolicyError, PolicyInput, Reason, Score, check_range};
 use crate::RequestFacts;
-use crate::choice::seeded_random;
+use crate::seeded_random;
 
 /// Default of `prefix_length`.
 pub(super) const DEFAULT_PREFIX_LENGTH: u32 = 4_096;

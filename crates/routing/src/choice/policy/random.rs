@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Policy, PolicyInput, Reason, Score};
-use crate::choice::seeded_random;
+use crate::seeded_random;
 
 /// The `random` policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Policy, PolicyInput, Reason, Score};
 use crate::RequestFacts;
-use crate::choice::seeded_random;
+use crate::seeded_random;
 
 /// The `session` policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

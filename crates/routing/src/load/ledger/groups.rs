@@ -12,7 +12,7 @@ use super::{Ledger, Load};
 use crate::ids::Slot;
 use crate::load::meter::{Meter, Prefilled};
 use crate::model::speeds::{STEP_TOKENS, time_us};
-use crate::{Beside, DEFAULT_SPEEDS, Micros, Slack, Speeds};
+use crate::{DEFAULT_SPEEDS, Micros, ParallelPrefill, Slack, Speeds};
 
 /// What all ranks of a worker's group have to do. All is 0 for a worker that steps alone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -122,14 +122,14 @@ impl Load {
     }
 
     /// The further prefill that it could do in parallel with the other ranks of its group.
-    pub(crate) fn beside(&self, speeds: &Speeds) -> Beside {
+    pub(crate) fn beside(&self, speeds: &Speeds) -> ParallelPrefill {
         let group = &self.group;
         if group.backlog_work == 0 {
-            return Beside::default();
+            return ParallelPrefill::default();
         }
         let own = self.backlog_work(speeds) as f64;
         let running = f64::from(group.running_work) / f64::from(group.step_work.max(1)) * STEP_TOKENS as f64;
-        Beside {
+        ParallelPrefill {
             work: group.backlog_work.saturating_sub(group.running_work.max(own as u32)),
             tokens: (f64::from(group.longest_tokens) - running.max(own * self.tokens_per_work())) as u32,
         }
@@ -215,7 +215,7 @@ impl Ledger {
         }
     }
 
-    /// The same after a request has left. If that had a prefill, nobody has computed the rest of it.
+    /// Like [`Ledger::settle`], after a request has left. If that had a prefill, nobody has computed the rest of it.
     pub(super) fn settle_without_progress(&mut self, now: Micros, slot: Slot) {
         if let Some(id) = self.workers[slot.at()].group {
             self.settle_group(now, id, false);

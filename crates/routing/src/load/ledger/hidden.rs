@@ -53,7 +53,7 @@ pub(super) struct HiddenPrefills {
 }
 
 impl Ledger {
-    /// Marks a new reservation as hidden. Its first token is `due` if the engine has room. Its own prefill `takes` so long.
+    /// Marks a new reservation as hidden. Its first token is `due` if the engine has room. `takes` is the time of its own prefill.
     pub(crate) fn hide(&mut self, id: ReservationId, due: Micros, takes: Micros, prefix: Option<OverlayId>) {
         let reservation = &mut self.entries[id];
         reservation.hidden = Some(Hidden {

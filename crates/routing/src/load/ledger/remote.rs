@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 
 use super::responses::CLASSES_MAX;
 use super::{Ledger, REQUESTS_MAX, Reserved};
 use crate::ids::{RouterName, Slot};
-use crate::{Micros, Slack};
+use crate::{Micros, Slack, SpeculativePrefix};
 
 /// Lifetime of a frame. Routers send one every 50 ms.
 pub const FRAME_TTL: Micros = Micros::from_ms(1_000);
@@ -46,27 +45,10 @@ pub struct RemoteReservation {
     pub sent_work: u64,
     /// Tokens that each step reads for the running requests.
     pub context_tokens: u64,
-    /// The same for the others, once they run.
+    /// Tokens that each step will read for the other requests, once they run.
     pub coming_tokens: u64,
-    /// The slack of those with a target for each token, the highest class first.
+    /// The slack of those with a TPOT SLO, the highest class first.
     pub slack: Vec<Slack>,
-}
-
-/// A prefix of a request in flight.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SpeculativePrefix {
-    /// The worker that computes it.
-    pub worker: WorkerId,
-    /// Every `stride`-th block key of the prompt. The first one is at depth `stride * (first + 1)`.
-    pub keys: Vec<BlockKey>,
-    /// Distance between two keys, in blocks.
-    pub stride: u32,
-    /// Number of keys left out before `keys[0]` because the worker has their blocks cached.
-    pub first: u32,
-    /// Remaining lifetime.
-    pub ttl: Micros,
-    /// Whether the request had its first token: the blocks exist, and no reservation of the sender waits for them.
-    pub ready: bool,
 }
 
 /// The requests that wait for one pool in one router.
@@ -207,12 +189,6 @@ impl Ledger {
             |(age, q): (Micros, &PoolQueue)| q.awaited.get(&worker).map(|(class, time)| (*class, time.plus(age)));
         let (class, time) = self.queues(now, pool).filter_map(aged).max()?;
         Some((class, now.since(time)))
-    }
-
-    /// Number of routers that have waited for memory for longer than `waited`.
-    pub(crate) fn routers_awaiting(&self, now: Micros, pool: &str, waited: Micros) -> u64 {
-        let is_older = |(age, q): &(Micros, &PoolQueue)| q.awaited.values().any(|(_, time)| time.plus(*age) > waited);
-        self.queues(now, pool).filter(is_older).count() as u64
     }
 
     /// Removes routers that stopped sending frames.

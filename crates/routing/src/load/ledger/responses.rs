@@ -1,4 +1,4 @@
-//! The progress of this router's responses that have a target for each token, and its summary for each worker.
+//! The progress of this router's responses that have a TPOT SLO, and its summary for each worker.
 //!
 //! A stream shows its tokens twice a second. In between, and without a stream, the worker's meter says how many steps it has made.
 
@@ -7,31 +7,31 @@ use smallvec::SmallVec;
 use super::{Ledger, ReservationId, Stage};
 use crate::ids::Slot;
 use crate::load::meter::Reading;
-use crate::model::slack::{Goal, Outlook, Slack, Standing};
+use crate::model::slack::{ResponseProgress, Slack, StepForecast, TpotSlo};
 use crate::model::speeds::{STEP_TOKENS, time_us};
 use crate::{Load, Micros, Speeds};
 
 /// A summary is made again after this time, and when the worker's requests have changed.
 const LIFETIME: Micros = Micros::from_ms(100);
-/// It is made of at most so many responses of each class, evenly spread over their ages.
+/// Maximum number of responses of each class in a summary. They are evenly spread over their ages.
 const SAMPLES: usize = 32;
-/// The same for all ranks of a group together.
+/// Maximum number for all ranks of a group together.
 const GROUP_SAMPLES: usize = 128;
-/// It has so many of the highest classes at most. That bounds a frame.
+/// Maximum number of classes in a summary, the highest first. That bounds a frame.
 pub(super) const CLASSES_MAX: usize = 16;
 
 #[derive(Clone, Copy, Debug)]
-struct Response {
+struct TrackedResponse {
     id: ReservationId,
-    goal: Goal,
-    /// The worker's meter when it had so many tokens.
+    tpot_slo: TpotSlo,
+    /// The worker's meter at the latest count of its tokens, and that count.
     seen: (Reading, f64),
 }
 
 /// The responses of one worker: the highest class first, and within a class the oldest.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Responses {
-    all: Vec<Response>,
+    all: Vec<TrackedResponse>,
     /// Each decision reads it for every worker, and most pools have one class.
     slack: SmallVec<[Slack; 1]>,
     /// When that ends, and the numbers of requests for which it holds.
@@ -47,12 +47,14 @@ impl Responses {
 }
 
 impl Ledger {
-    /// Gives a new reservation a goal.
-    pub(crate) fn follow(&mut self, id: ReservationId, goal: Goal) {
+    /// Gives a new reservation a TPOT SLO.
+    pub(crate) fn follow(&mut self, id: ReservationId, tpot_slo: TpotSlo) {
         let (slot, seen) = (self.entries[id].slot, Default::default());
         let responses = &mut self.workers[slot.at()].responses;
-        let at = responses.all.partition_point(|other| other.goal.kind() >= goal.kind());
-        responses.all.insert(at, Response { id, goal, seen });
+        let at = responses
+            .all
+            .partition_point(|other| other.tpot_slo.kind() >= tpot_slo.kind());
+        responses.all.insert(at, TrackedResponse { id, tpot_slo, seen });
         responses.valid = Default::default();
         self.followed += 1;
     }
@@ -67,12 +69,12 @@ impl Ledger {
         }
     }
 
-    /// Whether a response of any router has a goal.
-    pub(crate) fn has_goals(&self) -> bool {
+    /// Whether a response of any router has a TPOT SLO.
+    pub(crate) fn has_tpot_slos(&self) -> bool {
         self.followed > 0 || self.remote_routers.has_slack()
     }
 
-    /// A stream has had so many tokens.
+    /// Notes the number of `tokens` that a stream has had.
     pub(crate) fn on_tokens(&mut self, now: Micros, id: ReservationId, tokens: f64, speeds: &Speeds) {
         if let Some(slot) = self.slot_of(id) {
             let reading = self.reading_with_head(now, slot, self.load(now, slot).head_done_work(speeds));
@@ -80,13 +82,13 @@ impl Ledger {
         }
     }
 
-    /// The last count of a response with the worker's steps since then; `None` if it has no goal.
+    /// The last count of a response with the worker's steps since then; `None` if it has no TPOT SLO.
     pub(crate) fn tokens(&self, now: Micros, id: ReservationId, speeds: &Speeds) -> Option<f64> {
         let slot = self.slot_of(id)?;
         let (all, load) = (&self.workers[slot.at()].responses.all, self.load(now, slot));
         let response = std::slice::from_ref(all.iter().rfind(|response| response.id == id)?);
-        let (_, standing) = self.standings(now, (slot, &load), response, speeds).next()?;
-        Some(standing.tokens)
+        let (_, progress) = self.sample_progress(now, (slot, &load), response, speeds).next()?;
+        Some(progress.tokens)
     }
 
     /// The slack of this router's responses on a worker.
@@ -116,20 +118,27 @@ impl Ledger {
     }
 
     /// Makes the summary of a worker.
-    pub(crate) fn sum_up(&mut self, now: Micros, slot: Slot, load: &Load, speeds: &Speeds, outlook: &Outlook<'_>) {
+    pub(crate) fn sum_up(
+        &mut self,
+        now: Micros,
+        slot: Slot,
+        load: &Load,
+        speeds: &Speeds,
+        forecast: &StepForecast<'_>,
+    ) {
         let mut slack = std::mem::take(&mut self.workers[slot.at()].responses.slack);
         let all = &self.workers[slot.at()].responses.all;
-        let classes = all.chunk_by(|one, other| one.goal.kind() == other.goal.kind());
+        let classes = all.chunk_by(|one, other| one.tpot_slo.kind() == other.tpot_slo.kind());
         slack.clear();
         slack.extend((classes.take(CLASSES_MAX)).map(|class| {
             let mut slack = Slack {
-                class: class[0].goal.class,
-                token: class.iter().map(|response| response.goal.token).min(),
-                is_borrowed: class[0].goal.is_borrowed,
+                class: class[0].tpot_slo.class,
+                token: class.iter().map(|response| response.tpot_slo.token).min(),
+                is_borrowed: class[0].tpot_slo.is_borrowed,
                 ..Slack::default()
             };
-            for (count, standing) in self.standings(now, (slot, load), class, speeds) {
-                slack.add(count, &standing, outlook);
+            for (count, progress) in self.sample_progress(now, (slot, load), class, speeds) {
+                slack.add(count, &progress, forecast);
             }
             slack
         }));
@@ -144,23 +153,23 @@ impl Ledger {
     }
 
     /// How far samples of a worker's `responses` have come, each with the number of responses that it stands for.
-    fn standings(
+    fn sample_progress(
         &self,
         now: Micros,
         (slot, load): (Slot, &Load),
-        responses: &[Response],
+        responses: &[TrackedResponse],
         speeds: &Speeds,
-    ) -> impl Iterator<Item = (f64, Standing)> {
+    ) -> impl Iterator<Item = (f64, ResponseProgress)> {
         let done = load.head_done_work(speeds);
-        let pause_us = |work: u64| time_us(work, speeds.prefill_ns_per_token) as f64;
+        let stall_us = |work: u64| time_us(work, speeds.prefill_ns_per_token) as f64;
         let experts_us = |tokens: f64| tokens * f64::from(speeds.expert_ns_per_token) * 1e-3;
         // The busiest rank goes on after this one has done its prefills.
-        let mut behind_us = pause_us(load.lead_work(speeds));
-        let backlog_us = pause_us(load.backlog_work(speeds)) + behind_us + experts_us(load.group.backlog_tokens.into());
+        let mut behind_us = stall_us(load.lead_work(speeds));
+        let backlog_us = stall_us(load.backlog_work(speeds)) + behind_us + experts_us(load.group.backlog_tokens.into());
         let reading = self.reading_with_head(now, slot, done);
         let samples = (GROUP_SAMPLES / load.group.ranks.max(1) as usize).clamp(2, SAMPLES);
         responses.rchunks(responses.len().div_ceil(samples)).map(move |alike| {
-            let Response { id, goal, seen } = alike[alike.len() / 2];
+            let TrackedResponse { id, tpot_slo, seen } = alike[alike.len() / 2];
             let found = &self.entries[id];
             let (tokens, spent_us) = if found.stage == Stage::Decode {
                 let span = reading.since(&seen.0);
@@ -168,16 +177,23 @@ impl Ledger {
                 let past_step_us = f64::from(speeds.step_us)
                     + speeds.batch_us(span.sequences, span.context)
                     + speeds.experts_us(span.expert_sequences);
-                let steps = (span.took.0 as f64 - pause_us(work as u64) - experts_us(span.expert_tokens))
+                let steps = (span.took.0 as f64 - stall_us(work as u64) - experts_us(span.expert_tokens))
                     / past_step_us.max(1.0);
                 let tokens = seen.1 + steps.max(span.prefill_tokens / STEP_TOKENS as f64);
                 (tokens, now.since(found.since).0 as f64 + backlog_us)
             } else {
-                let own_us = alike.len() as f64 * pause_us(found.demand.new_work);
+                let own_us = alike.len() as f64 * stall_us(found.demand.new_work);
                 behind_us += own_us;
                 (1.0, behind_us - own_us)
             };
-            (alike.len() as f64, Standing { goal, tokens, spent_us })
+            (
+                alike.len() as f64,
+                ResponseProgress {
+                    tpot_slo,
+                    tokens,
+                    spent_us,
+                },
+            )
         })
     }
 }

@@ -3,22 +3,23 @@
 //! Choices end at different times, and a response that isn't streamed doesn't show when. The ones that have ended would otherwise
 //! keep slots and memory from other requests.
 
-use super::{Demand, Ledger, LoadReport, Stage};
+use super::{Ledger, LoadReport, RequestLoad, Stage};
 use crate::Micros;
 use crate::ids::Slot;
+use crate::units::Sequences;
 
-impl Demand {
-    /// It counts as so many requests, because engines count each sequence. The limit keeps all sums from overflowing.
+impl RequestLoad {
+    /// The number of requests that an engine reports for it: one for each sequence.
     pub(super) fn count(&self) -> u32 {
-        self.sequences.clamp(1, crate::RequestFacts::SEQUENCES_MAX)
+        self.sequences.get()
     }
 
-    /// The demand while only so many `sequences` run. The prompt stays in memory.
+    /// The load while only some of its `sequences` run. The prompt stays in memory.
     fn of(self, sequences: u32) -> Self {
         let part = |tokens: u32| (u64::from(tokens) * u64::from(sequences) / u64::from(self.count())) as u32;
         let prompt_tokens = self.new_tokens.min(self.memory_tokens);
         Self {
-            sequences,
+            sequences: Sequences::new(sequences),
             memory_tokens: prompt_tokens + part(self.memory_tokens - prompt_tokens),
             context_tokens: part(self.context_tokens),
             ..self

@@ -1,11 +1,12 @@
 //! The load of a request, and its sums for a worker.
 
 use super::GroupLoad;
+use crate::units::{Prefills, Sequences};
 use crate::{Micros, Speeds};
 
 /// The load that a request puts on a worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Demand {
+pub(crate) struct RequestLoad {
     /// Prompt tokens that the worker computes.
     pub new_tokens: u32,
     /// Their prefill work (see [`crate::Speeds::work`]).
@@ -20,8 +21,8 @@ pub struct Demand {
     pub done_work: u64,
     /// Whether its prefill waits for something that the model doesn't know, such as an image or an adapter.
     pub is_opaque: bool,
-    /// The sequences that the engine generates for it; 0 counts as 1.
-    pub sequences: u32,
+    /// The sequences that the engine generates for it.
+    pub(crate) sequences: Sequences,
 }
 
 /// Sums over reservations.
@@ -43,16 +44,18 @@ pub struct Reserved {
     pub decode_tokens: u64,
     /// Tokens that each step reads for the running requests.
     pub context_tokens: u64,
-    /// The same for the others, once they run.
+    /// Tokens that each step will read for the other requests, once they run.
     pub coming_tokens: u64,
 }
 
 impl Reserved {
     /// The prefills that wait. An engine computes all prompts of a request together, and each prompt once for all its choices.
-    pub(crate) fn prefills(&self) -> u32 {
-        self.waiting
-            .saturating_sub(self.extra_sequences)
-            .max(self.waiting.min(1))
+    pub(crate) fn prefills(&self) -> Prefills {
+        Prefills(
+            self.waiting
+                .saturating_sub(self.extra_sequences)
+                .max(self.waiting.min(1)),
+        )
     }
 
     pub(super) fn running(&self) -> u32 {
@@ -88,7 +91,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// The load without so many of this router's requests that don't run.
+    /// The load without some `requests` of this router that don't run.
     pub(crate) fn without(mut self, requests: u32) -> Self {
         self.own.requests = self.own.requests.saturating_sub(requests);
         self.own.waiting = self.own.waiting.saturating_sub(requests);
@@ -105,7 +108,7 @@ impl Load {
         self.head_age.0.min(speeds.prefill_us(self.head_work))
     }
 
-    /// The same as work.
+    /// [`Load::head_done_us`] as prefill work.
     pub(crate) fn head_done_work(&self, speeds: &Speeds) -> u64 {
         let done_ns = self.head_done_us(speeds).saturating_mul(1_000);
         (done_ns / u64::from(speeds.prefill_ns_per_token.max(1))).min(self.head_work)
@@ -135,8 +138,8 @@ impl Load {
     }
 
     /// The waiting prefills of all routers.
-    pub(crate) fn prefills(&self) -> u32 {
-        self.own.prefills() + self.others.prefills()
+    pub(crate) fn prefills(&self) -> Prefills {
+        self.own.prefills().plus(self.others.prefills())
     }
 
     /// Requests that generate their response.

@@ -2,6 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::ids::RouterName;
+use crate::units::Sequences;
 
 const A: Slot = Slot(0);
 const B: Slot = Slot(1);
@@ -10,12 +11,12 @@ fn ms(ms: u64) -> Micros {
     Micros::from_ms(ms)
 }
 
-fn demand(tokens: u32) -> Demand {
-    Demand {
+fn demand(tokens: u32) -> RequestLoad {
+    RequestLoad {
         new_tokens: tokens,
         new_work: u64::from(tokens),
         memory_tokens: tokens + 10,
-        ..Demand::default()
+        ..RequestLoad::default()
     }
 }
 
@@ -149,7 +150,7 @@ fn hidden_request_waits_while_the_engine_says_so() {
 #[test]
 fn waiting_transfer_takes_memory_and_delays_no_prefill() {
     let mut ledger = Ledger::default();
-    let transfer = ledger.reserve_transfer(ms(0), A, 500, 1).unwrap();
+    let transfer = ledger.reserve_transfer(ms(0), A, 500, Sequences::ONE).unwrap();
     let load = ledger.load(ms(1), A);
     let expected = Reserved {
         requests: 1,
@@ -173,7 +174,7 @@ fn waiting_transfer_takes_memory_and_delays_no_prefill() {
     assert_eq!((own.waiting, own.transferring, own.decode_tokens), (0, 0, 610));
     assert_eq!(ledger.progressed(ms(90), transfer).unwrap().span.took, ms(50));
     ledger.release(ms(90), transfer);
-    let cancelled = ledger.reserve_transfer(ms(91), A, 70, 1).unwrap();
+    let cancelled = ledger.reserve_transfer(ms(91), A, 70, Sequences::ONE).unwrap();
     assert_eq!(ledger.progressed(ms(92), cancelled), None);
     ledger.release(ms(92), cancelled);
     ledger.release(ms(93), prefill);

@@ -3,7 +3,7 @@
 //! An engine computes several prompts in one step, so the time of one can't be told from that of the next. Prefills are therefore
 //! measured in periods: from when a worker gets one until it has none, or until a first token some seconds later.
 
-use super::{Demand, Ledger, Load, LoadReport, ReservationId, Stage};
+use super::{Ledger, Load, LoadReport, RequestLoad, ReservationId, Stage};
 use crate::Micros;
 use crate::ids::Slot;
 use crate::load::meter::{Reading, Span};
@@ -21,7 +21,7 @@ pub(super) struct Period {
 
 /// The prefills of one period.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(crate) struct Prefills {
+pub(crate) struct PrefillPeriod {
     pub(crate) span: Span,
     /// Number of this router's prompts.
     pub(crate) prompts: u32,
@@ -33,7 +33,7 @@ pub(crate) struct Prefills {
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Progressed {
     pub(crate) span: Span,
-    pub(crate) demand: Demand,
+    pub(crate) demand: RequestLoad,
     /// Work of the prefills that were before the request's; `None` if the span begins at its first token.
     pub(crate) ahead_work: Option<u64>,
     /// Age and work of a later prefill that is being computed.
@@ -115,7 +115,7 @@ impl Ledger {
     }
 
     /// Call before a prefill is added.
-    pub(super) fn extend_period(&mut self, now: Micros, slot: Slot, demand: &Demand) {
+    pub(super) fn extend_period(&mut self, now: Micros, slot: Slot, demand: &RequestLoad) {
         let load = self.load(now, slot);
         if let (false, began_busy) = has_prefills(&load) {
             *self.period(slot) = Some(Period {
@@ -131,7 +131,7 @@ impl Ledger {
     }
 
     /// Call after a first token that was seen.
-    pub(super) fn end_period(&mut self, now: Micros, slot: Slot) -> Option<Prefills> {
+    pub(super) fn end_period(&mut self, now: Micros, slot: Slot) -> Option<PrefillPeriod> {
         let mut period = (*self.period(slot))?;
         let (has_own, has_any) = has_prefills(&self.load(now, slot));
         period.prompts += 1;
@@ -146,7 +146,7 @@ impl Ledger {
             began_busy: true,
         });
         let span = reading.since(&period.from);
-        (!span.was_held_up).then_some(Prefills {
+        (!span.was_held_up).then_some(PrefillPeriod {
             span,
             prompts: period.prompts,
             has_open_ends: period.began_busy || has_any,

@@ -7,14 +7,14 @@ use cairn_index::{ByWorker, WorkerId};
 use super::{Evidence, Pair, Path, Trouble};
 use crate::Micros;
 
-/// A worker is the cause if this many of its paths have turned bad since its last good transfer, and their other ends still work.
+/// A worker is the cause if three of its paths have turned bad since its last good transfer, and their other ends still work.
 const BAD_PATHS_MIN: u32 = 3;
 /// Times of paths are compared at this length.
 const TOKENS: u32 = 4_096;
 
 /// The known paths of one worker.
 #[derive(Clone, Copy, Debug, Default)]
-struct End {
+struct PathEnd {
     is_prefill: bool,
     paths: u64,
     /// The sum of the times of the bad ones.
@@ -26,7 +26,7 @@ struct End {
     least: Option<Trouble>,
 }
 
-impl End {
+impl PathEnd {
     fn trouble(&self) -> Option<Trouble> {
         let count = self.blamed;
         (self.least.filter(|_| count >= BAD_PATHS_MIN)).map(|least| Trouble { count, ..least })
@@ -36,7 +36,7 @@ impl End {
 /// Empty while all known paths are sound.
 #[derive(Debug, Default)]
 pub(super) struct Ends {
-    ends: ByWorker<End>,
+    ends: ByWorker<PathEnd>,
     has_sound_path: bool,
 }
 
@@ -45,7 +45,7 @@ impl Ends {
         if known.values().all(|path| path.trouble.is_none()) {
             return Self::default();
         }
-        let mut ends = ByWorker::<End>::default();
+        let mut ends = ByWorker::<PathEnd>::default();
         for (&(prefill, decode), path) in known {
             for worker in [prefill, decode] {
                 let end = ends.entry(worker).or_default();
@@ -84,7 +84,7 @@ impl Ends {
     }
 
     pub(super) fn is_cut_off(&self, worker: WorkerId) -> bool {
-        let is_cut_off = |end: &End| end.trouble().is_some() || (end.worked.is_none() && end.bad_us > 0);
+        let is_cut_off = |end: &PathEnd| end.trouble().is_some() || (end.worked.is_none() && end.bad_us > 0);
         self.ends.get(&worker).is_some_and(is_cut_off)
     }
 

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use cairn_index::WorkerId;
 
-use super::outcome::{EndedBy, Outcome};
-use super::quarantine::{Incident, Kind, Quarantine};
 use crate::fleet::{Fleet, WorkerState};
+use crate::health::outcome::{EndedBy, Outcome};
+use crate::health::quarantine::{Incident, Kind, Quarantine};
 use crate::{Ending, Failure, Micros, Plan, Ticket};
 
 /// A worker that is stalled for this long counts as dead for the requests that it stalled with. A compilation takes less.
@@ -17,7 +17,7 @@ const DEAD_AFTER_STALL: Micros = Micros::from_ms(60_000);
 pub struct TimeLimits {
     /// Time without progress after which an engine that has closed its port won't finish its requests; `None`: never.
     pub silence: Option<Micros>,
-    /// Time for which a request is refused after engines have died with it; 0: none is.
+    /// Time for which a request is rejected after engines have died with it; 0: none is.
     pub quarantine: Micros,
 }
 

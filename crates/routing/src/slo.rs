@@ -1,11 +1,24 @@
-//! The share of the requests that has to meet the targets, for routers and replays alike.
+//! Latency SLOs, and the share of the requests that has to meet them. Routers and replays use the same types.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Micros;
+
 const MILLION: u32 = 1_000_000;
+
+/// The latency SLOs of a pool.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Targets {
+    /// The TTFT SLO.
+    pub first_token: Option<Micros>,
+    /// The TPOT SLO: the mean time for each later token of a response.
+    pub output_token: Option<Micros>,
+    /// The share of the requests that should meet both.
+    pub share: TargetShare,
+}
 
 /// The share of the requests that has to be in time. The default is 90 %.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -20,7 +33,7 @@ pub struct TargetShare {
 pub struct InvalidShare;
 
 impl TargetShare {
-    /// The share of the requests that may miss a target.
+    /// The share of the requests that may miss an SLO.
     #[must_use]
     pub fn late(self) -> f64 {
         f64::from(MILLION - self.per_million) / f64::from(MILLION)

@@ -35,12 +35,12 @@ pub(super) struct Wave {
     /// Whether the trainer has just aborted single requests. The newest requests have then taken their slots.
     follows_singles: bool,
     last_emptied: Option<Micros>,
-    workers: BTreeMap<WorkerId, Tally>,
+    workers: BTreeMap<WorkerId, WaveCount>,
 }
 
 /// What has become of one worker's requests during a wave.
 #[derive(Debug, Default)]
-struct Tally {
+struct WaveCount {
     aborted: usize,
     served: usize,
     /// The worker's latest run of aborts.
@@ -118,7 +118,7 @@ impl Wave {
             self.ends = self.ends.max(now.plus(Micros(GAP_MAX.0 / 2)));
         }
         // Workers also run empty by themselves while the queue stands still.
-        let sum = |count: fn(&Tally) -> usize| self.workers.values().map(count).sum::<usize>();
+        let sum = |count: fn(&WaveCount) -> usize| self.workers.values().map(count).sum::<usize>();
         !has_remaining && sum(|tally| tally.aborted) > sum(|tally| tally.served)
     }
 

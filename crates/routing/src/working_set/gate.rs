@@ -1,16 +1,16 @@
 //! Lets a pool's new conversations begin while its working set fits into the caches, if such a limit serves more (ADR 19).
 
-use super::controller::{Plan, Supply, plan};
+use super::controller::{Supply, WorkingSetPlan, plan};
 use super::pauses::BUCKET;
 use super::retention::Retention;
+use super::set::WorkingSet;
 use super::traffic::Traffic;
-use super::working_set::WorkingSet;
 use crate::cache::conversations::{Prompt, Turn};
 use crate::{Micros, WorkerFacts};
 
 /// Engines that only compute first turns end no response, so nothing shows that those are conversations. When they fill half of the
 /// caches, the gate therefore closes once for this long, and for as long again if turns return meanwhile.
-const FIRST_LOOK: Micros = Micros::from_ms(3_000);
+const FIRST_HOLD: Micros = Micros::from_ms(3_000);
 /// It opens sooner when later turns have repeated this share of the caches. Engines would be idle, and little more would be learned.
 const SEEN_ENOUGH: f64 = 1.0 / 8.0;
 /// The router whose new conversations have waited longest has each place to itself for this long. The others hear in time that it took it.
@@ -43,14 +43,14 @@ pub(crate) struct Gate {
     /// Of the workers at the last update.
     capacity_tokens: u64,
     /// `None` if the caches hardly matter for throughput, or nothing is known.
-    plan: Option<Plan>,
+    plan: Option<WorkingSetPlan>,
     is_repeated: bool,
     next_update: Micros,
     /// No conversation begins before this time.
     next_begin: Micros,
-    /// The start of the first look, and whether it still lasts.
-    first_look: Option<Micros>,
-    is_looking: bool,
+    /// The start of the first hold, and whether it still lasts.
+    first_hold: Option<Micros>,
+    is_holding: bool,
     /// When the set was last larger than the caches or a conversation began without room, until the set is within its limit again.
     overrun: Option<Micros>,
 }
@@ -105,7 +105,7 @@ impl Gate {
         now >= self.next_update
     }
 
-    /// Computes the limit again. So many new conversations are `waiting` in all routers.
+    /// Computes the limit again. `waiting` is the number of new conversations that wait in all routers.
     pub(crate) fn update(&mut self, now: Micros, supply: &Supply, waiting: u64) {
         self.next_update = now.plus(BUCKET);
         let is_bounded = supply.is_capacity_known && !supply.has_tier;
@@ -127,11 +127,15 @@ impl Gate {
         });
         self.set.set_pause(now, self.plan.map_or(Micros(0), |plan| plan.pause));
         if shape.is_none() && is_bounded && waiting > 0 && running > supply.capacity_tokens / 2 {
-            self.first_look.get_or_insert(now);
+            self.first_hold.get_or_insert(now);
         }
-        let look = Micros(FIRST_LOOK.0 * (1 + u64::from(self.plan.is_some())));
+        let hold = if self.plan.is_some() {
+            FIRST_HOLD.plus(FIRST_HOLD)
+        } else {
+            FIRST_HOLD
+        };
         let has_seen_enough = self.traffic.repeated_tokens() > SEEN_ENOUGH * supply.capacity_tokens as f64;
-        self.is_looking = !has_seen_enough && self.first_look.is_some_and(|since| now.since(since) < look);
+        self.is_holding = !has_seen_enough && self.first_hold.is_some_and(|since| now.since(since) < hold);
         let (limit, tokens) = (self.limit(), self.set.tokens() as f64);
         if limit.is_some_and(|plan| tokens > plan.retention * self.capacity_tokens as f64) {
             self.overrun = Some(now);
@@ -140,7 +144,7 @@ impl Gate {
             .take_if(|at| limit.is_none_or(|plan| now.since(*at) > plan.pause && tokens <= plan.tokens_max));
     }
 
-    pub(crate) fn plan(&self) -> Option<Plan> {
+    pub(crate) fn plan(&self) -> Option<WorkingSetPlan> {
         self.plan
     }
 
@@ -149,13 +153,13 @@ impl Gate {
         self.is_repeated || self.plan.is_some()
     }
 
-    fn limit(&self) -> Option<Plan> {
+    fn limit(&self) -> Option<WorkingSetPlan> {
         self.plan.filter(|plan| plan.is_limited)
     }
 
     /// Whether new conversations may have to wait.
     pub(crate) fn is_limited(&self) -> bool {
-        self.is_looking || self.limit().is_some()
+        self.is_holding || self.limit().is_some()
     }
 
     /// Whether conversations evict each other despite a limit: they have outgrown the caches, or some have begun without room.
@@ -169,13 +173,13 @@ impl Gate {
             .is_none_or(|plan| f64::from(tokens) >= SMALL_SHARE * plan.mean_tokens)
     }
 
-    /// Tokens of new conversations that `workers` have room for. The new conversations of so many routers are `ahead`: those get
+    /// Tokens of new conversations that `workers` have room for. `ahead` counts the routers whose new conversations are older: those get
     /// the room first, and an equal part of it later.
     pub(crate) fn room<'a>(&self, now: Micros, ahead: u64, workers: impl Iterator<Item = &'a WorkerFacts>) -> u64 {
         let add = |(used, all), facts: &WorkerFacts| (used + self.set.on(facts.worker), all + capacity_of(facts));
         match (workers.fold((0, 0), add), self.limit()) {
             ((0, _), _) => u64::MAX,
-            _ if self.is_looking => 0,
+            _ if self.is_holding => 0,
             (_, None) => u64::MAX,
             _ if now < self.next_begin.plus(Micros(HEAD_START.0 * ahead.min(1))) => 0,
             ((used, capacity), Some(plan)) => {

@@ -1,11 +1,11 @@
-//! What a request costs after its first token: slower steps, pauses of other responses, and memory.
+//! What a request costs besides its TTFT: a higher TPOT for its batch, decode stalls of other responses, and KV memory.
 
 use crate::Speeds;
-use crate::model::batch::Batch;
+use crate::load::batch::Batch;
 
-/// So many seconds by which responses end later count as much as one second of waiting for a first token. Clients have text to
-/// read meanwhile, and a batch has dozens of them. From 8 to 32, throughput hardly differs; with less, first tokens come later.
-const DELAYS_PER_WAIT: f64 = 16.0;
+/// A delay of 16 s in later tokens costs as much as 1 s of TTFT. Clients have text to read meanwhile, and a batch has dozens of them.
+/// From 8 to 32, throughput hardly differs; with less, first tokens come later.
+const DECODE_DISCOUNT: f64 = 16.0;
 
 /// A request that holds a share of a full cache for some time keeps others waiting for this multiple of that share of the time.
 /// It is about the load penalty of a busy pool, for the same reason. The price falls with the square of the usage.
@@ -53,8 +53,8 @@ impl Response {
         let held_ns = self.steps * token_us * 1e3 / capacity_tokens.max(1) as f64;
         Costs {
             token_us,
-            batch_us: (self.steps * (own_us + others_us) / DELAYS_PER_WAIT) as u64,
-            pause_percent: (100.0 / DELAYS_PER_WAIT * batch.all_sequences * self.steps.min(1.0)) as u32,
+            batch_us: (self.steps * (own_us + others_us) / DECODE_DISCOUNT) as u64,
+            pause_percent: (100.0 / DECODE_DISCOUNT * batch.all_sequences * self.steps.min(1.0)) as u32,
             memory_ns_per_token: (FULL_MEMORY_PRICE * usage * usage * held_ns) as u32,
             slowdown_us: match slowdown > 1.0 {
                 true => (self.steps * f64::from(speeds.step_us) * (1.0 - 1.0 / slowdown)) as u64,

@@ -7,7 +7,7 @@ use crate::{Micros, RequestFacts};
 
 impl Fleet {
     /// Records which workers are paused: those that say so, and all of a pool in which one stalls and no other gets on.
-    pub(super) fn note_pauses(&mut self, now: Micros) {
+    pub(crate) fn note_pauses(&mut self, now: Micros) {
         let mut paused = Vec::new();
         for slots in self.pools() {
             let usable = self.states(slots).filter(|state| state.is_usable());

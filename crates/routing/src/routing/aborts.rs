@@ -20,11 +20,11 @@ pub(crate) struct Aborts {
     /// Only a trainer's router follows aborts.
     pub(crate) is_on: bool,
     open: Open,
-    pools: BTreeMap<String, Pool>,
+    pools: BTreeMap<String, PoolAborts>,
 }
 
 #[derive(Debug, Default)]
-struct Pool {
+struct PoolAborts {
     wave: Option<Wave>,
     /// All requests that have arrived by this time are aborted.
     aborted_by: Option<Micros>,
@@ -100,7 +100,7 @@ impl Aborts {
 
     /// Whether a wave has ended, or may still end, a request that `arrived` then.
     pub(crate) fn may_abort(&self, pool: &str, arrived: Micros) -> bool {
-        let until = |pool: &Pool| pool.wave.as_ref().map(|wave| wave.last).or(pool.aborted_by);
+        let until = |pool: &PoolAborts| pool.wave.as_ref().map(|wave| wave.last).or(pool.aborted_by);
         self.pools.get(pool).and_then(until) >= Some(arrived)
     }
 }

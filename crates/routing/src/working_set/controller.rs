@@ -14,7 +14,7 @@ const GAIN_TO_BEGIN: f64 = 1.5;
 const GAIN_TO_END: f64 = 1.35;
 /// The share of the caches that a limit fills at most. The rest is for uneven workers, and for conversations that begin together.
 const FILL: f64 = 0.85;
-/// Until their ends show otherwise, conversations are expected to grow for so many turns.
+/// The number of turns for which conversations are expected to grow, until their ends show otherwise.
 const TURNS_EXPECTED: f64 = 26.0;
 /// A short peak does little harm, so only this power of it counts.
 const LASTING_POWER: f64 = 0.9;
@@ -36,7 +36,7 @@ pub(crate) struct Supply {
 
 /// The result for a pool whose caches decide how much it serves.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct WorkingSetPlan {
     /// Tokens of conversations that the caches keep, for each token of the GPU caches.
     pub(crate) retention: f64,
     pub(crate) mean_tokens: f64,
@@ -54,7 +54,7 @@ pub(crate) struct Plan {
     begins_per_s: f64,
 }
 
-impl Plan {
+impl WorkingSetPlan {
     /// Time between two new conversations while the working set has `tokens`: as many begin as end, and further ones fill the room
     /// within a pause. Conversations that begin all at once would also end together, and leave the engines idle.
     pub(crate) fn spacing(&self, tokens: u64) -> Micros {
@@ -71,10 +71,10 @@ pub(crate) fn plan(
     supply: &Supply,
     conversations: f64,
     was_limited: bool,
-) -> Option<Plan> {
+) -> Option<WorkingSetPlan> {
     let workers = Some(f64::from(supply.workers)).filter(|workers| *workers > 0.0)?;
     let states = steady_states(shape, retention, supply);
-    let better = |best: State, state: &State| {
+    let better = |best: CacheState, state: &CacheState| {
         if state.turns_per_s > best.turns_per_s {
             *state
         } else {
@@ -93,7 +93,7 @@ pub(crate) fn plan(
         1.0
     };
     let growth = libm::pow(peak(shape), LASTING_POWER);
-    Some(Plan {
+    Some(WorkingSetPlan {
         retention,
         mean_tokens: shape.own_tokens,
         conversations,
@@ -117,7 +117,7 @@ fn peak(shape: &Shape) -> f64 {
 
 /// The steady state of one worker whose caches are just full.
 #[derive(Clone, Copy, Debug)]
-struct State {
+struct CacheState {
     /// Conversations keep their cache for a pause of this length.
     pause_s: f64,
     turns_per_s: f64,
@@ -125,7 +125,7 @@ struct State {
 }
 
 /// The states of an average worker for each pause, from none to the longest.
-fn steady_states(shape: &Shape, retention: f64, supply: &Supply) -> [State; BINS + 1] {
+fn steady_states(shape: &Shape, retention: f64, supply: &Supply) -> [CacheState; BINS + 1] {
     let (speeds, steps, workers) = (&supply.speeds, supply.output_tokens.max(1.0), f64::from(supply.workers));
     let cold_work = shape.own_tokens + shape.own_pairs / f64::from(speeds.attention_tokens.max(1));
     let cold_s = cold_work * f64::from(speeds.prefill_ns_per_token) / 1e9;
@@ -158,7 +158,7 @@ fn steady_states(shape: &Shape, retention: f64, supply: &Supply) -> [State; BINS
         let by_cache = 2.0 * kept / (b + (b * b - 4.0 * stored_s[at] * own_s * kept).max(0.0).sqrt());
         let by_running = running / (alone_s + running * own_s);
         let turns_per_s = if at == 0 { by_running } else { by_cache.min(by_running) };
-        State {
+        CacheState {
             pause_s: pause_s(at),
             turns_per_s,
             // Turns that wait for a slot are among the kept ones.

@@ -2,7 +2,8 @@
 
 use cairn_index::WorkerId;
 
-use super::{blame::Health, quarantine::Kind};
+use super::blame::Health;
+use crate::health::quarantine::Kind;
 use crate::{Inquiry, Micros, Plan, Ticket, fleet::Fleet};
 
 /// Time between two [`crate::ResponseEvent::Watch`] of each open request, and between two [`crate::Task::Inquire`].
@@ -96,7 +97,7 @@ impl Health {
         due
     }
 
-    /// Judges an open request that has had no output since the last look.
+    /// Judges an open request that has had no output since the last check.
     pub(crate) fn verdict(
         &mut self,
         now: Micros,

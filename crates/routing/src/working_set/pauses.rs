@@ -1,6 +1,7 @@
 //! Estimates how long conversations pause between two turns, and how many never go on.
 //!
-//! Those that still pause count as far as they have come (Kaplan and Meier, 1958), so the first few seconds give an estimate.
+//! Those that still pause count as far as they have come (the [Kaplan–Meier estimator](https://en.wikipedia.org/wiki/Kaplan%E2%80%93Meier_estimator)),
+//! so the first few seconds give an estimate.
 
 use std::collections::VecDeque;
 
@@ -28,7 +29,7 @@ pub(crate) fn bin_end_s(bin: usize) -> f64 {
     BUCKET.ms() / 1e3 * f64::from(1u32 << (bin / BINS_PER_DOUBLING)) * steps[bin % BINS_PER_DOUBLING]
 }
 
-/// The weight of something that happened so many buckets ago.
+/// The weight of an event with an age of `buckets`.
 pub(crate) fn weight(buckets: u64) -> f64 {
     KEPT_PER_BUCKET.powi(i32::try_from(buckets).unwrap_or(i32::MAX))
 }
@@ -45,7 +46,7 @@ pub(crate) struct Pauses {
 
 /// What [`Pauses`] has found.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Survival {
+pub(crate) struct PauseDistribution {
     /// For each bin, the share that hasn't gone on by its end. The last one never does.
     pub(crate) shares: [f64; BINS],
     /// The least share that never goes on. Pauses beyond the longest one so far may be as frequent as those from a
@@ -112,7 +113,7 @@ impl Pauses {
     }
 
     /// `None` while nothing has gone on.
-    pub(crate) fn survival(&mut self, now: Micros) -> Option<Survival> {
+    pub(crate) fn survival(&mut self, now: Micros) -> Option<PauseDistribution> {
         self.advance(now);
         let returned: f64 = self.returned.iter().sum();
         if returned <= 0.0 {
@@ -142,9 +143,13 @@ impl Pauses {
         let mean_s = (0..BINS).map(|bin| self.returned[bin] * bin_end_s(bin)).sum::<f64>() / returned;
         let quarter = longest.saturating_sub(2 * BINS_PER_DOUBLING);
         let shows_ends = bin_end_s(longest) / 4.0 > 2.0 * mean_s;
-        Some(Survival {
+        Some(PauseDistribution {
             mean_s,
-            least_ending: (2.0 * share - shares[quarter]).max(0.0) * f64::from(shows_ends),
+            least_ending: if shows_ends {
+                (2.0 * share - shares[quarter]).max(0.0)
+            } else {
+                0.0
+            },
             shares,
             returning: (0..BINS).map(returning).sum(),
         })
@@ -156,7 +161,7 @@ mod tests {
     use super::*;
 
     /// Ten turns end in each bucket, and `going_on` of them return after `pause_s`. Returns the estimate at the end.
-    fn run(pauses: &mut Pauses, seconds: std::ops::Range<u64>, pause_s: u64, going_on: u32) -> Survival {
+    fn run(pauses: &mut Pauses, seconds: std::ops::Range<u64>, pause_s: u64, going_on: u32) -> PauseDistribution {
         let (from, pause) = (Micros::from_ms(1_000 * seconds.start), Micros::from_ms(1_000 * pause_s));
         for step in 4 * seconds.start..4 * seconds.end {
             let now = Micros(step * BUCKET.0);
@@ -168,7 +173,7 @@ mod tests {
         pauses.survival(Micros::from_ms(1_000 * seconds.end)).unwrap()
     }
 
-    fn left_after(survival: &Survival, seconds: f64) -> f64 {
+    fn left_after(survival: &PauseDistribution, seconds: f64) -> f64 {
         survival.shares[(0..BINS).find(|bin| bin_end_s(*bin) >= seconds).unwrap()]
     }
 

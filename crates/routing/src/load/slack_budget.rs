@@ -1,26 +1,26 @@
-//! The targets that a request of one class has to respect on one worker (ADR 26). Those of lower classes aren't among them.
+//! The SLOs that a request of one class has to respect on one worker (ADR 26). Those of lower classes aren't among them.
 
-use super::slack::{Harm, Slack};
+use crate::model::slack::{Harm, Slack};
 use crate::{Load, Micros, Speeds};
 
-/// Lower classes may fill this share of the time between an empty step and a target for each token. The rest is for pauses, and for
+/// Lower classes may fill this share of the time between an empty step and a TPOT SLO. The rest is for pauses, and for
 /// further responses of the higher class.
 const LOWER_SHARE: f64 = 0.5;
-/// If even an empty step seems to miss the target, this share of a step stands in for that time. A router that has only seen large
+/// If even an empty step seems to miss the SLO, this share of a step stands in for that time. A router that has only seen large
 /// batches overestimates the empty step, and needs smaller ones to learn better.
 const LEAST_ROOM: f64 = 0.25;
 
 /// What is at stake for a request on a worker.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Stakes {
+pub(crate) struct SlackBudget {
     /// The harm to responses of its own class, and to those of higher ones.
     pub(crate) own_class: Harm,
     higher: Harm,
     has_higher: bool,
-    /// [`Slack::late`] of all these classes, and of the higher ones whose target is in reach.
+    /// [`Slack::late`] of all these classes, and of the higher ones whose SLO is in reach.
     pub(crate) late: u32,
     higher_late: u32,
-    /// The tightest target of higher classes that run on the worker, or are expected there.
+    /// The tightest SLO of higher classes that run on the worker, or are expected there.
     pace: Option<Micros>,
 }
 
@@ -29,8 +29,8 @@ pub(crate) fn of_delay(late: u32, delay_us: f64) -> u32 {
     (f64::from(late) * delay_us * 1e-6) as u32
 }
 
-impl Stakes {
-    /// `expected` has the classes and targets for which the worker keeps room.
+impl SlackBudget {
+    /// `expected` has the classes and SLOs for which the worker keeps room.
     pub(crate) fn of<'a>(
         class: i32,
         running: impl Iterator<Item = &'a Slack>,
@@ -38,25 +38,27 @@ impl Stakes {
         speeds: &Speeds,
     ) -> Self {
         let higher = expected.iter().filter(|(theirs, _)| *theirs > class);
-        let mut stakes = Self {
+        let mut slack_budget = Self {
             pace: higher.map(|(_, token)| *token).min(),
             ..Self::default()
         };
         for slack in running.filter(|slack| slack.class >= class) {
-            stakes.late = stakes.late.saturating_add(slack.late);
+            slack_budget.late = slack_budget.late.saturating_add(slack.late);
             if slack.class == class {
-                stakes.own_class = stakes.own_class.combine(&slack.harm, u32::saturating_add);
+                slack_budget.own_class = slack_budget.own_class.combine(&slack.harm, u32::saturating_add);
                 continue;
             }
-            stakes.has_higher = true;
-            stakes.higher = stakes.higher.combine(&slack.harm, u32::saturating_add);
+            slack_budget.has_higher = true;
+            slack_budget.higher = slack_budget.higher.combine(&slack.harm, u32::saturating_add);
             if let Some(token) = slack.token {
-                let is_in_reach = token.0 > speeds.step_us.into();
-                stakes.higher_late = stakes.higher_late.saturating_add(u32::from(is_in_reach) * slack.late);
-                stakes.pace = Some(stakes.pace.map_or(token, |pace| pace.min(token)));
+                // No wait helps a response whose SLO is below the time of an empty step.
+                if token.0 > speeds.step_us.into() {
+                    slack_budget.higher_late = slack_budget.higher_late.saturating_add(slack.late);
+                }
+                slack_budget.pace = Some(slack_budget.pace.map_or(token, |pace| pace.min(token)));
             }
         }
-        stakes
+        slack_budget
     }
 
     /// The harm to all these classes.
@@ -67,23 +69,12 @@ impl Stakes {
         }
     }
 
-    /// No more is at stake than on either of two workers, as far as pauses are concerned.
-    pub(crate) fn least(self, other: &Self) -> Self {
-        Self {
-            own_class: self.own_class.combine(&other.own_class, u32::min),
-            higher: self.higher.combine(&other.higher, u32::min),
-            has_higher: self.has_higher && other.has_higher,
-            higher_late: self.higher_late.min(other.higher_late),
-            ..Self::default()
-        }
-    }
-
     /// Whether a pause would put a response of a higher class at risk, or delay a late one.
-    pub(crate) fn pauses_higher_class(&self, pause_us: u64) -> bool {
-        self.has_higher && (self.higher.of_pause(pause_us) > 0 || of_delay(self.higher_late, pause_us as f64) > 0)
+    pub(crate) fn stalls_higher_class(&self, stall_us: u64) -> bool {
+        self.has_higher && (self.higher.of_stall(stall_us) > 0 || of_delay(self.higher_late, stall_us as f64) > 0)
     }
 
-    /// Whether one more response with so many tokens of `context` would take the room that higher classes need in each step.
+    /// Whether one more response with `context` tokens would take the room that higher classes need in each step.
     pub(crate) fn crowds_higher_class(&self, load: &Load, speeds: &Speeds, context: u32) -> bool {
         self.pace.filter(|_| load.in_flight() > 0).is_some_and(|pace| {
             let [own, others] = [load.own, load.others].map(|all| all.context_tokens + all.coming_tokens);

@@ -1,7 +1,7 @@
 //! Estimates how many tokens of conversations a pool's caches keep, as a multiple of its GPU caches.
 //!
 //! Shared prefixes, outputs, other clients and uneven workers make that less than 1, and tiers make it more. Each later turn is a
-//! measurement: so many tokens were used during its pause, and it has or hasn't lost its cache.
+//! measurement: a known number of tokens was used during its pause, and it has or hasn't lost its cache.
 
 use super::pauses::{BUCKET, MEMORY};
 

@@ -31,7 +31,7 @@ pub(crate) struct Shape {
 
 /// Sums over turns that decay with time.
 #[derive(Clone, Copy, Debug, Default)]
-struct Sums {
+struct TurnSums {
     turns: f64,
     first_turns: f64,
     own_tokens: f64,
@@ -47,7 +47,7 @@ struct Sums {
 
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
-    sums: Sums,
+    sums: TurnSums,
     /// The bucket up to which `sums` have decayed.
     decayed: u64,
     /// Pauses by own tokens, and by added tokens. Single requests and short chats hide that agents go on and grow.

@@ -1,4 +1,4 @@
-//! Health of groups in lockstep: a rank hangs if one of its siblings fails.
+//! Health of DP groups: a rank hangs if one of its siblings fails.
 //!
 //! With fault tolerance or elastic scaling, a group outlives a rank. So the siblings of a failed rank aren't given up. They only
 //! have to show progress.
@@ -13,7 +13,7 @@ use crate::{BreakerState, Micros};
 
 impl Fleet {
     /// Tells each rank of a group whether one of its siblings has failed.
-    pub(super) fn note_siblings(&mut self, now: Micros) {
+    pub(crate) fn note_siblings(&mut self, now: Micros) {
         let mut groups: BTreeMap<u64, Vec<Slot>> = BTreeMap::new();
         for (slot, state) in self.workers() {
             if state.facts.lockstep || state.progress.knows_group_failure() {

@@ -1,7 +1,7 @@
 //! The times of a worker's steps at its present load.
 
-use super::speeds::Speeds;
 use crate::Load;
+use crate::model::speeds::Speeds;
 
 /// The requests of one worker and of its group, as far as they decide the time of a step.
 #[derive(Clone, Copy, Debug)]
@@ -49,12 +49,12 @@ impl Batch {
         }
     }
 
-    /// Time that a further request with so many tokens of context adds to each step.
+    /// Time that a further request with `context` tokens adds to each step.
     pub(crate) fn added_us(&self, speeds: &Speeds, context: u32) -> f64 {
         (speeds.batch_us(1.0, context.into()) - self.hidden_us).max(0.0) + speeds.experts_us(1.0)
     }
 
-    /// Time between two output tokens of a further request with so many tokens of context.
+    /// The TPOT of a further request with `context` tokens.
     pub(crate) fn token_us(&self, speeds: &Speeds, context: u32) -> f64 {
         speeds.token_us(
             self.later_step_us + self.added_us(speeds, context),

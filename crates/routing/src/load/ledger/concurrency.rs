@@ -1,9 +1,9 @@
-//! Tells each worker's [`crate::queue::depth::Depth`] what happens to its prompts.
+//! Tells each worker's [`crate::load::concurrency::PrefillConcurrency`] what happens to its prompts.
 
 use super::{Ledger, Reservation};
 use crate::Micros;
 use crate::ids::Slot;
-use crate::queue::depth::{Computed, Sending, allows_first_trial};
+use crate::load::concurrency::{ComputedPrompt, Sending, allows_first_probe};
 
 impl Ledger {
     /// The number of long prompts that a worker may have at once.
@@ -11,15 +11,15 @@ impl Ledger {
         self.workers.get(slot.at()).map_or(1, |worker| worker.depth.get())
     }
 
-    pub(crate) fn has_first_trial(&self, slot: Slot) -> bool {
-        (self.workers.get(slot.at())).is_some_and(|worker| worker.depth.is_first_trial())
+    pub(crate) fn has_first_probe(&self, slot: Slot) -> bool {
+        (self.workers.get(slot.at())).is_some_and(|worker| worker.depth.is_first_probe())
     }
 
-    /// Whether a worker of this `pool` may begin its first trial of a greater depth.
-    pub(crate) fn may_begin_trial(&self, slot: Slot, pool: &[Slot]) -> bool {
+    /// Whether a worker of this `pool` may begin its first probe of a greater depth.
+    pub(crate) fn may_begin_probe(&self, slot: Slot, pool: &[Slot]) -> bool {
         let depth = |slot: &Slot| self.workers.get(slot.at()).map(|worker| &worker.depth);
-        depth(&slot).is_some_and(|own| own.awaits_first_trial())
-            && allows_first_trial(pool.iter().filter_map(depth), pool.len())
+        depth(&slot).is_some_and(|own| own.awaits_first_probe())
+            && allows_first_probe(pool.iter().filter_map(depth), pool.len())
     }
 
     /// Call before a prefill is reserved.
@@ -35,7 +35,7 @@ impl Ledger {
     /// Call when the meter has the work of a prefill that has ended.
     pub(super) fn note_computed(&mut self, now: Micros, found: &Reservation) {
         let worker = &mut self.workers[found.slot.at()];
-        let prompt = Computed {
+        let prompt = ComputedPrompt {
             sent: found.since,
             demand: found.demand,
             is_oldest: found.older.is_none(),

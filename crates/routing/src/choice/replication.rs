@@ -3,19 +3,19 @@
 //! Requests that queue at a prefix's workers while others are idle add their waiting time to that prefix. When the sum
 //! reaches the price of computing the prefix once more, idle workers get that price as a credit on their cost.
 
-use super::hot_prefixes::{HotPrefixes, REPLICATION_PRICE_PERCENT};
+use crate::cache::hot_prefixes::{HotPrefixes, REPLICATION_PRICE_PERCENT};
 use crate::choice::rating::Rated;
 use crate::fleet::Fleet;
 use crate::load::ledger::Ledger;
 use crate::{Candidate, Decision, Inputs, Micros, RequestFacts, Slot};
 
-/// A pool needs so many workers with recent responses to tell which of them is slow.
+/// A pool needs three workers with recent responses to tell which of them is slow.
 const MEASURED_MIN: usize = 3;
 
 /// Responses that take less than this aren't worth a comparison.
 const COMPARED_FROM: Micros = Micros::from_ms(400);
 
-/// Waiting time is added up to the price of this many copies; a longer wait has other causes as well.
+/// Waiting time is added up to the price of two copies; a longer wait has other causes as well.
 const MAX_CREDITED_COPIES: u64 = 2;
 
 /// Leading tokens of the prompt that a candidate doesn't have to compute.
@@ -136,7 +136,7 @@ pub(crate) fn credit_comparison(now: Micros, fleet: &Fleet, ledger: &Ledger, poo
     let pace = |c: &Candidate| fleet.by_id(c.worker).map(|state| &state.pace);
     let response_time = pace(&best).map_or(Micros(0), |pace| pace.response_time);
     let is_untried =
-        |c: &Candidate| usable(c) && c.inputs.in_flight == 0 && pace(c).is_some_and(|pace| pace.is_trial_due(now));
+        |c: &Candidate| usable(c) && c.inputs.in_flight == 0 && pace(c).is_some_and(|pace| pace.is_probe_due(now));
     let untried = candidates.iter_mut().filter(|c| is_untried(c));
     if let Some(idle) = untried.min_by_key(|c| c.terms.cost())
         && response_time >= COMPARED_FROM

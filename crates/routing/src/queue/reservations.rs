@@ -1,11 +1,11 @@
-//! The requests that a look has passed over. Each reserves one worker, against its own class and lower ones.
+//! The requests that a scan has passed over. Each reserves one worker, against its own class and lower ones.
 
 use std::collections::BTreeMap;
 
 use cairn_index::WorkerId;
 
-use super::fit::{Ask, Obstacle};
-use super::view::Worker;
+use super::fit::{AdmissionRequest, Obstacle};
+use super::view::WorkerView;
 
 /// The requests of one class that reserve one worker. The size doesn't depend on their number.
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,24 +23,26 @@ struct Reservers {
 
 /// The reservations by worker.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ahead {
+pub(crate) struct QueueReservations {
     workers: BTreeMap<WorkerId, Vec<Reservers>>,
     /// The highest class that waits for the prompts of a group to end. Lower ones must not add any.
     groups: BTreeMap<u64, i32>,
 }
 
-impl Ahead {
+impl QueueReservations {
     pub(crate) const NONE: &Self = &Self {
         workers: BTreeMap::new(),
         groups: BTreeMap::new(),
     };
 
     /// A request waits for a worker because of an `obstacle`.
-    pub(super) fn reserve(&mut self, worker: WorkerId, ask: &Ask, obstacle: Obstacle) {
-        let (own, size) = (self.of(worker, ask.rank.class), ask.size);
+    pub(super) fn reserve(&mut self, worker: WorkerId, admission: &AdmissionRequest, obstacle: Obstacle) {
+        let (own, size) = (self.of(worker, admission.rank.class), admission.size);
         own.requests += 1;
         // The engine computes other prompts first while an adapter has no slot.
-        own.work += u64::from(obstacle != Obstacle::AdapterSlot) * size.work;
+        if obstacle != Obstacle::AdapterSlot {
+            own.work += size.work;
+        }
         match obstacle {
             Obstacle::Slots | Obstacle::Prefills | Obstacle::Steps => own.needs_next_place = true,
             Obstacle::Responses => own.work_for_slack = Some(size.work.min(own.work_for_slack.unwrap_or(u64::MAX))),
@@ -59,7 +61,7 @@ impl Ahead {
         }
     }
 
-    /// The same for all ranks of a group.
+    /// Keeps all classes below this one from all ranks of a group.
     pub(super) fn close_group_below(&mut self, group: u64, class: i32) {
         let highest = self.groups.entry(group).or_insert(class);
         *highest = class.max(*highest);
@@ -83,11 +85,11 @@ impl Ahead {
     }
 
     /// Whether a request would delay one that reserves the worker. A much smaller prompt needs little of what that waits for.
-    pub(super) fn is_delayed_by(&self, ask: &Ask, worker: &Worker) -> bool {
-        let size = ask.size;
+    pub(super) fn is_delayed_by(&self, admission: &AdmissionRequest, worker: &WorkerView) -> bool {
+        let size = admission.size;
         let highest = worker.group.and_then(|group| self.groups.get(&group));
-        highest.is_some_and(|class| *class > ask.rank.class)
-            || self.against(worker.id, ask.rank.class).any(|first| {
+        highest.is_some_and(|class| *class > admission.rank.class)
+            || self.against(worker.id, admission.rank.class).any(|first| {
                 let takes_their_memory = |tokens: u32| worker.is_much_memory(size) || size.start_tokens > tokens / 2;
                 first.needs_next_place
                     || first.work_for_slack.is_some_and(|work| size.work > work / 2)

@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::speeds::time_us;
+use crate::model::speeds::time_us;
 use crate::{Load, Speeds};
 
 /// The prefill that a rank could do in parallel with the rest of its group, without making their steps longer or more.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Beside {
+pub struct ParallelPrefill {
     /// Its most work.
     pub work: u32,
     /// Its most tokens.
@@ -16,14 +16,14 @@ pub struct Beside {
 
 /// What a prefill costs the responses of a worker, or of its group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Pause {
+pub(crate) struct DecodeStall {
     prefill_ns_per_token: u32,
     expert_ns_per_token: u32,
-    beside: Beside,
+    beside: ParallelPrefill,
 }
 
-impl Pause {
-    pub(crate) fn new(speeds: &Speeds, beside: Beside) -> Self {
+impl DecodeStall {
+    pub(crate) fn new(speeds: &Speeds, beside: ParallelPrefill) -> Self {
         Self {
             prefill_ns_per_token: speeds.prefill_ns_per_token,
             expert_ns_per_token: speeds.expert_ns_per_token,
@@ -35,24 +35,12 @@ impl Pause {
         Self::new(speeds, load.beside(speeds))
     }
 
-    /// The pause by so much prefill `work` for so many `tokens`: what it adds to the busiest rank, and its share of the experts.
+    /// The stall by a prefill of `tokens` with this `work`: what it adds to the busiest rank, and its share of the experts.
     pub(crate) fn us(&self, work: u64, tokens: u64) -> u64 {
         let beside = match u64::from(self.beside.tokens) {
             0 => 0,
             most => (work.saturating_mul(most) / tokens.max(most)).min(self.beside.work.into()),
         };
         time_us(work - beside, self.prefill_ns_per_token).saturating_add(time_us(tokens, self.expert_ns_per_token))
-    }
-
-    /// No pause is longer than on either of two workers.
-    pub(crate) fn least(self, other: &Self) -> Self {
-        Self {
-            prefill_ns_per_token: self.prefill_ns_per_token.min(other.prefill_ns_per_token),
-            expert_ns_per_token: self.expert_ns_per_token.min(other.expert_ns_per_token),
-            beside: Beside {
-                work: self.beside.work.max(other.beside.work),
-                tokens: self.beside.tokens.max(other.beside.tokens),
-            },
-        }
     }
 }

@@ -1,62 +1,68 @@
-//! Measures how many prompts a worker computes at once, and keeps testing whether it would take more (ADR 33).
+//! Measures a worker's prefill concurrency, its *depth*: the number of prompts that it computes at once (ADR 33).
+//!
+//! Pipeline stages and hidden ranks make the depth greater than 1. Like TCP's [BBR](https://queue.acm.org/detail.cfm?id=3022184), the router
+//! probes a greater depth from time to time, and keeps it only if throughput rises.
 //!
 //! The only measure is the time that a full worker takes for its prefill work. A depth stays while that time is clearly less than at
 //! the depth below. The model's speeds can't tell: they describe one prompt or the whole worker, depending on what it was sent.
 //!
 //! All counts are in prompts. Engines put short ones into one step, so those count as their part of a step.
 
-use super::fit::LOOKAHEAD;
-use crate::load::ledger::Demand;
+use crate::load::ledger::RequestLoad;
 use crate::load::meter::Reading;
 use crate::model::speeds::STEP_TOKENS;
+use crate::units::Prefills;
 use crate::{Load, Micros, Speeds};
 
+/// A worker has capacity while its prefills take less than this time. The next prompt then arrives before the worker runs out of work.
+/// A prompt that takes longer is a *long* one.
+pub(crate) const LOOKAHEAD: Micros = Micros::from_ms(300);
 /// A depth has to take at most this share of the time of the depth below.
 const TIME_SHARE_MAX: f64 = 0.9;
-/// A trial that misses that share narrowly gets all its rounds.
+/// A probe that misses that share narrowly gets all its rounds.
 const CLOSE_SHARE: f64 = 0.93;
 /// No pipeline has more stages, and no server more ranks.
 const DEPTH_MAX: u32 = 256;
-/// A worker of depth 1 gets a trial only when requests wait for this long. Most engines have that depth.
+/// A worker of depth 1 gets a probe only when requests wait for this long. Most engines have that depth.
 const LONG_WAIT: Micros = Micros::from_ms(500);
-/// A round is one prompt for each unit of the depth. Times are averaged over so many.
+/// Times are averaged over this number of rounds. A round is one prompt for each unit of the depth.
 const MEMORY_ROUNDS: f64 = 8.0;
-/// A worker that is known to be deep has so many rounds to show that it is deeper. Its pipeline has to fill first.
-const TRIAL_ROUNDS: f64 = 3.0;
-/// Rounds between two trials of a greater depth, and between two checks of a smaller one. They double up to the second number.
+/// The length of a probe in rounds, on a worker that is known to be deep. Its pipeline has to fill first.
+const PROBE_ROUNDS: f64 = 3.0;
+/// Rounds between two probes of a greater depth, and between two checks of a smaller one. They double up to the second number.
 const PAUSE_ROUNDS: [f64; 2] = [8.0, 64.0];
 /// While a greater depth takes at most this share of the time, the next one is tried at once.
 const CLEAR_GAIN: f64 = 0.75;
 /// A depth that takes this multiple of the time belongs to an engine that has changed. It ends after one round.
 const CLEAR_LOSS: f64 = 1.5;
-/// The first trial is never deeper, and it ends after one round up to the second number.
-const FIRST_TRIAL_MAX: u32 = 8;
-const SHORT_TRIAL_MAX: u32 = 3;
+/// The first probe is never deeper, and it ends after one round up to the second number.
+const FIRST_PROBE_MAX: u32 = 8;
+const SHORT_PROBE_MAX: u32 = 3;
 /// First tokens within this time of each other come from one step.
 const SAME_STEP: Micros = Micros::from_ms(10);
 /// Slow engines have smaller steps.
 const STEP_MAX: Micros = Micros::from_ms(2_000);
 
-/// At most one of this many workers has its first trial, so that short prompts find other workers.
-const WORKERS_PER_FIRST_TRIAL: usize = 8;
+/// At most one worker in eight has its first probe, so that short prompts find other workers.
+const WORKERS_PER_FIRST_PROBE: usize = 8;
 
-/// Whether a pool with these workers has room for another first trial. Most first trials fail, and they double the TTFT on their
+/// Whether a pool with these workers has room for another first probe. Most first probes fail, and they double the TTFT on their
 /// worker. There is no limit once a worker has proved deep, because the others are probably like it.
-pub(crate) fn allows_first_trial<'a>(pool: impl Iterator<Item = &'a Depth>, workers: usize) -> bool {
-    let mut trials = 0;
+pub(crate) fn allows_first_probe<'a>(pool: impl Iterator<Item = &'a PrefillConcurrency>, workers: usize) -> bool {
+    let mut probes = 0;
     for depth in pool {
-        if depth.is_first_trial() {
-            trials += 1;
+        if depth.is_first_probe() {
+            probes += 1;
         } else if depth.prompts > 1 {
             return true;
         }
     }
-    trials * WORKERS_PER_FIRST_TRIAL < workers
+    probes * WORKERS_PER_FIRST_PROBE < workers
 }
 
-/// Whether so many `prompts` with so much `work` fill a worker of this `depth`.
-pub(super) fn is_full(depth: u32, prompts: u32, work: u64, speeds: &Speeds) -> bool {
-    prompts >= depth && work >= u64::from(depth - 1) * step_work(speeds) + work_in(LOOKAHEAD, speeds)
+/// Whether `prefills` with a total of `work` fill a worker of this `depth`.
+pub(crate) fn is_full(depth: u32, prefills: Prefills, work: u64, speeds: &Speeds) -> bool {
+    prefills.0 >= depth && work >= u64::from(depth - 1) * step_work(speeds) + work_in(LOOKAHEAD, speeds)
 }
 
 /// The prefill work of a full step.
@@ -77,15 +83,15 @@ pub(crate) struct Sending<'a> {
     pub(crate) work: u64,
     /// Its time in the queue, if further requests still wait there.
     pub(crate) waited: Micros,
-    /// Whether the worker may begin its first trial. Later prompts wait behind those of a trial, also short and urgent ones.
-    pub(crate) may_begin_trial: bool,
+    /// Whether the worker may begin its first probe. Later prompts wait behind those of a probe, also short and urgent ones.
+    pub(crate) may_begin_probe: bool,
 }
 
 /// A prompt of this router that has had its first token.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Computed {
+pub(crate) struct ComputedPrompt {
     pub(crate) sent: Micros,
-    pub(crate) demand: Demand,
+    pub(crate) demand: RequestLoad,
     /// Whether no earlier prompt is left.
     pub(crate) is_oldest: bool,
     /// Whether it is streamed. Otherwise, the time of its first token is an estimate.
@@ -103,7 +109,7 @@ struct Tally {
     /// The prompts that were sent at this depth and are done, and the guesses among them whose work doesn't count.
     prompts: f64,
     doubted: f64,
-    /// This router's prompts: the time to the first token of the last one in each step, and the work of all.
+    /// This router's prompts: the TTFT of the last one in each step, and the work of all.
     latency_us: f64,
     own_work: f64,
 }
@@ -126,22 +132,22 @@ impl Tally {
 
 /// Why a worker has its present depth.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
+enum ProbePhase {
     /// It was measured, or it is 1.
     Settled,
-    /// It is a trial of a greater depth.
-    Trial,
+    /// It is a probe of a greater depth.
+    Probe,
     /// The depth below a settled one is measured again.
     Check,
-    /// It is the trial that follows a check.
+    /// It is the probe that follows a check.
     Return,
 }
 
 /// The depth of one worker.
 #[derive(Clone, Debug)]
-pub(crate) struct Depth {
+pub(crate) struct PrefillConcurrency {
     prompts: u32,
-    phase: Phase,
+    phase: ProbePhase,
     /// The smaller depths with their tallies, the smallest first.
     below: Vec<(u32, Tally)>,
     tally: Tally,
@@ -155,22 +161,22 @@ pub(crate) struct Depth {
     counted: Reading,
     /// When the worker last had all that its depth allows.
     was_full: Option<Micros>,
-    /// Prompts until the next trial, and the rounds of the next pause.
+    /// Prompts until the next probe, and the rounds of the next pause.
     pause: f64,
     pause_rounds: f64,
     /// Rounds until a check.
     check_rounds: f64,
-    /// The least time to the first token for each unit of work, among prompts that fill no step.
+    /// The least TTFT for each unit of work, among prompts that fill no step.
     pace_alone: f64,
     /// The worker's speeds at the last prompt.
     speeds: Speeds,
 }
 
-impl Default for Depth {
+impl Default for PrefillConcurrency {
     fn default() -> Self {
         Self {
             prompts: 1,
-            phase: Phase::Settled,
+            phase: ProbePhase::Settled,
             below: Vec::new(),
             tally: Tally::default(),
             has_failed: false,
@@ -187,19 +193,19 @@ impl Default for Depth {
     }
 }
 
-impl Depth {
+impl PrefillConcurrency {
     /// The number of long prompts that the worker may have at once.
     pub(crate) fn get(&self) -> u32 {
         let below = self.below.last().filter(|_| self.has_failed);
         below.map_or(self.prompts, |(prompts, _)| *prompts)
     }
 
-    /// Whether it is due for a first trial, once requests wait.
-    pub(crate) fn awaits_first_trial(&self) -> bool {
+    /// Whether it is due for a first probe, once requests wait.
+    pub(crate) fn awaits_first_probe(&self) -> bool {
         self.below.is_empty() && self.pause <= 0.0
     }
 
-    /// The engine has restarted, perhaps in another shape. Its next trial needn't wait.
+    /// The engine has restarted, perhaps in another shape. Its next probe needn't wait.
     pub(crate) fn on_restart(&mut self) {
         (self.pause, self.pause_rounds, self.pace_alone) = (0.0, PAUSE_ROUNDS[0], f64::INFINITY);
     }
@@ -210,9 +216,9 @@ impl Depth {
         let (waiting, backlog) = (load.prefills(), load.own.prefill_work + load.others.prefill_work);
         self.speeds = *speeds;
         self.end_step(reading.at);
-        if self.is_first_trial() && waiting == 0 && sending.waited == Micros(0) {
-            // The queue is gone, and the trial has shown nothing.
-            self.descend(Phase::Settled);
+        if self.is_first_probe() && waiting == Prefills::NONE && sending.waited == Micros(0) {
+            // The queue is gone, and the probe has shown nothing.
+            self.descend(ProbePhase::Settled);
             self.pause = self.pause_rounds;
         } else if self.may_ascend(sending) {
             self.ascend();
@@ -229,13 +235,18 @@ impl Depth {
         }
         // The queue also counts the fixed time of a prefill, so it may stop a little earlier.
         let start = work_in(Micros(speeds.prefill_start_us.into()), speeds);
-        if is_full(self.prompts, waiting + 1, backlog + sending.work + start, speeds) {
+        if is_full(
+            self.prompts,
+            waiting.plus(Prefills::ONE),
+            backlog + sending.work + start,
+            speeds,
+        ) {
             self.was_full = Some(reading.at);
         }
     }
 
     /// `reading` is the worker's meter, with the work of this prompt.
-    pub(crate) fn on_computed(&mut self, reading: Reading, prompt: Computed) {
+    pub(crate) fn on_computed(&mut self, reading: Reading, prompt: ComputedPrompt) {
         let (same_step, latency) = (self.end_step(reading.at), reading.at.since(prompt.sent));
         self.last = (reading.at, latency);
         let demand = prompt.demand;
@@ -247,14 +258,17 @@ impl Depth {
         let Some(began) = self.began.filter(|_| self.was_full >= Some(prompt.sent)) else {
             return;
         };
-        // Such a time is too long. Only a trial takes it, since that has to end.
-        if (span.was_held_up || span.had_unseen_work) && self.phase != Phase::Trial {
+        // Such a time is too long. Only a probe takes it, since that has to end.
+        if (span.was_held_up || span.had_unseen_work) && self.phase != ProbePhase::Probe {
             return;
         }
         let depth = f64::from(self.prompts);
         let (kept, tally) = (1.0 - count / (MEMORY_ROUNDS * depth), &mut self.tally);
         // Guesses can be ahead of the engine by one step.
-        let doubt = f64::from(prompt.is_guess) * ((1.0 - tally.doubted) / count.max(1e-9)).min(1.0);
+        let doubt = match prompt.is_guess {
+            true => ((1.0 - tally.doubted) / count.max(1e-9)).min(1.0),
+            false => 0.0,
+        };
         tally.doubted += doubt * count;
         tally.time_us = kept * tally.time_us + span.took.0 as f64;
         tally.tokens = kept * tally.tokens + span.prefill_tokens - doubt * f64::from(demand.new_tokens);
@@ -268,7 +282,7 @@ impl Depth {
 
     /// A prompt has left without a first token. The worker has spent an unknown time on it.
     pub(crate) fn on_abandoned(&mut self, reading: Reading) {
-        if self.phase != Phase::Trial {
+        if self.phase != ProbePhase::Probe {
             self.counted = reading;
         }
     }
@@ -289,8 +303,8 @@ impl Depth {
         self.tally.prompts / f64::from(self.prompts) / (1.0 + self.tally.doubted)
     }
 
-    pub(crate) fn is_first_trial(&self) -> bool {
-        self.phase == Phase::Trial && self.below.len() == 1
+    pub(crate) fn is_first_probe(&self) -> bool {
+        self.phase == ProbePhase::Probe && self.below.len() == 1
     }
 
     /// A worker seems slow while an earlier prompt is under way, so only the oldest one can speak against a depth.
@@ -300,27 +314,27 @@ impl Depth {
         };
         let share = self.tally.time_share(below, self.speeds.attention_tokens);
         let is_close = (TIME_SHARE_MAX..CLOSE_SHARE).contains(&share);
-        let is_short = self.is_first_trial() && self.prompts <= SHORT_TRIAL_MAX && !is_close;
+        let is_short = self.is_first_probe() && self.prompts <= SHORT_PROBE_MAX && !is_close;
         let is_lost = self.below.len() > 1 && share > CLEAR_LOSS;
-        let patience = if is_short || is_lost { 1.0 } else { TRIAL_ROUNDS };
+        let patience = if is_short || is_lost { 1.0 } else { PROBE_ROUNDS };
         // A wrong cost of attention would make longer prompts look like a gain.
         let is_slow = |attention_tokens| self.tally.time_share(below, attention_tokens) > TIME_SHARE_MAX;
-        if is_slow(self.speeds.attention_tokens) || (self.is_first_trial() && is_slow(u32::MAX)) {
+        if is_slow(self.speeds.attention_tokens) || (self.is_first_probe() && is_slow(u32::MAX)) {
             self.has_failed |= is_oldest && rounds >= patience;
             return;
         }
         self.has_failed = false;
         match self.phase {
-            Phase::Trial if rounds >= 1.0 => {
+            ProbePhase::Probe if rounds >= 1.0 => {
                 self.settle();
                 [self.pause_rounds, self.check_rounds] = [PAUSE_ROUNDS[0]; 2];
             }
-            Phase::Return if rounds >= 1.0 => self.settle(),
-            Phase::Settled if rounds >= self.check_rounds => {
+            ProbePhase::Return if rounds >= 1.0 => self.settle(),
+            ProbePhase::Settled if rounds >= self.check_rounds => {
                 self.check_rounds = (2.0 * self.check_rounds).min(PAUSE_ROUNDS[1]);
-                self.descend(Phase::Check);
+                self.descend(ProbePhase::Check);
             }
-            Phase::Settled | Phase::Trial | Phase::Check | Phase::Return => {}
+            ProbePhase::Settled | ProbePhase::Probe | ProbePhase::Check | ProbePhase::Return => {}
         }
     }
 
@@ -333,18 +347,18 @@ impl Depth {
         let rounds = if self.below.last().is_none_or(is_clear) {
             1.0
         } else {
-            TRIAL_ROUNDS
+            PROBE_ROUNDS
         };
-        let is_wanted = is_wanted && (sending.may_begin_trial || !self.below.is_empty());
+        let is_wanted = is_wanted && (sending.may_begin_probe || !self.below.is_empty());
         match self.phase {
             _ if self.has_failed || self.prompts == DEPTH_MAX => false,
-            Phase::Settled => is_wanted && self.pause <= 0.0 && self.rounds() >= rounds,
-            Phase::Check => self.rounds() >= TRIAL_ROUNDS,
-            Phase::Trial | Phase::Return => false,
+            ProbePhase::Settled => is_wanted && self.pause <= 0.0 && self.rounds() >= rounds,
+            ProbePhase::Check => self.rounds() >= PROBE_ROUNDS,
+            ProbePhase::Probe | ProbePhase::Return => false,
         }
     }
 
-    /// The lookahead and other routers add to a depth. A trial has to exceed what the worker really has, or it would test nothing.
+    /// The lookahead and other routers add to a depth. A probe has to exceed what the worker really has, or it would test nothing.
     fn ascend(&mut self) {
         let (steps, pace) = (
             self.tally.mean_steps(self.speeds.attention_tokens),
@@ -353,15 +367,15 @@ impl Depth {
         // Steps that only wait for each other make a worker no faster than one prompt alone.
         let more = (1.5 * steps.min(self.pace_alone / pace)).ceil() as u32;
         let most = if self.below.is_empty() {
-            FIRST_TRIAL_MAX
+            FIRST_PROBE_MAX
         } else {
             DEPTH_MAX
         };
         self.below.push((self.prompts, self.tally));
-        let phase = if self.phase == Phase::Check {
-            Phase::Return
+        let phase = if self.phase == ProbePhase::Check {
+            ProbePhase::Return
         } else {
-            Phase::Trial
+            ProbePhase::Probe
         };
         self.enter((2 * self.prompts).max(more).min(most), phase);
     }
@@ -369,13 +383,13 @@ impl Depth {
     /// The first round includes the time in which a pipeline fills, so any greater depth would beat it. The first depth of a worker is
     /// in a hurry, because its queue is still growing.
     fn settle(&mut self) {
-        self.phase = Phase::Settled;
+        self.phase = ProbePhase::Settled;
         if self.below.len() > 1 {
             self.tally = Tally::default();
         }
     }
 
-    fn descend(&mut self, phase: Phase) {
+    fn descend(&mut self, phase: ProbePhase) {
         if let Some((prompts, _)) = self.below.pop() {
             self.enter(prompts, phase);
         }
@@ -388,12 +402,12 @@ impl Depth {
         {
             self.below.pop();
         }
-        self.descend(Phase::Settled);
+        self.descend(ProbePhase::Settled);
         self.pause = self.pause_rounds * f64::from(self.prompts);
         self.pause_rounds = (2.0 * self.pause_rounds).min(PAUSE_ROUNDS[1]);
     }
 
-    fn enter(&mut self, prompts: u32, phase: Phase) {
+    fn enter(&mut self, prompts: u32, phase: ProbePhase) {
         (self.prompts, self.phase, self.has_failed) = (prompts, phase, false);
         (self.tally, self.began, self.was_full) = (Tally::default(), None, None);
     }

@@ -10,13 +10,14 @@
 //! Text and steps are both estimates, so the lower one counts. Then neither other clients' texts nor a wrong model can invent
 //! slack alone. The choices of a request share their steps, and the longest one decides its time.
 
-use crate::RequestFacts;
+use crate::units::Sequences;
+use crate::{Length, RequestFacts};
 
 /// Events count as one token each unless their text has this multiple of tokens. Bytes per token differ that much between texts.
 const JOINED_FROM: f64 = 1.25;
 /// A response with fewer bytes per token has tokens that its text lacks.
 const BYTES_PER_TOKEN_MIN: f64 = 2.0;
-/// A response shows its bytes per token if it has so many tokens, and at most this share of them was hidden.
+/// A response shows its bytes per token if it has at least 16 tokens, and at most a quarter of them was hidden.
 const TELLING_TOKENS: u32 = 16;
 const HIDDEN_SHARE_MAX: f64 = 0.25;
 
@@ -29,32 +30,23 @@ pub struct Shown {
     pub events: u32,
     /// Bytes of text, with reasoning and tool calls; 0 if they weren't counted.
     pub text_bytes: u32,
-    /// The same for all choices together.
+    /// Bytes of text of all choices together.
     pub all_text_bytes: u32,
     /// The engine's own count, if its events have one.
     pub tokens: Option<u32>,
 }
 
-/// The length of a response in tokens.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Length {
-    /// Of its longest choice.
-    pub longest: u32,
-    /// Of all choices together.
-    pub total: u32,
-}
-
 /// The count of one response.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Progress {
+pub(super) struct TokenCount {
     /// The sequences that the engine generates: each choice of each prompt.
-    pub(super) sequences: u32,
+    pub(super) sequences: Sequences,
     /// The client's limit for each of them.
     limit: u32,
     /// What is usual in its pool.
     bytes_per_token: f64,
     pub(super) shown: Shown,
-    /// The count at the last look, and the same by the worker's steps alone.
+    /// The latest count, and the count by the worker's steps alone.
     tokens: f64,
     by_steps: f64,
     /// Tokens before its first text that it will never show. `None` from a first token without text until that text is counted.
@@ -83,7 +75,7 @@ impl Shown {
     }
 }
 
-impl Progress {
+impl TokenCount {
     pub(super) fn new(request: &RequestFacts<'_>, bytes_per_token: f64) -> Self {
         Self {
             sequences: request.sequences(),
@@ -105,7 +97,7 @@ impl Progress {
         self.hidden = None;
     }
 
-    /// Counts the tokens at a look. `stepped` is the last count with the worker's steps since then. `is_working`: the worker is
+    /// Updates the count. `stepped` is the last count with the worker's steps since then. `is_working`: the worker is
     /// believed to have made those steps.
     pub(super) fn count(&mut self, shown: Shown, stepped: f64, is_working: bool) -> f64 {
         self.by_steps += (stepped - self.tokens).max(0.0);
@@ -128,7 +120,7 @@ impl Progress {
 
     /// The length at the end. `usage` is the engine's count of all choices.
     pub(super) fn length(&self, shown: Shown, usage: Option<u32>) -> Length {
-        let (sequences, all_bytes) = (f64::from(self.sequences), f64::from(shown.all_text_bytes));
+        let (sequences, all_bytes) = (f64::from(self.sequences.get()), f64::from(shown.all_text_bytes));
         let Some(total) = usage else {
             let hidden = self.hidden.filter(|_| shown.tokens.is_none()).unwrap_or(0.0);
             let longest = (hidden + shown.tokens_at(self.bytes_per_token)).min(self.limit.into());
@@ -146,19 +138,21 @@ impl Progress {
             false => 0.0,
         };
         let longest = (hidden + shown.tokens_at(bytes_per_token)).round() as u32;
-        let longest = longest.min(self.limit).clamp(total.div_ceil(self.sequences), total);
+        let longest = longest
+            .min(self.limit)
+            .clamp(total.div_ceil(self.sequences.get()), total);
         Length { longest, total }
     }
 
     /// Whether the longest choice of a response with this `usage` is known. If not, it is at least as long as the mean.
     pub(super) fn knows_longest(&self, usage: u32) -> bool {
-        let is_at_limit = usage / self.sequences >= self.limit;
-        self.sequences == 1 || is_at_limit || self.shown.tokens.is_some() || self.shown.text_bytes > 0
+        let is_at_limit = usage / self.sequences.get() >= self.limit;
+        self.sequences == Sequences::ONE || is_at_limit || self.shown.tokens.is_some() || self.shown.text_bytes > 0
     }
 
     /// The bytes per token of a stream with this `usage`, if it has shown most of its tokens.
     pub(super) fn bytes_per_token(&self, usage: u32) -> Option<f64> {
-        let (all, hidden) = (f64::from(usage), self.hidden? * f64::from(self.sequences));
+        let (all, hidden) = (f64::from(usage), self.hidden? * f64::from(self.sequences.get()));
         let is_telling = usage >= TELLING_TOKENS && hidden <= HIDDEN_SHARE_MAX * all;
         (is_telling && self.shown.events > 0 && self.shown.text_bytes > 0)
             .then(|| f64::from(self.shown.all_text_bytes) / (all - hidden))
@@ -169,13 +163,13 @@ impl Progress {
 mod tests {
     use super::*;
 
-    fn progress(choices: u32, max_output: u32, bytes_per_token: f64) -> Progress {
+    fn progress(choices: u32, max_output: u32, bytes_per_token: f64) -> TokenCount {
         let request = RequestFacts {
             choices,
             max_output,
             ..RequestFacts::default()
         };
-        Progress::new(&request, bytes_per_token)
+        TokenCount::new(&request, bytes_per_token)
     }
 
     fn text(events: u32, text_bytes: u32) -> Shown {
@@ -186,8 +180,8 @@ mod tests {
         }
     }
 
-    /// The counts at looks, each with what was shown and the worker's steps since the last one.
-    fn counts(progress: &mut Progress, looks: &[(Shown, f64)]) -> Vec<u32> {
+    /// The counts after a series of updates, each with what was shown and the worker's steps since the last one.
+    fn counts(progress: &mut TokenCount, looks: &[(Shown, f64)]) -> Vec<u32> {
         let look = |&(shown, steps): &(Shown, f64)| {
             let tokens = progress.count(shown, progress.tokens + steps, true);
             progress.shown = shown;

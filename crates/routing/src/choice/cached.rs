@@ -1,0 +1,108 @@
+//! What each worker has cached of one request: by the index, and by what the router knows in addition.
+
+use cairn_index::WorkerId;
+
+use crate::cache::Caches;
+use crate::cache::conversations::Prompt;
+use crate::fleet::{Fleet, WorkerState};
+use crate::ids::Slot;
+use crate::{KeySource, RequestFacts, Reuse, TRUST_FULL, ViewState};
+
+/// The caches of all workers, looked up for one request.
+pub(super) struct Cached<'a> {
+    /// The earlier prompt that the request continues.
+    pub(super) conversation: Option<Prompt>,
+    caches: &'a Caches,
+    index: IndexLookup<'a>,
+    block_tokens: u32,
+}
+
+/// The result of the index for one request.
+#[derive(Clone, Copy)]
+pub(super) struct IndexLookup<'a> {
+    pub(super) request: &'a RequestFacts<'a>,
+    pub(super) fleet: &'a Fleet,
+    pub(super) reuse: &'a dyn Fn(WorkerId) -> Reuse,
+}
+
+impl IndexLookup<'_> {
+    /// Keys that were made from text never match the index.
+    fn on(&self, slot: Slot) -> Reuse {
+        match self.fleet.get(slot) {
+            Some(state) if self.request.key_source != KeySource::Text => (self.reuse)(state.facts.worker),
+            Some(_) | None => Reuse::default(),
+        }
+    }
+}
+
+impl<'a> Cached<'a> {
+    pub(super) fn look_up(index: IndexLookup<'a>, caches: &'a mut Caches) -> Self {
+        let (keys, block_tokens) = (index.request.keys, index.request.block_tokens.max(1));
+        let [speculative, approximate] = &mut caches.found;
+        let indexed_blocks = |slot| index.on(slot).gpu / block_tokens;
+        caches.speculative.look_up(keys, indexed_blocks, speculative);
+        caches.approximate.look_up(keys, |_| 0, approximate);
+        Self {
+            conversation: caches.conversations.find(keys),
+            caches,
+            index,
+            block_tokens,
+        }
+    }
+
+    /// The tokens that a worker has cached. Where the index can't know them, the router's own history stands in.
+    pub(super) fn on(&self, slot: Slot, state: &WorkerState) -> Reuse {
+        let (request, mut cached) = (self.index.request, self.index.on(slot));
+        let is_unindexed = request.key_source == KeySource::Text || self.caches.view != ViewState::Current;
+        if is_unindexed || state.facts.is_approximate() {
+            let [_, approximate] = &self.caches.found;
+            cached.gpu = cached.gpu.max(approximate.blocks(slot) * self.block_tokens);
+        }
+        if let Some(previous) = self.conversation
+            && previous.worker == state.facts.worker
+            && request.key_source != KeySource::Exact
+            && previous.started >= state.cached_since
+        {
+            let tokens = previous.tokens.min(request.keys.len() as u32 * self.block_tokens);
+            let trusted = u64::from(tokens) * u64::from(state.conversation_error.trust()) / u64::from(TRUST_FULL);
+            cached.gpu = cached.gpu.max(trusted as u32);
+        }
+        cached
+    }
+
+    /// The leading tokens that requests in flight are computing on a worker.
+    pub(super) fn in_flight_tokens(&self, slot: Slot) -> u32 {
+        let [speculative, _] = &self.caches.found;
+        speculative.blocks(slot) * self.block_tokens
+    }
+
+    /// The queued tokens that a worker computes only once, because several routers have sent the same prefix there.
+    pub(super) fn duplicate_tokens(&self, slot: Slot) -> u64 {
+        u64::from(self.caches.speculative.duplicate_blocks(slot)) * u64::from(self.block_tokens)
+    }
+
+    /// Whether the request is part of a burst with one uncached prefix: requests in flight compute at least half of its prompt, and
+    /// no worker had that half before.
+    pub(super) fn is_cold_burst(&self, slots: &[Slot]) -> bool {
+        let ([speculative, _], block) = (&self.caches.found, self.block_tokens);
+        let (in_flight, half) = (speculative.max() * block, self.index.request.prompt_tokens / 2);
+        let lacked_half = |slot: &Slot| {
+            let cached = self.index.on(*slot).gpu;
+            in_flight >= cached + half || in_flight >= speculative.cached_before(*slot, cached / block) * block + half
+        };
+        in_flight > half && slots.iter().all(lacked_half)
+    }
+
+    /// Whether a worker is copying a prefix that has only just been computed. Such a prefix gets one copy at a time, because it may
+    /// belong to a single burst.
+    pub(super) fn is_being_copied(&self, slots: &[Slot]) -> bool {
+        let ([speculative, _], block) = (&self.caches.found, self.block_tokens);
+        let half = self.index.request.prompt_tokens / 2;
+        let computes_half = |slot: &Slot| {
+            let blocks = speculative.blocks(*slot);
+            (blocks - speculative.cached_before(*slot, blocks)) * block > half
+        };
+        let is_new = |slot: &Slot| self.index.on(*slot).gpu <= half || self.in_flight_tokens(*slot) > half;
+        speculative.max() * block > half && slots.iter().any(computes_half) && slots.iter().all(is_new)
+    }
+}

@@ -1,0 +1,113 @@
+//! A decision with everything that was found for it.
+
+use cairn_index::WorkerId;
+
+use super::hand_over::reused;
+use super::rating::Rated;
+use crate::working_set::gate::Gate;
+use crate::{Candidate, Choice, Micros, RequestFacts, Terms};
+
+/// A [`Choice`] with its candidates.
+#[derive(Clone, Debug, derive_more::Deref)]
+pub struct Decision {
+    /// The outcome.
+    #[deref]
+    pub choice: Choice,
+    pub(crate) rated: Rated,
+    /// Whether the request needs room in the working set, and whether its pool has more conversations than it serves best.
+    pub(crate) begins: bool,
+    pub(crate) is_crowded: bool,
+
+    /// Whether it is for a copy of a turn, which is no turn itself.
+    pub(crate) is_copy: bool,
+}
+
+impl Decision {
+    /// All workers that were rated, sorted by id.
+    #[must_use]
+    pub fn candidates(&self) -> &[Candidate] {
+        &self.rated.candidates
+    }
+
+    /// The rating of one worker.
+    #[must_use]
+    pub fn candidate(&self, worker: WorkerId) -> Option<&Candidate> {
+        let at = self.candidates().binary_search_by_key(&worker, |c| c.worker);
+        self.candidates().get(at.ok()?)
+    }
+
+    /// The chosen workers, the runner-up, the one with the longest prefix and the cheapest others, sorted by id.
+    #[must_use]
+    pub fn best_candidates(&self, count: usize) -> Vec<Candidate> {
+        let longest = self.candidates().iter().max_by_key(|c| c.inputs.cached_tokens());
+        let longest = longest.filter(|c| c.inputs.cached_tokens() > 0).map(|c| c.worker);
+        let named = [
+            Some(self.prefill_worker()),
+            Some(self.answering_worker()),
+            self.runner_up,
+            longest,
+        ];
+        let rank = |c: &Candidate| {
+            (
+                !named.contains(&Some(c.worker)),
+                c.ineligible_reason.is_some(),
+                c.terms.cost(),
+            )
+        };
+        let mut ranked: Vec<_> = self.candidates().iter().map(rank).zip(0usize..).collect();
+        if count < ranked.len() {
+            ranked.select_nth_unstable(count);
+            ranked.truncate(count);
+        }
+        ranked.sort_unstable_by_key(|(_, at)| *at);
+        ranked.into_iter().map(|(_, at)| self.candidates()[at]).collect()
+    }
+
+    /// The draining worker on which it leaves a turn.
+    pub(crate) fn keeper(&self) -> Option<WorkerId> {
+        self.rated.keeper.filter(|keeper| *keeper == self.prefill_worker())
+    }
+
+    /// A conversation that has begun goes on, unless the caches are overrun. If it took one in turn, all would lose their cache.
+    pub(crate) fn has_to_pass(&self, gate: &Gate, request: &RequestFacts<'_>) -> bool {
+        match self.rated.conversation {
+            // A first turn that another request has continued is a shared prefix.
+            Some(previous) if previous.earlier_turns > 0 || !previous.is_continued => {
+                gate.is_overrun() && previous.tokens.saturating_sub(self.most_reused(request)) > previous.own_tokens / 4
+            }
+            Some(_) | None => !request.keys.is_empty() && gate.concerns(self.terms.new_tokens),
+        }
+    }
+
+    /// The workers that have as much cached as the chosen one, but for a few tokens.
+    pub(crate) fn equals(&self) -> impl Iterator<Item = WorkerId> {
+        let least = self.candidate(self.prefill_worker()).map_or(0, reused);
+        let chosen = self.candidate(self.prefill_worker()).and_then(|c| c.ineligible_reason);
+        let is_equal = move |c: &&Candidate| {
+            reused(c) >= least.saturating_sub(256) && (c.ineligible_reason.is_none() || c.ineligible_reason == chosen)
+        };
+        self.candidates().iter().filter(is_equal).map(|c| c.worker)
+    }
+
+    /// The least TTFT, on the chosen workers or on any other.
+    pub(crate) fn soonest_first_token(&self) -> Micros {
+        let eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
+        eligible.map(|c| c.terms.ttft()).fold(self.terms.ttft(), Micros::min)
+    }
+
+    /// Whether a worker without any request could serve it.
+    pub(crate) fn has_idle_worker(&self) -> bool {
+        let mut eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
+        eligible.any(|candidate| candidate.inputs.in_flight == 0)
+    }
+
+    /// The most tokens of the prompt that a worker has cached. A conversation hasn't lost its cache if it moves, or if the
+    /// predictions for its worker are in doubt.
+    pub(crate) fn most_reused(&self, request: &RequestFacts<'_>) -> u32 {
+        let eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
+        let reused = |terms: &Terms| request.prompt_tokens.saturating_sub(terms.new_tokens);
+        eligible
+            .map(|candidate| reused(&candidate.terms).max(candidate.inputs.cached_tokens()))
+            .fold(reused(&self.terms), u32::max)
+    }
+}

@@ -1,0 +1,48 @@
+//! Chooses where the conversations of a draining worker go (ADR 21).
+
+use cairn_index::WorkerId;
+
+use crate::cache::conversations::Prompt;
+use crate::cache::hand_over::HandOvers;
+use crate::{Candidate, Decision, IneligibleReason};
+
+/// A copy may wait for this part of its own prefill time. Otherwise the short turns of moved conversations could keep all others out.
+const PARTS_OF_COPY: u64 = 4;
+
+impl HandOvers {
+    /// The worker for a copy of a turn. It has little prefill waiting, and a cache with room for it besides all running conversations:
+    /// elsewhere a copy would delay requests or evict what is needed.
+    pub(crate) fn take_successor(&mut self, decision: &Decision) -> Option<WorkerId> {
+        let free_tokens = |c: &Candidate| {
+            let (held, needed) = (self.held_tokens(c.worker), u64::from(c.inputs.prompt_tokens));
+            // A cache of unknown size has room while no conversation runs there.
+            let room = (c.inputs.capacity_tokens / 8 * 7).max(needed);
+            room.checked_sub(held + needed)
+        };
+        let others = (decision.candidates().iter()).filter(|c| c.worker != decision.prefill_worker());
+        let starts_soon =
+            |c: &Candidate| c.inputs.waiting == 0 || c.terms.queue_us <= c.terms.prefill_us / PARTS_OF_COPY;
+        let idle = others.filter(|c| c.ineligible_reason.is_none() && starts_soon(c));
+        let (_, successor) = idle.filter_map(|c| Some((free_tokens(c)?, c.worker))).max()?;
+        self.add_copy(successor, decision.candidate(successor)?.terms.new_tokens);
+        Some(successor)
+    }
+}
+
+/// Leading tokens of a prompt that a candidate wouldn't compute.
+pub(crate) fn reused(candidate: &Candidate) -> u32 {
+    let inputs = &candidate.inputs;
+    inputs.cached_tokens().max(inputs.speculative_tokens)
+}
+
+/// Makes `keeper` ineligible again if the conversation can move: another worker has at least half of its own tokens.
+pub(crate) fn move_if_cached(keeper: WorkerId, previous: &Prompt, candidates: &mut [Candidate]) {
+    let computes = |c: &&Candidate| c.worker != keeper && (c.ineligible_reason.is_none() || c.prefill_leg);
+    let elsewhere = candidates.iter().filter(computes).map(reused).max().unwrap_or(0);
+    if let Some(kept) = candidates.iter_mut().find(|c| c.worker == keeper)
+        && reused(kept).min(previous.tokens).saturating_sub(elsewhere) <= previous.own_tokens / 2
+    {
+        kept.ineligible_reason = Some(IneligibleReason::Draining);
+        (kept.prefill_leg, kept.decode_leg) = (false, false);
+    }
+}

@@ -1,0 +1,319 @@
+//! Reserves the load of a decision, and writes the request's [`Ticket`].
+
+use super::ticket::{Awaited, Ticket};
+use super::token_count::TokenCount;
+use super::{CONFIRMATION_TTL, Routing};
+use crate::cache::overlay::OverlayId;
+use crate::choice::cost::sum;
+use crate::load::adapter_slots::Adapter;
+use crate::load::ledger::{RequestLoad, ReservationId};
+use crate::load::utilization::RECENT_PREFILL;
+use crate::model::speeds::pairs;
+use crate::queue::{pool::Dispatch, view::View};
+use crate::{Decision, Inputs, KeySource, Micros, Plan, RequestFacts, Slot, ViewState};
+
+/// A healthy index shows the blocks of a prompt this long after its first token.
+const EVENT_DELAY_MAX: Micros = Micros::from_ms(400);
+
+/// Minimum lifetime of a speculative prefix during its prefill.
+const SPECULATIVE_TTL_MIN: Micros = Micros::from_ms(2_000);
+
+/// Maximum lifetime of a speculative prefix during its prefill. A prefill that takes longer has probably been lost.
+const SPECULATIVE_TTL_MAX: Micros = Micros::from_ms(60_000);
+
+/// Lifetime of a prefix in the approximate cache of a worker without KV events.
+const APPROXIMATE_TTL: Micros = Micros::from_ms(600_000);
+
+/// A request on its way to the chosen workers.
+#[derive(Clone, Copy)]
+struct Outgoing<'a> {
+    now: Micros,
+    request: &'a RequestFacts<'a>,
+    choice: &'a Decision,
+    /// The worker that computes the prompt, with the inputs of its rating.
+    prefill: Slot,
+    inputs: &'a Inputs,
+    /// The decode worker, if the request is disaggregated.
+    decode: Option<Slot>,
+}
+
+impl Outgoing<'_> {
+    fn slots(&self) -> impl Iterator<Item = Slot> + use<> {
+        std::iter::once(self.prefill).chain(self.decode)
+    }
+}
+
+/// What the router expects a worker to cache of a request.
+struct ExpectedPrefix {
+    speculative: Option<OverlayId>,
+    approximate: Option<OverlayId>,
+    /// Whether the index won't show the prefix.
+    is_unindexed: bool,
+}
+
+impl Routing {
+    /// Reserves load for a decision. Returns `None` if there are too many reservations or the worker was removed.
+    pub(super) fn reserve(
+        &mut self,
+        now: Micros,
+        choice: &Decision,
+        request: &RequestFacts<'_>,
+        dispatch: Option<Dispatch>,
+    ) -> Option<Ticket> {
+        let sending = Outgoing {
+            now,
+            request,
+            choice,
+            prefill: self.fleet.slot(choice.prefill_worker())?,
+            inputs: &choice.candidate(choice.prefill_worker())?.inputs,
+            decode: match choice.plan {
+                Plan::Whole { .. } => None,
+                Plan::Split { decode, .. } => Some(self.fleet.slot(decode)?),
+            },
+        };
+        let (prefill, decode) = self.reserve_load(sending, dispatch.as_ref())?;
+        self.note_sent(sending);
+        let prefix = self.expect_prefix(sending);
+        if !request.streamed && decode.is_none() {
+            let takes = Micros(sum([choice.terms.fetch_us, choice.terms.prefill_us]));
+            let due = now.plus(Micros(sending.inputs.prefills_ahead_us())).plus(takes);
+            self.ledger.hide(prefill, due, takes, prefix.speculative);
+        }
+        let turn = self.start_turn(now, choice, request, dispatch.as_ref());
+        let arrived = dispatch.as_ref().map_or(now, |dispatch| dispatch.arrived);
+        self.sizer(now)
+            .count_sent(choice, arrived, request.prompt_tokens, turn.as_ref());
+        self.update_scans(sending);
+        Some(Ticket {
+            turn,
+            dispatch,
+            ..self.ticket(sending, prefill, decode, &prefix)
+        })
+    }
+
+    /// Adds the request to the ledger. Returns its reservations on the prefill worker and on the decode worker.
+    fn reserve_load(
+        &mut self,
+        sending: Outgoing<'_>,
+        dispatch: Option<&Dispatch>,
+    ) -> Option<(ReservationId, Option<ReservationId>)> {
+        let Outgoing {
+            now, request, choice, ..
+        } = sending;
+        // The choices of a prompt share its blocks, but each reads them.
+        let sequences = request.sequences();
+        let output = (choice.rated.output_tokens / 2).saturating_mul(sequences.get());
+        let choices = sequences.get().div_ceil(request.prompts.max(1));
+        let context_tokens = request.prompt_tokens.saturating_mul(choices).saturating_add(output);
+        let adapter_slots = &self.fleet.get(sending.prefill)?.adapter_slots;
+        // The engine computes later prompts first while the adapter has no slot.
+        let (new_tokens, new_work) = match Adapter::named(request.adapter) {
+            Some(adapter) if adapter_slots.lacks_slot(adapter) => (0, 0),
+            Some(_) | None => (choice.terms.new_tokens, choice.terms.new_work),
+        };
+        let decodes_here = sending.decode.is_none();
+        let demand = RequestLoad {
+            new_tokens,
+            new_work,
+            new_pairs: pairs(new_tokens, request.prompt_tokens.saturating_sub(new_tokens)),
+            memory_tokens: if decodes_here {
+                choice.terms.new_tokens.saturating_add(output)
+            } else {
+                0
+            },
+            context_tokens: if decodes_here { context_tokens } else { 0 },
+            done_work: self
+                .ledger
+                .load(now, sending.prefill)
+                .head_done_work(&sending.inputs.speeds),
+            is_opaque: request.fetches || adapter_slots.may_delay(request.adapter),
+            sequences,
+        };
+        self.note_sending(now, sending.prefill, choice, dispatch, new_work);
+        let prefill = self.ledger.reserve(now, sending.prefill, demand)?;
+        let decode =
+            (sending.decode).and_then(|slot| self.ledger.reserve_transfer(now, slot, context_tokens, sequences));
+        if !decodes_here && decode.is_none() {
+            self.ledger.release(now, prefill);
+            return None;
+        }
+        let slos = choice.rated.slos;
+        let borrowed = || self.fleet.borrowed_slo(request.pool, slos.class, request.max_output);
+        if let Some(tpot_slo) = slos.tpot_slo.or_else(borrowed) {
+            self.ledger.follow(decode.unwrap_or(prefill), tpot_slo);
+        }
+        Some((prefill, decode))
+    }
+
+    /// Reports the request to the estimators and health checks of its workers.
+    fn note_sent(&mut self, sending: Outgoing<'_>) {
+        let Outgoing {
+            now, request, choice, ..
+        } = sending;
+        if let (Plan::Split { prefill, decode }, true) = (choice.plan, choice.rated.is_probe)
+            && let Some(paths) = self.fleet.paths_mut((prefill, decode))
+        {
+            paths.on_probe(now, (prefill, decode), transfer_tokens(choice, request));
+        }
+        if let Some(model) = self.fleet.model_of(choice.prefill_worker()) {
+            model.lengths.on_sent(choice.rated.output_tokens);
+        }
+        for slot in sending.slots() {
+            let Some(state) = self.fleet.get_mut(slot) else {
+                continue;
+            };
+            state.circuit_breaker.on_sent(now);
+            state.pace.on_sent(now);
+            if let Some(adapter) = Adapter::named(request.adapter) {
+                state.adapter_slots.on_sent(adapter);
+            }
+        }
+        let terms = &choice.terms;
+        for rank in self.ledger.ranks(&sending.prefill) {
+            let Some(state) = self.fleet.get_mut(*rank) else {
+                continue;
+            };
+            if *rank == sending.prefill {
+                state.recent_work.add(now, terms.new_work);
+                state.recent_prefills.add(now, RECENT_PREFILL);
+                state.progress.on_sent(now, sum([terms.fetch_us, terms.prefill_us]));
+            } else {
+                state.progress.expect_step(now, terms.prefill_us);
+            }
+        }
+    }
+
+    /// Notes that the prefill worker will soon have the request's prefix.
+    fn expect_prefix(&mut self, sending: Outgoing<'_>) -> ExpectedPrefix {
+        let Outgoing {
+            now,
+            request,
+            choice,
+            prefill: slot,
+            ..
+        } = sending;
+        let is_text = request.key_source == KeySource::Text;
+        let lacks_events = self.fleet.get(slot).is_some_and(|state| state.facts.is_approximate());
+        let is_unindexed = is_text || lacks_events || self.caches.view != ViewState::Current;
+        let twice_ttft = Micros(choice.terms.ttft().0.saturating_mul(2));
+        let expires = now.plus(twice_ttft.clamp(SPECULATIVE_TTL_MIN, SPECULATIVE_TTL_MAX));
+        let cached_blocks = choice.predicted.gpu.max(choice.speculative_tokens) / request.block_tokens.max(1);
+        let (caches, keys) = (&mut self.caches, request.keys);
+        let speculative = (!is_text).then(|| caches.speculative.insert(slot, keys, cached_blocks, expires));
+        let approximate = is_unindexed.then(|| caches.approximate.insert(slot, keys, 0, now.plus(APPROXIMATE_TTL)));
+        ExpectedPrefix {
+            speculative: speculative.flatten(),
+            approximate: approximate.flatten(),
+            is_unindexed,
+        }
+    }
+
+    /// A queue scan that is still valid has to read the request's workers again.
+    fn update_scans(&mut self, sending: Outgoing<'_>) {
+        if !self.queues.has_valid_scan(sending.now) {
+            return;
+        }
+        for slot in sending.slots() {
+            self.fleet.sum_up_worker(sending.now, slot, &mut self.ledger);
+        }
+        let view = View::new(sending.now, &self.fleet, &self.ledger);
+        for slot in sending.slots() {
+            for state in self.fleet.states(self.ledger.ranks(&slot)) {
+                self.queues.on_sent(view, state.facts.worker);
+            }
+        }
+    }
+
+    /// The ticket, without the request's turn and its way through the queue.
+    fn ticket(
+        &self,
+        sending: Outgoing<'_>,
+        prefill: ReservationId,
+        decode: Option<ReservationId>,
+        prefix: &ExpectedPrefix,
+    ) -> Ticket {
+        let Outgoing {
+            now,
+            request,
+            choice,
+            inputs,
+            ..
+        } = sending;
+        let (terms, worker, predicted) = (&choice.terms, choice.prefill_worker(), choice.predicted.tokens());
+        let has_exact_keys = request.key_source == KeySource::Exact;
+        let is_synced = self
+            .worker(worker)
+            .is_some_and(|facts| facts.sync_state.reason().is_none());
+        let previous = (choice.rated.conversation).filter(|previous| !has_exact_keys && previous.worker == worker);
+        // Without events, a prediction knows of no eviction, and includes the prompts in flight. SGLang shares nothing within a batch.
+        let is_guess =
+            prefix.is_unindexed && (choice.is_crowded || (inputs.waiting > 0 && choice.speculative_tokens > 0));
+        let used_tokens = inputs.capacity_tokens * u64::from(inputs.kv_usage) / 1024 + inputs.queued_tokens;
+        let model = (self.worker(choice.answering_worker())).and_then(|facts| self.fleet.model(&facts.pool));
+        let mut states = sending.slots().filter_map(|slot| self.fleet.get(slot));
+        Ticket {
+            prompt_tokens: request.prompt_tokens,
+            turn: None,
+            remembered: previous.map(|previous| previous.tokens.min(request.prompt_tokens)),
+            dispatch: None,
+            prompts: request.prompts.max(1),
+            progress: TokenCount::new(
+                request,
+                model.map(|model| model.lengths).unwrap_or_default().bytes_per_token(),
+            ),
+            plan: choice.plan,
+            prefill,
+            decode,
+            speculative: prefix.speculative,
+            approximate: prefix.approximate,
+            predicted,
+            transfer_tokens: transfer_tokens(choice, request),
+            prefill_done: None,
+            transfer: None,
+            has_failed_transfer: false,
+            comparable: has_exact_keys && choice.speculative_tokens <= predicted,
+            tests_index: has_exact_keys
+                && is_synced
+                && !prefix.is_unindexed
+                && !self.awaits_events(now, sending.prefill, choice, request),
+            may_miss: is_guess || (inputs.capacity_tokens > 0 && used_tokens > inputs.capacity_tokens / 2),
+            first_token: None,
+            is_streamed: request.streamed,
+            max_output: request.max_output,
+            is_overdue: false,
+            awaited: Awaited {
+                worker,
+                since: now,
+                first_token_us: terms.ttft().0.saturating_sub(terms.transfer_us),
+            },
+            adapter: Adapter::named(request.adapter),
+            usage: None,
+            fingerprint: request.fingerprint,
+            fetches: request.fetches,
+            sent: now,
+            found_sound: states.all(|state| !state.facts.fails_checks && !state.suspicion.is_dead),
+            has_stalled: false,
+            ttft: terms.ttft(),
+            fetch_us: terms.fetch_us,
+            token_us: terms.token_us,
+        }
+    }
+
+    /// Whether the worker may have more of a prompt than predicted, because events about it are still on their way.
+    fn awaits_events(&self, now: Micros, slot: Slot, choice: &Decision, request: &RequestFacts<'_>) -> bool {
+        let blocks = (choice.speculative_tokens / request.block_tokens.max(1)) as usize;
+        let expires = now.plus(CONFIRMATION_TTL.since(EVENT_DELAY_MAX));
+        let is_overdue = |key: &_| self.caches.speculative.is_ready_until(slot, *key, expires);
+        choice.speculative_tokens > choice.predicted.tokens()
+            && !request.keys.get(blocks.wrapping_sub(1)).is_some_and(is_overdue)
+    }
+}
+
+/// Tokens that the decode worker of a disaggregated request hasn't cached; 0 if the request isn't disaggregated.
+fn transfer_tokens(decision: &Decision, request: &RequestFacts<'_>) -> u32 {
+    let Plan::Split { decode, .. } = decision.plan else {
+        return 0;
+    };
+    let cached = decision.candidate(decode).map_or(0, |c| c.inputs.gpu_tokens);
+    request.prompt_tokens.saturating_sub(cached)
+}
