@@ -14,6 +14,7 @@ mod roles;
 mod seeds;
 mod shapes;
 mod sick_fleets;
+mod single_rules;
 mod targets;
 mod training;
 mod world;

@@ -8,6 +8,9 @@ use rand::{Rng, SeedableRng};
 
 use scenario::{Fault, Plan, run};
 
+/// Further seeds, in which the one engine with a hot prefix is slow. Only a comparison with other engines shows that.
+const RARE: [u64; 2] = [79, 138];
+
 fn plan(seed: u64, is_sick: bool) -> Plan {
     let mut random = SmallRng::seed_from_u64(seed);
     let engines = random.random_range(3..=8);
@@ -48,7 +51,7 @@ fn seeds() -> std::ops::Range<u64> {
 #[test]
 fn kv_is_never_much_worse_than_least_requests() {
     let (mut worst_p90, mut worst_failures, mut totals, mut bad) = ((0.0, 0), (0.0, 0), [0, 0], Vec::new());
-    for seed in seeds() {
+    for seed in seeds().chain(RARE) {
         let plan = plan(seed, true);
         let (kv, least) = (run(&plan, "kv"), run(&plan, "least-requests"));
         let ratio = kv.p90_s / least.p90_s;

@@ -1,0 +1,38 @@
+"""The rules of docs/formulas.md whose gain shows only on a whole load. ADR 38 has the results without each of them."""
+
+import json
+import re
+import subprocess
+
+import pytest
+from testkit import ROOT, cairn_binary
+
+GROUPS = "--timing glm-5.2-8xb200 --slo-ttft"
+
+
+def attainment(load: str) -> float:
+    command = [cairn_binary(), "replay", "--policies", "kv", "--seeds", "1", "--no-sizing", "--json", "--trace", *load.split()]
+    return json.loads(subprocess.check_output(command))["runs"][0]["goodput"]["request_share"]
+
+
+def test_dp_groups_meet_their_slos():
+    slos = "10s --target-ttft 10s --slo-tpot 33ms --target-tpot 33ms"
+    assert attainment(f"synthetic:mixed --requests 2000 --speed 2 --engines 2 --routers 4 {GROUPS} {slos}") > 0.8
+
+
+def test_prefill_group_uses_all_ranks():
+    assert attainment(f"synthetic:rag --requests 1500 --speed 6 --prefill 1 --decode 2 --split 0 {GROUPS} 5s") > 0.98
+
+
+def test_agents_keep_their_caches():
+    fleet = "--engines 4 --routers 2 --timing qwen3-32b-bf16-2xh100"
+    assert attainment(f"synthetic:agent --users 120 --duration 8m {fleet} --slo-ttft 10s") > 0.79
+
+
+@pytest.mark.parametrize("page", ["docs/formulas.md", "docs/adr/0038-rules-earn-their-place.md"])
+def test_page_names_only_tests_that_exist(page):
+    files = [*ROOT.glob("crates/*/tests/**/*.rs"), *ROOT.glob("crates/bench/src/**/*.rs"), *ROOT.glob("tests/field/*.py")]
+    tests = {name for file in files for name in re.findall(r"(?:fn|def) (\w+)\(", file.read_text())}
+    named = set(re.findall(r"`(\w+(?:_\w+){3,})`", (ROOT / page).read_text()))
+    assert named
+    assert named - tests == set()
