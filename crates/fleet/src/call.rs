@@ -37,9 +37,13 @@ pub struct Request {
     pub answer_keys: Vec<BlockKey>,
     /// Leading tokens that were cached before the world began. Any engine loads them like those of its host's tier.
     pub warm_tokens: u32,
-    /// Tokens of the prompt.
+    /// Tokens of the prompt, or of each prompt.
     pub tokens: u32,
-    /// Tokens of the whole response. Routers know only `max_tokens`.
+    /// The number of its prompts. `keys` belong to the first one, and the others share nothing with it.
+    pub prompts: u32,
+    /// The number of choices for each prompt. A request with several prompts or choices isn't disaggregated.
+    pub choices: u32,
+    /// Tokens of the whole response, or of its longest choice. Routers know only `max_tokens`.
     pub output: u32,
     /// The client's limit for the response.
     pub max_tokens: Option<u32>,
@@ -76,6 +80,8 @@ impl Default for Request {
             answer_keys: Vec::new(),
             warm_tokens: 0,
             tokens: 0,
+            prompts: 1,
+            choices: 1,
             output: 0,
             max_tokens: None,
             streamed: false,
@@ -177,6 +183,7 @@ pub struct Call {
     /// Unique among all attempts. Its lower half is the id.
     pub(crate) job: u64,
     pub(crate) fetch: Option<Fetch>,
+    pub(crate) siblings: crate::world::sequences::Siblings,
 }
 
 impl Call {
@@ -231,14 +238,16 @@ impl Call {
 
     /// What its router has seen of its output.
     pub(crate) fn shown(&self) -> Shown {
-        if !self.request.streamed {
+        // Without a stream, a router reads the text only to find the longest of several sequences, at the end.
+        let has_several_texts = self.siblings.generated > 0 && self.cached.is_some();
+        if !self.request.streamed && !has_several_texts {
             return Shown::default();
         }
-        let text_bytes = self.generated.saturating_mul(BYTES_PER_TOKEN);
+        let events = if self.request.streamed { self.output_steps } else { 0 };
         Shown {
-            text_bytes,
-            all_text_bytes: text_bytes,
-            ..Shown::of_events(self.output_steps)
+            text_bytes: self.generated.saturating_mul(BYTES_PER_TOKEN),
+            all_text_bytes: (self.generated.saturating_add(self.siblings.generated)).saturating_mul(BYTES_PER_TOKEN),
+            ..Shown::of_events(events)
         }
     }
 
@@ -248,7 +257,10 @@ impl Call {
         RequestFacts {
             pool: request.pool,
             adapter: &request.adapter,
-            prompt_tokens: request.tokens,
+            prompt_tokens: request.tokens.saturating_mul(request.prompts),
+            longest_prompt: if request.prompts > 1 { request.tokens } else { 0 },
+            prompts: request.prompts,
+            choices: request.choices,
             block_tokens,
             keys: &request.keys,
             affinity: &request.affinity,
@@ -260,7 +272,7 @@ impl Call {
             is_rival: request.is_rival,
             excluded: &request.spare,
             spare: &request.spare,
-            may_split,
+            may_split: may_split && (request.prompts, request.choices) == (1, 1),
             fingerprint: Fingerprint(request.body.map_or(self.number, |body| !body)),
             ..RequestFacts::default()
         }

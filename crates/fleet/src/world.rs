@@ -8,6 +8,7 @@ mod caches;
 mod changes;
 mod decisions;
 mod monitoring;
+pub(crate) mod sequences;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};

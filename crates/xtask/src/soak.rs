@@ -6,11 +6,12 @@ use crate::step::Steps;
 use crate::tools::{command, nextest, pytest};
 
 /// Rust tests that a variable makes longer: crate, module, variable and value. nextest fails if it finds no such test.
-const LONGER: [(&str, &str, &str, &str); 11] = [
+const LONGER: [(&str, &str, &str, &str); 12] = [
     ("cairn-replay", "trial_accuracy", "CAIRN_TRIAL_SEEDS", "40"),
     ("cairn-sim", "isolation", "CAIRN_QUEUE_SEEDS", "1000"),
     ("cairn-sim", "targets", "CAIRN_TARGETS_SEEDS", "500"),
     ("cairn-sim", "roles", "CAIRN_ROLES_SEEDS", "120"),
+    ("cairn-sim", "units", "CAIRN_UNITS_SEEDS", "100"),
     ("cairn-sim", "seeds", "CAIRN_SIM_SEEDS", "20000"),
     ("cairn-raft-store", "kill", "CAIRN_CRASH_ROUNDS", "200"),
     ("cairn-raft-store", "power_cut", "CAIRN_POWER_ROUNDS", "60"),

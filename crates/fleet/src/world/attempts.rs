@@ -5,6 +5,7 @@
 
 use cairn_routing::{Cause, Ended, Ending, Micros, Observed, ResponseEvent};
 
+use super::sequences::Siblings;
 use super::{Event, Fetch, World};
 use crate::engine::QUEUE_FULL;
 use crate::engine_model::{self, Completion, EngineHash, Finish, HashedPrompt, Output, RequestId, SubmitError};
@@ -29,6 +30,7 @@ impl World {
         call.job = u64::from(self.numbers.attempt) << 32 | id as u64;
         (call.cached, call.first_token, call.generated, call.fetch) = (None, None, 0, None);
         call.output_steps = 0;
+        call.siblings = Siblings::default();
     }
 
     /// Gives an engine its part of an attempt.
@@ -40,7 +42,8 @@ impl World {
             return self.fail(id, Observed::with_status(status));
         }
         let request = self.engine_request(id, engine, fetch);
-        let observed = match self.operate(engine, |model, now| model.submit(now, request)) {
+        let submitted = self.operate(engine, |model, now| model.submit(now, request));
+        let observed = match submitted.and_then(|()| self.submit_siblings(id, engine)) {
             Ok(()) => return,
             Err(SubmitError::QueueFull(_)) => Observed::with_status(QUEUE_FULL),
             Err(SubmitError::TooLong { .. }) => Observed {
@@ -108,7 +111,7 @@ impl World {
 
     pub(super) fn end_transfer(&mut self, job: u64, succeeded: bool) {
         let call = &self.calls[Call::id_of(RequestId(job))];
-        if let (State::Running(engine), true) = (&call.state, call.job == job) {
+        if let (State::Running(engine), true) = (&call.state, call.job == job || call.siblings.open.contains(&job)) {
             let (engine, id, job) = (*engine, call.id, RequestId(job));
             self.release_held_blocks(id);
             self.calls[id].failed_transfers += u32::from(!succeeded);
@@ -123,6 +126,9 @@ impl World {
     fn on_output(&mut self, engine: usize, output: Output) {
         let id = Call::id_of(output.id);
         let call = &mut self.calls[id];
+        if call.siblings.open.contains(&output.id.0) {
+            return self.on_sibling_output(id, &output);
+        }
         if call.job != output.id.0 || call.state != State::Running(engine) {
             return;
         }
@@ -146,7 +152,10 @@ impl World {
             }
         }
         if let Some(finish) = output.finish {
-            self.complete(id, &finish);
+            match call.siblings.open.is_empty() {
+                true => self.complete(id, &finish),
+                false => call.siblings.own_finish = Some(finish),
+            }
         } else if call.request.streamed
             && call
                 .request
@@ -166,7 +175,7 @@ impl World {
         self.submit(id, engine, Fetch::default());
     }
 
-    fn complete(&mut self, id: usize, finish: &Finish) {
+    pub(super) fn complete(&mut self, id: usize, finish: &Finish) {
         self.leave_engine(id);
         // A decode engine that had the whole prompt has pulled nothing.
         self.release_held_blocks(id);
@@ -178,7 +187,7 @@ impl World {
             cached_tokens: Some(cached_tokens),
         };
         let ended = Ended {
-            output_tokens: Some(call.generated),
+            output_tokens: Some(call.generated + call.siblings.generated),
             shown: call.shown(),
             ..done.into()
         };
@@ -230,6 +239,7 @@ impl World {
     fn close_connections(&mut self, id: usize) -> Option<usize> {
         let (engine, job) = (self.leave_engine(id)?, RequestId(self.calls[id].job));
         self.operate(engine, |model, now| model.cancel(now, job));
+        self.cancel_siblings(id, engine);
         self.release_held_blocks(id);
         Some(engine)
     }

@@ -17,4 +17,5 @@ mod sick_fleets;
 mod single_rules;
 mod targets;
 mod training;
+mod units;
 mod world;

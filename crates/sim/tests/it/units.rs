@@ -1,0 +1,263 @@
+//! Random fleets whose clients send batches of prompts and several choices, name extreme SLOs, or meet engines that change their model.
+//!
+//! `CAIRN_UNITS_FIRST` and `CAIRN_UNITS_SEEDS` select the seeds.
+
+use cairn_fleet::engine_model::{ModelConfig, Timing};
+use cairn_routing::{Claim, Micros, QueueLimits};
+use cairn_testkit::env_or;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+
+use crate::world::{Call, Outcome, Request, Settings, World, keys, seconds};
+
+const BLOCK: u32 = 16;
+const DURATION: Micros = seconds(60);
+const OTHER_POOL: &str = "other";
+
+#[derive(Clone, Copy, Debug)]
+struct Plan {
+    seed: u64,
+    routers: usize,
+    engines: usize,
+    ranks: u32,
+    slots: u32,
+    names_slots: bool,
+    /// What each user sends: prompts, choices for each, and tokens of each prompt and response.
+    prompts: u32,
+    choices: u32,
+    tokens: u32,
+    output: u32,
+    streamed: bool,
+}
+
+impl Plan {
+    fn draw(seed: u64) -> Self {
+        let random = &mut SmallRng::seed_from_u64(seed);
+        let (prompts, choices) = *[(1, 4), (1, 8), (1, 32), (8, 1), (64, 1), (256, 1), (4, 4)]
+            .choose(random)
+            .unwrap();
+        Self {
+            seed,
+            routers: random.random_range(1..=3),
+            engines: random.random_range(1..=3),
+            ranks: *[1, 1, 1, 2].choose(random).unwrap(),
+            slots: *[32, 128, 256].choose(random).unwrap(),
+            names_slots: random.random(),
+            prompts,
+            choices,
+            tokens: *[16, 300, 3_000].choose(random).unwrap().min(&(16_384 / prompts)),
+            output: *[1, 40, 200].choose(random).unwrap(),
+            streamed: random.random(),
+        }
+    }
+
+    fn engine(&self) -> ModelConfig {
+        ModelConfig {
+            block_size: BLOCK,
+            gpu_blocks: 1 << 15,
+            max_num_seqs: self.slots,
+            timing: Timing {
+                ranks: self.ranks,
+                ..Timing::llama_70b_8gpu()
+            },
+            ..ModelConfig::default()
+        }
+    }
+
+    fn world(&self, has_queue: bool) -> World {
+        let mut world = World::new(&Settings {
+            seed: self.seed,
+            routers: self.routers,
+            queue: has_queue.then(QueueLimits::default),
+            ..Settings::default()
+        });
+        for _ in 0..self.engines {
+            world.add_engine(self.engine(), |facts| {
+                facts.capacity_tokens = u64::from(BLOCK) << 15;
+                facts.max_num_seqs = if self.names_slots { self.slots } else { 0 };
+            });
+        }
+        world
+    }
+
+    fn request(&self, world: &World) -> Request {
+        Request {
+            keys: keys(world.calls.len() as u64, self.tokens / BLOCK),
+            tokens: self.tokens,
+            prompts: self.prompts,
+            choices: self.choices,
+            output: self.output,
+            max_tokens: Some(self.output),
+            streamed: self.streamed,
+            ..Request::default()
+        }
+    }
+
+    /// The requests that end within the [`DURATION`], if enough users to fill all slots twice each send one after the other.
+    fn served(&self, has_queue: bool) -> usize {
+        let mut world = self.world(has_queue);
+        let users = world.engines.len() * (2 * self.slots / (self.prompts * self.choices)).max(4) as usize;
+        while world.now < DURATION {
+            for _ in world.open.len()..users {
+                world.send(world.calls.len() % self.routers, self.request(&world));
+            }
+            world.tick();
+        }
+        let served = world.calls.iter().filter(|call| call.is_served()).count();
+        assert!(world.settles_within(seconds(3_600)), "{self:?}");
+        assert!(world.calls.iter().all(Call::is_served), "{self:?}");
+        served
+    }
+}
+
+fn plans() -> impl Iterator<Item = Plan> {
+    let first = env_or("CAIRN_UNITS_FIRST", 0);
+    (first..first + env_or("CAIRN_UNITS_SEEDS", 12)).map(Plan::draw)
+}
+
+/// Known limit: responses of one token free all slots in each step, and only a sixteenth more wait in the engine. With 32 named slots and
+/// tiny prompts, the queue then serves up to 37 % less.
+#[test]
+fn queue_keeps_the_throughput_of_sequences() {
+    let is_known_limit = |plan: &Plan| plan.output == 1 && plan.names_slots && plan.slots == 32 && plan.tokens == 16;
+    let results = plans()
+        .filter(|plan| !is_known_limit(plan))
+        .map(|plan| (plan.served(true), plan.served(false), plan));
+    let lost = Vec::from_iter(results.filter(|(queued, direct, _)| 10 * (queued + 2) < 9 * direct));
+    assert!(
+        lost.is_empty(),
+        "{}",
+        Vec::from_iter(lost.iter().map(|seed| format!("{seed:?}"))).join("\n")
+    );
+}
+
+/// The twin run without deadlines shows how long each short request really takes.
+#[test]
+fn sequences_cause_no_needless_rejection() {
+    let run = |plan: &Plan, deadline| {
+        let mut world = plan.world(true);
+        // Each router needs some responses to learn the speeds.
+        for number in 0..20 * plan.routers {
+            world.send(
+                number % plan.routers,
+                Request {
+                    prompts: 1,
+                    choices: 1,
+                    ..plan.request(&world)
+                },
+            );
+            world.run(seconds(1));
+        }
+        for _ in 0..world.engines.len() {
+            world.send(0, plan.request(&world));
+        }
+        let short = Request {
+            tokens: 12,
+            output: 8,
+            streamed: true,
+            claim: Claim {
+                deadline,
+                ..Claim::default()
+            },
+            ..Request::default()
+        };
+        world.run(Micros::from_ms(100));
+        let id = world.send(plan.routers - 1, short);
+        assert!(world.settles_within(seconds(3_600)), "{plan:?}");
+        world.calls.swap_remove(id)
+    };
+    let is_rejected = |plan: &Plan| {
+        let twin = run(plan, None);
+        let ttft = twin.first_token.unwrap().since(twin.arrived);
+        matches!(
+            run(plan, Some(Micros(3 * ttft.0).plus(seconds(1)))).outcome(),
+            Some(Outcome::Refused(_))
+        )
+    };
+    let rejected = Vec::from_iter(plans().filter(is_rejected).map(|plan| format!("{plan:?}")));
+    assert!(rejected.is_empty(), "{}", rejected.join("\n"));
+}
+
+fn extreme_claim(random: &mut SmallRng) -> Claim {
+    let mut time = || {
+        *[None, Some(0), Some(1), Some(25_000), Some(1 << 40), Some(u64::MAX)]
+            .choose(random)
+            .unwrap()
+    };
+    let [target, token_target, deadline] = [time(), time(), time()].map(|time| time.map(Micros));
+    Claim {
+        target,
+        token_target,
+        deadline,
+        tenant: random.random_range(0..3),
+        class: *[i32::MIN, -1, 0, 1, i32::MAX].choose(random).unwrap(),
+        weight: *[0, 1, u32::MAX].choose(random).unwrap(),
+        max_wait: Micros(*[0, u64::MAX].choose(random).unwrap()),
+        is_sheddable: random.random_bool(0.2),
+        ..Claim::default()
+    }
+}
+
+/// The last engine restarts with a much slower or faster model, and with other slots. It may then belong to another pool.
+fn change_model(world: &mut World, plan: &Plan, random: &mut SmallRng) {
+    let (last, mut config) = (world.engines.len() - plan.ranks as usize, plan.engine());
+    let factor = *[0.1, 4.0].choose(random).unwrap();
+    (config.timing.step_base_s, config.timing.prefill_token_s) = (
+        factor * config.timing.step_base_s,
+        factor * config.timing.prefill_token_s,
+    );
+    config.max_num_seqs = *[16, 512].choose(random).unwrap();
+    let pool = if plan.engines > 1 && random.random() {
+        OTHER_POOL
+    } else {
+        cairn_fleet::POOL
+    };
+    world.kill(last);
+    world.ranks_of(last).for_each(|rank| world.reset(rank, config));
+    world.change_ranks(last, |facts| {
+        (facts.healthy, facts.pool, facts.max_num_seqs) = (true, pool.into(), 0)
+    });
+}
+
+#[test]
+fn extreme_settings_and_new_models_lose_no_request() {
+    for plan in plans() {
+        let (mut world, random) = (plan.world(true), &mut SmallRng::seed_from_u64(!plan.seed));
+        for number in 0..120 {
+            if number % 40 == 39 {
+                change_model(&mut world, &plan, random);
+            }
+            let request = Request {
+                pool: if world.engines.last().unwrap().facts.pool == OTHER_POOL && random.random() {
+                    OTHER_POOL
+                } else {
+                    cairn_fleet::POOL
+                },
+                claim: extreme_claim(random),
+                max_tokens: *[None, Some(plan.output), Some(u32::MAX)].choose(random).unwrap(),
+                ..plan.request(&world)
+            };
+            world.send(number % plan.routers, request);
+            world.run(Micros::from_ms(500));
+        }
+        assert!(
+            world.settles_within(seconds(36_000)) && world.spun.is_none(),
+            "{plan:?}"
+        );
+        // Away from the restarts, a request can only fail by its own settings.
+        let may_be_rejected = |call: &Call| call.request.claim.deadline.is_some() || call.request.claim.is_sheddable;
+        let after_changes = world.calls.last().unwrap();
+        assert!(
+            after_changes.is_served() || may_be_rejected(after_changes),
+            "{plan:?} {after_changes}"
+        );
+        let before_changes = world
+            .calls
+            .iter()
+            .filter(|call| call.ended < Some(Micros::from_ms(19_500)));
+        for call in before_changes.filter(|call| !may_be_rejected(call)) {
+            assert!(call.is_served(), "{plan:?} {call}: {}", call.history());
+        }
+    }
+}
