@@ -12,14 +12,16 @@
 //!
 //! # Add a cost term
 //!
-//! 1. Add its input to [`cost::Inputs`], and measure it in `Rater::inputs`. Give the field `#[serde(default)]`, with a default that
-//!    costs nothing: records of earlier releases lack the field, and must still verify.
-//! 2. Price it in [`cost::Inputs::terms`], with integers only. Add the result to [`cost::Terms`] and to [`cost::Terms::cost`]. If the
-//!    term applies to a decode worker, add it to `best_pair` in `selection.rs` too.
-//! 3. Show it to operators in [`decision_record::CandidateTerms`].
-//! 4. Raise the version of decision records, as `docs/contributing.md` describes for stored formats. Then write the golden file with
-//!    `CAIRN_BLESS=1 cargo test -p cairn-routing --test it record_format`.
-//! 5. Add a test of a user's situation that fails without the term, as in `crates/sim/tests/it/single_rules.rs`, and a row to
+//! 1. Add its input to [`cost::Inputs`], and measure it in `Rater::inputs`. If it is a new fact of a worker, the router has to fill that
+//!    into [`crate::WorkerFacts`]. The compiler names the tests that build these structs.
+//! 2. Price it in [`cost::Inputs::terms`], with integers only. Add the result to [`cost::Terms`] and to [`cost::Terms::cost`].
+//! 3. If it applies to a decode worker, change `best_pair` in `selection.rs` twice: in `cost_us`, and in the `Terms` of the pair.
+//! 4. Show it to operators in [`decision_record::CandidateTerms`].
+//! 5. Keep stored records valid. Each new field needs `#[serde(default, skip_serializing_if = ...)]`, with a default that costs nothing.
+//!    Raise [`decision_record::RECORD_VERSION`], and let `Routing::record_of` write that version only if the term isn't 0.
+//! 6. In `tests/it/record_format.rs`, add a golden file for that version; the existing files must not change. List it in
+//!    `docs/formats.md`.
+//! 7. Add a test of a user's situation that fails without the term, as in `crates/sim/tests/it/single_rules.rs`, and a row to
 //!    `docs/formulas.md`.
 
 mod cached;

@@ -13,9 +13,9 @@ pub struct Claim {
     pub weight: u32,
     /// Higher classes go first.
     pub class: i32,
-    /// Time within which it should have its first token. Requests that can still meet it go first.
+    /// Its TTFT SLO. Requests that can still meet it go first.
     pub target: Option<Micros>,
-    /// Mean time that its response should take for each later token.
+    /// Its TPOT SLO: the mean time that its response should take for each later token.
     pub token_target: Option<Micros>,
     /// Whether it is rejected instead of waiting beyond its SLO.
     pub is_sheddable: bool,

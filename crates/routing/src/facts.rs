@@ -58,7 +58,7 @@ pub struct RequestFacts<'a> {
     pub max_output: u32,
     /// Whether the response is streamed, so that its first token can be observed.
     pub streamed: bool,
-    /// Priority: higher is more urgent, 0 is normal. Recorded, but not used by any policy.
+    /// Priority: higher is more urgent, 0 is normal. It is only recorded; the queue uses [`crate::Claim::class`].
     pub priority: i32,
     /// Workers that can't be chosen, such as those that failed this request before, in any order.
     pub excluded: &'a [WorkerId],

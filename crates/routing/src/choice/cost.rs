@@ -43,6 +43,8 @@ pub const STALE_REPORT_US: u64 = 20_000;
 pub const FETCH_START_US: u64 = 1_000;
 
 /// Inputs of the cost model for one worker and one request.
+///
+/// JSON names that differ from the field names are those of released records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Inputs {
     /// Length of the prompt.
@@ -397,7 +399,7 @@ impl Inputs {
         let steps = self.step_wait_us().saturating_add(self.steps_us(self.queued_tokens));
         let slots = self.slot_wait_us();
         let stale = if self.stale { STALE_REPORT_US } else { 0 };
-        let memory = self.memory_us(new_tokens);
+        let memory = self.memory_wait_us(new_tokens);
         sum([ahead, steps, slots, memory, stale, self.adapter_slot_us])
     }
 
@@ -451,7 +453,7 @@ impl Inputs {
 
     /// Time until enough KV memory is free. An engine admits a request when its whole prompt fits, and requests before
     /// it in the queue first. Memory is freed by whole requests, which end at a constant rate.
-    fn memory_us(&self, new_tokens: u32) -> u64 {
+    fn memory_wait_us(&self, new_tokens: u32) -> u64 {
         if self.capacity_tokens == 0 {
             return 0;
         }
@@ -474,7 +476,7 @@ impl Inputs {
             step_us => step_us.saturating_sub(self.speeds.step_us).into(),
         };
         let slots = self.slot_wait_us();
-        let memory = self.memory_us(self.prompt_tokens.saturating_sub(self.gpu_tokens));
+        let memory = self.memory_wait_us(self.prompt_tokens.saturating_sub(self.gpu_tokens));
         sum([steps, slots, memory, self.adapter_slot_us, self.slowdown_us])
     }
 

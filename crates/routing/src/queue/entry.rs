@@ -9,8 +9,8 @@ use super::line::{FlowKey, LaneId};
 use crate::load::concurrency::LOOKAHEAD;
 use crate::{Claim, DEFAULT_SPEEDS, Decision, Micros, QueueId, Speeds};
 
-/// A little prefill time ranks like arriving this multiple of it later. That approaches [`OVERTAKEN_MAX`] for the longest prompts, so
-/// no request is overtaken for longer by those of its tenant and class.
+/// Each second of prefill ranks like arriving about 10 s later. The sum approaches [`OVERTAKEN_MAX`] for the longest prompts, so no
+/// request is overtaken for longer by those of its tenant and class.
 const WORK_WEIGHT: f64 = 10.0;
 const OVERTAKEN_MAX: Micros = Micros::from_ms(90_000);
 /// At most this much of a prefill's fixed time counts towards a long prompt. A router learns a larger one if its requests wait for the

@@ -72,7 +72,7 @@ pub(super) enum Part {
 
 /// Whose SLOs a request has to respect.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Rank {
+pub(super) struct Precedence {
     pub(super) class: i32,
     /// Whether the request has waited for 30 s and uses the overdue share. Only such a request may spend the slack of higher classes.
     pub(super) is_starved: bool,
@@ -83,7 +83,7 @@ pub(super) struct Rank {
 pub(super) struct AdmissionRequest {
     pub(super) part: Part,
     pub(super) size: Footprint,
-    pub(super) rank: Rank,
+    pub(super) precedence: Precedence,
     /// Whether the request has to wait for room in the working set.
     pub(super) is_held: bool,
     /// Whether the request has just arrived, and others have waited far longer.
@@ -93,12 +93,12 @@ pub(super) struct AdmissionRequest {
 }
 
 impl AdmissionRequest {
-    /// The smallest request of a rank. A worker that doesn't admit this one admits none.
-    pub(super) fn least(part: Part, rank: Rank) -> Self {
+    /// The smallest request with this precedence. A worker that doesn't admit this one admits none.
+    pub(super) fn least(part: Part, precedence: Precedence) -> Self {
         Self {
             part,
             size: Footprint::default(),
-            rank,
+            precedence,
             is_held: false,
             overtakes: false,
             allowance: UNLIMITED,
@@ -190,7 +190,8 @@ impl AdmissionCheck<'_> {
             speeds,
             ..
         } = self.worker;
-        !self.request.rank.is_starved && slack_budget.crowds_higher_class(load, speeds, self.request.size.memory_tokens)
+        !self.request.precedence.is_starved
+            && slack_budget.crowds_higher_class(load, speeds, self.request.size.memory_tokens)
     }
 
     /// The prefill would put any response of a higher class at risk, or more responses of its own class than its allowance permits.
@@ -204,7 +205,7 @@ impl AdmissionCheck<'_> {
             .stall()
             .us(request.size.work, request.size.new_tokens.into());
         (self.may_wait_for_slack() && slack_budget.own_class.of_stall(stall_us) > request.allowance)
-            || (!request.rank.is_starved && slack_budget.stalls_higher_class(stall_us))
+            || (!request.precedence.is_starved && slack_budget.stalls_higher_class(stall_us))
     }
 
     /// The response would stall while other ranks of the DP group compute prompts. It ends about as soon if it begins later.
@@ -235,7 +236,7 @@ impl AdmissionCheck<'_> {
         };
         let own_start = (self.contention.awaited.get(&worker.id)).map_or(Micros::NEVER, |(_, start)| *start);
         let takes_it = size.is_bulky || (worker.load.own.requests > 0 && worker.is_much_memory(size));
-        self.computes_prompt() && takes_it && (their_class, own_start) > (self.request.rank.class, their_start)
+        self.computes_prompt() && takes_it && (their_class, own_start) > (self.request.precedence.class, their_start)
     }
 }
 
@@ -267,17 +268,17 @@ impl AdmissionCheck<'_> {
     /// A few requests beyond the slots may wait in the engine, so that it can fill a slot without the router.
     fn slots_are_taken(&self) -> bool {
         let slots = self.worker.slots;
-        !self.is_routers_first() && slots > 0 && self.worker.load.in_flight() > slots.saturating_add(slots / 16)
+        !self.has_no_own_prefill() && slots > 0 && self.worker.load.in_flight() > slots.saturating_add(slots / 16)
     }
 
     fn memory_is_full(&self) -> bool {
-        !self.is_routers_first() && self.worker.lacks_memory(0)
+        !self.has_no_own_prefill() && self.worker.lacks_memory(0)
     }
 
     /// The worker stays busy with its prefills until the router can send the next one.
     fn has_enough_prefills(&self) -> bool {
         let (worker, contention, mut enough_us) = (self.worker, self.contention, self.lookahead_us());
-        if self.is_long() && !self.is_routers_first() && contention.other_queues > 0 {
+        if self.is_long() && !self.has_no_own_prefill() && contention.other_queues > 0 {
             // The other routers get the first chance. Otherwise, all would see the same capacity at the same time.
             enough_us /= 2;
         }
@@ -315,10 +316,10 @@ impl AdmissionCheck<'_> {
     /// A router may always have one request waiting in the engine, and more if it has fallen behind. A long prompt first waits for those
     /// of the other routers.
     fn has_fair_share(&self) -> bool {
-        (self.is_routers_first() && (!self.is_long() || self.has_waited_for_others())) || self.router_is_behind()
+        (self.has_no_own_prefill() && (!self.is_long() || self.has_waited_for_others())) || self.router_is_behind()
     }
 
-    /// The worker has spent as much time on the prefills of other routers as this one takes.
+    /// The worker has prefills of other routers, and this router's last first token there is longer ago than this prefill takes.
     fn has_waited_for_others(&self) -> bool {
         let load = &self.worker.load;
         load.waiting() > 0 && load.own_idle.0 >= self.request.size.prefill_us
@@ -346,7 +347,7 @@ impl AdmissionCheck<'_> {
     }
 
     /// Whether no request of this router waits in the engine.
-    fn is_routers_first(&self) -> bool {
+    fn has_no_own_prefill(&self) -> bool {
         self.worker.load.own.waiting + self.worker.load.own.transferring == 0
     }
 

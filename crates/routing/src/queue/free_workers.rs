@@ -1,9 +1,9 @@
-//! The workers that have capacity for the requests of one lane and rank, during one scan.
+//! The workers that have capacity for the requests of one lane and precedence, during one scan.
 
 use cairn_index::WorkerId;
 
 use super::entry::Entry;
-use super::fit::{AdmissionRequest, Contention, Fit, Part, Rank, fit};
+use super::fit::{AdmissionRequest, Contention, Fit, Part, Precedence, fit};
 use super::pool::Queue;
 use super::reservations::QueueReservations;
 use super::view::{View, WorkerView};
@@ -28,19 +28,25 @@ pub(super) struct FreeWorkers {
     /// The number of requests that the scan may still read.
     pub(super) reads_left: u64,
     adapter: String,
-    rank: Rank,
+    precedence: Precedence,
 }
 
 impl FreeWorkers {
-    pub(super) fn of(queue: &Queue, view: View<'_>, contention: &Contention<'_>, entry: &Entry, rank: Rank) -> Self {
+    pub(super) fn of(
+        queue: &Queue,
+        view: View<'_>,
+        contention: &Contention<'_>,
+        entry: &Entry,
+        precedence: Precedence,
+    ) -> Self {
         let needs = queue.line().needs(entry.lane);
-        let mut free = view.workers(&queue.pool, rank.class, needs);
+        let mut free = view.workers(&queue.pool, precedence.class, needs);
         let is_served = free.iter().any(|worker| worker.unsuitable.is_none());
         let tokens = queue.room_to_begin(view, entry, &free);
         let can_decode = free
             .iter()
-            .any(|w| w.parts.1 && admits_any(w, Part::Response, rank, contention));
-        free.retain(|worker| can_decode && worker.parts.0 && admits_any(worker, Part::Any, rank, contention));
+            .any(|w| w.parts.1 && admits_any(w, Part::Response, precedence, contention));
+        free.retain(|worker| can_decode && worker.parts.0 && admits_any(worker, Part::Any, precedence, contention));
         Self {
             is_served,
             tokens,
@@ -48,7 +54,7 @@ impl FreeWorkers {
             blocked: 0,
             reads_left: READS_PER_WORKER * contention.workers + BACKFILL_DEPTH as u64,
             adapter: needs.adapter.clone(),
-            rank,
+            precedence,
         }
     }
 
@@ -57,7 +63,7 @@ impl FreeWorkers {
         let Some(at) = self.position(id) else { return };
         match self
             .read(view, id)
-            .filter(|w| admits_any(w, Part::Any, self.rank, contention))
+            .filter(|w| admits_any(w, Part::Any, self.precedence, contention))
         {
             Some(worker) => self.free[at] = worker,
             None => drop(self.free.remove(at)),
@@ -66,7 +72,7 @@ impl FreeWorkers {
 
     /// The present state of any worker, free or not.
     pub(super) fn read(&self, view: View<'_>, id: WorkerId) -> Option<WorkerView> {
-        view.worker(id, self.rank.class, &self.adapter)
+        view.worker(id, self.precedence.class, &self.adapter)
     }
 
     pub(super) fn position(&self, id: WorkerId) -> Option<usize> {
@@ -80,9 +86,9 @@ impl FreeWorkers {
 }
 
 /// Whether a worker admits the smallest request.
-fn admits_any(worker: &WorkerView, part: Part, rank: Rank, contention: &Contention<'_>) -> bool {
+fn admits_any(worker: &WorkerView, part: Part, precedence: Precedence, contention: &Contention<'_>) -> bool {
     fit(
-        &AdmissionRequest::least(part, rank),
+        &AdmissionRequest::least(part, precedence),
         worker,
         contention,
         QueueReservations::NONE,

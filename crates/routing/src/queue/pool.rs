@@ -7,7 +7,7 @@ use cairn_index::WorkerId;
 
 use super::allowance::{UNLIMITED, allowance, spare_time};
 use super::entry::{Entry, Footprint, Hold, Needs};
-use super::fit::{AdmissionRequest, Contention, Fit, MemoryWaits, Obstacle, Part, Rank, fit};
+use super::fit::{AdmissionRequest, Contention, Fit, MemoryWaits, Obstacle, Part, Precedence, fit};
 use super::hint::QueueingHint;
 use super::line::{FlowKey, Line};
 use super::overdue::OverdueShare;
@@ -305,11 +305,16 @@ impl Queue {
         if fits(&choice.prefill_worker()) {
             return Vec::new();
         }
-        let was_free = |id: &WorkerId| self.scan.as_ref().is_none_or(|scan| scan.has_free(admission.rank, *id));
+        let was_free = |id: &WorkerId| {
+            self.scan
+                .as_ref()
+                .is_none_or(|scan| scan.has_free(admission.precedence, *id))
+        };
         choice.equals().filter(was_free).filter(fits).collect()
     }
 
-    /// How a new request would fit each worker, behind all that wait in its class or a higher one.
+    /// How a new request would fit each worker, behind all that wait in its class or a higher one. A real request with a short prefill
+    /// may overtake some of those.
     pub(crate) fn explain(
         &self,
         view: View<'_>,
@@ -386,8 +391,8 @@ impl Queue {
         }
     }
 
-    pub(super) fn rank(now: Micros, entry: &Entry, exit: Exit) -> Rank {
-        Rank {
+    pub(super) fn precedence(now: Micros, entry: &Entry, exit: Exit) -> Precedence {
+        Precedence {
             class: entry.claim.class,
             is_starved: exit == Exit::Overdue && now.since(entry.arrived) >= PATIENCE,
         }
@@ -400,7 +405,7 @@ impl Queue {
         AdmissionRequest {
             part: Part::Prompt,
             size: entry.size,
-            rank: Self::rank(now, entry, exit),
+            precedence: Self::precedence(now, entry, exit),
             is_held: u64::from(entry.size.new_tokens) > room && !self.is_overfull,
             overtakes: now.since(entry.arrived) < Micros(self.longest_wait.0 / 2).min(OVERTAKING_MAX),
             allowance: if is_overdue { UNLIMITED } else { allowance(now, entry) },

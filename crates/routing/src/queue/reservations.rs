@@ -37,7 +37,7 @@ impl QueueReservations {
 
     /// A request waits for a worker because of an `obstacle`.
     pub(super) fn reserve(&mut self, worker: WorkerId, admission: &AdmissionRequest, obstacle: Obstacle) {
-        let (own, size) = (self.of(worker, admission.rank.class), admission.size);
+        let (own, size) = (self.of(worker, admission.precedence.class), admission.size);
         own.requests += 1;
         // The engine computes other prompts first while an adapter has no slot.
         if obstacle != Obstacle::AdapterSlot {
@@ -88,8 +88,8 @@ impl QueueReservations {
     pub(super) fn is_delayed_by(&self, admission: &AdmissionRequest, worker: &WorkerView) -> bool {
         let size = admission.size;
         let highest = worker.group.and_then(|group| self.groups.get(&group));
-        highest.is_some_and(|class| *class > admission.rank.class)
-            || self.against(worker.id, admission.rank.class).any(|first| {
+        highest.is_some_and(|class| *class > admission.precedence.class)
+            || self.against(worker.id, admission.precedence.class).any(|first| {
                 let takes_their_memory = |tokens: u32| worker.is_much_memory(size) || size.start_tokens > tokens / 2;
                 first.needs_next_place
                     || first.work_for_slack.is_some_and(|work| size.work > work / 2)

@@ -14,7 +14,7 @@ use cairn_index::WorkerId;
 use super::reservations::QueueReservations;
 
 use super::entry::{Entry, Hold};
-use super::fit::{AdmissionRequest, Contention, Fit, Obstacle, Rank, fit};
+use super::fit::{AdmissionRequest, Contention, Fit, Obstacle, Precedence, fit};
 use super::free_workers::FreeWorkers;
 use super::line::{Closed, Cursor, LaneId};
 use super::pool::Queue;
@@ -56,7 +56,7 @@ impl Waiting {
 pub(super) struct Scan {
     began: Micros,
     checks: u64,
-    free_workers: BTreeMap<(LaneId, Rank), FreeWorkers>,
+    free_workers: BTreeMap<(LaneId, Precedence), FreeWorkers>,
     pub(super) ahead: Arc<QueueReservations>,
     cursor: Cursor,
     /// The overdue requests that it has passed over.
@@ -98,13 +98,16 @@ impl Scan {
     /// Whether every waiting request that ranks before this class has had the chance to take a worker.
     pub(super) fn has_offered(&self, worker: WorkerId, class: i32) -> bool {
         let was_free = |workers: &FreeWorkers| workers.position(worker).is_some();
-        let mut free_workers = self.free_workers.iter().filter(|((_, rank), _)| rank.class >= class);
+        let mut free_workers = self
+            .free_workers
+            .iter()
+            .filter(|((_, precedence), _)| precedence.class >= class);
         self.is_complete && free_workers.all(|(_, lane)| was_free(lane) && !lane.is_exhausted())
     }
 
     /// Whether it has found a worker free for a rank.
-    pub(super) fn has_free(&self, rank: Rank, worker: WorkerId) -> bool {
-        (self.free_workers.iter()).any(|((_, own), workers)| *own == rank && workers.position(worker).is_some())
+    pub(super) fn has_free(&self, precedence: Precedence, worker: WorkerId) -> bool {
+        (self.free_workers.iter()).any(|((_, own), workers)| *own == precedence && workers.position(worker).is_some())
     }
 
     /// The next request that a worker admits.
@@ -150,10 +153,10 @@ impl Scan {
     /// Whether a request may have a worker now. Closes its lane if none behind it can.
     fn is_admitted(&mut self, input: &ScanInput<'_>, entry: &Entry, exit: Exit, closed: &mut Closed) -> bool {
         let (queue, view, class) = (input.queue, input.view, entry.claim.class);
-        let (goes_first, rank) = (self.goes_first(exit), Queue::rank(view.now, entry, exit));
-        let workers = self.free_workers.entry((entry.lane, rank)).or_insert_with(|| {
+        let (goes_first, precedence) = (self.goes_first(exit), Queue::precedence(view.now, entry, exit));
+        let workers = self.free_workers.entry((entry.lane, precedence)).or_insert_with(|| {
             self.checks += CHECKS_PER_READ * input.contention.workers;
-            FreeWorkers::of(queue, view, &input.contention, entry, rank)
+            FreeWorkers::of(queue, view, &input.contention, entry, precedence)
         });
         self.checks += CHECKS_PER_READ;
         let is_due = view.now >= entry.next_turn;
@@ -233,7 +236,7 @@ impl ScanInput<'_> {
                 own,
             )
         };
-        let reservers = |worker| ahead.work_for(worker, admission.rank.class).0;
+        let reservers = |worker| ahead.work_for(worker, admission.precedence.class).0;
         let mut fits = |worker: &WorkerView| {
             *checks += 1;
             Some(fit_of(admission, worker)).filter(|(_, fit)| *fit == Fit::Now)

@@ -59,7 +59,7 @@ impl WorkerView {
     }
 
     pub(super) fn lacks_memory(&self, tokens: u64) -> bool {
-        (1..=self.used_tokens() + tokens).contains(&self.capacity_tokens)
+        self.capacity_tokens > 0 && self.used_tokens() + tokens >= self.capacity_tokens
     }
 
     fn used_tokens(&self) -> u64 {
