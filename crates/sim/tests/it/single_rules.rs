@@ -19,9 +19,7 @@ fn fleet(engines: usize, capacity_blocks: u32) -> World {
         ..ModelConfig::default()
     };
     for _ in 0..engines {
-        world.add_engine(config.clone(), |facts| {
-            facts.capacity_tokens = (capacity_blocks * BLOCK).into()
-        });
+        world.add_engine(config, |facts| facts.capacity_tokens = (capacity_blocks * BLOCK).into());
     }
     world
 }
