@@ -120,7 +120,7 @@ impl CircuitBreaker {
         self.history = self.history << 1 | 1;
     }
 
-    /// Call when the worker has rejected a connection. That is proof if it happens often, or to a trial.
+    /// Call when the worker has refused a connection. That is proof if it happens often, or to a trial.
     pub fn on_fault(&mut self, now: Micros, may_eject: bool) {
         self.on_failure();
         if self.is_on_trial() || self.history.count_ones() >= FREQUENT_FAULTS {

@@ -52,7 +52,7 @@ pub enum Probed {
     Served,
     /// The engine didn't answer in time.
     Silent,
-    /// The engine rejected the probe or the connection.
+    /// The engine rejected the probe, or refused the connection.
     Refused,
 }
 

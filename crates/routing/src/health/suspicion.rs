@@ -31,7 +31,7 @@ pub enum Examination {
 pub enum Liveness {
     /// The engine answers.
     Alive,
-    /// It rejects the connection, or it or its proxy answers with an error.
+    /// It refuses the connection, or it or its proxy answers with an error.
     Dead,
     /// No answer came in time.
     Unknown,

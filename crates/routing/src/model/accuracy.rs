@@ -11,7 +11,7 @@ const NOISE_US: f64 = 250_000.0;
 /// The predicted or the real times of a response, from its decision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Times {
-    /// TTFT; `None` if it wasn't seen.
+    /// The TTFT; `None` if it wasn't seen.
     pub first_token: Option<Micros>,
     /// Mean time of each later token.
     pub output_token: Option<Micros>,

@@ -105,7 +105,7 @@ impl Scan {
         self.is_complete && free_workers.all(|(_, lane)| was_free(lane) && !lane.is_exhausted())
     }
 
-    /// Whether it has found a worker free for a rank.
+    /// Whether it has found a worker free for requests with this precedence.
     pub(super) fn has_free(&self, precedence: Precedence, worker: WorkerId) -> bool {
         (self.free_workers.iter()).any(|((_, own), workers)| *own == precedence && workers.position(worker).is_some())
     }
