@@ -91,9 +91,12 @@ def text_of_stream(response):
     return "".join(delta if isinstance(delta, str) else delta["text"] for delta in deltas)
 
 
-def check(n, length, engines, url, path="/v1/completions", stream=False):
-    """Tests a prompt of `length` tokens and returns its trace id. Retries with another prompt if the router didn't disaggregate the
-    request, which happens until it has measured the engines' speeds."""
+def check(n, length, cluster, path="/v1/completions", stream=False):
+    """Tests a prompt of `length` tokens and returns its trace id.
+
+    On a busy CPU, the router may have learned that the prefill engine or the path is slow, and avoid it until its next probe. The
+    test then repeats with a new router and another prompt. The simulations `roles` and `paths` test the way back."""
+    engines, url = cluster.engines, cluster.router_urls[0]
     for attempt in range(ATTEMPTS):
         body = request_of(path, 900 + 10 * n + attempt, length) | {"stream": stream}
         trace_id = f"{0xA4000 + 16 * n + attempt:032x}"
@@ -102,6 +105,9 @@ def check(n, length, engines, url, path="/v1/completions", stream=False):
         plan = next(d for d in call_json(url + "/cairn/decisions?limit=10")["decisions"] if d["trace_id"] == trace_id)
         if not plan["decode"]:
             print(f"{length} tokens: {plan['reason']}", flush=True)
+            cluster.routers[0].stop()
+            cluster.routers[0].start()
+            cluster.wait()
             continue
         call_json(engines[0].url + "/reset_prefix_cache", b"", method="POST")
         split, whole = (
@@ -143,7 +149,7 @@ def cluster(request, start, tmp_path_factory, jaeger):
 
 @pytest.fixture(scope="module")
 def trace_ids(cluster):
-    return [check(n, length, cluster.engines, cluster.router_urls[0]) for n, length in enumerate(LENGTHS)]
+    return [check(n, length, cluster) for n, length in enumerate(LENGTHS)]
 
 
 def test_transferred_prompts_give_the_same_text(cluster, trace_ids):
@@ -156,12 +162,8 @@ def test_transferred_prompts_give_the_same_text(cluster, trace_ids):
     pytest.param(5, "/v1/messages", False, marks=pytest.mark.soak),
     pytest.param(6, "/v1/responses", False, marks=pytest.mark.soak)])
 def test_requests_of_coding_agents_are_split(cluster, trace_ids, n, path, stream):
-    # A stream shows its transfer's time. On a busy CPU, the router then avoids the path until its next probe.
-    if n > 3:
-        cluster.routers[0].stop()
-        cluster.routers[0].start()
     before = transferred(cluster.engines[1])
-    check(n, LENGTHS[0], cluster.engines, cluster.wait().router_urls[0], path, stream)
+    check(n, LENGTHS[0], cluster, path, stream)
     assert transferred(cluster.engines[1]) - before >= LENGTHS[0] - 64
 
 

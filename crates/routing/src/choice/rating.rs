@@ -220,9 +220,10 @@ impl<'a> Rater<'a> {
         let load = ledger.load(now, slot).without(state.adapter_slots.stalled_requests());
         let role = state.facts.acting_role(self.lacks_decoders);
         // Only a request can show that a slow worker has recovered. So an idle one counts as normal from time to time.
-        let is_probe = state.pace.factor > 1.0 && load.in_flight() == 0 && state.pace.is_probe_due(now);
+        let factor = state.pace.factor * self.model.map_or(1.0, |model| model.role_slowdown(role));
+        let is_probe = factor > 1.0 && load.in_flight() == 0 && state.pace.is_probe_due(now);
         let (mut speeds, slowdown) = match is_probe {
-            true => (state.speeds.times(1.0 / state.pace.factor), 1.0),
+            true => (state.speeds.times(1.0 / factor), 1.0),
             false => (state.speeds, state.pace.slowdown),
         };
         if let Some(paths) = self.probed.filter(|_| role == Role::Decode) {

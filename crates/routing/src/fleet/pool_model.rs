@@ -127,6 +127,17 @@ impl PoolModel {
         self.best_known([Role::Decode, Role::Both, Role::Prefill], |_| 0).speeds
     }
 
+    /// The factor by which the prefill role computes prompts more slowly than the decode role; 1 for other roles, and below
+    /// [`SLOW_FROM`]. Such prefill workers get no requests, so only probes can correct their model.
+    pub(crate) fn role_slowdown(&self, role: Role) -> f64 {
+        let (prefill, decode) = (self.role(Role::Prefill), self.role(Role::Decode));
+        if role != Role::Prefill || decode.prompts == 0 {
+            return 1.0;
+        }
+        let factor = f64::from(prefill.speeds.prefill_ns_per_token) / f64::from(decode.speeds.prefill_ns_per_token);
+        if factor >= SLOW_FROM { factor } else { 1.0 }
+    }
+
     /// The observed role with the most `evidence`, or the first one in a tie. Roles that still have workers come first.
     fn best_known(&self, roles: [Role; ROLES.len()], evidence: impl Fn(&RoleModel) -> u32) -> &RoleModel {
         let models = roles.map(|role| self.role(role));

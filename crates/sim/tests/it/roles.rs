@@ -228,6 +228,33 @@ fn slow_engine_of_either_role_is_named_alone() {
     }
 }
 
+/// The only prefill engine is slow for the router's first requests, so the model of its role is wrong afterwards.
+#[test]
+fn disaggregation_resumes_after_the_prefill_role_was_slow() {
+    let plan = Plan {
+        prefill_engines: 1,
+        decode_engines: 1,
+        prefill_step_s: 0.03,
+        decode_step_tokens: 8_192,
+        ..RECIPE
+    };
+    let mut world = plan.world(true);
+    // The second prompt of each pair finds the decode engine busy.
+    let mut splits_in = |slowdown: f64, pairs: usize| {
+        world.engines[0].model.set_slowdown(slowdown);
+        let first = world.calls.len();
+        for _ in 0..pairs {
+            for _ in 0..2 {
+                world.send(0, plan.request(world.calls.len() as u64, 6_000));
+            }
+            world.run(seconds(8));
+        }
+        world.calls[first..].iter().filter(|call| call.is_split()).count()
+    };
+    let [slow, _, recovered] = [(10.0, 10), (1.0, 30), (1.0, 10)].map(|(slowdown, pairs)| splits_in(slowdown, pairs));
+    assert!((1..8).contains(&slow) && recovered >= 9, "{slow} {recovered}");
+}
+
 #[test]
 fn only_decode_engines_show_and_share_their_slots() {
     let plan = Plan {
