@@ -22,7 +22,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("--capacity-tokens 36000 --engines-per-host 2", "kv", "kv_without_targets", 0),
         ("--capacity-tokens 30000 --engines-per-host 2", "kv_without_targets", "cpu_tier", 0),
         (f"--capacity-tokens 13000 {SMALL_TOKENS}", "kv", "shared_store", 0),
-        (f"--capacity-tokens 9400 {SMALL_TOKENS} --target-share 0.95", "kv_without_targets", "split", 1),
+        (f"--capacity-tokens 12000 {SMALL_TOKENS} --target-share 0.985", "shared_store", "split", 1),
         (f"--capacity-tokens 13000 {SMALL_TOKENS} --target-share 0.85", "kv", "kv_without_targets", 1),
         (f"--capacity-tokens 13000 {SMALL_TOKENS} --target-share 0.985", "kv", "shared_store", 1),
     ],
