@@ -269,9 +269,11 @@ pub(crate) fn status(operator: &Operator) -> Value {
                 .breaker(worker.id)
                 .map(|state| format!("{state:?}").to_lowercase());
             let condition = routing.condition(worker.id);
+            // Routing learns of a pause a moment after the health checks. Requests follow what routing knows.
+            let is_asleep = routing.worker(worker.id).is_some_and(|facts| facts.asleep);
             let ineligible_reason = match (health, worker.draining, breaker.as_deref()) {
                 _ if worker.engine.refuses_key() && !pool.is_known() => Some("api key missing"),
-                ("healthy", false, _) if worker.engine.is_asleep() => Some("asleep"),
+                ("healthy", false, _) if is_asleep => Some("asleep"),
                 ("healthy", false, _) if condition.stalled.is_some() => Some("stalled"),
                 ("healthy", false, _) if condition.has_failed_sibling => Some("sibling failed"),
                 ("healthy", false, Some("open")) => Some("breaker open"),
