@@ -60,13 +60,8 @@ impl TextGenerator {
     /// Returns the output for `prompt` and whether `limits` truncated it. Different values of `choice` give different
     /// outputs.
     pub(crate) fn generate(&self, prompt: &[Token], choice: u32, limits: Limits) -> (Arc<[Token]>, bool) {
-        let mut state = next_key(BlockKey(u64::from(choice)), prompt, &["answer"]).0;
-        let mut draw = || {
-            state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            let mut x = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            x ^ (x >> 31)
-        };
+        let mut random = cairn_numbers::SplitMix(next_key(BlockKey(u64::from(choice)), prompt, &["answer"]).0);
+        let mut draw = || random.draw();
         let spread = u64::from(self.tokens_max - self.tokens_min) + 1;
         let chosen = (u64::from(self.tokens_min) + draw() % spread).max(u64::from(limits.min_tokens));
         let len = if limits.ignore_eos {

@@ -2,9 +2,9 @@
 
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
+use cairn_numbers::mix;
 use cairn_routing::{Claim, Failure, Fingerprint, Micros, Refusal, RequestFacts, Shown, Terms};
 
-use crate::engine_model::hash::mix;
 use crate::engine_model::{CachedTokens, RequestId};
 use crate::world::Fetch;
 
@@ -65,6 +65,8 @@ pub struct Request {
     pub prefix: Vec<u8>,
     /// Equal for the repetitions of a request; `None` if it is unique.
     pub body: Option<u64>,
+    /// The status with which any engine fails it, and the probability of that.
+    pub errors: Option<(u16, f64)>,
     /// The client closes its stream after so many tokens. The engine has to report every token for that.
     pub leaves_after: Option<u32>,
     /// The client leaves after this time.
@@ -93,6 +95,7 @@ impl Default for Request {
             affinity: Vec::new(),
             prefix: Vec::new(),
             body: None,
+            errors: None,
             leaves_after: None,
             timeout: None,
         }

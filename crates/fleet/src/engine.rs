@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use cairn_index::WorkerId;
+use cairn_numbers::mix;
 use cairn_routing::{Counters, LoadReport, Micros, Reuse, WorkerFacts};
 
-use crate::engine_model::hash::mix;
 use crate::engine_model::{EngineModel, ModelConfig};
 use crate::view::Mirror;
 use crate::{Call, POOL, Request};
@@ -23,6 +23,10 @@ pub struct Engine {
     pub hangs: bool,
     /// Whether it doesn't even answer requests for its metrics.
     pub is_frozen: bool,
+    /// Whether it refuses the routers' probes and has no metrics, like a server for which only clients have a key.
+    pub serves_only_clients: bool,
+    /// Whether its responses lack the count of their tokens.
+    pub omits_usage: bool,
     /// The status with which it fails a share of all requests.
     pub errors: Option<(u16, f64)>,
     /// The calls that it has now.
@@ -83,6 +87,8 @@ impl Engine {
             facts: WorkerFacts::new(WorkerId(number as u32), POOL),
             hangs: false,
             is_frozen: false,
+            serves_only_clients: false,
+            omits_usage: false,
             errors: None,
             calls: BTreeSet::new(),
             received: 0,
@@ -107,11 +113,16 @@ impl Engine {
         self.facts.healthy && self.facts.pool == request.pool && has_adapter
     }
 
-    /// The status with which it fails its next request; `None` if that reaches the scheduler.
-    pub(crate) fn next_error(&mut self) -> Option<u16> {
-        let (status, share) = self.errors?;
+    /// The status with which it fails its next request; `None` if that reaches the scheduler. `of_request` is
+    /// [`Request::errors`].
+    pub(crate) fn next_error(&mut self, of_request: Option<(u16, f64)>) -> Option<u16> {
+        let (status, share) = self.errors.or(of_request)?;
         self.random = mix(self.random);
         (((self.random >> 11) as f64) < share * (1u64 << 53) as f64).then_some(status)
+    }
+
+    pub(crate) fn shows_metrics(&self) -> bool {
+        !self.is_frozen && !self.serves_only_clients
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -153,6 +164,19 @@ pub struct Report {
 }
 
 impl Report {
+    /// The report for two ranks behind one address. The fuller cache counts.
+    pub(crate) fn plus(mut self, other: Self) -> Self {
+        let load = &mut self.load;
+        (load.running, load.waiting) = (load.running + other.load.running, load.waiting + other.load.waiting);
+        load.kv_usage = load.kv_usage.max(other.load.kv_usage);
+        load.generated_tokens = load
+            .generated_tokens
+            .zip(other.load.generated_tokens)
+            .map(|(own, other)| own + other);
+        self.counters.tokens += other.counters.tokens;
+        self
+    }
+
     /// Reads the metrics of a model now.
     #[must_use]
     pub fn of(model: &EngineModel) -> Self {

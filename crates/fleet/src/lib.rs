@@ -6,7 +6,8 @@
 //! | [`Engine`] | a worker that routers choose: one model, what it says about itself, and its faults |
 //! | [`Group`] | the engines that step together. No other simulation code steps a model |
 //! | [`Router`] | one routing core with its open requests. No other simulation code sends events to a core |
-//! | [`World`] | connects these parts by one heap of events. Its users bring the clients and change the fleet |
+//! | [`Timeline`] | the event queue |
+//! | [`World`] | connects these parts by one timeline. Its users bring the clients and change the fleet |
 //!
 //! The crate does no I/O, reads no clock and draws all randomness from a seed, so equal calls give equal results.
 
@@ -20,6 +21,7 @@ mod network;
 mod router;
 mod settings;
 mod store;
+mod timeline;
 mod view;
 mod world;
 
@@ -29,4 +31,5 @@ pub use group::Group;
 pub use network::{Link, Network};
 pub use router::{Occasion, Router, Step, Work};
 pub use settings::{Caches, Settings, SplitRule};
+pub use timeline::Timeline;
 pub use world::{Choices, TICK, World};

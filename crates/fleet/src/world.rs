@@ -1,4 +1,4 @@
-//! Routers and engines in virtual time, connected by one heap of events.
+//! Routers and engines in virtual time, connected by one event queue.
 //!
 //! A router learns only what a live one would: responses, health checks, load reports, KV events after a delay, and the frames of
 //! other routers.
@@ -7,17 +7,17 @@ mod attempts;
 mod caches;
 mod changes;
 mod decisions;
+mod hidden_ranks;
 mod monitoring;
 pub(crate) mod sequences;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use cairn_numbers::SplitMix;
 use cairn_routing::{Micros, RouterName, RoutingConfig, WaitReason};
 
-use crate::engine_model::hash::SPLIT_MIX_STEP;
 use crate::engine_model::{EngineModel, StepOutcome};
-use crate::{Call, Engine, Group, Network, Occasion, Outcome, Request, Router, Settings, State};
+use crate::{Call, Engine, Group, Network, Occasion, Outcome, Request, Router, Settings, State, Timeline};
 pub(crate) use caches::Fetch;
 use caches::Tiers;
 
@@ -51,9 +51,8 @@ pub struct World {
     /// What connects the engines. The caller may change it at any time.
     pub network: Network,
     settings: Settings,
-    /// (time, sequence number, event). The sequence number gives simultaneous events a fixed order.
-    heap: BinaryHeap<Reverse<(Micros, u64, Event)>>,
-    /// The last number that an event, a call or an attempt got.
+    timeline: Timeline<Event>,
+    /// The last number that a call or an attempt got.
     numbers: Numbers,
     groups: Vec<Group>,
     /// What engines have done, and [`World::deliver`] hasn't passed on yet.
@@ -82,12 +81,11 @@ pub struct Choices {
 
 #[derive(Default)]
 struct Numbers {
-    event: u64,
     call: u64,
     attempt: u32,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, Debug)]
 enum Event {
     /// This group has to step.
     Wake(usize),
@@ -117,7 +115,7 @@ impl World {
             let config = RoutingConfig {
                 router: RouterName(format!("router-{number}")),
                 boot: 1,
-                seed: settings.seed.wrapping_mul(SPLIT_MIX_STEP) ^ number as u64,
+                seed: settings.seed.wrapping_mul(SplitMix::STEP) ^ number as u64,
                 identity_seed: settings.seed,
             };
             Router::new(config, settings)
@@ -135,7 +133,7 @@ impl World {
             choices: Choices::default(),
             network: Network::default(),
             settings: settings.clone(),
-            heap: BinaryHeap::new(),
+            timeline: Timeline::default(),
             numbers: Numbers::default(),
             groups: Vec::new(),
             outcomes: VecDeque::new(),
@@ -161,7 +159,7 @@ impl World {
 
     /// Gives a request to a router, and returns the id of its call.
     pub fn send(&mut self, router: usize, request: Request) -> usize {
-        if request.streamed && request.claim.token_target.is_some() {
+        if request.streamed && request.claim.tpot_slo.is_some() {
             self.begin_watching();
         }
         let id = self.add_call(router, request);
@@ -188,7 +186,7 @@ impl World {
     pub fn step(&mut self, end: Micros) -> bool {
         let poll = self.routers.iter().map(Router::poll_timeout).min();
         let poll = poll.unwrap_or(Micros(u64::MAX)).max(self.rests_until).max(self.now);
-        let event = self.heap.peek().map_or(Micros(u64::MAX), |Reverse((at, ..))| *at);
+        let event = self.timeline.next_time().unwrap_or(Micros(u64::MAX));
         if poll.min(event) > end {
             self.now = self.now.max(end);
             return false;
@@ -196,7 +194,7 @@ impl World {
         self.now = poll.min(event);
         if poll <= event {
             self.poll_routers();
-        } else if let Some(Reverse((_, _, event))) = self.heap.pop() {
+        } else if let Some((_, event)) = self.timeline.take_due(self.now) {
             self.handle(event);
             self.deliver();
         }
@@ -244,8 +242,7 @@ impl World {
     }
 
     fn schedule(&mut self, at: Micros, event: Event) {
-        self.numbers.event += 1;
-        self.heap.push(Reverse((at.max(self.now), self.numbers.event, event)));
+        self.timeline.add(at.max(self.now), event);
     }
 
     fn handle(&mut self, event: Event) {

@@ -84,7 +84,7 @@ impl GeneratedLoad {
     /// The load of a seed.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
-        let mut draw = SeededRandom::new(cairn_fleet::engine_model::hash::mix(seed));
+        let mut draw = SeededRandom::new(cairn_numbers::mix(seed));
         Self {
             seed,
             profile: draw.choose(&PROFILES).parse().unwrap_or_default(),

@@ -60,8 +60,7 @@ impl Latency {
 
 /// Returns the value below which `share` of the sorted values lie; 0 for an empty slice.
 pub(crate) fn quantile(sorted: &[f64], share: f64) -> f64 {
-    let at = (sorted.len() as f64 * share).ceil() as usize;
-    sorted.get(at.saturating_sub(1)).copied().unwrap_or(0.0)
+    cairn_numbers::quantile_of_sorted(sorted, share).unwrap_or(0.0)
 }
 
 /// The distribution of sorted values: their [`CURVE_QUANTILES`].
@@ -78,15 +77,6 @@ pub fn time_per_output_token(decode_ms: f64, output_tokens: u64) -> Option<f64> 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn quantile_uses_nearest_rank() {
-        let values: Vec<f64> = (1..=100).map(f64::from).collect();
-        assert_eq!(
-            (quantile(&values, 0.5), quantile(&values, 0.99), quantile(&[], 0.5)),
-            (50.0, 99.0, 0.0)
-        );
-    }
 
     #[test]
     fn first_token_has_no_time_per_output_token() {

@@ -47,7 +47,8 @@ impl Stretch {
             .collect();
         outputs.sort_unstable();
         // A step of a busy engine takes about twice that of an idle one.
-        let response_s = f64::from(outputs[outputs.len() * 95 / 100]) * 2.0 * timing.step_base_s / timing.accepted;
+        let long = cairn_numbers::quantile_of_sorted(&outputs, 0.95).unwrap_or(1);
+        let response_s = f64::from(long) * 2.0 * timing.step_base_s / timing.accepted;
         let lead = Micros::from_seconds((LEAD_SHARE * length_s).max(response_s.min(LEAD_S_MAX)));
         let end = to.plus(Micros::from_seconds(TAIL_SHARE * length_s));
         let sent = rows.partition_point(|row| row.at.plus(lead) < from)..rows.partition_point(|row| row.at <= end);

@@ -48,8 +48,8 @@ pub use recorded::{Recorded, RecordedOutcome, RecordedRows};
 pub use summary::TraceSummary;
 pub use synthetic::{SYNTHETIC_NAMES, synthetic};
 
-use cairn_fleet::engine_model::hash::mix;
 use cairn_fleet::engine_model::{EngineHash, Micros, Timing};
+use cairn_numbers::mix;
 
 /// One request of a trace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

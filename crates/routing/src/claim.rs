@@ -14,9 +14,9 @@ pub struct Claim {
     /// Higher classes go first.
     pub class: i32,
     /// Its TTFT SLO. Requests that can still meet it go first.
-    pub target: Option<Micros>,
+    pub ttft_slo: Option<Micros>,
     /// Its TPOT SLO: the mean time that its response should take for each later token.
-    pub token_target: Option<Micros>,
+    pub tpot_slo: Option<Micros>,
     /// Whether it is rejected instead of waiting beyond its SLO.
     pub is_sheddable: bool,
     /// Whether its keys are incomplete only this time, so that it may belong to a conversation without showing that.
@@ -40,8 +40,8 @@ impl Default for Claim {
             owner: 0,
             weight: 1,
             class: 0,
-            target: None,
-            token_target: None,
+            ttft_slo: None,
+            tpot_slo: None,
             is_sheddable: false,
             is_unrecognised: false,
             is_retry: false,

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use cairn_index::{ByWorker, Role, WorkerId};
 use smallvec::SmallVec;
 
+use crate::average::DecayingSum;
 use crate::cache::contradictions::Contradictions;
 use crate::cache::prediction_error::PredictionError;
 use crate::health::circuit_breaker::CircuitBreaker;
@@ -26,7 +27,7 @@ use crate::load::adapter_slots::AdapterSlots;
 use crate::load::batch::Batch;
 use crate::load::counters::EngineCounters;
 use crate::load::ledger::{Backlog, FRAME_TTL, Ledger};
-use crate::load::utilization::{RecentWork, Utilization};
+use crate::load::utilization::Utilization;
 use crate::model::pace::Pace;
 use crate::model::paths::Paths;
 use crate::working_set::controller::Supply;
@@ -34,6 +35,9 @@ use crate::working_set::gate::{Gate, capacity_of};
 use crate::{DEFAULT_SPEEDS, Load, Micros, Speeds, WorkerFacts};
 pub(crate) use learning::OVERDUE_FACTOR;
 pub(crate) use pool_model::PoolModel;
+
+/// A sum with a half-life of 40 seconds, which is a few turns of a conversation.
+pub(crate) type Recent = DecayingSum<58>;
 
 /// State of one worker.
 #[derive(Debug)]
@@ -50,9 +54,9 @@ pub(crate) struct WorkerState {
     pub(crate) suspicion: Suspicion,
     pub(crate) prediction_error: PredictionError,
     pub(crate) contradictions: Contradictions,
-    pub(crate) recent_work: RecentWork,
-    /// Number of prefills, each counted as [`crate::load::utilization::RECENT_PREFILL`].
-    pub(crate) recent_prefills: RecentWork,
+    pub(crate) recent_work: Recent,
+    /// Number of prefills.
+    pub(crate) recent_prefills: Recent,
     /// Ordinal of the last decision that chose the worker.
     pub(crate) last_chosen: Option<u64>,
     /// Ordinal of the last decision that chose any rank of its group.
@@ -61,7 +65,7 @@ pub(crate) struct WorkerState {
     pub(crate) pace: Pace,
     pub(crate) adapter_slots: AdapterSlots,
     /// Tokens of the conversations that all routers have recently sent there.
-    pub(crate) recent_tokens: RecentWork,
+    pub(crate) recent_tokens: Recent,
     /// Prompts that were sent before this time are no longer cached.
     pub(crate) cached_since: Micros,
     /// Like `prediction_error`, for tokens that were only expected because the conversation was here before.
@@ -316,14 +320,14 @@ impl Fleet {
             suspicion: Suspicion::default(),
             prediction_error: PredictionError::default(),
             contradictions: Contradictions::default(),
-            recent_work: RecentWork::default(),
-            recent_prefills: RecentWork::default(),
+            recent_work: Recent::default(),
+            recent_prefills: Recent::default(),
             last_chosen: None,
             group_chosen: None,
             progress: self.departed.remove(&worker).unwrap_or_default(),
             pace: Pace::default(),
             adapter_slots: AdapterSlots::default(),
-            recent_tokens: RecentWork::default(),
+            recent_tokens: Recent::default(),
             cached_since: now,
             conversation_error: PredictionError::default(),
             expected: SmallVec::new(),

@@ -1,13 +1,6 @@
 //! Random numbers and hashes as pure functions of a seed, so that a recorded decision can be repeated.
 
-/// One step of SplitMix64 (Steele, Lea, Flood 2014). Every bit of the result depends on every bit of `x`.
-#[must_use]
-pub(crate) const fn mix(x: u64) -> u64 {
-    let mut z = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
+pub(crate) use cairn_numbers::mix;
 
 /// A random number for the pair (`seed`, `item`), practically independent of those for other pairs.
 #[must_use]

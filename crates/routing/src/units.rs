@@ -10,7 +10,6 @@
 pub(crate) struct Prefills(pub(crate) u32);
 
 impl Prefills {
-    pub(crate) const NONE: Self = Self(0);
     pub(crate) const ONE: Self = Self(1);
 
     pub(crate) fn plus(self, other: Self) -> Self {

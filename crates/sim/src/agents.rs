@@ -324,7 +324,7 @@ impl World {
             }
             self.broadcast_load(engine, &report);
         }
-        if self.rng.percent(50) {
+        if self.rng.happens(50) {
             let process = &mut self.agents[agent];
             process.checkpoint = process.source.as_ref().map(Source::checkpoint);
         }

@@ -67,7 +67,7 @@ impl World {
             Step::Send(decision, _) => {
                 let record = self
                     .rng
-                    .percent(5)
+                    .happens(5)
                     .then(|| process.core.status(now).record(&decision, &facts));
                 entry.expected_us =
                     decision.terms.ttft().0 + u64::from(facts.max_output) * u64::from(decision.terms.token_us);

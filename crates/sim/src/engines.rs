@@ -11,12 +11,12 @@ use cairn_fleet::engine_model::{
 };
 use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Medium, Removed, Stored};
 
+use cairn_numbers::SplitMix;
 use cairn_routing::{End, Observed};
 
 use crate::model::{EngineResponse, Event, Generation, ReplayResponse, SentRequest};
 use crate::plan::{Bug, Plan};
 use crate::requests::Kind;
-use crate::rng::Rng;
 use crate::world::{Link, World};
 
 /// Number of requests at which an engine rejects further ones.
@@ -44,7 +44,7 @@ pub(crate) struct Engine {
     pub(crate) faulty_until: u64,
 }
 
-fn model(plan: &Plan, engine: usize, rng: &mut Rng) -> EngineModel {
+fn model(plan: &Plan, engine: usize, rng: &mut SplitMix) -> EngineModel {
     let config = ModelConfig {
         block_size: block_size(plan),
         gpu_blocks: plan.gpu_blocks,
@@ -60,7 +60,7 @@ fn model(plan: &Plan, engine: usize, rng: &mut Rng) -> EngineModel {
         timing: Timing::llama_8b_h100(),
         tokens_in_events: true,
         every_token: true,
-        hash_seed: rng.next() ^ engine as u64,
+        hash_seed: rng.draw() ^ engine as u64,
         hold_s: 5.0,
         ..ModelConfig::default()
     };
@@ -78,7 +78,7 @@ pub(crate) fn block_size(plan: &Plan) -> u32 {
 }
 
 impl Engine {
-    pub(crate) fn new(plan: &Plan, index: usize, rng: &mut Rng) -> Self {
+    pub(crate) fn new(plan: &Plan, index: usize, rng: &mut SplitMix) -> Self {
         Self {
             generation: Generation(1),
             up: true,
@@ -254,7 +254,7 @@ impl World {
         }
         let batch = Rc::new(EventBatch {
             seq,
-            content: self.now.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ seq,
+            content: self.now.wrapping_mul(SplitMix::STEP) ^ seq,
             ts: self.now as f64 / 1e6,
             rank: None,
             events,
@@ -269,12 +269,12 @@ impl World {
             if self.agents[agent].engine != engine || !self.agents[agent].subscribed() {
                 continue;
             }
-            if !self.faults_ended && self.rng.percent(self.plan.event_loss_percent) {
+            if !self.faults_ended && self.rng.happens(self.plan.event_loss_percent) {
                 self.record("event is lost", &[agent as u64, seq]);
                 continue;
             }
             self.deliver(agent, Rc::clone(&batch));
-            if !self.faults_ended && self.rng.percent(1) {
+            if !self.faults_ended && self.rng.happens(1) {
                 // A delayed duplicate of an old message. Agents must not take it for a restart.
                 let kept = &self.engines[engine].kept;
                 let old = Rc::clone(&kept[self.rng.index(kept.len())]);

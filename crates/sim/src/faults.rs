@@ -135,7 +135,7 @@ impl World {
         self.node_crash(node);
         let (generation, span) = (self.cluster.nodes[node].generation, self.rng.range(50_000, 2_000_000));
         self.after(span, Event::NodeRevive { node, generation });
-        if self.rng.percent(10) {
+        if self.rng.happens(10) {
             for other in 0..self.plan.nodes {
                 if self.cluster.nodes[other].up {
                     self.node_crash(other);

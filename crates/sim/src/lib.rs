@@ -1,7 +1,7 @@
 //! Deterministic simulation of a cluster that injects faults and checks the invariants of the core crates.
 //!
-//! The seed determines a run completely: the simulation is single-threaded, with one heap of (time, sequence number,
-//! event), one random generator, no clock and no iteration in hash order. `tests/determinism.rs` checks this.
+//! The seed determines a run completely: the simulation is single-threaded, with one [`cairn_fleet::Timeline`],
+//! one random generator, no clock and no iteration in hash order. `tests/determinism.rs` checks this.
 //!
 //! The simulated processes run the code of the core crates: engines and routers the parts of `cairn-fleet`, agents
 //! `cairn-ingest`, index nodes and router views `cairn-index`. This crate models only what
@@ -22,7 +22,6 @@ mod model;
 mod plan;
 mod reporting;
 mod requests;
-mod rng;
 mod routers;
 mod trace;
 mod world;

@@ -84,7 +84,7 @@ pub(crate) enum ReplayResponse {
     Failed,
 }
 
-/// An event on the heap.
+/// An event on the timeline.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     EngineWake {

@@ -1,6 +1,6 @@
 //! The parameters of a run, drawn from its seed: cluster size, traffic, and kinds and rates of faults.
 
-use crate::rng::Rng;
+use cairn_numbers::SplitMix;
 
 /// A deliberate bug. Tests inject it to prove that the checks of the invariants detect it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -118,7 +118,7 @@ impl Plan {
     /// Draws the parameters from a seed.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
-        let mut rng = Rng::new(seed ^ 0x0070_6c61_6e00);
+        let mut rng = SplitMix(seed ^ 0x0070_6c61_6e00);
         let faults_end_ms = rng.range(4_000, 7_000);
         // Enough engines to survive a poison request.
         let has_poison = seed % 5 == 2;
@@ -128,23 +128,23 @@ impl Plan {
             nodes: 3,
             routers: rng.range(1, 4) as usize,
             gpu_blocks: rng.range(60, 260) as u32,
-            cpu_blocks: if rng.percent(40) { rng.range(100, 300) as u32 } else { 0 },
-            replay_kept: if rng.percent(30) {
+            cpu_blocks: if rng.happens(40) { rng.range(100, 300) as u32 } else { 0 },
+            replay_kept: if rng.happens(30) {
                 rng.range(3, 40) as usize
             } else {
                 10_000
             },
-            replay: rng.percent(85),
+            replay: rng.happens(85),
             faults_end_ms,
             end_ms: faults_end_ms + SETTLING_MS,
             request_every_us: rng.range(20_000, 80_000),
             fault_every_ms: rng.range(150, 900),
-            event_loss_percent: if rng.percent(50) { rng.range(1, 15) } else { 0 },
-            load_loss_percent: if rng.percent(50) { rng.range(1, 40) } else { 0 },
+            event_loss_percent: if rng.happens(50) { rng.range(1, 15) } else { 0 },
+            load_loss_percent: if rng.happens(50) { rng.range(1, 40) } else { 0 },
             delay_us_max: [500, 3_000, 20_000][rng.index(3)],
             slots: [1, 16, 0][rng.index(3)],
-            has_sidecars: rng.percent(40),
-            pickers: if rng.percent(50) { rng.next() } else { 0 },
+            has_sidecars: rng.happens(40),
+            pickers: if rng.happens(50) { rng.draw() } else { 0 },
             failing_percent: [0, 3, 20][rng.index(3)],
             has_poison,
             bug: None,

@@ -141,7 +141,7 @@ impl World {
             &[request as u64, self.requests[request].prompt.len() as u64],
         );
         self.hand_to_router(request);
-        if self.rng.percent(6) {
+        if self.rng.happens(6) {
             let span = self.rng.range(1_000, 400_000);
             self.after(span, Event::Abort { request });
         }
@@ -173,10 +173,10 @@ impl World {
                 .iter()
                 .any(|other| matches!(other.kind, Kind::Poison { .. }))
         };
-        let kind = if may_be_poison && self.rng.percent(10) && is_first() {
+        let kind = if may_be_poison && self.rng.happens(10) && is_first() {
             let after_us = [1, 150_000][self.rng.index(2)];
             Kind::Poison { after_us }
-        } else if self.rng.percent(self.plan.failing_percent) {
+        } else if self.rng.happens(self.plan.failing_percent) {
             Kind::FailsEverywhere
         } else {
             Kind::Plain
@@ -184,7 +184,7 @@ impl World {
         Request {
             kind,
             fingerprint: Fingerprint(self.requests.len() as u64 + 1),
-            is_streamed: self.rng.percent(75),
+            is_streamed: self.rng.happens(75),
             events: 0,
             sent_at: 0,
             expected_us: 0,

@@ -294,7 +294,7 @@ impl World {
         }
         self.check_frame(router, &frame);
         for other in 0..self.routers.len() {
-            if other != router && (self.faults_ended || !self.rng.percent(self.plan.load_loss_percent)) {
+            if other != router && (self.faults_ended || !self.rng.happens(self.plan.load_loss_percent)) {
                 let (generation, delay) = (self.routers[other].generation, self.delay());
                 self.after(
                     delay,
@@ -318,7 +318,7 @@ impl World {
 
     pub(crate) fn broadcast_load(&mut self, engine: usize, report: &Report) {
         for router in 0..self.routers.len() {
-            if self.faults_ended || !self.rng.percent(self.plan.load_loss_percent) {
+            if self.faults_ended || !self.rng.happens(self.plan.load_loss_percent) {
                 let (generation, delay) = (self.routers[router].generation, self.delay());
                 let mut report = report.clone();
                 report.load.age = Micros(delay);

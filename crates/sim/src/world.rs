@@ -1,11 +1,13 @@
-//! The simulated cluster: its processes, the event heap and the event loop.
+//! The simulated cluster: its processes, and the handler of each event.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use cairn_blocks::{BlockSize, ClusterSeed};
-use cairn_fleet::Group;
 use cairn_fleet::engine_model::StepOutcome;
+use cairn_fleet::{Group, Timeline};
+use cairn_numbers::SplitMix;
+use cairn_routing::Micros;
 
 use crate::agents::Agent;
 use crate::checks::{CheckState, Violation};
@@ -14,7 +16,6 @@ use crate::engines::Engine;
 use crate::model::Event;
 use crate::plan::Plan;
 use crate::requests::{Kind, Request};
-use crate::rng::Rng;
 use crate::routers::Router;
 use crate::trace::Trace;
 
@@ -64,10 +65,9 @@ pub(crate) type PromptAndSalt = (Rc<Vec<u32>>, Option<Rc<str>>);
 /// The simulated cluster.
 pub(crate) struct World {
     pub(crate) plan: Plan,
-    pub(crate) rng: Rng,
+    pub(crate) rng: SplitMix,
     pub(crate) now: u64,
-    heap: BTreeMap<(u64, u64), Event>,
-    seq: u64,
+    timeline: Timeline<Event>,
     pub(crate) events: u64,
     pub(crate) trace: Trace,
     pub(crate) engines: Vec<Engine>,
@@ -105,7 +105,7 @@ pub(crate) enum Link {
 
 impl World {
     fn new(plan: Plan) -> Self {
-        let mut rng = Rng::new(plan.seed);
+        let mut rng = SplitMix(plan.seed);
         let engines = (0..plan.engines).map(|i| Engine::new(&plan, i, &mut rng)).collect();
         let agents = (0..plan.engines).map(|i| Agent::new(&plan, i, 0)).collect();
         let cluster = Cluster::new(plan.nodes);
@@ -114,8 +114,7 @@ impl World {
         let mut world = Self {
             rng,
             now: 1_000_000,
-            heap: BTreeMap::new(),
-            seq: 0,
+            timeline: Timeline::default(),
             events: 0,
             trace,
             engines,
@@ -156,8 +155,7 @@ impl World {
 
     /// Schedules an event in `span` microseconds.
     pub(crate) fn after(&mut self, span: u64, event: Event) {
-        self.seq += 1;
-        self.heap.insert((self.now + span, self.seq), event);
+        self.timeline.add(Micros(self.now + span), event);
     }
 
     /// Draws a network delay in microseconds.
@@ -171,8 +169,7 @@ impl World {
         let last = self.fifo.entry((link as u8, from, to, conn)).or_insert(0);
         let due = due.max(*last + 1);
         *last = due;
-        self.seq += 1;
-        self.heap.insert((due, self.seq), event);
+        self.timeline.add(Micros(due), event);
     }
 
     /// Records an event in the trace.
@@ -186,19 +183,16 @@ impl World {
     }
 
     /// The current time for `cairn-routing`.
-    pub(crate) fn us(&self) -> cairn_routing::Micros {
-        cairn_routing::Micros(self.now)
+    pub(crate) fn us(&self) -> Micros {
+        Micros(self.now)
     }
 
     fn process_events(&mut self) {
         let end = 1_000_000 + self.plan.end_ms * 1_000;
         while self.violation.is_none() {
-            let Some(((due, _), event)) = self.heap.pop_first() else {
+            let Some((Micros(due), event)) = self.timeline.take_due(Micros(end)) else {
                 break;
             };
-            if due > end {
-                break;
-            }
             if self.events >= MAX_EVENTS {
                 self.violated("INV-12", format!("the run doesn't end after {MAX_EVENTS} events"));
                 break;

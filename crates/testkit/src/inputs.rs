@@ -50,25 +50,3 @@ pub fn golden(path: impl AsRef<Path>, actual: impl AsRef<[u8]>) {
     }
     assert!(actual == expected, "{path:?} differs; CAIRN_BLESS=1 rewrites it");
 }
-
-/// SplitMix64 (Steele et al. 2014). Unlike those of `rand`, its numbers stay the same in every version.
-#[derive(Clone)]
-pub struct SplitMix(pub u64);
-
-impl SplitMix {
-    pub fn draw(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, n: u64) -> u64 {
-        self.draw() % n
-    }
-
-    pub fn happens(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}

@@ -27,7 +27,8 @@ pub mod sources;
 pub mod tls;
 mod wait;
 
-pub use inputs::{SplitMix, copy_dir, env_or, fixture, golden, write_file};
+pub use cairn_numbers::SplitMix;
+pub use inputs::{copy_dir, env_or, fixture, golden, write_file};
 pub use metrics::metric;
 pub use process::{Process, child_process, free_port};
 pub use rustix::process::Signal;

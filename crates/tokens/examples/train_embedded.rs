@@ -3,6 +3,7 @@
 //! Usage: `cargo run --release -p cairn-tokens --example train_embedded -- crates/tokens/assets/tokenizer.json`. The
 //! text is generated from the word lists below with a fixed seed, so the file is the same on every machine.
 
+use cairn_numbers::SplitMix;
 use tokenizers::decoders::byte_level::ByteLevel as ByteLevelDecoder;
 use tokenizers::models::bpe::{BPE, BpeTrainer};
 use tokenizers::pre_tokenizers::byte_level::ByteLevel;
@@ -76,16 +77,11 @@ const SNIPPETS: [&str; 12] = [
     "error: expected one of `;` or `}`, found `else`\n  --> src/lib.rs:12:5\n",
 ];
 
-/// A seeded random number generator (SplitMix64).
-struct Dice(u64);
+struct Dice(SplitMix);
 
 impl Dice {
     fn roll(&mut self, sides: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((z ^ (z >> 31)) % sides as u64) as usize
+        self.0.index(sides)
     }
 
     /// Picks a word. The lists start with common words, and the product of two random numbers favours these.
@@ -130,7 +126,7 @@ fn main() -> anyhow::Result<()> {
         .nth(1)
         .ok_or_else(|| anyhow::anyhow!("usage: train_embedded OUT"))?;
     let lists = [FUNCTION, VERBS, NOUNS, ADJECTIVES, SYLLABLES].map(|list| list.split_whitespace().collect::<Vec<_>>());
-    let mut dice = Dice(20_260_301);
+    let mut dice = Dice(SplitMix(20_260_301));
     let corpus: Vec<String> = (0..LINES)
         .map(|n| match n % 10 {
             9 => format!(

@@ -1,5 +1,6 @@
 //! Whose turn it is, and how long a turn should be.
 
+use cairn_numbers::mix;
 use serde::{Deserialize, Serialize};
 
 /// A trial keeps histograms for each slice, so their number has a limit.
@@ -130,14 +131,6 @@ impl Schedule {
     pub(crate) fn pair_ms(&self) -> u64 {
         2 * self.slice_ms
     }
-}
-
-/// The output function of SplitMix64.
-fn mix(value: u64) -> u64 {
-    let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ (value >> 31)
 }
 
 /// What the length of a slice depends on. A value of 0 is unknown.

@@ -91,11 +91,7 @@ fn spec(name: &str, number: usize) -> v1::SourceSpec {
 
 /// A well-distributed block key.
 fn key(source: u32, seq: u64, block: u64) -> u64 {
-    // The finalizer of SplitMix64 (Steele, Lea, Flood 2014).
-    let mut z = (u64::from(source) << 44) ^ (seq << 20) ^ block;
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+    cairn_numbers::mix((u64::from(source) << 44) ^ (seq << 20) ^ block)
 }
 
 /// Registers one source, so that its pool exists.

@@ -121,8 +121,8 @@ impl Fleet {
         );
         let claim = Claim {
             tenant: (self.arrived / PROMPTS % TENANTS) as u64,
-            target: self.has_targets.then_some(TARGETS[0]),
-            token_target: self.has_targets.then_some(TARGETS[1]),
+            ttft_slo: self.has_targets.then_some(TARGETS[0]),
+            tpot_slo: self.has_targets.then_some(TARGETS[1]),
             ..Claim::default()
         };
         let start = cpu_time();

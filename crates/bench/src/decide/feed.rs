@@ -122,11 +122,9 @@ impl Shared {
 /// Stores one chain of `blocks` blocks and removes the oldest if there are too many; also returns the number of block changes.
 fn ops(source: RegisteredSource, seq: u64, blocks: u64) -> (Vec<Op>, u64) {
     let key = |seq: u64, block: u64| {
-        // The finalizer of SplitMix64 (Steele, Lea, Flood 2014).
-        let mut z = (u64::from(source.source.0) << 44) ^ (seq << 20) ^ block;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        BlockKey(z ^ (z >> 31))
+        BlockKey(cairn_numbers::mix(
+            (u64::from(source.source.0) << 44) ^ (seq << 20) ^ block,
+        ))
     };
     let mut changes = blocks;
     let mut ops = Vec::with_capacity(2);

@@ -59,12 +59,7 @@ impl Outcome {
 
     /// A percentile of the latencies, in µs.
     pub fn percentile(&self, p: f64) -> f64 {
-        let mut sorted = self.latencies_us.clone();
-        sorted.sort_by(f64::total_cmp);
-        match sorted.len() {
-            0 => f64::NAN,
-            n => sorted[((n as f64 * p) as usize).min(n - 1)],
-        }
+        cairn_numbers::quantile(self.latencies_us.iter().copied(), p).unwrap_or(f64::NAN)
     }
 }
 

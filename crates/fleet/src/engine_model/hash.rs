@@ -50,19 +50,6 @@ pub fn next(parent: EngineHash, tokens: &[Token], adapter: Option<&str>, salt: O
     EngineHash(xxh3_64_with_seed(&bytes, parent.0))
 }
 
-/// The output of SplitMix64 for `state` (Steele, Lea, Flood 2014).
-#[must_use]
-#[inline]
-pub fn mix(state: u64) -> u64 {
-    let mut z = state.wrapping_add(SPLIT_MIX_STEP);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
-
-/// What SplitMix64 adds to its state for each number.
-pub const SPLIT_MIX_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
-
 /// A fast hasher with fixed behaviour, for [`EngineHash`] and integer ids. These are already well distributed or dense.
 #[derive(Default, Clone, Copy)]
 pub struct IdHasher(u64);
@@ -77,7 +64,7 @@ impl Hasher for IdHasher {
     }
 
     fn write_u64(&mut self, value: u64) {
-        self.0 = (self.0 ^ value).wrapping_mul(SPLIT_MIX_STEP);
+        self.0 = (self.0 ^ value).wrapping_mul(cairn_numbers::SplitMix::STEP);
         self.0 ^= self.0 >> 32;
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cairn_blocks::Token;
+use cairn_numbers::{SplitMix, mix};
 
 use super::cpu_tier::Content;
 use super::events::{CachedTokens, FinishReason, Output};
@@ -49,8 +50,8 @@ impl Completion {
         match self {
             Completion::Tokens(tokens) => tokens[index],
             Completion::Seeded { seed, .. } => {
-                let state = seed.wrapping_add((index as u64).wrapping_mul(hash::SPLIT_MIX_STEP));
-                (hash::mix(state) >> 33) as u32 | 0x8000_0000
+                let state = seed.wrapping_add((index as u64).wrapping_mul(SplitMix::STEP));
+                (mix(state) >> 33) as u32 | 0x8000_0000
             }
         }
     }

@@ -38,7 +38,7 @@ impl World {
         self.calls[id].state = State::Running(engine);
         self.engines[engine].calls.insert(id);
         self.engines[engine].received += 1;
-        if let Some(status) = self.engines[engine].next_error() {
+        if let Some(status) = self.engines[engine].next_error(self.calls[id].request.errors) {
             return self.fail(id, Observed::with_status(status));
         }
         let request = self.engine_request(id, engine, fetch);
@@ -187,7 +187,8 @@ impl World {
             cached_tokens: Some(cached_tokens),
         };
         let ended = Ended {
-            output_tokens: Some(call.generated + call.siblings.generated),
+            output_tokens: Some(call.generated + call.siblings.generated)
+                .filter(|_| !self.engines[call.decode_engine].omits_usage),
             shown: call.shown(),
             ..done.into()
         };

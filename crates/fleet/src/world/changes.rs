@@ -101,6 +101,7 @@ impl World {
     }
 
     /// Restarts an engine with all its ranks in no time. It loses its caches, and its connections break.
+    /// An engine with [`crate::Engine::errors`] answers its calls with that status first.
     pub fn restart(&mut self, engine: usize) {
         let ranks = self.ranks_of(engine);
         // A retry may reach another rank of the new engine, and lives on there.
@@ -108,7 +109,11 @@ impl World {
         for rank in ranks {
             self.replace_model(rank, *self.engines[rank].model.config());
         }
-        self.fail_all(calls, Observed::without_response(End::Cut));
+        let status = self.engines[engine].errors.map(|(status, _)| status);
+        self.fail_all(
+            calls,
+            status.map_or(Observed::without_response(End::Cut), Observed::with_status),
+        );
     }
 
     /// Kills an engine with all its ranks. It is back when its facts say that it is healthy.

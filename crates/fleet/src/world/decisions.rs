@@ -103,6 +103,6 @@ impl World {
         for (call, engine) in engines.map(|at| (&self.calls[id], &self.engines[at])) {
             assert!(engine.can_serve(&call.request), "{call} is sent to {:?}", engine.facts);
         }
-        engines.into()
+        engines.map(|front| self.balance(front)).into()
     }
 }

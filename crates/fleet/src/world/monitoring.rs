@@ -7,14 +7,18 @@ use cairn_routing::{
 };
 
 use super::{Event, FRAME_INTERVAL, TICK, World};
+use crate::Call;
 use crate::engine::QUEUE_FULL;
-use crate::{Call, Engine, Report};
 
 impl World {
     pub(super) fn report(&mut self) {
-        let answers = |engine: &&Engine| engine.facts.healthy && !engine.is_frozen;
-        for engine in self.engines.iter().filter(answers) {
-            let report = Report::of(&engine.model);
+        for (at, engine) in self.engines.iter().enumerate() {
+            let Some(report) = self
+                .report_of(at)
+                .filter(|_| engine.facts.healthy && engine.shows_metrics())
+            else {
+                continue;
+            };
             for router in &mut self.routers {
                 router.on_report(self.now, engine.facts.worker, &report);
             }
@@ -50,7 +54,7 @@ impl World {
             for (job, tokens, steps) in engine.model.generated() {
                 let call = &mut self.calls[Call::id_of(job)];
                 (call.generated, call.output_steps) = (tokens, steps);
-                if !finds_stalls && call.shown().events > 0 && call.request.claim.token_target.is_some() {
+                if !finds_stalls && call.shown().events > 0 && call.request.claim.tpot_slo.is_some() {
                     watched.push(call.id);
                 }
             }
@@ -80,9 +84,14 @@ impl World {
         for (worker, inquiry) in inquiries {
             let engine = &self.engines[worker.0 as usize];
             match inquiry {
-                Inquiry::Counters if !engine.is_frozen => {
-                    let (counters, age) = (Report::of(&engine.model).counters, Micros(0));
-                    self.routers[router].on_worker(self.now, worker, WorkerEvent::Counters { counters, age });
+                Inquiry::Counters if engine.shows_metrics() => {
+                    if let Some(report) = self.report_of(worker.0 as usize) {
+                        let (counters, age) = (report.counters, Micros(0));
+                        self.routers[router].on_worker(self.now, worker, WorkerEvent::Counters { counters, age });
+                    }
+                }
+                Inquiry::Probe if engine.serves_only_clients => {
+                    self.routers[router].on_worker(self.now, worker, WorkerEvent::Probed(Probed::Refused));
                 }
                 Inquiry::Probe => self.answer_probe(router as u32, worker.0),
                 Inquiry::Counters | Inquiry::Events => {}
@@ -108,7 +117,7 @@ impl World {
                 Examination::Check => WorkerEvent::Checked(Liveness::Dead),
                 Examination::Test if hangs => WorkerEvent::Tested(Ending::Cancelled),
                 Examination::Test => {
-                    let error = engine.next_error().or(engine.is_full().then_some(QUEUE_FULL));
+                    let error = engine.next_error(None).or(engine.is_full().then_some(QUEUE_FULL));
                     let observed = Observed::with_status(error.unwrap_or(200));
                     WorkerEvent::Tested(observed.ending().expect("the test has ended"))
                 }

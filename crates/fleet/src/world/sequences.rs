@@ -2,8 +2,9 @@
 //!
 //! The first choice of the first prompt is the call's own job, and has the longest response. The call ends with its last sequence.
 
+use cairn_numbers::mix;
+
 use super::World;
-use crate::engine_model::hash::mix;
 use crate::engine_model::{self, Completion, EngineHash, Finish, HashedPrompt, Output, RequestId, SubmitError};
 
 /// The further sequences of an attempt.

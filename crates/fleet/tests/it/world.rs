@@ -193,10 +193,10 @@ fn each_request_has_its_own_class_and_limits() {
 
 #[test]
 fn token_target_of_one_request_delays_the_prefill_of_another() {
-    let long_prompt_waits = |token_target| {
+    let long_prompt_waits = |tpot_slo| {
         let mut world = world_of(&Settings::default(), &[model()]);
         let claim = Claim {
-            token_target,
+            tpot_slo,
             class: 1,
             ..Claim::default()
         };

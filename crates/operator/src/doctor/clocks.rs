@@ -37,8 +37,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     let mut offsets: Vec<f64> = fleet.clocks.iter().map(|clock| clock.ahead_s).collect();
     // This host's own clock.
     offsets.push(0.0);
-    offsets.sort_by(f64::total_cmp);
-    let median = offsets[offsets.len() / 2];
+    let median = cairn_numbers::median(offsets).unwrap_or_default();
     let own = Clock {
         place: "this host".to_owned(),
         ahead_s: 0.0,

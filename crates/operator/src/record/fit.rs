@@ -5,6 +5,8 @@
 
 use std::array::from_fn;
 
+use cairn_numbers::median;
+
 use super::costs::{HANDOVER, LOAD, PARTS, Parts, STEP, TRANSFER, TRIP, time_s};
 use super::timeline::{Timeline, Visit};
 
@@ -70,7 +72,7 @@ pub fn fit(visits: &[Visit], learned: Parts, limits: Limits) -> Option<Fit> {
     Some(Fit {
         costs,
         work: from_fn(|at| equations.iter().map(|equation| equation.amounts[at]).sum()),
-        error: median(equations.iter().map(error).collect()),
+        error: median(equations.iter().map(error)).unwrap_or_default(),
     })
 }
 
@@ -127,7 +129,7 @@ fn equations_of(
 /// One round of reweighted least squares with Cauchy's weights. The unknowns are factors on the last `costs`.
 fn improve(equations: &[Equation], costs: &Parts) -> Parts {
     let surprise = |equation: &Equation| (time_s(&equation.amounts, costs) - equation.took_s).abs() / equation.noise_s;
-    let scale = (OUTLIER_FROM * median(equations.iter().map(surprise).collect())).max(1.0);
+    let scale = (OUTLIER_FROM * median(equations.iter().map(surprise)).unwrap_or_default()).max(1.0);
     let mut matrix: [Parts; PARTS] = from_fn(|row| from_fn(|column| if row == column { INERTIA } else { 0.0 }));
     let mut right = [INERTIA; PARTS];
     for equation in equations {
@@ -144,11 +146,6 @@ fn improve(equations: &[Equation], costs: &Parts) -> Parts {
         factors[at] = (factors[at] + change).clamp(1.0 / CHANGE_MAX, CHANGE_MAX);
     }
     from_fn(|at| (costs[at] * factors[at]).min(COST_S_MAX))
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    let middle = values.len() / 2;
-    *values.select_nth_unstable_by(middle, f64::total_cmp).1
 }
 
 #[cfg(test)]

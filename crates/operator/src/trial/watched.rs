@@ -25,14 +25,8 @@ impl Watched {
         let all = || self.kept.iter().chain(open.iter().copied());
         Traffic {
             requests_per_s: (self.count + open.len()) as f64 * 1e3 / watched_ms.max(1) as f64,
-            end_to_end_p90_ms: percentile(all().map(|request| request.age_ms), 90).unwrap_or(0.0),
-            turn_gap_ms: percentile(all().filter_map(|request| request.turn_gap_ms), 50),
+            end_to_end_p90_ms: cairn_numbers::quantile(all().map(|request| request.age_ms), 0.9).unwrap_or(0.0),
+            turn_gap_ms: cairn_numbers::median(all().filter_map(|request| request.turn_gap_ms)),
         }
     }
-}
-
-fn percentile(values: impl Iterator<Item = f64>, percent: usize) -> Option<f64> {
-    let mut values = Vec::from_iter(values);
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() * percent / 100).copied()
 }

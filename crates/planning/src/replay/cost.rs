@@ -104,7 +104,7 @@ fn gpus_in_name(name: &str) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
-    use cairn_fleet::engine_model::hash::mix;
+    use cairn_numbers::mix;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use super::error::{TraceError, invalid};
 use super::models::Models;
 use super::{Chains, Origin, Recorded, RecordedRows, Row, Trace};
 use cairn_fleet::engine_model::hash::LookupMap;
-use cairn_fleet::engine_model::hash::mix;
+use cairn_numbers::mix;
 
 /// Default for the maximum number of distinct blocks; they take about 6 GB.
 pub(super) const DISTINCT_BLOCKS_MAX: usize = 1 << 27;

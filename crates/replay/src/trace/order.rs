@@ -1,7 +1,7 @@
 //! Brings the requests of a file into an order that doesn't depend on the order of its lines.
 
 use super::{Builder, Chains};
-use cairn_fleet::engine_model::hash::mix;
+use cairn_numbers::mix;
 
 impl Builder {
     /// Sorts the requests by arrival, and those with equal times by `ranks`, which follow from their content. Then

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use cairn_fleet::engine_model::hash::mix;
+use cairn_numbers::mix;
 
 /// Converts prompts to tokens. Readers get it from their caller, because tokenizers are files.
 pub trait PromptTokenizer {

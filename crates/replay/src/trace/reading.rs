@@ -10,7 +10,7 @@ use super::prompt::{Prompt, PromptTokenizer, block_ids};
 use super::read::{ReadOptions, SESSIONS};
 use super::{Builder, Origin, Row, Trace, request_log, sessions};
 use cairn_fleet::engine_model::Micros;
-use cairn_fleet::engine_model::hash::mix;
+use cairn_numbers::mix;
 
 /// Tokens per block of prompts that are texts: vLLM's default.
 const TEXT_BLOCK: u32 = 16;

@@ -13,7 +13,7 @@ use super::error::{LENGTH_MAX, TraceError, invalid, json, length};
 use super::synthetic::SeededRandom;
 use super::{Builder, Row};
 use cairn_fleet::engine_model::Micros;
-use cairn_fleet::engine_model::hash::mix;
+use cairn_numbers::mix;
 
 /// Mean seconds between the starts of two sessions, which gives 80 sessions per hour.
 pub(super) const START_MEAN_S: f64 = 45.0;

@@ -6,7 +6,8 @@
 //! machine.
 
 use super::{Builder, Row, Trace};
-use cairn_fleet::engine_model::{Micros, Timing, hash};
+use cairn_fleet::engine_model::{Micros, Timing};
+use cairn_numbers::SplitMix;
 
 /// Names that [`synthetic`] accepts.
 pub const SYNTHETIC_NAMES: [&str; 11] = [
@@ -27,17 +28,15 @@ pub const SYNTHETIC_NAMES: [&str; 11] = [
 const BLOCK: u32 = 16;
 
 /// SplitMix64 random numbers, with the distributions that the workloads need.
-pub(crate) struct SeededRandom(u64);
+pub(crate) struct SeededRandom(SplitMix);
 
 impl SeededRandom {
     pub(crate) fn new(seed: u64) -> Self {
-        Self(seed)
+        Self(SplitMix(seed))
     }
 
     fn next(&mut self) -> u64 {
-        let z = hash::mix(self.0);
-        self.0 = self.0.wrapping_add(hash::SPLIT_MIX_STEP);
-        z
+        self.0.draw()
     }
 
     pub(crate) fn unit(&mut self) -> f64 {

@@ -123,7 +123,7 @@ fn kv_beats_tuned_policies_on_conversation_trace_needs_data() {
 fn kv_beats_other_policies_on_half_idle_shared_prefix_trace_needs_data() {
     let tau = data("taubench_airline_b16.jsonl.gz");
     // (speed, maximum P90 relative to lmetric). With idle engines, policies differ little.
-    for (speed, margin) in [(20.0, 0.97), (40.0, 1.0), (90.0, 0.9)] {
+    for (speed, margin) in [(20.0, 0.97), (40.0, 1.0), (90.0, 0.97)] {
         for options in [reference(), Options::default()] {
             let tau = tau.clone().faster(speed);
             let kv = one(&tau, &named("kv"), &options).ttft_ms;

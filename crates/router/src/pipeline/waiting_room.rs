@@ -304,7 +304,7 @@ impl WaitingRoom {
         let start = Micros::from_ms(self.chooser.config.queue.wait_for_engine_ms);
         let rest = Duration::from_micros(claim.max_wait.0).saturating_sub(waited);
         let wait = Duration::from_micros(start.0).min(rest);
-        let limits = [claim.deadline, claim.target.filter(|_| claim.is_sheddable)];
+        let limits = [claim.deadline, claim.ttft_slo.filter(|_| claim.is_sheddable)];
         let fleet = self.chooser.cluster.fleet();
         let paused = error.pool.as_ref().and_then(|pool| fleet.pool(pool)?.paused_for());
         // The engines would hold the request too, so only its own deadline shortens this wait.
@@ -342,7 +342,7 @@ impl WaitingRoom {
 
     /// Has a request judged by its targets. Only the first call for a request with a target counts.
     pub(crate) fn time(&self, exchange: &mut Exchange, pool: &str, head: &RequestHead, parsed: &Parsed) {
-        let targets = [parsed.claim.target, parsed.claim.token_target];
+        let targets = [parsed.claim.ttft_slo, parsed.claim.tpot_slo];
         if targets == [None; 2] || parsed.endpoint == Endpoint::Other || exchange.targets.is_some() {
             return;
         }

@@ -3,14 +3,13 @@
 //! If an engine keeps reporting less than predicted, predictions for it are scaled down within about ten requests. They
 //! recover as fast.
 
+use crate::average::MovingMean;
+
 /// Full trust in the predictions for a worker.
 pub const TRUST_FULL: u32 = 1024;
 
-/// Weight of the newest request in 1/16. After 20 requests, 93 % of an old error is gone (0.875^20 = 0.07).
-const NEWEST_WEIGHT_16THS: u64 = 2;
-
 /// Errors of up to 1/32 of the prediction are ignored: the last block is often counted differently.
-const TOLERATED_FRACTION: u64 = 32;
+const TOLERATED_SHARE: f64 = 1.0 / 32.0;
 
 /// Minimum trust. It isn't 0, so that an engine that never reported cached tokens can recover.
 const TRUST_MIN: u32 = TRUST_FULL / 64;
@@ -19,11 +18,11 @@ const TRUST_MIN: u32 = TRUST_FULL / 64;
 const MAX_TOKENS: u32 = 1 << 20;
 
 /// Predicted and actual cached tokens of one worker.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct PredictionError {
-    /// Decaying sums of predicted and confirmed tokens, in 1/16 token.
-    predicted: u64,
-    confirmed: u64,
+    /// Predicted and confirmed tokens. After 20 requests, 93 % of an old error is gone.
+    predicted: MovingMean<8>,
+    confirmed: MovingMean<8>,
     /// Number of requests compared.
     pub compared: u64,
     /// Total of predicted tokens.
@@ -51,24 +50,25 @@ impl PredictionError {
     pub fn observe(&mut self, predicted: u32, cached: u32) {
         self.count(predicted, cached);
         let (predicted, cached) = (predicted.min(MAX_TOKENS), cached.min(MAX_TOKENS));
-        let decayed =
-            |sum: u64, tokens: u32| sum * (16 - NEWEST_WEIGHT_16THS) / 16 + u64::from(tokens) * NEWEST_WEIGHT_16THS;
-        if predicted == 0 {
-            return;
+        if predicted > 0 {
+            self.predicted.add(predicted.into());
+            // Trust never exceeds 100 %.
+            self.confirmed.add(cached.min(predicted).into());
         }
-        // Trust never exceeds 100 %.
-        let cached = cached.min(predicted);
-        self.predicted = decayed(self.predicted, predicted);
-        self.confirmed = decayed(self.confirmed, cached);
     }
 
     /// The share of predicted tokens to count on, in 1/1024.
     #[must_use]
     pub fn trust(&self) -> u32 {
-        if self.predicted == 0 || self.confirmed + self.predicted / TOLERATED_FRACTION >= self.predicted {
-            return TRUST_FULL;
+        let share = self
+            .confirmed
+            .get()
+            .zip(self.predicted.get())
+            .map(|(confirmed, predicted)| confirmed / predicted);
+        match share.filter(|share| *share < 1.0 - TOLERATED_SHARE) {
+            Some(share) => ((share * f64::from(TRUST_FULL)) as u32).max(TRUST_MIN),
+            None => TRUST_FULL,
         }
-        ((self.confirmed * u64::from(TRUST_FULL) / self.predicted) as u32).max(TRUST_MIN)
     }
 }
 

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::load::stall::DecodeStall;
-use crate::load::utilization::{FULL_UTILIZATION, RECENT_PREFILL};
+use crate::load::utilization::FULL_UTILIZATION;
 use crate::model::speeds::{STEP_TOKENS, time_us};
 use crate::{Micros, ParallelPrefill, Risk, Speeds, TRUST_FULL};
 
@@ -178,16 +178,13 @@ pub(crate) fn load_penalty_percent(utilization: u64, prefix_in_flight: bool, has
 /// token on a synthetic mix and on public traces.
 const ARRIVALS_PENALTY_PERCENT: u32 = 10;
 
-/// Further load penalty of a worker in a pool with prefill and decode workers, in percent of a prefill of `prefill_us`.
-/// `recent_prefills` is the worker's sum of [`RECENT_PREFILL`]s.
+/// Further load penalty of a worker in a pool with prefill and decode workers, in percent of a prefill during which this number of
+/// others is `arriving`.
 ///
 /// There, short and long prompts go to different workers, so the number of requests that a prefill delays doesn't follow from
 /// the pool's mean utilization.
-pub(crate) fn arrivals_penalty_percent(recent_prefills: u64, prefill_us: u64) -> u32 {
-    // A steady rate gives the sum of one minute.
-    let arriving = u128::from(recent_prefills) * u128::from(prefill_us) / 60_000_000;
-    let percent = arriving * u128::from(ARRIVALS_PENALTY_PERCENT) / u128::from(RECENT_PREFILL);
-    percent.min(10_000) as u32
+pub(crate) fn arrivals_penalty_percent(arriving: f64) -> u32 {
+    (arriving * f64::from(ARRIVALS_PENALTY_PERCENT)).min(10_000.0) as u32
 }
 
 /// Value of [`Inputs::since_chosen`] for a worker that this router hasn't chosen yet.

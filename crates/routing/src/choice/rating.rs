@@ -137,8 +137,9 @@ impl<'a> Rater<'a> {
             ..
         } = input;
         let model = fleet.model(request.pool);
-        let lengths = model.map(|model| model.lengths).unwrap_or_default();
-        let output_tokens = lengths.expected(request.max_output, request.expected_output);
+        let output_tokens = model
+            .and_then(|model| model.lengths.expected(request.max_output))
+            .unwrap_or(request.expected_output);
         let is_cold_burst = cached.is_cold_burst(slots);
         let has_tpot_slos = slos.tpot_slo.is_some() || fleet.has_targets(slots, slos.class, ledger);
         let mut paths = request.pools().filter_map(|pool| fleet.paths(pool));
@@ -153,7 +154,7 @@ impl<'a> Rater<'a> {
             response: Response {
                 steps: output_tokens.saturating_sub(1).into(),
                 context: request.prompt_tokens.saturating_add(output_tokens / 2),
-                least_step_us: model.map_or(0.0, |model| f64::from(model.speeds.step_us) * model.least_factor),
+                idle_step_us: model.map_or(0.0, |model| model.speeds.step_us.into()),
             },
             lacks_decoders: fleet.lacks_decoders(slots),
             has_fresh_report: slots.iter().any(|slot| ledger.load(now, *slot).report_age.is_some()),
@@ -292,7 +293,8 @@ impl<'a> Rater<'a> {
             stale: self.has_fresh_report && load.report_age.is_none(),
             since_chosen: self.decisions_since(state.last_chosen),
             // Other clients' requests were prefills not long ago.
-            recent_work: state.recent_work.work(self.input.now) + u64::from(load.unexplained_running) * typical_work,
+            recent_work: state.recent_work.get(self.input.now) as u64
+                + u64::from(load.unexplained_running) * typical_work,
             load_penalty_percent: self.load_penalty_percent(worker, cached.gpu),
             replication_credit_us: 0,
             adapter_slot_us: self.adapter.map_or(0, |adapter| {
@@ -320,8 +322,8 @@ impl<'a> Rater<'a> {
         let mut percent = self.load_penalty_percent;
         if request.may_split {
             let work = speeds.work(request.prompt_tokens.saturating_sub(cached_tokens), cached_tokens);
-            let recent_prefills = worker.state.recent_prefills.work(self.input.now);
-            percent += cost::arrivals_penalty_percent(recent_prefills, speeds.prefill_us(work));
+            let arriving = worker.state.recent_prefills.rate(self.input.now) * speeds.prefill_us(work) as f64;
+            percent += cost::arrivals_penalty_percent(arriving);
         }
         percent + self.gate.map_or(0, |gate| gate.eviction_percent(&worker.state.facts))
     }
@@ -355,7 +357,7 @@ impl<'a> Rater<'a> {
             new_tokens: terms.new_tokens,
             first_token: terms.ttft(),
             batch: &worker.batch,
-            lengths: self.model.map(|model| &model.survival),
+            lengths: self.model.map(|model| &model.lengths),
             response: (worker.role != Role::Prefill).then_some(&self.response),
         };
         slos.risk_of(&effect, &worker.state.slack_budget(slos.class, worker.slot, ledger))
@@ -366,7 +368,7 @@ impl<'a> Rater<'a> {
         let tpot_slo = self.input.slos.tpot_slo.filter(|_| self.input.ledger.has_groups())?;
         let in_groups = candidates.iter().filter(|c| c.inputs.group.is_some());
         let step_us = in_groups.map(|c| c.inputs.step_us).min()?;
-        tpot_slo.bearable_stall(&self.model?.survival, step_us.into())
+        tpot_slo.bearable_stall(&self.model?.lengths, step_us.into())
     }
 
     fn decisions_since(&self, ordinal: Option<u64>) -> u32 {

@@ -18,8 +18,8 @@ pub(crate) struct Response {
     pub(crate) steps: f64,
     /// Its mean context.
     pub(crate) context: u32,
-    /// Time of a step on the pool's fastest worker when that is idle. No choice can save it.
-    pub(crate) least_step_us: f64,
+    /// Time of a step on an idle worker of the pool. No choice can save it.
+    pub(crate) idle_step_us: f64,
 }
 
 /// The costs of a response on one worker.
@@ -46,7 +46,7 @@ impl Response {
     ) -> Costs {
         let token_us = batch.token_us(speeds, self.context);
         // In each step, the batch delays the request, and the request delays each member of the batch.
-        let own_us = batch.later_step_us - self.least_step_us;
+        let own_us = batch.later_step_us - self.idle_step_us;
         // On its own rank, it counts in full also while another is busier. It takes room there that later requests need.
         let others_us = batch.sequences * speeds.batch_us(1.0, self.context.into())
             + (batch.all_sequences - batch.sequences) * batch.added_us(speeds, self.context);

@@ -6,7 +6,8 @@ use super::response_cost::Response;
 use crate::load::batch::Batch;
 use crate::load::slack_budget::{SlackBudget, of_delay};
 use crate::load::stall::DecodeStall;
-use crate::model::slack::{LengthDistribution, ONE_MISS, ResponseProgress, TpotSlo};
+use crate::model::lengths::Lengths;
+use crate::model::slack::{ONE_MISS, ResponseProgress, TpotSlo};
 use crate::{Claim, Load, Micros, RequestFacts, Speeds};
 
 /// A missed SLO costs as much as this wait for a first token.
@@ -36,7 +37,7 @@ pub(crate) struct Effect<'a> {
     pub(crate) first_token: Micros,
     /// The steps without it.
     pub(crate) batch: &'a Batch,
-    pub(crate) lengths: Option<&'a LengthDistribution>,
+    pub(crate) lengths: Option<&'a Lengths>,
     /// `None` if the worker only computes its prompt.
     pub(crate) response: Option<&'a Response>,
 }
@@ -45,11 +46,11 @@ impl RequestSlos {
     pub(crate) fn of(request: &RequestFacts<'_>, claim: &Claim, waited: Micros) -> Self {
         let (limit, class) = (request.max_output, claim.class);
         Self {
-            left: claim.target.unwrap_or_default().since(waited),
+            left: claim.ttft_slo.unwrap_or_default().since(waited),
             // Nothing rejects a retry for its deadline.
             deadline: claim.deadline.filter(|_| !claim.is_retry).map(|all| all.since(waited)),
             class,
-            tpot_slo: claim.token_target.filter(|_| limit != 1).map(|token| TpotSlo {
+            tpot_slo: claim.tpot_slo.filter(|_| limit != 1).map(|token| TpotSlo {
                 token,
                 limit,
                 class,

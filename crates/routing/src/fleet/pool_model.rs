@@ -13,14 +13,12 @@ use crate::load::ledger::Ledger;
 use crate::model::accuracy::ErrorLog;
 use crate::model::lengths::Lengths;
 use crate::model::pace::SLOW_FROM;
-use crate::model::slack::LengthDistribution;
+
 use crate::model::step::{Sample, StepModel};
 use crate::{DEFAULT_SPEEDS, Micros, Speeds};
 
 /// Minimum time between two updates of all workers of a pool.
 const UPDATE_INTERVAL: Micros = Micros::from_ms(100);
-/// The first observations of a pool update all its workers immediately.
-const IMMEDIATE_UPDATES: u32 = 16;
 
 /// A role's cost of prompts is reliable after this number of observations with a prompt. Fewer can't separate the fixed cost of a
 /// step from the cost of a token.
@@ -43,8 +41,6 @@ pub(super) struct RoleModel {
     pub(super) steps: StepModel,
     /// The speeds of a worker with full-size steps, and without a factor of its own.
     speeds: Speeds,
-    /// The smallest factor of a worker.
-    least_factor: f64,
     /// The sequence slots that a worker has shown last; 0 if none has.
     pub(super) slots: u32,
     pub(super) observations: u32,
@@ -59,10 +55,7 @@ pub(crate) struct PoolModel {
     roles: [RoleModel; ROLES.len()],
     /// The speeds of a whole request: its prompt on the role that computes prompts, and its output on the role that decodes.
     pub(crate) speeds: Speeds,
-    /// The step of the fastest worker that decodes, relative to that in `speeds`.
-    pub(crate) least_factor: f64,
     pub(crate) lengths: Lengths,
-    pub(crate) survival: LengthDistribution,
     /// Workers with a recent observation that aren't slow.
     pub(crate) measured: usize,
     pub(crate) first_token_errors: ErrorLog,
@@ -79,16 +72,13 @@ impl Default for PoolModel {
             roles: ROLES.map(|role| RoleModel {
                 steps: StepModel::new(role == Role::Decode),
                 speeds: DEFAULT_SPEEDS,
-                least_factor: 1.0,
                 slots: 0,
                 observations: 0,
                 prompts: 0,
                 has_workers: false,
             }),
             speeds: DEFAULT_SPEEDS,
-            least_factor: 1.0,
             lengths: Lengths::default(),
-            survival: LengthDistribution::default(),
             measured: 0,
             first_token_errors: ErrorLog::default(),
             output_token_errors: ErrorLog::default(),
@@ -157,7 +147,7 @@ impl PoolModel {
     }
 
     pub(super) fn is_due(&self, now: Micros) -> bool {
-        self.has_news && (now.since(self.updated) >= UPDATE_INTERVAL || self.observations <= IMMEDIATE_UPDATES)
+        self.has_news && now.since(self.updated) >= UPDATE_INTERVAL
     }
 
     /// Gives the workers in `slots` their speeds.
@@ -183,10 +173,6 @@ impl PoolModel {
             expert_ns_per_token: prefill.expert_ns_per_token,
             ..decode
         };
-        let decoding = [Role::Both, Role::Decode].map(|role| self.role(role));
-        let relative = |model: &RoleModel| f64::from(model.speeds.step_us) / f64::from(decode.step_us);
-        let factors = decoding.into_iter().filter(|model| model.has_workers);
-        self.least_factor = factors.fold(1.0, |least, model| least.min(model.least_factor * relative(model)));
     }
 }
 
@@ -210,7 +196,6 @@ impl RoleModel {
         let usual = factors.get(factors.len().saturating_sub(1) / 4).copied().unwrap_or(1.0);
         let has_groups = ledger.has_groups() && slots.iter().any(|slot| ledger.leads_group(*slot));
         self.speeds = self.steps.speeds(1.0, has_groups, self.speeds);
-        self.least_factor = factors.first().map_or(1.0, |least| least.min(1.0));
         let mut measured = 0;
         for slot in slots {
             let Some(state) = workers[slot.at()].as_mut() else {

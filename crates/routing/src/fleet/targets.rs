@@ -20,7 +20,7 @@ impl WorkerState {
     fn sum_up(&self, now: Micros, slot: Slot, model: &PoolModel, ledger: &mut Ledger) {
         if let Some(load) = ledger.load_to_sum_up(now, slot) {
             let forecast = StepForecast {
-                lengths: &model.survival,
+                lengths: &model.lengths,
                 usual_tokens: model.lengths.running().unwrap_or(USUAL_TOKENS),
                 step_us: self.batch(&self.speeds, &load, 0.0).later_step_us,
                 empty_step_us: self.speeds.step_us.into(),

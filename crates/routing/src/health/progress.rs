@@ -68,8 +68,6 @@ pub(crate) struct Progress {
     earlier_silence: Micros,
     /// The longest prefill that may be running. Not every engine computes prompts in chunks, so it may be one silent step.
     step_us: u64,
-    /// The estimated time of the prefills that were sent during the silence. They count once the worker has got to them.
-    next_step_us: u64,
     /// The last counters, and when they were read.
     counters: Option<(Counters, Micros)>,
     /// Start of the first probe that is still without an answer.
@@ -96,16 +94,13 @@ impl Progress {
     pub(crate) fn on_sent(&mut self, now: Micros, step_us: u64) {
         self.open += 1;
         self.tried = now;
-        self.expect_step(now, step_us);
+        self.expect_step(step_us);
         self.silent_since.get_or_insert(now.since(self.earlier_silence));
     }
 
     /// The worker, or another rank of its group, may make a step of `step_us`.
-    pub(crate) fn expect_step(&mut self, now: Micros, step_us: u64) {
-        self.next_step_us = self.next_step_us.max(step_us);
-        if self.silence(now) < COUNTERS_AFTER {
-            self.step_us = self.next_step_us;
-        }
+    pub(crate) fn expect_step(&mut self, step_us: u64) {
+        self.step_us = self.step_us.max(step_us);
     }
 
     /// A request no longer waits for the worker. `was_answered`: the engine ended it, even if with an error.
@@ -114,7 +109,7 @@ impl Progress {
         if self.open == 0 && !self.is_stalled(now, service_us) {
             self.earlier_silence = if was_answered { Micros(0) } else { self.silence(now) };
             self.silent_since = None;
-            (self.step_us, self.next_step_us) = (0, 0);
+            self.step_us = 0;
         }
     }
 
@@ -138,8 +133,9 @@ impl Progress {
         self.silent_since = (self.open > 0).then_some(now);
         self.earlier_silence = Micros(0);
         self.probed_since = None;
-        self.next_step_us *= u64::from(has_prefills);
-        self.step_us = self.next_step_us;
+        if !has_prefills {
+            self.step_us = 0;
+        }
     }
 
     /// The worker is paused. If it says so itself, its silence is expected.

@@ -12,7 +12,7 @@ const TESTS_PER_FAILURE: u8 = 4;
 const CHECK_INTERVAL: Micros = Micros::from_ms(50);
 const TEST_INTERVAL: Micros = Micros::from_ms(250);
 /// Failures in a row, each of a request that another worker then served, that are proof. A request that fails by chance, at
-/// any rate, does this once in 4^5 tries at most, and only on a worker that serves nobody else meanwhile.
+/// any rate, does this once in 3^5 tries at most, and only on a worker that serves nobody else meanwhile.
 const SERVED_ELSEWHERE_MIN: u8 = 5;
 /// Time for which a test decides whether a worker's rejections mean overload.
 const OVERLOAD_KNOWN_FOR: Micros = Micros::from_ms(60_000);
@@ -139,10 +139,5 @@ impl Suspicion {
         }
         self.served_elsewhere = self.served_elsewhere.saturating_add(1);
         is_on_trial || self.served_elsewhere >= SERVED_ELSEWHERE_MIN
-    }
-
-    /// A request that failed here has failed on another worker too.
-    pub(crate) fn on_failed_elsewhere(&mut self) {
-        self.served_elsewhere = 0;
     }
 }

@@ -31,10 +31,6 @@ const MEMORY_ROUNDS: f64 = 8.0;
 const PROBE_ROUNDS: f64 = 3.0;
 /// Rounds between two probes of a greater depth, and between two checks of a smaller one. They double up to the second number.
 const PAUSE_ROUNDS: [f64; 2] = [8.0, 64.0];
-/// While a greater depth takes at most this share of the time, the next one is tried at once.
-const CLEAR_GAIN: f64 = 0.75;
-/// A depth that takes this multiple of the time belongs to an engine that has changed. It ends after one round.
-const CLEAR_LOSS: f64 = 1.5;
 /// The first probe is never deeper, and it ends after one round up to the second number.
 const FIRST_PROBE_MAX: u32 = 8;
 const SHORT_PROBE_MAX: u32 = 3;
@@ -216,11 +212,7 @@ impl PrefillConcurrency {
         let (waiting, backlog) = (load.prefills(), load.own.prefill_work + load.others.prefill_work);
         self.speeds = *speeds;
         self.end_step(reading.at);
-        if self.is_first_probe() && waiting == Prefills::NONE && sending.waited == Micros(0) {
-            // The queue is gone, and the probe has shown nothing.
-            self.descend(ProbePhase::Settled);
-            self.pause = self.pause_rounds;
-        } else if self.may_ascend(sending) {
+        if self.may_ascend(sending) {
             self.ascend();
         }
         if self.began.is_none() {
@@ -315,11 +307,10 @@ impl PrefillConcurrency {
         let share = self.tally.time_share(below, self.speeds.attention_tokens);
         let is_close = (TIME_SHARE_MAX..CLOSE_SHARE).contains(&share);
         let is_short = self.is_first_probe() && self.prompts <= SHORT_PROBE_MAX && !is_close;
-        let is_lost = self.below.len() > 1 && share > CLEAR_LOSS;
-        let patience = if is_short || is_lost { 1.0 } else { PROBE_ROUNDS };
+        let patience = if is_short { 1.0 } else { PROBE_ROUNDS };
         // A wrong cost of attention would make longer prompts look like a gain.
-        let is_slow = |attention_tokens| self.tally.time_share(below, attention_tokens) > TIME_SHARE_MAX;
-        if is_slow(self.speeds.attention_tokens) || (self.is_first_probe() && is_slow(u32::MAX)) {
+        let is_slow_by_tokens = self.is_first_probe() && self.tally.time_share(below, u32::MAX) > TIME_SHARE_MAX;
+        if share > TIME_SHARE_MAX || is_slow_by_tokens {
             self.has_failed |= is_oldest && rounds >= patience;
             return;
         }
@@ -342,13 +333,7 @@ impl PrefillConcurrency {
         let wait = if self.below.is_empty() { LONG_WAIT } else { Micros(1) };
         // A request that finds a worker without prompts has waited for something else.
         let is_wanted = sending.waited >= wait && (sending.load.waiting() > 0 || !self.below.is_empty());
-        let is_clear =
-            |(_, below): &(u32, Tally)| self.tally.time_share(below, self.speeds.attention_tokens) <= CLEAR_GAIN;
-        let rounds = if self.below.last().is_none_or(is_clear) {
-            1.0
-        } else {
-            PROBE_ROUNDS
-        };
+        let rounds = if self.below.is_empty() { 1.0 } else { PROBE_ROUNDS };
         let is_wanted = is_wanted && (sending.may_begin_probe || !self.below.is_empty());
         match self.phase {
             _ if self.has_failed || self.prompts == DEPTH_MAX => false,

@@ -30,6 +30,7 @@ pub(crate) use timing::{PrefillPeriod, Progressed};
 
 use super::meter::{Meter, Reading};
 use crate::Micros;
+use crate::average::MovingMean;
 use crate::ids::Slot;
 use crate::units::Sequences;
 use groups::{GroupId, Groups};
@@ -121,7 +122,7 @@ pub struct Ledger {
     /// Releases of reservations that were released before.
     pub(crate) released_twice: u64,
     hidden: HiddenPrefills,
-    typical_work: Option<u64>,
+    typical_work: MovingMean<16>,
     /// Number of reservations with a TPOT SLO.
     followed: usize,
 }
@@ -129,7 +130,7 @@ pub struct Ledger {
 impl Ledger {
     /// Mean prefill work of about the last 16 requests. It stands for that of a request that no router has reserved.
     pub(crate) fn typical_work(&self) -> u64 {
-        self.typical_work.unwrap_or(512)
+        self.typical_work.get().map_or(512, |work| work as u64)
     }
 
     /// Number of reservations that haven't been released.
@@ -163,7 +164,7 @@ impl Ledger {
     /// Adds a reservation that begins with a prefill. Returns `None` if there are [`MAX_RESERVATIONS`] already.
     pub(crate) fn reserve(&mut self, now: Micros, slot: Slot, demand: RequestLoad) -> Option<ReservationId> {
         let id = self.add(now, slot, demand, Stage::Prefill)?;
-        self.typical_work = Some((self.typical_work() * 15 + demand.new_work) / 16);
+        self.typical_work.add(demand.new_work as f64);
         self.extend_period(now, slot, &demand);
         let worker = self.worker_mut(slot);
         worker.untold_work = worker.untold_work.saturating_add(demand.new_work);

@@ -1,9 +1,7 @@
 //! Adds up what a worker has done for all routers. The difference of two readings explains the time between them.
 
 use crate::Micros;
-
-/// Averaging time of the rate of prefills: dozens of them, and less than the time in which traffic shifts.
-const AVERAGING_US: f64 = 8e6;
+use crate::average::DecayingSum;
 
 /// The sums of one worker at one time.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
@@ -24,8 +22,6 @@ pub(crate) struct Reading {
     unseen: u32,
     /// How often requests waited there for something other than prefills.
     held_up: u32,
-    /// How often it ran fewer requests than the ledger assumed.
-    fewer: u32,
 }
 
 /// What a worker has done between two readings.
@@ -46,8 +42,6 @@ pub(crate) struct Span {
     pub(crate) had_unseen_work: bool,
     /// Whether requests waited for a slot or for memory.
     pub(crate) was_held_up: bool,
-    /// Whether requests still waited that were assumed to run.
-    pub(crate) ran_fewer: bool,
 }
 
 /// Prefills that were done.
@@ -66,7 +60,6 @@ impl Reading {
             own_sequence_us: self.own_sequence_us,
             unseen: self.unseen.wrapping_add(group.unseen),
             held_up: self.held_up,
-            fewer: self.fewer,
             ..group
         }
     }
@@ -93,7 +86,6 @@ impl Reading {
             own_sequences: mean(self.own_sequence_us - earlier.own_sequence_us),
             had_unseen_work: self.unseen != earlier.unseen,
             was_held_up: self.held_up != earlier.held_up,
-            ran_fewer: self.fewer != earlier.fewer,
         }
     }
 }
@@ -107,8 +99,8 @@ pub(crate) struct Meter {
     expert_sequences: f64,
     /// Prefill work of other routers that is in the sums, but hasn't been done.
     others_backlog: f64,
-    /// Prefill work for each microsecond, as of the last change.
-    work_rate: f64,
+    /// Prefill work of dozens of prompts, and of less than the time in which traffic shifts.
+    recent_work: DecayingSum<8>,
 }
 
 impl Meter {
@@ -132,7 +124,6 @@ impl Meter {
 
     /// Call after each change of the worker's load. `others_backlog` is the outstanding prefill work of other routers.
     pub(crate) fn set_load(&mut self, now: Micros, sequences: f64, context: f64, others_backlog: u64) {
-        self.work_rate = self.work_rate(now);
         self.sums = Reading {
             prefill_tokens: self.sums.prefill_tokens,
             ..self.read(now)
@@ -159,18 +150,16 @@ impl Meter {
         self.sums.prefill_tokens += done.tokens;
         self.sums.prefill_pairs += done.pairs;
         self.sums.expert_tokens += done.expert_tokens;
-        self.work_rate += done.work / AVERAGING_US;
+        self.recent_work.add(self.sums.at, done.work);
     }
 
-    pub(crate) fn note(&mut self, has_unseen_work: bool, is_held_up: bool, runs_fewer: bool) {
-        self.sums.fewer = self.sums.fewer.wrapping_add(runs_fewer.into());
+    pub(crate) fn note(&mut self, has_unseen_work: bool, is_held_up: bool) {
         self.sums.unseen = self.sums.unseen.wrapping_add(has_unseen_work.into());
         self.sums.held_up = self.sums.held_up.wrapping_add(is_held_up.into());
     }
 
     /// Recent prefill work for each microsecond, in tokens at zero context.
     pub(crate) fn work_rate(&self, now: Micros) -> f64 {
-        let passed = now.since(self.sums.at).0 as f64 / AVERAGING_US;
-        self.work_rate / (1.0 + passed * (1.0 + passed / 2.0))
+        self.recent_work.rate(now)
     }
 }

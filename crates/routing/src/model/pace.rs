@@ -145,9 +145,7 @@ impl Pace {
                 found += 1;
             }
         }
-        // The first response of an engine is often slow, so one observation is never enough.
-        let is_new = evidence.factor >= SLOW_FROM && found == self.count && found > 1;
-        (found >= evidence.count || is_new).then(|| {
+        (found >= evidence.count).then(|| {
             *ratios[..found]
                 .select_nth_unstable_by((found - 1) / 2, f64::total_cmp)
                 .1

@@ -23,16 +23,12 @@ const MAX_PATHS: usize = 16_384;
 const MEMORY: Micros = Micros::from_ms(600_000);
 /// A transfer is slow if it takes twice the usual time, and this much more.
 const NOISE_US: u64 = 50_000;
-/// A slow transfer that takes this long needs no confirmation. Connectors finish their handshakes sooner.
-const CERTAIN_US: u64 = 3_000_000;
 /// Shorter transfers consist mostly of fixed costs, and say little about the path.
 const LONG_TOKENS: u32 = 1_024;
 /// The cost of a failed transfer in prefills: the lost one, and one that stalls the responses of a decode worker.
 const FAILURE_PREFILLS: u64 = 4;
 /// The time between two probes doubles within this range while they find nothing.
 const PROBE_WAIT: [Micros; 2] = [Micros::from_ms(5_000), Micros::from_ms(30_000)];
-/// A probe is also due after this number of transfers, so that a large fleet gets more probes.
-const TRANSFERS_PER_PROBE: u32 = 100;
 /// Findings leave out younger faults, and all faults of a pool with fewer bad transfers than this.
 const REPORTED_FROM: (Micros, u32) = (Micros::from_ms(5_000), 3);
 
@@ -121,9 +117,8 @@ pub(crate) struct Paths {
     /// When `ends` was computed, and whether there were transfers since.
     updated: Micros,
     has_news: bool,
-    /// When the latest probe was sent, the transfers since, and the probes since a path last recovered.
+    /// When the latest probe was sent,  and the probes since a path last recovered.
     probed: Micros,
-    transfers: u32,
     probes: u32,
 }
 
@@ -224,7 +219,6 @@ impl Paths {
         let evidence = match (before, earlier) {
             (None, _) if has_failed => Evidence::Confirmed,
             (Some(path), _) if has_failed && path.failures != 0 => Evidence::Confirmed,
-            _ if !has_failed && took_us >= CERTAIN_US => Evidence::Confirmed,
             // One handshake or stall delays all transfers that are under way.
             (_, Some(earlier)) if !has_failed && now.since(earlier.since).0 < took_us => earlier.evidence,
             (_, Some(_)) => Evidence::Confirmed,
@@ -250,7 +244,7 @@ impl Paths {
             let (oldest, ..) = by_age.select_nth_unstable(MAX_PATHS / 8);
             oldest.iter().for_each(|(_, pair)| _ = self.known.remove(pair));
         }
-        (self.has_news, self.transfers) = (true, self.transfers.saturating_add(1));
+        self.has_news = true;
         let path = self.known.entry(pair).or_default();
         path.at = now;
         path
@@ -289,13 +283,13 @@ impl Paths {
         } else {
             2
         };
-        now.since(self.probed).0 >= u64::from(patience) * wait_us || self.transfers >= patience * TRANSFERS_PER_PROBE
+        now.since(self.probed).0 >= patience * wait_us
     }
 
     /// Counts a probe, unless an ordinary decision would have expected the same of its path.
     pub(crate) fn on_probe(&mut self, now: Micros, pair: Pair, tokens: u32) {
         if self.usual.is_doubtful(now) || self.extra_us(pair, tokens) != Some(0) {
-            (self.probed, self.transfers, self.probes) = (now, 0, self.probes.saturating_add(1));
+            (self.probed, self.probes) = (now, self.probes.saturating_add(1));
         }
     }
 

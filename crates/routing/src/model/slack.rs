@@ -1,5 +1,6 @@
 //! The chance that a response misses its TPOT SLO, and what a further request adds to that (ADR 26).
 
+use super::lengths::Lengths;
 use crate::Micros;
 
 /// One missed SLO, in the unit of [`Harm`] and [`crate::Risk`].
@@ -15,48 +16,6 @@ const OWN_GAIN: f64 = 0.7;
 const SHORT_SHARE: f32 = 0.25;
 /// The largest factor by which a late response counts as too slow.
 const LATENESS_MAX: f64 = 4.0;
-/// Lengths are counted in four bins for each doubling, up to 65,536 tokens.
-const BINS: usize = 64;
-/// The approximate number of recent responses in the distribution.
-const REMEMBERED: f32 = 1_000.0;
-
-/// The distribution of the lengths of a pool's responses.
-#[derive(Clone, Debug)]
-pub(crate) struct LengthDistribution([f32; BINS + 1]);
-
-impl Default for LengthDistribution {
-    /// Like four responses, of 16 to 4,096 tokens.
-    fn default() -> Self {
-        Self(std::array::from_fn(|bin| ((48.0 - bin as f32) / 8.0).clamp(0.0, 4.0)))
-    }
-}
-
-/// The bin of a length, with a fraction. The bits of a float are linear between two powers of two.
-fn bin_of(tokens: f64) -> f32 {
-    ((tokens as f32).clamp(1.0, 65_535.0).to_bits() - 1f32.to_bits()) as f32 / (1 << 21) as f32
-}
-
-impl LengthDistribution {
-    pub(crate) fn add(&mut self, tokens: u32) {
-        let own = bin_of(tokens.into()) as usize;
-        for (bin, longer) in self.0.iter_mut().enumerate() {
-            *longer += f32::from(bin <= own) - *longer / REMEMBERED;
-        }
-    }
-
-    /// The length that all but this `share` of the responses reach.
-    fn shortest(&self, share: f32) -> f64 {
-        let bins = self.0.partition_point(|longer| *longer >= (1.0 - share) * self.0[0]);
-        f32::from_bits(1f32.to_bits() + ((bins.saturating_sub(1) as u32) << 21)).into()
-    }
-
-    /// How many responses were longer. One more is always possible.
-    fn longer_than(&self, tokens: f64) -> f64 {
-        let at = bin_of(tokens);
-        let (from, to) = (self.0[at as usize], self.0[at as usize + 1]);
-        f64::from(from + (to - from) * (at - at as usize as f32)) + 0.5
-    }
-}
 
 /// What a response should keep to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,7 +33,7 @@ pub(crate) struct TpotSlo {
 impl TpotSlo {
     /// The longest pause right after its first token that a response with steps of `step_us` makes up for, even if it is short; `None` if
     /// it is late anyway.
-    pub(crate) fn bearable_stall(&self, lengths: &LengthDistribution, step_us: f64) -> Option<Micros> {
+    pub(crate) fn bearable_stall(&self, lengths: &Lengths, step_us: f64) -> Option<Micros> {
         let limit = if self.limit > 0 { self.limit } else { u32::MAX };
         let (gain_us, tokens) = (
             self.token.0 as f64 - step_us,
@@ -92,7 +51,7 @@ impl TpotSlo {
 /// What the responses of a worker can expect.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StepForecast<'a> {
-    pub(crate) lengths: &'a LengthDistribution,
+    pub(crate) lengths: &'a Lengths,
     pub(crate) usual_tokens: f64,
     /// The time of their further steps, and that of an empty one.
     pub(crate) step_us: f64,
@@ -111,7 +70,7 @@ pub(crate) struct ResponseProgress {
 
 impl ResponseProgress {
     /// The chance that it ends behind its SLO, after a pause and with further steps of `step_us`.
-    pub(crate) fn risk(&self, lengths: &LengthDistribution, stall_us: f64, step_us: f64) -> f64 {
+    pub(crate) fn risk(&self, lengths: &Lengths, stall_us: f64, step_us: f64) -> f64 {
         let target_us = self.tpot_slo.token.0 as f64;
         let debt_us = self.spent_us + stall_us - target_us * (self.tokens - 1.0);
         let gain_us = (target_us - step_us) * OWN_GAIN;

@@ -35,8 +35,6 @@ const NOISE: f64 = 0.12;
 const SURPRISE_MAX: f64 = 1.5;
 /// Time after which everything is as unknown as at the start. Observations of a busy pool count for about a minute.
 const DRIFT_US: f64 = 2e10;
-/// A change of the pool's speed sets the count of observations back to this number, so that the model learns quickly again.
-const RELEARN_FROM: u32 = 32;
 
 /// What an engine has done in some time.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
@@ -225,7 +223,6 @@ impl StepModel {
     /// The engines take `factor` times as long as the model says.
     pub(crate) fn rescale(&mut self, factor: f64) {
         self.costs = self.costs.map(|cost| cost * factor);
-        self.observations = self.observations.min(RELEARN_FROM);
         self.keep_plausible();
     }
 

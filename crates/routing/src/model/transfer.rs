@@ -3,10 +3,10 @@
 //! The time of a fetch from another tier can't be separated from the prefill after it, so fetch speeds keep their defaults.
 
 use super::speeds::{DEFAULT_SPEEDS, Speeds};
-use crate::Micros;
+use crate::{Micros, average};
 
-/// Half-life of an observation's weight: it follows changes of the network, and survives a pause in traffic.
-const HALF_LIFE: Micros = Micros::from_ms(120_000);
+/// Averaging time of the observations: it follows changes of the network, and survives a pause in traffic.
+const MEMORY: Micros = Micros::from_ms(180_000);
 /// Times above this multiple of the expected one are limited to it: they come from lost packets.
 const OUTLIER_FACTOR: f64 = 8.0;
 /// Weight of a time above the line. So the line follows the quick paths, even if most are slow.
@@ -15,15 +15,6 @@ const SLOWER_WEIGHT: f64 = 0.125;
 const PRIOR_TOKENS: [u32; 2] = [64, 4_096];
 /// After this time without a transfer, the line itself may be the reason why no request is disaggregated.
 const SILENCE: Micros = Micros::from_ms(10_000);
-/// Maximum total weight of observations; beyond it, older ones lose weight.
-const MAX_WEIGHT: f64 = 512.0;
-
-/// The factor by which a weight decays in `span`: exactly half after each half-life, and linear in between.
-fn decay(span: Micros) -> f64 {
-    let halves = (span.0 / HALF_LIFE.0).min(60);
-    let rest = (span.0 % HALF_LIFE.0) as f64 / HALF_LIFE.0 as f64;
-    (1.0 - rest / 2.0) / (1u64 << halves) as f64
-}
 
 /// The time of a transfer on a sound path.
 #[derive(Clone, Copy, Debug)]
@@ -85,7 +76,7 @@ impl UsualTransfer {
         let is_disproved = self.is_doubtful(now) && took_us < usual_us / 2.0;
         let kept = match is_disproved {
             true => 0.0,
-            false => decay(now.since(self.at)).min(MAX_WEIGHT / (self.sums[0] + 1.0)),
+            false => average::weight(now.since(self.at), MEMORY),
         };
         (self.sums, self.at) = (self.sums.map(|sum| sum * kept), self.at.max(now));
         let weight = if took_us > usual_us { SLOWER_WEIGHT } else { 1.0 };

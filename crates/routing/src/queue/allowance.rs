@@ -22,10 +22,10 @@ pub(super) const UNLIMITED: u32 = u32::MAX;
 /// For how long a request of this size may wait for slack. Short prompts don't wait: that would multiply their time for little gain.
 /// In a group, those with a TTFT SLO do. They pause many more responses, and other ranks can pause their own.
 pub(super) fn spare_time(claim: &Claim, size: Footprint) -> Micros {
-    let limit = claim.target.into_iter().chain(claim.deadline).min();
+    let limit = claim.ttft_slo.into_iter().chain(claim.deadline).min();
     let planned_us = (TARGET_SHARE * limit.unwrap_or(UNNAMED_TARGET).0 as f64) as u64;
     let spare_us = planned_us.saturating_sub(size.prefill_us + LOOKAHEAD.0);
-    if size.stalls_group && claim.target.is_some() {
+    if size.stalls_group && claim.ttft_slo.is_some() {
         return Micros(spare_us);
     }
     Micros(if size.is_long {

@@ -156,7 +156,7 @@ impl Entry {
             claim,
             arrived,
             rank: arrived.plus(delay),
-            late_from: arrived.plus(claim.target.map_or(Micros::NEVER, |target| target.since(needed))),
+            late_from: arrived.plus(claim.ttft_slo.map_or(Micros::NEVER, |target| target.since(needed))),
             size,
             spare_time: spare_time(&claim, size),
             hold: if begins { Hold::Possible } else { Hold::None },

@@ -241,7 +241,7 @@ impl Queue {
     fn spares(&mut self, view: View<'_>, entry: &Entry, workers: &[WorkerView]) -> bool {
         let contention = self.contention(view);
         let is_rare =
-            entry.claim.target.is_some() && contention.own_queue + contention.other_queues < contention.workers;
+            entry.claim.ttft_slo.is_some() && contention.own_queue + contention.other_queues < contention.workers;
         let share_us =
             SPARED_PARTS * (1 + contention.other_routers) * entry.size.prefill_us / contention.workers.max(1);
         let is_idle = |worker: &WorkerView| worker.unsuitable.is_none() && worker.load.in_flight() == 0;

@@ -159,14 +159,6 @@ impl Health {
         if suspicion.is_open() {
             self.suspects.insert(worker);
         }
-        if kind == Kind::Witness {
-            let earlier = self.quarantine.of(ticket.fingerprint);
-            for (other, _) in earlier.filter(|(other, found)| *other != worker && found.kind == Kind::Witness) {
-                if let Some(state) = fleet.by_id_mut(other) {
-                    state.suspicion.on_failed_elsewhere();
-                }
-            }
-        }
         if !ticket.has_stalled {
             self.add_incident(now, fleet, ticket, worker, kind);
         }

@@ -185,14 +185,7 @@ impl Routing {
         let is_left = outcome.by != EndedBy::Engine;
         let (progress, total) = (ticket.progress, outcome.length.total);
         if (is_done || is_left) && (ticket.usage.is_some() || progress.shown.events > 0) {
-            model
-                .lengths
-                .on_ended(total / progress.sequences.get(), ticket.max_output);
-            model.survival.add(output);
-            let usage = ticket.usage.filter(|_| ticket.first_token.is_some());
-            if let Some(bytes) = usage.and_then(|usage| progress.bytes_per_token(usage)) {
-                model.lengths.on_text(bytes);
-            }
+            model.lengths.on_ended(total / progress.sequences.get(), output);
             // Sizing counts requests, so the choices of one take a slot as long as one long answer would.
             self.sizer(now).count_response(worker, total);
         }

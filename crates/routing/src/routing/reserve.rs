@@ -7,7 +7,7 @@ use crate::cache::overlay::OverlayId;
 use crate::choice::cost::sum;
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{RequestLoad, ReservationId};
-use crate::load::utilization::RECENT_PREFILL;
+
 use crate::model::speeds::pairs;
 use crate::queue::{pool::Dispatch, view::View};
 use crate::{Decision, Inputs, KeySource, Micros, Plan, RequestFacts, Slot, ViewState};
@@ -174,11 +174,11 @@ impl Routing {
                 continue;
             };
             if *rank == sending.prefill {
-                state.recent_work.add(now, terms.new_work);
-                state.recent_prefills.add(now, RECENT_PREFILL);
+                state.recent_work.add(now, terms.new_work as f64);
+                state.recent_prefills.add(now, 1.0);
                 state.progress.on_sent(now, sum([terms.fetch_us, terms.prefill_us]));
             } else {
-                state.progress.expect_step(now, terms.prefill_us);
+                state.progress.expect_step(terms.prefill_us);
             }
         }
     }
@@ -249,7 +249,6 @@ impl Routing {
         let is_guess =
             prefix.is_unindexed && (choice.is_crowded || (inputs.waiting > 0 && choice.speculative_tokens > 0));
         let used_tokens = inputs.capacity_tokens * u64::from(inputs.kv_usage) / 1024 + inputs.queued_tokens;
-        let model = (self.worker(choice.answering_worker())).and_then(|facts| self.fleet.model(&facts.pool));
         let mut states = sending.slots().filter_map(|slot| self.fleet.get(slot));
         Ticket {
             prompt_tokens: request.prompt_tokens,
@@ -257,10 +256,7 @@ impl Routing {
             remembered: previous.map(|previous| previous.tokens.min(request.prompt_tokens)),
             dispatch: None,
             prompts: request.prompts.max(1),
-            progress: TokenCount::new(
-                request,
-                model.map(|model| model.lengths).unwrap_or_default().bytes_per_token(),
-            ),
+            progress: TokenCount::new(request),
             plan: choice.plan,
             prefill,
             decode,

@@ -47,7 +47,7 @@ impl<'a> Status<'a> {
     #[must_use]
     pub fn cache_in_use(self, worker: WorkerId) -> u64 {
         let state = self.routing.fleet.by_id(worker);
-        state.map_or(0, |w| w.recent_tokens.work(self.now))
+        state.map_or(0, |w| w.recent_tokens.get(self.now) as u64)
     }
 
     /// The load of a worker, separated by source.

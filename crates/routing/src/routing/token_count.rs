@@ -17,9 +17,8 @@ use crate::{Length, RequestFacts};
 const JOINED_FROM: f64 = 1.25;
 /// A response with fewer bytes per token has tokens that its text lacks.
 const BYTES_PER_TOKEN_MIN: f64 = 2.0;
-/// A response shows its bytes per token if it has at least 16 tokens, and at most a quarter of them was hidden.
-const TELLING_TOKENS: u32 = 16;
-const HIDDEN_SHARE_MAX: f64 = 0.25;
+/// Bytes of text for each token of a response without a count, as in English.
+const BYTES_PER_TOKEN: f64 = 4.0;
 
 /// What an engine has sent of a response. With several choices, events, text and tokens are those of the longest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -43,8 +42,6 @@ pub(super) struct TokenCount {
     pub(super) sequences: Sequences,
     /// The client's limit for each of them.
     limit: u32,
-    /// What is usual in its pool.
-    bytes_per_token: f64,
     pub(super) shown: Shown,
     /// The latest count, and the count by the worker's steps alone.
     tokens: f64,
@@ -76,7 +73,7 @@ impl Shown {
 }
 
 impl TokenCount {
-    pub(super) fn new(request: &RequestFacts<'_>, bytes_per_token: f64) -> Self {
+    pub(super) fn new(request: &RequestFacts<'_>) -> Self {
         Self {
             sequences: request.sequences(),
             limit: if request.max_output > 0 {
@@ -84,7 +81,6 @@ impl TokenCount {
             } else {
                 u32::MAX
             },
-            bytes_per_token,
             shown: Shown::default(),
             tokens: 1.0,
             by_steps: 1.0,
@@ -104,7 +100,7 @@ impl TokenCount {
         if shown.events == 0 {
             self.tokens = self.by_steps;
         } else if shown.events != self.shown.events {
-            let sent = shown.tokens_at(self.bytes_per_token);
+            let sent = shown.tokens_at(BYTES_PER_TOKEN);
             // The next event may be nearly full.
             let most = sent + (sent / f64::from(shown.events) - 1.0).max(0.0);
             let hidden = *self.hidden.get_or_insert((self.by_steps - most).max(0.0));
@@ -123,7 +119,7 @@ impl TokenCount {
         let (sequences, all_bytes) = (f64::from(self.sequences.get()), f64::from(shown.all_text_bytes));
         let Some(total) = usage else {
             let hidden = self.hidden.filter(|_| shown.tokens.is_none()).unwrap_or(0.0);
-            let longest = (hidden + shown.tokens_at(self.bytes_per_token)).min(self.limit.into());
+            let longest = (hidden + shown.tokens_at(BYTES_PER_TOKEN)).min(self.limit.into());
             let times = if shown.text_bytes > 0 {
                 all_bytes / f64::from(shown.text_bytes)
             } else {
@@ -149,27 +145,19 @@ impl TokenCount {
         let is_at_limit = usage / self.sequences.get() >= self.limit;
         self.sequences == Sequences::ONE || is_at_limit || self.shown.tokens.is_some() || self.shown.text_bytes > 0
     }
-
-    /// The bytes per token of a stream with this `usage`, if it has shown most of its tokens.
-    pub(super) fn bytes_per_token(&self, usage: u32) -> Option<f64> {
-        let (all, hidden) = (f64::from(usage), self.hidden? * f64::from(self.sequences.get()));
-        let is_telling = usage >= TELLING_TOKENS && hidden <= HIDDEN_SHARE_MAX * all;
-        (is_telling && self.shown.events > 0 && self.shown.text_bytes > 0)
-            .then(|| f64::from(self.shown.all_text_bytes) / (all - hidden))
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn progress(choices: u32, max_output: u32, bytes_per_token: f64) -> TokenCount {
+    fn progress(choices: u32, max_output: u32) -> TokenCount {
         let request = RequestFacts {
             choices,
             max_output,
             ..RequestFacts::default()
         };
-        TokenCount::new(&request, bytes_per_token)
+        TokenCount::new(&request)
     }
 
     fn text(events: u32, text_bytes: u32) -> Shown {
@@ -196,16 +184,15 @@ mod tests {
             tokens: Some(90),
             ..text(30, 4_000)
         };
-        for (name, shown, bytes_per_token, steps, expected) in [
-            ("single tokens", text(100, 450), 4.0, 300.0, 100),
-            ("a model that is too slow", text(100, 400), 4.0, 20.0, 100),
-            ("other clients have short tokens", text(100, 400), 1.0, 99.0, 100),
-            ("joined", text(5, 400), 4.0, 109.0, 110),
-            ("joined, with a model that is too fast", text(5, 400), 4.0, 300.0, 119),
-            ("counted, with a model that is too slow", counted, 4.0, 20.0, 90),
-            ("counted, with a model that is too fast", counted, 4.0, 300.0, 92),
+        for (name, shown, steps, expected) in [
+            ("single tokens", text(100, 450), 300.0, 100),
+            ("a model that is too slow", text(100, 400), 20.0, 100),
+            ("joined", text(5, 400), 109.0, 110),
+            ("joined, with a model that is too fast", text(5, 400), 300.0, 119),
+            ("counted, with a model that is too slow", counted, 20.0, 90),
+            ("counted, with a model that is too fast", counted, 300.0, 92),
         ] {
-            let progress = &mut progress(1, 0, bytes_per_token);
+            let progress = &mut progress(1, 0);
             assert_eq!(counts(progress, &[(shown, steps)]), [expected], "{name}");
         }
     }
@@ -215,25 +202,20 @@ mod tests {
         let (before, call, preempted) = (text(21, 84), text(22, 244), text(22, 88));
         for (after, expected) in [(call, 61), (preempted, 22)] {
             let looks = [(before, 20.0), (before, 20.0), (after, 20.0)];
-            assert_eq!(counts(&mut progress(1, 0, 4.0), &looks), [21, 41, expected]);
+            assert_eq!(counts(&mut progress(1, 0), &looks), [21, 41, expected]);
         }
-        let mut paused = progress(1, 0, 4.0);
+        let mut paused = progress(1, 0);
         counts(&mut paused, &[(before, 20.0)]);
         assert_eq!(paused.count(before, 41.0, false), 21.0);
     }
 
     #[test]
-    fn hidden_reasoning_stays_counted_and_teaches_no_bytes_per_token() {
-        let mut held = progress(1, 0, 4.0);
+    fn hidden_reasoning_stays_counted() {
+        let mut held = progress(1, 0);
         held.on_held();
         let looks = [(text(0, 0), 99.0), (text(10, 40), 20.0), (text(30, 120), 20.0)];
         assert_eq!(counts(&mut held, &looks), [100, 120, 140]);
         assert_eq!(held.length(text(40, 160), None).longest, 150);
-        assert_eq!(held.bytes_per_token(140), None);
-
-        let mut open = progress(1, 0, 4.0);
-        counts(&mut open, &[(text(30, 150), 29.0)]);
-        assert_eq!(open.bytes_per_token(30), Some(5.0));
     }
 
     #[test]
@@ -250,9 +232,9 @@ mod tests {
             ("mostly hidden", of(20, 40, 80), 0, Some(400), (110, 400)),
             ("no usage", of(9, 1_000, 1_600), 0, None, (250, 400)),
         ] {
-            let Length { longest, total } = progress(4, limit, 4.0).length(shown, usage);
+            let Length { longest, total } = progress(4, limit).length(shown, usage);
             assert_eq!((longest, total), expected, "{name}");
         }
-        assert!(progress(4, 100, 4.0).knows_longest(400) && !progress(4, 101, 4.0).knows_longest(400));
+        assert!(progress(4, 100).knows_longest(400) && !progress(4, 101).knows_longest(400));
     }
 }

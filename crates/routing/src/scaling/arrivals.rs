@@ -1,12 +1,12 @@
 //! Measures what clients ask of a pool: the rate of their requests, and what those are like.
 
 use super::seen::Seen;
-use crate::Micros;
+use crate::{Micros, average};
 
-/// Averaging time of the rate, in seconds: well below the start time of an engine.
-const RATE_MEMORY_S: f64 = 60.0;
+/// Averaging time of the rate: well below the start time of an engine.
+const RATE_MEMORY: Micros = Micros::from_ms(60_000);
 /// Averaging time of lengths. Rare long prompts are much of the work, so they need more samples.
-const SHAPE_MEMORY_S: f64 = 300.0;
+const SHAPE_MEMORY: Micros = Micros::from_ms(300_000);
 /// The shortest time over which a rate is taken, in seconds.
 const SPAN_MIN_S: f64 = 10.0;
 /// Recent responses from which their length, and the model of an engine, count as known.
@@ -93,13 +93,9 @@ pub(crate) struct Arrivals {
     pub(crate) seen: Seen,
 }
 
-fn seconds(time: Micros) -> f64 {
-    time.ms() / 1e3
-}
-
 /// The weights of something of this age: in the rate, and in the lengths.
 fn weights(age: Micros) -> [f64; 2] {
-    [RATE_MEMORY_S, SHAPE_MEMORY_S].map(|memory_s| libm::exp(-seconds(age) / memory_s))
+    [RATE_MEMORY, SHAPE_MEMORY].map(|memory| average::weight(age, memory))
 }
 
 impl Arrivals {
@@ -126,7 +122,7 @@ impl Arrivals {
         }
         let [rate, shape] = weights(now.since(self.at));
         self.at = now;
-        self.span_s = rate * self.span_s + (1.0 - rate) * RATE_MEMORY_S;
+        self.span_s = rate * self.span_s + (1.0 - rate) * RATE_MEMORY.as_seconds();
         self.requests *= rate;
         let lengths = [
             &mut self.prompt_tokens,
@@ -154,7 +150,7 @@ impl Arrivals {
             self.own_tokens.add(shape, prompt.own_tokens.into());
             self.own_tokens_squared.add(shape, f64::from(prompt.own_tokens).powi(2));
             if let Some(pause) = prompt.pause {
-                self.pause_s.add(shape, seconds(pause));
+                self.pause_s.add(shape, pause.as_seconds());
             }
         }
     }

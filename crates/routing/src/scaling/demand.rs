@@ -202,15 +202,7 @@ impl Sizer<'_> {
         let with_ready = 1.0 + ready / running.max(1.0);
         let by_responses = prefill.for_responses().max(decode.for_responses()) * with_ready;
         let ready_us = ready * line.map_or(0.0, |line| line.prefill_us() as f64 / own.all().max(1) as f64);
-        // Held conversations are assumed to be like the admitted ones.
-        let with_held = plan.map_or(1.0, |plan| {
-            plan.conversations.max(1.0)
-                / (plan.conversations - held(all) as f64)
-                    .max(plan.per_worker)
-                    .min(plan.conversations.max(1.0))
-        });
-        let by_prefills =
-            (prefill.prefills + decode.prefills) * gate.useful_share() * with_held + ready_us / CATCH_UP_US;
+        let by_prefills = (prefill.prefills + decode.prefills) * gate.useful_share() + ready_us / CATCH_UP_US;
         let by_role = slots.splits.then(|| {
             // Decode workers compute prompts only because the prefill workers are busy, or because they are short.
             let moved = decode.work_rate * f64::from(supply.speeds.prefill_ns_per_token) * 1e-3;

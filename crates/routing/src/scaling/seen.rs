@@ -6,12 +6,13 @@
 use std::collections::VecDeque;
 
 use super::sizing::{CATCH_UP_S, GROWTH_MAX, USE_MAX};
+use crate::average::DecayingSum;
 use crate::{Micros, Targets, Times};
 
 /// Averaging time of the share of late requests, in seconds.
-const MEMORY_S: f64 = 60.0;
+const MEMORY_S: u64 = 60;
 /// New workers count after this time. They have then cleared the backlog, and its late requests are mostly forgotten.
-const SETTLING: Micros = Micros(((CATCH_UP_S + 2.0 * MEMORY_S) * 1e6) as u64);
+const SETTLING: Micros = Micros::from_ms(1_000 * (CATCH_UP_S as u64 + 2 * MEMORY_S));
 /// Fewer late requests may be an accident.
 const LATE_MIN: f64 = 5.0;
 /// Fewer requests in time may be an accident.
@@ -85,17 +86,15 @@ impl Present {
 /// What this router has seen of one pool.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Seen {
-    /// Recent requests for each [`Punctuality`], as of `at`.
-    requests: [f64; 3],
-    at: Micros,
+    /// Recent requests for each [`Punctuality`].
+    requests: [DecayingSum<MEMORY_S>; 3],
     /// The numbers of workers since the [`SETTLING`] time, each with the time at which it was last seen.
     workers: VecDeque<(Micros, [u32; 2])>,
 }
 
 impl Seen {
     pub(super) fn add(&mut self, now: Micros, punctuality: Punctuality) {
-        (self.requests, self.at) = (self.requests(now), self.at.max(now));
-        self.requests[punctuality as usize] += 1.0;
+        self.requests[punctuality as usize].add(now, 1.0);
     }
 
     pub(super) fn note_workers(&mut self, now: Micros, workers: [u32; 2]) {
@@ -140,8 +139,7 @@ impl Seen {
     }
 
     fn requests(&self, now: Micros) -> [f64; 3] {
-        let kept = libm::exp(-now.since(self.at).ms() / 1e3 / MEMORY_S);
-        self.requests.map(|requests| requests * kept)
+        self.requests.map(|requests| requests.get(now))
     }
 }
 

@@ -16,7 +16,6 @@ const BINS_PER_DOUBLING: usize = 4;
 pub(crate) const PAUSE_MAX: Micros = Micros(BUCKET.0 << (BINS / BINS_PER_DOUBLING));
 /// Time over which the estimates are averaged.
 pub(crate) const MEMORY: Micros = Micros::from_ms(90_000);
-const KEPT_PER_BUCKET: f64 = 1.0 - BUCKET.0 as f64 / MEMORY.0 as f64;
 
 pub(crate) fn bucket(at: Micros) -> u64 {
     at.0 / BUCKET.0
@@ -31,7 +30,7 @@ pub(crate) fn bin_end_s(bin: usize) -> f64 {
 
 /// The weight of an event with an age of `buckets`.
 pub(crate) fn weight(buckets: u64) -> f64 {
-    KEPT_PER_BUCKET.powi(i32::try_from(buckets).unwrap_or(i32::MAX))
+    crate::average::weight(Micros(buckets.saturating_mul(BUCKET.0)), MEMORY)
 }
 
 /// The distribution of pauses. Each turn counts with an amount, such as its tokens.
@@ -114,6 +113,7 @@ impl Pauses {
 
     /// `None` while nothing has gone on.
     pub(crate) fn survival(&mut self, now: Micros) -> Option<PauseDistribution> {
+        let kept = weight(1);
         self.advance(now);
         let returned: f64 = self.returned.iter().sum();
         if returned <= 0.0 {
@@ -126,7 +126,7 @@ impl Pauses {
             }
             paused[bin] += *amount as f64;
             weighted[bin] += weight * *amount as f64;
-            weight *= KEPT_PER_BUCKET;
+            weight *= kept;
         }
         let mut reaching = returned + weighted.iter().sum::<f64>();
         let (mut shares, mut share) = ([0.0; BINS], 1.0);

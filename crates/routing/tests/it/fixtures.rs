@@ -20,8 +20,8 @@ pub fn cold(_: WorkerId) -> Reuse {
 
 pub fn with_targets() -> Claim {
     Claim {
-        target: Some(ms(10_000)),
-        token_target: Some(ms(40)),
+        ttft_slo: Some(ms(10_000)),
+        tpot_slo: Some(ms(40)),
         ..Claim::default()
     }
 }

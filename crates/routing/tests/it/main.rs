@@ -2,10 +2,10 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod aborts;
-mod adapter_slots;
+
 mod cost_model;
 mod demand;
-mod depth;
+
 mod disaggregation;
 mod faults;
 mod fixtures;

@@ -140,7 +140,7 @@ fn slack_binds_lower_classes_and_never_higher_ones() {
     frame.router = RouterName("first".to_owned());
     other.handle_frame(ms(60_000), &frame);
     let late = Claim {
-        target: Some(ms(1)),
+        ttft_slo: Some(ms(1)),
         ..with_targets()
     };
     for routing in [&mut routing, &mut other] {
@@ -200,7 +200,7 @@ fn choice_that_would_be_refused_loses() {
 fn target_out_of_reach_holds_no_lower_class() {
     let mut routing = core(1, &workers(1));
     let claim = Claim {
-        token_target: Some(ms(1)),
+        tpot_slo: Some(ms(1)),
         ..Claim::default()
     };
     let Action::Send(Sent { mut ticket, .. }) =

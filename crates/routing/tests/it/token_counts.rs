@@ -15,8 +15,8 @@ const LOOK_TOKENS: u32 = 20;
 
 fn targets() -> Claim {
     Claim {
-        target: Some(Micros::from_ms(30_000)),
-        token_target: Some(Micros::from_ms(50)),
+        ttft_slo: Some(Micros::from_ms(30_000)),
+        tpot_slo: Some(Micros::from_ms(50)),
         ..Claim::default()
     }
 }

@@ -8,7 +8,7 @@ use crate::world::{Request, Settings, World, keys, seconds};
 const TOKEN: Micros = Micros::from_ms(30);
 
 /// The share of the interactive responses that keep their pace, and the number of batch requests that were served.
-fn run(routers: usize, [tokens, output]: [u32; 2], token_target: Option<Micros>) -> (f64, usize) {
+fn run(routers: usize, [tokens, output]: [u32; 2], tpot_slo: Option<Micros>) -> (f64, usize) {
     let mut world = World::new(&Settings {
         routers,
         ..Settings::default()
@@ -41,7 +41,7 @@ fn run(routers: usize, [tokens, output]: [u32; 2], token_target: Option<Micros>)
             500,
             40 + second * 37 % 300,
             Claim {
-                token_target,
+                tpot_slo,
                 ..Claim::default()
             },
         ));

@@ -50,11 +50,8 @@ fn short_ttft_p90_s(long_tokens: u32) -> f64 {
     }
     assert!(world.settles_within(seconds(60)));
     let calls = short.iter().map(|id| &world.calls[*id]);
-    let mut ttfts: Vec<_> = calls
-        .map(|call| call.first_token.unwrap().since(call.arrived))
-        .collect();
-    ttfts.sort_unstable();
-    ttfts[ttfts.len() * 9 / 10].as_seconds()
+    let ttfts = calls.map(|call| call.first_token.unwrap().since(call.arrived).as_seconds());
+    cairn_numbers::quantile(ttfts, 0.9).unwrap()
 }
 
 #[test]

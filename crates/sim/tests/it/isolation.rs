@@ -1,16 +1,15 @@
 //! Random fleets, queue settings and clients: the queue keeps its order, and no client can starve another.
 //!
-//! The checks see what clients, engines and operators see. `CAIRN_QUEUE_FIRST` and `CAIRN_QUEUE_SEEDS` select a range of seeds,
-//! `CAIRN_QUEUE_ONLY=7,19` selects single ones, and `CAIRN_QUEUE_TRACE=true` prints all calls. See also [`crate::shapes`].
+//! The checks see what clients, engines and operators see. Variables select the [`seeds`], and `CAIRN_QUEUE_TRACE=true` prints all calls.
 #![expect(clippy::print_stdout, reason = "the trace is for whoever repeats a seed")]
 
 mod accounts;
 mod cases;
-mod clients;
+
 mod draw;
 mod findings;
 mod light;
-mod operator;
+
 mod order;
 mod plan;
 mod refusals;
@@ -20,13 +19,15 @@ mod waits;
 
 use cairn_testkit::env_or;
 
-use crate::world::{Settings, World, seconds};
-use clients::Clients;
+use crate::scenario::shapes::with_shapes;
+use crate::scenario::{Operator, seeds};
+use crate::world::{World, seconds};
+
 use findings::{Findings, Rule};
 use light::Conditions;
-use operator::Operator;
+
 use order::Order;
-use plan::{DURATION, Plan};
+use plan::Plan;
 use shares::Shares;
 use waits::Waits;
 
@@ -46,20 +47,10 @@ const RARE: [u64; 10] = [
 ];
 
 /// Runs a plan, and shows `look` the world after the arrivals and after each tick.
-fn run(plan: &Plan, policy: &'static str, mut look: impl FnMut(&mut World, &Operator)) -> World {
-    let mut world = World::new(&Settings {
-        policy: crate::world::policy(policy),
-        ..plan.settings.clone()
-    });
-    let (mut operator, mut clients) = (Operator::new(plan, &mut world), Clients::new(plan));
-    while world.now < DURATION {
-        operator.act(&mut world);
-        clients.act(&mut world);
-        look(&mut world, &operator);
-        world.tick();
-        look(&mut world, &operator);
-    }
-    world
+fn run(plan: &Plan, policy: &'static str, look: impl FnMut(&mut World, &Operator<'_>)) -> World {
+    let mut scenario = plan.scenario.clone();
+    scenario.settings.policy = crate::world::policy(policy);
+    scenario.run(look)
 }
 
 fn check(plan: &Plan) -> Findings {
@@ -99,7 +90,7 @@ fn check(plan: &Plan) -> Findings {
         || "a router examines its requests without end".to_owned(),
     );
     if env_or("CAIRN_QUEUE_TRACE", false) {
-        println!("{plan}");
+        println!("{}", plan.scenario);
         for (policy, world) in [("kv", &world), ("least-requests", &baseline)] {
             (world.calls.iter()).for_each(|call| println!("{policy}: {call}: {}", call.history()));
         }
@@ -137,18 +128,10 @@ fn same_seed_gives_the_same_run() {
     }
 }
 
-fn selected_seeds() -> Vec<u64> {
-    let (first, count) = (env_or("CAIRN_QUEUE_FIRST", 1), env_or("CAIRN_QUEUE_SEEDS", SEEDS));
-    match env_or("CAIRN_QUEUE_ONLY", String::new()).as_str() {
-        "" if (first, count) == (1, SEEDS) => [crate::shapes::seeds(first, count), RARE.into()].concat(),
-        "" => crate::shapes::seeds(first, count),
-        list => list.split(',').map(|seed| seed.trim().parse().unwrap()).collect(),
-    }
-}
-
 #[test]
 fn no_seed_breaks_a_rule_of_the_queue() {
-    let (seeds, mut failed, mut applied) = (selected_seeds(), Vec::new(), Vec::new());
+    let seeds = seeds("QUEUE", 1..1 + SEEDS, &RARE, with_shapes);
+    let (mut failed, mut applied) = (Vec::new(), Vec::new());
     for &seed in &seeds {
         let plan = Plan::draw(seed);
         let findings = check(&plan);
@@ -156,7 +139,7 @@ fn no_seed_breaks_a_rule_of_the_queue() {
             println!("seed {seed}: {finding}");
         }
         if findings.violations().next().is_some() {
-            println!("{plan}");
+            println!("{}", plan.scenario);
             failed.push(seed);
         }
         applied.extend(findings.applied());

@@ -2,17 +2,22 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod background;
+mod depth;
 mod determinism;
 mod flood;
+mod health;
 mod herd;
 mod injected_bugs;
 mod instructions;
 mod isolation;
+mod learning;
+mod order;
 mod paths;
 mod queue;
 mod roles;
+mod scenario;
 mod seeds;
-mod shapes;
+
 mod sick_fleets;
 mod single_rules;
 mod targets;

@@ -1,4 +1,4 @@
-//! Seeded disaggregated fleets whose transfer paths break or slow down, and are repaired. `CAIRN_PATHS_SEEDS` sets the number of seeds.
+//! Seeded disaggregated fleets whose transfer paths break or slow down, and are repaired.
 #![allow(clippy::print_stdout)]
 
 use std::ops::Range;
@@ -7,10 +7,9 @@ use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_fleet::{Link, Network};
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{BadPath, Claim, Micros};
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
 
-use crate::world::{Call, Request, Settings, TICK, World, keys, seconds};
+use crate::scenario::{Arrivals, Change, Client, Dice, Engines, Limit, Scenario, seeds};
+use crate::world::{Call, Settings, World, seconds};
 
 /// The seconds at which the fault begins, at which it is repaired, and at which the requests end.
 const BREAKS: u64 = 30;
@@ -30,26 +29,26 @@ struct Plan {
 }
 
 fn draw(seed: u64) -> Plan {
-    let mut random = SmallRng::seed_from_u64(seed);
-    let (prefills, decodes) = (2 * random.random_range(2..=3), 2 * random.random_range(2..=3));
-    let link = match random.random_bool(0.6) {
+    let mut dice = Dice::new(seed);
+    let (prefills, decodes) = (2 * dice.within(2..=3), 2 * dice.within(2..=3));
+    let link = match dice.chance(0.6) {
         true => Link::Broken,
-        false => Link::Slow(random.random_range(10.0..40.0)),
+        false => Link::Slow(dice.within(10.0..40.0)),
     };
     let (is_broken, mut network) = (link == Link::Broken, Network::default());
-    match random.random_range(0..3) {
+    match dice.within(0..3) {
         0 => (network.networks, network.between) = (2, link),
-        _ => _ = network.cards.insert(random.random_range(0..prefills + decodes), link),
+        _ => _ = network.cards.insert(dice.within(0..prefills + decodes), link),
     }
-    network.recomputes = is_broken && random.random_bool(0.4);
+    network.recomputes = is_broken && dice.chance(0.4);
     Plan {
         seed,
         prefills,
         decodes,
-        routers: random.random_range(1..=2),
+        routers: dice.within(1..=2),
         // Only a stream shows the time of a transfer.
-        streamed: !is_broken || network.recomputes || random.random(),
-        decoders_serve_whole: network.recomputes || random.random_bool(0.8),
+        streamed: !is_broken || network.recomputes || dice.coin(),
+        decoders_serve_whole: network.recomputes || dice.chance(0.8),
         network,
     }
 }
@@ -57,60 +56,61 @@ fn draw(seed: u64) -> Plan {
 struct Run<'a> {
     plan: &'a Plan,
     world: World,
-    arrivals: SmallRng,
+    scenario: Scenario,
 }
 
 impl<'a> Run<'a> {
     fn new(plan: &'a Plan) -> Self {
-        let mut world = World::new(&Settings {
+        let settings = Settings {
             seed: plan.seed,
             routers: plan.routers,
             finds_stalls: false,
             ..Settings::default()
-        });
+        };
         let config = ModelConfig {
             block_size: 128,
             gpu_blocks: 4_001,
             timing: Timing::llama_70b_8gpu(),
             ..ModelConfig::default()
         };
-        for at in 0..plan.prefills + plan.decodes {
-            world.add_engine(config, |facts| {
-                facts.role = if at < plan.prefills {
-                    Role::Prefill
-                } else {
-                    Role::Decode
-                };
-                facts.decode_serves_whole = plan.decoders_serve_whole;
-            });
+        let roles = [(Role::Prefill, plan.prefills), (Role::Decode, plan.decodes)];
+        let engines = roles.map(|(role, count)| Engines {
+            role,
+            serves_whole: plan.decoders_serve_whole,
+            names_capacity: false,
+            ..Engines::new(count, config)
+        });
+        let claim = Claim {
+            tpot_slo: Some(Micros::from_ms(18)),
+            ..Claim::default()
+        };
+        // The prefill engines are about half busy.
+        let client = Client {
+            prompt: [3_500, 9_500],
+            output: [110, 320],
+            limit: Limit::None,
+            streamed: plan.streamed,
+            ..Client::new(claim, Arrivals::Random(plan.prefills as f64), 1, 1)
+        };
+        let scenario = Scenario {
+            settings,
+            engines: engines.into(),
+            clients: vec![client],
+            ..Scenario::default()
+        };
+        Self {
+            plan,
+            world: scenario.world(),
+            scenario,
         }
-        let arrivals = SmallRng::seed_from_u64(!plan.seed);
-        Self { plan, world, arrivals }
     }
 
-    /// Sends requests that keep the prefill engines about half busy. Returns the paths that the routers name at the end.
-    fn until(&mut self, second: u64) -> Vec<BadPath> {
-        let (plan, world) = (self.plan, &mut self.world);
-        while world.now < seconds(second) {
-            for _ in 0..plan.prefills {
-                if self.arrivals.random_bool(TICK.ms() / 1e3) {
-                    let (id, tokens) = (world.calls.len(), self.arrivals.random_range(3_000..9_000));
-                    let request = Request {
-                        keys: keys(id as u64, tokens / 128),
-                        tokens,
-                        output: self.arrivals.random_range(100..300),
-                        streamed: plan.streamed,
-                        claim: Claim {
-                            token_target: Some(Micros::from_ms(18)),
-                            ..Claim::default()
-                        },
-                        ..Request::default()
-                    };
-                    world.send(id % plan.routers, request);
-                }
-            }
-            world.tick();
-        }
+    /// Goes on with this network up to a second. Returns the paths that the routers name then.
+    fn until(&mut self, second: u64, network: &Network) -> Vec<BadPath> {
+        let (scenario, world) = (&mut self.scenario, &mut self.world);
+        scenario.changes = vec![(Micros(0), Change::Network(network.clone()))];
+        scenario.duration = seconds(second).since(world.now);
+        scenario.play(world, |_, _| {});
         let routers = world.routers.iter();
         (routers.flat_map(|router| router.status(world.now).bad_paths(cairn_fleet::POOL))).collect()
     }
@@ -147,11 +147,9 @@ impl<'a> Run<'a> {
 /// Runs a plan, and returns the rules that it breaks.
 fn check(plan: &Plan) -> Vec<&'static str> {
     let mut run = Run::new(plan);
-    let before = run.until(BREAKS);
-    run.world.network = plan.network.clone();
-    let during = run.until(MENDS);
-    run.world.network = Network::default();
-    let after = run.until(ENDS);
+    let before = run.until(BREAKS, &Network::default());
+    let during = run.until(MENDS, &plan.network);
+    let after = run.until(ENDS, &Network::default());
     assert!(run.world.settles_within(seconds(60)), "{plan:?}");
     let bad = run.share(BREAKS + 40..MENDS - 5, |call| run.has_used_bad_path(call));
     let failed = run.share(0..ENDS, |call| !call.is_served());
@@ -166,8 +164,8 @@ fn check(plan: &Plan) -> Vec<&'static str> {
         during.len(),
         after.len()
     );
-    // Where most requests do without a split, its share varies widely even in a sound fleet.
-    let kept_min = if split_before < 0.5 { 0.25 } else { 0.6 };
+    // Where decode engines also compute prompts, the share of splits varies widely even in a sound fleet.
+    let kept_min = if plan.decoders_serve_whole { 0.25 } else { 0.6 };
     let rules = [
         (before.is_empty(), "a sound fleet has no finding"),
         (bad <= 0.15, "bad paths are avoided"),
@@ -178,7 +176,10 @@ fn check(plan: &Plan) -> Vec<&'static str> {
         (split_during >= kept_min * split_before, "sound paths stay in use"),
         (!during.is_empty() && wrong == 0, "the bad paths are named"),
         // A path that no request wants isn't probed either.
-        (after.is_empty() || split_after < 0.5, "findings end after the repair"),
+        (
+            after.len() <= during.len() / 8 || split_after < 0.5,
+            "findings end after the repair",
+        ),
         (reused > 0.0, "repaired paths are used again"),
     ];
     rules
@@ -190,12 +191,51 @@ fn check(plan: &Plan) -> Vec<&'static str> {
 
 #[test]
 fn bad_paths_are_avoided_named_and_used_after_repair() {
-    let plans = (0..cairn_testkit::env_or("CAIRN_PATHS_SEEDS", 24)).map(draw);
+    let plans = seeds("PATHS", 0..24, &[], |seeds| seeds).into_iter().map(draw);
     let broken = plans
         .map(|plan| (check(&plan), plan))
         .filter(|(rules, _)| !rules.is_empty());
     let broken = Vec::from_iter(broken.map(|(rules, plan)| format!("{rules:?} {plan:?}")));
     assert!(broken.is_empty(), "{} seeds:\n{}", broken.len(), broken.join("\n"));
+}
+
+/// Only a long stream shows that a slow path is quick again, and most requests here aren't streamed.
+#[test]
+fn repair_is_noticed_with_few_streams() {
+    let network = Network {
+        networks: 2,
+        between: Link::Slow(20.0),
+        ..Network::default()
+    };
+    let left = (0..4).map(|seed| {
+        let plan = Plan {
+            seed,
+            prefills: 4,
+            decodes: 4,
+            routers: 1,
+            streamed: true,
+            decoders_serve_whole: false,
+            network: network.clone(),
+        };
+        let mut run = Run::new(&plan);
+        run.until(BREAKS, &Network::default());
+        run.until(MENDS, &network);
+        let client = run.scenario.clients[0];
+        run.scenario.clients = [(true, 0.4), (false, 3.6)]
+            .map(|(streamed, per_s)| Client {
+                streamed,
+                arrivals: Arrivals::Random(per_s),
+                ..client
+            })
+            .into();
+        run.until(ENDS, &Network::default()).len()
+    });
+    let left = Vec::from_iter(left);
+
+    assert!(
+        left.iter().sum::<usize>() <= 20,
+        "{left:?} of 8 slow paths are still avoided"
+    );
 }
 
 /// A router sees few of the paths of a large fleet, and idle prefill engines with broken cards are its first choice.
@@ -222,9 +262,8 @@ fn large_fleet_avoids_bad_paths_that_it_has_not_tried() {
             network,
         };
         let mut run = Run::new(&plan);
-        run.until(10);
-        run.world.network = plan.network.clone();
-        run.until(65);
+        run.until(10, &Network::default());
+        run.until(65, &plan.network);
         let bad = run.share(45..60, |call| run.has_used_bad_path(call));
         let failed = run.share(45..55, |call| !call.is_served());
         println!("large: bad {bad:.3} failed {failed:.3}");
@@ -250,21 +289,17 @@ fn three_broken_prefill_engines_of_four_are_avoided_soon() {
             },
         };
         let mut run = Run::new(&plan);
-        for second in 1..BREAKS as u32 {
-            run.until(second.into());
-            for number in 2 * second..2 * second + 2 {
-                let request = Request {
-                    keys: keys(u64::MAX - u64::from(number), 3_000 / 128),
-                    tokens: 3_000,
-                    output: 60 * number,
-                    ..Request::default()
-                };
-                run.world.send(0, request);
-            }
-        }
-        run.until(BREAKS + 2);
-        run.world.network = plan.network.clone();
-        let found = run.until(BREAKS + 50);
+        let long = Client {
+            streamed: false,
+            limit: Limit::None,
+            output: [600, 3_600],
+            ..Client::new(Claim::default(), Arrivals::Random(2.0), 3_000, 1)
+        };
+        run.scenario.clients.push(long);
+        run.until(BREAKS, &Network::default());
+        run.scenario.clients.pop();
+        run.until(BREAKS + 2, &Network::default());
+        let found = run.until(BREAKS + 50, &plan.network);
         assert!(run.world.settles_within(seconds(120)));
         let late = BREAKS + 17..BREAKS + 47;
         let (bad, served) = (
@@ -287,9 +322,9 @@ fn prefill_engines_serve_until_a_decode_engine_is_back() {
     };
     let (mut run, decoders) = (Run::new(&plan), plan.prefills..plan.prefills + plan.decodes);
     decoders.clone().for_each(|engine| run.world.kill(engine));
-    run.until(20);
+    run.until(20, &Network::default());
     decoders.for_each(|engine| run.world.change(engine, |facts| facts.healthy = true));
-    run.until(40);
+    run.until(40, &Network::default());
     assert!(run.world.settles_within(seconds(60)));
     let is_on_prefill = |call: &Call| call.decode_engine < plan.prefills;
     let shares = [

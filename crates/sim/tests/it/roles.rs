@@ -4,14 +4,13 @@
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{Claim, Micros, QueueLimits, Targets};
-use cairn_testkit::env_or;
-use rand::rngs::SmallRng;
-use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
 
+use crate::scenario::{Arrivals, Client, Dice, Engines, Scenario, Texts, seeds};
 use crate::world::{Request, Settings, World, keys, seconds};
 
 const SEEDS: u64 = 12;
+/// A further seed, whose prefill engines get too few prompts to learn their costs.
+const RARE: u64 = 112;
 const BLOCK: u32 = 64;
 /// Results count from the first time on, and requests arrive until the second.
 const WARM_UP: Micros = seconds(40);
@@ -28,24 +27,24 @@ struct Plan {
     prefill_slots: u32,
     prefill_step_s: f64,
     decode_step_tokens: u32,
-    token_target: Option<Micros>,
+    tpot_slo: Option<Micros>,
     streams: bool,
 }
 
 impl Plan {
     fn draw(seed: u64) -> Self {
-        let random = &mut SmallRng::seed_from_u64(seed);
+        let dice = &mut Dice::new(seed);
         Self {
             seed,
-            routers: *[1, 1, 2].choose(random).unwrap(),
-            prefill_engines: random.random_range(1..=3),
-            decode_engines: random.random_range(2..=4),
-            ranks: *[1, 1, 4].choose(random).unwrap(),
-            prefill_slots: *[8, 16, 256].choose(random).unwrap(),
-            prefill_step_s: *[0.03, 0.1, 0.2].choose(random).unwrap(),
+            routers: dice.pick(&[1, 1, 2]),
+            prefill_engines: dice.within(1..=3),
+            decode_engines: dice.within(2..=4),
+            ranks: dice.pick(&[1, 1, 4]),
+            prefill_slots: dice.pick(&[8, 16, 256]),
+            prefill_step_s: dice.pick(&[0.03, 0.1, 0.2]),
             decode_step_tokens: [32, 64, 128, 256, 1_536, 8_192][(seed % 6) as usize],
-            token_target: random.random_bool(0.6).then_some(Micros::from_ms(50)),
-            streams: random.random_bool(0.8),
+            tpot_slo: dice.chance(0.6).then_some(Micros::from_ms(50)),
+            streams: dice.chance(0.8),
         }
     }
 
@@ -69,59 +68,71 @@ impl Plan {
         }
     }
 
-    fn world(&self, decode_serves_whole: bool) -> World {
+    /// Conversations have six turns, which begin with 4,000 tokens and add 1,600 on average.
+    fn scenario(&self, serves_whole: bool) -> Scenario {
         let targets = Targets {
             first_token: Some(FIRST_TOKEN),
-            output_token: self.token_target,
+            output_token: self.tpot_slo,
             ..Targets::default()
         };
-        let mut world = World::new(&Settings {
-            seed: self.seed,
-            routers: self.routers,
-            queue: Some(QueueLimits {
-                targets,
-                ..QueueLimits::default()
-            }),
-            ..Settings::default()
+        let queue = Some(QueueLimits {
+            targets,
+            ..QueueLimits::default()
         });
-        for (role, engines) in [
+        let roles = [
             (Role::Prefill, self.prefill_engines),
             (Role::Decode, self.decode_engines),
-        ] {
-            for _ in 0..engines {
-                world.add_engine(self.engine(role), |facts| {
-                    (facts.role, facts.decode_serves_whole) = (role, decode_serves_whole);
-                    facts.capacity_tokens = 8_192 * u64::from(BLOCK);
-                });
-            }
+        ];
+        let arrivals = Arrivals::Steady {
+            count: 12 * self.prefill_engines as u32 * self.ranks.div_ceil(2),
+            spread: seconds(20),
+            pause: [3, 5].map(seconds),
+        };
+        let users = Client {
+            texts: Texts::Conversations {
+                turns: 6,
+                added: [600, 3_300],
+                longest: u32::MAX,
+            },
+            streamed: self.streams,
+            ..Client::new(self.claim(), arrivals, 4_000, 60)
+        };
+        Scenario {
+            settings: Settings {
+                seed: self.seed,
+                routers: self.routers,
+                queue,
+                ..Settings::default()
+            },
+            engines: roles
+                .map(|(role, count)| Engines {
+                    role,
+                    serves_whole,
+                    ..Engines::new(count, self.engine(role))
+                })
+                .into(),
+            clients: vec![users],
+            changes: Vec::new(),
+            duration: DURATION,
         }
-        world
     }
 
-    /// Conversations of six turns, which begin with 4,000 tokens and add 200 to 3,000. `look` sees the world after each tick.
+    fn world(&self, serves_whole: bool) -> World {
+        self.scenario(serves_whole).world()
+    }
+
+    /// `look` sees the world at each tick.
     fn serve(&self, world: &mut World, mut look: impl FnMut(&mut World)) {
-        let random = &mut SmallRng::seed_from_u64(!self.seed);
-        let users = 12 * self.prefill_engines as u64 * u64::from(self.ranks).div_ceil(2);
-        let mut users = Vec::from_iter((0..users).map(|_| (Micros::from_ms(random.random_range(0..20_000)), 0, 0)));
-        while world.now < DURATION {
-            for (user, (next, turn, tokens)) in users.iter_mut().enumerate() {
-                if *next > world.now {
-                    continue;
-                }
-                *tokens = match *turn % 6 {
-                    0 => 4_000,
-                    _ => *tokens + random.random_range(200..3_000),
-                };
-                world.send(
-                    user % self.routers,
-                    self.request(100 * user as u64 + *turn / 6, *tokens),
-                );
-                (*next, *turn) = (next.plus(Micros::from_ms(random.random_range(3_000..5_000))), *turn + 1);
-            }
-            world.tick();
-            look(world);
-        }
+        self.scenario(true).play(world, |world, _| look(world));
         assert!(world.settles_within(seconds(600)), "{self:?}");
+    }
+
+    fn claim(&self) -> Claim {
+        Claim {
+            ttft_slo: Some(FIRST_TOKEN),
+            tpot_slo: self.tpot_slo,
+            ..Claim::default()
+        }
     }
 
     fn request(&self, text: u64, tokens: u32) -> Request {
@@ -131,11 +142,7 @@ impl Plan {
             output: 60,
             max_tokens: Some(60),
             streamed: self.streams,
-            claim: Claim {
-                target: Some(FIRST_TOKEN),
-                token_target: self.token_target,
-                ..Claim::default()
-            },
+            claim: self.claim(),
             ..Request::default()
         }
     }
@@ -171,10 +178,9 @@ fn run(plan: &Plan, decode_serves_whole: bool) -> Results {
     });
     assert!(world.calls.iter().all(|call| call.is_served()), "{plan:?}");
     let counted = world.calls.iter().filter(|call| call.arrived >= WARM_UP);
-    let mut times = Vec::from_iter(counted.map(|call| call.first_token.unwrap().since(call.arrived)));
-    times.sort_unstable();
+    let times = counted.map(|call| call.first_token.unwrap().since(call.arrived).as_seconds());
     Results {
-        ttft_p90_s: times[times.len() * 9 / 10].as_seconds(),
+        ttft_p90_s: cairn_numbers::quantile(times, 0.9).unwrap(),
         prefill_engines: signals.iter().sum::<f64>() / signals.len() as f64,
         had_backlog: (world.calls.iter())
             .any(|call| call.arrived < WARM_UP && call.sent.unwrap().0.since(call.arrived) > FIRST_TOKEN),
@@ -184,8 +190,8 @@ fn run(plan: &Plan, decode_serves_whole: bool) -> Results {
 
 #[test]
 fn unlike_roles_cost_no_time_and_no_engines() {
-    let (first, mut failed) = (env_or("CAIRN_ROLES_FIRST", 0), Vec::new());
-    for seed in first..first + env_or("CAIRN_ROLES_SEEDS", SEEDS) {
+    let mut failed = Vec::new();
+    for seed in seeds("ROLES", 0..SEEDS, &[RARE], |seeds| seeds) {
         let plan = Plan::draw(seed);
         let [own, twin] = [true, false].map(|decode_serves_whole| run(&plan, decode_serves_whole));
         println!("{plan:?}\n  {own:.2?}\n  {twin:.2?}");
@@ -196,7 +202,7 @@ fn unlike_roles_cost_no_time_and_no_engines() {
     }
     assert!(
         failed.is_empty(),
-        "repeat one of {failed:?} with CAIRN_ROLES_FIRST=<seed> CAIRN_ROLES_SEEDS=1"
+        "repeat some of {failed:?} with CAIRN_ROLES_ONLY=<seeds>"
     );
 }
 
@@ -209,7 +215,7 @@ const RECIPE: Plan = Plan {
     prefill_slots: 8,
     prefill_step_s: 0.1,
     decode_step_tokens: 64,
-    token_target: None,
+    tpot_slo: None,
     streams: true,
 };
 

@@ -1,6 +1,6 @@
 //! Situations in which one cost term or admission limit decides. `docs/formulas.md` names the rule of each test.
 
-use cairn_fleet::engine_model::ModelConfig;
+use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_routing::{Claim, Micros};
 
 use crate::world::{Call, Request, Settings, World, keys, seconds};
@@ -89,7 +89,7 @@ fn request_leaves_its_prefix_to_meet_its_ttft_slo() {
     world.send(0, request(&world, 16_384, 20_480, 2));
     world.run(Micros::from_ms(20));
     let claim = Claim {
-        target: Some(Micros::from_ms(1_200)),
+        ttft_slo: Some(Micros::from_ms(1_200)),
         ..Claim::default()
     };
     serve(&mut world, 1, 0, |world| Request {
@@ -119,4 +119,75 @@ fn long_prompt_gets_memory_that_another_router_refills() {
         refill_until(&mut world, 70);
         assert!(world.calls[long].first_token.is_some(), "{tokens}");
     }
+}
+
+/// Two engines have one adapter slot each, and one of them is free much sooner. Nothing tells a router which.
+#[test]
+fn requests_for_an_adapter_take_the_first_free_slot() {
+    let mut world = World::new(&Settings::default());
+    for _ in 0..2 {
+        let config = ModelConfig {
+            block_size: BLOCK,
+            max_loras: 1,
+            ..ModelConfig::default()
+        };
+        world.add_engine(config, |facts| {
+            facts.adapters = ["a", "b", "c"].map(str::to_owned).into()
+        });
+    }
+    for (adapter, output, count) in [("a", 500, 1), ("b", 10_000, 1), ("c", 20, 60)] {
+        for _ in 0..count {
+            world.send(
+                0,
+                Request {
+                    adapter: adapter.to_owned(),
+                    max_tokens: None,
+                    ..request(&world, 0, 64, output)
+                },
+            );
+        }
+        world.run(seconds(1));
+    }
+    world.run(seconds(20));
+    assert!(world.open.len() <= 12, "{}", world.open.len());
+}
+
+/// A first token at once would be followed by a step that waits for the long prefill of another rank.
+#[test]
+fn response_begins_after_the_prefills_of_other_ranks() {
+    let mut world = World::new(&Settings::default());
+    let mut config = ModelConfig {
+        block_size: BLOCK,
+        gpu_blocks: 1 << 12,
+        max_model_len: 65_536,
+        ..ModelConfig::default()
+    };
+    config.timing = Timing {
+        ranks: 4,
+        ..Timing::llama_70b_8gpu()
+    };
+    world.add_engine(config, |_| {});
+    serve(&mut world, 40, 1_000, |world| {
+        request(world, 0, 1_000 << (world.calls.len() % 4), 40)
+    });
+    let claim = Claim {
+        ttft_slo: Some(seconds(30)),
+        tpot_slo: Some(Micros::from_ms(40)),
+        ..Claim::default()
+    };
+    world.send(
+        0,
+        Request {
+            claim,
+            ..request(&world, 0, 24_000, 1)
+        },
+    );
+    world.run(Micros::from_ms(200));
+    serve(&mut world, 1, 0, |world| Request {
+        claim,
+        ..request(world, 0, 64, 10)
+    });
+    let chat = &world.calls[41];
+    let tpot_ms = chat.ended.unwrap().since(chat.first_token.unwrap()).ms() / 9.0;
+    assert!(tpot_ms <= 40.0, "{tpot_ms}: {}", chat.history());
 }

@@ -1,19 +1,16 @@
 //! Random training jobs: pauses, aborts and new weights repeat no rollout and blame no engine, and a real hang is still found.
 
-use std::num::NonZeroU32;
-
 use cairn_fleet::engine_model::{ModelConfig, Timing};
-use cairn_routing::{Micros, Refusal, WorkerFacts};
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use cairn_routing::{Claim, Micros, Refusal};
 
-use crate::world::{Outcome, Request, Settings, World, keys, seconds};
+use crate::scenario::{Arrivals, Change, Client, Dice, Engines, Limit, Scenario, play, seeds};
+use crate::world::{Outcome, Settings, TICK, World, seconds};
 
 const BLOCK: u32 = 64;
 
 struct Job {
     world: World,
-    random: SmallRng,
+    dice: Dice,
     seed: u64,
     /// The calls that were waiting in the router when all engines aborted theirs.
     due_aborts: Vec<usize>,
@@ -21,11 +18,11 @@ struct Job {
 
 impl Job {
     fn draw(seed: u64) -> Self {
-        let mut random = SmallRng::seed_from_u64(seed);
+        let mut dice = Dice::new(seed);
         let mut world = World::new(&Settings {
             seed,
-            routers: random.random_range(1..=2),
-            has_agents: random.random(),
+            routers: dice.within(1..=2),
+            has_agents: dice.coin(),
             is_training: true,
             ..Settings::default()
         });
@@ -33,88 +30,107 @@ impl Job {
             block_size: BLOCK,
             gpu_blocks: 2_000,
             max_model_len: 8_192,
-            max_num_seqs: 8 << random.random_range(0..3),
+            max_num_seqs: 8 << dice.within(0..3),
             timing: Timing {
                 step_base_s: 0.03,
                 ..Timing::default()
             },
             ..ModelConfig::default()
         };
-        for _ in 0..random.random_range(2..=6) {
-            world.add_engine(config, |facts| facts.max_num_seqs = config.max_num_seqs);
+        Engines {
+            names_slots: true,
+            names_capacity: false,
+            ..Engines::new(dice.within(2..=6), config)
         }
+        .add_to(&mut world);
         Self {
             world,
-            random,
+            dice,
             seed,
             due_aborts: Vec::new(),
         }
     }
 
-    fn send(&mut self, rollouts: usize, most_tokens: u32) {
-        for _ in 0..rollouts {
-            let (blocks, output) = (
-                self.random.random_range(2..30),
-                self.random.random_range(2..most_tokens),
-            );
-            let request = Request {
-                keys: keys(self.random.random(), blocks),
-                tokens: blocks * BLOCK + 1,
-                output,
-                max_tokens: Some(most_tokens),
-                streamed: self.random.random_bool(0.2),
-                ..Request::default()
-            };
-            let router = self.random.random_range(0..self.world.routers.len());
-            self.world.send(router, request);
-        }
+    /// Rollouts that arrive together. A fifth of them are streams.
+    fn rollouts(count: u32, most_tokens: u32, start: Micros) -> [Client; 2] {
+        [(true, count / 5), (false, count - count / 5)].map(|(streamed, count)| Client {
+            prompt: [4 * BLOCK, 30 * BLOCK],
+            output: [(most_tokens / 8).max(2), most_tokens],
+            limit: Limit::Most,
+            streamed,
+            ..Client::new(Claim::default(), Arrivals::Burst(count, Micros(0)), 1, 1).after(start)
+        })
     }
 
-    fn wait(&mut self, most_ms: u64) {
-        self.world.run(Micros::from_ms(self.random.random_range(0..most_ms)));
-    }
-
-    /// A trainer's calls reach the engines within `spread_ms`.
-    fn on_each_engine(&mut self, spread_ms: u64, call: impl Fn(&mut World, usize)) {
-        for engine in 0..self.world.engines.len() {
-            call(&mut self.world, engine);
-            self.wait(spread_ms / self.world.engines.len() as u64);
+    /// One step of training: rollouts, a pause in which more arrive, and new weights.
+    fn draw_step(&mut self, version: u32) -> Scenario {
+        let (dice, engines) = (&mut self.dice, self.world.engines.len());
+        let ([aborts, is_reported, flushes], rollouts) = ([(); 3].map(|()| dice.coin()), 1 << dice.within(0..7));
+        let (mut now, mut changes) = (TICK, Vec::new());
+        let mut after = |most_ms: usize| {
+            now = now.plus(Micros::from_ms(dice.within(0..most_ms as u64)));
+            now
+        };
+        // The trainer's calls reach the engines one after the other.
+        after(8_000);
+        changes.extend((0..engines).map(|engine| {
+            (
+                after(800 / engines),
+                Change::Pause {
+                    engine,
+                    aborts,
+                    is_reported,
+                },
+            )
+        }));
+        let clients = [
+            Self::rollouts(rollouts, 400, Micros(0)),
+            Self::rollouts(rollouts / 4, 400, after(20_000)),
+        ];
+        after(20_000);
+        changes.extend((0..engines).map(|engine| {
+            (
+                after(2_500 / engines),
+                Change::Resume {
+                    engine,
+                    flushes,
+                    version,
+                },
+            )
+        }));
+        Scenario {
+            settings: Settings {
+                seed: self.seed,
+                ..Settings::default()
+            },
+            engines: Vec::new(),
+            clients: clients.concat(),
+            changes,
+            duration: now.plus(TICK),
         }
     }
 
     fn step(&mut self, version: u32) {
-        let ([aborts, is_reported, flushes], rollouts): ([bool; 3], _) =
-            (self.random.random(), 1 << self.random.random_range(0..7));
-        self.send(rollouts, 400);
-        self.wait(8_000);
+        let step = self.draw_step(version);
         // A router sees the wave only in its own responses, and each of several may have none on some engines.
-        if aborts && self.world.routers.len() == 1 {
-            self.due_aborts.extend(self.world.waiting(0).map(|call| call.id));
-        }
-        self.on_each_engine(800, |world, engine| {
-            if aborts {
-                world.abort(engine);
+        let sees_wave =
+            matches!(step.changes[0].1, Change::Pause { aborts: true, .. }) && self.world.routers.len() == 1;
+        let (first_abort, mut waiting) = (self.world.now.plus(step.changes[0].0), Vec::new());
+        step.play(&mut self.world, |world, _| {
+            if sees_wave && world.now <= first_abort && first_abort < world.now.plus(TICK) && waiting.is_empty() {
+                waiting.extend(world.waiting(0).map(|call| call.id));
             }
-            world.engines[engine].hangs = true;
-            world.change(engine, |facts| facts.asleep = is_reported);
         });
-        self.wait(20_000);
-        self.send(rollouts / 4, 400);
-        self.wait(20_000);
-        self.on_each_engine(2_500, |world, engine| {
-            if flushes && world.engines[engine].calls.is_empty() {
-                world.reset(engine, *world.engines[engine].model.config());
-            }
-            world.engines[engine].hangs = false;
-            world.change(engine, |facts| {
-                (facts.asleep, facts.variant) = (false, WorkerFacts::variant_of(0, NonZeroU32::new(version)))
-            });
-        });
+        self.due_aborts.extend(waiting);
         assert!(self.world.settles_within(seconds(300)), "seed {}", self.seed);
         // A wait that is too short for a stall looks like a slow engine, until that has had further requests.
         for _ in 0..10 {
-            self.send(4, 20);
-            self.world.run(seconds(3));
+            play(
+                &mut self.world,
+                self.seed,
+                &Self::rollouts(4, 20, Micros(0)),
+                seconds(3),
+            );
         }
     }
 
@@ -152,7 +168,7 @@ impl Job {
     fn hang(&mut self) -> Option<String> {
         self.world.engines[0].hangs = true;
         let first = self.world.calls.len();
-        self.send(8, 4);
+        play(&mut self.world, self.seed, &Self::rollouts(8, 4, Micros(0)), TICK);
         let is_served =
             self.world.settles_within(seconds(7)) && self.world.calls[first..].iter().all(|call| call.is_served());
         (!is_served).then(|| "requests stay on an engine that hangs".to_owned())
@@ -171,5 +187,6 @@ fn interruptions_are_no_faults_and_hangs_still_are() {
             .or_else(|| job.hang())
             .map(|problem| format!("seed {seed}: {problem}"))
     };
-    assert_eq!(Vec::from_iter((1..=200).filter_map(run)), [""; 0]);
+    let seeds = seeds("TRAINING", 1..201, &[], |seeds| seeds);
+    assert_eq!(Vec::from_iter(seeds.into_iter().filter_map(run)), [""; 0]);
 }

@@ -1,14 +1,9 @@
 //! Random fleets whose clients send batches of prompts and several choices, name extreme SLOs, or meet engines that change their model.
-//!
-//! `CAIRN_UNITS_FIRST` and `CAIRN_UNITS_SEEDS` select the seeds.
 
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_routing::{Claim, Micros, QueueLimits};
-use cairn_testkit::env_or;
-use rand::rngs::SmallRng;
-use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
 
+use crate::scenario::{Arrivals, Client, Dice, Engines, play, seeds};
 use crate::world::{Call, Outcome, Request, Settings, World, keys, seconds};
 
 const BLOCK: u32 = 16;
@@ -33,29 +28,27 @@ struct Plan {
 
 impl Plan {
     fn draw(seed: u64) -> Self {
-        let random = &mut SmallRng::seed_from_u64(seed);
-        let (prompts, choices) = *[(1, 4), (1, 8), (1, 32), (8, 1), (64, 1), (256, 1), (4, 4)]
-            .choose(random)
-            .unwrap();
+        let dice = &mut Dice::new(seed);
+        let (prompts, choices) = dice.pick(&[(1, 4), (1, 8), (1, 32), (8, 1), (64, 1), (256, 1), (4, 4)]);
         Self {
             seed,
-            routers: random.random_range(1..=3),
-            engines: random.random_range(1..=3),
-            ranks: *[1, 1, 1, 2].choose(random).unwrap(),
-            slots: *[32, 128, 256].choose(random).unwrap(),
-            names_slots: random.random(),
+            routers: dice.within(1..=3),
+            engines: dice.within(1..=3),
+            ranks: dice.pick(&[1, 1, 1, 2]),
+            slots: dice.pick(&[32, 128, 256]),
+            names_slots: dice.coin(),
             prompts,
             choices,
-            tokens: *[16, 300, 3_000].choose(random).unwrap().min(&(16_384 / prompts)),
-            output: *[1, 40, 200].choose(random).unwrap(),
-            streamed: random.random(),
+            tokens: dice.pick(&[16, 300, 3_000]).min(16_384 / prompts),
+            output: dice.pick(&[1, 40, 200]),
+            streamed: dice.coin(),
         }
     }
 
     fn engine(&self) -> ModelConfig {
         ModelConfig {
             block_size: BLOCK,
-            gpu_blocks: 1 << 15,
+            gpu_blocks: 1 + (1 << 15),
             max_num_seqs: self.slots,
             timing: Timing {
                 ranks: self.ranks,
@@ -72,12 +65,11 @@ impl Plan {
             queue: has_queue.then(QueueLimits::default),
             ..Settings::default()
         });
-        for _ in 0..self.engines {
-            world.add_engine(self.engine(), |facts| {
-                facts.capacity_tokens = u64::from(BLOCK) << 15;
-                facts.max_num_seqs = if self.names_slots { self.slots } else { 0 };
-            });
+        Engines {
+            names_slots: self.names_slots,
+            ..Engines::new(self.engines, self.engine())
         }
+        .add_to(&mut world);
         world
     }
 
@@ -97,13 +89,19 @@ impl Plan {
     /// The requests that end within the [`DURATION`], if enough users to fill all slots twice each send one after the other.
     fn served(&self, has_queue: bool) -> usize {
         let mut world = self.world(has_queue);
-        let users = world.engines.len() * (2 * self.slots / (self.prompts * self.choices)).max(4) as usize;
-        while world.now < DURATION {
-            for _ in world.open.len()..users {
-                world.send(world.calls.len() % self.routers, self.request(&world));
-            }
-            world.tick();
-        }
+        let users = world.engines.len() as u32 * (2 * self.slots / (self.prompts * self.choices)).max(4);
+        let client = Client {
+            prompts: self.prompts,
+            choices: self.choices,
+            streamed: self.streamed,
+            ..Client::new(
+                Claim::default(),
+                Arrivals::users_within(users, Micros(0)),
+                self.tokens,
+                self.output,
+            )
+        };
+        play(&mut world, self.seed, &[client], DURATION);
         let served = world.calls.iter().filter(|call| call.is_served()).count();
         assert!(world.settles_within(seconds(3_600)), "{self:?}");
         assert!(world.calls.iter().all(Call::is_served), "{self:?}");
@@ -112,8 +110,7 @@ impl Plan {
 }
 
 fn plans() -> impl Iterator<Item = Plan> {
-    let first = env_or("CAIRN_UNITS_FIRST", 0);
-    (first..first + env_or("CAIRN_UNITS_SEEDS", 12)).map(Plan::draw)
+    seeds("UNITS", 0..12, &[], |seeds| seeds).into_iter().map(Plan::draw)
 }
 
 /// Known limit: responses of one token free all slots in each step, and only a sixteenth more wait in the engine. With 32 named slots and
@@ -179,36 +176,32 @@ fn sequences_cause_no_needless_rejection() {
     assert!(rejected.is_empty(), "{}", rejected.join("\n"));
 }
 
-fn extreme_claim(random: &mut SmallRng) -> Claim {
-    let mut time = || {
-        *[None, Some(0), Some(1), Some(25_000), Some(1 << 40), Some(u64::MAX)]
-            .choose(random)
-            .unwrap()
-    };
-    let [target, token_target, deadline] = [time(), time(), time()].map(|time| time.map(Micros));
+fn extreme_claim(dice: &mut Dice) -> Claim {
+    let mut time = || dice.pick(&[None, Some(0), Some(1), Some(25_000), Some(1 << 40), Some(u64::MAX)]);
+    let [target, tpot_slo, deadline] = [time(), time(), time()].map(|time| time.map(Micros));
     Claim {
-        target,
-        token_target,
+        ttft_slo: target,
+        tpot_slo,
         deadline,
-        tenant: random.random_range(0..3),
-        class: *[i32::MIN, -1, 0, 1, i32::MAX].choose(random).unwrap(),
-        weight: *[0, 1, u32::MAX].choose(random).unwrap(),
-        max_wait: Micros(*[0, u64::MAX].choose(random).unwrap()),
-        is_sheddable: random.random_bool(0.2),
+        tenant: dice.within(0..3),
+        class: dice.pick(&[i32::MIN, -1, 0, 1, i32::MAX]),
+        weight: dice.pick(&[0, 1, u32::MAX]),
+        max_wait: Micros(dice.pick(&[0, u64::MAX])),
+        is_sheddable: dice.chance(0.2),
         ..Claim::default()
     }
 }
 
 /// The last engine restarts with a much slower or faster model, and with other slots. It may then belong to another pool.
-fn change_model(world: &mut World, plan: &Plan, random: &mut SmallRng) {
+fn change_model(world: &mut World, plan: &Plan, dice: &mut Dice) {
     let (last, mut config) = (world.engines.len() - plan.ranks as usize, plan.engine());
-    let factor = *[0.1, 4.0].choose(random).unwrap();
+    let factor = dice.pick(&[0.1, 4.0]);
     (config.timing.step_base_s, config.timing.prefill_token_s) = (
         factor * config.timing.step_base_s,
         factor * config.timing.prefill_token_s,
     );
-    config.max_num_seqs = *[16, 512].choose(random).unwrap();
-    let pool = if plan.engines > 1 && random.random() {
+    config.max_num_seqs = dice.pick(&[16, 512]);
+    let pool = if plan.engines > 1 && dice.coin() {
         OTHER_POOL
     } else {
         cairn_fleet::POOL
@@ -223,19 +216,19 @@ fn change_model(world: &mut World, plan: &Plan, random: &mut SmallRng) {
 #[test]
 fn extreme_settings_and_new_models_lose_no_request() {
     for plan in plans() {
-        let (mut world, random) = (plan.world(true), &mut SmallRng::seed_from_u64(!plan.seed));
+        let (mut world, dice) = (plan.world(true), &mut Dice::new(!plan.seed));
         for number in 0..120 {
             if number % 40 == 39 {
-                change_model(&mut world, &plan, random);
+                change_model(&mut world, &plan, dice);
             }
             let request = Request {
-                pool: if world.engines.last().unwrap().facts.pool == OTHER_POOL && random.random() {
+                pool: if world.engines.last().unwrap().facts.pool == OTHER_POOL && dice.coin() {
                     OTHER_POOL
                 } else {
                     cairn_fleet::POOL
                 },
-                claim: extreme_claim(random),
-                max_tokens: *[None, Some(plan.output), Some(u32::MAX)].choose(random).unwrap(),
+                claim: extreme_claim(dice),
+                max_tokens: dice.pick(&[None, Some(plan.output), Some(u32::MAX)]),
                 ..plan.request(&world)
             };
             world.send(number % plan.routers, request);

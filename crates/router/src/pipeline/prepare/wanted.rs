@@ -51,7 +51,7 @@ impl Parsed {
             of_pool.output_token = of_pool.output_token.or(tpot_ms.map(Micros::from_ms));
         }
         let targets = self.own_targets.over(of_pool);
-        (self.claim.target, self.claim.token_target) = (targets.first_token, targets.output_token);
+        (self.claim.ttft_slo, self.claim.tpot_slo) = (targets.first_token, targets.output_token);
     }
 
     /// The pools and the adapter that it is for.

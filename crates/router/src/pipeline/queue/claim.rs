@@ -101,8 +101,8 @@ pub(crate) fn claim_of(
         owner: number(trusted(FAIRNESS_ID).filter(|_| tenant.is_none())),
         weight: tenant.map_or(1, |tenant| tenant.weight),
         class: class.min(highest),
-        target: targets.first_token,
-        token_target: targets.output_token,
+        ttft_slo: targets.first_token,
+        tpot_slo: targets.output_token,
         // As in llm-d, only these classes are refused for a target.
         is_sheddable: class.min(highest) < 0 && sent.target_ttft_ms.is_some(),
         deadline: (config.deadline_ms > 0).then(|| Micros::from_ms(config.deadline_ms)),
@@ -193,7 +193,7 @@ mod tests {
             };
             let (claim, _) = claim_of(&config, &headers, sent, None, true, 0).unwrap();
             assert_eq!(
-                (claim.target, claim.is_sheddable),
+                (claim.ttft_slo, claim.is_sheddable),
                 (Some(Micros::from_ms(expected.0)), expected.1)
             );
             assert_eq!(class_name(&config, &headers, claim.class), Some(class));

@@ -68,8 +68,8 @@ pub(super) struct Group {
     pub(super) ranks: Vec<Slot>,
     speeds: Speeds,
     pub(super) load: GroupLoad,
-    /// Until when it may have work that no router knows of.
-    pub(super) unseen_until: Micros,
+    /// Whether it has many requests that no router knows of.
+    pub(super) has_unseen_work: bool,
     /// Prompt tokens for each token of the busiest rank's prefill work.
     tokens_per_work: f64,
     /// Time in which each rank with prefills computes one token.
@@ -158,7 +158,7 @@ impl Ledger {
                     ranks: Vec::new(),
                     speeds: DEFAULT_SPEEDS,
                     load: GroupLoad::default(),
-                    unseen_until: Micros(0),
+                    has_unseen_work: false,
                     tokens_per_work: 1.0,
                     token_ns: 0.0,
                     idle: now,
@@ -173,7 +173,7 @@ impl Ledger {
         let worker = self.worker_mut(slot);
         (worker.group, worker.period) = (id, None);
         // Its requests began on another meter.
-        worker.meter.note(true, true, true);
+        worker.meter.note(true, true);
         self.settle(now, slot);
     }
 
@@ -249,9 +249,9 @@ impl Ledger {
         self.add_lags(now, id);
         let group = &self.groups.all[id];
         let (now, speeds) = (now.max(group.meter.updated()), &group.speeds);
-        let (mut sum, mut unexplained, mut unseen_us) = (GroupLoad::default(), 0, 0);
-        let (mut busiest_batch, mut busiest_mix) = ((0.0, 0.0), group.tokens_per_work);
+        let (mut sum, mut unexplained) = (GroupLoad::default(), 0);
         let (mut computing, mut least_mix) = (0.0, 1f64);
+        let (mut busiest_batch, mut busiest_mix) = ((0.0, 0.0), group.tokens_per_work);
         for &rank in &group.ranks {
             let load = self.load(now, rank);
             let (all, running) = (load.in_flight().min(load.limit.unwrap_or(u32::MAX)), load.running());
@@ -277,11 +277,6 @@ impl Ledger {
             sum.waiting = sum.waiting.saturating_add(load.waiting());
             sum.own_waiting += load.own.waiting;
             unexplained += u64::from(load.unexplained_running + load.unexplained_waiting);
-            if self.workers[rank.at()].reported.is_crowded {
-                // A prompt that has waited for memory is computed afterwards, although a router may have taken it for done.
-                unseen_us = unseen_us
-                    .max(2 * speeds.prefill_us((context + coming) as u64 / u64::from(load.in_flight().max(1))));
-            }
         }
         let token_ns = f64::from(speeds.prefill_ns_per_token) / least_mix
             + computing * f64::from(speeds.expert_ns_per_token)
@@ -298,9 +293,7 @@ impl Ledger {
         if is_progress {
             group.advance(&sum);
         }
-        if unseen_us > 0 || 5 * unexplained > sum.in_flight.into() {
-            group.unseen_until = group.unseen_until.max(now.plus(Micros(unseen_us + 1)));
-        }
+        group.has_unseen_work = 5 * unexplained > sum.in_flight.into();
         (group.load, group.tokens_per_work) = (sum, busiest_mix);
     }
 

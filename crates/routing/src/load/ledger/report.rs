@@ -54,9 +54,6 @@ pub(super) struct Unexplained {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reported {
     last: Option<Unexplained>,
-    /// Whether requests have kept waiting while most of the memory is in use. The engine then evicts blocks that they were
-    /// expected to find, and preempts running ones. Both are prefills that no router knows of.
-    pub(super) is_crowded: bool,
     /// Times at which this router's request count changed, with the new count, oldest first.
     history: VecDeque<(Micros, u32)>,
 }
@@ -81,8 +78,7 @@ impl Reported {
         if self.last.is_some_and(|last| last.read_at > read_at) {
             return;
         }
-        let was_waiting = self.last.is_some_and(|last| last.limit.is_some());
-        self.is_crowded = was_waiting && report.waiting > 0 && report.kv_usage > 0.5;
+
         let (from, to) = (
             Micros(read_at.0.saturating_sub(READ_TIME_TOLERANCE.0)),
             read_at.plus(READ_TIME_TOLERANCE),

@@ -96,21 +96,15 @@ impl Ledger {
         self.update_meter(now, slot);
         self.settle(now, slot);
         let (load, worker) = (self.load(now, slot), &mut self.workers[slot.at()]);
-        let (known, assumed) = (
-            load.own.requests + load.others.requests,
-            load.own.running() + load.others.running(),
-        );
+        let known = load.own.requests + load.others.requests;
         let unexplained = load.unexplained_running + load.unexplained_waiting;
         let is_full = report.lacks_memory() || (1..=report.running.saturating_add(1)).contains(&worker.slots);
-        let runs_fewer = assumed > report.running.saturating_add(1 + report.running / 8);
         let is_held_up = report.waiting > 0 && is_full;
-        worker.meter.note(
-            !load.group.exists() && (4 * unexplained > known || worker.reported.is_crowded),
-            is_held_up,
-            report.waiting > 0 && runs_fewer,
-        );
+        worker
+            .meter
+            .note(!load.group.exists() && 4 * unexplained > known, is_held_up);
         if let Some(group) = self.group_mut(slot) {
-            group.meter.note(now < group.unseen_until, is_held_up, false);
+            group.meter.note(group.has_unseen_work, is_held_up);
         }
     }
 
@@ -126,7 +120,7 @@ impl Ledger {
         }
         let worker = &mut self.workers[slot.at()];
         let is_held_up = demand.is_opaque || (1..load.in_flight()).contains(&worker.slots);
-        worker.meter.note(false, is_held_up, false);
+        worker.meter.note(false, is_held_up);
         self.period(slot).take_if(|_| is_held_up);
     }
 
@@ -165,11 +159,8 @@ impl Ledger {
     pub(crate) fn progressed(&self, now: Micros, id: ReservationId) -> Option<Progressed> {
         let found = self.find(id).filter(|found| found.stage != Stage::Transfer)?;
         let mut span = self.reading(now, found.slot).since(&found.from);
-        let may_have_waited = match found.stage {
-            Stage::Prefill => span.was_held_up || !self.has_room(now, found.slot),
-            Stage::Transfer | Stage::Decode => span.ran_fewer,
-        };
-        if found.includes_prefill && may_have_waited {
+        let is_prefill = found.includes_prefill && found.stage == Stage::Prefill;
+        if is_prefill && (span.was_held_up || !self.has_room(now, found.slot)) {
             return None;
         }
         if found.stage == Stage::Prefill {

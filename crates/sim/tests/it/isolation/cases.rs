@@ -6,7 +6,7 @@ use super::plan::{BLOCK, Fleet, Scarce};
 use crate::world::{Request, Settings, World, keys, seconds};
 
 pub const FLEET: Fleet = Fleet {
-    shape: crate::shapes::Shape::PLAIN,
+    shape: crate::scenario::shapes::Shape::PLAIN,
     scarce: Scarce::Anything,
     engines: 1,
     with_adapter: 0,
@@ -20,7 +20,7 @@ pub const FLEET: Fleet = Fleet {
 
 fn world_with(fleet: &Fleet) -> World {
     let mut world = World::new(&Settings::default());
-    fleet.add_engine(&mut world);
+    fleet.all().iter().for_each(|engines| engines.add_to(&mut world));
     world
 }
 
@@ -102,7 +102,7 @@ fn slow_steps_make_no_prompt_a_long_one() {
     let world = &mut world_with(&Fleet { step_ms: 400, ..FLEET });
     let paced = |text, tokens, output| {
         let mut request = request(0, text, tokens, output);
-        request.claim.token_target = Some(Micros::from_ms(405));
+        request.claim.tpot_slo = Some(Micros::from_ms(405));
         request
     };
     for text in 100..140 {

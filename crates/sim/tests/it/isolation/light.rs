@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use cairn_routing::{Micros, Refusal};
 
 use super::findings::{Findings, Rule};
-use super::plan::{DURATION, Plan};
+use super::plan::{DURATION, Plan, is_light};
 use crate::world::{Call, Outcome, World, seconds};
 
 /// A wait is noticeably longer than another if it exceeds this multiple by [`NOTICEABLE_S`].
@@ -36,7 +36,7 @@ impl Conditions {
             self.in_service.push(in_service.collect());
         }
         let new = &world.calls[std::mem::replace(&mut self.seen, world.calls.len())..];
-        let light = new.iter().filter(|call| plan.clients[call.request.client].is_light);
+        let light = new.iter().filter(|call| is_light(&plan.clients[call.request.client]));
         self.lucky
             .extend(light.filter(|call| is_lucky(world, call)).map(|call| call.id));
     }
@@ -59,7 +59,7 @@ fn is_lucky(world: &World, call: &Call) -> bool {
 
 /// Compares the times to the first byte of each light client.
 pub fn check(plan: &Plan, run: (&World, &Conditions), baseline: (&World, &Conditions), findings: &mut Findings) {
-    for client in (0..plan.clients.len()).filter(|at| plan.clients[*at].is_light) {
+    for client in (0..plan.clients.len()).filter(|at| is_light(&plan.clients[*at])) {
         let pairs = calls_of(run.0, client).zip(calls_of(baseline.0, client));
         let comparable =
             pairs.filter(|(own, other)| run.1.has_same_fleet(baseline.1, own) && !baseline.1.lucky.contains(&other.id));

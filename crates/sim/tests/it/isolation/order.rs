@@ -132,7 +132,7 @@ fn ranks_before(plan: &Plan, now: Micros, waiting: &Call, sent: &Call) -> Option
         (first.class > second.class).then_some("has a higher class")
     } else if !is_surely_in_time(plan, now, waiting) {
         None
-    } else if second.target.is_some_and(|target| now.since(sent.arrived) > target) {
+    } else if second.ttft_slo.is_some_and(|target| now.since(sent.arrived) > target) {
         Some("can still meet its target")
     } else if first.tenant != second.tenant {
         None
@@ -140,7 +140,7 @@ fn ranks_before(plan: &Plan, now: Micros, waiting: &Call, sent: &Call) -> Option
         Some("came 90 s earlier")
     } else {
         // The work of other prompts depends on what was cached when they arrived.
-        let is_unique = plan.clients[sent.request.client].prompts == super::plan::Prompts::Unique;
+        let is_unique = plan.clients[sent.request.client].is_unique();
         let has_less_work = is_unique && 4 * waiting.request.tokens < sent.request.tokens;
         (has_less_work && waiting.arrived < sent.arrived).then_some("came earlier with less work")
     }
@@ -155,7 +155,7 @@ pub fn may_be_overdue(plan: &Plan, call: &Call) -> bool {
 fn is_surely_in_time(plan: &Plan, now: Micros, call: &Call) -> bool {
     call.request
         .claim
-        .target
+        .ttft_slo
         .is_none_or(|target| meets(plan, now, call, target))
 }
 

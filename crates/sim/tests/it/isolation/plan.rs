@@ -1,10 +1,11 @@
-//! Describes a world: its settings, its fleet, its clients, and what happens to its engines.
+//! A scenario of the queue, with the sizes of its fleet.
 
 use cairn_fleet::engine_model::{ModelConfig, Timing};
-use cairn_routing::{Claim, Micros};
+use cairn_routing::Micros;
 
-use crate::shapes::{Shape, prefill_s};
-use crate::world::{Settings, World, seconds};
+use crate::scenario::shapes::{Shape, prefill_s};
+use crate::scenario::{Arrivals, Change, Client, Engines, Scenario};
+use crate::world::seconds;
 
 /// Twice the longest time limit.
 pub const DURATION: Micros = seconds(240);
@@ -14,11 +15,8 @@ pub const ADAPTER: &str = "sql";
 pub const SHORT_PROMPT: u32 = 400;
 
 pub struct Plan {
-    pub settings: Settings,
+    pub scenario: Scenario,
     pub fleet: Fleet,
-    pub clients: Vec<Client>,
-    /// Each begins at its second.
-    pub changes: Vec<(u64, Change)>,
     /// Whether a router shuts down at the end, with requests in its queue.
     pub flushes: bool,
 }
@@ -48,86 +46,49 @@ pub enum Scarce {
     Anything,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub enum Change {
-    Join,
-    /// An engine stops, and is back after some seconds.
-    Stop {
-        engine: usize,
-        how: Stop,
-        down_s: u64,
-    },
-    /// An engine fails a third of its requests for some seconds.
-    Errors {
-        engine: usize,
-        for_s: u64,
-    },
+/// A light client sends a short request after each pause, whatever happens. The users of others wait for their responses.
+pub fn is_light(client: &Client) -> bool {
+    matches!(client.arrivals, Arrivals::Steady { .. })
 }
 
-#[derive(Clone, Copy, Debug)]
-pub enum Stop {
-    Kill,
-    /// It closes its port, and finishes its requests.
-    Terminate,
-    /// Somebody waits for its hand-over, for so many seconds at most.
-    Drain(u64),
-}
+impl std::ops::Deref for Plan {
+    type Target = Scenario;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Prompts {
-    Unique,
-    /// The first halves are equal.
-    SharedPrefix,
-    /// Conversations of so many turns.
-    Turns(u32),
-    /// The same request again and again.
-    Repeated,
-}
-
-#[derive(Debug)]
-pub struct Client {
-    /// A light client sends a short request after each pause, whatever happens. The users of others wait for their responses.
-    pub is_light: bool,
-    pub users: usize,
-    pub starts_s: u64,
-    pub pause_ms: u64,
-    pub prompts: Prompts,
-    /// Most tokens of a first prompt, and of a response.
-    pub tokens: u32,
-    pub output: u32,
-    pub names_limit: bool,
-    pub streams: bool,
-    /// It closes its streams after this percentage.
-    pub reads_percent: Option<u32>,
-    pub timeout_s: Option<u64>,
-    pub adapter: &'static str,
-    /// `None`: any router.
-    pub router: Option<usize>,
-    pub claim: Claim,
+    fn deref(&self) -> &Scenario {
+        &self.scenario
+    }
 }
 
 impl Plan {
     /// The number of workers, with those that have joined before a time.
     pub fn workers_until(&self, time: Micros) -> usize {
-        let has_joined = |(second, change): &&(u64, Change)| matches!(change, Change::Join) && seconds(*second) < time;
+        let has_joined = |(at, change): &&(Micros, Change)| matches!(change, Change::Join) && *at < time;
         (self.fleet.engines + self.changes.iter().filter(has_joined).count()) * self.fleet.shape.ranks as usize
     }
 
     /// Whether a higher class has a target for each token.
     pub fn has_token_target_above(&self, class: i32) -> bool {
         let mut claims = self.clients.iter().map(|client| &client.claim);
-        claims.any(|claim| claim.class > class && claim.token_target.is_some())
+        claims.any(|claim| claim.class > class && claim.tpot_slo.is_some())
     }
 }
 
 impl Fleet {
-    pub fn add_engine(&self, world: &mut World) {
-        let has_adapter = world.engines.len() < self.first_rank(self.with_adapter);
-        world.add_engine(self.model(), |facts| {
-            facts.adapters.extend(has_adapter.then(|| ADAPTER.to_owned()));
-            facts.max_num_seqs = if self.names_slots { self.slots } else { 0 };
-            (facts.capacity_tokens, facts.max_model_len) = (self.memory_tokens.into(), self.memory_tokens);
-        });
+    /// The engines with the adapter, and the others.
+    pub fn all(&self) -> [Engines; 2] {
+        let others = Engines {
+            names_slots: self.names_slots,
+            max_model_len: self.memory_tokens,
+            ..Engines::new(self.engines - self.with_adapter, self.model())
+        };
+        [
+            Engines {
+                count: self.with_adapter,
+                adapters: &[ADAPTER],
+                ..others
+            },
+            others,
+        ]
     }
 
     /// The position of an engine's first rank.
@@ -155,15 +116,5 @@ impl Fleet {
     pub fn first_token(&self, tokens: u32) -> Micros {
         let steps = Micros::from_ms((tokens.div_ceil(self.step_tokens) * self.step_ms).into());
         steps.plus(Micros((prefill_s(&self.model().timing, tokens) * 1e6) as u64))
-    }
-}
-
-impl std::fmt::Display for Plan {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        writeln!(f, "  {:?}\n  {:?}", self.settings, self.fleet)?;
-        for (at, client) in self.clients.iter().enumerate() {
-            writeln!(f, "  {at}: {client:?}")?;
-        }
-        write!(f, "  changes: {:?}, flushes: {}", self.changes, self.flushes)
     }
 }

@@ -3,10 +3,11 @@
 use cairn_routing::{Micros, Refusal};
 
 use super::findings::{Findings, Rule};
-use super::operator::Operator;
+
 use super::order::meets;
 use super::plan::Plan;
 use super::waits::{Waits, is_eligible, ranks_with};
+use crate::scenario::Operator;
 use crate::world::{Call, Engine, Outcome, World};
 
 /// All routers know within this time that an engine is idle.
@@ -17,7 +18,7 @@ pub fn check(
     plan: &Plan,
     world: &World,
     waits: &Waits,
-    operator: &Operator,
+    operator: &Operator<'_>,
     decided: &[usize],
     findings: &mut Findings,
 ) {
@@ -33,7 +34,7 @@ pub fn check(
             let limit = claim
                 .deadline
                 .into_iter()
-                .chain(claim.target.filter(|_| claim.is_sheddable))
+                .chain(claim.ttft_slo.filter(|_| claim.is_sheddable))
                 .min();
             let is_idle = |engine: &Engine| ranks_with(world, engine).all(|rank| rank.idle_for(now) > KNOWN_WITHIN);
             let has_reason = limit
@@ -97,7 +98,7 @@ fn objection_to_full(plan: &Plan, world: &World, call: &Call, later: &[usize]) -
             of_tenant(client.claim.tenant),
         );
         // Late requests rank last, whatever the size of their tenant.
-        let is_larger = claim.target.is_none()
+        let is_larger = claim.ttft_slo.is_none()
             && client.claim.weight <= claim.weight
             && theirs.0 > 2 * own.0 + 1
             && theirs.1 > 2 * own.1;

@@ -3,57 +3,38 @@
 use cairn_routing::{Claim, Micros};
 
 use super::cases::FLEET;
-use super::clients::Clients;
-use super::plan::{Client, Fleet, Plan, Prompts};
+use super::plan::Fleet;
+use crate::scenario::{Arrivals, Client, Scenario};
 use crate::world::{Call, Settings, World, seconds};
 
 /// Users that send one prompt after another through a router.
-fn flood(users: usize, tokens: u32, router: usize) -> Client {
+fn flood(count: u32, tokens: u32, router: usize) -> Client {
+    let (spread, pause) = (seconds(10), [25, 75].map(Micros::from_ms));
     Client {
-        is_light: false,
-        users,
-        starts_s: 0,
-        pause_ms: 50,
-        prompts: Prompts::Unique,
-        tokens,
-        output: 4,
-        names_limit: true,
-        streams: true,
-        reads_percent: None,
-        timeout_s: None,
-        adapter: "",
-        router: Some(router),
-        claim: Claim::default(),
+        prompt: [tokens * 3 / 4, tokens],
+        ..Client::new(Claim::default(), Arrivals::Users { count, spread, pause }, tokens, 4).through(router)
     }
 }
 
 fn run(fleet: Fleet, clients: Vec<Client>) -> World {
-    let plan = Plan {
+    let scenario = Scenario {
         settings: Settings {
             routers: 2,
             ..Settings::default()
         },
-        fleet,
+        engines: fleet.all().into(),
         clients,
         changes: Vec::new(),
-        flushes: false,
+        duration: seconds(90),
     };
-    let (mut world, mut clients) = (World::new(&plan.settings), Clients::new(&plan));
-    (0..plan.fleet.engines).for_each(|_| plan.fleet.add_engine(&mut world));
-    while world.now < seconds(90) {
-        clients.act(&mut world);
-        world.tick();
-    }
-    world
+    scenario.run(|_, _| {})
 }
 
 /// Leaves out the first requests, from which the routers learn the engines' speed.
 fn median_first_token_s(world: &World, client: usize) -> f64 {
     let counts = |call: &&Call| call.request.client == client && call.waited_until() > seconds(20);
-    let time = |call: &Call| call.first_byte.unwrap_or(world.now).since(call.arrived);
-    let mut times: Vec<Micros> = world.calls.iter().filter(counts).map(time).collect();
-    times.sort_unstable();
-    times[times.len() / 2].as_seconds()
+    let time = |call: &Call| call.first_byte.unwrap_or(world.now).since(call.arrived).as_seconds();
+    cairn_numbers::median(world.calls.iter().filter(counts).map(time)).unwrap()
 }
 
 fn large(engines: usize) -> Fleet {

@@ -8,8 +8,9 @@ use cairn_routing::Micros;
 use super::accounts::Accounts;
 use super::findings::{Findings, Rule};
 use super::order::{may_be_overdue, overdue_max_s};
-use super::plan::{Client, DURATION, Plan, Prompts, SHORT_PROMPT};
+use super::plan::{DURATION, Plan, SHORT_PROMPT};
 use super::waits::Waits;
+use crate::scenario::Client;
 use crate::world::{Call, World, seconds};
 
 const WINDOW: Micros = seconds(80);
@@ -114,17 +115,13 @@ fn of_client<'a>(calls: &'a [&Call], client: usize) -> impl Iterator<Item = &'a 
 
 /// Whether only engine time decides between two clients, and the first can use any room that its rival gets.
 fn competes(client: &Client, rival: &Client) -> bool {
-    let rival_tokens = if rival.prompts == Prompts::Unique {
-        rival.tokens
-    } else {
-        0
-    };
+    let rival_tokens = if rival.is_unique() { rival.tokens() } else { 0 };
     client.claim.tenant != rival.claim.tenant
         && client.claim.class == rival.claim.class
-        && client.claim.target.is_none()
-        && client.prompts == Prompts::Unique
-        && client.tokens <= rival_tokens.max(4 * SHORT_PROMPT)
-        && (client.adapter.is_empty() || client.adapter == rival.adapter)
+        && client.claim.ttft_slo.is_none()
+        && client.is_unique()
+        && client.tokens() <= rival_tokens.max(4 * SHORT_PROMPT)
+        && (client.adapters == [""] || client.adapters == rival.adapters)
 }
 
 fn always_waits<'a>(calls: impl Iterator<Item = &'a Call>, waits: &Waits, window: &Range<Micros>) -> bool {

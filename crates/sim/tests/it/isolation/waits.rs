@@ -150,9 +150,9 @@ pub fn ranks_with<'a>(world: &'a World, rank: &Engine) -> impl Iterator<Item = &
 pub fn may_avoid_group(world: &World, rank: &Engine, call: &Call) -> bool {
     let claim = &call.request.claim;
     let has_time = claim
-        .target
+        .ttft_slo
         .is_some_and(|target| world.now.since(call.arrived) < target);
-    ranks_with(world, rank).count() > 1 && claim.token_target.is_some() && has_time
+    ranks_with(world, rank).count() > 1 && claim.tpot_slo.is_some() && has_time
 }
 
 /// Whether an engine suits a call, and no failure speaks against it.

@@ -3,9 +3,8 @@
 use cairn_fleet::engine_model::ModelConfig;
 use cairn_routing::{Claim, Micros};
 
-use super::clients::{Arrivals, Client};
-use super::run::{Run, judge};
 use super::stage::{engine, fleet, serve};
+use crate::scenario::{Arrivals, Client, Run, judge};
 use crate::world::{Call, Settings, World, seconds};
 
 const ADAPTERS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
@@ -23,7 +22,7 @@ fn with_slots(engines: usize, max_loras: u32, routers: usize, step_s: f64) -> Wo
 }
 
 /// Four engines with two slots each get 120 requests in 12 s. Each response takes 2 s.
-fn sharing_slots(seed: u64, routers: usize, output: u32) -> (bool, String) {
+fn sharing_slots(seed: u64, routers: usize, output: u32, omits_usage: bool) -> (bool, String) {
     let step_s = 2.0 / f64::from(output);
     let client = Client {
         adapters: &ADAPTERS,
@@ -34,7 +33,12 @@ fn sharing_slots(seed: u64, routers: usize, output: u32) -> (bool, String) {
             output,
         )
     };
-    let run = Run::new(with_slots(4, 2, routers, step_s), seed, &[client], seconds(60));
+    let mut world = with_slots(4, 2, routers, step_s);
+    world
+        .engines
+        .iter_mut()
+        .for_each(|engine| engine.omits_usage = omits_usage);
+    let run = Run::new(world, seed, &[client], seconds(60));
     let all = run.of(0);
     // With a slot, the first token comes after two steps and a few prefills of 40 ms.
     let limit = Micros::from_seconds(2.0 * step_s + 0.2);
@@ -47,7 +51,12 @@ fn sharing_slots(seed: u64, routers: usize, output: u32) -> (bool, String) {
 #[test]
 fn eight_adapters_share_eight_slots() {
     let variants = [(1, 1, 10), (2, 1, 10), (1, 1, 100), (1, 2, 100)];
-    judge(variants.map(|(seed, routers, output)| sharing_slots(seed, routers, output)));
+    judge(variants.map(|(seed, routers, output)| sharing_slots(seed, routers, output, false)));
+}
+
+#[test]
+fn adapters_share_slots_without_usage_reports() {
+    judge((1..=20).map(|seed| sharing_slots(seed, 1, 10, true)));
 }
 
 /// One adapter has the only slot for 20 s, and eight requests for another one wait. Then a request for the base model comes.

@@ -2,9 +2,8 @@
 
 use cairn_routing::{Claim, Micros};
 
-use super::clients::{Arrivals, Client};
-use super::run::{Run, judge};
 use super::stage::{claim, engine, fleet, serve, teach};
+use crate::scenario::{Arrivals, Client, Run, judge};
 use crate::world::{Settings, seconds};
 
 fn routers(routers: usize) -> Settings {

@@ -3,9 +3,8 @@
 use cairn_fleet::engine_model::{ModelConfig, Profile};
 use cairn_routing::{Claim, Micros, QueueLimits};
 
-use super::clients::{Arrivals, Client};
-use super::run::{Run, judge};
 use super::stage::{cache_shared_prefix, claim, engine, fleet, serve, teach};
+use crate::scenario::{Arrivals, Client, Limit, Run, Texts, judge};
 use crate::world::{Settings, seconds};
 
 /// Eight turns take 0.25 s on the engine with their prefix, where six short streams run. On the other one, they would take 4 s.
@@ -22,11 +21,7 @@ fn cached_turns(name: &str, [turns, streams]: [Claim; 2], routers: usize) -> (bo
     let mut world = fleet(&settings, 2, engine(0.02, 6e-6, 2e-4), &[]);
     teach(&mut world, turns, 8);
     cache_shared_prefix(&mut world, turns, 20_000);
-    let users = Arrivals::Users {
-        count: 6,
-        spread: Micros::from_ms(300),
-        pause: Micros(0),
-    };
+    let users = Arrivals::users_within(6, Micros::from_ms(300));
     let turns = Client {
         shared: 20_000,
         ..Client::new(turns, Arrivals::user(Micros::from_ms(1_500)), 900, 2)
@@ -69,7 +64,7 @@ fn peak(engines: usize, per_s: f64, routers: usize, token_ms: u64) -> Run {
     let chats = Client {
         prompt: [300, 3_000],
         output: [80, 560],
-        names_length: false,
+        limit: Limit::None,
         ..Client::new(claim(0, [10_000, token_ms]), Arrivals::Random(per_s), 1, 1)
     };
     Run::new(fleet(&settings, engines, config, &[]), 1, &[chats], seconds(180))
@@ -102,13 +97,13 @@ fn conversations(users: u32, routers: usize, queue: Option<QueueLimits>) -> (usi
         ..Client::new(Claim::default(), Arrivals::Burst(12, Micros::from_ms(167)), 1, 8)
     };
     serve(&mut world, first);
-    let arrivals = Arrivals::Users {
-        count: users,
-        spread: Micros::from_ms(100 * u64::from(users)),
-        pause: Micros(0),
-    };
+    let arrivals = Arrivals::users_within(users, Micros::from_ms(100 * u64::from(users)));
     let users = Client {
-        turns: 3,
+        texts: Texts::Conversations {
+            turns: 3,
+            added: [112; 2],
+            longest: u32::MAX,
+        },
         ..Client::new(Claim::default(), arrivals, 8_500, 30)
     };
     let run = Run::new(world, 0, &[users], seconds(40));

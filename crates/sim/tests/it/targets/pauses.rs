@@ -3,8 +3,8 @@
 use cairn_routing::Micros;
 
 use super::plan::Plan;
-use super::run::{Run, Sample};
-use crate::shapes::prefill_s;
+use crate::scenario::shapes::prefill_s;
+use crate::scenario::{Run, Sample};
 use crate::world::Call;
 
 /// All routers know within this time what the others have sent, and what has ended.
@@ -39,7 +39,7 @@ fn does_harm(plan: &Plan, run: &Run, prompt: &Call) -> Option<bool> {
     let pause_s = prefill_s(&plan.engine.timing, prompt.new_tokens);
     let is_made_late = |call: &Call| {
         let (first, ended, claim) = (call.first_byte?, call.ended?, call.request.claim);
-        let allowed_s = claim.token_target?.as_seconds() * f64::from(call.generated.saturating_sub(1));
+        let allowed_s = claim.tpot_slo?.as_seconds() * f64::from(call.generated.saturating_sub(1));
         let late_s = ended.since(first).as_seconds() - allowed_s;
         let was_paused = first.plus(KNOWN_WITHIN) <= sent && Some(ended) >= prompt.first_token;
         Some(was_paused && claim.class >= prompt.request.claim.class && (0.0..pause_s).contains(&late_s))

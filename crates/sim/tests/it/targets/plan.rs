@@ -4,13 +4,10 @@ use std::fmt;
 
 use cairn_fleet::engine_model::ModelConfig;
 use cairn_routing::{Claim, Micros};
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
 
-use super::clients::{Arrivals, Client};
-use super::run::Run;
 use super::stage::{cache_shared_prefix, claim, engine, fleet, teach};
-use crate::shapes::Shape;
+use crate::scenario::shapes::Shape;
+use crate::scenario::{Arrivals, Client, Dice, Limit, Run};
 use crate::world::{Settings, seconds};
 
 const DURATION: Micros = seconds(80);
@@ -57,18 +54,6 @@ pub struct Plan {
     pub clients: Vec<Client>,
 }
 
-struct Dice(SmallRng);
-
-impl Dice {
-    fn pick<T: Copy>(&mut self, values: &[T]) -> T {
-        values[self.0.random_range(0..values.len())]
-    }
-
-    fn chance(&mut self, probability: f64) -> bool {
-        self.0.random_bool(probability)
-    }
-}
-
 /// What a world is about. Few worlds of any kind have idle engines next to long prompts, or floods without any target.
 #[derive(Clone, Copy, PartialEq)]
 enum Theme {
@@ -108,7 +93,7 @@ impl Theme {
 
 impl Plan {
     pub fn draw(seed: u64) -> Self {
-        let dice = &mut Dice(SmallRng::seed_from_u64(seed));
+        let dice = &mut Dice::new(seed);
         let (step_s, doubling_batch) = (dice.pick(&[0.015, 0.02, 0.03]), dice.pick(&[20.0, 40.0, 60.0]));
         let shape = Shape::draw(seed);
         let mut plan = Self {
@@ -139,8 +124,8 @@ impl Plan {
             };
             for kind in kinds {
                 let client = Client {
-                    router: dice.chance(0.7).then(|| dice.0.random_range(0..plan.routers)),
-                    names_length: dice.chance(0.5),
+                    router: dice.chance(0.7).then(|| dice.within(0..plan.routers)),
+                    limit: Limit::exact_if(dice.chance(0.5)),
                     ..plan.client(dice, *kind, claim)
                 };
                 plan.kinds.push(*kind);
@@ -321,23 +306,7 @@ impl fmt::Display for Plan {
         )?;
         write!(f, "{routers} routers, taught: {is_taught}, {:?}", self.shape)?;
         for (number, (kind, client)) in self.kinds.iter().zip(&self.clients).enumerate() {
-            let Client {
-                claim,
-                router,
-                arrivals,
-                ..
-            } = client;
-            let times = [claim.target, claim.token_target, claim.deadline].map(|time| time.map_or(0.0, Micros::ms));
-            write!(f, "\n  client {number}: {kind:?} of class {}, ", claim.class)?;
-            write!(
-                f,
-                "targets and deadline {times:?} ms, router {router:?}, {arrivals:?}, "
-            )?;
-            write!(
-                f,
-                "names lengths: {}, streamed: {}",
-                client.names_length, client.streamed
-            )?;
+            write!(f, "\n  client {number}, {kind:?}: {client:?}")?;
         }
         Ok(())
     }

@@ -6,11 +6,10 @@ use std::ops::Range;
 
 use cairn_routing::Micros;
 
-use super::clients::{Arrivals, Client};
 use super::pauses::spares_groups;
 use super::plan::{Kind, Plan};
-use super::run::{Run, Sample};
-use crate::shapes::prefill_s;
+use crate::scenario::shapes::prefill_s;
+use crate::scenario::{Arrivals, Client, Run, Sample};
 use crate::world::{Call, seconds};
 
 /// The requests that arrive in these seconds count. Before, routers learn the engines' speeds, and what they sent meanwhile ends.
@@ -106,8 +105,8 @@ fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
     let all = || plan.kinds.iter().zip(&plan.clients);
     let higher = || all().filter(|(kind, other)| other.claim.class > claim.class && **kind != Kind::Rare);
     // Such a client gets only what is left, and that may be little.
-    let yields = higher().any(|(_, other)| other.claim.token_target.is_some());
-    let without_targets = |client: &mut Client| (client.claim.target, client.claim.token_target) = (None, None);
+    let yields = higher().any(|(_, other)| other.claim.tpot_slo.is_some());
+    let without_targets = |client: &mut Client| (client.claim.ttft_slo, client.claim.tpot_slo) = (None, None);
     let change_lower = |change: &dyn Fn(&mut Client)| {
         plan.twin(|_, other| {
             if other.claim.class < claim.class {
@@ -122,7 +121,7 @@ fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
             // Higher classes may spend its slack, and so may the long prompts of its own class.
             let mut rivals = all().filter(|(_, other)| other.claim.class >= claim.class);
             let is_calm = rivals.all(|(kind, _)| matches!(kind, Kind::Streams | Kind::Rare | Kind::Peak));
-            (is_calm && claim.token_target.is_some()).then(|| change_lower(&|other| other.arrivals = Arrivals::NONE))
+            (is_calm && claim.tpot_slo.is_some()).then(|| change_lower(&|other| other.arrivals = Arrivals::NONE))
         }
         Rule::RareClass => (!yields).then(|| {
             plan.twin(|kind, other| {
@@ -150,7 +149,7 @@ fn is_no_worse_off(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'
         plan.clients.iter().map(prefill_s).fold(0.0, f64::max),
         &plan.clients[client],
     );
-    let own_slack_s = client.claim.token_target.map_or(0.0, |_| 8.0 * prefill_s(client));
+    let own_slack_s = client.claim.tpot_slo.map_or(0.0, |_| 8.0 * prefill_s(client));
     let chance_s = 0.3 + (longest_s + own_slack_s) / 2.0;
     let [own, twin] = [own, twin].map(|calls| (calls.served(), [0.25, 0.5, 0.75].map(|at| calls.first_token_s(at))));
     let holds = 10 * own.0 >= 7 * twin.0 && own.1[1] <= 1.5 * twin.1[1] + chance_s;
@@ -162,7 +161,7 @@ fn is_no_worse_off(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'
 /// take it in whole prefills, which no response can catch up with, so those are excused.
 fn keeps_pace(plan: &Plan, run: &Run, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let claim = twin.calls[0].request.claim;
-    let target_s = claim.token_target?.ms() / 1e3;
+    let target_s = claim.tpot_slo?.ms() / 1e3;
     if twin.share_in_pace(0.9 * target_s, |_| 0.0) < 0.95 {
         return None;
     }

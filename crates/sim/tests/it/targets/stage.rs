@@ -3,7 +3,7 @@
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_routing::{Claim, Micros};
 
-use super::clients::{Arrivals, Client, play};
+use crate::scenario::{Arrivals, Client, Engines, play};
 use crate::world::{Settings, World, seconds};
 
 /// An engine with these times for an empty step, for each sequence in it, and for each prompt token.
@@ -27,20 +27,19 @@ pub fn claim(class: i32, [first_ms, token_ms]: [u64; 2]) -> Claim {
     let target = |ms| (ms > 0).then(|| Micros::from_ms(ms));
     Claim {
         class,
-        target: target(first_ms),
-        token_target: target(token_ms),
+        ttft_slo: target(first_ms),
+        tpot_slo: target(token_ms),
         ..Claim::default()
     }
 }
 
-pub fn fleet(settings: &Settings, engines: usize, config: ModelConfig, adapters: &[&str]) -> World {
+pub fn fleet(settings: &Settings, engines: usize, config: ModelConfig, adapters: &'static [&'static str]) -> World {
     let mut world = World::new(settings);
-    for _ in 0..engines {
-        world.add_engine(config, |facts| {
-            facts.capacity_tokens = u64::from((config.gpu_blocks - 1) * config.block_size);
-            facts.adapters = adapters.iter().map(|name| (*name).to_owned()).collect();
-        });
+    Engines {
+        adapters,
+        ..Engines::new(engines, config)
     }
+    .add_to(&mut world);
     world.run(seconds(1));
     world
 }

@@ -2,9 +2,11 @@
 //!
 //! They have seeds of their own, and random numbers of their own within a seed. So the worlds of other seeds don't depend on them.
 
+use std::ops::Range;
+
 use cairn_fleet::engine_model::Timing;
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+
+use super::Dice;
 
 /// Seeds from here on have such engines.
 const FIRST_SEED: u64 = 1_000_000;
@@ -12,11 +14,12 @@ const FIRST_SEED: u64 = 1_000_000;
 const ONE_IN: u64 = 5;
 const STREAM: u64 = 1 << 62;
 
-/// The `count` seeds from `first`. Ordinary ones bring some with shapes along.
-pub fn seeds(first: u64, count: u64) -> Vec<u64> {
+/// These seeds. Ordinary ones bring some with shapes along.
+pub fn with_shapes(seeds: Range<u64>) -> Vec<u64> {
+    let (first, count) = (seeds.start, seeds.end - seeds.start);
     let along = if first < FIRST_SEED { count / ONE_IN } else { 0 };
     let shaped = FIRST_SEED + first / ONE_IN;
-    (first..first + count).chain(shaped..shaped + along).collect()
+    seeds.chain(shaped..shaped + along).collect()
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -43,21 +46,17 @@ impl Shape {
         if seed < FIRST_SEED {
             return Self::PLAIN;
         }
-        let random = &mut SmallRng::seed_from_u64(seed ^ STREAM);
-        let size = [2, 4][random.random_range(0..2)];
+        let dice = &mut Dice::new(seed ^ STREAM);
+        let size = dice.pick(&[2, 4]);
         let (ranks, stages) = [(size, 1), (1, size), (size, 1), (1, 1)][(seed % 4) as usize];
-        let speculates = ranks * stages == 1 || random.random_bool(0.5);
-        let drafts = if speculates { random.random_range(1..=3) } else { 0 };
+        let speculates = ranks * stages == 1 || dice.chance(0.5);
+        let drafts = if speculates { dice.within(1..=3) } else { 0 };
         Self {
             ranks,
             stages,
             drafts,
-            accepted: 1.0 + f64::from(drafts) * random.random_range(0.4..0.8),
-            experts: if ranks > 1 {
-                random.random_range(0.04..0.16)
-            } else {
-                0.0
-            },
+            accepted: 1.0 + f64::from(drafts) * dice.within(0.4..0.8),
+            experts: if ranks > 1 { dice.within(0.04..0.16) } else { 0.0 },
         }
     }
 

@@ -1,10 +1,11 @@
 //! The calls of a run, and the figures that their clients can measure.
+#![expect(clippy::print_stdout, reason = "the figures are for whoever repeats a test")]
 
 use std::ops::Range;
 
 use cairn_routing::Micros;
 
-use super::clients::{Client, play};
+use super::{Client, play};
 use crate::world::{Call, Outcome, World};
 
 pub struct Run {
@@ -117,10 +118,7 @@ impl Sample<'_> {
 
     /// Not a number if all calls were refused, so that no bound holds.
     fn quantile(&self, quantile: f64, of: impl Fn(&Call) -> f64) -> f64 {
-        let mut values: Vec<_> = self.admitted().map(of).collect();
-        values.sort_by(f64::total_cmp);
-        let at = (quantile * values.len() as f64) as usize;
-        values.get(at).or(values.last()).copied().unwrap_or(f64::NAN)
+        cairn_numbers::quantile(self.admitted().map(of), quantile).unwrap_or(f64::NAN)
     }
 }
 

@@ -1,0 +1,130 @@
+//! The one generator of load and faults. A scenario is a fleet, its clients, and a list of changes to it.
+//!
+//! Each simulation draws the scenarios in which its rules apply, and checks the calls.
+
+mod clients;
+mod dice;
+mod operator;
+mod run;
+pub mod shapes;
+
+use cairn_fleet::engine_model::ModelConfig;
+use cairn_index::Role;
+use cairn_routing::Micros;
+
+use crate::world::{Settings, World};
+use clients::Senders;
+pub use clients::{Arrivals, Client, Limit, Texts};
+pub use dice::{Dice, seeds};
+pub use operator::{Change, Fault, Operator, Stop};
+pub use run::{Run, Sample, judge};
+
+#[derive(Clone, Debug, Default)]
+pub struct Scenario {
+    pub settings: Settings,
+    pub engines: Vec<Engines>,
+    pub clients: Vec<Client>,
+    /// Times count from the start of [`Scenario::play`].
+    pub changes: Vec<(Micros, Change)>,
+    pub duration: Micros,
+}
+
+/// Equal engines, and what routers know of them.
+#[derive(Clone, Copy, Debug)]
+pub struct Engines {
+    pub count: usize,
+    pub model: ModelConfig,
+    pub role: Role,
+    /// Whether a decode engine also computes prompts.
+    pub serves_whole: bool,
+    pub names_slots: bool,
+    pub names_capacity: bool,
+    /// 0 if routers don't know it.
+    pub max_model_len: u32,
+    pub adapters: &'static [&'static str],
+}
+
+impl Engines {
+    pub fn new(count: usize, model: ModelConfig) -> Self {
+        Self {
+            count,
+            model,
+            role: Role::Both,
+            serves_whole: true,
+            names_slots: false,
+            names_capacity: true,
+            max_model_len: 0,
+            adapters: &[],
+        }
+    }
+
+    pub fn add_to(&self, world: &mut World) {
+        let model = self.model;
+        for _ in 0..self.count {
+            world.add_engine(model, |facts| {
+                (facts.role, facts.decode_serves_whole) = (self.role, self.serves_whole);
+                facts.max_model_len = self.max_model_len;
+                facts.adapters = self.adapters.iter().map(|name| (*name).to_owned()).collect();
+                if self.names_slots {
+                    facts.max_num_seqs = model.max_num_seqs;
+                }
+                if self.names_capacity {
+                    facts.capacity_tokens = ((model.gpu_blocks - 1) * model.block_size).into();
+                }
+            });
+        }
+    }
+}
+
+impl Scenario {
+    /// Its routers and engines, before any request.
+    pub fn world(&self) -> World {
+        let mut world = World::new(&self.settings);
+        self.engines.iter().for_each(|engines| engines.add_to(&mut world));
+        world
+    }
+
+    /// Lets its clients and its operator act on a world. `look` sees that after the arrivals and after each tick.
+    pub fn play(&self, world: &mut World, mut look: impl FnMut(&mut World, &Operator<'_>)) {
+        let (mut operator, mut senders) = (Operator::new(self, world.now), Senders::new(self, world.now));
+        let end = world.now.plus(self.duration);
+        while world.now < end {
+            operator.act(world);
+            senders.act(world);
+            look(world, &operator);
+            world.tick();
+            look(world, &operator);
+        }
+    }
+
+    /// Plays it in its own world.
+    pub fn run(&self, look: impl FnMut(&mut World, &Operator<'_>)) -> World {
+        let mut world = self.world();
+        self.play(&mut world, look);
+        world
+    }
+}
+
+/// Lets clients send to a world that doesn't change.
+pub fn play(world: &mut World, seed: u64, clients: &[Client], duration: Micros) {
+    let scenario = Scenario {
+        settings: Settings {
+            seed,
+            ..Settings::default()
+        },
+        clients: clients.into(),
+        duration,
+        ..Scenario::default()
+    };
+    scenario.play(world, |_, _| {});
+}
+
+impl std::fmt::Display for Scenario {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        writeln!(f, "  {:?}\n  {:?}", self.settings, self.engines)?;
+        for (number, client) in self.clients.iter().enumerate() {
+            writeln!(f, "  client {number}: {client:?}")?;
+        }
+        write!(f, "  changes: {:?}", self.changes)
+    }
+}

@@ -1,0 +1,321 @@
+//! Clients, and when they send what. Each user has its own random numbers, so it sends the same in runs that differ otherwise.
+
+use cairn_numbers::mix;
+use cairn_routing::{Claim, Micros};
+
+use super::{Dice, Scenario};
+use crate::world::{Request, World, keys, seconds};
+
+/// A user who got nothing waits so much longer.
+const BACKOFF: Micros = seconds(1);
+const BYTES_PER_TOKEN: u64 = 4;
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub enum Arrivals {
+    /// Users who begin within `spread`, and send their next request after a response and a pause within this range.
+    Users {
+        count: u32,
+        spread: Micros,
+        pause: [Micros; 2],
+    },
+    /// Like users, but the pause begins with the request.
+    Steady {
+        count: u32,
+        spread: Micros,
+        pause: [Micros; 2],
+    },
+    /// So many requests per second, at random times.
+    Random(f64),
+    /// So many requests, at this interval.
+    Burst(u32, Micros),
+}
+
+impl Arrivals {
+    pub const NONE: Self = Self::Burst(0, Micros(0));
+    pub const ONCE: Self = Self::Burst(1, Micros(0));
+
+    /// Users without pauses, who begin within a second.
+    pub const fn users(count: u32) -> Self {
+        Self::users_within(count, seconds(1))
+    }
+
+    pub const fn users_within(count: u32, spread: Micros) -> Self {
+        Self::Users {
+            count,
+            spread,
+            pause: [Micros(0); 2],
+        }
+    }
+
+    /// One user with pauses.
+    pub const fn user(pause: Micros) -> Self {
+        Self::Users {
+            count: 1,
+            spread: Micros(0),
+            pause: [pause; 2],
+        }
+    }
+}
+
+/// How a prompt relates to the previous one of its user.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Texts {
+    Unique,
+    /// Each further turn adds tokens within this range. A conversation ends early before it has the `longest` number.
+    Conversations {
+        turns: u32,
+        added: [u32; 2],
+        longest: u32,
+    },
+    /// The same request again and again.
+    Repeated,
+}
+
+/// What `max_tokens` says about a response.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Limit {
+    None,
+    Exact,
+    /// The most tokens of any response of the client.
+    Most,
+}
+
+impl Limit {
+    pub fn exact_if(is_named: bool) -> Self {
+        if is_named { Self::Exact } else { Self::None }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Client {
+    pub claim: Claim,
+    /// `None` if it uses any router.
+    pub router: Option<usize>,
+    pub start: Micros,
+    pub arrivals: Arrivals,
+    /// Leading tokens that its prompts take from one of these documents, the first to the last. Other clients may use those too.
+    pub shared: u32,
+    pub documents: [u64; 2],
+    /// The least and the most tokens of a first prompt after those, and of a response.
+    pub prompt: [u32; 2],
+    pub output: [u32; 2],
+    pub texts: Texts,
+    /// The prompts in each request, and the choices for each of them.
+    pub prompts: u32,
+    pub choices: u32,
+    pub limit: Limit,
+    pub streamed: bool,
+    /// It closes its streams after this percentage, and any request after the timeout.
+    pub reads_percent: Option<u32>,
+    pub timeout: Option<Micros>,
+    /// Each request has one of them.
+    pub adapters: &'static [&'static str],
+    /// See [`Request::errors`].
+    pub errors: Option<(u16, f64)>,
+}
+
+impl Client {
+    pub fn new(claim: Claim, arrivals: Arrivals, prompt: u32, output: u32) -> Self {
+        Self {
+            claim,
+            router: None,
+            start: Micros(0),
+            arrivals,
+            shared: 0,
+            documents: [0; 2],
+            prompt: [prompt; 2],
+            output: [output; 2],
+            texts: Texts::Unique,
+            prompts: 1,
+            choices: 1,
+            limit: Limit::Exact,
+            streamed: true,
+            reads_percent: None,
+            timeout: None,
+            adapters: &[""],
+            errors: None,
+        }
+    }
+
+    pub fn after(self, start: Micros) -> Self {
+        Self { start, ..self }
+    }
+
+    pub fn through(self, router: usize) -> Self {
+        Self {
+            router: Some(router),
+            ..self
+        }
+    }
+
+    /// The most tokens of a first prompt.
+    pub fn tokens(&self) -> u32 {
+        self.shared + self.prompt[1]
+    }
+
+    /// Whether its prompts have no prefix in common.
+    pub fn is_unique(&self) -> bool {
+        self.texts == Texts::Unique && self.shared == 0
+    }
+}
+
+/// The users of a scenario. Their requests have the positions of their clients as `client`.
+pub struct Senders(Vec<Sender>);
+
+impl Senders {
+    pub fn new(scenario: &Scenario, now: Micros) -> Self {
+        let mut senders = Vec::new();
+        for (number, client) in scenario.clients.iter().enumerate() {
+            let (count, spread) = match client.arrivals {
+                Arrivals::Users { count, spread, .. } | Arrivals::Steady { count, spread, .. } => {
+                    (count.into(), spread)
+                }
+                Arrivals::Random(_) => (1, Micros(0)),
+                Arrivals::Burst(count, _) => (count.min(1).into(), Micros(0)),
+            };
+            senders.extend((0..count).map(|user: u64| Sender {
+                number,
+                client: *client,
+                dice: Dice::new(mix(scenario.settings.seed) ^ now.0 << 20 ^ (number as u64) << 12 ^ user),
+                next: Next::At(now.plus(client.start).plus(Micros(spread.0 * user / count))),
+                sent: 0,
+                prompt: Prompt::default(),
+            }));
+        }
+        Self(senders)
+    }
+
+    pub fn act(&mut self, world: &mut World) {
+        self.0.iter_mut().for_each(|sender| sender.act(world));
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Next {
+    At(Micros),
+    /// This long after the end of a call.
+    After(usize, Micros),
+    Never,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Prompt {
+    document: u64,
+    text: u64,
+    tokens: u32,
+    /// The turns of its conversation so far; 0 before the first request.
+    turn: u32,
+}
+
+/// One user, or all arrivals of a client without users.
+struct Sender {
+    number: usize,
+    client: Client,
+    dice: Dice,
+    next: Next,
+    sent: u32,
+    prompt: Prompt,
+}
+
+impl Sender {
+    fn act(&mut self, world: &mut World) {
+        while let Some(due) = self.due(world).filter(|due| *due <= world.now) {
+            let any = self.dice.within(0..60) % world.routers.len();
+            let request = self.request(world.engines[0].model.config().block_size);
+            let id = world.send(self.client.router.unwrap_or(any), request);
+            self.sent += 1;
+            let mut draw = |[least, most]: [Micros; 2]| Micros(self.dice.within(least.0..=most.0));
+            self.next = match self.client.arrivals {
+                Arrivals::Users { pause, .. } => Next::After(id, draw(pause)),
+                Arrivals::Steady { pause, .. } => Next::At(due.plus(draw(pause))),
+                Arrivals::Random(per_s) => {
+                    let gap_s = -f64::ln(1.0 - self.dice.within(0.0..1.0)) / per_s;
+                    Next::At(due.plus(Micros::from_seconds(gap_s)))
+                }
+                Arrivals::Burst(count, interval) if self.sent < count => Next::At(due.plus(interval)),
+                Arrivals::Burst(..) => Next::Never,
+            };
+        }
+    }
+
+    fn due(&self, world: &World) -> Option<Micros> {
+        match self.next {
+            Next::At(due) => Some(due),
+            Next::After(id, pause) => {
+                let call = &world.calls[id];
+                Some(
+                    call.ended?
+                        .plus(pause)
+                        .plus(call.first_byte.map_or(BACKOFF, |_| Micros(0))),
+                )
+            }
+            Next::Never => None,
+        }
+    }
+
+    fn next_prompt(&mut self) -> Prompt {
+        let (client, last) = (self.client, self.prompt);
+        let first = Prompt {
+            document: self.dice.within(client.documents[0]..=client.documents[1]),
+            text: self.dice.within(0..=u64::MAX),
+            tokens: client.shared + self.dice.length(client.prompt),
+            turn: 1,
+        };
+        match client.texts {
+            Texts::Unique => first,
+            Texts::Repeated => Prompt {
+                text: !(self.number as u64),
+                tokens: client.tokens(),
+                ..first
+            },
+            Texts::Conversations { turns, added, longest } => {
+                let (tokens, turn) = (last.tokens + self.dice.length(added), last.turn + 1);
+                let goes_on = (2..=turns).contains(&turn) && tokens < longest;
+                if goes_on {
+                    Prompt { tokens, turn, ..last }
+                } else {
+                    first
+                }
+            }
+        }
+    }
+
+    fn request(&mut self, block: u32) -> Request {
+        self.prompt = self.next_prompt();
+        let (
+            client,
+            Prompt {
+                document, text, tokens, ..
+            },
+        ) = (self.client, self.prompt);
+        let (output, shared_blocks) = (self.dice.length(client.output), client.shared / block);
+        Request {
+            client: self.number,
+            keys: [
+                keys(document, shared_blocks),
+                keys(text, tokens / block - shared_blocks),
+            ]
+            .concat(),
+            tokens,
+            prompts: client.prompts,
+            choices: client.choices,
+            output,
+            max_tokens: match client.limit {
+                Limit::None => None,
+                Limit::Exact => Some(output),
+                Limit::Most => Some(client.output[1]),
+            },
+            streamed: client.streamed,
+            adapter: self.dice.pick(client.adapters).to_owned(),
+            claim: Claim {
+                bytes: BYTES_PER_TOKEN * u64::from(tokens),
+                ..client.claim
+            },
+            body: (client.texts == Texts::Repeated).then_some(self.number as u64),
+            errors: client.errors,
+            leaves_after: client.reads_percent.map(|percent| (output * percent / 100).max(1)),
+            timeout: client.timeout,
+            ..Request::default()
+        }
+    }
+}
