@@ -1,35 +1,34 @@
 //! `cairn bench live --users` and `--slo-ttft`: how many requests each router serves within latency targets, and with how many engines.
 
 mod chart;
-mod client;
+
 mod measurement;
 mod report;
 mod results;
 mod sizing;
-mod traffic;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use cairn_cli::interrupt::Interrupt;
+
 use cairn_cli::{output, time};
 use cairn_fleet::engine_model::Micros;
 use cairn_replay::Options;
 use clap::{ArgGroup, Args, value_parser};
 
-use self::client::Plan;
 use self::measurement::{Conditions, Measurement};
 use self::report::Report;
 use self::results::Results;
 use self::sizing::Need;
-use self::traffic::Traffic;
 use super::LiveBenchArgs;
+use super::client::Plan;
 use super::cluster::{Front, Shape};
 use super::engines::Engines;
-use super::side_by_side::{self, FIRST_REQUEST_TOKENS};
+use super::side_by_side::{self, FIRST_REQUEST_TOKENS, Session};
 use super::targets::{self, Target};
+use super::traffic::Traffic;
 
 /// Default of `--slo-ttft`.
 const SLO_TTFT: Micros = Micros(2_000_000);
@@ -110,7 +109,8 @@ pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
     let mut results = Results::open(capacity.results.as_deref())?;
     let together = if compare.one_by_one { 1 } else { targets.len() };
     let rounds = targets::rounds(&targets);
-    let (runtime, interrupt) = (super::runtime()?, Interrupt::watch()?);
+    let session = Session::new()?;
+    let interrupt = &session.interrupt;
     // Measures each target with its number of engines, unless the results have that run.
     let complete = |results: &mut Results, run: u32, (traffic, first): &Point, round: &[Entrant<'_>]| {
         let is_missing =
@@ -125,8 +125,7 @@ pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
                     target.name
                 ));
             }
-            let measured = runtime.block_on(interrupt.or(measure(&fleet, engines, traffic, first, group)));
-            results.add(measured.transpose()?.unwrap_or_default())?;
+            results.add(measure(&session, &fleet, engines, (traffic, first), group)?)?;
         }
         anyhow::Ok(())
     };
@@ -161,13 +160,7 @@ pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
         .flat_map(|(_, first)| sizes.clone().map(|count| first.with_engines(count)));
     let mut report = Report::new(Vec::from_iter(shown).iter(), &targets, &results);
     report.engines_needed = needs;
-    if args.json {
-        crate::version::print_json(&report)?;
-    } else {
-        crate::version::print()?;
-        output::line(report.to_markdown());
-    }
-    interrupt.check()?;
+    session.report(args, &report, |report| output::line(report.to_markdown()))?;
     if let Some(path) = &capacity.chart {
         std::fs::write(path, chart::svg(&report)).with_context(|| format!("cannot write {}", path.display()))?;
     }
@@ -187,8 +180,10 @@ fn points(args: &LiveBenchArgs, fleet: &Options) -> anyhow::Result<Vec<Point>> {
     let mut points = Vec::new();
     for source in sources {
         let trace = args.open(source, args.requests, 1.0)?;
-        let mut traffic = Traffic::new(trace, args.speed, capacity.prompt_tokens, capacity.tenants)?;
-        traffic.is_streamed = !capacity.no_stream;
+        let mut traffic = Traffic::of_chats(trace, args.speed, capacity.prompt_tokens, !capacity.no_stream)?;
+        if capacity.tenants {
+            traffic.use_tenants()?;
+        }
         let traffic = Arc::new(traffic);
         if u64::from(traffic.longest()) > fleet.capacity_tokens {
             bail!(
@@ -221,11 +216,11 @@ fn points(args: &LiveBenchArgs, fleet: &Options) -> anyhow::Result<Vec<Point>> {
     Ok(points)
 }
 
-async fn measure(
+fn measure(
+    session: &Session,
     fleet: &Options,
     engines: &Arc<Engines>,
-    traffic: &Arc<Traffic>,
-    conditions: &Conditions,
+    (traffic, conditions): (&Arc<Traffic>, &Conditions),
     group: &[Entrant<'_>],
 ) -> anyhow::Result<Vec<Measurement>> {
     let mut shape = Shape::for_longest(traffic.longest().max(FIRST_REQUEST_TOKENS), fleet, engines);
@@ -235,12 +230,12 @@ async fn measure(
         (*target, shape.clone())
     });
     let (targets, shapes): (Vec<_>, Vec<_>) = sized.unzip();
-    let (runs, cpu) = side_by_side::measure(&shapes, &targets, |target, routers, start| {
+    let measured = session.measure(&shapes, &targets, |target, routers, start| {
         let (gate, names_sessions) = match &target.front {
             Front::Cairn(setting) => (setting.gate, false),
             Front::Other { .. } => (None, true),
         };
-        let plan = Plan {
+        Plan {
             traffic: Arc::clone(traffic),
             routers,
             users: conditions.users,
@@ -249,10 +244,11 @@ async fn measure(
             grace: GRACE * u32::from(conditions.slo_tpot_us > 0 && conditions.users == 0),
             gate,
             names_sessions,
-        };
-        client::run(plan)
-    })
-    .await?;
+            repeats: true,
+            progress: None,
+        }
+    })?;
+    let (runs, cpu) = measured.unwrap_or_default();
     let measured = group.iter().zip(runs);
     Ok(measured
         .map(|((target, count), run)| Measurement::new(&conditions.with_engines(*count), target, run, &cpu))

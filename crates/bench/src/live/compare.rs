@@ -9,21 +9,22 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::bail;
-use cairn_cli::interrupt::Interrupt;
+
 use cairn_cli::output;
 use cairn_cli::progress::Progress;
 use clap::Args;
 
 use self::report::{LoadResults, Report};
 use self::workload::Workload;
+use super::LiveBenchArgs;
+use super::client::Plan;
 use super::cluster::Shape;
-use super::cpu_use::CpuUse;
 use super::engines::Engines;
+use super::outcome::Outcome;
 use super::setting::Setting;
-use super::side_by_side::{self, FIRST_REQUEST_TOKENS};
+use super::side_by_side::{self, FIRST_REQUEST_TOKENS, Session};
 use super::targets::{self, Compared, Target};
 use super::text::Words;
-use super::{LiveBenchArgs, load};
 
 /// Default number of requests of each load.
 const REQUESTS: usize = 1_000;
@@ -91,9 +92,8 @@ pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
         .iter()
         .map(|load| LoadResults::new(&load.facts, &targets))
         .collect();
-    let runtime = super::runtime()?;
-    let interrupt = Interrupt::watch()?;
-    let requests: usize = loads.iter().map(|load| load.requests.len()).sum();
+    let session = Session::new()?;
+    let requests: usize = loads.iter().map(|load| load.facts.requests).sum();
     let progress = Arc::new(Progress::new(
         "sending requests",
         (requests * targets.len() * args.runs as usize) as u64,
@@ -106,54 +106,22 @@ pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
             let shape = Shape::for_longest(load.longest.max(FIRST_REQUEST_TOKENS), &options, engines);
             for group in rounds.iter().flat_map(|round| round.chunks(together)) {
                 let members: Vec<&Target<'_>> = group.iter().map(|at| &targets[*at]).collect();
-                match runtime.block_on(interrupt.or(measure(&shape, load, &members, &progress))) {
-                    Some(measured) => {
-                        let (outcomes, cpu) = measured?;
-                        results.add(group.iter().copied().zip(outcomes).collect(), cpu);
-                    }
-                    None => break 'runs,
-                }
+                let plan = |_: &Target<'_>, routers, start| Plan::once(&load.traffic, routers, start, &progress);
+                let Some((runs, cpu)) = session.measure(std::slice::from_ref(&shape), &members, plan)? else {
+                    break 'runs;
+                };
+                let outcomes = runs.iter().map(|run| Outcome::of([&run.client]));
+                results.add(group.iter().copied().zip(outcomes).collect(), cpu);
             }
         }
     }
     progress.clear();
-    if interrupt.is_requested() {
+    if session.interrupt.is_requested() {
         results.retain(LoadResults::is_comparable);
         if results.is_empty() {
             bail!("interrupted before the first comparison was complete");
         }
     }
     let report = Report::new(&options, args.engine.clone(), args.speed, args.runs, results);
-    if args.json {
-        crate::version::print_json(&report)?;
-    } else {
-        crate::version::print()?;
-        output::line(report.to_markdown());
-    }
-    interrupt.check()
-}
-
-/// Sends the load through all `targets` at the same time. Returns the results in their order.
-async fn measure(
-    shape: &Shape,
-    load: &Workload,
-    targets: &[&Target<'_>],
-    progress: &Arc<Progress>,
-) -> anyhow::Result<(Vec<load::Outcome>, CpuUse)> {
-    let (runs, cpu) = side_by_side::measure(std::slice::from_ref(shape), targets, |_, routers, start| {
-        let (requests, progress) = (Arc::clone(&load.requests), Arc::clone(progress));
-        async move {
-            load::run(
-                requests.iter().cloned(),
-                &routers,
-                "/v1/chat/completions",
-                start,
-                &progress,
-            )
-            .await
-        }
-    })
-    .await?;
-    let outcomes = runs.into_iter().map(|run| run.client);
-    Ok((outcomes.collect::<Result<_, _>>()?, cpu))
+    session.report(args, &report, |report| output::line(report.to_markdown()))
 }

@@ -27,9 +27,7 @@ impl CpuUse {
 
     /// The share that a tenth of the intervals reach.
     pub fn busiest_tenth(&self) -> f64 {
-        let mut sorted = self.0.clone();
-        sorted.sort_by(f64::total_cmp);
-        sorted.get(sorted.len() * 9 / 10).copied().unwrap_or_default()
+        cairn_numbers::quantile(self.0.iter().copied(), 0.9).unwrap_or_default()
     }
 
     /// Whether the results are unreliable because processes waited for a CPU.

@@ -1,11 +1,10 @@
-//! Open-loop client: sends each request when it is due, and reads its times and how many prompt tokens were cached.
+//! Sends a request, and reads its times and how many prompt tokens were cached.
 
 use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
-use cairn_cli::output;
-use cairn_cli::progress::Progress;
+
 use cairn_net::http::{Client, Limits};
 use cairn_replay::time_per_output_token;
 use http::{HeaderValue, Request, StatusCode, request};
@@ -14,24 +13,10 @@ use tokio::time::Instant;
 
 use crate::events::Events;
 
-/// Limits of one response.
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(300);
+/// Limit of one response.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Maximum number of failures whose error is printed.
 pub const FAILURES_PRINTED: u64 = 3;
-
-/// Results of one run, or of several.
-#[derive(Default)]
-pub struct Outcome {
-    prompt_tokens: u64,
-    cached_tokens: u64,
-    pub first_token_ms: Vec<f64>,
-    /// Times per output token, and from sending a request to the end of its response.
-    pub tpot_ms: Vec<f64>,
-    pub e2e_ms: Vec<f64>,
-    pub failed: u64,
-    pub behind_ms_max: f64,
-}
 
 /// A complete response.
 pub struct Response {
@@ -41,7 +26,6 @@ pub struct Response {
     pub tpot_ms: Option<f64>,
     pub output_tokens: u64,
     pub first_token: Duration,
-    end: Duration,
 }
 
 /// A response with another status than 200.
@@ -53,67 +37,8 @@ pub struct Rejection {
     text: String,
 }
 
-impl Outcome {
-    /// Share of prompt tokens that were cached.
-    pub fn hit(&self) -> f64 {
-        self.cached_tokens as f64 / self.prompt_tokens.max(1) as f64
-    }
-
-    /// Adds the results of another run.
-    pub fn merge(&mut self, other: Outcome) {
-        self.prompt_tokens += other.prompt_tokens;
-        self.cached_tokens += other.cached_tokens;
-        self.first_token_ms.extend(other.first_token_ms);
-        self.tpot_ms.extend(other.tpot_ms);
-        self.e2e_ms.extend(other.e2e_ms);
-        self.failed += other.failed;
-        self.behind_ms_max = self.behind_ms_max.max(other.behind_ms_max);
-    }
-
-    fn add(&mut self, response: anyhow::Result<Response>) {
-        match response {
-            Ok(response) => {
-                self.prompt_tokens += response.prompt_tokens;
-                self.cached_tokens += response.cached_tokens;
-                self.first_token_ms.push(response.first_token.as_secs_f64() * 1e3);
-                self.tpot_ms.extend(response.tpot_ms);
-                self.e2e_ms.push(response.end.as_secs_f64() * 1e3);
-            }
-            Err(error) => {
-                self.failed += 1;
-                if self.failed <= FAILURES_PRINTED {
-                    output::note(format!("a request failed: {error:#}"));
-                }
-            }
-        }
-    }
-}
-
 /// A request: when it is due after the start, and its body.
 pub type TimedRequest = (Duration, Bytes);
-
-/// Sends `requests`, ordered by time, to `path` of the routers in turn. Each is a step of `progress`.
-pub async fn run(
-    requests: impl Iterator<Item = TimedRequest>,
-    routers: &[String],
-    path: &str,
-    start: Instant,
-    progress: &Progress,
-) -> anyhow::Result<Outcome> {
-    let sender = Sender {
-        client: Client::plain(),
-        urls: routers.iter().map(|url| format!("{url}{path}")).collect(),
-        authorization: None,
-        response_time_max: RESPONSE_TIME_MAX,
-    };
-    let (mut outcome, requests) = (Outcome::default(), requests.inspect(|_| progress.add(1)));
-    let requests = requests.map(|request| (request, None));
-    let behind = sender
-        .send_all(requests, start, |response| outcome.add(response))
-        .await?;
-    outcome.behind_ms_max = behind.as_secs_f64() * 1e3;
-    Ok(outcome)
-}
 
 /// The headers by which vLLM's router, SMG and sglang-router, and Dynamo can recognise a conversation.
 const SESSION_HEADERS: [&str; 3] = ["x-session-id", "x-smg-routing-key", "x-dynamo-session-id"];
@@ -218,6 +143,5 @@ pub async fn send(
             .and_then(|tokens| time_per_output_token(decode_ms, tokens)),
         output_tokens: usage.output_tokens.unwrap_or(1),
         first_token,
-        end,
     })
 }

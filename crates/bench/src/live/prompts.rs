@@ -46,10 +46,7 @@ fn token(block: u64, at: u32) -> u32 {
     TOKEN_IDS.start + (content(block, at) % u64::from(TOKEN_IDS.end - TOKEN_IDS.start)) as u32
 }
 
-/// A number that stands for the content at a position of a block, by the finalizer of SplitMix64 (Steele, Lea, Flood 2014).
+/// A number that stands for the content at a position of a block.
 pub fn content(block: u64, at: u32) -> u64 {
-    let mut z = block.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(at).wrapping_mul(0xd134_2543_de82_ef95);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+    cairn_numbers::mix(cairn_numbers::mix(block) ^ u64::from(at))
 }

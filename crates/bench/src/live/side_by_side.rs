@@ -1,14 +1,18 @@
-//! Measures several routers at the same time, each in front of its own engines with empty caches.
+//! The measurement behind all reports: it runs several routers at the same time, each in front of its own engines with empty caches.
 
 use std::time::Duration;
 
 use anyhow::Context;
+use cairn_cli::interrupt::Interrupt;
 use cairn_fleet::engine_model::Timing;
 use cairn_replay::Options;
 use futures::future::join_all;
+use serde::Serialize;
+use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
 use super::LiveBenchArgs;
+use super::client::{self, Log, Plan};
 use super::cluster::{Cluster, Shape};
 use super::cpu_use::{self, CpuUse};
 use super::engines::Engines;
@@ -48,20 +52,64 @@ pub fn fleet(args: &LiveBenchArgs, engines: &Engines) -> anyhow::Result<Options>
 }
 
 /// What one target has done.
-pub struct Run<T> {
-    /// The result of its client.
-    pub client: T,
+pub struct Run {
+    /// The log of its client.
+    pub client: Log,
     /// See [`Cluster::requests_by_rank`].
     pub requests_by_rank: Vec<u64>,
 }
 
-/// Runs a client for each target, and returns their results in the same order. `client` gets the routers' URLs and its start.
-/// There is one shape for all targets, or one for each.
-pub async fn measure<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+/// The runs of the targets of one measurement, and the CPU use of the machine meanwhile.
+pub type Measured = (Vec<Run>, CpuUse);
+
+/// The measurements of one command, until it is interrupted.
+pub struct Session {
+    runtime: Runtime,
+    pub interrupt: Interrupt,
+}
+
+impl Session {
+    pub fn new() -> anyhow::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build();
+        Ok(Self {
+            runtime: runtime.context("cannot start the async runtime")?,
+            interrupt: Interrupt::watch()?,
+        })
+    }
+
+    /// Runs a client for each target; `None` after an interruption. `plan` gets the routers' URLs and the client's start. There is one
+    /// shape for all targets, or one for each.
+    pub fn measure(
+        &self,
+        shapes: &[Shape],
+        targets: &[&Target<'_>],
+        plan: impl Fn(&Target<'_>, Vec<String>, Instant) -> Plan,
+    ) -> anyhow::Result<Option<Measured>> {
+        self.runtime
+            .block_on(self.interrupt.or(measure(shapes, targets, plan)))
+            .transpose()
+    }
+
+    /// Prints a report as JSON or with `print`. Then it fails if the command was interrupted.
+    pub fn report<R: Serialize>(&self, args: &LiveBenchArgs, report: &R, print: impl Fn(&R)) -> anyhow::Result<()> {
+        if args.json {
+            crate::version::print_json(report)?;
+        } else {
+            crate::version::print()?;
+            print(report);
+        }
+        self.interrupt.check()
+    }
+}
+
+async fn measure(
     shapes: &[Shape],
     targets: &[&Target<'_>],
-    client: impl Fn(&Target<'_>, Vec<String>, Instant) -> F,
-) -> anyhow::Result<(Vec<Run<T>>, CpuUse)> {
+    plan: impl Fn(&Target<'_>, Vec<String>, Instant) -> Plan,
+) -> anyhow::Result<Measured> {
     let mut clusters = Vec::new();
     for (target, shape) in targets.iter().zip(shapes.iter().cycle()) {
         let cluster = Cluster::start(shape, &target.front).await;
@@ -69,8 +117,8 @@ pub async fn measure<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
     }
     let start = Instant::now() + SETTLE;
     let clients = targets.iter().zip(&clusters).zip(0u32..);
-    let clients = clients.map(|((target, cluster), at)| client(target, cluster.routers.clone(), start + STAGGER * at));
-    let clients: Vec<_> = clients.map(tokio::spawn).collect();
+    let clients = clients.map(|((target, cluster), at)| plan(target, cluster.routers.clone(), start + STAGGER * at));
+    let clients: Vec<_> = clients.map(|plan| tokio::spawn(client::run(plan))).collect();
     tokio::time::sleep_until(start).await;
     let (finished, cpu) = cpu_use::during(join_all(clients)).await?;
     let spreads = join_all(clusters.iter().map(Cluster::requests_by_rank)).await;

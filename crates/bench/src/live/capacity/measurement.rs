@@ -7,7 +7,7 @@ use std::time::Duration;
 use cairn_replay::Latency;
 use serde::{Deserialize, Serialize};
 
-use super::client::{Log, Record};
+use crate::live::client::{Log, Record};
 use crate::live::cpu_use::CpuUse;
 use crate::live::engines::EngineArgs;
 use crate::live::side_by_side::Run;
@@ -87,7 +87,7 @@ pub struct Measurement {
 }
 
 impl Measurement {
-    pub fn new(conditions: &Conditions, target: &Target<'_>, run: Run<Log>, cpu: &CpuUse) -> Self {
+    pub fn new(conditions: &Conditions, target: &Target<'_>, run: Run, cpu: &CpuUse) -> Self {
         Self {
             conditions: conditions.clone(),
             router: target.name.clone(),

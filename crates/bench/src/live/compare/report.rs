@@ -8,8 +8,8 @@ use serde::Serialize;
 use super::workload::Facts;
 use crate::live::cpu_use::CpuUse;
 use crate::live::engines::EngineArgs;
-use crate::live::load::Outcome;
 use crate::live::markdown;
+use crate::live::outcome::Outcome;
 use crate::live::targets::Target;
 use crate::stats::median;
 

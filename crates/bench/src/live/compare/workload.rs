@@ -1,15 +1,14 @@
 //! One load of the comparison: the requests of a trace, fitted to what the engines can compute in real time.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use cairn_fleet::engine_model::{Micros, Timing};
 use cairn_replay::Options;
 use cairn_replay::trace::Trace;
 use serde::Serialize;
 
-use crate::live::load::TimedRequest;
 use crate::live::text::{self, Words};
+use crate::live::traffic::{CHAT, Traffic};
 
 /// Longest run. Requests that are due later are sent in the same minute, as those of further users.
 const RUN: Micros = Micros(60_000_000);
@@ -35,7 +34,7 @@ pub struct Facts {
 /// A load, ready to be sent.
 pub struct Workload {
     pub facts: Facts,
-    pub requests: Arc<[TimedRequest]>,
+    pub traffic: Arc<Traffic>,
     /// Prompt and output tokens of the longest request.
     pub longest: u32,
 }
@@ -47,15 +46,11 @@ impl Workload {
         within_one_run(&mut trace);
         let work = Work::new(&trace, options);
         let factor = work.length_factor(utilization);
-        let rows = trace.rows.iter().enumerate();
-        let bodies = rows.map(|(index, row)| {
-            (
-                Duration::from_micros(row.at.0),
-                words.chat(&trace, index, factor, speed, true),
-            )
-        });
+        // All routers get the same bodies, so they are made once.
+        let bodies = Vec::from_iter((0..trace.rows.len()).map(|row| words.chat(&trace, row, factor, speed, true)));
+        let trace = Arc::new(trace);
         Self {
-            requests: bodies.collect(),
+            traffic: Arc::new(Traffic::new(Arc::clone(&trace), CHAT, move |row| bodies[row].clone())),
             longest: text::longest(&trace, factor, speed),
             facts: Facts {
                 name: trace.name.clone(),
@@ -143,13 +138,13 @@ mod tests {
             Workload::new(trace, 10.0, &options, utilization, &words)
         };
         let load = open(300, 0.3);
-        assert_eq!(load.requests.len(), 300);
+        assert_eq!(load.facts.requests, 300);
         assert!((load.facts.ideal_utilization - 0.3).abs() < 0.01, "{:?}", load.facts);
         let longer = open(300, 0.2);
         assert!(longer.facts.length_factor < load.facts.length_factor);
         // 1,500 requests take 75 s; the last ones are sent with the first.
         let folded = open(1_500, 0.3);
-        assert!(folded.requests.windows(2).all(|pair| pair[0].0 <= pair[1].0));
+        assert!(folded.traffic.trace.rows.is_sorted_by_key(|row| row.at));
         assert!(folded.facts.seconds <= RUN.as_seconds());
     }
 }

@@ -1,17 +1,20 @@
-//! The client of a measurement of capacity. It notes each request when it is due, so that no wait is lost: at the client's gate,
+//! The client of all measurements. It notes each request when it is due, so that no wait is lost: at the client's gate,
 //! in a router's queue, in an engine, between two attempts, or at the end of the run.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use cairn_cli::output;
+use cairn_cli::progress::Progress;
 use cairn_net::http::Client;
 use cairn_replay::Conversations;
 use futures::future::join_all;
 use http::{Request, request};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::traffic::Traffic;
@@ -22,6 +25,9 @@ use crate::live::load::{self, FAILURES_PRINTED, Rejection, in_session};
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The statuses with which routers refuse a request for overload. 529 is Dynamo's.
 const REFUSALS: [u16; 4] = [408, 429, 503, 529];
+
+/// Time that the last request of a load has, if that is sent only once.
+const LAST_RESPONSE: Duration = Duration::from_secs(300);
 
 /// What to send, where and when.
 pub struct Plan {
@@ -38,6 +44,29 @@ pub struct Plan {
     pub gate: Option<u32>,
     /// Whether requests name their conversation in headers.
     pub names_sessions: bool,
+    /// Whether a request is repeated until it is served.
+    pub repeats: bool,
+    /// Each request is a step of it.
+    pub progress: Option<Arc<Progress>>,
+}
+
+impl Plan {
+    /// Sends each request once, at its recorded time.
+    pub fn once(traffic: &Arc<Traffic>, routers: Vec<String>, start: Instant, progress: &Arc<Progress>) -> Self {
+        let last = traffic.trace.rows.last().map(|row| traffic.time(row.at));
+        Self {
+            traffic: Arc::clone(traffic),
+            routers,
+            users: 0,
+            start,
+            duration: last.unwrap_or_default() + Duration::from_micros(1),
+            grace: LAST_RESPONSE,
+            gate: None,
+            names_sessions: false,
+            repeats: false,
+            progress: Some(Arc::clone(progress)),
+        }
+    }
 }
 
 /// What became of one request. Times count from the start.
@@ -56,7 +85,7 @@ pub struct Record {
 }
 
 /// What became of all requests.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Log {
     pub records: Vec<Record>,
     /// Attempts that were refused for overload, and those that failed otherwise.
@@ -64,6 +93,8 @@ pub struct Log {
     pub errors: u64,
     /// Whether a user found no conversation left.
     pub ran_out: bool,
+    /// The longest delay of a request after its recorded time.
+    pub behind: Duration,
     /// When the run ended.
     pub end: Duration,
 }
@@ -79,22 +110,20 @@ struct Run {
 
 /// Sends requests until all are served or the time is over.
 pub async fn run(plan: Plan) -> Log {
-    let run = Run {
+    let run = Arc::new(Run {
         http: Client::plain(),
         gate: Semaphore::new(plan.gate.map_or(Semaphore::MAX_PERMITS, |width| width as usize)),
         conversations: Mutex::new(plan.traffic.conversations.clone()),
         attempts: AtomicU64::new(0),
         log: Mutex::default(),
         plan,
-    };
+    });
     let plan = &run.plan;
     let all = async {
         if plan.users > 0 {
             join_all((0..plan.users).map(|number| run.user(number))).await;
         } else {
-            let rows = plan.traffic.trace.rows.iter().map(|row| plan.traffic.time(row.at));
-            let rows = rows.take_while(|at| *at < plan.duration).enumerate();
-            join_all(rows.map(|(row, at)| run.single(row, at))).await;
+            run.send_as_recorded().await;
         }
     };
     // Requests that are cut off stay in the log.
@@ -102,7 +131,7 @@ pub async fn run(plan: Plan) -> Log {
     let end = plan.start.elapsed();
     Log {
         end,
-        ..run.log.into_inner()
+        ..run.log.lock().clone()
     }
 }
 
@@ -121,7 +150,7 @@ impl Run {
             let (mut row, mut record) = (first, self.note(first, "first turns"));
             let _place = self.gate.acquire().await;
             loop {
-                self.serve(row, first, record).await;
+                self.serve(row, first, record, traffic.body(row)).await;
                 let Some((next, pause)) = traffic.conversations.next_turn(&traffic.trace, row) else {
                     break;
                 };
@@ -136,23 +165,36 @@ impl Run {
         self.conversations.lock().begin()
     }
 
-    /// Sends a request at its recorded time.
-    async fn single(&self, row: usize, at: Duration) {
-        sleep_until(self.plan.start + at).await;
-        let record = self.note(row, "all requests");
+    /// Sends each request at its recorded time.
+    async fn send_as_recorded(self: &Arc<Self>) {
+        let (plan, mut pending) = (&self.plan, JoinSet::new());
+        let times = plan.traffic.trace.rows.iter().map(|row| plan.traffic.time(row.at));
+        for (row, at) in times.take_while(|at| *at < plan.duration).enumerate() {
+            let body = plan.traffic.body(row);
+            sleep_until(plan.start + at).await;
+            let record = self.note(row, "all requests");
+            let mut log = self.log.lock();
+            log.behind = log.behind.max((plan.start + at).elapsed());
+            pending.spawn(Arc::clone(self).single(row, record, body));
+        }
+        pending.join_all().await;
+    }
+
+    async fn single(self: Arc<Self>, row: usize, record: usize, body: Bytes) {
         let _place = self.gate.acquire().await;
         let rows = &self.plan.traffic.trace.rows;
         let session = match rows[row].session {
             0 => row,
             session => rows.len() + session as usize,
         };
-        self.serve(row, session, record).await;
+        self.serve(row, session, record, body).await;
     }
 
     /// Notes that a request is due; returns the index of its record.
     fn note(&self, row: usize, place: &str) -> usize {
         let traffic = &self.plan.traffic;
         let group = traffic.tenant(row).map_or(place, |tenant| &traffic.tenants()[tenant]);
+        self.plan.progress.iter().for_each(|progress| progress.add(1));
         let records = &mut self.log.lock().records;
         records.push(Record {
             group: group.to_owned(),
@@ -162,9 +204,7 @@ impl Run {
         records.len() - 1
     }
 
-    /// Repeats a request until it is served.
-    async fn serve(&self, row: usize, session: usize, record: usize) {
-        let body = self.plan.traffic.body(row);
+    async fn serve(&self, row: usize, session: usize, record: usize, body: Bytes) {
         let on_first_token = || self.log.lock().records[record].first_token = Some(self.plan.start.elapsed());
         loop {
             let request = self.head(row, session);
@@ -184,7 +224,13 @@ impl Run {
                     (record.end, record.tpot_ms) = (Some(self.plan.start.elapsed()), response.tpot_ms);
                     return;
                 }
-                Err(error) => sleep(self.fail(record, &error)).await,
+                Err(error) => {
+                    let pause = self.fail(record, &error);
+                    if !self.plan.repeats {
+                        return;
+                    }
+                    sleep(pause).await;
+                }
             }
         }
     }
@@ -192,7 +238,7 @@ impl Run {
     fn head(&self, row: usize, session: usize) -> request::Builder {
         let routers = &self.plan.routers;
         let router = &routers[self.attempts.fetch_add(1, Ordering::Relaxed) as usize % routers.len()];
-        let mut request = Request::post(format!("{router}/v1/chat/completions"));
+        let mut request = Request::post(format!("{router}{}", self.plan.traffic.path));
         if let Some(tenant) = self.plan.traffic.tenant(row) {
             request = request.header("authorization", format!("Bearer {}", api_key(tenant)));
         }
@@ -204,7 +250,7 @@ impl Run {
         let mut log = self.log.lock();
         log.records[record].first_token = None;
         let rejection = error.downcast_ref::<Rejection>();
-        if rejection.is_some_and(|rejection| REFUSALS.contains(&rejection.status.as_u16())) {
+        if self.plan.repeats && rejection.is_some_and(|rejection| REFUSALS.contains(&rejection.status.as_u16())) {
             log.refusals += 1;
         } else {
             log.errors += 1;
@@ -221,7 +267,6 @@ impl Run {
 mod tests {
     use std::convert::Infallible;
 
-    use bytes::Bytes;
     use cairn_replay::trace::synthetic;
     use http_body_util::{BodyExt, Full};
     use hyper::service::service_fn;
@@ -264,7 +309,7 @@ mod tests {
         let mut trace = synthetic("overload", 0).unwrap();
         trace.rows.retain(|row| row.session <= conversations);
         Plan {
-            traffic: Arc::new(Traffic::new(trace, 1e4, Some(10), false).unwrap()),
+            traffic: Arc::new(Traffic::of_chats(trace, 1e4, Some(10), true).unwrap()),
             routers: vec![url],
             users,
             start: Instant::now() - duration / 10,
@@ -272,6 +317,8 @@ mod tests {
             grace: Duration::ZERO,
             gate: None,
             names_sessions: true,
+            repeats: true,
+            progress: None,
         }
     }
 
@@ -291,6 +338,18 @@ mod tests {
         let mut turns = log.records.windows(2);
         assert!(turns.all(|pair| pair[1].due >= pair[0].first_token.unwrap() && pair[1].group == "later turns"));
         assert!(log.ran_out && log.records.iter().all(|record| record.usage == Some((7, 0))));
+    }
+
+    #[tokio::test]
+    async fn load_that_is_sent_once_counts_its_failures() {
+        let (url, seen) = router(&[429, 500]).await;
+        let log = run(Plan {
+            repeats: false,
+            ..plan(url, 1, 0, Duration::from_secs(120))
+        })
+        .await;
+        let served = log.records.iter().filter(|record| record.usage.is_some()).count();
+        assert_eq!((log.errors, served, seen.lock().len()), (2, 18, 20));
     }
 
     #[tokio::test]
