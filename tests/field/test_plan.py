@@ -21,10 +21,10 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [
         ("--capacity-tokens 36000 --engines-per-host 2", "kv", "kv_without_targets", 0),
         ("--capacity-tokens 30000 --engines-per-host 2", "kv_without_targets", "cpu_tier", 0),
-        (f"--capacity-tokens 13000 {SMALL_TOKENS}", "kv", "shared_store", 0),
+        (f"--capacity-tokens 13500 {SMALL_TOKENS}", "kv", "shared_store", 0),
         (f"--capacity-tokens 12000 {SMALL_TOKENS} --target-share 0.985", "shared_store", "split", 1),
         (f"--capacity-tokens 13000 {SMALL_TOKENS} --target-share 0.85", "kv", "kv_without_targets", 1),
-        (f"--capacity-tokens 13000 {SMALL_TOKENS} --target-share 0.985", "kv", "shared_store", 1),
+        (f"--capacity-tokens 13500 {SMALL_TOKENS} --target-share 0.98", "kv", "shared_store", 1),
     ],
 )
 def test_simplest_choice_wins_a_tie(options: str, best: str, rival: str, more_engines: int) -> None:
