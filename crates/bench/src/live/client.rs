@@ -221,7 +221,8 @@ impl Run {
                     let record = &mut self.log.lock().records[record];
                     record.usage = Some((response.prompt_tokens, response.cached_tokens));
                     record.output_tokens = response.output_tokens;
-                    (record.end, record.tpot_ms) = (Some(self.plan.start.elapsed()), response.tpot_ms);
+                    record.end = record.first_token.map(|first| first + response.decode);
+                    record.tpot_ms = response.tpot_ms;
                     return;
                 }
                 Err(error) => {

@@ -26,6 +26,8 @@ pub struct Response {
     pub tpot_ms: Option<f64>,
     pub output_tokens: u64,
     pub first_token: Duration,
+    /// Time from the first token to the end.
+    pub decode: Duration,
 }
 
 /// A response with another status than 200.
@@ -133,15 +135,16 @@ pub async fn send(
     }
     let usage = events.usage().context("the response contains no usage")?;
     let first_token = first.context("the response contains no token")?;
-    let decode_ms = end.saturating_sub(first_token).as_secs_f64() * 1e3;
+    let decode = end.saturating_sub(first_token);
     Ok(Response {
         prompt_tokens: usage.prompt_tokens,
         cached_tokens: usage.cached_tokens,
         tpot_ms: usage
             .output_tokens
             .filter(|_| !is_whole)
-            .and_then(|tokens| time_per_output_token(decode_ms, tokens)),
+            .and_then(|tokens| time_per_output_token(decode.as_secs_f64() * 1e3, tokens)),
         output_tokens: usage.output_tokens.unwrap_or(1),
         first_token,
+        decode,
     })
 }
