@@ -3,7 +3,7 @@
 use super::World;
 use crate::{Engine, Group, Report};
 
-/// vLLM counts a waiting request as so many running ones when it chooses a rank.
+/// vLLM counts a waiting request as this number of running ones when it chooses a rank.
 const WAITING_WEIGHT: usize = 4;
 
 impl World {

@@ -92,7 +92,7 @@ enum Prompts {
     Unique,
     /// The first halves are equal.
     SharedPrefix,
-    /// Conversations of so many turns.
+    /// Conversations with this number of turns.
     Turns(u32),
     Repeated,
 }

@@ -6,7 +6,7 @@ use cairn_routing::{Claim, Micros};
 use super::{Dice, Scenario};
 use crate::world::{Request, World, keys, seconds};
 
-/// A user who got nothing waits so much longer.
+/// The additional wait of a user who got nothing.
 const BACKOFF: Micros = seconds(1);
 const BYTES_PER_TOKEN: u64 = 4;
 
@@ -24,9 +24,9 @@ pub enum Arrivals {
         spread: Micros,
         pause: [Micros; 2],
     },
-    /// So many requests per second, at random times.
+    /// This number of requests per second, at random times.
     Random(f64),
-    /// So many requests, at this interval.
+    /// This number of requests, at this interval.
     Burst(u32, Micros),
 }
 

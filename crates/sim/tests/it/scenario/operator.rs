@@ -50,7 +50,7 @@ pub enum Stop {
     Kill,
     /// It closes its port, and finishes its requests.
     Terminate,
-    /// Somebody waits for its hand-over, for so many seconds at most.
+    /// Somebody waits for its hand-over, for at most this number of seconds.
     Drain(u64),
     /// It drains for ten seconds without a hand-over, and comes back with this `max_model_len`.
     Roll(u32),
