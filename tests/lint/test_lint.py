@@ -42,3 +42,9 @@ def test_workflows():
 def test_licences_and_sources_of_crates():
     run("cargo", "fetch", "--locked")
     run("cargo-deny", "--offline", "check", "licenses", "bans", "sources")
+
+
+def test_all_suites_can_run_together():
+    """`cargo xtask soak` does that. pytest refuses two test files with one name."""
+    names = [path.name for path in ROOT.glob("tests/*/test_*.py")]
+    assert {name for name in names if names.count(name) > 1} == set()
